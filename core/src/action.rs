@@ -14,6 +14,8 @@ use crate::{
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 #[must_use = "an action that is dropped is a message lost, a write forgotten or a caller left waiting"]
+// With a tag of its own, as `Input` and `Body` have.
+#[repr(u64)]
 pub enum Action {
     /// Send this, if you can: the network may lose it.
     Send {
@@ -90,9 +92,15 @@ impl Write {
     }
 
     /// Takes the receipt: to be called when all of it is durable, and not before.
-    #[inline]
+    #[inline(always)]
     pub fn into_receipt(self) -> Receipt {
-        self.receipt
+        // Part by part: to drop it as a whole, it would be copied first.
+        let Self { rebase, entries, receipt, .. } = self;
+        drop(entries);
+        if let Some(rebase) = rebase {
+            drop(rebase);
+        }
+        receipt
     }
 }
 

@@ -38,7 +38,7 @@ impl<K: Copy + Ord + 'static> Backlog<K> {
     }
 
     /// All parts up to `key` are done.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn done(&mut self, key: K) {
         while let Some((first, bytes)) = self.parts.first()
             && first <= key

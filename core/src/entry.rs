@@ -506,9 +506,13 @@ impl<'a> Iterator for EntryRefs<'a> {
 
 impl Few<Run> {
     /// Bytes of all their blocks.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn bytes(&self) -> usize {
-        self.only().map_or_else(|| self.iter().map(Run::bytes).sum(), Run::bytes)
+        #[inline(never)]
+        fn of_all(runs: &[Run]) -> usize {
+            runs.iter().map(Run::bytes).sum()
+        }
+        if let Some(run) = self.only() { run.bytes() } else { of_all(self.as_slice()) }
     }
 }
 

@@ -1,7 +1,7 @@
 //! A list that is nearly always of one: kept in place, without an allocation.
 
-use alloc::{vec, vec::Vec};
-use core::{fmt, slice};
+use alloc::{boxed::Box, vec, vec::Vec};
+use core::{fmt, mem::ManuallyDrop, slice};
 
 /// Zero, one or many of `T`; one takes no allocation.
 #[derive(Clone, PartialEq, Eq)]
@@ -12,7 +12,30 @@ pub struct Few<T>(Repr<T>);
 enum Repr<T> {
     None,
     One(T),
-    Many(Vec<T>),
+    /// In a box, so that runs are a tag and a pointer, and travel in two registers.
+    Many(Box<Spilled<T>>),
+}
+
+/// A vector that is dropped by a call: with its loop inlined, each drop of a list of one would save registers for that.
+#[derive(Clone, PartialEq, Eq)]
+struct Spilled<T>(ManuallyDrop<Vec<T>>);
+
+impl<T> Spilled<T> {
+    fn new(items: Vec<T>) -> Box<Self> {
+        Box::new(Self(ManuallyDrop::new(items)))
+    }
+
+    fn take(&mut self) -> Vec<T> {
+        core::mem::take(&mut self.0)
+    }
+}
+
+impl<T> Drop for Spilled<T> {
+    #[cold]
+    #[inline(never)]
+    fn drop(&mut self) {
+        drop(self.take());
+    }
 }
 
 impl<T> Few<T> {
@@ -34,7 +57,7 @@ impl<T> Few<T> {
         match &mut self.0 {
             Repr::None => self.0 = Repr::One(item),
             Repr::One(_) => self.push_second(item),
-            Repr::Many(items) => items.push(item),
+            Repr::Many(items) => items.0.push(item),
         }
     }
 
@@ -43,7 +66,7 @@ impl<T> Few<T> {
         let mut items = Vec::with_capacity(4);
         items.extend(core::mem::take(self));
         items.push(item);
-        self.0 = Repr::Many(items);
+        self.0 = Repr::Many(Spilled::new(items));
     }
 
     /// All of them, in order.
@@ -54,7 +77,7 @@ impl<T> Few<T> {
         if let Some(item) = self.only() {
             return slice::from_ref(item);
         }
-        if let Repr::Many(items) = &self.0 { items } else { &[] }
+        if let Repr::Many(items) = &self.0 { &items.0 } else { &[] }
     }
 
     /// Each of them, in order.
@@ -124,7 +147,11 @@ impl<T: core::hash::Hash> core::hash::Hash for Few<T> {
 
 impl<T> From<Vec<T>> for Few<T> {
     fn from(mut items: Vec<T>) -> Self {
-        if items.len() > 1 { Self(Repr::Many(items)) } else { items.pop().map_or_else(Self::new, Self::one) }
+        if items.len() > 1 {
+            Self(Repr::Many(Spilled::new(items)))
+        } else {
+            items.pop().map_or_else(Self::new, Self::one)
+        }
     }
 }
 
@@ -133,7 +160,7 @@ impl<T> From<Few<T>> for Vec<T> {
         match few.0 {
             Repr::None => Self::new(),
             Repr::One(item) => vec![item],
-            Repr::Many(items) => items,
+            Repr::Many(mut items) => items.take(),
         }
     }
 }
@@ -152,11 +179,12 @@ impl<T> IntoIterator for Few<T> {
     type Item = T;
     type IntoIter = IntoIter<T>;
 
+    #[inline(always)]
     fn into_iter(self) -> IntoIter<T> {
         IntoIter(match self.0 {
             Repr::None => Inner::One(None),
             Repr::One(item) => Inner::One(Some(item)),
-            Repr::Many(items) => Inner::Many(items.into_iter()),
+            Repr::Many(mut items) => Inner::Many(items.take().into_iter()),
         })
     }
 }

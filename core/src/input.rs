@@ -10,8 +10,8 @@ use crate::{
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 // With a tag of its own, instead of one hidden somewhere in the message, it is known at compile time which input it is
-// where a driver makes one.
-#[repr(u8)]
+// where a driver makes one. A whole word, for the gap behind a byte would be copied in three pieces.
+#[repr(u64)]
 pub enum Input {
     /// Time has passed: the only input that fires timers. A driver empties its inbox first, so that a process
     /// that was paused doesn't depose a leader whose messages lie waiting.

@@ -253,15 +253,17 @@ impl Outbox {
 
     #[inline(never)]
     fn emit_write(&mut self) {
+        let Some(draft) = &self.draft else { return };
+        let seq = self.draft_seq();
+        self.writes.push(seq, draft.entries.bytes());
+        self.actions.reserve();
+        // Only now, with no call ahead: so it is moved once.
         let Some(Draft { hard_state, rebase, truncate, entries }) = self.draft.take() else {
             return;
         };
-        let seq = self.draft_seq();
         self.issued = seq;
         self.rest(false);
-        self.writes.push(seq, entries.bytes());
         let receipt = Receipt { group: self.group, incarnation: self.incarnation, first: seq, last: seq };
-        self.actions.reserve();
         self.actions.put(Action::Write(Write { hard_state, rebase, truncate, entries, receipt }));
     }
 
@@ -279,13 +281,7 @@ impl Outbox {
         self.persisted = seq;
         self.writes.done(seq);
         if !self.parked.is_empty() {
-            let (free, parked) = take(&mut *self.parked).into_iter().partition(|parked| parked.seq <= seq);
-            *self.parked = parked;
-            let free: VecDeque<Parked> = free;
-            for Parked { to, message, .. } in free {
-                self.actions.reserve();
-                self.actions.put(Action::Send { to, message });
-            }
+            self.unpark(seq);
         }
         if let Some(owed) = self.owed {
             let up_to = owed.up_to.min(log.durable());
@@ -293,6 +289,18 @@ impl Outbox {
             if up_to > owed.said {
                 self.send(owed.to, Message { term, body: Body::Appended { up_to } }, log);
             }
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn unpark(&mut self, seq: WriteSeq) {
+        let (free, parked) = take(&mut *self.parked).into_iter().partition(|parked| parked.seq <= seq);
+        *self.parked = parked;
+        let free: VecDeque<Parked> = free;
+        for Parked { to, message, .. } in free {
+            self.actions.reserve();
+            self.actions.put(Action::Send { to, message });
         }
     }
 

@@ -90,7 +90,7 @@ impl Peer {
     }
 
     /// An append was sent that ends at `end` (its `prev`, if it is empty).
-    #[inline]
+    #[inline(always)]
     pub(crate) fn on_sent(&mut self, end: Index, bytes: usize, round: u64, now: Instant) {
         self.sent = self.sent.max(end);
         self.sent_at = now;

@@ -646,7 +646,7 @@ impl Raft {
         Ok(())
     }
 
-    #[inline(never)]
+    #[inline]
     fn on_applied(&mut self, up_to: Index) -> Result<(), Rejected> {
         self.applying.on_applied(up_to)?;
         self.advance_apply();

@@ -121,7 +121,7 @@ impl Raft {
 
     /// Sends one peer what it lacks. In `Replicate`, appends follow each other without waiting for answers
     /// (dissertation 10.2.1); in `Probe`, one goes out to find where the logs agree.
-    #[inline]
+    #[inline(always)]
     fn replicate_to(&mut self, at: usize) {
         while let Role::Leader(leader) = &self.role
             && let Some(peer) = leader.peers.get(at)
@@ -130,7 +130,7 @@ impl Raft {
         {}
     }
 
-    /// Sends one peer one append, if its window has room. True if there may be room for another.
+    /// Sends one peer one append, if its window has room. True if it lacks more.
     #[inline(never)]
     fn send_next(&mut self, at: usize) -> bool {
         let last = self.log.last().index;
@@ -167,8 +167,9 @@ impl Raft {
         };
         let to = peer.id;
         Self::note_sent(peer, next, &entries, round, self.now, self.commit);
+        let more = peer.next_index() <= last;
         self.send_append(to, next, entries);
-        true
+        more
     }
 
     #[inline(always)]
@@ -420,7 +421,7 @@ impl Raft {
     }
 
     /// Tells a peer what is committed of what it has, if no append has said so already.
-    #[inline]
+    #[inline(always)]
     fn tell_commit(&mut self, at: usize) {
         let (term, commit) = (self.hard_state.term, self.commit);
         let Role::Leader(leader) = &mut self.role else { return };
@@ -481,8 +482,8 @@ impl Raft {
             entries.into_iter().for_each(|run| {
                 if index <= run.first() {
                     self.append(run);
-                } else if let Some(part) = run_after(&run, index) {
-                    self.append(part);
+                } else {
+                    self.append_from(index, &run);
                 }
             });
         }
@@ -490,6 +491,15 @@ impl Raft {
         let up_to = verified.min(self.log.last().index);
         self.outbox.acknowledge(from, self.hard_state.term, up_to, &self.log);
         Ok(())
+    }
+
+    /// The same run came before, and part of it is here.
+    #[cold]
+    #[inline(never)]
+    fn append_from(&mut self, index: Index, run: &Run) {
+        if let Some(part) = run_after(run, index) {
+            self.append(part);
+        }
     }
 
     /// Would this append change what is committed?
