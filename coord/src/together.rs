@@ -1,135 +1,221 @@
 //! All futures of a connection in one task: see `docs/decisions/0026-a-connection-is-one-task.md`.
 
 use std::{
+    collections::VecDeque,
+    fmt,
     future::Future,
+    mem,
     panic::{AssertUnwindSafe, catch_unwind},
     pin::Pin,
     sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering::AcqRel},
     },
-    task::{Context, Poll},
+    task::{Context, Poll, Wake, Waker},
     time::{Duration, Instant},
 };
 
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use futures_util::future::BoxFuture;
 use hyper::rt::Executor;
-use tokio::{sync::mpsc, task::coop::has_budget_remaining};
+use tokio::task::coop::has_budget_remaining;
 
 /// After so long other tasks are let in: one of them may be the node's own, which must say in time that it lives. One future may take longer.
 const TURN: Duration = Duration::from_millis(1);
 
-/// The clock is looked at before every so many futures: they take some µs each, and a look takes some of that.
-const LOOK: u64 = 4;
+/// The clock is not looked at again after the first so many futures of a turn. Most turns have no more: the connection, a request, and the connection again.
+const UNTIMED: usize = 3;
 
 /// Runs futures in one task, in the order in which they are woken. What several of them have to say over their connection, which is another one
 /// of them, is there when its turn comes, and leaves in one write.
-#[derive(Clone, Debug)]
-pub(crate) struct Together {
-    fresh: mpsc::UnboundedSender<Part>,
-    turn: Arc<Turn>,
-}
+///
+/// They mostly wake each other. Unlike `FuturesUnordered`, this doesn't have the task scheduled once more for that.
+#[derive(Clone)]
+pub(crate) struct Together(Arc<Entrance>);
 
 impl Together {
     /// And what is to be the task. It ends when all that it was given have ended, and nobody is left who could give it more.
     pub(crate) fn new() -> (Self, impl Future<Output = ()> + Send) {
-        // HTTP/2 bounds it: a connection has so many streams.
-        let (sender, fresh) = mpsc::unbounded_channel();
-        let turn = Arc::new(Turn { since: Instant::now(), began: AtomicU64::new(0), run: AtomicU64::new(0) });
-        let run = Run { parts: FuturesUnordered::new(), fresh, turn: turn.clone() };
-        (Self { fresh: sender, turn }, run)
+        let queue = Arc::new(Queue::default());
+        (Self(Arc::new(Entrance(queue.clone()))), Run { queue, slots: Vec::new(), free: Vec::new() })
     }
 }
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Together {
     fn execute(&self, future: F) {
-        let future = Box::pin(future);
-        let _gone = self.fresh.send(Part { future, turn: self.turn.clone() });
+        self.0.0.push(Next::Fresh(Box::pin(future)));
     }
 }
 
-/// How long the task has been at it, since it was woken last.
-#[derive(Debug)]
-struct Turn {
-    since: Instant,
-    /// In µs since then.
-    began: AtomicU64,
-    /// How many futures have been run.
-    run: AtomicU64,
+impl fmt::Debug for Together {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Together").finish_non_exhaustive()
+    }
 }
 
-impl Turn {
-    fn now(&self) -> u64 {
-        self.since.elapsed().as_micros() as u64
-    }
+/// Closes the queue when the last one is gone who could give it a future.
+struct Entrance(Arc<Queue>);
 
-    fn begin(&self) {
-        self.began.store(self.now(), Relaxed);
+impl Drop for Entrance {
+    fn drop(&mut self) {
+        let mut state = self.0.lock();
+        state.closed = true;
+        wake(state);
     }
+}
 
-    /// Have others to be let in? What tokio allows a task until then is shared, too: whoever is polled without it does nothing.
-    fn is_over(&self) -> bool {
-        let run = self.run.load(Relaxed);
-        let late = || self.now() - self.began.load(Relaxed) > TURN.as_micros() as u64;
-        let is_over = !has_budget_remaining() || run.is_multiple_of(LOOK) && late();
-        if !is_over {
-            // All of them are of one task: nobody else counts. Once it is over, it is for all that follow.
-            self.run.store(run + 1, Relaxed);
+/// Whose turn it is. HTTP/2 bounds it: a connection has so many streams, and each is here once.
+#[derive(Default)]
+struct Queue(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    ready: VecDeque<Next>,
+    /// The task, while it sleeps.
+    sleeper: Option<Waker>,
+    /// No future is added any more.
+    closed: bool,
+}
+
+enum Next {
+    Fresh(BoxFuture<'static, ()>),
+    /// The one in this slot.
+    Woken(usize),
+}
+
+impl Queue {
+    fn push(&self, next: Next) {
+        let mut state = self.lock();
+        if !(state.closed && matches!(next, Next::Fresh(_))) {
+            state.ready.push_back(next);
+            wake(state);
         }
-        is_over
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-struct Part {
-    future: Pin<Box<dyn Future<Output = ()> + Send>>,
-    turn: Arc<Turn>,
+/// Lets go of the lock, and wakes the task if it sleeps.
+fn wake(mut state: MutexGuard<'_, State>) {
+    let sleeper = state.sleeper.take();
+    drop(state);
+    if let Some(sleeper) = sleeper {
+        sleeper.wake();
+    }
 }
 
-impl Future for Part {
-    type Output = ();
+/// The place of one future after another. A waker that outlives its future has the next one polled once in vain.
+struct Slot {
+    future: Option<BoxFuture<'static, ()>>,
+    bell: Arc<Bell>,
+    waker: Waker,
+}
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if self.turn.is_over() {
-            // When two have done so, the others keep their places until the next turn.
-            context.waker().wake_by_ref();
-            return Poll::Pending;
+/// Puts a slot into the queue, unless it is there.
+struct Bell {
+    queue: Arc<Queue>,
+    slot: usize,
+    rung: AtomicBool,
+}
+
+impl Wake for Bell {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if !self.rung.swap(true, AcqRel) {
+            self.queue.push(Next::Woken(self.slot));
         }
-        // One that panics ends alone, as a task of its own would.
-        catch_unwind(AssertUnwindSafe(|| self.future.as_mut().poll(context))).unwrap_or(Poll::Ready(()))
     }
 }
 
 struct Run {
-    parts: FuturesUnordered<Part>,
-    fresh: mpsc::UnboundedReceiver<Part>,
-    turn: Arc<Turn>,
+    queue: Arc<Queue>,
+    slots: Vec<Slot>,
+    /// Slots without a future.
+    free: Vec<usize>,
 }
 
 impl Future for Run {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        self.turn.begin();
+        let (mut run, began) = (0, Instant::now());
         loop {
-            // They need none of the budget, and wait for nobody who is there already.
-            while let Ok(part) = self.fresh.try_recv() {
-                self.parts.push(part);
-            }
-            while let Poll::Ready(Some(())) = self.parts.poll_next_unpin(context) {}
-            match self.fresh.poll_recv(context) {
-                Poll::Ready(Some(part)) => self.parts.push(part),
-                Poll::Ready(None) if self.parts.is_empty() => return Poll::Ready(()),
-                Poll::Ready(None) | Poll::Pending => return Poll::Pending,
+            let mut state = self.queue.lock();
+            let Some(next) = state.ready.pop_front() else {
+                if state.closed && self.free.len() == self.slots.len() {
+                    return Poll::Ready(());
+                }
+                state.sleeper = Some(context.waker().clone());
+                return Poll::Pending;
+            };
+            drop(state);
+            self.run(next);
+            run += 1;
+            // What tokio allows a task at a time is shared, too: whoever is polled without it does nothing, and loses its place.
+            if !has_budget_remaining() || run > UNTIMED && began.elapsed() > TURN {
+                context.waker().wake_by_ref();
+                return Poll::Pending;
             }
         }
     }
 }
 
+impl Run {
+    fn run(&mut self, next: Next) {
+        let at = match next {
+            Next::Fresh(future) => self.seat(future),
+            Next::Woken(at) => {
+                // A swap, not a store: it must see all that was done by those who found it rung.
+                self.slots[at].bell.rung.swap(false, AcqRel);
+                at
+            }
+        };
+        let Slot { future: seat, waker, .. } = &mut self.slots[at];
+        let Some(mut future) = seat.take() else { return };
+        let poll = || future.as_mut().poll(&mut Context::from_waker(waker)).is_pending().then_some(future);
+        // One that panics ends alone, as a task of its own would.
+        *seat = catch_unwind(AssertUnwindSafe(poll)).unwrap_or_default();
+        if seat.is_none() {
+            self.free.push(at);
+        }
+    }
+
+    fn seat(&mut self, future: BoxFuture<'static, ()>) -> usize {
+        let slot = self.free.pop().unwrap_or(self.slots.len());
+        if slot == self.slots.len() {
+            let bell = Arc::new(Bell { queue: self.queue.clone(), slot, rung: AtomicBool::new(false) });
+            self.slots.push(Slot { future: None, waker: bell.clone().into(), bell });
+        }
+        self.slots[slot].future = Some(future);
+        slot
+    }
+}
+
+impl Drop for Run {
+    fn drop(&mut self) {
+        let ended = State { closed: true, ..State::default() };
+        let never_run = mem::replace(&mut *self.queue.lock(), ended);
+        // Outside of the lock: they may hold the entrance.
+        drop(never_run);
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::{future::poll_fn, pin::pin, sync::Mutex};
+    use std::{
+        future::poll_fn,
+        pin::pin,
+        sync::atomic::{AtomicU64, Ordering::Relaxed},
+    };
 
-    use tokio::{sync::Notify, task::yield_now};
+    use tokio::{
+        sync::{Notify, oneshot},
+        task::yield_now,
+    };
 
     use super::*;
 
@@ -163,6 +249,41 @@ mod tests {
         asked.notify_waiters();
         task.await.unwrap();
         assert_eq!(*sent.lock().unwrap(), [3], "all in one go");
+    }
+
+    #[test]
+    fn the_task_is_woken_from_outside_and_not_by_its_own_futures() {
+        struct Count(AtomicU64);
+        impl Wake for Count {
+            fn wake(self: Arc<Self>) {
+                self.0.fetch_add(1, Relaxed);
+            }
+        }
+        let woken = Arc::new(Count(AtomicU64::new(0)));
+        let (waker, (together, run)) = (Waker::from(woken.clone()), Together::new());
+        let mut run = pin!(run);
+        let mut poll = || (run.as_mut().poll(&mut Context::from_waker(&waker)), woken.0.load(Relaxed));
+        let [(ask, asked), (answer, answered)] = [(); 2].map(|()| oneshot::channel());
+        together.execute(async { answered.await.unwrap() });
+        together.execute(async { asked.await.map(|()| answer.send(())).unwrap().unwrap() });
+        assert_eq!(poll(), (Poll::Pending, 0));
+        ask.send(()).unwrap();
+        assert_eq!(poll(), (Poll::Pending, 1), "both have ended, but more may come");
+        drop(together);
+        assert_eq!(poll(), (Poll::Ready(()), 2));
+    }
+
+    #[test]
+    fn nothing_is_kept_for_a_task_that_is_gone() {
+        let ((together, run), held) = (Together::new(), Arc::new(()));
+        let give = || {
+            let holds = (together.clone(), held.clone());
+            together.execute(async move { drop(holds) });
+        };
+        give();
+        drop(run);
+        give();
+        assert_eq!(Arc::strong_count(&held), 1);
     }
 
     #[tokio::test]
