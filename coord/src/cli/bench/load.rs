@@ -2,16 +2,18 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
+use hyper::rt::Executor as _;
 use quorate_coord::client::{Client, Compare, Endpoint, Error, Get, Options, Put, Txn};
 use serde_json::{Map, Value, json};
-use tokio::time::timeout;
+use tokio::{sync::oneshot, time::timeout};
 use tonic_health::pb::HealthCheckRequest;
 
 use super::{
@@ -19,7 +21,10 @@ use super::{
     report::{Progress, Report},
     wire::{self, Asked, Outcome, Wire},
 };
-use crate::cli::{Failure, Result, client::Common};
+use crate::{
+    cli::{Failure, Result, client::Common},
+    together::Together,
+};
 
 /// A client gives up after so many failures in a row.
 const GIVE_UP: u32 = 3;
@@ -116,7 +121,8 @@ impl Work {
                 }
             }
             Self::Lock { names } => {
-                by.client.lock(format!("bench-lock/{}", n % names)).await?.release().await
+                let name = format!("bench-lock/{}", n % names);
+                Box::pin(async { by.client.lock(name).await?.release().await }).await
             }
             Self::Ping => by.ask(HealthCheckRequest::default()).await,
         }
@@ -136,27 +142,28 @@ struct Way {
 }
 
 impl Way {
-    /// The `n`th connection, if the client is not to make it.
+    /// The `n`th connection, if the client is not to make it; and what waits until the node has taken that up.
     async fn open(
         options: &Options,
         common: &Common,
         n: usize,
         work: &Work,
-    ) -> Result<(Self, Option<wire::Connected>)> {
+        together: &Together,
+    ) -> Result<(Self, Option<BoxFuture<'static, ()>>)> {
         let endpoint = endpoint(common, n)?;
         if common.speaks_tls(endpoint) || common.user.is_some() || matches!(work, Work::Lock { .. }) {
             return Ok((Self { client: connect(options, common, n).await?, wire: None }, None));
         }
-        let connected = timeout(CONNECT, wire::connect(endpoint, common.timeout)).await;
-        let (wire, connection) = connected
+        let connected = timeout(CONNECT, wire::connect(endpoint, common.timeout, together)).await;
+        let (wire, greeted) = connected
             .unwrap_or_else(|elapsed| Err(elapsed.into()))
             .map_err(|error| Failure::new(format!("{endpoint}: {error}; is the cluster running?")))?;
         let client = options.clone().connect_lazy([endpoint])?;
-        Ok((Self { client, wire: Some(wire) }, Some(connection)))
+        Ok((Self { client, wire: Some(wire) }, Some(greeted)))
     }
 
     async fn ask<R: Asked>(&mut self, request: R) -> Result<(), Error> {
-        let Some(wire) = &mut self.wire else { return self.client.run(request).await.map(drop) };
+        let Some(wire) = &mut self.wire else { return self.ask_client(request).await };
         match wire.ask(&request).await {
             Outcome::Done => return Ok(()),
             Outcome::Late => return Err(Error::OutcomeUnknown("no answer in time".into())),
@@ -169,7 +176,12 @@ impl Way {
             // The client knows what it means, and whether to go on.
             Outcome::Refused => {}
         }
-        self.client.run(request).await.map(drop)
+        self.ask_client(request).await
+    }
+
+    /// In a box, or each request would have room for it.
+    async fn ask_client<R: Asked>(&self, request: R) -> Result<(), Error> {
+        Box::pin(self.client.run(request)).await.map(drop)
     }
 }
 
@@ -179,9 +191,15 @@ struct Shared {
     deadline: Option<Instant>,
     next: AtomicU64,
     done: Arc<AtomicU64>,
+    /// One for all clients: it has 136 KiB.
+    report: Mutex<Report>,
 }
 
 impl Shared {
+    fn report(&self) -> MutexGuard<'_, Report> {
+        self.report.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Which one comes next, if it isn't over.
     fn next(&self) -> Option<u64> {
         if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
@@ -197,39 +215,45 @@ pub(super) async fn run(load: Load, work: Work, common: &Common) -> Result {
     let options = common.options()?;
     // The connections come first: they are not what is measured.
     let connections = load.connections.unwrap_or(load.clients).min(load.clients) as usize;
-    let mut ways = Vec::new();
+    let (mut ways, mut greetings) = (Vec::new(), Vec::new());
     for n in 0..connections {
-        ways.push(Way::open(&options, common, n, &work).await?);
+        // A connection and its clients are one task: what they say at about the same time leaves in one write.
+        let (together, run) = Together::new();
+        tokio::spawn(run);
+        let (way, greeted) = Way::open(&options, common, n, &work, &together).await?;
+        ways.push((way, together));
+        greetings.extend(greeted);
     }
+    // Of a node that says nothing, the requests will tell.
+    let _or_silent = timeout(CONNECT, join_all(greetings)).await;
     let (deadline, done) = (load.end.deadline(), Arc::new(AtomicU64::new(0)));
     let shared = Arc::new(Shared {
         left: AtomicU64::new(load.end.total.unwrap_or(u64::MAX)),
         deadline,
         next: AtomicU64::new(0),
         done: done.clone(),
+        report: Mutex::new(Report::new()?),
         work,
     });
     let started = Instant::now();
     let progress = Progress::show(load.end.total, deadline, done);
-    let tasks = ways.into_iter().enumerate().map(|(n, (way, connection))| {
-        let (clients, shared) = ((n..load.clients as usize).step_by(connections), shared.clone());
-        let clients = clients.map(move |_| client_loop(way.clone(), shared.clone()));
-        tokio::spawn(wire::together(connection, clients))
+    let clients = ways.iter().cycle().take(load.clients as usize).map(|(way, together)| {
+        let (ends, ended) = oneshot::channel();
+        together.execute(client_loop(way.clone(), shared.clone(), ends));
+        ended
     });
-    let mut report = Report::new()?;
-    for task in tasks.collect::<Vec<_>>() {
-        for client in task.await.map_err(|error| Failure::new(error.to_string()))? {
-            report.add(client?)?;
-        }
+    for ended in clients.collect::<Vec<_>>() {
+        ended.await.map_err(|_dropped| Failure::new("a client has panicked"))?;
     }
     let took = started.elapsed();
-    drop(progress);
+    // Nor is it measured how they are closed.
+    drop((progress, ways));
     let mut details = Map::new();
     details.insert("clients".to_owned(), load.clients.into());
     details.insert("connections".to_owned(), connections.into());
     details.insert("endpoints".to_owned(), json!(common.endpoints.len().min(connections)));
     details.extend(shared.work.details().into_iter().map(|(name, value)| (name.to_owned(), value)));
-    report.print(common.json, shared.work.name(), took, details)
+    shared.report().print(common.json, shared.work.name(), took, details)
 }
 
 fn endpoint(common: &Common, n: usize) -> Result<&Endpoint> {
@@ -244,19 +268,19 @@ pub(super) async fn connect(options: &Options, common: &Common, n: usize) -> Res
     Ok(options.clone().connect([endpoint]).await?)
 }
 
-async fn client_loop(mut way: Way, shared: Arc<Shared>) -> Result<Report> {
-    let mut report = Report::new()?;
+async fn client_loop(mut way: Way, shared: Arc<Shared>, ends: oneshot::Sender<()>) {
     let mut in_a_row = 0;
     while let Some(n) = shared.next() {
         let asked = Instant::now();
         match shared.work.once(&mut way, n).await {
             Ok(()) => {
-                report.took(asked.elapsed());
+                let took = asked.elapsed();
+                shared.report().took(took);
                 shared.done.fetch_add(1, Relaxed);
                 in_a_row = 0;
             }
             Err(error) => {
-                report.failed(error.to_string());
+                shared.report().failed(error.to_string());
                 in_a_row += 1;
                 if in_a_row == GIVE_UP {
                     break;
@@ -264,7 +288,7 @@ async fn client_loop(mut way: Way, shared: Arc<Shared>) -> Result<Report> {
             }
         }
     }
-    Ok(report)
+    let _gone = ends.send(());
 }
 
 /// Bytes that don't compress to nothing, the same in each run (xorshift).
@@ -291,6 +315,7 @@ mod tests {
             deadline,
             next: AtomicU64::new(0),
             done: Arc::default(),
+            report: Mutex::new(Report::new().unwrap()),
         };
         let three = shared(3, None);
         assert!(std::iter::from_fn(|| three.next()).eq(0..3));
