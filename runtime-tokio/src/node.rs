@@ -45,7 +45,7 @@ impl<S: StateMachine> Node<S> {
     /// # Errors
     /// As [`ProposeError`] says; [`ProposeError::Unknown`] if it may have been applied, or may yet be.
     pub async fn propose(&self, command: impl Into<S::Command>) -> Result<S::Reply, ProposeError> {
-        self.shared().propose(command.into().into()).await
+        self.shared().propose(&command.into().into()).await
     }
 
     /// Runs `read` on the state machine once that reflects everything acknowledged before this call, by any node:

@@ -132,10 +132,10 @@ impl<S: StateMachine> Shared<S> {
     }
 
     /// [`Node::propose`](crate::Node::propose).
-    pub(crate) async fn propose(&self, command: Bytes) -> Result<S::Reply, ProposeError> {
+    pub(crate) async fn propose(&self, command: &Bytes) -> Result<S::Reply, ProposeError> {
         let begun = Instant::now();
         let request = Request::propose(self.id(), self.group, command.len());
-        let result = self.propose_in(&request, &command).instrument(request.span.clone()).await;
+        let result = self.propose_in(&request, command).instrument(request.span.clone()).await;
         match &result {
             Ok(_) => {
                 self.meter.replied(begun.elapsed());

@@ -75,33 +75,39 @@ pub(crate) async fn ask(
         }
     }
     let too_big = || busy(format!("a request of {} bytes is longer than it takes", bytes - ENVELOPE));
-    let (mut send, mut answer) = match timeout_at(until, write(&link, group, request)).await {
-        Ok(Ok(streams)) => streams,
-        // The peer holds too much already, and has not waited for the rest.
-        Ok(Err(WriteError::Stopped(code))) if code == Code::Busy.number() => return Err(busy(FULL.into())),
-        Ok(Err(WriteError::Stopped(code))) if code == Code::Frame.number() => return Err(too_big()),
-        // Some of it was never taken by the stream: no whole request can arrive.
-        Ok(Err(err)) => return Err(not_delivered(err.to_string())),
-        Err(_) => return Err(not_delivered("the peer takes nothing in".into())),
-    };
-    // From here on, the peer may have it all.
-    let _already_closed = send.finish();
-    peer.forward_sent_bytes.add(bytes as u64);
-    match timeout_at(until, answer.read_to_end(longest + 1)).await {
-        Ok(Ok(answer)) => {
-            peer.forward_received_bytes.add(answer.len() as u64);
-            read_answer(to, answer.into())
+    // In a box, or each short request would have room for it.
+    let on_its_own = Box::pin(async {
+        let (mut send, mut answer) = match timeout_at(until, write(&link, group, request)).await {
+            Ok(Ok(streams)) => streams,
+            // The peer holds too much already, and has not waited for the rest.
+            Ok(Err(WriteError::Stopped(code))) if code == Code::Busy.number() => {
+                return Err(busy(FULL.into()));
+            }
+            Ok(Err(WriteError::Stopped(code))) if code == Code::Frame.number() => return Err(too_big()),
+            // Some of it was never taken by the stream: no whole request can arrive.
+            Ok(Err(err)) => return Err(not_delivered(err.to_string())),
+            Err(_) => return Err(not_delivered("the peer takes nothing in".into())),
+        };
+        // From here on, the peer may have it all.
+        let _already_closed = send.finish();
+        peer.forward_sent_bytes.add(bytes as u64);
+        match timeout_at(until, answer.read_to_end(longest + 1)).await {
+            Ok(Ok(answer)) => {
+                peer.forward_received_bytes.add(answer.len() as u64);
+                read_answer(to, answer.into())
+            }
+            Ok(Err(ReadToEndError::Read(ReadError::Reset(code)))) if code == Code::Busy.number() => {
+                Err(busy(FULL.into()))
+            }
+            Ok(Err(ReadToEndError::Read(ReadError::Reset(code)))) if code == Code::Frame.number() => {
+                Err(too_big())
+            }
+            Ok(Err(ReadToEndError::Read(err))) => Err(unknown(err.to_string())),
+            Ok(Err(ReadToEndError::TooLong)) => Err(too_long()),
+            Err(_) => Err(too_late()),
         }
-        Ok(Err(ReadToEndError::Read(ReadError::Reset(code)))) if code == Code::Busy.number() => {
-            Err(busy(FULL.into()))
-        }
-        Ok(Err(ReadToEndError::Read(ReadError::Reset(code)))) if code == Code::Frame.number() => {
-            Err(too_big())
-        }
-        Ok(Err(ReadToEndError::Read(err))) => Err(unknown(err.to_string())),
-        Ok(Err(ReadToEndError::TooLong)) => Err(too_long()),
-        Err(_) => Err(too_late()),
-    }
+    });
+    on_its_own.await
 }
 
 async fn write(link: &Link, group: GroupId, request: Bytes) -> Result<(SendStream, RecvStream), WriteError> {

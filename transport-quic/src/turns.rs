@@ -55,7 +55,8 @@ impl Turns {
             let own = share.acquire_owned().await?;
             Ok(Turn { turns: self, group, own: Some(own), _one: self.all.acquire().await? })
         });
-        match turn.await {
+        // In a box, or those that don't wait would have room for it, too.
+        match Box::pin(turn).await {
             Ok(turn) => turn.map_err(|closed: tokio::sync::AcquireError| closed.to_string()),
             Err(_elapsed) => Err(format!("no turn has come within {patience:?}")),
         }

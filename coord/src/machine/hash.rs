@@ -1,5 +1,17 @@
 //! A hash that is the same on every platform and in every release: replicas are compared by it.
 
+const PRIME: u64 = 0x0100_0000_01b3;
+
+/// Of [`PRIME`].
+const POWERS: [u64; 9] = {
+    let (mut powers, mut n) = ([1; 9], 0);
+    while n < powers.len() {
+        powers[n] = PRIME.wrapping_pow(n as u32);
+        n += 1;
+    }
+    powers
+};
+
 /// FNV-1a, of 64 bits. It finds replicas that differ by accident; it is no defence against one who makes them differ.
 #[derive(Debug)]
 pub(super) struct Hasher(u64);
@@ -11,17 +23,20 @@ impl Hasher {
 
     /// Bytes with their length, so that what lies side by side is told apart.
     pub(super) fn bytes(&mut self, bytes: &[u8]) {
-        self.raw(&(bytes.len() as u64).to_le_bytes());
+        self.number(bytes.len() as i64);
         self.raw(bytes);
     }
 
+    /// Its eight bytes, little-endian. Most of them are zeros at the end, each of which only multiplies: that is done at once.
     pub(super) fn number(&mut self, number: i64) {
-        self.raw(&number.to_le_bytes());
+        let zeros = number.leading_zeros() as usize / 8;
+        self.raw(&number.to_le_bytes()[..8 - zeros]);
+        self.0 = self.0.wrapping_mul(POWERS[zeros]);
     }
 
     fn raw(&mut self, bytes: &[u8]) {
         for byte in bytes {
-            self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+            self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(PRIME);
         }
     }
 
@@ -44,6 +59,16 @@ mod tests {
         let mut hasher = Hasher::new();
         hasher.raw(b"foobar");
         assert_eq!(hasher.finish(), 0x8594_4171_f739_67e8);
+    }
+
+    #[test]
+    fn a_number_is_its_eight_bytes() {
+        for number in (0..64).flat_map(|bit| [1 << bit, i64::MAX >> bit, -1 << bit]) {
+            let (mut short, mut long) = (Hasher::new(), Hasher::new());
+            short.number(number);
+            long.raw(&number.to_le_bytes());
+            assert_eq!(short.finish(), long.finish(), "{number}");
+        }
     }
 
     #[test]

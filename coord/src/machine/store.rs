@@ -142,10 +142,17 @@ impl Store {
 
     /// What exists at `revision`, in the order of keys.
     pub(super) fn at<'a>(&'a self, keys: &'a Keys, revision: i64) -> impl Iterator<Item = Found<'a>> {
-        let in_range = keys.bounds().map(|bounds| self.keys.range(bounds));
-        in_range.into_iter().flatten().filter_map(move |(key, versions)| {
-            let upto = versions.partition_point(|version| version.modified <= revision);
-            let version = versions.get(upto.checked_sub(1)?)?;
+        // Most reads are of one key, as it is now: that takes one search among the keys, and none in its history.
+        let (one, many) = match keys {
+            Keys::One(key) => (self.keys.get(key), None),
+            Keys::Between(..) | Keys::From(_) => (None, keys.bounds().map(|bounds| self.keys.range(bounds))),
+        };
+        one.into_iter().chain(many.into_iter().flatten()).filter_map(move |(key, versions)| {
+            let by_then = |version: &Version| version.modified <= revision;
+            let version = match versions.last()? {
+                newest if by_then(newest) => newest,
+                _ => versions.get(versions.partition_point(by_then).checked_sub(1)?)?,
+            };
             let stored = version.stored.as_ref()?;
             Some(Found { key, modified: version.modified, stored })
         })

@@ -172,7 +172,11 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.io().poll_write_vectored(cx, slices)
+        match slices {
+            // As short answers are. `send` goes straight to the socket, `writev` by way of the file system.
+            [one] => self.io().poll_write(cx, one),
+            _ => self.io().poll_write_vectored(cx, slices),
+        }
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -108,8 +108,8 @@ impl Keys {
         async move {
             let answer = async {
                 let (body, context, caller) = (self.read(body).await?, &self.context, &caller);
-                // In boxes, as they are large, and each of another size. Those for `Range` and `Put` are just small enough for glibc to keep such pieces
-                // at hand for each thread: 1,032 bytes.
+                // In boxes, as they are large, and each of another size. Those for `Range` and `Put` are just small enough for glibc to have such pieces
+                // at hand: 1,000 bytes.
                 let reply = match method {
                     Method::Range => reply(Box::pin(context.range_for(caller, decode(body)?)).await?),
                     Method::Put => reply(Box::pin(context.put_for(caller, decode(body)?)).await?),
@@ -206,8 +206,8 @@ mod tests {
         mvccpb::KeyValue,
     };
 
-    /// The longest piece that glibc keeps at hand for each thread, unless it is told otherwise.
-    const AT_HAND: usize = 1_032;
+    /// The longest piece that glibc calls small. Before it hands out a longer one, it merges all the smallest that are free.
+    const AT_HAND: usize = 1_000;
 
     #[tokio::test]
     async fn a_long_answer_is_written_by_another_thread() {
