@@ -4,7 +4,7 @@
 //!     cargo run --profile bench -p quorate-benches --bin tcp_floor -- 127.0.0.1:23000
 //!     quorate bench get --clients 64 --serializable --endpoints 127.0.0.1:23000
 
-use std::{io, net::SocketAddr};
+use std::{io, net::SocketAddr, pin::pin};
 
 use clap::Parser;
 use tokio::{
@@ -47,8 +47,12 @@ struct Args {
 async fn main() -> anyhow::Result<()> {
     let listener = TcpListener::bind(Args::parse().address).await?;
     println!("listening at {}", listener.local_addr()?);
+    let mut ends = pin!(tokio::signal::ctrl_c());
     loop {
-        let (client, _) = listener.accept().await?;
+        let (client, _) = tokio::select! {
+            accepted = listener.accept() => accepted?,
+            ended = &mut ends => return Ok(ended?),
+        };
         client.set_nodelay(true)?;
         tokio::spawn(async move {
             if let Err(error) = serve(client).await {

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use quorate_core::{GroupId, Membership, NodeId, RoleKind};
@@ -60,7 +60,12 @@ async fn start(place: &Place) -> Result<Node<Count>> {
     let file = |name: &str| place.dir.join(name);
     let identity = pki::Identity::load(&file("node.pem"), &file("node.key"), &file("ca.pem"))?;
     let transport = QuicTransport::bind(Options { peers, ..Options::new(listen, identity) })?;
-    Ok(Node::builder(id).store(store).transport(Arc::new(transport)).start(Count(0)).await?)
+    Ok(Node::builder(id)
+        .lease_reads(true)
+        .store(store)
+        .transport(Arc::new(transport))
+        .start(Count(0))
+        .await?)
 }
 
 /// Asks for it once. Says whether there was an answer.
@@ -107,6 +112,12 @@ async fn load(node: &Node<Count>, what: What, clients: u32, length: Duration) ->
     }
     let failed = tasks.join_all().await.into_iter().sum();
     let (seconds, after) = (begun.elapsed().as_secs_f64(), node.status().await?.counts);
+    if matches!(what, What::LeaseRead) {
+        ensure!(
+            node.status().await?.raft.lease_until.is_some(),
+            "there is no lease: the reads were by ReadIndex"
+        );
+    }
     let all = all.lock().unwrap_or_else(PoisonError::into_inner);
     let ms = |micros: u64| micros as f64 / 1000.0;
     Ok(Load {
