@@ -37,6 +37,7 @@ mod command;
 mod cow;
 mod error;
 mod hash;
+mod history;
 mod lease;
 mod members;
 mod range;

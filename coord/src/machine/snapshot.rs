@@ -117,7 +117,7 @@ impl Frozen for Machine {
         for (key, versions) in self.store.iter() {
             out.string(key)?;
             out.count(versions.len())?;
-            for version in versions {
+            for version in versions.iter() {
                 version.hash(key, &mut hasher);
                 hasher.number(version.order.into());
                 out.number(version.modified.to_le_bytes())?;

@@ -6,6 +6,7 @@ use super::{
     cow::CowMap,
     error::KvError,
     hash::Hasher,
+    history::History,
     range::Keys,
     recent::{Made, Recent},
 };
@@ -20,7 +21,7 @@ const VERSION_BYTES: u64 = 64;
 /// several versions, of which the last one counts.
 #[derive(Clone, Debug)]
 pub(super) struct Store {
-    keys: CowMap<Vec<Version>>,
+    keys: CowMap<History<Version>>,
     revision: i64,
     compacted: i64,
     bytes: u64,
@@ -79,7 +80,12 @@ impl Store {
             self.sum = self.sum.wrapping_add(version.mark(&key));
         }
         let at = key.clone();
-        self.keys.update(&at, versions, |_, there, versions| *there = versions, |versions| (key, versions));
+        self.keys.update(
+            &at,
+            versions.into(),
+            |_, there, versions| *there = versions,
+            |versions| (key, versions),
+        );
     }
 
     /// Does somebody hold a copy of all this?
@@ -87,7 +93,7 @@ impl Store {
         self.keys.is_cloned()
     }
 
-    /// Does somebody hold a copy, such that a change of this key has to copy it and its neighbours, with all of their versions?
+    /// Does somebody hold a copy, such that a change of this key has to copy it and its neighbours, with their newest versions?
     pub(super) fn is_shared(&self, key: &[u8]) -> bool {
         self.keys.is_shared(key)
     }
@@ -98,7 +104,7 @@ impl Store {
     }
 
     /// All keys with their versions, in order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = &(Bytes, Vec<Version>)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &(Bytes, History<Version>)> {
         self.keys.iter()
     }
 
@@ -205,9 +211,9 @@ impl Store {
             make,
             |key, versions, make| {
                 let version = make(newest(key, versions));
-                add(versions, version);
+                versions.push(version);
             },
-            |make| (Bytes::copy_from_slice(key), vec![make(None)]),
+            |make| (Bytes::copy_from_slice(key), vec![make(None)].into()),
         );
         self.recent.push(Made { revision, order, key, kept: None });
     }
@@ -232,7 +238,7 @@ impl Store {
         let mut places = Vec::new();
         for (key, versions) in in_range {
             let first = versions.partition_point(|version| version.modified < revision);
-            let changes = versions.iter().enumerate().skip(first);
+            let changes = (first..).map_while(|at| Some((at, versions.get(at)?)));
             places.extend(changes.map(|(at, version)| (version.place(), key, versions, at)));
         }
         places.sort_unstable_by_key(|(place, ..)| *place);
@@ -255,7 +261,7 @@ impl Store {
         let keys = &self.keys;
         self.recent.keep(revision, |made| changed(keys, made));
         let (mut freed, mut marks) = (0, 0_u64);
-        let forget = |versions: &[Version]| {
+        let forget = |versions: &History<Version>| {
             let before = versions.partition_point(|version| version.modified < revision);
             let changed = versions.get(before).is_some_and(|version| version.modified == revision);
             // The last one before it is what the key is at `revision`, if that didn't change it: it stays, unless it's that the
@@ -264,14 +270,14 @@ impl Store {
             let lives = versions.get(last).is_some_and(|version| version.stored.is_some());
             if lives && !changed { last } else { before }
         };
-        let wanted = |versions: &Vec<Version>| forget(versions) > 0;
+        let wanted = |versions: &History<Version>| forget(versions) > 0;
         self.keys.retain(wanted, |key, versions| {
             let gone = forget(versions);
-            for version in versions.drain(..gone) {
-                freed += cost(key, &version);
+            for version in versions.iter().take(gone) {
+                freed += cost(key, version);
                 marks = marks.wrapping_add(version.mark(key));
             }
-            versions.shrink_to_fit();
+            versions.forget(gone);
             !versions.is_empty()
         });
         self.bytes = self.bytes.saturating_sub(freed);
@@ -291,29 +297,22 @@ impl Store {
 }
 
 /// What a key with these versions is now.
-fn newest<'a>(key: &'a Bytes, versions: &'a [Version]) -> Option<Found<'a>> {
+fn newest<'a>(key: &'a Bytes, versions: &'a History<Version>) -> Option<Found<'a>> {
     let version = versions.last()?;
     Some(Found { key, modified: version.modified, stored: version.stored.as_ref()? })
 }
 
-/// Adds the newest version. Most keys have few: room for three more with the second, as a vector has it, would be most of what
-/// is in memory.
-fn add(versions: &mut Vec<Version>, version: Version) {
-    if versions.len() == versions.capacity() {
-        versions.reserve_exact(versions.len() / 2 + 1);
-    }
-    versions.push(version);
-}
-
 /// What this change was, as its key's versions say.
-fn changed(keys: &CowMap<Vec<Version>>, made: &Made) -> Option<Event> {
+fn changed(keys: &CowMap<History<Version>>, made: &Made) -> Option<Event> {
     let (key, versions) = keys.get(&made.key)?;
-    let at = versions.binary_search_by_key(&(made.revision, made.order), Version::place).ok()?;
+    let place = (made.revision, made.order);
+    let at = versions.partition_point(|version| version.place() < place);
+    versions.get(at).filter(|version| version.place() == place)?;
     event(key, versions, at)
 }
 
 /// What the version at `at` changed.
-fn event(key: &Bytes, versions: &[Version], at: usize) -> Option<Event> {
+fn event(key: &Bytes, versions: &History<Version>, at: usize) -> Option<Event> {
     let version = versions.get(at)?;
     let whole = |version: &Version| {
         let stored = version.stored.as_ref()?;
@@ -323,7 +322,7 @@ fn event(key: &Bytes, versions: &[Version], at: usize) -> Option<Event> {
     let r#type = if kv.is_some() { EventType::Put } else { EventType::Delete };
     let deletion = || KeyValue { key: key.clone(), mod_revision: version.modified, ..KeyValue::default() };
     // As it was before the transaction, whatever that did to it first.
-    let before = versions.get(..at)?.iter().rfind(|before| before.modified < version.modified);
+    let before = (0..at).filter_map(|at| versions.get(at)).rfind(|before| before.modified < version.modified);
     Some(Event {
         r#type: r#type.into(),
         kv: Some(kv.unwrap_or_else(deletion)),
