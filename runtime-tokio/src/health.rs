@@ -50,11 +50,6 @@ impl DiskHealth {
         before.map(|since| now.since(since))
     }
 
-    /// Something waits to become durable.
-    pub(crate) const fn is_busy(&self) -> bool {
-        self.since.is_some()
-    }
-
     /// When it has waited for too long.
     fn due(&self) -> Option<Instant> {
         self.since.filter(|_| self.remedy == Remedy::None).map(|since| since.plus(self.timeout))

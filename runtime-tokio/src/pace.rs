@@ -96,16 +96,18 @@ impl Pace {
 impl<S: StateMachine> Driver<S> {
     /// What is of no use yet.
     ///
-    /// While a leader's store is at work it could do nothing with another proposal, and neither could its followers' stores, which
+    /// While a leader's store appends it could do nothing with another proposal, and neither could its followers' stores, which
     /// got the same a moment later: together they cost one commit and one message to each, however many they are. None of them can be
     /// committed before those that went ahead, so they wait for these, too, unless that takes long. And the next question for a read
     /// index serves all the reads that have come since the last one left.
     pub(crate) fn gathering(&self) -> Gathering {
         let goes_on = self.stopping.is_none();
         let leads = goes_on && self.raft.role() == RoleKind::Leader;
+        // Not whether the store is at work at all: while the log is cut it always is, for as long as all pieces take.
+        let appending = self.raft.durable() < self.raft.last().index;
         let committing = !self.proposals.is_empty() && self.pace.waits_for_commit();
         Gathering {
-            proposals: match (leads, self.disk.is_busy()) {
+            proposals: match (leads, appending) {
                 (true, true) => Until::Called,
                 (true, false) if committing => Until::Enough,
                 _ => Until::Now,

@@ -306,8 +306,10 @@ impl<S: StateMachine> Driver<S> {
             return;
         }
         let needed = self.needed();
-        let Keeper { policy, log, .. } = &self.snapshots;
-        let base = policy.next_piece(log, policy.base(log, needed)).unwrap_or(log.base());
+        let Keeper { policy, log, .. } = &mut self.snapshots;
+        let piece = policy.next_piece(log, policy.base(log, needed));
+        log.cutting(piece.is_some());
+        let base = piece.unwrap_or(log.base());
         let (snapshot, keep) = (log.snapshot(), log.snapshot().0.saturating_sub(base.0));
         if let Err(rejected) = self.raft.step(self.now, Input::Compact { snapshot, keep }) {
             // A later one was installed.

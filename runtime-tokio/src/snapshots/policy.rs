@@ -38,7 +38,8 @@ pub struct SnapshotPolicy {
     /// one at once; unless that is more than so many bytes. Default 1 GiB.
     #[cfg_attr(feature = "serde", serde(with = "text::bytes"))]
     pub hold_bytes: u64,
-    /// The log is cut by this many bytes at a time, for commits wait while it is, at least 1. Default 4 MiB.
+    /// The log is cut by this many bytes at a time, for commits wait while it is; or by twice as many as it has grown since the last piece, if
+    /// that is more. At least 1, default 1 MiB.
     #[cfg_attr(feature = "serde", serde(with = "text::bytes"))]
     pub piece_bytes: u64,
 }
@@ -54,7 +55,7 @@ impl Default for SnapshotPolicy {
             keep_entries: 10_000,
             keep_bytes: 16 << 20,
             hold_bytes: 1 << 30,
-            piece_bytes: 4 << 20,
+            piece_bytes: 1 << 20,
         }
     }
 }
@@ -121,8 +122,12 @@ impl SnapshotPolicy {
         if to <= log.base {
             return None;
         }
-        let most = log.base.0.saturating_add(log.piece_entries()).min(to.0);
-        let by_bytes = log.last_within(log.base, self.piece_bytes);
+        // Pieces and commands take turns at the store: if the commands were more each time, the log would grow for ever.
+        let since = log.piece_began.unwrap_or(log.applied);
+        let entries = log.applied.0.saturating_sub(since.0).saturating_mul(2).max(log.piece_entries());
+        let bytes = log.between(since, log.applied).saturating_mul(2).max(self.piece_bytes);
+        let most = log.base.0.saturating_add(entries).min(to.0);
+        let by_bytes = log.last_within(log.base, bytes);
         // At least one entry, however big.
         Some(Index(most.min(by_bytes.0).max(log.base.0 + 1)))
     }
@@ -140,6 +145,8 @@ pub(crate) struct LogSize {
     snapshot_bytes: u64,
     applied: Index,
     not_before: Option<Duration>,
+    /// While the log is cut: what was applied when the latest piece began.
+    piece_began: Option<Index>,
     /// Bytes of all entries up to an index, counted from where the first mark is.
     marks: VecDeque<Mark>,
     /// No two marks are closer than this, but for the last.
@@ -164,7 +171,16 @@ impl LogSize {
     /// A node starts: its log begins after `base`, its newest snapshot has so many bytes, and its state machine is at `applied`.
     pub(crate) fn new(base: Index, snapshot: Index, snapshot_bytes: u64, applied: Index) -> Self {
         let marks = VecDeque::from([Mark { index: applied, bytes: 0 }]);
-        Self { base, snapshot, snapshot_bytes, applied, not_before: None, marks, grain: GRAIN }
+        Self {
+            base,
+            snapshot,
+            snapshot_bytes,
+            applied,
+            not_before: None,
+            piece_began: None,
+            marks,
+            grain: GRAIN,
+        }
     }
 
     /// Entries up to `last`, of so many bytes, were handed to apply, after those before.
@@ -203,6 +219,11 @@ impl LogSize {
             self.snapshot = at;
             self.snapshot_bytes = bytes;
         }
+    }
+
+    /// Another piece begins to be cut, or none is left.
+    pub(crate) fn cutting(&mut self, goes_on: bool) {
+        self.piece_began = goes_on.then_some(self.applied);
     }
 
     /// The log begins after `base` now.
@@ -466,6 +487,18 @@ mod tests {
         let log = LogSize::new(Index(10), Index(100_000), 0, Index(100_000));
         assert_eq!(policy().next_piece(&log, Index(100_000)), Some(Index(10 + BLIND_PIECE)));
         assert_eq!(policy().next_piece(&log, Index(10)), None);
+    }
+
+    #[test]
+    fn a_piece_is_twice_what_came_during_the_last_one() {
+        let to = Index(100_000);
+        let mut log = LogSize::new(Index(0), to, 0, to);
+        log.cutting(true);
+        grow(&mut log, 5_000, 1);
+        assert_eq!(policy().next_piece(&log, to), Some(Index(10_000)));
+        log.cutting(false);
+        grow(&mut log, 5_000, 1);
+        assert_eq!(policy().next_piece(&log, to), Some(Index(BLIND_PIECE)), "the first one is small again");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 mod astray;
 mod brief;
 mod cluster;
+mod compaction;
 mod control;
 mod failure;
 mod feed;

@@ -1,0 +1,49 @@
+//! While the log is cut, piece by piece, commands go on; and the cutting keeps up with them.
+
+use std::time::Duration;
+
+use quorate_core::{Index, NodeId};
+use quorate_runtime_tokio::{MemoryStore, Node, SnapshotPolicy};
+
+use crate::support::{Words, alone, within};
+
+/// The log has so many entries, each of which is a piece.
+const PIECES: u64 = 2_000;
+
+/// A node that has begun to cut its log, and up to where it is going to.
+async fn cutting(store: &MemoryStore) -> (Node<Words>, Index) {
+    let policy = SnapshotPolicy { keep_entries: 0, piece_bytes: 1, ..SnapshotPolicy::manual() };
+    let builder = Node::builder(NodeId(1)).snapshots(policy).store(store.clone());
+    let node = builder.start(Words::default()).await.unwrap();
+    for _ in 0..PIECES {
+        node.propose("old").await.unwrap();
+    }
+    store.set_commit_time(Duration::from_millis(2));
+    let up_to = node.snapshot().await.unwrap().index;
+    (node, up_to)
+}
+
+async fn base(node: &Node<Words>) -> Index {
+    node.status().await.unwrap().raft.base.index
+}
+
+/// The store is never idle meanwhile: commands that gathered until it was waited for the last piece.
+#[tokio::test]
+async fn a_command_waits_for_a_piece_and_not_for_all_of_them() {
+    let (node, up_to) = cutting(&alone()).await;
+    for _ in 0..10 {
+        within(node.propose("new")).await.unwrap();
+    }
+    let base = base(&node).await;
+    assert!(Index(0) < base && base < up_to, "cut up to {base} of {up_to}");
+}
+
+#[tokio::test]
+async fn the_log_is_cut_faster_than_it_grows() {
+    let (node, up_to) = cutting(&alone()).await;
+    // Each is longer than all that is to go.
+    for _ in 0..20 {
+        within(node.propose(vec![7; 128 << 10])).await.unwrap();
+    }
+    assert_eq!(base(&node).await, up_to);
+}
