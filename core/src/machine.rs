@@ -56,9 +56,19 @@ pub trait StateMachine: Send + 'static {
         Ok(())
     }
 
+    /// Is there nothing to [tidy](StateMachine::tidy) up? Asked after each flush, so it must be at hand. `true` by default.
+    fn is_tidy(&self) -> bool {
+        true
+    }
+
+    /// Does a part, of about a ms, of what a command has left for later so that others needn't wait for it: freeing much memory, say. A driver
+    /// calls it between commands, and when none come, until the machine [is tidy](StateMachine::is_tidy). Replicas do so at different points of the
+    /// log, or never: it must change nothing that replies, snapshots or hashes show. Does nothing by default.
+    fn tidy(&mut self) {}
+
     /// A hash of the whole state, by which replicas find out that they differ: equal states have equal ones, and others
     /// almost surely not. It is called on the apply thread now and then, so it should be kept up to date rather than computed.
-    /// `None`, the default: there is none.
+    /// `None`, the default: there is none, or none just now.
     fn state_hash(&self) -> Option<u64> {
         None
     }
@@ -154,7 +164,7 @@ mod tests {
         assert!(!sum.is_brief(&command));
         sum.apply_unheard(&command);
         assert_eq!((sum.0, sum.applied(), sum.state_hash()), (7, LogId::ZERO, None));
-        assert!(sum.flush().is_ok() && sum.freeze().is_none());
+        assert!(sum.flush().is_ok() && sum.is_tidy() && sum.freeze().is_none());
         assert!(sum.restore(&mut &b"state"[..]).is_err());
     }
 

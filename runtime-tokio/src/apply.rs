@@ -62,6 +62,8 @@ pub(crate) enum Job<S: StateMachine> {
     },
     /// Look at the state: what was handed over before is applied by then.
     Read(Box<dyn Reading<S>>),
+    /// Tidy up a little. It goes by way of the driver, and so behind all that has come meanwhile.
+    Tidy,
 }
 
 /// From where the state machine begins, and who waits to hear it.
@@ -173,6 +175,8 @@ pub(crate) struct Applier<S: StateMachine> {
     quit: Arc<AtomicBool>,
     /// Jobs that the driver has not heard of yet.
     unreported: u32,
+    /// A [`Job::Tidy`] was asked for, and has not come yet.
+    tidying: bool,
     _alive: Alive,
 }
 
@@ -181,7 +185,7 @@ const REPORT_EVERY: u32 = 64;
 
 impl<S: StateMachine> Worker<Job<S>> for Applier<S> {
     fn work(&mut self, jobs: &mut VecDeque<Job<S>>) -> ControlFlow<()> {
-        // What the state machine does is guarded where it is called. This is for whatever else is not ours: a store's snapshots, and
+        // What somebody waits for is guarded where it is called. This is for whatever else is not ours: tidying, a store's snapshots, and
         // what reads hold and return, as it is dropped.
         let done = catch_unwind(AssertUnwindSafe(|| self.work_off(jobs)));
         done.unwrap_or_else(|panic| {
@@ -195,7 +199,7 @@ impl<S: StateMachine> Worker<Job<S>> for Applier<S> {
         match job {
             Job::Apply { entries, .. } => self.are_brief(entries),
             Job::Read(read) => read.is_brief(),
-            Job::Begin(_) | Job::Restore { .. } => false,
+            Job::Begin(_) | Job::Restore { .. } | Job::Tidy => false,
         }
     }
 }
@@ -222,7 +226,7 @@ impl<S: StateMachine> Applier<S> {
         quit: Arc<AtomicBool>,
         alive: Alive,
     ) -> Self {
-        Self { machine, at, shared, quit, unreported: 0, _alive: alive }
+        Self { machine, at, shared, quit, unreported: 0, tidying: false, _alive: alive }
     }
 
     fn work_off(&mut self, jobs: &mut VecDeque<Job<S>>) -> ControlFlow<()> {
@@ -233,10 +237,22 @@ impl<S: StateMachine> Applier<S> {
                 Job::Read(read) => read.run(&self.machine, &self.at),
                 Job::Apply { entries, waiting, handed } => self.apply(&entries, waiting, handed)?,
                 Job::Restore { snapshot, opened, store } => self.restore(*snapshot, opened, &*store)?,
+                Job::Tidy => {
+                    self.tidying = false;
+                    // A command or a snapshot may have seen to it meanwhile.
+                    if !self.machine.is_tidy() {
+                        self.machine.tidy();
+                    }
+                }
             }
         }
         // One report for all that was waiting: it makes room, and nobody is in a hurry for it.
-        self.report()
+        self.report()?;
+        if !self.tidying && !self.machine.is_tidy() {
+            self.tidying = true;
+            self.shared.inbox.untidy();
+        }
+        ControlFlow::Continue(())
     }
 
     fn begin(&mut self, Begin { recovered, snapshot, answer }: Begin) -> ControlFlow<()> {

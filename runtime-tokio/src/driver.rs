@@ -282,6 +282,9 @@ impl<S: StateMachine> Driver<S> {
         self.snapshots.asked(work.snapshots.drain(..));
         self.act();
         self.keep_snapshots();
+        if std::mem::take(&mut work.untidy) {
+            self.hand_to_apply(Job::Tidy, false);
+        }
         for question in work.questions.drain(..) {
             let (raft, answering, apply) = (self.raft.status(), self.answering(), self.lanes.jobs.len());
             let _gone = question.send(Look { raft, answering, apply });

@@ -99,6 +99,8 @@ pub(crate) struct Work<S: StateMachine> {
     pub(crate) inputs: Vec<Input>,
     /// How far the state machine has come.
     pub(crate) applied: Option<Index>,
+    /// It wants a turn to tidy up.
+    pub(crate) untidy: bool,
     pub(crate) messages: Vec<(NodeId, Message)>,
     pub(crate) proposals: Vec<Proposed<S::Reply>>,
     pub(crate) reads: Vec<Box<dyn Reading<S>>>,
@@ -320,6 +322,13 @@ impl<S: StateMachine> Inbox<S> {
         }
     }
 
+    /// The state machine has something to tidy up.
+    pub(crate) fn untidy(&self) {
+        let mut state = self.lock();
+        state.work.untidy = true;
+        wake(state);
+    }
+
     /// Takes no requests from now on, and asks the driver to stop. The first reason counts.
     pub(crate) fn stop(&self, why: StopReason) {
         let mut state = self.lock();
@@ -449,6 +458,7 @@ impl<S: StateMachine> Work<S> {
         Self {
             inputs: Vec::new(),
             applied: None,
+            untidy: false,
             messages: Vec::new(),
             proposals: Vec::new(),
             reads: Vec::new(),
@@ -485,6 +495,7 @@ impl<S: StateMachine> Work<S> {
     fn changes_nothing_but_for(&self, gathering: Gathering) -> bool {
         self.inputs.is_empty()
             && self.applied.is_none()
+            && !self.untidy
             && self.messages.is_empty()
             && (self.proposals.is_empty() || self.gathers(gathering))
             && (gathering.reads || self.reads.is_empty())

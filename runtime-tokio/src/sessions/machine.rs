@@ -144,6 +144,14 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         Ok(self.check_memory()?)
     }
 
+    fn is_tidy(&self) -> bool {
+        self.machine.is_tidy()
+    }
+
+    fn tidy(&mut self) {
+        self.machine.tidy();
+    }
+
     fn state_hash(&self) -> Option<u64> {
         self.machine.state_hash().map(|machine| mix(&[machine, self.table.hash()]))
     }

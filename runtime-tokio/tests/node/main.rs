@@ -20,3 +20,4 @@ mod sleep;
 mod snapshot;
 mod snapshots;
 mod support;
+mod tidy;

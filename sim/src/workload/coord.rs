@@ -63,6 +63,14 @@ impl StateMachine for Coord {
     fn membership(&mut self, id: LogId, membership: &Membership) {
         self.store.membership(id, membership);
     }
+
+    fn is_tidy(&self) -> bool {
+        self.store.is_tidy()
+    }
+
+    fn tidy(&mut self) {
+        self.store.tidy();
+    }
 }
 
 impl Replicated for Coord {

@@ -164,40 +164,52 @@ pub fn machines<M: Replicated>(new: impl Fn() -> M + Send + Sync + 'static) -> M
 
 /// A machine, its type forgotten.
 pub fn replica<M: Replicated>(machine: M) -> Box<dyn Replica> {
-    Box::new(Erased(machine))
+    Box::new(Erased { machine, applied: 0 })
 }
 
 /// Not a blanket implementation of [`Replica`]: calls on a machine would be ambiguous then.
-struct Erased<M>(M);
+struct Erased<M> {
+    machine: M,
+    /// Commands that this very one has applied.
+    applied: u64,
+}
+
+/// A machine is [tidied](StateMachine::tidy) after so many commands: on replicas that began with a snapshot, after others than on the rest.
+const TIDY_EVERY: u64 = 3;
 
 impl<M: Replicated> Replica for Erased<M> {
     fn apply(&mut self, entry: &Entry) -> Bytes {
-        self.0.apply(entry).into()
+        let reply = self.machine.apply(entry).into();
+        self.applied += 1;
+        if self.applied.is_multiple_of(TIDY_EVERY) && !self.machine.is_tidy() {
+            self.machine.tidy();
+        }
+        reply
     }
 
     fn membership(&mut self, id: LogId, membership: &Membership) {
-        self.0.membership(id, membership);
+        self.machine.membership(id, membership);
     }
 
     fn snapshot(&self) -> State {
-        self.0.snapshot()
+        self.machine.snapshot()
     }
 
     fn restore(&mut self, state: &State) -> Result<(), String> {
-        self.0 = M::restored(state)?;
+        self.machine = M::restored(state)?;
         Ok(())
     }
 
     fn digest(&self) -> u64 {
-        self.0.digest()
+        self.machine.digest()
     }
 
     fn read(&self, query: &[u8]) -> Bytes {
-        self.0.read(query)
+        self.machine.read(query)
     }
 
     fn machine(&self) -> &dyn Any {
-        &self.0
+        &self.machine
     }
 }
 
@@ -224,6 +236,15 @@ mod tests {
             self.0 += entry.payload.len() as u64;
             Bytes::copy_from_slice(&self.0.to_le_bytes())
         }
+
+        fn is_tidy(&self) -> bool {
+            self.0 < 100
+        }
+
+        /// As it must not.
+        fn tidy(&mut self) {
+            self.0 = 0;
+        }
     }
 
     impl Replicated for Sum {
@@ -247,6 +268,18 @@ mod tests {
         assert_eq!(one.digest(), other.digest());
         assert_eq!(one.apply(&entry(2, b"d")), other.apply(&entry(2, b"d")));
         assert!(one.read(b"anything").is_empty());
+    }
+
+    #[test]
+    fn replicas_come_to_differ_if_tidying_changes_the_state() {
+        let (mut one, mut other) = (replica(Sum(100)), replica(Sum(0)));
+        one.apply(&entry(1, b"a"));
+        other.restore(&one.snapshot()).unwrap();
+        for index in 2..=TIDY_EVERY {
+            one.apply(&entry(index, b"a"));
+            other.apply(&entry(index, b"a"));
+        }
+        assert_ne!(one.digest(), other.digest());
     }
 
     #[test]

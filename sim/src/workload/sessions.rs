@@ -78,6 +78,14 @@ impl<M: Replicated> StateMachine for Sessions<M> {
     fn membership(&mut self, id: LogId, membership: &Membership) {
         self.machine.membership(id, membership);
     }
+
+    fn is_tidy(&self) -> bool {
+        self.machine.is_tidy()
+    }
+
+    fn tidy(&mut self) {
+        self.machine.tidy();
+    }
 }
 
 /// A snapshot has the table in front of the machine's. Without it, a restored replica would apply a retry again.
