@@ -1,6 +1,6 @@
 //! An ordered map whose copy is cheap.
 
-use std::{collections::BTreeMap, mem, ops::Bound, sync::Arc};
+use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 
@@ -156,22 +156,39 @@ impl<V: Clone, const N: usize> CowMap<V, N> {
         wanted: impl Fn(&V) -> bool,
         mut change: impl FnMut(&Bytes, &mut V) -> bool,
     ) {
-        let mut last: Option<(Bytes, Piece<V>)> = None;
-        for (begin, mut shared) in mem::take(&mut self.pieces) {
-            if shared.iter().any(|(_, value)| wanted(value)) {
-                Arc::make_mut(&mut shared).retain_mut(|(key, value)| change(key, value));
-            }
-            match &mut last {
-                Some(_) if shared.is_empty() => {}
-                // Small ones that lie side by side become one.
-                Some((_, before)) if before.len() + shared.len() <= N / 2 => {
-                    Arc::make_mut(before).extend(shared.iter().cloned());
-                }
-                Some(_) => self.pieces.extend(last.replace((begin, shared))),
-                None => last = Some((begin, shared)),
-            }
+        let mut next = Some(Bytes::new());
+        while let Some(key) = next {
+            next = self.retain_around(&key, &wanted, &mut change);
         }
-        self.pieces.extend(last);
+    }
+
+    /// The same for one piece: that which `key` belongs to. Returns the key to go on with, whatever is changed until then; `None` at the end.
+    pub(super) fn retain_around(
+        &mut self,
+        key: &[u8],
+        wanted: impl Fn(&V) -> bool,
+        mut change: impl FnMut(&Bytes, &mut V) -> bool,
+    ) -> Option<Bytes> {
+        let mut backwards = self.pieces.range_mut::<[u8], _>(upto(key)).rev();
+        let (begin, shared) = backwards.next()?;
+        if shared.iter().any(|(_, value)| wanted(value)) {
+            Arc::make_mut(shared).retain_mut(|(key, value)| change(key, value));
+        }
+        let goes = match backwards.next() {
+            Some(_) if shared.is_empty() => true,
+            // Small ones that lie side by side become one.
+            Some((_, before)) if before.len() + shared.len() <= N / 2 => {
+                Arc::make_mut(before).extend(shared.iter().cloned());
+                true
+            }
+            Some(_) | None => false,
+        };
+        if goes {
+            let begin = begin.clone();
+            self.pieces.remove(&begin);
+        }
+        let mut later = self.pieces.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded));
+        later.next().map(|(begin, _)| begin.clone())
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{mem, sync::Arc};
 
 /// So many versions are a block: a size that the newest come to by themselves, growing by half from one.
-const BLOCK: usize = 11;
+pub(super) const BLOCK: usize = 11;
 
 /// A list that grows at its end, oldest first. A clone copies the newest, a block of them at most, and shares all others.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -58,9 +58,18 @@ impl<T: Clone> History<T> {
         self.newest.push(item);
     }
 
-    /// Drops the oldest `count`, and gives their room back.
+    /// Drops the oldest `count`, and gives their room back. All that stay are moved, unless it is whole blocks that go.
     pub(super) fn forget(&mut self, count: usize) {
         if count == 0 {
+            return;
+        }
+        if let Some(blocks) = &mut self.blocks
+            && count.is_multiple_of(BLOCK)
+            && count / BLOCK < blocks.len()
+        {
+            let blocks = Arc::make_mut(blocks);
+            blocks.drain(..count / BLOCK);
+            blocks.shrink_to_fit();
             return;
         }
         let blocks = self.blocks.take().map(Arc::unwrap_or_clone).unwrap_or_default();

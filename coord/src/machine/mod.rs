@@ -157,7 +157,7 @@ impl Machine {
         self.store.compacted()
     }
 
-    /// About how many bytes of memory keys and history take.
+    /// About how many bytes of memory keys and history take. After a compaction it goes down as the machine is [tidied](StateMachine::tidy).
     #[must_use]
     pub const fn bytes(&self) -> u64 {
         self.store.bytes()
@@ -403,8 +403,11 @@ impl Machine {
                 }
                 Ok(Response::Txn(TxnResponse { header: Some(header(revision)), ..response }))
             }
-            Command::Compact(CompactionRequest { revision, physical: _ }) => {
+            Command::Compact(CompactionRequest { revision, physical }) => {
                 self.store.compact(revision)?;
+                if physical {
+                    self.store.sweep_all();
+                }
                 Ok(Response::Compact(CompactionResponse { header: Some(header(self.revision())) }))
             }
             Command::Recovered(recovery) => {
@@ -439,7 +442,11 @@ impl Machine {
                 let ttls = renewal.ids.into_iter().map(|id| self.leases.renew(id)).collect();
                 Ok(Response::LeaseRenew(LeaseRenewed { ttls }))
             }
-            Command::Alarm(alarm) => self.alarms.change(&alarm, self.revision()).map(Response::Alarm),
+            Command::Alarm(alarm) => {
+                // Who compacts and then ends NOSPACE must not have it back for what is about to go.
+                self.store.sweep_all();
+                self.alarms.change(&alarm, self.revision()).map(Response::Alarm)
+            }
             Command::Members(change) => self.members.change(&change).map(Response::Members),
             Command::Auth(change) => self.auth.change(&change).map(Response::Auth),
         }
@@ -507,10 +514,19 @@ impl StateMachine for Machine {
         self.check_release()
     }
 
-    /// All but what values are, which leases there are, and who may do what: it is asked for while clients wait.
+    fn is_tidy(&self) -> bool {
+        self.store.is_swept()
+    }
+
+    /// Frees some of what a compaction has forgotten.
+    fn tidy(&mut self) {
+        self.store.sweep();
+    }
+
+    /// All but what values are, which leases there are, and who may do what: it is asked for while clients wait. None until it is tidy.
     fn state_hash(&self) -> Option<u64> {
         let mut hasher = self.begin_digest();
-        hasher.bytes(&self.store.sum().to_le_bytes());
+        hasher.bytes(&self.store.sum()?.to_le_bytes());
         hasher.bytes(&self.now().to_le_bytes());
         hasher.bytes(&self.members.to_state().encode_to_vec());
         hasher.bytes(&self.alarms.to_state().encode_to_vec());

@@ -114,10 +114,10 @@ impl Frozen for Machine {
         out.count(recoveries.len())?;
         recoveries.iter().try_for_each(|recovery| out.string(recovery))?;
         let mut hasher = self.begin_digest();
-        for (key, versions) in self.store.iter() {
+        for (key, count, versions) in self.store.iter() {
             out.string(key)?;
-            out.count(versions.len())?;
-            for version in versions.iter() {
+            out.count(count)?;
+            for version in versions {
                 version.hash(key, &mut hasher);
                 hasher.number(version.order.into());
                 out.number(version.modified.to_le_bytes())?;

@@ -2,7 +2,7 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use quorate_core::Membership;
+use quorate_core::{Membership, StateMachine as _};
 use tokio::{sync::watch, time::sleep};
 
 use super::{Duty, RETRY};
@@ -39,15 +39,22 @@ pub(super) async fn observe(duty: Duty, views: watch::Sender<Option<Arc<View>>>)
         progress.mark_unchanged();
         let Ok(status) = duty.node.status().await else { return };
         let raft = status.raft.membership;
-        let view = duty.node.read_stale(move |machine| View {
-            current,
-            members: machine.members().clone(),
-            alarms: machine.alarms().to_vec(),
-            bytes: machine.bytes(),
-            revision: machine.revision(),
-            raft,
+        let view = duty.node.read_stale(move |machine| {
+            let view = View {
+                current,
+                members: machine.members().clone(),
+                alarms: machine.alarms().to_vec(),
+                bytes: machine.bytes(),
+                revision: machine.revision(),
+                raft,
+            };
+            (view, machine.is_tidy())
         });
-        if let Ok(view) = view.await {
+        if let Ok((view, is_tidy)) = view.await {
+            if !is_tidy {
+                // Its bytes go down, though nothing may be applied.
+                progress.mark_changed();
+            }
             views.send_if_modified(|seen| {
                 let is_new = seen.as_deref() != Some(&view);
                 if is_new {

@@ -3,6 +3,7 @@
 mod alarms;
 mod auth;
 mod check;
+mod compaction;
 mod members;
 mod model;
 mod ranges;

@@ -1,5 +1,7 @@
 //! Keys and their history.
 
+mod compaction;
+
 use bytes::Bytes;
 
 use super::{
@@ -11,6 +13,7 @@ use super::{
     recent::{Made, Recent},
 };
 use crate::pb::mvccpb::{Event, KeyValue, event::EventType};
+use compaction::superseded;
 
 /// What a version of a key costs in memory beside key and value, roughly: for [`Store::bytes`].
 const VERSION_BYTES: u64 = 64;
@@ -24,6 +27,8 @@ pub(super) struct Store {
     keys: CowMap<History<Version>>,
     revision: i64,
     compacted: i64,
+    /// From this key on, what that compaction has forgotten may still be in memory.
+    unswept: Option<Bytes>,
     bytes: u64,
     /// The marks of all versions, added up: see [`Store::sum`].
     sum: u64,
@@ -33,10 +38,14 @@ pub(super) struct Store {
 }
 
 impl PartialEq for Store {
-    /// Between two commands: what only helps to find things quickly doesn't count.
+    /// Between two commands: what only helps to find things quickly doesn't count, nor how far they are swept.
     fn eq(&self, other: &Self) -> bool {
-        let numbers = |store: &Self| (store.revision, store.compacted, store.bytes, store.sum);
-        numbers(self) == numbers(other) && self.keys == other.keys
+        let state = |store: &Self| {
+            let mut store = store.clone();
+            store.sweep_all();
+            (store.revision, store.compacted, store.bytes, store.sum, store.keys)
+        };
+        state(self) == state(other)
     }
 }
 
@@ -70,7 +79,7 @@ impl Store {
     /// Without keys, at this revision and with the last compaction at that one: to be filled with [`Store::append`].
     pub(super) fn at_revision(revision: i64, compacted: i64) -> Self {
         let recent = Recent::after(revision);
-        Self { keys: CowMap::new(), revision, compacted, bytes: 0, sum: 0, made: 0, recent }
+        Self { keys: CowMap::new(), revision, compacted, unswept: None, bytes: 0, sum: 0, made: 0, recent }
     }
 
     /// Puts a key there with its versions; it is to come after all others.
@@ -100,12 +109,15 @@ impl Store {
 
     /// How many keys there are, those included that only have a history.
     pub(super) fn len(&self) -> usize {
-        self.keys.len()
+        if self.is_swept() { self.keys.len() } else { self.iter().count() }
     }
 
-    /// All keys with their versions, in order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = &(Bytes, History<Version>)> {
-        self.keys.iter()
+    /// All keys in order, with how many versions each has, and those.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&Bytes, usize, impl Iterator<Item = &Version>)> {
+        self.keys.iter().filter_map(|(key, versions)| {
+            let gone = if self.is_swept() { 0 } else { superseded(versions, self.compacted) };
+            (gone < versions.len()).then(|| (key, versions.len() - gone, versions.iter().skip(gone)))
+        })
     }
 
     /// The newest revision.
@@ -123,10 +135,10 @@ impl Store {
         self.bytes
     }
 
-    /// A hash of all keys and their versions, kept up to date and so always at hand. Of a value only the length is in it: what was
+    /// A hash of all keys and their versions, kept up to date and so at hand whenever the store is swept. Of a value only the length is in it: what was
     /// written is in the log, and the same for all.
-    pub(super) const fn sum(&self) -> u64 {
-        self.sum
+    pub(super) fn sum(&self) -> Option<u64> {
+        self.is_swept().then_some(self.sum)
     }
 
     /// The newest revision has this number from now on.
@@ -242,53 +254,18 @@ impl Store {
             places.extend(changes.map(|(at, version)| (version.place(), key, versions, at)));
         }
         places.sort_unstable_by_key(|(place, ..)| *place);
-        places.into_iter().filter_map(|(_, key, versions, at)| event(key, versions, at))
-    }
-
-    /// Forgets all that was superseded before `revision`, so that what there is then can be read, and watched from. Looks at every
-    /// key.
-    ///
-    /// # Errors
-    /// If that was done already, or `revision` does not exist yet.
-    pub(super) fn compact(&mut self, revision: i64) -> Result<(), KvError> {
-        if revision <= self.compacted {
-            return Err(KvError::Compacted);
-        }
-        if revision > self.revision {
-            return Err(KvError::FutureRevision);
-        }
-        self.compacted = revision;
-        let keys = &self.keys;
-        self.recent.keep(revision, |made| changed(keys, made));
-        let (mut freed, mut marks) = (0, 0_u64);
-        let forget = |versions: &History<Version>| {
-            let before = versions.partition_point(|version| version.modified < revision);
-            let changed = versions.get(before).is_some_and(|version| version.modified == revision);
-            // The last one before it is what the key is at `revision`, if that didn't change it: it stays, unless it's that the
-            // key isn't.
-            let last = before.saturating_sub(1);
-            let lives = versions.get(last).is_some_and(|version| version.stored.is_some());
-            if lives && !changed { last } else { before }
-        };
-        let wanted = |versions: &History<Version>| forget(versions) > 0;
-        self.keys.retain(wanted, |key, versions| {
-            let gone = forget(versions);
-            for version in versions.iter().take(gone) {
-                freed += cost(key, version);
-                marks = marks.wrapping_add(version.mark(key));
-            }
-            versions.forget(gone);
-            !versions.is_empty()
-        });
-        self.bytes = self.bytes.saturating_sub(freed);
-        self.sum = self.sum.wrapping_sub(marks);
-        Ok(())
+        places.into_iter().filter_map(|((modified, _), key, versions, at)| {
+            let mut event = event(key, versions, at)?;
+            // What was before a compaction is forgotten, swept or not.
+            event.prev_kv.take_if(|_| modified == self.compacted);
+            Some(event)
+        })
     }
 
     /// All versions up to `revision`.
     pub(super) fn hash(&self, revision: i64, hasher: &mut Hasher) {
-        for (key, versions) in self.keys.iter() {
-            for version in versions.iter().filter(|version| version.modified <= revision) {
+        for (key, _, versions) in self.iter() {
+            for version in versions.filter(|version| version.modified <= revision) {
                 version.hash(key, hasher);
                 hasher.number(version.order.into());
             }

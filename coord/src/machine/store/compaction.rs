@@ -1,0 +1,91 @@
+//! A compaction forgets at once, and frees memory by and by: see `docs/decisions/0033-nobody-waits-for-all-of-a-chore.md`.
+
+use bytes::Bytes;
+
+use super::{Store, Version, changed, cost};
+use crate::machine::{
+    error::KvError,
+    history::{BLOCK, History},
+};
+
+/// About so many versions are dropped or moved at a time: less than a ms.
+const SWEEP: usize = 2_048;
+
+/// To look through a piece of the keys takes as long as to drop so many.
+const LOOK: usize = 32;
+
+impl Store {
+    /// Forgets all that was superseded before `revision`, so that what there is then can be read, and watched from. If that is little, it is
+    /// swept, too.
+    ///
+    /// # Errors
+    /// If that was done already, or `revision` does not exist yet.
+    pub(in crate::machine) fn compact(&mut self, revision: i64) -> Result<(), KvError> {
+        if revision <= self.compacted {
+            return Err(KvError::Compacted);
+        }
+        if revision > self.revision {
+            return Err(KvError::FutureRevision);
+        }
+        // However fast compactions come, and if nobody sweeps: no more stays than one of them leaves.
+        self.sweep_all();
+        self.compacted = revision;
+        let keys = &self.keys;
+        self.recent.keep(revision, |made| changed(keys, made));
+        self.unswept = Some(Bytes::new());
+        self.sweep();
+        Ok(())
+    }
+
+    /// Is nothing in memory any more that is forgotten?
+    pub(in crate::machine) const fn is_swept(&self) -> bool {
+        self.unswept.is_none()
+    }
+
+    /// Frees all that is forgotten.
+    pub(in crate::machine) fn sweep_all(&mut self) {
+        while !self.is_swept() {
+            self.sweep();
+        }
+    }
+
+    /// Frees some of it.
+    pub(in crate::machine) fn sweep(&mut self) {
+        let mut left = SWEEP;
+        while left > 0
+            && let Some(from) = &self.unswept
+        {
+            let wanted = |versions: &History<Version>| superseded(versions, self.compacted) > 0;
+            let mut unfinished = false;
+            let next = self.keys.retain_around(from, wanted, |key, versions| {
+                let mut gone = superseded(versions, self.compacted);
+                if gone > left {
+                    // One key may have millions.
+                    (gone, left, unfinished) = (left / BLOCK * BLOCK, 0, true);
+                } else if gone > 0 {
+                    left = left.saturating_sub(versions.len());
+                }
+                for version in versions.iter().take(gone) {
+                    self.bytes = self.bytes.saturating_sub(cost(key, version));
+                    self.sum = self.sum.wrapping_sub(version.mark(key));
+                }
+                versions.forget(gone);
+                !versions.is_empty()
+            });
+            if !unfinished {
+                self.unswept = next;
+            }
+            left = left.saturating_sub(LOOK);
+        }
+    }
+}
+
+/// How many of the oldest are of no use from `revision` on. Later versions change nothing about that.
+pub(super) fn superseded(versions: &History<Version>, revision: i64) -> usize {
+    let before = versions.partition_point(|version| version.modified < revision);
+    let changed = versions.get(before).is_some_and(|version| version.modified == revision);
+    // The last one before it is what the key is at `revision`, if that didn't change it: it stays, unless it's that the key isn't.
+    let last = before.saturating_sub(1);
+    let lives = versions.get(last).is_some_and(|version| version.stored.is_some());
+    if lives && !changed { last } else { before }
+}
