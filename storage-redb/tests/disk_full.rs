@@ -80,8 +80,8 @@ fn a_snapshot_gives_way_when_the_disk_fills_up_meanwhile() {
     let at = |index| Snapshot { last: LogId::new(Term(1), Index(index)), membership: voters(&[1, 2, 3]) };
     let part = vec![7; 9 * MIB as usize];
     let mut index = 0;
-    // Half a MiB of 20 has come when it is looked first. How much is to come of one that is taken isn't known: it is looked again 8 MiB later. 8 stay for the log.
-    for (taken, enough) in [(false, 28 * MIB), (true, 16 * MIB)] {
+    // Half a MiB of 20 has come when it is looked first. How much is to come of one that is taken isn't known: it is looked again 1 MiB later. 8 stay for the log.
+    for (taken, enough) in [(false, 28 * MIB), (true, 9 * MIB)] {
         for (room, fits) in [(enough, true), (enough - MIB, false)] {
             free.store(u64::MAX, Relaxed);
             // Another one each time: it would go on with the last.

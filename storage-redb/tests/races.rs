@@ -404,3 +404,21 @@ fn what_was_received_and_is_not_installed_replaces_nothing() {
     assert_eq!(second.recover(GROUP).unwrap().snapshot, Some(at(1, 1)));
     assert_eq!(second.snapshots().list(GROUP).unwrap().len(), 2);
 }
+
+/// A commit that falls together with a sync waits for all that is in it.
+#[test]
+fn a_snapshot_goes_to_the_disk_a_mib_at_a_time() {
+    let (synced, syncs) = mpsc::channel();
+    let directory = Hooked::new(OnDisk::new(), move |what, name| {
+        if what == "sync_data" && name.ends_with(".taking") {
+            synced.send(()).unwrap();
+        }
+        Ok(())
+    });
+    let groups = [(GroupId(0), voters(&[1]))];
+    let store = RedbStore::create_on(Options::default(), directory, IDENTITY, &groups).unwrap();
+    let at = Snapshot { last: LogId::new(Term(1), Index(9)), membership: voters(&[1]) };
+    let mut writer = store.snapshots().take(GroupId(0), &at).unwrap();
+    writer.write(&vec![7; 9 << 19]).unwrap();
+    assert_eq!(syncs.try_iter().count(), 4);
+}

@@ -12,9 +12,9 @@ use crate::{
     error::{io_damage, is_unreadable},
 };
 
-/// After so many bytes the file is synced, whoever writes it: else a commit of the log that falls together with a sync at the end would wait for all of
-/// it (`docs/decisions/0010-layout-of-the-store.md`).
-const SYNC_EVERY: u64 = 8 << 20;
+/// After so many bytes the file is synced, whoever writes it: a commit of the log that falls together with a sync waits for all that is in it
+/// (`docs/decisions/0033-nobody-waits-for-all-of-a-chore.md`).
+const SYNC_EVERY: u64 = 1 << 20;
 
 /// What a snapshot leaves to the log of a disk that is nearly full.
 pub(crate) const SPARE: u64 = 8 << 20;
