@@ -1,15 +1,15 @@
 //! The versions of a key, whose copy is cheap however many they are: see `docs/decisions/0032-a-snapshot-shares-history.md`.
 
-use std::{mem, sync::Arc};
+use std::{collections::VecDeque, mem, sync::Arc};
 
 /// So many versions are a block: a size that the newest come to by themselves, growing by half from one.
-pub(super) const BLOCK: usize = 11;
+const BLOCK: usize = 11;
 
 /// A list that grows at its end, oldest first. A clone copies the newest, a block of them at most, and shares all others.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct History<T> {
-    /// Full ones, which never change. Most keys have none.
-    blocks: Option<Arc<Vec<Block<T>>>>,
+    /// Full ones, but for what is forgotten of the first. Most keys have none.
+    blocks: Option<Arc<VecDeque<Block<T>>>>,
     /// Empty only if there is nothing at all.
     newest: Vec<T>,
 }
@@ -30,26 +30,30 @@ impl<T: Clone> History<T> {
     }
 
     pub(super) fn get(&self, at: usize) -> Option<&T> {
-        match self.blocks().get(at / BLOCK) {
-            Some(block) => block.get(at % BLOCK),
+        let place = at + self.missing();
+        match self.block(place / BLOCK) {
+            Some(first) if place < BLOCK => first.get(at),
+            Some(block) => block.get(place % BLOCK),
             None => self.newest.get(at - self.in_blocks()),
         }
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &T> {
-        self.blocks().iter().flat_map(|block| block.iter()).chain(&self.newest)
+        self.blocks.as_deref().into_iter().flatten().flat_map(|block| block.iter()).chain(&self.newest)
     }
 
     /// As that of a slice: how many there are at the beginning of which this is true.
     pub(super) fn partition_point(&self, before: impl Fn(&T) -> bool) -> usize {
-        let whole = self.blocks().partition_point(|block| block.last().is_some_and(&before));
-        let part = self.blocks().get(whole).map_or(&self.newest, |block| block);
-        whole * BLOCK + part.partition_point(before)
+        let all_before = |block: &Block<T>| block.last().is_some_and(&before);
+        let whole = self.blocks.as_ref().map_or(0, |blocks| blocks.partition_point(all_before));
+        let part = self.block(whole).map_or(&self.newest, |block| block);
+        (whole * BLOCK).saturating_sub(self.missing()) + part.partition_point(before)
     }
 
     pub(super) fn push(&mut self, item: T) {
         if self.newest.len() == BLOCK {
-            Arc::make_mut(self.blocks.get_or_insert_default()).push(Arc::new(mem::take(&mut self.newest)));
+            Arc::make_mut(self.blocks.get_or_insert_default())
+                .push_back(Arc::new(mem::take(&mut self.newest)));
         }
         // Most keys have few: room for three more with the second, as a vector has it, would be most of what is in memory.
         if self.newest.len() == self.newest.capacity() {
@@ -58,36 +62,56 @@ impl<T: Clone> History<T> {
         self.newest.push(item);
     }
 
-    /// Drops the oldest `count`, and gives their room back. All that stay are moved, unless it is whole blocks that go.
-    pub(super) fn forget(&mut self, count: usize) {
+    /// Drops the oldest `count`, and gives their room back. It takes no longer however many stay.
+    pub(super) fn forget(&mut self, mut count: usize) {
         if count == 0 {
             return;
         }
-        if let Some(blocks) = &mut self.blocks
-            && count.is_multiple_of(BLOCK)
-            && count / BLOCK < blocks.len()
-        {
-            let blocks = Arc::make_mut(blocks);
-            blocks.drain(..count / BLOCK);
-            blocks.shrink_to_fit();
-            return;
+        if let Some(more) = count.checked_sub(self.in_blocks()) {
+            self.blocks = None;
+            behead(&mut self.newest, more);
+        } else if let Some(blocks) = self.blocks.as_mut().map(Arc::make_mut) {
+            while let Some(first) = blocks.front_mut().filter(|_| count > 0) {
+                if count < first.len() {
+                    behead(Arc::make_mut(first), count);
+                    break;
+                }
+                count -= first.len();
+                blocks.pop_front();
+            }
+            if blocks.len() < blocks.capacity() / 4 {
+                blocks.shrink_to_fit();
+            }
         }
-        let blocks = self.blocks.take().map(Arc::unwrap_or_clone).unwrap_or_default();
-        // Those that go as a whole are not copied first, should a clone have them.
-        let whole = (count / BLOCK).min(blocks.len());
-        let rest =
-            blocks.into_iter().skip(whole).flat_map(Arc::unwrap_or_clone).chain(mem::take(&mut self.newest));
-        *self = rest.skip(count - whole * BLOCK).collect::<Vec<_>>().into();
     }
 
-    fn blocks(&self) -> &[Block<T>] {
-        self.blocks.as_deref().map_or(&[], Vec::as_slice)
+    fn block(&self, at: usize) -> Option<&Block<T>> {
+        self.blocks.as_ref()?.get(at)
+    }
+
+    /// How many are gone of the first block.
+    fn missing(&self) -> usize {
+        self.block(0).map_or(0, |first| BLOCK - first.len())
     }
 
     fn in_blocks(&self) -> usize {
-        self.blocks().len() * BLOCK
+        self.blocks.as_ref().map_or(0, |blocks| blocks.len() * BLOCK) - self.missing()
     }
 }
+
+fn behead<T>(items: &mut Vec<T>, count: usize) {
+    items.drain(..count.min(items.len()));
+    items.shrink_to_fit();
+}
+
+impl<T: Clone + PartialEq> PartialEq for History<T> {
+    /// However they are cut.
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl<T: Clone + Eq> Eq for History<T> {}
 
 /// Without room to spare.
 impl<T: Clone> From<Vec<T>> for History<T> {
@@ -128,6 +152,10 @@ mod tests {
                 let mut rest = history.clone();
                 rest.forget(count);
                 agree(&rest, &model[count..]);
+                // And on from there.
+                (item + 1..=item + BLOCK).for_each(|more| rest.push(more));
+                rest.forget(BLOCK / 2);
+                agree(&rest, &Vec::from_iter(count + BLOCK / 2..=item + BLOCK));
             }
             agree(&history, &model);
         }
@@ -143,5 +171,8 @@ mod tests {
             let copies = Arc::strong_count(&item) - 1 - history.len();
             assert!(copies <= BLOCK, "{copies}");
         }
+        let held = history.clone();
+        history.forget(BLOCK + 1);
+        assert!(Arc::strong_count(&item) - 1 - held.len() <= 2 * BLOCK, "the newest, and the first");
     }
 }

@@ -50,15 +50,16 @@ fn change() -> impl Strategy<Value = Command> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(12))]
+    #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
     fn a_replica_that_tidies_up_later_is_like_one_that_did_at_once(
         before in vec(change(), 20..60),
         meanwhile in vec(change(), 100),
-        kept in 0..20_i64,
+        kept in prop_oneof![0..20_i64, 0..2_000_i64],
+        (keys, versions) in prop_oneof![Just((KEYS, 5)), Just((250, 30)), Just((2, 3_000))],
     ) {
-        let mut later = filled(KEYS, 5);
+        let mut later = filled(keys, versions);
         for command in before {
             later.apply_command(command);
         }

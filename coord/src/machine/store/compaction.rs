@@ -3,12 +3,9 @@
 use bytes::Bytes;
 
 use super::{Store, Version, changed, cost};
-use crate::machine::{
-    error::KvError,
-    history::{BLOCK, History},
-};
+use crate::machine::{error::KvError, history::History};
 
-/// About so many versions are dropped or moved at a time: less than a ms.
+/// About so many versions are dropped at a time: less than a ms.
 const SWEEP: usize = 2_048;
 
 /// To look through a piece of the keys takes as long as to drop so many.
@@ -58,13 +55,11 @@ impl Store {
             let wanted = |versions: &History<Version>| superseded(versions, self.compacted) > 0;
             let mut unfinished = false;
             let next = self.keys.retain_around(from, wanted, |key, versions| {
-                let mut gone = superseded(versions, self.compacted);
-                if gone > left {
-                    // One key may have millions.
-                    (gone, left, unfinished) = (left / BLOCK * BLOCK, 0, true);
-                } else if gone > 0 {
-                    left = left.saturating_sub(versions.len());
-                }
+                // One key may have millions.
+                let all = superseded(versions, self.compacted);
+                let gone = all.min(left);
+                left -= gone;
+                unfinished |= gone < all;
                 for version in versions.iter().take(gone) {
                     self.bytes = self.bytes.saturating_sub(cost(key, version));
                     self.sum = self.sum.wrapping_sub(version.mark(key));

@@ -176,7 +176,7 @@ impl Store {
         })
     }
 
-    /// About how many keys are looked at for [`Store::at`], at most.
+    /// About how many keys are looked at for [`Store::at`], at most: also those that are yet to be swept.
     pub(super) fn span(&self, keys: &Keys) -> usize {
         keys.bounds().map_or(0, |bounds| self.keys.span(bounds))
     }
