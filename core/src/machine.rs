@@ -63,7 +63,7 @@ pub trait StateMachine: Send + 'static {
 
     /// Does a part, of about a ms, of what a command has left for later so that others needn't wait for it: freeing much memory, say. A driver
     /// calls it between commands, and when none come, until the machine [is tidy](StateMachine::is_tidy). Replicas do so at different points of the
-    /// log, or never: it must change nothing that replies, snapshots or hashes show. Does nothing by default.
+    /// log, or never: it must change nothing that replies, snapshots or hashes show, though there may be no hash meanwhile. Does nothing by default.
     fn tidy(&mut self) {}
 
     /// A hash of the whole state, by which replicas find out that they differ: equal states have equal ones, and others

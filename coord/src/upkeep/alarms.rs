@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use quorate_core::NodeId;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::{error, warn};
 
 use super::{
@@ -17,6 +17,9 @@ use crate::{
 
 /// The leader notices first, so that one alarm says it for all. Others are there for the case that it has a larger quota.
 const PRECEDENCE: Duration = Duration::from_secs(2);
+
+/// How long to wait for what is compacted to be freed. Not for ever: one compaction may follow the other.
+const TIDYING: Duration = Duration::from_secs(10);
 
 /// How long to wait for it to be known which of two replicas is wrong.
 const VERDICT: Duration = Duration::from_secs(5);
@@ -32,6 +35,8 @@ pub(super) async fn watch_space(duty: Duty, quota: u64, mut views: Views) {
             if !duty.leads() {
                 sleep(PRECEDENCE).await;
             }
+            let tidy = views.wait_for(|view| view.as_ref().is_some_and(|view| view.tidy));
+            drop(timeout(TIDYING, tidy).await);
             if newest(&mut views).await.is_some_and(|view| is_due(&view)) {
                 warn!(node = %duty.node.id(), bytes = view.bytes, quota, "the state is over the quota: raising NOSPACE");
                 duty.raise(AlarmType::Nospace, duty.node.id()).await;

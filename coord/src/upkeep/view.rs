@@ -23,6 +23,8 @@ pub(super) struct View {
     pub(super) alarms: Vec<AlarmMember>,
     /// [`Machine::bytes`](crate::machine::Machine::bytes)
     pub(super) bytes: u64,
+    /// Else some of those are compacted away, and about to be freed.
+    pub(super) tidy: bool,
     pub(super) revision: i64,
     /// Raft's membership: the latest in this node's log, committed or not.
     pub(super) raft: Membership,
@@ -39,19 +41,17 @@ pub(super) async fn observe(duty: Duty, views: watch::Sender<Option<Arc<View>>>)
         progress.mark_unchanged();
         let Ok(status) = duty.node.status().await else { return };
         let raft = status.raft.membership;
-        let view = duty.node.read_stale(move |machine| {
-            let view = View {
-                current,
-                members: machine.members().clone(),
-                alarms: machine.alarms().to_vec(),
-                bytes: machine.bytes(),
-                revision: machine.revision(),
-                raft,
-            };
-            (view, machine.is_tidy())
+        let view = duty.node.read_stale(move |machine| View {
+            current,
+            members: machine.members().clone(),
+            alarms: machine.alarms().to_vec(),
+            bytes: machine.bytes(),
+            tidy: machine.is_tidy(),
+            revision: machine.revision(),
+            raft,
         });
-        if let Ok((view, is_tidy)) = view.await {
-            if !is_tidy {
+        if let Ok(view) = view.await {
+            if !view.tidy {
                 // Its bytes go down, though nothing may be applied.
                 progress.mark_changed();
             }

@@ -1,7 +1,7 @@
 //! Online comparison of replicas: those that should be the same say what their states hash to, and whoever finds two that
 //! differ raises an alarm.
 //!
-//! Every replica hashes its state after each entry whose index is a multiple of the same N ([`Stride`]), and tells all
+//! Every replica hashes its state after each entry whose index is a multiple of the same N ([`Stride`]), if it has a hash then, and tells all
 //! the others ([`Report`]); so nothing depends on who leads, and each of them can raise the alarm. A report repeats the
 //! last few hashes: one that is lost does no harm, and the first index that differs is found although it came with the next.
 //!
@@ -19,7 +19,7 @@ mod online;
 mod tests;
 mod wire;
 
-use std::{collections::BTreeMap, fmt, num::NonZeroU64};
+use std::{collections::BTreeMap, fmt, iter, num::NonZeroU64};
 
 use quorate_core::{Incarnation, Index, NodeId};
 
@@ -73,7 +73,7 @@ pub struct Divergence {
     pub ours: u64,
     /// What the other's did.
     pub theirs: u64,
-    /// Those that differ there from what more than half of the members agree on, as far as they have said. None before
+    /// Those that differ, there or later, from what more than half of the members agree on, as far as they have said. None before
     /// it is known what the majority has, or if there is none.
     pub minority: Vec<NodeId>,
 }
@@ -206,19 +206,26 @@ impl Comparison {
 
     /// Says who is in the minority, where that isn't known yet.
     fn judge(&mut self) {
-        let Self { me, peers, divergences, own: _ } = self;
+        let Self { me, peers, divergences, own } = self;
         for divergence in divergences.iter_mut().filter(|divergence| divergence.minority.is_empty()) {
-            let at = divergence.first_different;
-            // What the two had there is known even when it is not kept any more.
-            let mut said = BTreeMap::from([(*me, divergence.ours)]);
-            said.extend(peers.iter().filter_map(|(id, peer)| Some((*id, *peer.hashes.get(&at)?))));
-            said.insert(divergence.node, divergence.theirs);
-            let members = peers.len() + 1;
-            let holders = |hash: u64| said.values().filter(|said| **said == hash).count();
-            let majority = said.values().copied().find(|hash| holders(*hash) * 2 > members);
-            if let Some(majority) = majority {
-                let others = said.iter().filter(|(_, hash)| **hash != majority);
-                divergence.minority = others.map(|(id, _)| *id).collect();
+            let Divergence { node, first_different, ours, theirs, .. } = *divergence;
+            // Others may have had no hash just there.
+            let later = own.hashes.range(first_different..).filter_map(|(at, ours)| {
+                let theirs = peers.get(&node)?.hashes.get(at)?;
+                (ours != theirs).then_some((*at, *ours, *theirs))
+            });
+            // What the two had at first is known even when it is not kept any more.
+            for (at, ours, theirs) in iter::once((first_different, ours, theirs)).chain(later) {
+                let mut said = BTreeMap::from([(*me, ours)]);
+                said.extend(peers.iter().filter_map(|(id, peer)| Some((*id, *peer.hashes.get(&at)?))));
+                said.insert(node, theirs);
+                let members = peers.len() + 1;
+                let holders = |hash: u64| said.values().filter(|said| **said == hash).count();
+                if let Some(majority) = said.values().copied().find(|hash| holders(*hash) * 2 > members) {
+                    let others = said.iter().filter(|(_, hash)| **hash != majority);
+                    divergence.minority = others.map(|(id, _)| *id).collect();
+                    break;
+                }
             }
         }
     }

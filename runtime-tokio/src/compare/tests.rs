@@ -194,3 +194,17 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_third_one_that_had_no_hash_at_first_decides_with_its_next() {
+    let origin = Origin::default();
+    let mut comparison = Comparison::new(NodeId(1), origin, [1, 2, 3].map(NodeId));
+    comparison.own(Index(10), 666);
+    comparison.own(Index(20), 667);
+    let found =
+        comparison.report(NodeId(2), &Report { origin, hashes: vec![(Index(10), 1), (Index(20), 2)] });
+    assert_eq!(found.unwrap().minority, []);
+    comparison.report(NodeId(3), &Report { origin, hashes: vec![(Index(20), 2)] });
+    let verdicts: Vec<_> = comparison.divergences().iter().map(|found| found.minority.clone()).collect();
+    assert_eq!(verdicts, [[NodeId(1)]; 2]);
+}
