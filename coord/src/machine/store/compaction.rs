@@ -5,10 +5,10 @@ use bytes::Bytes;
 use super::{Store, Version, changed, cost};
 use crate::machine::{error::KvError, history::History};
 
-/// About so many versions are dropped at a time: less than a ms.
+/// About so many versions are dropped at a time.
 const SWEEP: usize = 2_048;
 
-/// To look through a piece of the keys takes as long as to drop so many.
+/// To look through a piece of the keys counts as dropping so many.
 const LOOK: usize = 32;
 
 impl Store {
