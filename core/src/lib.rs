@@ -49,6 +49,7 @@
 //! | diss. 3.8, 10.2.1 | persist before send | `outbox.rs` |
 //! | diss. 6.2 | a leader without a quorum steps down | `raft.rs` |
 //! | — | groups without work sleep | `quiesce.rs` |
+//! | §5.4.3 | evidence that a node lost durable state | `loss.rs` |
 //!
 //! # Where it differs
 //!
@@ -110,6 +111,7 @@ mod few;
 mod fifo;
 mod input;
 mod log;
+mod loss;
 mod machine;
 mod membership;
 mod memberships;
@@ -144,6 +146,7 @@ pub use config::{Config, ConfigError};
 pub use entry::{Batch, BlockError, ENTRY_HEADER, Entry, EntryKind, EntryRef, EntryRefs, Run};
 pub use few::Few;
 pub use input::{Input, LoadId, Loaded, Proposal, ReadKind, Rejected, Resource, SendId};
+pub use loss::Loss;
 pub use machine::{Frozen, Sink, Source, StateError, StateMachine};
 pub use membership::{Membership, MembershipError, MembershipParts};
 pub use message::{Body, Claims, Class, Malformed, Message, RequestId};

@@ -118,6 +118,48 @@ pub trait Store: Send + 'static {
         Ok(None)
     }
 
+    /// Notes that `group` is committed up to `index`, which is already durable in its log.
+    ///
+    /// This does no I/O. The hint becomes durable with the next [`Store::commit`] or [`Store::settle`], and
+    /// not ahead of that commit's writes. A crash may lose it. The default does nothing.
+    fn set_commit_hint(&mut self, group: GroupId, index: Index) {
+        let _ = (group, index);
+    }
+
+    /// The highest durable commit hint of `group`, for [`Raft::detect_loss`](crate::Raft::detect_loss).
+    /// The default is 0.
+    fn commit_hint(&self, group: GroupId) -> Index {
+        let _ = group;
+        Index(0)
+    }
+
+    /// The bytes last passed to [`Store::set_metadata`]; empty in a new store. This must not block.
+    ///
+    /// The driver keeps its run history here, which lets peers detect a wiped or stale store. The default,
+    /// `None`, means that the store keeps no metadata, and turns that detection off.
+    fn metadata(&self) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Replaces the metadata, atomically and durably. Keep it in the same file or database as the log, so that
+    /// an old copy of one is an old copy of both. Not called if [`Store::metadata`] returns `None`.
+    ///
+    /// # Errors
+    /// As [`Store::commit`].
+    fn set_metadata(&mut self, metadata: &[u8]) -> Result<(), Self::Error> {
+        let _ = metadata;
+        Ok(())
+    }
+
+    /// The group that this store was bootstrapped or restored with, and a fingerprint of its initial state.
+    /// This must not block.
+    ///
+    /// Nodes with different fingerprints for the same group refuse each other. The empty state has the
+    /// fingerprint 0. The default, `None`, matches any origin, as suits a node that joins an existing cluster.
+    fn origin(&self) -> Option<(GroupId, u64)> {
+        None
+    }
+
     /// A view of the log for another thread.
     fn reader(&self) -> Self::Reader;
 
