@@ -11,13 +11,15 @@ use crate::Identity;
 #[non_exhaustive]
 pub enum Error {
     /// There is nothing to open.
-    #[error("{} holds no store: bootstrap it first", dir.display())]
+    #[error("{} holds no store. Check the path and that the volume is mounted. Create a store only for a node id \
+         that has never run; if this node's data is gone, remove it from the cluster and let a replacement \
+         join under a new id", dir.display())]
     Missing {
         /// The directory.
         dir: PathBuf,
     },
     /// There is a store already, so it is not bootstrapped again: that would forget its log and its votes.
-    #[error("{} already holds a store{}: open it, or bootstrap another directory", dir.display(), Of(*.identity))]
+    #[error("{} already holds a store{}. Start the node with the existing store", dir.display(), Of(*.identity))]
     AlreadyBootstrapped {
         /// The directory.
         dir: PathBuf,
@@ -25,13 +27,15 @@ pub enum Error {
         identity: Option<Identity>,
     },
     /// There are snapshots, but no store: somebody has removed its file. A new one would forget whom it had voted for.
-    #[error("{} holds snapshots, but no store: its file was removed. Bootstrap another directory, or remove them too if they are of no use", dir.display())]
+    #[error("{} holds snapshots, but no store: its file was removed. {REPLACE}", dir.display())]
     SnapshotsAlone {
         /// The directory.
         dir: PathBuf,
     },
     /// The store is of another cluster.
-    #[error("this store is of cluster {found:016x}, not of cluster {expected:016x}: wrong directory?")]
+    #[error(
+        "this store is of cluster {found:016x}, not of cluster {expected:016x}. Check the data directory and the configured cluster id"
+    )]
     WrongCluster {
         /// The cluster asked for.
         expected: u128,
@@ -39,7 +43,9 @@ pub enum Error {
         found: u128,
     },
     /// The store is of another node.
-    #[error("this store is of node {found}, not of node {expected}: wrong directory?")]
+    #[error(
+        "this store is of node {found}, not of node {expected}. Check the data directory and the configured node id"
+    )]
     WrongNode {
         /// The node asked for.
         expected: NodeId,
@@ -47,7 +53,9 @@ pub enum Error {
         found: NodeId,
     },
     /// Something in the file is of a format that this version does not know.
-    #[error("unknown version {found} of {what} ({file}); this release knows {known}")]
+    #[error(
+        "unknown version {found} of {what} ({file}); this release knows {known}. Run the release that wrote it, or a newer one"
+    )]
     UnknownVersion {
         /// In which file.
         file: String,
@@ -64,7 +72,9 @@ pub enum Error {
     )]
     SameCluster(u128),
     /// Another process, or another part of this one, has it open.
-    #[error("the store is in use: another process has it open, or this one has it open already")]
+    #[error(
+        "the store is in use: another process has it open, or this one has it open already. Stop that node first"
+    )]
     InUse,
     /// No such group in this store.
     #[error("group {0} is not in this store")]
@@ -85,7 +95,9 @@ pub enum Error {
     #[error(transparent)]
     Lost(#[from] Box<Lost>),
     /// A write that does not fit onto what is there: a fault of the caller.
-    #[error("write {seq} of group {group} was refused: {why}")]
+    #[error(
+        "write {seq} of group {group} was refused: {why}. The store is unchanged: restart the node and report this as a bug"
+    )]
     BadWrite {
         /// Its group.
         group: GroupId,
@@ -95,7 +107,7 @@ pub enum Error {
         why: Misfit,
     },
     /// The file system or the disk.
-    #[error("{doing}: {source}")]
+    #[error("{doing}: {source}. {RESTART}")]
     Io {
         /// What was being done.
         doing: &'static str,
@@ -103,7 +115,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The database, for a reason that is neither damage nor I/O.
-    #[error("{doing}: {source}")]
+    #[error("{doing}: {source}. {RESTART}")]
     Database {
         /// What was being done.
         doing: &'static str,
@@ -162,10 +174,7 @@ pub enum Error {
     #[error("staging a snapshot of group {0} has failed before: begin again")]
     SnapshotAbandoned(GroupId),
     /// An earlier commit failed. What it left on the disk is not known, so nothing is written after it.
-    #[error(
-        "the store was stopped by an earlier error ({first}), so that nothing is written after it. Restart the node when \
-         the cause is gone; if a sync has failed, restart the machine too, or replace the node under a new id"
-    )]
+    #[error("the store was stopped by an earlier error: {first}")]
     Stopped {
         /// The first error, in words.
         first: String,
@@ -256,7 +265,7 @@ impl fmt::Display for Damage {
         if let Some(index) = self.index {
             write!(f, " at index {index}")?;
         }
-        write!(f, ": {}. {ADVICE}", self.what)
+        write!(f, ": {}. {REPLACE}", self.what)
     }
 }
 
@@ -318,14 +327,19 @@ impl fmt::Display for Lost {
                 write!(f, " with a vote for node {vote}")?;
             }
         }
-        write!(f, ". {ADVICE}")
+        write!(f, ". {REPLACE}")
     }
 }
 
 impl std::error::Error for Lost {}
 
-const ADVICE: &str = "This node must neither vote nor acknowledge again under its id: \
-    remove it from the cluster, bootstrap an empty directory, and let it join under a new id";
+/// The next step when acknowledged state is gone.
+const REPLACE: &str = "Keep this directory, remove the node from the cluster, and let a replacement join under a \
+    new id; if the other nodes have no quorum, follow \"A quorum lost for good\" in docs/operations.md";
+
+/// The next step after an I/O error. After a failed sync, the page cache may hold data that is not on the disk.
+pub(crate) const RESTART: &str = "Keep this directory, fix the cause and start the node again; if the disk \
+    failed a write or sync, restart the machine first";
 
 struct Of(Option<Identity>);
 
@@ -388,5 +402,32 @@ pub(crate) fn from_redb(file: &str, doing: &'static str, error: impl Into<redb::
             damage(missing.to_string())
         }
         source => Error::Database { doing, source: Box::new(source) },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::latch::Latch;
+
+    #[test]
+    fn fatal_errors_name_one_next_step_that_keeps_the_data() {
+        let (file, doing, source) = (|| "file".to_owned(), "syncing", || io::Error::other("failed"));
+        for error in [
+            Error::SnapshotsAlone { dir: "dir".into() },
+            Box::new(Damage { file: file(), group: None, index: None, what: "a bit".into() }).into(),
+            Box::new(Lost { file: file(), acknowledged: 2, found: 1, facts: Vec::new() }).into(),
+            Error::Io { doing, source: source() },
+            Error::SnapshotIo { doing, file: file(), source: source() },
+            Error::Database { doing, source: Box::new(redb::Error::PreviousIo) },
+        ] {
+            let latch = Latch::default();
+            latch.set(&error);
+            let text = latch.check().unwrap_err().to_string().to_lowercase();
+            assert!(
+                text.matches("keep this directory").count() == 1 && !text.contains("bootstrap"),
+                "{text}"
+            );
+        }
     }
 }

@@ -24,9 +24,9 @@ pub(crate) const FRONT: u64 = 16 << 10;
 
 /// The version of the file that this release writes. Version 1 had no `formerly`, and no snapshots beside it; up to version 2 no group was
 /// ever removed: a release that does not know of it would take one again that must not come back. Up to version 3 there was no journal: a release
-/// that does not read it would miss what is in it.
-const VERSION: u32 = 4;
-const KNOWN: &str = "1 to 4";
+/// that does not read it would miss what is in it. Version 5 adds commit hints and the metadata record.
+const VERSION: u32 = 5;
+const KNOWN: &str = "1 to 5";
 
 const MAGIC: &[u8; 16] = b"quorate store\r\n\x1a";
 const IDENTITY_LEN: usize = 16 + 4 + 16 + 8 + MAX_FORMERLY * 16 + 4 + 4;

@@ -19,6 +19,7 @@ impl RedbStore {
             hard_state: HardState::default(),
             base: LogId::ZERO,
             last: LogId::ZERO,
+            hint: Index(0),
             next: None,
         };
         for (group, _) in groups {

@@ -10,7 +10,7 @@
 //! | 0.. | its length, these included |
 //! | 4.. | CRC-32C of all that follows |
 //! | 8.. | the number of the commit |
-//! | 16.. | its writes |
+//! | 16.. | its writes, then its commit hints |
 //! | after them | four zeros, until the next record takes their place: none has that length |
 //!
 //! Records count if they lead on from the newest commit of the database, each one further than the last. The first that does not, or is not
@@ -23,7 +23,7 @@ use std::{
     sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
 };
 
-use quorate_core::{GroupId, HardState, Run, Term, Write};
+use quorate_core::{GroupId, HardState, Index, Run, Term, Write};
 use redb::{Database, Durability, StorageBackend};
 
 use crate::{
@@ -41,6 +41,9 @@ const HEAD: usize = 16;
 
 /// What follows the newest record, so that nothing is taken for the next one.
 const END: [u8; 4] = [0; 4];
+
+/// Follows the group id of a commit hint, where a write has 0 or 1 for whether it has a hard state.
+const HINT: u8 = 2;
 
 /// Is written whole or not at all.
 const SECTOR: u64 = 512;
@@ -69,7 +72,7 @@ pub(crate) type Additions = BTreeMap<GroupId, Added>;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Added {
     pub(crate) runs: Vec<Run>,
-    /// Term or vote have changed, too.
+    /// The term, vote or commit hint changed too.
     state: bool,
 }
 
@@ -111,9 +114,10 @@ impl RedbStore {
         let number = self.commit.saturating_add(1);
         let mut staged = Staged::new(&self.groups, &self.removed, &self.file, number, &self.shelf);
         writes.iter().try_for_each(|write| staged.check(write))?;
+        staged.hints(&self.hints)?;
         let changed: Vec<_> =
             staged.changed.into_iter().map(|(group, changed)| (group, changed.group)).collect();
-        let mut record = encode(self.journal.at, number, writes);
+        let mut record = encode(self.journal.at, number, writes, &self.hints);
         let end = self.journal.at.saturating_add(record.len() as u64);
         if end > self.journal.len {
             return Ok(false);
@@ -123,6 +127,9 @@ impl RedbStore {
         self.medium.write(FRONT.saturating_add(self.journal.at), &record).map_err(io)?;
         self.medium.sync_data().map_err(io)?;
         self.journal.at = end;
+        for group in self.hints.keys() {
+            self.journal.tail.write().entry(*group).or_default().state = true;
+        }
         self.acknowledge(number, changed, &BTreeMap::new())?;
         let mut tail = self.journal.tail.write();
         for write in writes {
@@ -154,7 +161,7 @@ impl Added {
 }
 
 /// The record of a commit that goes to `at` in the journal.
-fn encode(at: u64, number: u64, writes: &[Write]) -> Vec<u8> {
+fn encode(at: u64, number: u64, writes: &[Write], hints: &BTreeMap<GroupId, Index>) -> Vec<u8> {
     let mut record = vec![0; 8];
     record.extend_from_slice(&number.to_le_bytes());
     for write in writes {
@@ -183,12 +190,18 @@ fn encode(at: u64, number: u64, writes: &[Write]) -> Vec<u8> {
             encode_run(group, header, std::slice::from_ref(run.block()), value);
         }
     }
+    for (group, hint) in hints {
+        record.extend_from_slice(&group.0.to_le_bytes());
+        record.push(HINT);
+        record.extend_from_slice(&hint.0.to_le_bytes());
+    }
     // The zeros behind it must be in its last sector, so that a power failure leaves both or neither. If they would not be, a write of nothing makes it longer.
     let within = at.saturating_add(record.len() as u64) % SECTOR;
-    if let Some(write) = writes.first()
+    if let Some(group) =
+        writes.iter().map(|write| write.receipt().group()).chain(hints.keys().copied()).next()
         && !(1..=SECTOR - END.len() as u64).contains(&within)
     {
-        record.extend_from_slice(&write.receipt().group().0.to_le_bytes());
+        record.extend_from_slice(&group.0.to_le_bytes());
         record.extend_from_slice(&[0; 5]);
     }
     let len = u32::try_from(record.len()).unwrap_or(u32::MAX).to_le_bytes();
@@ -255,6 +268,11 @@ fn take_back(
 ) -> Result<(), Error> {
     let mut rest = Cursor(writes);
     while !rest.0.is_empty() {
+        if let Some((id, hint)) = parse_hint(&mut rest) {
+            groups.get_mut(&id).ok_or_else(|| damaged(name, id, "a commit hint has no group"))?.hint = hint;
+            added.entry(id).or_default().state = true;
+            continue;
+        }
         let (id, hard_state, runs) = parse_write(&mut rest, name)?;
         let group = groups.get_mut(&id).ok_or_else(|| damaged(name, id, "there is no such group"))?;
         if hard_state.is_some_and(|new| takes_back(group.hard_state, new)) {
@@ -270,6 +288,14 @@ fn take_back(
         added.entry(id).or_default().add(hard_state, runs.iter());
     }
     Ok(())
+}
+
+/// Consumes a commit hint, if that is what comes next.
+fn parse_hint(rest: &mut Cursor<'_>) -> Option<(GroupId, Index)> {
+    let mut ahead = Cursor(rest.0);
+    let (group, [HINT], hint) = (ahead.u64()?, ahead.take()?, ahead.u64()?) else { return None };
+    *rest = ahead;
+    Some((GroupId(group), Index(hint)))
 }
 
 type Written = (GroupId, Option<HardState>, Vec<Run>);
@@ -293,7 +319,7 @@ fn parse_write(rest: &mut Cursor<'_>, name: &str) -> Result<Written, Error> {
         let len = usize::try_from(len).unwrap_or(usize::MAX);
         let (value, after) = rest.0.split_at_checked(len).ok_or_else(|| short(group))?;
         rest.0 = after;
-        let first = quorate_core::Index(first);
+        let first = Index(first);
         runs.push(decode_run(group, first, value).map_err(|bad| bad_entry(name, group, first, bad))?);
     }
     Ok((group, state, runs))

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::Error;
+use crate::{Error, error::RESTART};
 
 /// The first error after which what is on the disk is not known: once there is one, it stays.
 #[derive(Clone, Debug, Default)]
@@ -16,6 +16,10 @@ impl Latch {
 
     /// Something has failed for good.
     pub(crate) fn set(&self, error: &Error) {
-        self.0.get_or_init(|| error.to_string());
+        self.0.get_or_init(|| match error {
+            // Most errors of this kind are not fatal, so it names no next step of its own.
+            Error::SnapshotIo { .. } => format!("{error}. {RESTART}"),
+            _ => error.to_string(),
+        });
     }
 }

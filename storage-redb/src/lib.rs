@@ -54,8 +54,9 @@
 //! | `GROUP-INDEX-TERM.snapshot` | a snapshot, the numbers in hexadecimal |
 //! | `….taking`, `….receiving` | one that is not whole yet |
 //!
-//! Formats have versions: one that this release does not know is refused, with those that it knows. A store of version 1, which had no
-//! snapshots, or 2, from which no group was ever removed, or 3, which had no journal, is brought up to version 4 when it is opened, and goes on without one; an earlier release then refuses it.
+//! Formats have versions: one that this release does not know is refused, with those that it knows. Stores of
+//! versions 1 to 4 are upgraded to version 5 when they are opened, and earlier releases then refuse them. A store
+//! that was created before version 4 continues without a journal.
 
 mod archive;
 mod directory;

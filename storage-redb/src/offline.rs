@@ -9,8 +9,11 @@ use quorate_core::{
 };
 
 use crate::{
-    ArchiveReader, Directory, Error, Identity, Options, RedbStore, directory::FsDirectory,
-    front::write_identity, open, record::Base,
+    ArchiveReader, Directory, Error, Identity, Options, RedbStore,
+    directory::FsDirectory,
+    front::write_identity,
+    open,
+    record::{Base, Metadata},
 };
 
 /// What [`RedbStore::force_single`] has done to a group.
@@ -35,6 +38,8 @@ pub struct Forced {
 impl RedbStore {
     /// Bootstraps a store in `dir` whose group begins with what a backup holds: its log begins, and ends, at the backup's entry, with
     /// this membership. Each node of a new cluster is made so, from the same backup, under a cluster id that was never used.
+    /// The store's [origin](quorate_core::Store::origin) identifies the backup, so nodes that were restored from
+    /// different backups refuse each other.
     ///
     /// # Errors
     /// As [`RedbStore::create`]; [`Error::SameCluster`] if the backup is of the very cluster that `identity` names, for its nodes may
@@ -83,24 +88,31 @@ impl RedbStore {
             let mut writer = store.snapshots().take(group, &snapshot)?;
             let mut chunk = vec![0; 64 << 10];
             let mut at = 0;
+            let position = [snapshot.last.term.0, snapshot.last.index.0].map(u64::to_le_bytes);
+            let mut fingerprint = fnv(FNV_BASIS, position.as_flattened());
             loop {
                 let read = archive.read_at(at, &mut chunk)?;
                 if read == 0 {
                     break;
                 }
                 writer.write(chunk.get(..read).unwrap_or_default())?;
+                fingerprint = fnv(fingerprint, chunk.get(..read).unwrap_or_default());
                 at = at.saturating_add(read as u64);
             }
             let (expected, found) = (archive.info().checksum, writer.publish()?.checksum);
             if expected != found {
                 return Err(archive.other_bytes());
             }
-            store.begin_at(group, Base { id: snapshot.last, membership: snapshot.membership.clone() })
+            store.begin_at(
+                group,
+                Base { id: snapshot.last, membership: snapshot.membership.clone() },
+                fingerprint,
+            )
         })
     }
 
     /// The log of a fresh group begins, and ends, here.
-    fn begin_at(&mut self, group: GroupId, base: Base) -> Result<(), Error> {
+    fn begin_at(&mut self, group: GroupId, base: Base, fingerprint: u64) -> Result<(), Error> {
         self.latched(|store| {
             store.transact(|staged, _| {
                 let changed = staged.group(group)?;
@@ -108,6 +120,7 @@ impl RedbStore {
                 changed.group.hard_state = HardState { term: base.id.term, vote: None };
                 changed.state_changed = true;
                 staged.bases.insert(group, base);
+                staged.metadata = Some(Metadata { origin: Some((group, fingerprint)), bytes: Vec::new() });
                 Ok(())
             })
         })
@@ -182,6 +195,8 @@ impl RedbStore {
         let mut done = Vec::with_capacity(groups.len());
         store.latched(|store| {
             store.transact(|staged, log| {
+                // The run history belongs to the old cluster, which may have fenced this node.
+                staged.metadata = Some(Metadata::default());
                 for (group, membership_before) in groups.into_iter().zip(memberships) {
                     let alone = only(after.node, &membership_before);
                     let changed = staged.group(group)?;
@@ -213,6 +228,14 @@ impl RedbStore {
         store.close()?;
         Ok(done)
     }
+}
+
+const FNV_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+
+/// Continues an FNV-1a hash. The archive's CRC cannot identify a backup: states that end in their own CRC all
+/// have the same one.
+fn fnv(hash: u64, bytes: &[u8]) -> u64 {
+    bytes.iter().fold(hash, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
 }
 
 /// This node alone; ids that were used before stay used.

@@ -19,7 +19,8 @@ use crate::{
     latch::Latch,
     medium::{self, BehindFront, FILE, UNFINISHED},
     record::{
-        Base, COMMIT_KEY, GROUPS, Kind, LOG, Removed, State, base_key, decode_commit, kind_of, state_key,
+        Base, COMMIT_KEY, GROUPS, Kind, LOG, METADATA_KEY, Metadata, Removed, State, base_key, decode_commit,
+        kind_of, state_key,
     },
     recovery::{bad_group, bad_record, end_of_log, no_snapshot},
     snapshots::{Name, SPARE, Shelf, Stage},
@@ -95,6 +96,8 @@ pub(crate) fn create_seeded(
         std::iter::empty(),
         &BTreeSet::new(),
     )?;
+    let founded = groups.iter().filter(|(_, membership)| membership.is_voter(identity.node));
+    let origin = founded.map(|(group, _)| (*group, 0)).min();
     let mut store = RedbStore {
         db: Owned::new(db),
         medium,
@@ -108,6 +111,8 @@ pub(crate) fn create_seeded(
         groups: BTreeMap::new(),
         bases: BTreeMap::new(),
         removed: BTreeSet::new(),
+        hints: BTreeMap::new(),
+        metadata: Metadata { origin, bytes: Vec::new() },
         latch,
         lock: Closing::new(&shelf, lock),
         shelf,
@@ -196,7 +201,7 @@ pub(crate) fn open_on(
     if owner.is_old() {
         upgrade(&*medium, owner, &checked, &name)?;
     }
-    let Checked { db, groups, bases, removed, commit, slot, settled } = checked;
+    let Checked { db, groups, bases, removed, metadata, commit, slot, settled } = checked;
     let shelf = Shelf::load(
         directory,
         latch.clone(),
@@ -218,6 +223,8 @@ pub(crate) fn open_on(
         groups,
         bases,
         removed,
+        hints: BTreeMap::new(),
+        metadata,
         latch,
         lock: Closing::new(&shelf, lock),
         shelf,
@@ -249,6 +256,7 @@ pub(crate) struct Checked {
     /// The groups that were removed.
     pub(crate) removed: BTreeSet<GroupId>,
     pub(crate) commit: u64,
+    metadata: Metadata,
     slot: Slot,
     settled: bool,
 }
@@ -266,7 +274,7 @@ pub(crate) fn check(
         return Err(damaged(name, "the database is missing"));
     }
     let db = open_database(options, Arc::clone(medium), owner, name)?;
-    let Found { mut groups, bases, removed, mut commit, mut newest } = read_groups(&db, name)?;
+    let Found { mut groups, bases, removed, metadata, mut commit, mut newest } = read_groups(&db, name)?;
     let added = journal::read_back(&**medium, owner.journal, name, &mut groups, &mut commit)?;
     let mut settled = false;
     let Some((watermark, mut slot)) = read_watermark(&**medium).map_err(io)? else {
@@ -288,7 +296,7 @@ pub(crate) fn check(
         slot = slot.other();
         settled = true;
     }
-    Ok(Checked { db, groups, bases, removed, commit, slot, settled })
+    Ok(Checked { db, groups, bases, removed, metadata, commit, slot, settled })
 }
 
 /// Brings a file of an earlier version up to this one's. That of version 1 has no snapshots beside it: none of its logs may rest on one.
@@ -348,6 +356,7 @@ struct Found {
     groups: BTreeMap<GroupId, Group>,
     bases: BTreeMap<GroupId, Base>,
     removed: BTreeSet<GroupId>,
+    metadata: Metadata,
     /// The newest commit.
     commit: u64,
     /// The groups that it is of.
@@ -363,12 +372,16 @@ fn read_groups(db: &Database, name: &str) -> Result<Found, Error> {
         groups: BTreeMap::new(),
         bases: BTreeMap::new(),
         removed: BTreeSet::new(),
+        metadata: Metadata::default(),
         commit: 0,
         newest: Vec::new(),
     };
     let mut commits = Vec::new();
     if let Some(value) = table.get(&COMMIT_KEY).map_err(|error| failed(error.into()))? {
         found.commit = decode_commit(value.value()).map_err(|bad| bad_record(name, bad))?;
+    }
+    if let Some(value) = table.get(&METADATA_KEY).map_err(|error| failed(error.into()))? {
+        found.metadata = Metadata::decode(value.value()).map_err(|bad| bad_record(name, bad))?;
     }
     for entry in table.iter().map_err(|error| failed(error.into()))? {
         let (key, value) = entry.map_err(|error| failed(error.into()))?;
@@ -392,8 +405,8 @@ fn read_groups(db: &Database, name: &str) -> Result<Found, Error> {
         let base = Base::decode(id, base.value()).map_err(|bad| bad_group(name, id, bad))?;
         let (commit, last) = end_of_log(&log, name, id, base.id, &state)?;
         commits.push((id, commit));
-        let State { incarnation, hard_state, .. } = state;
-        found.groups.insert(id, Group { incarnation, hard_state, base: base.id, last, next: None });
+        let State { incarnation, hard_state, hint, .. } = state;
+        found.groups.insert(id, Group { incarnation, hard_state, base: base.id, last, hint, next: None });
         found.bases.insert(id, base);
     }
     found.commit = commits.iter().map(|(_, commit)| *commit).fold(found.commit, u64::max);
@@ -447,6 +460,7 @@ mod tests {
             hard_state: HardState { term: Term(1), vote: None },
             base: LogId::ZERO,
             last: LogId::new(Term(1), Index(index)),
+            hint: Index(0),
             next: None,
         }
     }

@@ -29,6 +29,8 @@ const KIND_STATE: u8 = 1;
 const KIND_REMOVED: u8 = 3;
 /// Where the number of a commit that changed no group is: that of a bootstrap without any.
 pub(crate) const COMMIT_KEY: GroupKey = [0, 0, 0, 0, 0, 0, 0, 0, 2];
+/// Where the store's [`Metadata`] is.
+pub(crate) const METADATA_KEY: GroupKey = [0, 0, 0, 0, 0, 0, 0, 0, 4];
 
 /// Bytes in front of a run's block.
 pub(crate) const RUN_HEADER: usize = 44;
@@ -87,7 +89,7 @@ pub(crate) enum Kind {
     State(GroupId),
     /// A [`Removed`].
     Removed(GroupId),
-    /// A [`Base`], which goes with a state; or the number of a commit.
+    /// A [`Base`], which goes with a state; or a record of the store as a whole.
     Other,
 }
 
@@ -119,6 +121,8 @@ pub(crate) struct State {
     pub(crate) hard_state: HardState,
     /// The end of the log after that commit, unless a run of a later commit follows.
     pub(crate) last: LogId,
+    /// The commit hint. Earlier store versions wrote 0 here.
+    pub(crate) hint: Index,
 }
 
 impl State {
@@ -132,7 +136,7 @@ impl State {
             self.hard_state.vote.map_or(0, |vote| vote.0),
             self.last.term.0,
             self.last.index.0,
-            0,
+            self.hint.0,
         ];
         for (to, number) in value[4..].chunks_exact_mut(8).zip(numbers) {
             to.copy_from_slice(&number.to_le_bytes());
@@ -151,6 +155,7 @@ impl State {
                 incarnation: Incarnation(rest.u64()?),
                 hard_state: HardState { term: Term(rest.u64()?), vote: rest.vote()? },
                 last: LogId::new(Term(rest.u64()?), Index(rest.u64()?)),
+                hint: Index(rest.u64()?),
             })
         };
         parse().ok_or_else(|| "its state is cut short".into())
@@ -212,6 +217,35 @@ impl Removed {
         let mut rest = checked(&removed_key(group), value)?;
         let mut parse = || Some(Self { commit: rest.u64()?, incarnation: Incarnation(rest.u64()?) });
         parse().ok_or_else(|| "the record of its removal is cut short".into())
+    }
+}
+
+/// What the store keeps for the node as a whole.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Metadata {
+    /// See [`Store::origin`](quorate_core::Store::origin).
+    pub(crate) origin: Option<(GroupId, u64)>,
+    /// See [`Store::metadata`](quorate_core::Store::metadata).
+    pub(crate) bytes: Vec<u8>,
+}
+
+impl Metadata {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let (group, fingerprint) = self.origin.unwrap_or_default();
+        let mut value = vec![VERSION, 0, 0, 0, u8::from(self.origin.is_some())];
+        value.extend_from_slice(&group.0.to_le_bytes());
+        value.extend_from_slice(&fingerprint.to_le_bytes());
+        value.extend_from_slice(&self.bytes);
+        value.extend_from_slice(&checksum(&METADATA_KEY, &[&value]).to_le_bytes());
+        value
+    }
+
+    pub(crate) fn decode(value: &[u8]) -> Result<Self, Bad> {
+        let mut rest = checked(&METADATA_KEY, value)?;
+        let (Some([known]), Some(group), Some(fingerprint)) = (rest.take(), rest.u64(), rest.u64()) else {
+            return Err("the metadata record is truncated".into());
+        };
+        Ok(Self { origin: (known != 0).then_some((GroupId(group), fingerprint)), bytes: rest.0.to_vec() })
     }
 }
 
@@ -358,7 +392,10 @@ mod tests {
             incarnation: Incarnation(2),
             hard_state: HardState { term: Term(7), vote: Some(NodeId(1)) },
             last: LogId::new(Term(6), Index(12)),
+            hint: Index(11),
         };
+        let metadata = Metadata { origin: Some((GROUP, 7)), bytes: b"runs".to_vec() };
+        every_flip(&metadata.encode(), |value| Metadata::decode(value).is_ok_and(|found| found == metadata));
         every_flip(&state.encode(GROUP), |value| {
             State::decode(GROUP, value).is_ok_and(|found| found == state)
         });

@@ -204,6 +204,7 @@ mod tests {
             incarnation: Incarnation(1),
             hard_state: HardState::default(),
             last,
+            hint: Index(0),
         };
         let end = |runs: &[(u64, u64, usize)], state: State| {
             let db = log(runs);

@@ -8,7 +8,7 @@ use std::{
 };
 
 use quorate_core::{
-    GroupId, HardState, Incarnation, LogId, Membership, Reclaimed, Recovered, Store, Write, WriteSeq,
+    GroupId, HardState, Incarnation, Index, LogId, Membership, Reclaimed, Recovered, Store, Write, WriteSeq,
 };
 use redb::{Durability, StorageBackend, WriteTransaction};
 
@@ -21,7 +21,8 @@ use crate::{
     latch::Latch,
     open,
     record::{
-        Base, COMMIT_KEY, GROUPS, GroupKey, LOG, Removed, base_key, encode_commit, removed_key, state_key,
+        Base, COMMIT_KEY, GROUPS, GroupKey, LOG, METADATA_KEY, Metadata, Removed, base_key, encode_commit,
+        removed_key, state_key,
     },
     snapshots::Shelf,
     writer::{LogTable, Staged},
@@ -51,6 +52,9 @@ pub struct RedbStore {
     pub(crate) bases: BTreeMap<GroupId, Base>,
     /// The groups that were here, and must never be again.
     pub(crate) removed: BTreeSet<GroupId>,
+    /// Commit hints that wait for the next commit.
+    pub(crate) hints: BTreeMap<GroupId, Index>,
+    pub(crate) metadata: Metadata,
     /// The first error of a commit.
     pub(crate) latch: Latch,
     pub(crate) shelf: Arc<Shelf>,
@@ -85,6 +89,8 @@ pub(crate) struct Group {
     pub(crate) base: LogId,
     /// The end of the log.
     pub(crate) last: LogId,
+    /// The durable commit hint.
+    pub(crate) hint: Index,
     /// The write that is next; none before the group was recovered.
     pub(crate) next: Option<WriteSeq>,
 }
@@ -261,12 +267,13 @@ impl Store for RedbStore {
 
     /// Makes the newest watermark durable now, and not with the next commit: one `fdatasync`, or nothing if that is
     /// done. It bounds how long damage to the newest commit after a power failure could go unnoticed.
-    fn reclaim(&mut self) -> Result<Option<Reclaimed>, Error> {
-        Self::reclaim(self).map(Some)
-    }
-
     fn settle(&mut self) -> Result<(), Error> {
         self.latch.check()?;
+        if !self.hints.is_empty() {
+            // This commit's sync covers the last watermark. Its own watermark guards only hints.
+            self.latched(|store| if store.enter(&[])? { Ok(()) } else { store.transact(|_, _| Ok(())) })?;
+            self.settled = true;
+        }
         if self.settled {
             return Ok(());
         }
@@ -276,6 +283,40 @@ impl Store for RedbStore {
             store.settled = true;
             Ok(())
         })
+    }
+
+    fn reclaim(&mut self) -> Result<Option<Reclaimed>, Error> {
+        Self::reclaim(self).map(Some)
+    }
+
+    fn set_commit_hint(&mut self, group: GroupId, index: Index) {
+        if self.groups.get(&group).is_some_and(|found| found.hint < index && index <= found.last.index) {
+            let pending = self.hints.entry(group).or_default();
+            *pending = index.max(*pending);
+        }
+    }
+
+    fn commit_hint(&self, group: GroupId) -> Index {
+        self.groups.get(&group).map_or(Index(0), |found| found.hint)
+    }
+
+    fn metadata(&self) -> Option<Vec<u8>> {
+        Some(self.metadata.bytes.clone())
+    }
+
+    fn set_metadata(&mut self, metadata: &[u8]) -> Result<(), Error> {
+        self.latch.check()?;
+        let metadata = Metadata { origin: self.metadata.origin, bytes: metadata.to_vec() };
+        self.latched(|store| {
+            store.transact(|staged, _| {
+                staged.metadata = Some(metadata);
+                Ok(())
+            })
+        })
+    }
+
+    fn origin(&self) -> Option<(GroupId, u64)> {
+        self.metadata.origin
     }
 
     fn reader(&self) -> RedbReader {
@@ -315,6 +356,9 @@ impl RedbStore {
         txn.set_durability(Durability::Immediate).map_err(|error| failed(error.into()))?;
         txn.set_two_phase_commit(self.two_phase);
         let mut staged = Staged::new(&self.groups, &self.removed, &self.file, number, &self.shelf);
+        // The first commit stores the origin.
+        staged.metadata = (number == 1).then(|| self.metadata.clone());
+        staged.hints(&self.hints)?;
         let take_over = |staged: &mut Staged<'_>, log: &mut LogTable<'_>| {
             let tail = self.journal.tail().read();
             tail.iter().try_for_each(|(group, added)| added.pour(staged.group(*group)?, log))?;
@@ -332,6 +376,9 @@ impl RedbStore {
         txn.commit().map_err(|error| failed(error.into()))?;
         tail.clear();
         drop((tail, db));
+        if let Some(metadata) = staged.metadata {
+            self.metadata = metadata;
+        }
         let (bases, gone) = (staged.bases, staged.gone);
         let changed: Vec<_> =
             staged.changed.into_iter().map(|(group, changed)| (group, changed.group)).collect();
@@ -367,6 +414,7 @@ impl RedbStore {
         self.settled = false;
         self.commit = number;
         self.groups.extend(changed);
+        self.hints.clear();
         Ok(())
     }
 
@@ -386,6 +434,10 @@ impl RedbStore {
     /// Puts what changes beside the logs into the other table.
     fn fill_groups(&self, txn: &WriteTransaction, staged: &Staged<'_>) -> Result<(), Error> {
         let failed = |error: redb::Error| from_redb(&self.file, "committing", error);
+        if let Some(metadata) = &staged.metadata {
+            let mut table = txn.open_table(GROUPS).map_err(|error| failed(error.into()))?;
+            table.insert(&METADATA_KEY, &metadata.encode()[..]).map_err(|error| failed(error.into()))?;
+        }
         let states: Vec<_> =
             staged.changed.iter().filter_map(|(id, changed)| Some((*id, changed.state()?))).collect();
         let nothing = staged.changed.is_empty() && staged.gone.is_empty();

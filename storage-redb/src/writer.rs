@@ -10,7 +10,8 @@ use crate::{
     Error, Misfit,
     error::from_redb,
     record::{
-        Base, LogKey, RUN_HEADER, RunHeader, State, check_run, decode_run, encode_run, index_of, log_key,
+        Base, LogKey, Metadata, RUN_HEADER, RunHeader, State, check_run, decode_run, encode_run, index_of,
+        log_key,
     },
     recovery::bad_entry,
     snapshots::{Origin, Shelf},
@@ -39,6 +40,8 @@ pub(crate) struct Staged<'a> {
     pub(crate) bases: BTreeMap<GroupId, Base>,
     /// Those that this removes, and the last life of each.
     pub(crate) gone: BTreeMap<GroupId, Incarnation>,
+    /// New metadata, if it changes.
+    pub(crate) metadata: Option<Metadata>,
 }
 
 /// A group as it will be.
@@ -78,6 +81,7 @@ impl<'a> Staged<'a> {
             changed: BTreeMap::new(),
             bases: BTreeMap::new(),
             gone: BTreeMap::new(),
+            metadata: None,
         }
     }
 
@@ -176,6 +180,15 @@ impl<'a> Staged<'a> {
         Ok(())
     }
 
+    /// Adds the pending commit hints.
+    pub(crate) fn hints(&mut self, hints: &BTreeMap<GroupId, Index>) -> Result<(), Error> {
+        for (group, hint) in hints {
+            let changed = self.group(*group)?;
+            (changed.group.hint, changed.state_changed) = (*hint, true);
+        }
+        Ok(())
+    }
+
     /// Writes out what waits.
     pub(crate) fn flush_all(&mut self, log: &mut LogTable<'_>) -> Result<(), Error> {
         self.changed.values_mut().try_for_each(|changed| changed.flush(log))
@@ -190,12 +203,13 @@ impl<'a> Changed<'a> {
     /// The state to write with this commit, unless the entries say it all: the number of the commit must be in
     /// the database, or it would be missed when the store is opened.
     pub(crate) fn state(&self) -> Option<State> {
-        let Group { incarnation, hard_state, last, .. } = self.group;
+        let Group { incarnation, hard_state, last, hint, .. } = self.group;
         (self.state_changed || !self.appended).then_some(State {
             commit: self.number,
             incarnation,
             hard_state,
             last,
+            hint,
         })
     }
 

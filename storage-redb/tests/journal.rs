@@ -11,7 +11,7 @@ use common::{
 use quorate_core::{
     ENTRY_HEADER, GroupId, HardState, Index, Load, LoadId, Loaded, LogReader as _, NodeId, Run, Store, Term,
 };
-use quorate_runtime_tokio::conformance::{Disk, Left, Rng};
+use quorate_runtime_tokio::conformance::{Disk, Event, Left, Rng};
 use quorate_storage_redb::{Error, Inspection, Options, RedbStore};
 
 const GROUP: GroupId = GroupId(1);
@@ -312,4 +312,53 @@ fn a_record_that_takes_back_a_promise_is_damage() {
     disk.open(STORE).unwrap().write_at(end as u64, &record(4, 1, 0)).unwrap();
     let error = open(&disk, options(4096)).unwrap_err();
     assert!(matches!(error, Error::Damaged(_)) && error.to_string().contains("takes back"), "{error}");
+}
+
+#[test]
+fn commit_hints_cost_no_sync_and_survive_a_crash() {
+    // Without a journal, and with one that fills up several times.
+    for journal in [0, 4096] {
+        let syncs = [false, true].map(|hinted| {
+            let disk = Disk::new();
+            let mut store = create(&disk, journal);
+            store.recover(GROUP).unwrap();
+            disk.record();
+            for index in 1..=60 {
+                commit(&mut store, index..index + 1, index);
+                if hinted {
+                    store.set_commit_hint(GROUP, Index(index));
+                }
+                let idle = index % 3 == 0;
+                if idle {
+                    store.settle().unwrap();
+                }
+                // The second open finds what the first one moved from the journal to the database.
+                let crashed = disk.copy();
+                for _ in (0..2).filter(|_| hinted) {
+                    let store = open(&crashed, options(journal)).unwrap();
+                    assert_eq!(store.commit_hint(GROUP), Index(if idle { index } else { index - 1 }));
+                    assert_eq!(lengths(&store, index), expected(index));
+                }
+            }
+            let (trace, mut rng) = (disk.take_trace(), Rng::new(1));
+            let mut replay = trace.replay();
+            let events = std::iter::from_fn(|| replay.step(&mut rng));
+            events.filter(|event| matches!(event, Event::Io(kind) if kind.is_sync())).count()
+        });
+        // One for each of 60 commits and 20 idle moments. redb adds one when it resizes its file.
+        assert!(syncs.iter().all(|count| (80..=82).contains(count)), "{syncs:?}");
+    }
+}
+
+#[test]
+fn a_failed_sync_names_the_next_step_once() {
+    let disk = Disk::new();
+    let mut store = create(&disk, 4096);
+    store.recover(GROUP).unwrap();
+    disk.freeze();
+    // The error itself, and the refusal that follows it.
+    for _ in 0..2 {
+        let error = store.settle().unwrap_err().to_string();
+        assert_eq!(error.matches("restart the machine first").count(), 1, "{error}");
+    }
 }

@@ -54,7 +54,7 @@ fn commands(store: &RedbStore, indexes: RangeInclusive<u64>) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_store_of_version_1_is_opened_and_becomes_one_of_version_4() {
+fn a_store_of_version_1_is_opened_and_becomes_one_of_version_5() {
     let dir = written_by(1);
     assert_eq!(RedbStore::identity_in(dir.path()).unwrap(), Some(IDENTITY));
     assert_eq!(Inspection::of(dir.path()).unwrap().format, 1, "looking changes nothing");
@@ -71,20 +71,20 @@ fn a_store_of_version_1_is_opened_and_becomes_one_of_version_4() {
         assert_eq!((found.base, found.last, found.snapshot), (LogId::ZERO, Index(5), None));
         assert_eq!(found.memberships, [(Index(4), voters(&[1, 3]))]);
         assert_eq!(commands(&store, 1..=5), [b"one".as_slice(), b"two", b"", b"five"]);
-        assert_eq!(format(dir.path()), 4);
+        assert_eq!(format(dir.path()), 5);
         store.close().unwrap();
     }
 }
 
 #[test]
-fn a_store_of_version_2_is_opened_and_becomes_one_of_version_4_in_which_a_removed_group_is_never_taken_again()
+fn a_store_of_version_2_is_opened_and_becomes_one_of_version_5_in_which_a_removed_group_is_never_taken_again()
 {
     let dir = written_by(2);
     let inspection = Inspection::of(dir.path()).unwrap();
     assert!(inspection.is_sound() && inspection.removed.is_empty(), "{inspection:?}");
     assert_eq!((inspection.format, format(dir.path())), (2, 2), "looking changes nothing");
     let mut store = RedbStore::open(dir.path(), IDENTITY).unwrap();
-    assert_eq!(format(dir.path()), 4, "before anything is written that version 2 does not know");
+    assert_eq!(format(dir.path()), 5, "before anything is written that version 2 does not know");
     assert_eq!(store.groups().unwrap(), [GroupId(0), GroupId(7)]);
     let found = store.recover(GroupId(0)).unwrap();
     assert_eq!(found.hard_state, HardState { term: Term(4), vote: Some(NodeId(2)) });
@@ -95,7 +95,7 @@ fn a_store_of_version_2_is_opened_and_becomes_one_of_version_4_in_which_a_remove
     store.close().unwrap();
     let inspection = Inspection::of(dir.path()).unwrap();
     assert!(inspection.is_sound(), "{inspection:?}");
-    assert_eq!((inspection.format, inspection.removed), (4, vec![GroupId(0)]));
+    assert_eq!((inspection.format, inspection.removed), (5, vec![GroupId(0)]));
     let mut store = RedbStore::open(dir.path(), IDENTITY).unwrap();
     let error = store.create(GroupId(0), &voters(&[1])).unwrap_err();
     assert!(matches!(error, Error::GroupRemoved(GroupId(0))), "{error}");
@@ -132,7 +132,7 @@ fn a_store_of_version_1_whose_log_rests_on_nothing_is_refused() {
 }
 
 #[test]
-fn a_store_of_version_3_is_opened_and_becomes_one_of_version_4_which_has_no_journal() {
+fn a_store_of_version_3_is_opened_and_becomes_one_of_version_5_which_has_no_journal() {
     let dir = tempfile::tempdir().unwrap();
     let (group, options) = (GroupId(0), Options::default().journal_bytes(0));
     let mut store = RedbStore::create_with(options, dir.path(), IDENTITY, &[(group, voters(&[1]))]).unwrap();
@@ -144,7 +144,7 @@ fn a_store_of_version_3_is_opened_and_becomes_one_of_version_4_which_has_no_jour
     rewrite_as(3, dir.path());
     for _life in 0..2 {
         let mut store = RedbStore::open(dir.path(), IDENTITY).unwrap();
-        assert_eq!(format(dir.path()), 4);
+        assert_eq!(format(dir.path()), 5);
         assert_eq!(store.recover(group).unwrap().last, Index(1));
         assert_eq!(commands(&store, 1..=1), [b"one"]);
         store.close().unwrap();
