@@ -225,9 +225,9 @@ async fn a_store_that_was_made_for_a_node_that_had_one_is_never_used() {
     for (times, flags) in [(1, &["--bootstrap"][..]), (2, &[])] {
         node.start_with(flags);
         assert_eq!(node.ended().await, Some(1));
-        let (log, why) =
-            (node.log_text(), format!("node {id} has run before, with other data than it has now"));
-        assert_eq!(log.matches(&why).count(), times, "{log}");
+        let (log, why) = (node.log_text(), format!("node {id} has lost state"));
+        let errors = log.lines().filter(|line| line.starts_with("error: ") && line.contains(&why));
+        assert_eq!(errors.count(), times, "{log}");
     }
 }
 

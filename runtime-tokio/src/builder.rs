@@ -26,10 +26,12 @@ use crate::{
     config::{NodeConfig, NodeConfigError, validate_driver},
     control::Controls,
     driver::{Driver, Lanes, Reads, brief_each},
+    error::StopReason,
     first_vote::FirstVote,
     health::DiskHealth,
     host::{self, Host, HostBuilder, NoPlace, Open, Opening, Place},
     inbox::Limits,
+    integrity::{CommitHint, Regressions, VoteGate},
     lane::{Kind, Use},
     last_word::LastWord,
     metrics::MetricsLevel,
@@ -115,7 +117,10 @@ pub enum StartError {
         source: StateError,
     },
     /// The state machine has applied what is not in the log: it belongs to another log, or this one has lost something.
-    #[error("the state machine has applied up to {applied}, which the log up to {last} does not hold")]
+    #[error(
+        "the state machine has applied up to {applied}, which the log up to {last} does not hold. Check that both \
+         belong to this node; if the log was lost, keep the data and replace the node under a new id"
+    )]
     Foreign {
         /// What it has applied.
         applied: LogId,
@@ -123,7 +128,7 @@ pub enum StartError {
         last: LogId,
     },
     /// What the store holds is not what a node can start from.
-    #[error("can't start from what the store holds: {0}")]
+    #[error("can't start from what the store holds: {0}. Keep the data and replace the node under a new id")]
     Core(#[from] quorate_core::StartError),
     /// There are others in the group, and no way to reach them.
     #[error("the group has {members} members, but the node was given no transport to reach the others")]
@@ -445,7 +450,7 @@ impl<S: StateMachine> Builder<S> {
         // Whoever closes the host waits until nobody has these, and this may not go on for long, or ever.
         drop(lanes);
         // Dropped, if the store has failed before it came to this.
-        let Open { mut recovered, snapshot, snapshot_bytes } =
+        let Open { mut recovered, snapshot, snapshot_bytes, commit_hint } =
             opened.await.map_err(|_| StartError::HostClosed)??;
 
         let membership = recovered.memberships.last().map_or(&recovered.base_membership, |(_, last)| last);
@@ -497,6 +502,7 @@ impl<S: StateMachine> Builder<S> {
         let now = host.shared.clock.now();
         #[cfg(feature = "record")]
         let origin = self.recording.map(|recording| (recording, self.config.clone(), recovered.clone()));
+        let vote_gate = VoteGate::new(recovered.incarnation);
         let raft = Raft::new(self.config, recovered, now)?;
         // Not before the core has found what was recovered to be in order.
         #[cfg(feature = "record")]
@@ -509,6 +515,11 @@ impl<S: StateMachine> Builder<S> {
         shared.progress.send_replace(Progress::of(&raft, at.last.index));
 
         last_word.open().map_err(|_closed| StartError::HostClosed)?;
+        // Checked after the group is open, so that a concurrent fence cannot miss it.
+        if let Some(why) = host.shared.verifier.fenced() {
+            shared.inbox.stop(StopReason::Storage(why.to_string().into()));
+        }
+        let commit_hint = CommitHint::new(commit_hint.max(raft.commit()));
         let first_vote = FirstVote::in_term(raft.term());
         let driver = Driver {
             last_word,
@@ -530,6 +541,9 @@ impl<S: StateMachine> Builder<S> {
             disk: DiskHealth::new(stall),
             beat,
             first_vote,
+            commit_hint,
+            vote_gate,
+            regressions: Regressions::default(),
             now,
             handed: at.last.index,
             applied: at.last.index,

@@ -13,8 +13,8 @@ use std::{
 };
 
 use quorate_core::{
-    Action, Apply, Batch, ENTRY_HEADER, Event, Index, Input, Instant, Message, NodeId, Outcome, PeerStatus,
-    Proposal, ReadKind, Reason, Rejected, RoleKind, Run, StateMachine, Token, Tokens,
+    Action, Apply, Batch, Body, ENTRY_HEADER, Event, Index, Input, Instant, Loss, Message, NodeId, Outcome,
+    PeerStatus, Proposal, ReadKind, Reason, Rejected, RoleKind, Run, StateMachine, Token, Tokens,
 };
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
@@ -32,6 +32,7 @@ use crate::{
     health::DiskHealth,
     host,
     inbox::{Inbox, Look, Proposed, Touch, Work},
+    integrity::{CommitHint, Regressions, StateMismatch, VoteGate},
     lane,
     last_word::LastWord,
     pace::{Gathering, Pace},
@@ -89,6 +90,9 @@ pub(crate) struct Driver<S: StateMachine> {
     /// With many groups, heartbeats are due at multiples of this, in µs.
     pub(crate) beat: u64,
     pub(crate) first_vote: FirstVote,
+    pub(crate) commit_hint: CommitHint,
+    pub(crate) vote_gate: VoteGate,
+    pub(crate) regressions: Regressions,
     /// When the last work was taken up.
     pub(crate) now: Instant,
     /// The last index handed to apply, and the last applied.
@@ -162,9 +166,13 @@ impl<S: StateMachine> Driver<S> {
                 }
             }
             self.watch_disk();
+            self.update_commit_hint();
+            self.report_regressions();
             // A node with much to do lets others on its worker run as well.
             tokio::task::coop::consume_budget().await;
         };
+        let hint = self.commit_hint.take();
+        self.store_hint(hint);
         self.resolve_all(&why);
         self.resign();
         #[cfg(feature = "record")]
@@ -188,7 +196,14 @@ impl<S: StateMachine> Driver<S> {
             false => stopping.until,
         });
         let snapshot = self.snapshots.wake_at(self.now);
-        let others = [until, self.stall_due(), snapshot, self.first_vote.at()];
+        let others = [
+            until,
+            self.stall_due(),
+            snapshot,
+            self.first_vote.at(),
+            self.commit_hint.due(),
+            self.regressions.due(),
+        ];
         self.deadline().into_iter().chain(others.into_iter().flatten()).min()
     }
 
@@ -307,8 +322,69 @@ impl<S: StateMachine> Driver<S> {
             self.in_touch(from);
         }
         self.shared.meter.received(message.class());
-        if let Err(rejected) = self.raft.step(self.now, Input::Receive { from, message }) {
+        if let Some((from, message)) = self.screen(from, message)
+            && let Err(rejected) = self.raft.step(self.now, Input::Receive { from, message })
+        {
             self.refused(from, &rejected);
+        }
+    }
+
+    /// Applies the [`integrity`](crate::integrity) checks to a message. Returns what the core may see.
+    fn screen(&mut self, from: NodeId, message: Message) -> Option<(NodeId, Message)> {
+        let (shared, node) = (&self.shared, self.shared.id());
+        if shared.host.verifier.fenced().is_some() {
+            return None;
+        }
+        match self.raft.detect_loss(&message, self.commit_hint.index()) {
+            None => {}
+            Some(Loss::Local { acknowledged }) => {
+                // The rejection lets the leader report this node.
+                let body = Body::Conflict { prev: acknowledged, hint: self.raft.last() };
+                shared.send(from, Message { term: message.term, body });
+                shared.host.verifier.fence(StateMismatch::Lost { node, witness: from });
+                return None;
+            }
+            Some(_) => {
+                shared.host.meters.state_mismatch();
+                let why = format!(
+                    "leader {from} lacks entries that node {node} knows to be committed, so other nodes have \
+                     lost state. This node's log is intact and may be the only copy: keep its data, and follow \
+                     \"A leader that lacks committed entries\" in docs/operations.md"
+                );
+                self.stop(StopReason::Storage(why.into()));
+                return None;
+            }
+        }
+        self.regressions.observe(&self.raft, from, &message, self.now);
+        if self.raft.membership().contains(node) {
+            return Some((from, message));
+        }
+        self.vote_gate.filter(self.raft.membership(), from, message, |to, poll| shared.send(to, poll))
+    }
+
+    /// Called when no actions are pending, so that a hint never reaches the store ahead of the term in which
+    /// it was learned. Otherwise, after a crash, a deposed leader could pass for one that lost entries.
+    fn update_commit_hint(&mut self) {
+        let committed = self.raft.commit().min(self.raft.durable());
+        if !self.raft.is_stopped() && self.commit_hint.advance(committed, self.now) {
+            self.shared.host.verifier.committed();
+        }
+        let hint = self.commit_hint.take_due(self.now);
+        self.store_hint(hint);
+    }
+
+    fn store_hint(&self, hint: Option<Index>) {
+        if let Some(hint) = hint {
+            drop(self.lanes.store.writes.send(host::Job::Hint(self.shared.group, hint)));
+        }
+    }
+
+    fn report_regressions(&mut self) {
+        while let Some((peer, missing)) = self.regressions.take_due(self.now) {
+            let (node, group) = (self.shared.id(), self.shared.group);
+            let why = StateMismatch::Lost { node: peer, witness: node };
+            warn!(%node, %group, %peer, %missing, "a follower's log is shorter than it acknowledged: {why}");
+            self.shared.host.meters.state_mismatch();
         }
     }
 
@@ -411,17 +487,12 @@ impl<S: StateMachine> Driver<S> {
     pub(crate) fn act(&mut self) {
         while let Some(action) = self.raft.poll() {
             match action {
-                Action::Send { to, message } => {
-                    self.shared.meter.sent(message.class());
-                    if let Some(transport) = &self.shared.host.transport {
-                        transport.send(self.shared.group, to, message);
-                    }
-                }
+                Action::Send { to, message } => self.shared.send(to, message),
                 // A lane that has ended has said why, and the node is about to stop.
                 Action::Write(write) => {
                     self.snapshots.writing(&write);
                     self.disk.sent(write.seq(), self.now);
-                    drop(self.lanes.store.writes.send(host::Job::Write(write)));
+                    drop(self.lanes.store.writes.send(host::Job::Write(write, self.commit_hint.take())));
                 }
                 Action::Load(load) => {
                     let (group, port) = (self.shared.group, self.shared.clone());

@@ -256,7 +256,10 @@ pub enum StopReason {
     #[error("its last handle was dropped")]
     Dropped,
     /// Its store failed. There is no retry: what a failed write has left behind is known only to a new start.
-    #[error("its store failed: {0}")]
+    ///
+    /// This is also the reason when the store has [lost state](crate::StateMismatch), and when the leader lacks
+    /// entries that this node knows to be committed.
+    #[error("storage error: {0}")]
     Storage(Arc<str>),
     /// Its state machine could not be brought to a snapshot that its leader has sent: the store doesn't have it (any more), or the
     /// state machine can't take what it holds.
@@ -342,8 +345,11 @@ pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(error) = source {
-        text.push_str(": ");
-        text.push_str(&error.to_string());
+        // Many errors already include their source in their message.
+        let cause = error.to_string();
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
         source = error.source();
     }
     text

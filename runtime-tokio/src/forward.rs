@@ -11,7 +11,8 @@
 //! | | `4` (refused), text |
 //! | | `5` (unknown), text |
 //!
-//! Kind `3` is a [report](crate::compare) of what a state hashes to.
+//! Kind `3` is a [report](crate::compare) of what a state hashes to. Kind `4` is a checkpoint of the
+//! sender's [run history](crate::integrity).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_core::NodeId;
@@ -30,6 +31,8 @@ pub(crate) enum Kind {
     ProposeTraced = 2,
     /// What a replica's state hashed to: see [`compare`](crate::compare).
     Report = 3,
+    /// A position in the sender's run history. The host handles it, whatever group it names.
+    Checkpoint = 4,
 }
 
 impl Kind {
@@ -81,8 +84,8 @@ pub(crate) fn decode_request(mut request: Bytes) -> Result<(Bytes, Option<TraceC
             let trace = TraceContext::from_bytes(trace).ok_or(ForwardedError::Trace)?;
             Ok((request.split_off(TraceContext::BYTES), Some(trace)))
         }
-        // A report does not come here.
-        Some(Kind::Report) | None => {
+        // Reports and checkpoints do not come here.
+        Some(Kind::Report | Kind::Checkpoint) | None => {
             Err(ForwardedError::Kind(kind, "1 (propose), 2 (propose in a trace) and 3 (report)"))
         }
     }

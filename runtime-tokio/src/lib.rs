@@ -150,6 +150,7 @@ pub mod fuzz;
 mod health;
 mod host;
 mod inbox;
+mod integrity;
 mod lane;
 mod last_word;
 mod memory;
@@ -182,6 +183,7 @@ pub use error::{
 };
 pub use feed::{DEFAULT_BATCH_BYTES, Feed, FeedEntries, FeedError, FeedItem};
 pub use host::{Host, HostBuilder};
+pub use integrity::StateMismatch;
 #[cfg(feature = "virtual-time")]
 pub use lane::Kind as WorkKind;
 pub use memory::{
@@ -199,4 +201,4 @@ pub use snapshots::{
     SnapshotSourcing,
 };
 pub use status::{Counts, Leadership, NodeStatus, Progress};
-pub use transport::{BoxFuture, BoxStream, ForwardError, Inbound, Stream, Transport};
+pub use transport::{BoxFuture, BoxStream, ForwardError, Handshake, Inbound, Stream, Transport};

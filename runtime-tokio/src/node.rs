@@ -352,6 +352,13 @@ impl<S: StateMachine> Node<S> {
         self.shared().stop_and_wait().await;
     }
 
+    /// Returns the mismatch if this node stops because its store is wiped, stale or from the wrong backup.
+    /// Restarting such a node does not help.
+    #[must_use]
+    pub fn state_mismatch(&self) -> Option<crate::StateMismatch> {
+        self.shared().host.verifier.fenced()
+    }
+
     /// Waits until the node has stopped, for whatever reason, and says why.
     pub async fn stopped(&self) -> Stopped {
         let shared = self.shared();

@@ -451,6 +451,14 @@ impl<S: StateMachine> Shared<S> {
         let _ended = ended.wait_for(|ended| *ended).await;
     }
 
+    /// Sends a message of this group to a peer.
+    pub(crate) fn send(&self, to: NodeId, message: Message) {
+        self.meter.sent(message.class());
+        if let Some(transport) = &self.host.transport {
+            transport.send(self.group, to, message);
+        }
+    }
+
     /// How to open streams to the others of the group.
     pub(crate) fn ways(&self) -> Option<Arc<dyn Ways>> {
         let transport = self.host.transport.clone()?;

@@ -1,6 +1,6 @@
 //! How nodes reach each other: what the driver asks of a transport, and what a transport brings in.
 
-use std::{fmt::Debug, future::Future, pin::Pin, sync::Arc};
+use std::{error::Error, fmt::Debug, future::Future, pin::Pin, sync::Arc};
 
 use bytes::Bytes;
 use quorate_core::{GroupId, Message, NodeId};
@@ -69,6 +69,28 @@ pub trait Inbound: Send + Sync + 'static {
 
     /// A peer has [opened](Transport::open) a stream. Never blocks; whoever doesn't want it drops it, as by default.
     fn opened(&self, _group: GroupId, _from: NodeId, _stream: BoxStream) {}
+
+    /// The handshake to run on each new connection. `None`, the default, means that this node has an empty
+    /// greeting and admits every peer.
+    fn handshake(&self) -> Option<Arc<dyn Handshake>> {
+        None
+    }
+}
+
+/// Lets two nodes check that neither has lost durable state since they last met.
+///
+/// On each new connection, both sides send their [greeting](Handshake::greeting) and pass the one they receive
+/// to [`Handshake::admit`]. The transport delivers nothing from the connection until `admit` succeeds. If it
+/// fails, the transport finishes sending its own greeting, closes the connection and tries again later.
+///
+/// A transport that skips the handshake still works, but then a wiped or stale node can vote.
+pub trait Handshake: Send + Sync + 'static {
+    /// The bytes to send to `peer`, at most 64 KiB. Fails if the store has stopped.
+    fn greeting(&self, peer: NodeId) -> BoxFuture<Result<Bytes, Box<dyn Error + Send + Sync>>>;
+
+    /// Checks and durably records the greeting of `peer`. Pass an empty greeting for a peer that has no
+    /// handshake. Fails if the two nodes must not communicate.
+    fn admit(&self, peer: NodeId, greeting: Bytes) -> BoxFuture<Result<(), Box<dyn Error + Send + Sync>>>;
 }
 
 /// Why a forwarded request has no answer.

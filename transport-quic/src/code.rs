@@ -29,10 +29,12 @@ pub(crate) enum Code {
     Certificate,
     /// A bulk stream was not taken: there are too many.
     TooManyStreams,
+    /// The greeting was refused: it is malformed, or one of the nodes has lost state.
+    State,
 }
 
 impl Code {
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 13] = [
         Self::Abandoned,
         Self::Shutdown,
         Self::Duplicate,
@@ -45,6 +47,7 @@ impl Code {
         Self::NotAllowed,
         Self::Certificate,
         Self::TooManyStreams,
+        Self::State,
     ];
 
     pub(crate) const fn number(self) -> VarInt {
@@ -61,6 +64,7 @@ impl Code {
             Self::NotAllowed => 9,
             Self::Certificate => 10,
             Self::TooManyStreams => 11,
+            Self::State => 12,
         })
     }
 
@@ -103,7 +107,8 @@ impl Cause {
                     | Code::Message
                     | Code::Busy
                     | Code::NotAllowed
-                    | Code::TooManyStreams,
+                    | Code::TooManyStreams
+                    | Code::State,
                 )
                 | None => Self::Peer,
             },

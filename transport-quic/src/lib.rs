@@ -45,6 +45,7 @@
 //! # Streams
 //! | stream | opened by | what is on it | priority |
 //! | --- | --- | --- | --- |
+//! | greeting | each side, one-way, since version 5 | a hello, then up to 64 KiB for the node's [`Handshake`](quorate_runtime_tokio::Handshake) | before any other stream is read |
 //! | control | each side, one-way | a hello, then frames: messages of [`Class::Control`](quorate_core::Class::Control) | first |
 //! | calls | whoever asks, two-way, one for each side | a hello, then frames: requests of up to 32 KiB. Back: their answers, as they are ready | second |
 //! | forward | whoever asks, two-way, one a request | a hello, one frame: a longer request. Back: the answer | second |
@@ -65,7 +66,7 @@
 //! | --- | --- |
 //! | magic | 4: `qrte` |
 //! | transport version | 1: the one that was agreed upon |
-//! | kind of stream | 1: 0 control, 1 append, 2 forward, 3 bulk, 4 calls, 5 a long answer to a call |
+//! | kind of stream | 1: 0 control, 1 append, 2 forward, 3 bulk, 4 calls, 5 a long answer to a call, 6 greeting |
 //!
 //! | frame | bytes |
 //! | --- | --- |
@@ -102,6 +103,7 @@
 //! | 9 | the node is not on the list of those allowed |
 //! | 10 | the certificate shown on this connection would not be taken any more: connect again |
 //! | 11 | (stream) there are as many bulk streams as the node takes |
+//! | 12 | the greeting was refused: it is malformed, or one of the nodes has lost state |
 //!
 //! # Bounds
 //! Each peer has one queue per class, bounded in messages and bytes ([`Limits`]). Sending never waits. From a full queue of
@@ -135,6 +137,7 @@ mod forward;
 #[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
+mod greeting;
 mod limits;
 mod link;
 mod names;

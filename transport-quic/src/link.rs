@@ -15,7 +15,7 @@ use tracing::{debug, info};
 use crate::{
     audit, bulk, calls,
     code::{Cause, Code},
-    forward,
+    forward, greeting,
     peer::{Installed, Link, Peer},
     probe,
     shared::Shared,
@@ -67,7 +67,7 @@ pub(crate) fn adopt(shared: &Arc<Shared>, peer: &Arc<Peer>, link: Link) -> bool 
 /// Higher goes first, when both have something to say.
 pub(crate) const fn priority(kind: Kind) -> i32 {
     match kind {
-        Kind::Messages(Class::Control) => 3,
+        Kind::Messages(Class::Control) | Kind::Greeting => 3,
         Kind::Forward | Kind::Calls => 2,
         Kind::Messages(Class::Append) | Kind::Answer => 1,
         Kind::Bulk => 0,
@@ -88,25 +88,27 @@ pub(crate) fn refuse(peer: &Peer, link: &Link, violation: &Violation) {
 
 async fn run(shared: Arc<Shared>, peer: Arc<Peer>, link: Arc<Link>, inbound: Arc<dyn Inbound>) {
     let (mut incoming, mut tasks) = (JoinSet::new(), JoinSet::new());
-    for class in [Class::Control, Class::Append] {
-        let (peer, link) = (peer.clone(), link.clone());
-        tasks.spawn(async move {
-            if let Err(err) = write(&peer, &link, class).await {
-                debug!(peer = %peer.id, ?class, "no longer writing: {err}");
-            }
-        });
-    }
-    let longest = shared.limits.answer_bytes;
-    incoming.spawn(accept_messages(peer.clone(), link.clone(), inbound.clone(), longest));
-    incoming.spawn(accept_streams(shared.clone(), peer.clone(), link.clone(), inbound.clone()));
-    if link.version >= CALLS_SINCE {
-        let (peer, link) = (peer.clone(), link.clone());
-        tasks.spawn(async move {
-            if let Err(violation) = calls::run(&peer, &link, longest).await {
-                refuse(&peer, &link, &violation);
-            }
-            link.calls.end();
-        });
+    if greeting::admit(&shared, &peer, &link, inbound.handshake()).await {
+        for class in [Class::Control, Class::Append] {
+            let (peer, link) = (peer.clone(), link.clone());
+            tasks.spawn(async move {
+                if let Err(err) = write(&peer, &link, class).await {
+                    debug!(peer = %peer.id, ?class, "no longer writing: {err}");
+                }
+            });
+        }
+        let longest = shared.limits.answer_bytes;
+        incoming.spawn(accept_messages(peer.clone(), link.clone(), inbound.clone(), longest));
+        incoming.spawn(accept_streams(shared.clone(), peer.clone(), link.clone(), inbound.clone()));
+        if link.version >= CALLS_SINCE {
+            let (peer, link) = (peer.clone(), link.clone());
+            tasks.spawn(async move {
+                if let Err(violation) = calls::run(&peer, &link, longest).await {
+                    refuse(&peer, &link, &violation);
+                }
+                link.calls.end();
+            });
+        }
     }
     if shared.limits.probe {
         tasks.spawn(probe::watch(peer.clone(), link.clone(), shared.limits.keep_alive));
@@ -209,7 +211,7 @@ async fn read(
                     parser.allow(1 + calls::LONGEST_ANSWER);
                     return calls::hear(peer, link, stream, parser, longest).await;
                 }
-                Some(other @ (Kind::Forward | Kind::Bulk | Kind::Calls)) => {
+                Some(other @ (Kind::Forward | Kind::Bulk | Kind::Calls | Kind::Greeting)) => {
                     return Err(Violation::Kind { found: other.code() });
                 }
                 None => continue,
@@ -275,7 +277,7 @@ async fn serve(
         Some(Kind::Calls) if !link.is_called.swap(true, Relaxed) => {
             calls::serve(shared, peer, link, send, recv, inbound).await
         }
-        Some(other @ (Kind::Messages(_) | Kind::Calls | Kind::Answer)) => {
+        Some(other @ (Kind::Messages(_) | Kind::Calls | Kind::Answer | Kind::Greeting)) => {
             Err(Violation::Kind { found: other.code() })
         }
         // The peer has gone away, or says nothing.
@@ -415,6 +417,9 @@ mod tests {
             let body = Body::Heartbeat { commit: Index(0), round, quiesce: false };
             assert!(packer.push(GroupId(7), &Message { term: Term(1), body }));
         }
+        let mut greeting = there.open_uni().await.unwrap();
+        greeting.write_all(&hello(version, Kind::Greeting)).await.unwrap();
+        greeting.finish().unwrap();
         let mut stream = there.open_uni().await.unwrap();
         stream.write_all(&hello(version, Kind::Messages(Class::Control))).await.unwrap();
         stream.write_all_chunks(packer.pieces()).await.unwrap();

@@ -36,6 +36,8 @@ pub(crate) enum Kind {
     Calls,
     /// A long answer to one of them.
     Answer,
+    /// The node's greeting. Valid only as the first one-way stream, which the parser does not read.
+    Greeting,
 }
 
 impl Kind {
@@ -47,6 +49,7 @@ impl Kind {
             Self::Bulk => 3,
             Self::Calls => 4,
             Self::Answer => 5,
+            Self::Greeting => 6,
         }
     }
 

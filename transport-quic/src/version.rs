@@ -10,11 +10,11 @@ use tokio::time::timeout;
 use crate::{code::Code, link::quoted, stream::MAGIC};
 
 /// The newest version that is spoken.
-pub const VERSION: u8 = 4;
+pub const VERSION: u8 = 5;
 
 /// The versions that are spoken, oldest first. Version 2 has bulk streams, too; version 3 a stream for short requests; version 4 a stream of its own
-/// for each long answer to one.
-pub const KNOWN_VERSIONS: &[u8] = &[1, 2, 3, 4];
+/// for each long answer to one. Version 5 adds the greeting that detects lost state.
+pub const KNOWN_VERSIONS: &[u8] = &[1, 2, 3, 4, 5];
 
 /// Since when there are bulk streams.
 pub(crate) const BULK_SINCE: u8 = 2;
@@ -24,6 +24,9 @@ pub(crate) const CALLS_SINCE: u8 = 3;
 
 /// Since when long answers to them don't.
 pub(crate) const ANSWERS_SINCE: u8 = 4;
+
+/// The first version in which a connection begins with greetings.
+pub(crate) const GREETING_SINCE: u8 = 5;
 
 /// Agreed upon by nodes that have no version in common: they connect only to tell each other so.
 const NONE_IN_COMMON: &[u8] = b"quorate/none";
@@ -40,6 +43,11 @@ impl Versions {
         versions.sort_unstable_by(|a, b| b.cmp(a));
         versions.dedup();
         known.then_some(Self(versions))
+    }
+
+    /// Whether `version` or a later one is spoken.
+    pub(crate) fn reaches(&self, version: u8) -> bool {
+        self.0.iter().any(|spoken| *spoken >= version)
     }
 
     /// What to offer, and what to take, the best first.

@@ -235,7 +235,7 @@ fn open(config: &NodeConfig) -> Result<RedbStore> {
     RedbStore::open_with(options, &config.data, identity(config)).map_err(|error| match error {
         storage::Error::Missing { .. } => {
             Failure::new(format!(
-                "{error} (with --bootstrap, if this node has never run before; with --join, if it was added to a cluster)"
+                "{error} (a first start takes --bootstrap for a new cluster, or --join after `quorate member add`)"
             ))
         }
         error => Failure::new(format!("{}: {error}", config.data.display())),
@@ -323,6 +323,7 @@ async fn serve(
         let _dropped = quitting.await;
     }));
     let stopped = tokio::select! {
+        biased;
         why = stop.wait() => {
             info!(node = %id, %why, "stopping");
             Ok(())

@@ -152,6 +152,9 @@ impl Upkeep {
         let mut tasks = JoinSet::new();
         let (views, view) = watch::channel(None);
         tasks.spawn(view::observe(duty.clone(), views));
+        if fresh.is_some() {
+            tasks.spawn(record::watch_fence(duty.clone()));
+        }
         if let Some(own) = own {
             tasks.spawn(record::keep(duty.clone(), own.record(), fresh, view.clone()));
         }

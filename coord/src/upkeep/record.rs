@@ -7,7 +7,7 @@ use std::{
 };
 
 use quorate_core::NodeId;
-use quorate_runtime_tokio::ProposeError;
+use quorate_runtime_tokio::{ProposeError, StateMismatch};
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -51,27 +51,18 @@ pub(super) async fn keep(duty: Duty, own: MemberRecord, fresh: Option<Fresh>, mu
     }
 }
 
-/// So many messages in vain are no accident.
-const IN_VAIN: u64 = 20;
+/// Reports a new store that the runtime has fenced because its node had another store before.
+pub(super) async fn watch_fence(duty: Duty) {
+    duty.node.stopped().await;
+    if let Some(StateMismatch::Lost { node, .. }) = duty.node.state_mismatch() {
+        duty.expel(Expelled::Reborn { id: node });
+    }
+}
 
 impl Duty {
-    /// Is it taken for a node that has more than it has? Then a leader doesn't send it what it should have, and what the leader says
-    /// of that can't be taken in: so nobody leads it. `before`: how many messages were refused when somebody last did. `None` once its log has
-    /// something.
-    async fn is_mistaken(&self, before: &mut u64) -> Option<bool> {
-        let status = self.node.status().await.ok()?;
-        let refused = status.counts.messages_refused;
-        if status.raft.leader.is_some() {
-            *before = refused;
-        }
-        (status.raft.last == status.raft.base).then_some(refused - *before >= IN_VAIN)
-    }
-
     /// The first word of a node whose store was made just now. The answer is the leader's, for one that has lost its store may not be sent the
     /// log any more.
     async fn introduce(&self, own: &MemberRecord, fresh: &Fresh) -> Result<(), Expelled> {
-        let reborn = || Expelled::Reborn { id: self.node.id() };
-        let mut before = 0;
         let (mut unsure, mut noted) = (fresh.again, fresh.again);
         loop {
             // Whoever ends this process now: the next one knows that somebody may have heard.
@@ -80,9 +71,6 @@ impl Duty {
                 noted = note(fresh.mark.as_deref());
             }
             if leader.is_none() || !noted {
-                if self.is_mistaken(&mut before).await == Some(true) {
-                    return Err(reborn());
-                }
                 sleep(RETRY).await;
                 continue;
             }
@@ -95,21 +83,11 @@ impl Duty {
                 Ok(Err(KvError::MemberExists)) => {
                     // Nobody has heard of this very store: should it be started all the same, it is to ask again.
                     let _asked = fresh.mark.as_deref().map(File::create);
-                    return Err(reborn());
+                    return Err(Expelled::Reborn { id: self.node.id() });
                 }
                 Err(ProposeError::Unknown { .. } | ProposeError::Reply { .. }) => unsure = true,
                 // Not added yet, or nobody leads.
                 Ok(Err(_)) | Err(_) => {}
-            }
-            if self.is_mistaken(&mut before).await == Some(true) {
-                return Err(reborn());
-            }
-            sleep(RETRY).await;
-        }
-        // It may have lost its store before it had said its first word.
-        while let Some(mistaken) = self.is_mistaken(&mut before).await {
-            if mistaken {
-                return Err(reborn());
             }
             sleep(RETRY).await;
         }

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering::SeqCst},
 };
 
-use quorate_core::{GroupId, Membership, Recovered, Store, Write};
+use quorate_core::{GroupId, Index, Membership, Recovered, Store, Write};
 use quorate_runtime_tokio::{MemorySnapshots, MemoryStore, MemoryStoreError, MemoryStoreReader};
 
 pub(crate) struct Disk {
@@ -46,6 +46,16 @@ impl Store for Disk {
     fn commit(&mut self, writes: &[Write]) -> Result<(), MemoryStoreError> {
         self.check()?;
         self.store.commit(writes)
+    }
+
+    fn set_commit_hint(&mut self, group: GroupId, index: Index) {
+        if self.check().is_ok() {
+            self.store.set_commit_hint(group, index);
+        }
+    }
+
+    fn commit_hint(&self, group: GroupId) -> Index {
+        self.store.commit_hint(group)
     }
 
     fn reader(&self) -> MemoryStoreReader {

@@ -20,6 +20,7 @@ use crate::{
     builder::{Builder, StartError},
     clock::Clock,
     error::{GroupError, StopReason},
+    integrity::Verifier,
     lane::{self, Kind, Runner, Use},
     metrics::{Gauges, GroupSample, Meters, MetricsLevel, StoreMeter},
     snapshots::{AnyReader, AnySnapshots, Desk, SnapshotCounts, SnapshotLimits, SnapshotProgress},
@@ -124,10 +125,12 @@ impl HostBuilder {
     /// Starts the store's threads and the transport. No group is opened yet.
     ///
     /// # Errors
-    /// If a thread can't be started, the limits are not valid, or this is no tokio runtime.
+    /// If a thread can't be started, the limits are not valid, or this is no tokio runtime; or if an
+    /// earlier run found a [`StateMismatch`](crate::StateMismatch) in this store.
     pub fn start<St: Store>(self, store: St) -> Result<Host, StartError> {
         let runtime = Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         self.snapshots.validate()?;
+        let verifier = Verifier::load(self.id, &store).map_err(StartError::Store)?;
         let (alive, ended) = roll_call();
         let (runner, clock) = (Runner::Threads(runtime.clone()), Clock::Boot);
         #[cfg(feature = "virtual-time")]
@@ -146,10 +149,12 @@ impl HostBuilder {
             runtime,
             groups: Table::default(),
             meters,
+            verifier,
             lanes: Mutex::new(Some(lanes)),
             alive: Mutex::new(Some(alive)),
             ended: tokio::sync::Mutex::new(ended),
         });
+        shared.verifier.attach(&shared);
         // Before any group is opened: nothing is sent before the transport has started.
         if let Some(transport) = &shared.transport {
             transport.start(Arc::new(table::Entrance::new(&shared)));
@@ -280,6 +285,7 @@ pub(crate) struct Shared {
     pub(crate) runtime: Handle,
     pub(crate) groups: Table,
     pub(crate) meters: Meters,
+    pub(crate) verifier: Verifier,
     /// Until the host is shut down.
     lanes: Mutex<Option<Lanes>>,
     alive: Mutex<Option<Alive>>,
@@ -361,7 +367,7 @@ impl Drop for Shared {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -10,7 +10,7 @@ use quorate_core::{GroupId, Message, NodeId};
 use tracing::debug;
 
 use super::{Port, Shared};
-use crate::transport::{BoxFuture, BoxStream, ForwardError, Inbound};
+use crate::transport::{BoxFuture, BoxStream, ForwardError, Handshake, Inbound};
 
 /// The open groups, and those that are being opened or removed; and who is in touch with them.
 #[derive(Default)]
@@ -45,7 +45,7 @@ impl Table {
     }
 
     /// The same, with their ports.
-    pub(super) fn all(&self) -> Vec<(GroupId, Arc<dyn Port>)> {
+    pub(crate) fn all(&self) -> Vec<(GroupId, Arc<dyn Port>)> {
         self.read().groups.iter().filter_map(|(group, port)| Some((*group, port.clone()?))).collect()
     }
 
@@ -195,12 +195,24 @@ impl Inbound for Entrance {
         from: NodeId,
         request: Bytes,
     ) -> BoxFuture<Result<Bytes, ForwardError>> {
+        if let Some(record) =
+            self.0.upgrade().and_then(|host| host.verifier.receive_checkpoint(from, &request))
+        {
+            return Box::pin(async move {
+                record.await;
+                Ok(Bytes::new())
+            });
+        }
         if let Some(port) = self.port(group) {
             return port.forwarded(from, request);
         }
         let to = self.0.upgrade().map_or(NodeId(0), |host| host.id);
         let why = format!("group {group} is not open on that node");
         Box::pin(async move { Err(ForwardError::NotDelivered { to, why }) })
+    }
+
+    fn handshake(&self) -> Option<Arc<dyn Handshake>> {
+        self.0.upgrade()?.verifier.handshake()
     }
 
     fn opened(&self, group: GroupId, from: NodeId, stream: BoxStream) {

@@ -10,15 +10,17 @@ use std::{
 };
 
 use quorate_core::{
-    GroupId, Incarnation, Input, Membership, Rebase, Receipt, Reclaimed, Recovered, SnapshotReader as _,
-    Snapshots as _, Source, Store, Write,
+    GroupId, Incarnation, Index, Input, Membership, Rebase, Receipt, Reclaimed, Recovered,
+    SnapshotReader as _, Snapshots as _, Source, Store, Write,
 };
 use tokio::sync::oneshot;
+use tracing::error;
 
 use super::Port;
 use crate::{
     builder::StartError,
     error::{GroupError, StopReason, chain, panic_message},
+    integrity::Update,
     lane::Worker,
     metrics::StoreMeter,
     snapshot::SnapshotSource,
@@ -28,8 +30,12 @@ use crate::{
 
 /// Something for the store.
 pub(crate) enum Job {
-    /// Make it durable.
-    Write(Write),
+    /// Make it durable, along with its group's commit hint if that has advanced.
+    Write(Write, Option<Index>),
+    /// A commit hint that no write has carried.
+    Hint(GroupId, Index),
+    /// Update the store's metadata.
+    Metadata(Update),
     /// A group begins a new life.
     Open(Opening),
     /// Its life is over, if it began: nothing of it comes after this, and another begins behind it.
@@ -68,6 +74,7 @@ pub(crate) struct Open {
     pub(crate) snapshot: Option<Box<dyn Source + Send>>,
     /// How many those are; 0 without one.
     pub(crate) snapshot_bytes: u64,
+    pub(crate) commit_hint: Index,
 }
 
 /// How long a store is left alone after a commit before it settles.
@@ -97,8 +104,14 @@ impl<St: Store> Writer<St> {
 
     fn job(&mut self, job: Job) -> Result<(), Failed> {
         let job = match job {
-            Job::Write(write) => {
+            Job::Hint(group, hint) => {
+                return self.guarded(|writer| writer.store.set_commit_hint(group, hint));
+            }
+            Job::Write(write, hint) => {
                 self.open_all()?;
+                if let Some(hint) = hint {
+                    self.job(Job::Hint(write.receipt().group(), hint))?;
+                }
                 self.batch.push(write);
                 return Ok(());
             }
@@ -112,8 +125,21 @@ impl<St: Store> Writer<St> {
         // What came before is done before anything else happens.
         self.flush()?;
         match job {
-            Job::Write(_) | Job::Open(_) => {}
-            Job::Close { group } => drop(self.ports.remove(&group)),
+            Job::Write(..) | Job::Hint(..) | Job::Open(_) => {}
+            Job::Metadata(update) => {
+                let mut saved = Ok(());
+                update(&mut |metadata| {
+                    saved = self.fatal(|store| store.set_metadata(metadata));
+                    saved.is_ok()
+                });
+                saved?;
+            }
+            Job::Close { group } => {
+                // The host may end before the store is idle, which would lose the last commit hints.
+                if self.ports.remove(&group).is_some() && self.ports.is_empty() {
+                    self.fatal(Store::settle)?;
+                }
+            }
             Job::Create { group, membership, answer } => {
                 let result = self.guarded(|writer| writer.store.create(group, &membership))?;
                 let _gone = answer.send(result.map_err(GroupError::store));
@@ -138,6 +164,11 @@ impl<St: Store> Writer<St> {
     fn guarded<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Result<T, Failed> {
         catch_unwind(AssertUnwindSafe(|| work(self)))
             .map_err(|panic| Failed(format!("it panicked: {}", panic_message(&*panic))))
+    }
+
+    /// Runs an operation whose failure stops the store.
+    fn fatal(&mut self, work: impl FnOnce(&mut St) -> Result<(), St::Error>) -> Result<(), Failed> {
+        self.guarded(|writer| work(&mut writer.store))?.map_err(|error| Failed(chain(&error)))
     }
 
     /// Opens those that wait for it: all of their new lives become durable with one commit.
@@ -189,7 +220,7 @@ impl<St: Store> Writer<St> {
                 Some(Box::new(SnapshotSource::new(reader)) as Box<dyn Source + Send>)
             }
         };
-        Ok(Open { recovered, snapshot, snapshot_bytes })
+        Ok(Open { recovered, snapshot, snapshot_bytes, commit_hint: self.store.commit_hint(group) })
     }
 
     fn flush(&mut self) -> Result<(), Failed> {
@@ -264,6 +295,9 @@ impl<St: Store> Writer<St> {
 
     /// Nobody's writes may be called durable any more: the receipts of the batch are dropped.
     fn fail(&self, Failed(why): Failed) -> ControlFlow<()> {
+        if self.ports.is_empty() {
+            error!(%why, "the store failed while no group was open");
+        }
         let why: Arc<str> = why.into();
         for (_, port) in self.ports.values() {
             port.fail(StopReason::Storage(why.clone()));
@@ -296,8 +330,7 @@ impl<St: Store> Worker<Job> for Writer<St> {
     }
 
     fn rest(&mut self) -> ControlFlow<()> {
-        let settled = self.guarded(|writer| writer.store.settle());
-        match settled.and_then(|settled| settled.map_err(|error| Failed(chain(&error)))) {
+        match self.fatal(Store::settle) {
             Ok(()) => ControlFlow::Continue(()),
             Err(failed) => self.fail(failed),
         }

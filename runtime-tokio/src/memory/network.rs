@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -11,8 +12,15 @@ use quorate_core::{GroupId, Message, NodeId};
 
 use crate::transport::{BoxFuture, BoxStream, ForwardError, Inbound, Transport};
 
+/// How many messages may wait for a link's handshake.
+const MAX_HELD: usize = 4096;
+
+/// The pause before a handshake is tried again on a link that is cut or was refused.
+const RETRY: Duration = Duration::from_millis(20);
+
 /// Connects nodes within one process, until links are [cut](MemoryNetwork::cut). What is sent is at its goal at once: there are
-/// no queues but the nodes' own inboxes.
+/// no queues but the nodes' own inboxes. Only messages that are sent during the [handshake](crate::Handshake)
+/// of two nodes wait for it.
 #[derive(Clone, Default)]
 pub struct MemoryNetwork {
     inner: Arc<Mutex<Inner>>,
@@ -21,8 +29,12 @@ pub struct MemoryNetwork {
 #[derive(Default)]
 struct Inner {
     nodes: BTreeMap<NodeId, Arc<dyn Inbound>>,
+    /// The nodes that have a handshake.
+    verifying: BTreeSet<NodeId>,
     /// From, to.
     cut: BTreeSet<(NodeId, NodeId)>,
+    /// Links (from, to) whose handshake has not succeeded, with the messages that wait for it.
+    unverified: BTreeMap<(NodeId, NodeId), Vec<(GroupId, Message)>>,
 }
 
 impl Inner {
@@ -74,12 +86,60 @@ impl MemoryNetwork {
         if inner.cut.contains(&(from, to)) {
             return Err("the link is cut");
         }
+        if inner.unverified.contains_key(&(from, to)) {
+            return Err("the handshake has not succeeded");
+        }
         inner.nodes.get(&to).cloned().ok_or("it isn't running")
+    }
+
+    /// Repeats the handshake of two nodes until it succeeds or one of them stops.
+    async fn verify(self, ends: [End; 2]) {
+        let [a, b] = &ends;
+        let mut admitted = false;
+        let held = loop {
+            let cut = {
+                let mut inner = self.lock();
+                let runs = |(id, node): &End| inner.nodes.get(id).is_some_and(|now| Arc::ptr_eq(now, node));
+                if !ends.iter().all(runs) {
+                    return;
+                }
+                if admitted {
+                    break [(a, b), (b, a)].map(|(from, to)| {
+                        let link = (from.0, to.0);
+                        (from.0, &to.1, inner.unverified.remove(&link).filter(|_| !inner.cut.contains(&link)))
+                    });
+                }
+                inner.cut.contains(&(a.0, b.0)) && inner.cut.contains(&(b.0, a.0))
+            };
+            admitted = !cut && handshake(a, b).await.is_some();
+            if !admitted {
+                tokio::time::sleep(RETRY).await;
+            }
+        };
+        for (from, node, messages) in held {
+            let Some(messages) = messages else { continue };
+            node.reachable(from);
+            for (group, message) in messages {
+                node.receive(group, from, message);
+            }
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// One end of a link.
+type End = (NodeId, Arc<dyn Inbound>);
+
+/// Returns `Some` if both ends admit each other.
+async fn handshake((a, at_a): &End, (b, at_b): &End) -> Option<()> {
+    let (at_a, at_b) = (at_a.handshake()?, at_b.handshake()?);
+    let from_a = at_a.greeting(*b).await.ok()?;
+    let from_b = at_b.greeting(*a).await.ok()?;
+    let first = at_a.admit(*b, from_b).await.ok();
+    first.and(at_b.admit(*a, from_a).await.ok())
 }
 
 impl fmt::Debug for MemoryNetwork {
@@ -111,9 +171,22 @@ impl fmt::Debug for Started {
 impl Transport for Endpoint {
     fn start(&self, inbound: Arc<dyn Inbound>) {
         *self.started.lock().unwrap_or_else(PoisonError::into_inner) = Some(Started(inbound.clone()));
+        let verifies = inbound.handshake().is_some();
         let mut inner = self.network.lock();
-        inner.nodes.insert(self.id, inbound.clone());
-        let others: Vec<_> = inner.in_touch_with(self.id).map(|(id, other)| (id, other.clone())).collect();
+        let Inner { nodes, verifying, unverified, .. } = &mut *inner;
+        nodes.insert(self.id, inbound.clone());
+        verifying.remove(&self.id);
+        unverified.retain(|(from, to), _| *from != self.id && *to != self.id);
+        if verifies {
+            for (&id, other) in nodes.iter().filter(|(id, _)| verifying.contains(id)) {
+                unverified.extend([((self.id, id), Vec::new()), ((id, self.id), Vec::new())]);
+                tokio::spawn(self.network.clone().verify([(self.id, inbound.clone()), (id, other.clone())]));
+            }
+            verifying.insert(self.id);
+        }
+        let ready =
+            inner.in_touch_with(self.id).filter(|(id, _)| !inner.unverified.contains_key(&(self.id, *id)));
+        let others: Vec<_> = ready.map(|(id, other)| (id, other.clone())).collect();
         drop(inner);
         for (id, other) in others {
             other.reachable(self.id);
@@ -122,7 +195,16 @@ impl Transport for Endpoint {
     }
 
     fn send(&self, group: GroupId, to: NodeId, message: Message) {
-        if let Ok(inbound) = self.network.route(self.id, to) {
+        let mut inner = self.network.lock();
+        if inner.cut.contains(&(self.id, to)) {
+            return;
+        }
+        if let Some(held) = inner.unverified.get_mut(&(self.id, to)) {
+            if held.len() < MAX_HELD {
+                held.push((group, message));
+            }
+        } else if let Some(inbound) = inner.nodes.get(&to).cloned() {
+            drop(inner);
             inbound.receive(group, self.id, message);
         }
     }

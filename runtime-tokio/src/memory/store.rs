@@ -25,6 +25,9 @@ struct Inner {
     groups: BTreeMap<GroupId, Group>,
     /// Those that were here, and must never be again.
     removed: BTreeSet<GroupId>,
+    metadata: Vec<u8>,
+    /// Commit hints that wait for the next commit.
+    hints: Vec<(GroupId, Index)>,
     commits: u64,
     settled: u64,
     writes: u64,
@@ -38,6 +41,7 @@ struct Group {
     /// The write that is next; none before the group was recovered.
     next: Option<WriteSeq>,
     hard_state: HardState,
+    hint: Index,
     /// Where the log begins, and the membership there.
     base: Snapshot,
     /// Right above the base, without a gap.
@@ -263,6 +267,8 @@ impl Store for MemoryStore {
     fn recover(&mut self, id: GroupId) -> Result<Recovered, MemoryStoreError> {
         let mut inner = self.lock();
         inner.check()?;
+        // A crash loses pending hints, like the writes that they waited for.
+        inner.hints.retain(|(group, _)| *group != id);
         let group = inner.group(id)?;
         let snapshot = group.snapshots.newest(|last| group.holds(last)).cloned();
         if snapshot.is_none() && group.base.last != LogId::ZERO {
@@ -304,6 +310,7 @@ impl Store for MemoryStore {
         for write in writes {
             inner.group(write.receipt().group())?.write(write)?;
         }
+        inner.store_hints();
         inner.commits += 1;
         inner.writes += writes.len() as u64;
         Ok(())
@@ -322,7 +329,27 @@ impl Store for MemoryStore {
     fn settle(&mut self) -> Result<(), MemoryStoreError> {
         let mut inner = self.lock();
         inner.check()?;
+        inner.store_hints();
         inner.settled += 1;
+        Ok(())
+    }
+
+    fn set_commit_hint(&mut self, group: GroupId, index: Index) {
+        self.lock().hints.push((group, index));
+    }
+
+    fn commit_hint(&self, group: GroupId) -> Index {
+        self.lock().groups.get(&group).map_or(Index(0), |group| group.hint)
+    }
+
+    fn metadata(&self) -> Option<Vec<u8>> {
+        Some(self.lock().metadata.clone())
+    }
+
+    fn set_metadata(&mut self, metadata: &[u8]) -> Result<(), MemoryStoreError> {
+        let mut inner = self.lock();
+        inner.check()?;
+        inner.metadata = metadata.to_vec();
         Ok(())
     }
 
@@ -350,6 +377,14 @@ impl LogReader for MemoryStoreReader {
 }
 
 impl Inner {
+    fn store_hints(&mut self) {
+        for (id, hint) in self.hints.drain(..) {
+            if let Some(group) = self.groups.get_mut(&id) {
+                group.hint = group.hint.max(hint);
+            }
+        }
+    }
+
     fn check(&self) -> Result<(), MemoryStoreError> {
         self.failure.clone().map_or(Ok(()), |why| Err(MemoryStoreError::Failed(why)))
     }
@@ -367,6 +402,7 @@ impl Group {
         Self {
             incarnation: Incarnation(0),
             next: None,
+            hint: Index(0),
             hard_state: HardState::default(),
             base: Snapshot { last: LogId::ZERO, membership },
             log: Vec::new(),

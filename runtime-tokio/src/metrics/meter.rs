@@ -38,6 +38,7 @@ pub(crate) struct Meters {
     store: Arc<StoreMeter>,
     /// Of a group that is not here. Never by group: which of them others speak of is not this node's choice.
     astray: Counter,
+    mismatches: Counter,
 }
 
 impl Meters {
@@ -53,13 +54,18 @@ impl Meters {
             MetricsLevel::PerHost | MetricsLevel::PerGroup => StoreMeter::new(&labels(node, None)),
             MetricsLevel::Off => StoreMeter::off(),
         };
-        let astray = match level {
-            MetricsLevel::PerHost | MetricsLevel::PerGroup => {
-                counter!(names::MESSAGES_REFUSED.name, labels(node, None))
-            }
-            MetricsLevel::Off => Counter::noop(),
-        };
-        Self { node, level, host: Arc::new(host), store: Arc::new(store), astray }
+        let [astray, mismatches] =
+            [names::MESSAGES_REFUSED, names::STATE_MISMATCHES].map(|metric| match level {
+                MetricsLevel::PerHost | MetricsLevel::PerGroup => {
+                    counter!(metric.name, labels(node, None))
+                }
+                MetricsLevel::Off => Counter::noop(),
+            });
+        Self { node, level, host: Arc::new(host), store: Arc::new(store), astray, mismatches }
+    }
+
+    pub(crate) fn state_mismatch(&self) {
+        self.mismatches.increment(1);
     }
 
     /// A message has come for a group that is not open here.

@@ -167,6 +167,8 @@ metrics! {
         "Messages refused: malformed, of a group that is not open here, or from somebody who can't have sent them.";
     MESSAGES_DROPPED = "quorate_messages_dropped_total", Counter, Count, [],
         "Messages dropped because the inbox was full.";
+    STATE_MISMATCHES = "quorate_state_mismatches_total", Counter, Count, [],
+        "Times that this node found itself or a peer wiped, stale or restored from a different backup.";
 }
 
 #[cfg(test)]

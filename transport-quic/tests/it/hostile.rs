@@ -6,7 +6,8 @@ use quinn::{Connection, ConnectionError};
 use quorate_core::{NodeId, wire};
 
 use crate::common::{
-    Cluster, Node, append, eventually, heartbeat, logged, rand, raw_client, raw_connection, warned, within,
+    Cluster, Node, append, eventually, heartbeat, logged, rand, raw_client, raw_client_that_speaks,
+    raw_connection, warned, within,
 };
 
 /// Nodes 1 and 2, and whoever pretends to be node 3, with its certificate.
@@ -167,4 +168,21 @@ async fn a_good_message_behind_the_certificate_of_a_node_is_that_nodes() {
     let mut stream = connection.open_uni().await.unwrap();
     stream.write_all(&[hello(1, 0), heartbeat_frame()].concat()).await.unwrap();
     eventually("it arrives", || scene.a.inbox.from(NodeId(3)) == [heartbeat(1)]).await;
+}
+
+#[tokio::test]
+async fn a_missing_or_oversized_greeting_is_refused() {
+    let mut scene = Scene::set().await;
+    let issued = scene.cluster.ca.issue(NodeId(3)).unwrap();
+    scene.hostile = raw_client_that_speaks(&[b"quorate/5"], &scene.cluster.ca, Some(&issued));
+    for (bytes, why) in
+        [(hello(5, 0), "not a greeting"), ([hello(5, 6), vec![0; 65_537]].concat(), "longer than")]
+    {
+        let connection = scene.connect().await;
+        let mut stream = connection.open_uni().await.unwrap();
+        let _refused = (stream.write_all(&bytes).await, stream.finish());
+        let closed = within("the connection is closed", connection.closed()).await.to_string();
+        assert!(closed.contains(why) && closed.contains("code 12"), "{closed}");
+    }
+    scene.a.exchanges_with(&scene.b).await;
 }

@@ -125,6 +125,6 @@ async fn a_version_that_is_not_known_can_not_be_asked_for() {
         options.versions = versions.clone();
         let error = QuicTransport::bind(options).unwrap_err();
         assert!(matches!(&error, BindError::Versions { asked } if *asked == versions));
-        assert!(error.to_string().contains("out of [1, 2, 3, 4]"), "{error}");
+        assert!(error.to_string().contains("out of [1, 2, 3, 4, 5]"), "{error}");
     }
 }

@@ -241,7 +241,8 @@ fn resume(dir: &Path, file: &ClusterFile, configs: &[NodeConfig], moved: bool) -
     if moved { file.write(dir) } else { Ok(()) }
 }
 
-const ADVICE: &str = "put back what was there, or begin anew in another directory with --data";
+const ADVICE: &str =
+    "put the original files back, or keep this directory and start a separate cluster with another --data";
 
 fn node_dir(dir: &Path, id: u64) -> PathBuf {
     dir.join(format!("node-{id}"))

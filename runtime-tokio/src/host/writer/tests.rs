@@ -45,7 +45,7 @@ fn a_group_hears_of_a_commit_once_whosever_writes_lie_between_its_own() {
         ports.push(port);
     }
     let turns = [(0, 1), (1, 1), (0, 2), (1, 2), (0, 3)];
-    let mut jobs = turns.map(|(group, index)| Job::Write(append(&mut rafts[group], index))).into();
+    let mut jobs = turns.map(|(group, index)| Job::Write(append(&mut rafts[group], index), None)).into();
     assert!(writer.work(&mut jobs).is_continue());
     for (port, writes) in ports.iter().zip([3, 2]) {
         let counts = port.counters.look();

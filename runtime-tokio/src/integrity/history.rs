@@ -1,0 +1,265 @@
+//! The run history: what a store remembers of its own runs and of its peers' runs. No I/O.
+//!
+//! A run lasts from a host's start to its stop and has a random id. A node reveals a position in its history
+//! only after that position is durable. So if a peer remembers a position that the node lacks, the node has
+//! lost state.
+
+use std::collections::BTreeMap;
+
+use quorate_core::NodeId;
+
+use super::StateMismatch;
+
+/// How many runs a store remembers. For older runs only the store's identity is compared.
+const MAX_RUNS: usize = 256;
+
+/// A position in one store's history.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(super) struct Position {
+    /// The id of the store's first run.
+    #[prost(fixed64, tag = "1")]
+    store: u64,
+    /// How many runs came before this one.
+    #[prost(uint64, tag = "2")]
+    number: u64,
+    #[prost(fixed64, tag = "3")]
+    run: u64,
+    /// Advances during a run, which exposes a copy that was taken while the node was running.
+    #[prost(uint64, tag = "4")]
+    checkpoint: u64,
+}
+
+/// The state that a group started from: see [`Store::origin`](quorate_core::Store::origin).
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(super) struct Origin {
+    #[prost(uint64, tag = "1")]
+    pub(super) group: u64,
+    #[prost(fixed64, tag = "2")]
+    pub(super) fingerprint: u64,
+}
+
+/// Why a store must not be used again.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+struct Fence {
+    #[prost(uint64, tag = "1")]
+    witness: u64,
+    #[prost(bool, tag = "2")]
+    origin: bool,
+}
+
+/// Stored as the store's metadata. With `peers` reduced to the receiver, it is also the handshake's greeting.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(super) struct History {
+    /// The last position of each run, oldest first.
+    #[prost(message, repeated, tag = "1")]
+    runs: Vec<Position>,
+    /// The last position seen of each peer.
+    #[prost(btree_map = "uint64, message", tag = "2")]
+    peers: BTreeMap<u64, Position>,
+    #[prost(message, optional, tag = "3")]
+    pub(super) origin: Option<Origin>,
+    /// Whether this node has seen an entry commit, which means that a quorum shares its origin.
+    #[prost(bool, tag = "4")]
+    pub(super) confirmed: bool,
+    #[prost(message, optional, tag = "5")]
+    fence: Option<Fence>,
+}
+
+impl History {
+    /// Appends `run`, unless it is already the current run.
+    pub(super) fn begin(&mut self, run: u64) {
+        let (store, number) = match self.position() {
+            Some(last) if last.run == run => return,
+            Some(last) => (last.store, last.number.saturating_add(1)),
+            None => (run, 0),
+        };
+        self.runs.push(Position { store, number, run, checkpoint: 0 });
+        self.runs.drain(..self.runs.len().saturating_sub(MAX_RUNS));
+    }
+
+    pub(super) fn position(&self) -> Option<Position> {
+        self.runs.last().copied()
+    }
+
+    pub(super) fn checkpoint(&mut self) {
+        if let Some(position) = self.runs.last_mut() {
+            position.checkpoint = position.checkpoint.saturating_add(1);
+        }
+    }
+
+    /// Records a checkpoint of a peer's admitted run. Checkpoints may arrive late or out of order.
+    pub(super) fn advance(&mut self, peer: NodeId, position: Position) {
+        if let Some(seen) = self.peers.get_mut(&peer.0).filter(|seen| seen.run == position.run) {
+            seen.checkpoint = seen.checkpoint.max(position.checkpoint);
+        }
+    }
+
+    pub(super) fn peers(&self) -> Vec<NodeId> {
+        self.peers.keys().copied().map(NodeId).collect()
+    }
+
+    pub(super) fn greeting(&self, peer: NodeId) -> Self {
+        let mut greeting = self.clone();
+        greeting.peers.retain(|id, _| *id == peer.0);
+        greeting
+    }
+
+    /// Marks the store as unusable. The first reason is kept.
+    pub(super) fn fence(&mut self, why: StateMismatch) {
+        self.fence.get_or_insert(match why {
+            StateMismatch::Lost { witness, .. } => Fence { witness: witness.0, origin: false },
+            StateMismatch::Origin { witness, .. } => Fence { witness: witness.0, origin: true },
+        });
+    }
+
+    /// Why `node`, the owner of this history, is fenced.
+    pub(super) fn fenced(&self, node: NodeId) -> Option<StateMismatch> {
+        let Fence { witness, origin } = self.fence?;
+        let witness = NodeId(witness);
+        Some(if origin {
+            StateMismatch::Origin { node, witness }
+        } else {
+            StateMismatch::Lost { node, witness }
+        })
+    }
+
+    /// Checks a peer's greeting. Records the peer's position if both nodes are intact, and fences this node if
+    /// it alone is at fault.
+    pub(super) fn admit(&mut self, me: NodeId, peer: NodeId, theirs: &Self) -> Result<(), StateMismatch> {
+        if let Some(why) = self.fenced(me).or_else(|| theirs.fenced(peer)) {
+            return Err(why);
+        }
+        // The peer is checked first, so that a node that lost state cannot fence an intact one. A greeting
+        // may be older than a checkpoint of the same run.
+        let current = theirs.position();
+        let seen = self.peers.get(&peer.0).copied();
+        let same_run = seen.map(|seen| seen.run) == current.map(|current| current.run);
+        if !same_run && seen.is_some_and(|seen| !theirs.contains(seen)) {
+            return Err(StateMismatch::Lost { node: peer, witness: me });
+        }
+        if theirs.peers.get(&me.0).is_some_and(|seen| !self.contains(*seen)) {
+            let why = StateMismatch::Lost { node: me, witness: peer };
+            self.fence(why);
+            return Err(why);
+        }
+        self.compare_origins(me, peer, theirs)?;
+        match current {
+            Some(current) if same_run => self.advance(peer, current),
+            current => self.peers.extend(current.map(|current| (peer.0, current))),
+        }
+        Ok(())
+    }
+
+    fn compare_origins(&mut self, me: NodeId, peer: NodeId, theirs: &Self) -> Result<(), StateMismatch> {
+        match (self.origin, theirs.origin) {
+            (Some(own), Some(other)) if own.group == other.group && own != other => {
+                if self.confirmed || !theirs.confirmed {
+                    return Err(StateMismatch::Origin { node: peer, witness: me });
+                }
+                let why = StateMismatch::Origin { node: me, witness: peer };
+                self.fence(why);
+                return Err(why);
+            }
+            // A node that joins later inherits the cluster's origin.
+            (None, origin) if theirs.confirmed => self.origin = origin,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn contains(&self, seen: Position) -> bool {
+        let forgotten =
+            self.runs.first().is_some_and(|own| own.store == seen.store && seen.number < own.number);
+        forgotten || self.runs.iter().any(|own| own.run == seen.run && own.checkpoint >= seen.checkpoint)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+
+    const A: NodeId = NodeId(1);
+    const B: NodeId = NodeId(2);
+    const B_LOST: Result<(), StateMismatch> = Err(StateMismatch::Lost { node: B, witness: A });
+
+    fn after(history: &History, runs: impl IntoIterator<Item = u64>) -> History {
+        let mut history = history.clone();
+        runs.into_iter().for_each(|run| history.begin(run));
+        history
+    }
+
+    fn new(run: u64) -> History {
+        after(&History::default(), [run])
+    }
+
+    fn meet(a: &mut History, b: &mut History) -> [Result<(), StateMismatch>; 2] {
+        let (from_a, from_b) = (a.greeting(B), b.greeting(A));
+        [a.admit(A, B, &from_b), b.admit(B, A, &from_a)]
+    }
+
+    #[test]
+    fn restarts_do_not_hide_a_loss_or_cause_a_false_alarm() {
+        let (mut a, copy) = (new(1), new(2));
+        let mut b = after(&copy, [3]);
+        assert_eq!(meet(&mut a, &mut b), [Ok(()); 2]);
+        for mut lost in [after(&copy, [4]), after(&copy, 4..260), new(4), after(&new(4), 5..1000)] {
+            assert_eq!(meet(&mut a, &mut lost), [B_LOST; 2]);
+            assert_eq!(meet(&mut new(9), &mut lost), [B_LOST; 2], "a stranger refuses it from now on");
+        }
+        let mut b = after(&b, 4..1000);
+        assert_eq!((meet(&mut a, &mut b), b.runs.len()), ([Ok(()); 2], MAX_RUNS));
+        assert_eq!(a.admit(A, B, &History::default()), B_LOST, "rolled back to a release without runs");
+    }
+
+    #[test]
+    fn a_checkpoint_exposes_a_copy_from_the_same_run() {
+        let (mut a, mut b) = (new(1), new(2));
+        assert_eq!(meet(&mut a, &mut b), [Ok(()); 2]);
+        let copy = b.clone();
+        b.checkpoint();
+        a.advance(B, b.position().unwrap());
+        a.advance(B, copy.position().unwrap());
+        assert_eq!(a.admit(A, B, &copy.greeting(A)), Ok(()), "a delayed greeting");
+        assert_eq!(meet(&mut a, &mut after(&copy, [3])), [B_LOST; 2]);
+        assert_eq!(meet(&mut a, &mut after(&b, [3])), [Ok(()); 2]);
+    }
+
+    #[test]
+    fn a_wiped_node_cannot_fence_an_intact_one() {
+        let (mut a, mut wiped) = (new(1), new(3));
+        assert_eq!(meet(&mut a, &mut new(2)), [Ok(()); 2]);
+        assert_eq!(meet(&mut new(4), &mut wiped), [Ok(()); 2]);
+        assert_eq!((meet(&mut a, &mut wiped)[0], a.fenced(A)), (B_LOST, None));
+    }
+
+    #[test]
+    fn the_origin_that_a_quorum_confirmed_wins() {
+        let from = |group, fingerprint| History { origin: Some(Origin { group, fingerprint }), ..new(1) };
+        let (mut a, mut b) = (from(0, 7), from(0, 8));
+        assert!(meet(&mut a, &mut b).iter().all(Result::is_err));
+        assert_eq!((a.fenced(A), b.fenced(B)), (None, None));
+        a.confirmed = true;
+        let odd = StateMismatch::Origin { node: B, witness: A };
+        assert_eq!((meet(&mut a, &mut b), b.fenced(B)), ([Err(odd); 2], Some(odd)));
+        assert_eq!(meet(&mut a.clone(), &mut from(1, 8)), [Ok(()); 2], "another group");
+        let mut joined = new(5);
+        assert_eq!((meet(&mut a, &mut joined), joined.origin), ([Ok(()); 2], a.origin));
+    }
+
+    #[test]
+    fn the_encoding_is_stable() {
+        let position = Position { store: 1, number: 2, run: 3, checkpoint: 4 };
+        let history = History {
+            runs: vec![position],
+            peers: [(5, Position { number: 6, ..Position::default() })].into(),
+            origin: Some(Origin { group: 7, fingerprint: 8 }),
+            confirmed: true,
+            fence: Some(Fence { witness: 9, origin: true }),
+        };
+        let bytes = b"\x0a\x16\x09\x01\0\0\0\0\0\0\0\x10\x02\x19\x03\0\0\0\0\0\0\0\x20\x04\
+            \x12\x06\x08\x05\x12\x02\x10\x06\x1a\x0b\x08\x07\x11\x08\0\0\0\0\0\0\0\x20\x01\x2a\x04\x08\x09\x10\x01";
+        assert_eq!(history.encode_to_vec(), bytes);
+    }
+}

@@ -1,0 +1,74 @@
+//! Withholds the vote of a node that is not a member according to its own log.
+//!
+//! Such a node is either joining, or a member that was wiped and started as if it were joining. Its log says
+//! nothing about what is committed, so it must not judge candidates. It cannot simply abstain either: if the
+//! leader dies right after adding it as a voter, the others need its vote.
+//!
+//! So the node asks the voters it knows to judge the candidate's log, using a pre-vote, which has no side
+//! effects. It votes only if a majority of them agree. That majority overlaps every quorum that this node could
+//! have been part of in at least one other node, so the candidate has every committed entry.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_core::{Body, Incarnation, Membership, Message, NodeId, RequestId};
+
+/// How many candidates are tracked at a time.
+const MAX_CANDIDATES: usize = 64;
+
+#[derive(Debug)]
+pub(crate) struct VoteGate {
+    /// Counts down, so that these ids never meet the core's, which count up.
+    last_id: RequestId,
+    /// The latest request of each candidate.
+    polls: BTreeMap<NodeId, Poll>,
+}
+
+#[derive(Debug)]
+struct Poll {
+    id: RequestId,
+    request: Option<Message>,
+    supporters: BTreeSet<NodeId>,
+}
+
+impl VoteGate {
+    pub(crate) const fn new(incarnation: Incarnation) -> Self {
+        Self { last_id: RequestId { incarnation, number: u64::MAX }, polls: BTreeMap::new() }
+    }
+
+    /// Filters a message for a node that is not in `membership`. Returns the message for the core, if any: the
+    /// same one, or a held vote request that now has enough support.
+    pub(crate) fn filter(
+        &mut self,
+        membership: &Membership,
+        from: NodeId,
+        message: Message,
+        mut send: impl FnMut(NodeId, Message),
+    ) -> Option<(NodeId, Message)> {
+        let (candidate, poll) = match message.body {
+            Body::PreVote { last, .. } | Body::Vote { last, .. } => {
+                self.last_id.number -= 1;
+                let id = self.last_id;
+                // Other candidates are voters too, even if this node's membership is too old to list them.
+                let voters: BTreeSet<_> = membership.voters().iter().chain(self.polls.keys()).collect();
+                for &voter in voters.into_iter().filter(|voter| **voter != from) {
+                    send(voter, Message { term: message.term, body: Body::PreVote { id, last } });
+                }
+                if self.polls.len() >= MAX_CANDIDATES {
+                    self.polls.pop_first();
+                }
+                self.polls.insert(from, Poll { id, request: Some(message), supporters: BTreeSet::new() });
+                (from, self.polls.get_mut(&from)?)
+            }
+            Body::PreVoteReply { id, granted } => match self.polls.iter_mut().find(|(_, poll)| poll.id == id)
+            {
+                Some((candidate, poll)) if granted => (*candidate, poll),
+                Some(_) => return None,
+                None => return Some((from, message)),
+            },
+            _ => return Some((from, message)),
+        };
+        poll.supporters.insert(from);
+        let supported = poll.supporters.len() > membership.voters().len() / 2;
+        Some((candidate, poll.request.take_if(|_| supported)?))
+    }
+}

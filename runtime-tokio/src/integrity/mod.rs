@@ -1,0 +1,59 @@
+//! Keeps a node whose durable state was wiped, rolled back or wrongly restored out of the protocol.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `history` | the durable record of this node's runs and its peers' runs, and the rules for comparing them |
+//! | `verifier` | runs the peer handshake for a host, and fences the host when its own state is at fault |
+//! | `commit_hint` | decides when a group's commit index goes to the store |
+//! | `join` | withholds the vote of a node that is not yet a member |
+//! | `regression` | lets a leader notice a follower whose log has shrunk |
+//!
+//! See `docs/decisions/0034-detecting-lost-state.md`.
+
+mod commit_hint;
+mod history;
+mod join;
+mod regression;
+mod verifier;
+
+use quorate_core::NodeId;
+
+pub(crate) use commit_hint::CommitHint;
+pub(crate) use join::VoteGate;
+pub(crate) use regression::Regressions;
+pub(crate) use verifier::{Update, Verifier};
+
+/// A node's durable state is not what the cluster knows of it.
+///
+/// The node at fault stops, and [`Node::state_mismatch`](crate::Node::state_mismatch) returns this error. Later
+/// starts on the same store fail with a [`StartError::Store`](crate::StartError::Store) that contains it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StateMismatch {
+    /// The store was wiped or replaced by an older copy.
+    #[error(
+        "node {node} has lost state that node {witness} saw it have: its data was wiped or replaced by an older \
+         copy. Start it with its latest data if that still exists. Otherwise keep this directory, remove node \
+         {node} from the cluster, and let a replacement join under a new id; if the other nodes have no quorum, \
+         follow \"A quorum lost for good\" in docs/operations.md"
+    )]
+    #[non_exhaustive]
+    Lost {
+        /// The node that lost state.
+        node: NodeId,
+        /// The peer that remembers the lost state.
+        witness: NodeId,
+    },
+    /// The two stores did not start from the same state.
+    #[error(
+        "node {node} and node {witness} were not restored from the same backup with the same options. Restore \
+         the node that differs from the rest again, into a new directory"
+    )]
+    #[non_exhaustive]
+    Origin {
+        /// The node that is refused.
+        node: NodeId,
+        /// The peer that it differs from.
+        witness: NodeId,
+    },
+}

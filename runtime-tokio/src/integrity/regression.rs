@@ -1,0 +1,52 @@
+//! Lets a leader notice a follower whose log has fallen below what it acknowledged.
+//!
+//! Such a follower rejects an append at or below its match index. A delayed rejection from a healthy follower
+//! looks the same, so the leader waits for an election timeout, in which a healthy follower answers again.
+
+use std::collections::BTreeMap;
+
+use quorate_core::{Body, Index, Instant, Message, NodeId, Raft};
+
+#[derive(Debug, Default)]
+pub(crate) struct Regressions(BTreeMap<NodeId, Suspect>);
+
+#[derive(Debug)]
+struct Suspect {
+    /// The acknowledged index that the follower claims not to have.
+    missing: Index,
+    /// When to report it; `None` once reported.
+    due: Option<Instant>,
+}
+
+impl Regressions {
+    /// Looks at a message before the core does.
+    pub(crate) fn observe(&mut self, raft: &Raft, from: NodeId, message: &Message, now: Instant) {
+        let holds = match message.body {
+            Body::Conflict { prev, .. } if message.term == raft.term() => {
+                if raft.progress().any(|peer| peer.id == from && prev <= peer.match_index) {
+                    let wait = u64::try_from(raft.config().election_timeout.as_micros()).unwrap_or(u64::MAX);
+                    self.0.entry(from).or_insert(Suspect { missing: prev, due: Some(now.plus(wait)) });
+                }
+                return;
+            }
+            Body::Appended { up_to } => up_to,
+            // A follower does not answer a heartbeat whose commit index is beyond its log.
+            Body::HeartbeatReply { .. } => raft.commit(),
+            _ => return,
+        };
+        if self.0.get(&from).is_some_and(|suspect| suspect.missing <= holds) {
+            self.0.remove(&from);
+        }
+    }
+
+    pub(crate) fn due(&self) -> Option<Instant> {
+        self.0.values().filter_map(|suspect| suspect.due).min()
+    }
+
+    /// Takes a follower to report, with the index that it lacks.
+    pub(crate) fn take_due(&mut self, now: Instant) -> Option<(NodeId, Index)> {
+        self.0.iter_mut().find_map(|(peer, suspect)| {
+            suspect.due.take_if(|due| *due <= now).map(|_| (*peer, suspect.missing))
+        })
+    }
+}
