@@ -117,7 +117,7 @@ mod tests {
         let (context, _stops) = Served::alone().await;
         let node = context.node.clone();
         let gateway = Gateway::new(&Intake::new(&Limits::default()));
-        let front = Front::new(gateway, Pages { context, metrics: None });
+        let front = Front::new(gateway, Pages::new(context, None));
         let address = TcpConnectInfo { local_addr: None, remote_addr: Some(([127, 0, 0, 1], 7).into()) };
         let name = ClientName(Some("ann".into()));
         for (path, kind) in

@@ -37,6 +37,7 @@ mod auth;
 mod caller;
 mod clock;
 mod cluster;
+mod commit_monitor;
 mod connection;
 mod context;
 mod deadline;
@@ -210,7 +211,7 @@ pub async fn serve_with(
     ];
     let observe = observe::Observe::new(&definitions, limits.streams)?;
     let intake = Intake::new(&limits);
-    let front = Front::new(Gateway::new(&intake), Pages { context: context.clone(), metrics });
+    let front = Front::new(Gateway::new(&intake), Pages::new(context.clone(), metrics));
     let (most, keys) = (limits.message_bytes(), context.clone());
     let routes = Routes::new(KvServer::new(context.clone()).max_decoding_message_size(most))
         .add_service(WatchServer::new(context.clone()).max_decoding_message_size(most))

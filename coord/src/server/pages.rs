@@ -6,7 +6,7 @@ use http_body_util::Full;
 use tokio::task::spawn_blocking;
 use tonic::{Status, body::Body};
 
-use super::{ETCD_API_VERSION, ETCD_CLUSTER_VERSION, context::Context};
+use super::{ETCD_API_VERSION, ETCD_CLUSTER_VERSION, commit_monitor::CommitMonitor, context::Context};
 use crate::{
     metrics::Page,
     pb::etcdserverpb::{AlarmMember, AlarmType},
@@ -15,11 +15,17 @@ use crate::{
 /// What they tell of.
 #[derive(Clone, Debug)]
 pub(super) struct Pages {
-    pub(super) context: Context,
-    pub(super) metrics: Option<Page>,
+    context: Context,
+    metrics: Option<Page>,
+    commits: CommitMonitor,
 }
 
 impl Pages {
+    pub(super) fn new(context: Context, metrics: Option<Page>) -> Self {
+        let commits = CommitMonitor::start(context.node.progress());
+        Self { context, metrics, commits }
+    }
+
     /// Answers whatever is neither gRPC nor for the gateway.
     pub(super) async fn answer(&self, method: &Method, uri: &Uri) -> Response<Body> {
         let path = uri.path();
@@ -69,12 +75,21 @@ impl Pages {
         if !local && self.context.node.leadership().borrow().leader.is_none() {
             return Some("RAFT NO LEADER".to_owned());
         }
+        if !local && let Some(reason) = self.stuck_commits() {
+            return Some(reason);
+        }
         let read = if local {
             self.context.read_here(|_machine| ()).await
         } else {
             self.context.read(false, |_machine| Ok(())).await
         };
         read.err().map(|status| format!("RANGE ERROR:{}", status.message()))
+    }
+
+    /// The reason to report if commits are stuck although there is a leader.
+    fn stuck_commits(&self) -> Option<String> {
+        self.context.node.leadership().borrow().leader?;
+        self.commits.stuck_at().map(|index| format!("RAFT COMMITS STUCK at index {index}"))
     }
 
     /// Those that this node knows of: whoever asks for these pages needs no user.
@@ -111,7 +126,11 @@ impl Pages {
                 if corrupt { Err(Status::data_loss("alarm activated: CORRUPT")) } else { Ok(()) }
             }
             Check::SerializableRead => self.context.read_here(|_machine| ()).await,
-            Check::LinearizableRead => self.context.read(false, |_machine| Ok(())).await,
+            // Stuck commits have no check of their own: probes exclude this one to be independent of a quorum.
+            Check::LinearizableRead => match self.stuck_commits() {
+                Some(reason) => Err(Status::unavailable(reason)),
+                None => self.context.read(false, |_machine| Ok(())).await,
+            },
         }
     }
 }

@@ -12,6 +12,7 @@ mod members;
 mod pages;
 mod single;
 mod snapshot;
+mod stuck_commits;
 mod support;
 mod tls;
 mod turns;
