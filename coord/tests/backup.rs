@@ -16,6 +16,7 @@ use std::{
 };
 
 use common::{CLUSTER, Cluster, Node, quorate, quorate_with, until};
+use quorate_coord::client::{Client, Error, Get, Watch};
 use quorate_coord::pb::{
     etcdserverpb::{
         CompactionRequest, DeleteRangeRequest, HashKvRequest, Member, MemberListRequest, PutRequest,
@@ -234,6 +235,82 @@ async fn a_backup_that_is_damaged_or_of_this_very_cluster_is_refused_and_harms_n
     assert!(!none.exists() && !old.dir.path().join("none.partial").exists());
 }
 
+#[tokio::test]
+async fn a_bumped_restore_never_reuses_a_revision() {
+    let old = Cluster::start(1).await;
+    fill(&old.nodes[0]).await;
+    let backup = old.dir.path().join("coord.backup");
+    let saved = json(run(&["backup", "--json", "--endpoints", &old.nodes[0].endpoint()], &[&backup]));
+    let bumped = saved["revision"].as_i64().unwrap() + 1000;
+    let expected = all(&old.nodes[0], 0).await;
+    let lost = put(&old.nodes[0], "after", "the backup").await;
+
+    let mut snapshots = Vec::new();
+    for count in [1, 3, 5] {
+        let mut new = Cluster::make_as(NEW, count);
+        for node in &mut new.nodes {
+            let args = ["restore", "--json", "--bump-revision=1000", "--mark-compacted", "--config"];
+            let output = run(&args, &[&node.config(), &backup]);
+            assert!(output.stderr.is_empty(), "{output:?}");
+            assert_eq!(json(output)["revision"], bumped);
+            let mut files = fs::read_dir(node.data()).unwrap().map(|file| file.unwrap().path());
+            let snapshot = files.find(|file| file.extension().is_some_and(|it| it == "snapshot")).unwrap();
+            let info = quorate_storage_redb::ArchiveReader::open(snapshot).unwrap().verify().unwrap();
+            snapshots.push((info.snapshot.last, info.bytes, info.checksum));
+            node.started = true;
+            node.start();
+        }
+        new.wait_for_leader().await;
+        for node in &new.nodes {
+            let client = Client::connect([node.endpoint()]).await.unwrap();
+            assert_eq!(client.run(Get::key("after")).await.unwrap().revision(), bumped);
+            assert_eq!(all(node, bumped).await, expected);
+            let read = client.run(Get::key("after").revision(bumped - 1)).await;
+            assert!(matches!(read, Err(Error::Compacted { .. })), "{read:?}");
+            // This is how an etcd client resumes a watch.
+            let mut watcher = client.watch(Watch::key("after").from_revision(lost + 1)).await.unwrap();
+            assert_eq!(watcher.next().await, Some(Err(Error::Compacted { revision: bumped })));
+        }
+        let client = Client::connect([new.nodes[0].endpoint()]).await.unwrap();
+        assert_eq!(client.lock("job").await.unwrap().token(), bumped + 1);
+    }
+    assert!(snapshots.windows(2).all(|pair| pair[0] == pair[1]), "{snapshots:?}");
+}
+
+#[tokio::test]
+async fn restore_refuses_invalid_bumps_and_warns_without_one() {
+    let old = Cluster::start(1).await;
+    let (backup, data) = (old.dir.path().join("coord.backup"), old.dir.path().join("new"));
+    ok(run(&["backup", "--endpoints", &old.nodes[0].endpoint()], &[&backup]));
+    let restore =
+        |flags: &[&str]| run(&[&["restore"], flags, &["--id=1", "--data"]].concat(), &[&data, &backup]);
+    for (flags, code, message) in [
+        (&["--bump-revision=1"][..], 2, "requires --mark-compacted"),
+        (&["--mark-compacted"], 2, "above 0"),
+        (&["--mark-compacted", "--bump-revision=0"], 2, "above 0"),
+        (&["--mark-compacted", "--bump-revision", "-1"], 2, "invalid value"),
+        (&["--mark-compacted", "--bump-revision=1e9"], 2, "invalid value"),
+        (&["--mark-compacted", "--bump-revision=4611686018427387904"], 1, "above 2^62"),
+        (&["--mark-compacted", "--bump-revision=18446744073709551615"], 1, "above 2^62"),
+    ] {
+        let output = restore(flags);
+        assert_eq!(output.status.code(), Some(code), "{flags:?}: {output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(message), "{flags:?}: {output:?}");
+        assert!(!data.exists(), "{flags:?}");
+    }
+    let output = restore(&["--json"]);
+    assert!(output.stderr.starts_with(b"warning: restored without --bump-revision"), "{output:?}");
+    assert_eq!(json(output)["revision"], 1);
+
+    // The largest bump, in a directory that an interrupted restore left behind.
+    fs::remove_dir_all(&data).unwrap();
+    fs::create_dir(&data).unwrap();
+    fs::write(data.join("restore.tmp"), "partial").unwrap();
+    let text = ok(restore(&["--mark-compacted", "--bump-revision=4611686018427387903"]));
+    assert!(text.contains("revision 4611686018427387904, marked compacted"), "{text}");
+    assert!(!data.join("restore.tmp").exists());
+}
+
 #[test]
 fn what_a_backup_is_not_is_said() {
     let dir = tempfile::tempdir().unwrap();
@@ -276,6 +353,7 @@ async fn one_node_of_three_goes_on_alone_and_those_lost_are_not_let_in() {
     let output = run(&["recover", "--force-single", "--yes", "--json"], &[&third]);
     let warning = String::from_utf8(output.stderr.clone()).unwrap();
     assert!(warning.contains("node 1, 2 had acknowledged after that is lost"), "{warning}");
+    assert!(warning.contains("--bump-revision"), "{warning}");
     let told = json(output);
     let new = told["cluster"].as_str().unwrap().to_owned();
     assert_eq!(

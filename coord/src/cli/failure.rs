@@ -17,6 +17,9 @@ pub(crate) struct Failure {
 /// It failed, and nothing was changed.
 const FAILED: u8 = 1;
 
+/// The command line is invalid.
+const USAGE: u8 = 2;
+
 /// A write was sent, and what became of it is not known.
 const UNKNOWN: u8 = 3;
 
@@ -37,6 +40,11 @@ impl Failure {
     /// A lock or an election was not won in time, or was lost.
     pub(crate) fn not_held(what: impl Into<String>) -> Self {
         Self { what: what.into(), code: NOT_HELD }
+    }
+
+    /// The command line is invalid.
+    pub(crate) fn usage(what: impl Into<String>) -> Self {
+        Self { what: what.into(), code: USAGE }
     }
 
     /// All is said already; a command that was run ended so.
@@ -87,6 +95,9 @@ fn advice(error: &Error) -> Option<&'static str> {
     let words = match error {
         Error::Refused { message, .. } => message.as_str(),
         Error::OutcomeUnknown(_) => return Some("look before you try again"),
+        Error::ClusterChanged { .. } => {
+            return Some("recent writes may be gone: read the current state, then run the command again");
+        }
         Error::Unavailable(why) if why.contains("refused") => {
             return Some("is the cluster running? --endpoints, or QUORATE_ENDPOINTS, says where");
         }

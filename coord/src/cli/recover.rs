@@ -24,6 +24,10 @@ the others can come back, start them instead, and nothing is lost.
 - All other nodes of the old cluster must be destroyed. The new cluster id keeps
   them apart from this one; it does not stop them from serving clients on their
   own, should a majority of them come back.
+- The revisions of lost writes are issued again, so fencing tokens can go
+  backwards and watches can miss changes. To prevent that, start the node where
+  clients can't reach it, take a backup, and restore it with --bump-revision and
+  --mark-compacted.
 - Copy the directory first. There is no way back.
 
 The node must be stopped. A record of it is put into the log; `quorate inspect`
@@ -127,6 +131,9 @@ fn warn(dir: &Path, node: NodeId, old: u64, group: &GroupInspection, formerly: O
     let others = archive::ids(&others);
     text.push_str(&format!(
         "WARNING: what node {others} had acknowledged after that is lost; what nobody was told of may come true.\n\
+         WARNING: revisions of lost writes will be issued again, so fencing tokens can go backwards. To \
+         prevent that, back this node up before clients reach it, and restore with --bump-revision and \
+         --mark-compacted.\n\
          WARNING: node {others} must be destroyed: stopped for good, the data removed. There is no way back.\n"
     ));
     write(&text)

@@ -1,9 +1,15 @@
 //! `quorate restore`: a node of a new cluster, made from a backup.
 
-use std::path::{Path, PathBuf};
+use std::{
+    fs::{self, DirBuilder, File},
+    io::{self, Write as _},
+    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
+    path::{Path, PathBuf},
+};
 
-use quorate_core::{GroupId, Membership, NodeId};
-use quorate_storage_redb::{self as storage, RedbStore};
+use quorate_coord::machine::Machine;
+use quorate_core::{Frozen as _, GroupId, Membership, NodeId, Sink, StateError};
+use quorate_storage_redb::{self as storage, ArchiveHeader, ArchiveReader, ArchiveWriter, RedbStore};
 use serde_json::json;
 
 use super::{
@@ -11,14 +17,22 @@ use super::{
     archive::{self, Backup},
     client,
     config::{self, NodeConfig, cluster_id},
+    failure::Context as _,
     node_args::NodeArgs,
     serve::identity,
 };
 
 const EXAMPLES: &str = "\
 Makes the data directory of one node. Run it once for each node of the new
-cluster, with the same backup and the same cluster id; then start them with
-`quorate serve`, without --bootstrap. All keys have the revisions that they had.
+cluster, with the same backup, cluster id and --bump-revision; then start them
+with `quorate serve`, without --bootstrap. Nodes restored from different backups
+or with different bumps refuse each other.
+
+Use --bump-revision and --mark-compacted unless no client of the old cluster will
+use the new one. Without them, revisions issued after the backup are issued again:
+fencing tokens go backwards and etcd clients' watches miss changes. The bump must
+exceed the number of writes since the backup; 1000000000 covers a week at 1,600
+writes per second. Keys keep their revisions, but their history is dropped.
 
 The cluster is a new one, with an id that was never used: nodes of the old one
 may be alive, and remember what the backup doesn't hold. Certificates are for
@@ -29,12 +43,19 @@ Nothing is written if the directory holds a store or the backup is damaged. The
 state is read into memory, as a node that starts does.
 
 Examples:
-  quorate restore coord.backup --config node-1/node.toml
+  quorate restore coord.backup --config node-1/node.toml \\
+      --bump-revision 1000000000 --mark-compacted
   quorate restore coord.backup --id 1 --data ./alone
-                                            a cluster of one
+                                            a one-node copy, with history
   quorate restore coord.backup --id 1 --data ./n1 --cluster 00c0ffee00c0ffee \\
       --listen-peer 10.0.0.1:2380 --peer 2=10.0.0.2:2380 --peer 3=10.0.0.3:2380 \\
-      --ca ca.pem --cert n1.pem --key n1.key";
+      --ca ca.pem --cert n1.pem --key n1.key \\
+      --bump-revision 1000000000 --mark-compacted";
+
+const NO_BUMP: &str = "warning: restored without --bump-revision and --mark-compacted: revisions issued \
+    after the backup will be issued again, so fencing tokens can go backwards and watches can miss changes. \
+    If clients of the old cluster will use this one, restore every node into an empty directory with \
+    `--bump-revision 1000000000 --mark-compacted` before starting it";
 
 /// `quorate restore`.
 #[derive(Debug, clap::Args)]
@@ -48,6 +69,12 @@ pub(crate) struct Args {
     /// The new cluster's id: 16 hexadecimal digits, never used before; made up if left out
     #[arg(long, value_name = "HEX", value_parser = config::cluster_id::parse)]
     cluster: Option<u64>,
+    /// Add N to the backup's revision, so that clients never see it decrease
+    #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
+    bump_revision: u64,
+    /// Compact at the bumped revision, so that old watches fail; required with --bump-revision
+    #[arg(long)]
+    mark_compacted: bool,
     /// Print JSON: one object on one line
     #[arg(long)]
     json: bool,
@@ -55,13 +82,19 @@ pub(crate) struct Args {
 
 /// Checks all, and then makes the store.
 pub(crate) fn run(args: Args) -> Result {
-    let Args { backup: file, node, cluster, json } = args;
+    let Args { backup: file, node, cluster, bump_revision, mark_compacted, json } = args;
+    match (bump_revision, mark_compacted) {
+        (0, true) => return Err(Failure::usage("--mark-compacted requires a --bump-revision above 0")),
+        (1.., false) => return Err(Failure::usage("--bump-revision requires --mark-compacted")),
+        _ => {}
+    }
     let from_file = node.config.clone();
     let minted = from_file.is_none() && cluster.is_none();
     let cluster = if minted { Some(cluster_id::random()?) } else { cluster };
     let config = node.config(cluster)?;
     let backup = Backup::check(&file)?;
-    check_cluster(&config, from_file.as_deref(), &file, &backup)?;
+    let mut machine = archive::machine(archive::open(&file)?).context(file.display())?;
+    check_cluster(&config, from_file.as_deref(), &machine, &backup)?;
     let found = RedbStore::identity_in(&config.data).map_err(|error| at(&config, &error))?;
     if let Some(identity) = found {
         return Err(Failure::new(format!(
@@ -69,34 +102,79 @@ pub(crate) fn run(args: Args) -> Result {
             config.data.display()
         )));
     }
+    let mut state = if mark_compacted {
+        machine.bump_revision(bump_revision).ok_or_else(|| {
+            Failure::new(format!(
+                "--bump-revision {bump_revision} would raise revision {} above 2^62: nothing was changed. \
+                 Use a smaller bump",
+                backup.head.revision
+            ))
+        })?;
+        temporary_archive(&config.data, &backup.header, &machine)?
+    } else {
+        archive::open(&file)?
+    };
     let voters = Membership::of_voters(config.members.iter().map(|member| NodeId(member.id)));
-    let store = RedbStore::restore(
-        &config.data,
-        identity(&config),
-        GroupId::default(),
-        voters,
-        &mut archive::open(&file)?,
-    );
+    let store = RedbStore::restore(&config.data, identity(&config), GroupId::default(), voters, &mut state);
     store.and_then(RedbStore::close).map_err(|error| at(&config, &error))?;
+    if !mark_compacted {
+        let _closed = writeln!(io::stderr(), "{NO_BUMP}");
+    }
     if json {
         return client::print_json(&json!({
             "cluster": cluster_id::show(config.cluster),
             "node": config.id.to_string(),
             "data": config.data.display().to_string(),
+            "revision": machine.revision(),
+            "compacted": machine.compacted(),
             "backup": backup.json(&file),
         }));
     }
-    client::print(done(&config, from_file.as_deref(), minted, &backup).as_bytes())
+    client::print(done(&config, from_file.as_deref(), minted, &backup, machine.revision()).as_bytes())
+}
+
+/// Writes `machine` to an archive in `dir` and opens it. The file is unlinked before this returns.
+fn temporary_archive(dir: &Path, header: &ArchiveHeader, machine: &Machine) -> Result<ArchiveReader> {
+    struct ArchiveSink(ArchiveWriter<File>);
+
+    impl Sink for ArchiveSink {
+        fn put(&mut self, bytes: &[u8]) -> Result<(), StateError> {
+            Ok(self.0.write(bytes)?)
+        }
+    }
+
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).context(dir.display())?;
+    // The store syncs only the directories it creates itself. Not every ancestor is readable or can be synced.
+    for parent in dir.canonicalize().context(dir.display())?.ancestors().skip(1) {
+        let _best_effort = File::open(parent).and_then(|parent| parent.sync_all());
+    }
+    let path = dir.join("restore.tmp");
+    // An interrupted restore may have left one.
+    let _absent = fs::remove_file(&path);
+    let file =
+        File::options().write(true).create_new(true).mode(0o600).open(&path).context(path.display())?;
+    let write = || -> Result<ArchiveReader, StateError> {
+        let mut sink = ArchiveSink(ArchiveWriter::new(file, header)?);
+        machine.write(&mut sink)?;
+        sink.0.finish()?;
+        Ok(ArchiveReader::open(&path)?)
+    };
+    let reader = write().context(path.display());
+    fs::remove_file(&path).context(path.display())?;
+    reader
 }
 
 fn at(config: &NodeConfig, error: &storage::Error) -> Failure {
     Failure::new(format!("{}: {error}", config.data.display()))
 }
 
-/// Is it one that was never used, as far as can be told? The state is read for that, and so it is known that it can be.
-fn check_cluster(config: &NodeConfig, from_file: Option<&Path>, file: &Path, backup: &Backup) -> Result {
-    let machine = archive::machine(archive::open(file)?)
-        .map_err(|error| Failure::new(format!("{}: {error}", file.display())))?;
+/// Refuses a cluster id that the backup shows was used before.
+fn check_cluster(
+    config: &NodeConfig,
+    from_file: Option<&Path>,
+    machine: &Machine,
+    backup: &Backup,
+) -> Result {
     let recoveries = machine.recoveries().iter();
     let before = recoveries.flat_map(|recovery| [recovery.old_cluster, recovery.new_cluster]);
     let own = backup.header.identity.cluster == u128::from(config.cluster);
@@ -114,10 +192,23 @@ fn check_cluster(config: &NodeConfig, from_file: Option<&Path>, file: &Path, bac
     )))
 }
 
-fn done(config: &NodeConfig, from_file: Option<&Path>, minted: bool, backup: &Backup) -> String {
+fn done(
+    config: &NodeConfig,
+    from_file: Option<&Path>,
+    minted: bool,
+    backup: &Backup,
+    revision: i64,
+) -> String {
+    let (bumped, flags) = match revision - backup.head.revision {
+        0 => (String::new(), String::new()),
+        bump => (
+            format!("bumped to  revision {revision}, marked compacted\n"),
+            format!(" --bump-revision {bump} --mark-compacted"),
+        ),
+    };
     let cluster = cluster_id::show(config.cluster);
     let mut text = format!(
-        "node {} of cluster {cluster} is restored in {}\n{}\nNext:\n",
+        "node {} of cluster {cluster} is restored in {}\n{}{bumped}\nNext:\n",
         config.id,
         config.data.display(),
         backup.text(),
@@ -125,8 +216,12 @@ fn done(config: &NodeConfig, from_file: Option<&Path>, minted: bool, backup: &Ba
     let others: Vec<u64> =
         config.members.iter().map(|member| member.id).filter(|id| *id != config.id).collect();
     if !others.is_empty() {
-        let flag = if minted { format!(", with --cluster {cluster}") } else { String::new() };
-        text.push_str(&format!("- restore the same backup for node {} too{flag}\n", archive::ids(&others)));
+        let flags = if minted { format!(" --cluster {cluster}{flags}") } else { flags };
+        let with = if flags.is_empty() { "" } else { ", with" };
+        text.push_str(&format!(
+            "- restore the same backup for node {} too{with}{flags}\n",
+            archive::ids(&others)
+        ));
         text.push_str(&format!("- each needs a certificate of cluster {cluster}\n"));
     }
     let start = from_file.map_or_else(

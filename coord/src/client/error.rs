@@ -28,6 +28,16 @@ pub enum Error {
     Lost,
     /// The client can't be made so: an endpoint, a certificate or a key is not valid.
     Configuration(String),
+    /// A watch, lease, lock or election ended because another cluster responded, as after a restore or a
+    /// forced recovery. Earlier writes may be gone: discard cached state and revisions, and start again. The
+    /// client remains usable.
+    #[non_exhaustive]
+    ClusterChanged {
+        /// The id of the cluster in which the operation began.
+        old: u64,
+        /// The id of the cluster that responded.
+        new: u64,
+    },
 }
 
 /// What every operation of the client comes to.
@@ -81,6 +91,9 @@ impl fmt::Display for Error {
             }
             Self::Compacted { revision } => {
                 write!(f, "the revision asked for has been compacted; the oldest that is there is {revision}")
+            }
+            Self::ClusterChanged { old, new } => {
+                write!(f, "the cluster id changed from {old:016x} to {new:016x}: it was restored or replaced")
             }
             Self::Lost => f.write_str("the lease is over, and what depended on it is lost"),
         }

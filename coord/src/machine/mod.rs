@@ -157,6 +157,21 @@ impl Machine {
         self.store.compacted()
     }
 
+    /// Raises the revision by `amount`, compacts all history before it, and returns the new revision. Keys
+    /// keep their own revisions. This is for restoring a backup: every replica must start from the result.
+    ///
+    /// Returns `None` and changes nothing if `amount` is 0 or the revision would exceed 2^62. The limit
+    /// leaves room for later writes.
+    #[must_use]
+    pub fn bump_revision(&mut self, amount: u64) -> Option<i64> {
+        let revision = self.revision().checked_add_unsigned(amount)?;
+        if amount == 0 || revision > 1 << 62 {
+            return None;
+        }
+        self.store.skip_to(revision);
+        Some(revision)
+    }
+
     /// About how many bytes of memory keys and history take. After a compaction it goes down as the machine is [tidied](StateMachine::tidy).
     #[must_use]
     pub const fn bytes(&self) -> u64 {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{Store, Version, changed, cost};
-use crate::machine::{error::KvError, history::History};
+use crate::machine::{error::KvError, history::History, recent::Recent};
 
 /// About so many versions are dropped at a time.
 const SWEEP: usize = 2_048;
@@ -32,6 +32,14 @@ impl Store {
         self.unswept = Some(Bytes::new());
         self.sweep();
         Ok(())
+    }
+
+    /// Advances to a later `revision` and drops all history before it.
+    pub(in crate::machine) fn skip_to(&mut self, revision: i64) {
+        (self.revision, self.compacted) = (revision, revision);
+        self.recent = Recent::after(revision);
+        self.unswept = Some(Bytes::new());
+        self.sweep_all();
     }
 
     /// Is nothing in memory any more that is forgotten?
