@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use super::{Client, Compare, Error, Get, Lease, Put, Result, SortBy, Txn, Watch, nodes::PAUSE};
+use super::{Client, ClusterPin, Compare, Error, Get, Lease, Put, Result, SortBy, Txn, Watch, nodes::PAUSE};
 
 /// What to hold, and how.
 ///
@@ -78,14 +78,16 @@ pub(super) struct Place {
     pub(super) lease: Lease,
     /// The place was certain to exist at this revision.
     pub(super) seen: i64,
+    pub(super) cluster: ClusterPin,
 }
 
 impl Place {
     /// Waits for its turn, however long that takes. `None` if it is not to wait, and would have to.
     pub(super) async fn first(client: &Client, claim: &Claim, wait: bool) -> Result<Option<Self>> {
         let mut had_place = false;
+        let mut cluster = ClusterPin::default();
         loop {
-            let (mut place, is_first) = match Self::join(client, claim).await {
+            let (mut place, is_first) = match Self::join(client, claim, &mut cluster).await {
                 Ok(joined) => joined,
                 // An outage that has cost the place may last for longer than a request.
                 Err(error) if had_place && is_of_an_outage(&error) => {
@@ -111,7 +113,7 @@ impl Place {
     }
 
     /// Takes the last place. Is it the first one, too?
-    async fn join(client: &Client, claim: &Claim) -> Result<(Self, bool)> {
+    async fn join(client: &Client, claim: &Claim, cluster: &mut ClusterPin) -> Result<(Self, bool)> {
         let lease = client.lease(claim.ttl).await?;
         let queue = queue(&claim.name);
         let key = Bytes::from([&queue[..], format!("{:x}", lease.id()).as_bytes()].concat());
@@ -123,17 +125,18 @@ impl Place {
             .otherwise(first(&queue));
         // It may be sent again: then the key is there.
         let answer = client.nodes.ask(&put, true, client.nodes.timeout()).await?;
+        cluster.check(answer.header)?;
         let seen = answer.revision();
         let created = |n| Some(answer.get(n)?.kvs.first()?.create_revision);
         let own = created(0).unwrap_or(seen);
-        Ok((Self { key, created: own, lease, seen }, created(1) == Some(own)))
+        Ok((Self { key, created: own, lease, seen, cluster: *cluster }, created(1) == Some(own)))
     }
 
     /// Waits until nobody is before it.
     async fn turn(&mut self, client: &Client) -> Result<()> {
         let lease = self.lease.clone();
         tokio::select! {
-            () = lease.lost() => Err(Error::Lost),
+            () = lease.lost() => Err(lease.cause()),
             turn = async {
                 loop {
                     match self.next(client).await {
@@ -155,15 +158,16 @@ impl Place {
             ..Get::prefix(&self.key[..queue]).descending(SortBy::Create).limit(1)
         };
         let both = client.run(Txn::new().then(before).then(Get::key(self.key.clone()))).await?;
+        self.cluster.check(both.header)?;
         let own = both.get(1).and_then(|found| found.kvs.first());
         if own.is_none_or(|own| own.create_revision != self.created) {
             return Err(Error::Lost);
         }
         self.seen = both.revision();
         match both.get(0).and_then(|found| found.kvs.first()) {
-            Some(before) => {
-                gone(client, &before.key, before.create_revision, self.seen).await.map(|()| false)
-            }
+            Some(before) => gone(client, self.cluster, &before.key, before.create_revision, self.seen)
+                .await
+                .map(|()| false),
             None => Ok(true),
         }
     }
@@ -175,14 +179,21 @@ fn is_of_an_outage(error: &Error) -> bool {
 }
 
 /// Waits until a key that was there at a revision is deleted.
-pub(super) async fn gone(client: &Client, key: &Bytes, created: i64, mut seen: i64) -> Result<()> {
+pub(super) async fn gone(
+    client: &Client,
+    cluster: ClusterPin,
+    key: &Bytes,
+    created: i64,
+    mut seen: i64,
+) -> Result<()> {
     loop {
-        let mut watcher = client.watch(Watch::key(key.clone()).from_revision(seen + 1).no_puts()).await?;
+        let watch = Watch::key(key.clone()).from_revision(seen + 1).no_puts();
+        let mut watcher = client.watches.watch(watch, cluster).await?;
         match watcher.next().await {
             Some(Err(Error::Compacted { .. })) | None => {}
             Some(deleted) => return deleted.map(drop),
         }
-        match still_there(client, key, created).await? {
+        match still_there(client, cluster, key, created).await? {
             Some(revision) => seen = revision,
             None => return Ok(()),
         }
@@ -190,8 +201,14 @@ pub(super) async fn gone(client: &Client, key: &Bytes, created: i64, mut seen: i
 }
 
 /// Is the key there that was created at that revision? Then it says as of which revision.
-pub(super) async fn still_there(client: &Client, key: &Bytes, created: i64) -> Result<Option<i64>> {
+pub(super) async fn still_there(
+    client: &Client,
+    mut cluster: ClusterPin,
+    key: &Bytes,
+    created: i64,
+) -> Result<Option<i64>> {
     let now = client.run(Get::key(key.clone())).await?;
+    cluster.check(now.header)?;
     let is_there = now.kvs.first().is_some_and(|kv| kv.create_revision == created);
     Ok(is_there.then(|| now.revision()))
 }

@@ -2,7 +2,7 @@
 
 use std::{
     hash::{BuildHasher as _, RandomState},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -15,11 +15,13 @@ use tokio::{
 use tonic::{Request, Response, Status, transport::Channel};
 
 use super::{
-    Call, Error, Result, clock,
+    Call, ClusterPin, Error, Result, clock,
     node::Lane,
     nodes::{Nodes, PAUSE},
 };
-use crate::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest};
+use crate::pb::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
+};
 
 /// How long it is tried to end a lease that was dropped. After that it is left to end by itself.
 const FAREWELL: Duration = Duration::from_secs(5);
@@ -50,6 +52,8 @@ struct Inner {
     ttl: Duration,
     /// Until when it is certain to live, by [`clock`]; zero once it is over.
     until: watch::Sender<Duration>,
+    /// Why renewals ended. Set before they zero `until`.
+    cause: Arc<OnceLock<Error>>,
     keeper: AbortHandle,
     /// Where it is revoked when it is dropped, which may be anywhere.
     runtime: Handle,
@@ -60,17 +64,23 @@ impl Lease {
     pub(super) async fn grant(nodes: Arc<Nodes>, ttl: Duration) -> Result<Self> {
         let id = random_id();
         let seconds = i64::try_from(ttl.as_millis().div_ceil(1000)).unwrap_or(i64::MAX);
+        let mut cluster = ClusterPin::default();
         let asked = clock::now();
         // It may be sent again: with an id that nobody else has it is one and the same lease.
         let seconds = match nodes.ask(&LeaseGrantRequest { ttl: seconds, id }, true, nodes.timeout()).await {
-            Ok(answer) => answer.ttl,
+            Ok(answer) => {
+                cluster.check(answer.header)?;
+                answer.ttl
+            }
             Err(refused) if refused.says("etcdserver: lease already exists") => seconds,
             Err(error) => return Err(error),
         };
         let ttl = seconds_of(seconds);
         let until = watch::Sender::new(asked + ttl);
-        let keeper = tokio::spawn(keep_alive(nodes.clone(), id, ttl, until.clone())).abort_handle();
-        Ok(Self(Arc::new(Inner { nodes, id, ttl, until, keeper, runtime: Handle::current() })))
+        let cause = Arc::new(OnceLock::new());
+        let renewals = keep_alive(nodes.clone(), cluster, id, ttl, until.clone(), cause.clone());
+        let keeper = tokio::spawn(renewals).abort_handle();
+        Ok(Self(Arc::new(Inner { nodes, id, ttl, until, cause, keeper, runtime: Handle::current() })))
     }
 
     /// Its id, which keys are bound to.
@@ -92,6 +102,20 @@ impl Lease {
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.0.until.borrow().saturating_sub(clock::now())
+    }
+
+    /// Checks that the lease is still alive, without sending a request.
+    ///
+    /// # Errors
+    /// [`Error::ClusterChanged`] if another cluster responded to a renewal; [`Error::Lost`] if the lease
+    /// ended for any other reason.
+    pub fn check(&self) -> Result<()> {
+        if self.remaining().is_zero() { Err(self.cause()) } else { Ok(()) }
+    }
+
+    /// Why a lost lease was lost.
+    pub(super) fn cause(&self) -> Error {
+        self.0.cause.get().cloned().unwrap_or(Error::Lost)
     }
 
     /// Waits until the lease is no longer certain to live. It is not renewed any more then: what is lost stays lost.
@@ -145,11 +169,21 @@ async fn revoke(nodes: &Nodes, id: i64, limit: Duration) -> Result<()> {
 }
 
 /// Renews a lease three times as often as it must be, until it is lost.
-async fn keep_alive(nodes: Arc<Nodes>, id: i64, ttl: Duration, until: watch::Sender<Duration>) {
+async fn keep_alive(
+    nodes: Arc<Nodes>,
+    mut cluster: ClusterPin,
+    id: i64,
+    ttl: Duration,
+    until: watch::Sender<Duration>,
+    cause: Arc<OnceLock<Error>>,
+) {
     loop {
         let left = until.borrow().saturating_sub(clock::now());
         sleep((ttl / 3).min(left / 2)).await;
-        let renewed = renew(&nodes, id, ttl, &until).await;
+        let renewed = renew(&nodes, &mut cluster, id, ttl, &until).await.unwrap_or_else(|error| {
+            cause.get_or_init(|| error);
+            Duration::ZERO
+        });
         // What came too late is no renewal: whoever asked meanwhile was told that the lease is lost.
         let lost = renewed.is_zero() || until.borrow().saturating_sub(clock::now()).is_zero();
         until.send_replace(if lost { Duration::ZERO } else { renewed });
@@ -159,23 +193,31 @@ async fn keep_alive(nodes: Arc<Nodes>, id: i64, ttl: Duration, until: watch::Sen
     }
 }
 
-/// Renews a lease, and returns until when it lives then; zero if it is over, or no node has answered before it was.
-async fn renew(nodes: &Nodes, id: i64, ttl: Duration, until: &watch::Sender<Duration>) -> Duration {
+/// Renews a lease and returns its new expiry time. Any error means that the lease is lost.
+async fn renew(
+    nodes: &Nodes,
+    cluster: &mut ClusterPin,
+    id: i64,
+    ttl: Duration,
+    until: &watch::Sender<Duration>,
+) -> Result<Duration> {
     // Of several nodes each gets an eighth of the lease's time at first: should one hang, the next is asked before anybody has to stop
     // what depends on the lease. If none has answered by then all may be slow, and get longer.
     let mut share = ttl / 8;
     loop {
         let left = until.borrow().saturating_sub(clock::now());
         if left.is_zero() {
-            return Duration::ZERO;
+            return Err(Error::Lost);
         }
         let limit = match nodes.all().len() {
             1 => left,
             several => left.min(share.saturating_mul(u32::try_from(several).unwrap_or(u32::MAX))),
         };
         match nodes.ask(&Renewal(id), true, limit).await {
-            Ok((_, 0)) => return Duration::ZERO,
-            Ok((sent, ttl)) => return sent + seconds_of(ttl),
+            Ok((sent, answer)) => {
+                cluster.check(answer.header)?;
+                return if answer.ttl > 0 { Ok(sent + seconds_of(answer.ttl)) } else { Err(Error::Lost) };
+            }
             Err(Error::Unavailable(_)) => {
                 share = share.saturating_mul(2);
                 sleep(PAUSE).await;
@@ -191,8 +233,8 @@ async fn renew(nodes: &Nodes, id: i64, ttl: Duration, until: &watch::Sender<Dura
 struct Renewal(i64);
 
 impl Call for Renewal {
-    /// When it was sent, and for how many seconds the lease lives; 0 if there is none.
-    type Answer = (Duration, i64);
+    /// When it was sent, and the response.
+    type Answer = (Duration, LeaseKeepAliveResponse);
 
     const LANE: Lane = LeaseKeepAliveRequest::LANE;
 
@@ -204,7 +246,7 @@ impl Call for Renewal {
         let sent = clock::now();
         let answer =
             LeaseKeepAliveRequest::send(channel, request.map(|Self(id)| LeaseKeepAliveRequest { id }));
-        Ok(answer.await?.map(|answer| (sent, answer.ttl.max(0))))
+        Ok(answer.await?.map(|answer| (sent, answer)))
     }
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::{sync::watch, task::AbortHandle, time::sleep};
 
 use super::{
-    Claim, Client, Compare, Error, Put, Result, Txn,
+    Claim, Client, ClusterPin, Compare, Error, Put, Result, Txn,
     claim::{self, Place},
 };
 
@@ -19,6 +19,8 @@ const LOOK: Duration = Duration::from_secs(1);
 /// ([`lost`](Self::lost)) before anybody else can have it. But a process can be stopped at any point, and go on later: whatever the lock
 /// protects should refuse those who come with a smaller [`token`](Self::token) than it has seen. Where it is kept in the
 /// cluster itself, [`held`](Self::held) does that.
+///
+/// It is also lost when the cluster is restored or replaced; [`check`](Self::check) returns the reason.
 ///
 /// ```no_run
 /// # async fn work() {}
@@ -35,16 +37,17 @@ const LOOK: Duration = Duration::from_secs(1);
 pub struct Lock {
     client: Client,
     place: Place,
-    /// Whether the key is gone.
-    gone: watch::Receiver<bool>,
+    /// Set once the key or its cluster is gone.
+    gone: watch::Receiver<Option<Error>>,
     looker: AbortHandle,
 }
 
 impl Lock {
     pub(super) async fn take(client: &Client, claim: &Claim, wait: bool) -> Result<Option<Self>> {
         let Some(place) = Place::first(client, claim, wait).await? else { return Ok(None) };
-        let (tell, gone) = watch::channel(false);
-        let look = look_after(client.clone(), place.key.clone(), place.created, place.seen, tell);
+        let (tell, gone) = watch::channel(None);
+        let look =
+            look_after(client.clone(), place.cluster, place.key.clone(), place.created, place.seen, tell);
         let looker = tokio::spawn(look).abort_handle();
         Ok(Some(Self { client: client.clone(), place, gone, looker }))
     }
@@ -79,7 +82,16 @@ impl Lock {
     /// How long it is certain to be held yet, should the cluster not be reached any more; zero if it is lost.
     #[must_use]
     pub fn remaining(&self) -> Duration {
-        if *self.gone.borrow() { Duration::ZERO } else { self.place.lease.remaining() }
+        if self.gone.borrow().is_some() { Duration::ZERO } else { self.place.lease.remaining() }
+    }
+
+    /// Checks that the lock is still held, without sending a request.
+    ///
+    /// # Errors
+    /// [`Error::ClusterChanged`] if the cluster was restored or replaced; [`Error::Lost`] if the lock was
+    /// lost for any other reason.
+    pub fn check(&self) -> Result<()> {
+        self.gone.borrow().clone().map_or_else(|| self.place.lease.check(), Err)
     }
 
     /// Waits until the lock is lost.
@@ -91,7 +103,7 @@ impl Lock {
     pub async fn lost_within(&self, time: Duration) {
         let mut gone = self.gone.clone();
         let gone = async {
-            if gone.wait_for(|gone| *gone).await.is_err() {
+            if gone.wait_for(Option::is_some).await.is_err() {
                 // Nobody looks any more: the lease tells.
                 std::future::pending::<()>().await;
             }
@@ -118,24 +130,29 @@ impl Drop for Lock {
     }
 }
 
-/// Tells when the key is gone though its lease lives: somebody has deleted it.
-async fn look_after(client: Client, key: Bytes, created: i64, seen: i64, tell: watch::Sender<bool>) {
-    loop {
-        match claim::gone(&client, &key, created, seen).await {
-            Ok(()) => {
-                tell.send_replace(true);
-                return;
-            }
+/// Reports when the key is deleted or the cluster is replaced.
+async fn look_after(
+    client: Client,
+    cluster: ClusterPin,
+    key: Bytes,
+    created: i64,
+    seen: i64,
+    tell: watch::Sender<Option<Error>>,
+) {
+    let cause = loop {
+        match claim::gone(&client, cluster, &key, created, seen).await {
+            Ok(()) => break Error::Lost,
+            Err(error @ Error::ClusterChanged { .. }) => break error,
             // The nodes may have no room for another watch, and permissions come and go; the lock is held all the while.
-            Err(_) => {
-                sleep(LOOK).await;
-                if matches!(claim::still_there(&client, &key, created).await, Ok(None)) {
-                    tell.send_replace(true);
-                    return;
-                }
-            }
+            Err(_) => sleep(LOOK).await,
         }
-    }
+        match claim::still_there(&client, cluster, &key, created).await {
+            Ok(None) => break Error::Lost,
+            Err(error @ Error::ClusterChanged { .. }) => break error,
+            Ok(Some(_)) | Err(_) => {}
+        }
+    };
+    tell.send_replace(Some(cause));
 }
 
 /// Leadership among clients, until it is resigned, dropped or lost: a [`Lock`] whose holder has something to say.
@@ -156,6 +173,10 @@ impl Leadership {
     /// # Errors
     /// [`Error::Lost`] if it leads no more, and those of any write.
     pub async fn proclaim(&self, value: impl Into<Vec<u8>>) -> Result<()> {
+        // A restored cluster may still have the key, so the comparison below would succeed.
+        if matches!(self.check(), Err(Error::ClusterChanged { .. })) {
+            return Err(Error::Lost);
+        }
         let Place { key, lease, .. } = &self.place;
         let put = Put::new(key.clone(), value).lease(lease.id());
         let answer = self.client.run(Txn::new().when(self.held()).then(put)).await?;

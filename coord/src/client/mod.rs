@@ -41,6 +41,7 @@
 mod call;
 mod claim;
 mod clock;
+mod cluster_pin;
 mod endpoint;
 mod error;
 mod kv;
@@ -70,6 +71,7 @@ pub use watch::{Changes, Event, Watch, Watcher};
 
 use crate::pb::etcdserverpb::MemberListRequest;
 pub use crate::pb::mvccpb::KeyValue;
+use cluster_pin::ClusterPin;
 use nodes::Nodes;
 use watch::Hub;
 
@@ -135,7 +137,7 @@ impl Client {
     /// # Errors
     /// If the user may not read these keys, or no node can take it.
     pub async fn watch(&self, watch: Watch) -> Result<Watcher> {
-        self.watches.watch(watch).await
+        self.watches.watch(watch, ClusterPin::default()).await
     }
 
     /// Makes a lease that lives for at least `ttl` after each renewal, and keeps it alive.
@@ -150,6 +152,7 @@ impl Client {
     ///
     /// # Errors
     /// If it was refused, or the cluster can't be reached at the beginning. Whoever waits already outlasts that.
+    /// [`Error::ClusterChanged`] if the cluster is replaced during the wait.
     pub async fn lock(&self, claim: impl Into<Claim>) -> Result<Lock> {
         let lock = Lock::take(self, &claim.into(), true).await?;
         lock.ok_or(Error::Lost)

@@ -24,6 +24,7 @@ macro_rules! against {
 }
 
 mod access;
+mod cluster_change;
 mod commands;
 #[path = "../common/mod.rs"]
 mod common;

@@ -48,7 +48,7 @@ impl Served {
         Self::start_at(listener, node, cluster, options)
     }
 
-    fn start_at(
+    pub(crate) fn start_at(
         listener: TcpListener,
         node: Node<Machine>,
         cluster: Cluster,

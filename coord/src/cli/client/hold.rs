@@ -2,7 +2,7 @@
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt as _, time::Duration};
 
-use quorate_coord::client::{Claim, Client, Lock};
+use quorate_coord::client::{Claim, Client, Error, Lock};
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::{process::Command, time::timeout};
@@ -25,7 +25,8 @@ The command has QUORATE_FENCING_TOKEN in its environment, a number that is large
 for whoever holds the lock later, and QUORATE_FENCING_KEY, the key that exists as long
 as it is held. When the cluster can't be reached in time the command gets SIGTERM,
 and SIGKILL before anybody else can have the lock; then the exit code is 4. Both go to
-all processes that it started, unless with --foreground.
+all processes that it started, unless with --foreground. If the cluster id changes, as
+after a restore, the lock is lost at once.
 
 Examples:
   quorate lock backup -- pg_dump -f db.sql app
@@ -220,7 +221,7 @@ impl Hold {
                     if stopping {
                         // What it started may be there yet.
                         send(Signal::KILL);
-                        return Err(Failure::not_held("it was lost, for the cluster was not reached in time; the command was stopped"));
+                        return Err(lost(lock, ", for the cluster was not reached in time", "; the command was stopped"));
                     }
                     return child::ended(status);
                 }
@@ -240,11 +241,19 @@ impl Hold {
                 () = lock.lost_within(moment), if stopping => {
                     send(Signal::KILL);
                     let _status = child.wait().await;
-                    return Err(Failure::not_held("it was lost; the command was killed"));
+                    return Err(lost(lock, "", "; the command was killed"));
                 }
             }
         }
     }
+}
+
+/// The failure for a lost lock. A cluster change replaces the `assumed` cause.
+fn lost(lock: &Lock, assumed: &str, consequence: &str) -> Failure {
+    Failure::not_held(match lock.check() {
+        Err(error @ Error::ClusterChanged { .. }) => format!("it was lost because {error}{consequence}"),
+        _ => format!("it was lost{assumed}{consequence}"),
+    })
 }
 
 /// Holds it until somebody wants an end.
@@ -257,6 +266,6 @@ async fn alone(lock: &Lock, json: bool, signals: &mut Signals) -> Result {
     }
     tokio::select! {
         _ = signals.next() => Ok(()),
-        () = lock.lost() => Err(Failure::not_held("it was lost: the cluster was not reached in time, or the key was deleted")),
+        () = lock.lost() => Err(lost(lock, ": the cluster was not reached in time, or the key was deleted", "")),
     }
 }

@@ -124,6 +124,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 async fn keep_alive(client: &Client, id: i64, once: bool, json: bool) -> Result {
     // When it ends if it is not renewed any more.
     let mut end: Option<Instant> = None;
+    let mut cluster = None;
     loop {
         let answer = match client.run(LeaseKeepAliveRequest { id }).await {
             Err(Error::Unavailable(_)) if end.is_some_and(|end| Instant::now() < end) => {
@@ -132,6 +133,15 @@ async fn keep_alive(client: &Client, id: i64, once: bool, json: bool) -> Result 
             }
             answer => answer?,
         };
+        if let Some(new) = answer.header.map(|header| header.cluster_id).filter(|id| *id != 0)
+            && let Some(old) = cluster.replace(new).filter(|old| *old != new)
+        {
+            return Err(Failure::new(format!(
+                "the cluster id changed from {old:016x} to {new:016x}: it was restored or replaced (lease {} \
+                 is no longer renewed: grant a new one and write its keys again)",
+                show_lease(id)
+            )));
+        }
         let ttl = u64::try_from(answer.ttl).ok().filter(|ttl| *ttl > 0).ok_or_else(|| ended(id))?;
         end = Instant::now().checked_add(Duration::from_secs(ttl));
         let text = if json {

@@ -19,7 +19,8 @@ use crate::cli::{Result, failure::Context as _};
 
 const EXAMPLES: &str = "\
 Prints PUT or DELETE, the key and the value, each on a line of its own; in JSON
-one object for each revision. It goes on when nodes fail, without a gap.
+one object for each revision. It goes on when nodes fail, without a gap. It exits
+with code 1 if the cluster id changes, as after a restore.
 
 A command is run for each change, one after the other, with QUORATE_WATCH_EVENT
 (PUT or DELETE), _KEY, _VALUE and _REVISION in its environment, and the value on its

@@ -24,7 +24,7 @@ use tonic::{Request, Status, Streaming, metadata::AsciiMetadataValue};
 use super::{Changes, Watcher};
 use crate::{
     client::{
-        Error, Result,
+        ClusterPin, Error, Result,
         login::is_about_token,
         node::Lane,
         nodes::{Nodes, PAUSE, Tried, judge},
@@ -85,7 +85,11 @@ impl Hub {
     }
 
     /// Begins a watch; returns when a node has it.
-    pub(in crate::client) async fn watch(&self, request: WatchCreateRequest) -> Result<Watcher> {
+    pub(in crate::client) async fn watch(
+        &self,
+        request: WatchCreateRequest,
+        cluster: ClusterPin,
+    ) -> Result<Watcher> {
         let commands = self.commands.get_or_init(|| {
             let (commands, taken) = mpsc::unbounded_channel();
             let task = Task {
@@ -104,7 +108,7 @@ impl Hub {
         let (begun, begins) = oneshot::channel();
         let (to, answers) = mpsc::channel(QUEUE);
         let interest = Interest { key, commands: commands.clone() };
-        let _taken = commands.send(Command::Begin(key, Watching::new(request, to, begun)));
+        let _taken = commands.send(Command::Begin(key, Watching::new(request, cluster, to, begun)));
         match timeout(self.nodes.timeout(), begins).await {
             Ok(Ok(begun)) => {
                 Ok(Watcher { revision: begun?, told: VecDeque::new(), answers, _interest: interest })
@@ -126,6 +130,8 @@ impl Hub {
 struct Watching {
     /// With the next revision to tell of, once it is known.
     request: WatchCreateRequest,
+    /// The cluster whose revisions `request` refers to.
+    cluster: ClusterPin,
     /// Is the watcher told how far it is?
     tells_progress: bool,
     answers: mpsc::Sender<Result<VecDeque<Changes>>>,
@@ -154,6 +160,7 @@ enum State {
 impl Watching {
     fn new(
         request: WatchCreateRequest,
+        cluster: ClusterPin,
         answers: mpsc::Sender<Result<VecDeque<Changes>>>,
         begun: oneshot::Sender<Result<i64>>,
     ) -> Self {
@@ -162,6 +169,7 @@ impl Watching {
         let request = WatchCreateRequest { progress_notify: true, fragment: false, ..request };
         Self {
             request,
+            cluster,
             tells_progress,
             answers,
             begun: Some(begun),
@@ -364,6 +372,13 @@ impl Task {
         // Of one that ended meanwhile, or about the stream as a whole.
         let Some(key) = self.find(answer.watch_id, answer.created) else { return Ok(()) };
         let Some(watching) = self.watches.get_mut(&key) else { return Ok(()) };
+        if let Err(error) = watching.cluster.check(answer.header) {
+            if let Some(watching) = self.watches.remove(&key) {
+                cancel(key, &watching, requests);
+                watching.end(error);
+            }
+            return Ok(());
+        }
         let compacted = answer.compact_revision;
         if answer.created && (!answer.canceled || compacted != 0) {
             watching.state = State::Live;
@@ -537,7 +552,8 @@ mod tests {
     fn task(watches: Two) -> Task {
         let watching = |(state, is_new)| {
             let ((begun, _), (answers, _)) = (oneshot::channel(), mpsc::channel(1));
-            let watching = Watching::new(WatchCreateRequest::default(), answers, begun);
+            let watching =
+                Watching::new(WatchCreateRequest::default(), ClusterPin::default(), answers, begun);
             Watching { state, begun: watching.begun.filter(|_| is_new), ..watching }
         };
         Task {

@@ -96,7 +96,8 @@ pub struct Changes {
 ///
 /// When the connection or the node fails, it goes on where it was, at another node if need be: each change comes once, in order.
 /// Who doesn't keep up holds up nobody. It ends after an error: [`Error::Compacted`](super::Error::Compacted) if changes that
-/// were not told yet have been compacted away, [`Error::Refused`](super::Error::Refused) if the user may not read these keys.
+/// were not told yet have been compacted away, [`Error::Refused`](super::Error::Refused) if the user may not read these keys,
+/// [`Error::ClusterChanged`](super::Error::ClusterChanged) if the cluster was restored or replaced.
 ///
 /// Dropping it ends it.
 #[derive(Debug)]
