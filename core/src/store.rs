@@ -1,6 +1,6 @@
 //! What a driver brings: somewhere durable. The protocol never calls it.
 
-use alloc::vec::Vec;
+use alloc::{string::String, vec::Vec};
 
 use crate::{GroupId, HardState, Incarnation, Index, Load, Loaded, LogId, Membership, Snapshot, Term, Write};
 
@@ -63,6 +63,17 @@ pub trait Store: Send + 'static {
     /// If the group does not exist, or anything in it is damaged or missing: also if the log begins after an entry and
     /// there is no snapshot at it or later.
     fn recover(&mut self, group: GroupId) -> Result<Recovered, Self::Error>;
+
+    /// Like [`Store::recover`], for a driver that repairs snapshots: a damaged or missing snapshot is not an
+    /// error. [`Recovered::snapshot`] is the newest usable one, and may be `None` even for a compacted log.
+    ///
+    /// The default calls [`Store::recover`], so a node without a usable snapshot does not start.
+    ///
+    /// # Errors
+    /// If the group does not exist, or its term, vote or log is damaged.
+    fn recover_for_repair(&mut self, group: GroupId) -> Result<Recovered, Self::Error> {
+        self.recover(group)
+    }
 
     /// As [`Store::recover`] of each, in order; a store that can, makes all the new incarnations durable in one go, so that ten thousand
     /// groups start with one sync. By default one by one.
@@ -285,6 +296,34 @@ pub trait Snapshots: Clone + Send + Sync + 'static {
     /// # Errors
     /// If it can't be read, or is damaged.
     fn open(&self, group: GroupId, last: LogId) -> Result<Option<Self::Reader>, Self::Error>;
+
+    /// Like [`Snapshots::open`], but reads from the medium instead of a cache where possible. Used for scrubs.
+    ///
+    /// # Errors
+    /// As [`Snapshots::open`], which the default calls.
+    fn open_uncached(&self, group: GroupId, last: LogId) -> Result<Option<Self::Reader>, Self::Error> {
+        self.open(group, last)
+    }
+
+    /// Verifies every byte of the snapshot at `suspect`, then quarantines all snapshots of `group` that are
+    /// known to be damaged. Returns those newly quarantined, each with a description of the damage.
+    ///
+    /// A quarantined snapshot is no longer listed, opened or recovered, and another can be taken or received
+    /// at its index. Its bytes must be kept until a replacement exists. A compaction that it covered may
+    /// already be queued, and must still be accepted.
+    ///
+    /// The default quarantines nothing, which disables repair.
+    ///
+    /// # Errors
+    /// If verification fails for a reason other than damage, such as running out of file descriptors.
+    fn quarantine_damaged(
+        &self,
+        group: GroupId,
+        suspect: Option<LogId>,
+    ) -> Result<Vec<(LogId, String)>, Self::Error> {
+        let _ = (group, suspect);
+        Ok(Vec::new())
+    }
 }
 
 /// A published snapshot, in short.

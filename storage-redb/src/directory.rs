@@ -64,6 +64,9 @@ pub trait Directory: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// Drops a file from the operating system's cache, as a best effort. Does nothing by default.
+    fn evict(&self, _name: &str) {}
+
     /// What a file is called in errors.
     fn describe(&self, name: &str) -> String {
         name.to_owned()
@@ -172,6 +175,13 @@ impl Directory for FsDirectory {
     fn free(&self) -> Option<u64> {
         let found = rustix::fs::statvfs(&self.path).ok()?;
         Some(found.f_bavail.saturating_mul(found.f_frsize))
+    }
+
+    #[cfg(target_os = "linux")]
+    fn evict(&self, name: &str) {
+        if let Ok(file) = File::open(self.path.join(name)) {
+            let _best_effort = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
+        }
     }
 
     fn describe(&self, name: &str) -> String {

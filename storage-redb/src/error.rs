@@ -265,6 +265,11 @@ impl fmt::Display for Damage {
         if let Some(index) = self.index {
             write!(f, " at index {index}")?;
         }
+        if self.file.ends_with(".snapshot") || self.what.ends_with(crate::recovery::NO_SNAPSHOT) {
+            let advice =
+                "Keep this directory and start the node: it replaces the snapshot from its log or a peer";
+            return write!(f, ": {}. {advice}", self.what);
+        }
         write!(f, ": {}. {REPLACE}", self.what)
     }
 }

@@ -60,10 +60,15 @@ impl RedbStore {
         Ok(())
     }
 
-    /// Reads the logs, and issues new incarnations in one transaction.
-    pub(crate) fn recover_groups(&mut self, groups: &[GroupId]) -> Result<Vec<Recovered>, Error> {
+    /// Reads the logs, and issues new incarnations in one transaction. With `repair`, skips damaged snapshots.
+    pub(crate) fn recover_groups(
+        &mut self,
+        groups: &[GroupId],
+        repair: bool,
+    ) -> Result<Vec<Recovered>, Error> {
         self.drain()?;
-        let mut found = groups.iter().map(|group| self.look(*group)).collect::<Result<Vec<_>, _>>()?;
+        let mut found =
+            groups.iter().map(|group| self.look(*group, repair)).collect::<Result<Vec<_>, _>>()?;
         if found.is_empty() {
             return Ok(found);
         }
@@ -83,13 +88,13 @@ impl RedbStore {
     }
 
     /// What is there of a group, in the life that it has.
-    fn look(&self, group: GroupId) -> Result<Recovered, Error> {
+    fn look(&self, group: GroupId, repair: bool) -> Result<Recovered, Error> {
         let (Some(found), Some(base)) = (self.groups.get(&group), self.bases.get(&group)) else {
             let removed = self.removed.contains(&group);
             return Err(if removed { Error::GroupRemoved(group) } else { Error::UnknownGroup(group) });
         };
         let log = recovery::scan(self.db.held().read().db()?, &self.file, group, base.id, found.last)?;
-        let snapshot = self.newest_snapshot(group, base, found.last, &log)?;
+        let snapshot = self.newest_snapshot(group, base, found.last, &log, repair)?;
         Ok(Recovered {
             incarnation: found.incarnation,
             hard_state: found.hard_state,
@@ -111,10 +116,12 @@ impl RedbStore {
         base: &Base,
         last: LogId,
         log: &Scanned,
+        repair: bool,
     ) -> Result<Option<Snapshot>, Error> {
-        let mut published = self.shelf.newest_first(group).into_iter();
+        let mut published =
+            self.shelf.newest_first(group).into_iter().filter(|(_, found)| !repair || found.info.is_ok());
         let Some((id, found)) = published.find(|(id, _)| log.holds(base.id, last, *id)) else {
-            return if base.id == LogId::ZERO {
+            return if repair || base.id == LogId::ZERO {
                 Ok(None)
             } else {
                 Err(recovery::no_snapshot(&self.file, group, base.id))

@@ -27,9 +27,12 @@ impl Scanned {
     }
 }
 
+/// Ends the description of a missing snapshot, which is repairable unlike other damage to a log.
+pub(crate) const NO_SNAPSHOT: &str = "there is no snapshot at it or later";
+
 /// The log begins after an entry, and nothing is there of what was before.
 pub(crate) fn no_snapshot(file: &str, group: GroupId, base: LogId) -> Error {
-    let what = format!("the log begins after {base}, but there is no snapshot at it or later");
+    let what = format!("the log begins after {base}, but {NO_SNAPSHOT}");
     bad_entry(file, group, base.index, Bad::Damaged(what))
 }
 

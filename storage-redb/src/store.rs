@@ -239,7 +239,12 @@ impl Store for RedbStore {
     /// All logs are read, then all incarnations are written in one transaction.
     fn recover_many(&mut self, groups: &[GroupId]) -> Result<Vec<Recovered>, Error> {
         self.latch.check()?;
-        self.recover_groups(groups)
+        self.recover_groups(groups, false)
+    }
+
+    fn recover_for_repair(&mut self, group: GroupId) -> Result<Recovered, Error> {
+        self.latch.check()?;
+        self.recover_groups(&[group], true)?.pop().ok_or(Error::UnknownGroup(group))
     }
 
     /// The transaction of a commit that is refused is undone: nothing of it is on the disk.

@@ -313,7 +313,7 @@ impl<'a> Changed<'a> {
                 return Ok(true);
             }
         }
-        Ok(false)
+        Ok(shelf.was_compactable(self.id, base.index))
     }
 
     /// Is this entry in the log?

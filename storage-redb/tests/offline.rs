@@ -382,7 +382,7 @@ fn damage_is_told_with_file_group_and_index_and_what_to_do() {
     let last = store.recover(GROUP).unwrap().snapshot.unwrap().last;
     let mut reader = store.snapshots().open(GROUP, last).unwrap().unwrap();
     let error = read(&mut reader).unwrap_err().to_string();
-    for part in [name, "group 0", "index 8", "join under a new id"] {
+    for part in [name, "group 0", "index 8", "start the node"] {
         assert!(error.contains(part), "{error}");
     }
     drop(store);
@@ -393,7 +393,7 @@ fn damage_is_told_with_file_group_and_index_and_what_to_do() {
     fs::remove_file(killed.join(name)).unwrap();
     let error = RedbStore::open(&killed, IDENTITY).unwrap().recover(GROUP).unwrap_err().to_string();
     assert!(
-        error.contains("begins after 6@T2, but there is no snapshot") && error.contains("new id"),
+        error.contains("begins after 6@T2, but there is no snapshot") && error.contains("start the node"),
         "{error}"
     );
     assert!(Inspection::of(&killed).unwrap().groups[0].problem.is_some());

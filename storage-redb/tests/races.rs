@@ -422,3 +422,40 @@ fn a_snapshot_goes_to_the_disk_a_mib_at_a_time() {
     writer.write(&vec![7; 9 << 19]).unwrap();
     assert_eq!(syncs.try_iter().count(), 4);
 }
+
+#[test]
+fn only_permanent_read_errors_quarantine_a_snapshot() {
+    // EIO, EACCES, EMFILE
+    for (errno, quarantined) in [(5, Some(1)), (13, Some(1)), (24, None)] {
+        let disk = Disk::new();
+        publish(&store(&disk, Options::default()), GROUP, &at(1, 1));
+        let failing = Arc::new(AtomicBool::new(false));
+        let fails = failing.clone();
+        let directory = Hooked::new(OnDisk(disk), move |doing, name| {
+            let fails = doing == "read" && name.ends_with(".snapshot") && fails.load(Ordering::SeqCst);
+            if fails { Err(io::Error::from_raw_os_error(errno)) } else { Ok(()) }
+        });
+        let store = RedbStore::open_on(Options::default(), directory, IDENTITY).unwrap();
+        let check = || store.snapshots().quarantine_damaged(GROUP, Some(at(1, 1).last));
+        assert_eq!(check().unwrap(), []);
+        failing.store(true, Ordering::SeqCst);
+        assert_eq!(check().ok().map(|found| found.len()), quarantined, "errno {errno}");
+        assert_eq!(store.snapshots().list(GROUP).unwrap().is_empty(), quarantined.is_some());
+    }
+}
+
+#[test]
+fn quarantine_allows_a_queued_compaction_and_ends_with_the_group() {
+    let disk = Disk::new();
+    let mut store = store(&disk, Options::default());
+    publish(&store, GROUP, &at(1, 1));
+    let mut queued = write(GROUP, store.recover(GROUP).unwrap().incarnation, 1);
+    queued.rebase = Some(Box::new(Rebase::Compact(at(1, 1))));
+    disk.flip("0-0000000000000001-1.snapshot", 30, 1);
+    assert_eq!(store.snapshots().quarantine_damaged(GROUP, Some(at(1, 1).last)).unwrap().len(), 1);
+    store.commit(&[queued]).unwrap();
+    publish(&store, GROUP, &at(1, 1));
+    assert_eq!(names(&disk), ["0-0000000000000001-1.snapshot", "0-snapshot.damaged"]);
+    store.remove(GROUP).unwrap();
+    assert!(names(&disk).is_empty());
+}

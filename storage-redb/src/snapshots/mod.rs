@@ -9,6 +9,7 @@
 //! | `GROUP-INDEX-TERM.snapshot` | published |
 //! | `GROUP-INDEX-TERM.taking` | being taken here: removed when the store is opened |
 //! | `GROUP-INDEX-TERM.receiving` | being received, or left by a transfer that was cut short: to be resumed |
+//! | `GROUP-snapshot.damaged` | the latest damaged snapshot that was replaced; never read |
 
 mod names;
 mod shelf;
@@ -58,6 +59,20 @@ impl Snapshots for RedbSnapshots {
     fn open(&self, group: GroupId, last: LogId) -> Result<Option<RedbSnapshotReader>, Error> {
         let _open = self.shelf.open()?;
         self.shelf.reader(group, last)
+    }
+
+    fn open_uncached(&self, group: GroupId, last: LogId) -> Result<Option<RedbSnapshotReader>, Error> {
+        let _open = self.shelf.open()?;
+        self.shelf.directory.evict(&Name { group, last, stage: Stage::Published }.text());
+        self.shelf.reader(group, last)
+    }
+
+    fn quarantine_damaged(
+        &self,
+        group: GroupId,
+        suspect: Option<LogId>,
+    ) -> Result<Vec<(LogId, String)>, Error> {
+        self.shelf.quarantine_damaged(group, suspect)
     }
 }
 

@@ -1,5 +1,7 @@
 //! Which snapshots there are, and which may go.
 
+mod quarantine;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard},
@@ -11,7 +13,7 @@ use super::{Name, RedbSnapshotReader, Stage, in_store};
 use crate::{
     ArchiveReader, Damage, Directory, Error, Identity,
     archive::{Body, Prefix, check_place},
-    error::{io_damage, is_unreadable},
+    error::io_damage,
     front::Owner,
     latch::Latch,
 };
@@ -40,6 +42,10 @@ struct Group {
     /// Transfers that may have left a file: the one that is under way, and those that were cut short.
     transfers: BTreeSet<LogId>,
     base: LogId,
+    /// Damaged snapshots whose files still have their published names.
+    quarantined: BTreeSet<LogId>,
+    /// The highest index of a snapshot that was usable before it was quarantined.
+    compactable: Index,
 }
 
 /// A snapshot that is whole, or was.
@@ -91,6 +97,10 @@ impl Shelf {
                 (Stage::Receiving | Stage::Published, None) => {}
             }
         }
+        let quarantined = names.iter().filter(|name| name.ends_with(".damaged"));
+        for name in quarantined.filter(|name| removed.iter().any(|id| **name == quarantine::file_name(*id))) {
+            let _still_there = directory.remove(name);
+        }
         for name in left {
             let _still_there = directory.remove(&name.text());
         }
@@ -123,7 +133,8 @@ impl Shelf {
         let Some(group) = self.lock().remove(&id) else { return };
         let name = |last, stage| Name { group: id, last, stage };
         let published = group.published.keys().map(|(index, term)| LogId::new(*term, *index));
-        let all = (published.map(|last| name(last, Stage::Published)))
+        let _usually_absent = self.directory.remove(&quarantine::file_name(id));
+        let all = (published.chain(group.quarantined).map(|last| name(last, Stage::Published)))
             .chain(group.transfers.iter().map(|last| name(*last, Stage::Receiving)))
             .chain(group.taking.map(|last| name(last, Stage::Taking)));
         for name in all {
@@ -204,6 +215,7 @@ impl Shelf {
         };
         let archive =
             ArchiveReader::on(backend, file.clone()).map_err(|error| in_store(error, &file, id, last))?;
+        check_place(&archive, id, last).map_err(|error| in_store(error, &file, id, last))?;
         Ok(Some(RedbSnapshotReader { archive, file, group: id }))
     }
 
@@ -292,6 +304,7 @@ impl Shelf {
         let last = info.snapshot.last;
         let here = self.lock().get_mut(&id).map(|group| {
             group.published.insert((last.index, last.term), Published { origin, info: Ok(info) });
+            group.quarantined.remove(&last);
             if origin == Origin::Received {
                 group.transfers.remove(&last);
             }
@@ -395,8 +408,7 @@ fn find(directory: &dyn Directory, name: Name, owner: Owner) -> Result<Published
             return Ok(bad(format!("the snapshot is not what was written: {what}")));
         }
         // All other groups would suffer for a sector.
-        Err(error) if is_unreadable(&error) => return Ok(bad(error.to_string())),
-        Err(error) => return Err(error),
+        Err(error) => return quarantine::damage_of(error).map(bad),
     };
     if let Err(Error::BadSnapshot { what, .. }) = check_place(&archive, name.group, name.last) {
         return Ok(bad(what.to_owned()));

@@ -285,6 +285,7 @@ impl SnapshotWriter for RedbSnapshotWriter {
         self.sync_file()?;
         // Whole and durable: now it gets its name.
         let name = Name { stage: Stage::Published, ..self.name };
+        shelf.move_quarantined(self.name.group);
         let directory = &*shelf.directory;
         directory.rename(&self.name.text(), &name.text()).map_err(|source| {
             // Whoever has removed the group has removed the file.
