@@ -41,7 +41,9 @@ use crate::{
 /// Something for the state machine, in order. The queue is bounded by the core's `max_applying_bytes` and by the
 /// driver's bound on reads.
 pub(crate) enum Job<S: StateMachine> {
-    /// Begin: the first of all.
+    /// Ask the state machine what it has applied durably. This is the first job.
+    Applied(oneshot::Sender<Result<LogId, StateError>>),
+    /// Restore the state machine if needed. This is the second job.
     Begin(Box<Begin>),
     /// Apply these.
     Apply {
@@ -70,7 +72,7 @@ pub(crate) enum Job<S: StateMachine> {
 pub(crate) struct Begin {
     pub(crate) recovered: Recovered,
     /// The bytes of the snapshot that `recovered` names.
-    pub(crate) snapshot: Option<Box<dyn Source + Send>>,
+    pub(crate) snapshot: Option<Box<dyn AnyReader>>,
     pub(crate) answer: oneshot::Sender<Result<Snapshot, StartError>>,
 }
 
@@ -199,7 +201,7 @@ impl<S: StateMachine> Worker<Job<S>> for Applier<S> {
         match job {
             Job::Apply { entries, .. } => self.are_brief(entries),
             Job::Read(read) => read.is_brief(),
-            Job::Begin(_) | Job::Restore { .. } | Job::Tidy => false,
+            Job::Applied(_) | Job::Begin(_) | Job::Restore { .. } | Job::Tidy => false,
         }
     }
 }
@@ -233,6 +235,11 @@ impl<S: StateMachine> Applier<S> {
         // One by one: if one panics the others are dropped after that was told, so that those who wait learn why.
         while let Some(job) = jobs.pop_front() {
             match job {
+                Job::Applied(answer) => {
+                    let applied = catch_unwind(AssertUnwindSafe(|| self.machine.applied()));
+                    let applied = applied.inspect(|applied| self.at.last = *applied);
+                    let _gone = answer.send(applied.map_err(|panic| panicked(&*panic)));
+                }
                 Job::Begin(begin) => self.begin(*begin)?,
                 Job::Read(read) => read.run(&self.machine, &self.at),
                 Job::Apply { entries, waiting, handed } => self.apply(&entries, waiting, handed)?,
@@ -269,12 +276,12 @@ impl<S: StateMachine> Applier<S> {
     fn start_from(
         &mut self,
         recovered: &Recovered,
-        snapshot: Option<Box<dyn Source + Send>>,
+        snapshot: Option<Box<dyn AnyReader>>,
     ) -> Result<Snapshot, StartError> {
         let at = recovered.snapshot.as_ref().map_or(recovered.base, |snapshot| snapshot.last);
         let failed = |source: StateError| StartError::Restore { at, source };
-        let applied = catch_unwind(AssertUnwindSafe(|| self.machine.applied()))
-            .map_err(|panic| failed(panicked(&*panic)))?;
+        // Set by `Job::Applied`.
+        let applied = self.at.last;
         let begins_in_log = applied.index > Index(0) && applied.index >= recovered.base.index;
         if begins_in_log {
             if term_at(recovered, applied.index) != Some(applied.term) {
@@ -288,7 +295,8 @@ impl<S: StateMachine> Applier<S> {
             let membership = before.map_or(&recovered.base_membership, |(_, membership)| membership);
             return Ok(Snapshot { last: applied, membership: membership.clone() });
         }
-        if let Some(source) = snapshot {
+        if let Some(reader) = snapshot {
+            let source = Box::new(AnySource::new(reader));
             let meter = self.shared.meter.snapshot(SnapshotKind::Restored, None);
             self.restore_from(Metered { source, meter }).map_err(failed)?;
         }

@@ -39,7 +39,7 @@ use crate::{
     pace::Pace,
     recorded::Recorded,
     shared::Shared,
-    snapshots::{Keeper, SnapshotConfigError, SnapshotLimits, SnapshotPolicy},
+    snapshots::{DEFAULT_SCRUB_INTERVAL, Keeper, SnapshotConfigError, SnapshotLimits, SnapshotPolicy},
     status::{Leadership, Progress},
     thread::{Alive, roll_call},
     transport::Transport,
@@ -55,6 +55,7 @@ pub struct Builder<S> {
     shutdown_timeout: Duration,
     max_pending: usize,
     snapshots: SnapshotPolicy,
+    scrub_interval: Duration,
     disk_stall_timeout: Option<Duration>,
     feed_bytes: usize,
     compare_state_every: Option<NonZeroU64>,
@@ -169,6 +170,7 @@ impl<S: StateMachine> Builder<S> {
             shutdown_timeout: DEFAULT_SHUTDOWN_TIMEOUT,
             max_pending: DEFAULT_MAX_PENDING,
             snapshots: SnapshotPolicy::default(),
+            scrub_interval: DEFAULT_SCRUB_INTERVAL,
             disk_stall_timeout: None,
             feed_bytes: DEFAULT_FEED_BYTES,
             compare_state_every: None,
@@ -306,6 +308,13 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
+    /// Sets the pause between background scrubs, which read the group's snapshots to find damage. A host scrubs
+    /// at most 1 MiB per second. Zero disables scrubbing. Default 1 minute.
+    pub const fn snapshot_scrub_interval(mut self, interval: Duration) -> Self {
+        self.scrub_interval = interval;
+        self
+    }
+
     /// How much snapshots may take of the process. A node of a [`Host`] has that one's limits.
     pub fn snapshot_limits(mut self, limits: SnapshotLimits) -> Self {
         self.home = match self.home {
@@ -387,6 +396,9 @@ impl<S: StateMachine> Builder<S> {
     /// [applied](StateMachine::applied) itself: what the newest snapshot holds is put into it first if need be, then the log
     /// is applied from there.
     ///
+    /// If the snapshot is damaged and cannot be rebuilt locally, this fetches one from a peer, and waits up to
+    /// [`SnapshotLimits::stall_timeout`] for a peer that can provide it.
+    ///
     /// If this is given up while the state machine is being restored, that goes on until it is done: one with storage of its own must not be
     /// opened again before it has been dropped.
     ///
@@ -450,8 +462,7 @@ impl<S: StateMachine> Builder<S> {
         // Whoever closes the host waits until nobody has these, and this may not go on for long, or ever.
         drop(lanes);
         // Dropped, if the store has failed before it came to this.
-        let Open { mut recovered, snapshot, snapshot_bytes, commit_hint } =
-            opened.await.map_err(|_| StartError::HostClosed)??;
+        let Open { mut recovered, commit_hint } = opened.await.map_err(|_| StartError::HostClosed)??;
 
         let membership = recovered.memberships.last().map_or(&recovered.base_membership, |(_, last)| last);
         let members = membership.members().len();
@@ -469,6 +480,8 @@ impl<S: StateMachine> Builder<S> {
         // Alone, it is worth a thread of its own; of thousands of groups most have nothing to do.
         let usage = if own { Use::Steady } else { Use::Now };
         let jobs = host.shared.runner.lane(name, Kind::Apply, usage, worker)?;
+        let snapshot = Box::pin(shared.open_intact_snapshot(&mut recovered, &jobs, &last_word)).await?;
+        let snapshot_bytes = snapshot.as_ref().map_or(0, |reader| reader.info().bytes);
         let (answer, begun) = oneshot::channel();
         let begin = apply::Begin { recovered: recovered.clone(), snapshot, answer };
         // A lane that has just been started takes it.
@@ -489,7 +502,8 @@ impl<S: StateMachine> Builder<S> {
             let online = Online::new(group, Stride::new(every), origin, members, host, meter, found);
             shared.online.get_or_init(|| online);
         }
-        let snapshots = Keeper::new(self.snapshots, &shared, &lanes, alive, &recovered, snapshot_bytes);
+        let snapshots = Keeper::new(self.snapshots, &shared, &lanes, alive, &recovered, snapshot_bytes)
+            .scrub_every(self.scrub_interval);
         info!(
             node = %id, %group, members,
             incarnation = %recovered.incarnation, last = %recovered.last, applied = %recovered.applied,

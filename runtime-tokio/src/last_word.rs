@@ -36,6 +36,11 @@ impl<S: StateMachine> LastWord<S> {
         Ok(())
     }
 
+    /// Routes the group's traffic to `port` until the node opens.
+    pub(crate) fn route_to(&self, port: Arc<dyn host::Port>) -> Result<(), NoPlace> {
+        self.place.as_ref().ok_or(NoPlace::Closed)?.open(port)
+    }
+
     pub(crate) fn say(&self) {
         let stopped = Stopped { why: self.why.clone() };
         let (node, group, why) = (self.shared.id(), self.shared.group, &self.why);

@@ -502,6 +502,10 @@ impl<S: StateMachine> Inlet for Shared<S> {
         Index(self.applied.load(Relaxed))
     }
 
+    fn prepare(self: Arc<Self>, peer: NodeId, term: Term, base: LogId) -> BoxFuture<Result<(), String>> {
+        Box::pin(async move { self.snapshot_for(peer, term, base).await })
+    }
+
     fn deliver(&self, from: NodeId, message: Message) {
         if !self.inbox.receive(from, message) {
             // Its leader finds out when it probes, and offers the snapshot again.
@@ -577,7 +581,7 @@ impl<S: StateMachine> Port for Shared<S> {
             meter: self.meter.clone(),
             id: self.id(),
             group: self.group,
-            store: lanes.snapshots,
+            store: self.monitored(lanes.snapshots),
             inlet: self.clone(),
             ways,
         };

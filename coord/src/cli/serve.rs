@@ -295,7 +295,15 @@ async fn serve(
     if let Some(recording) = record.recording() {
         builder = builder.record(recording);
     }
-    let node = builder.start(Machine::new()).await.map_err(|error| Failure::new(error.to_string()))?;
+    let mut stop = std::pin::pin!(stop.wait());
+    // Starting may wait for a peer's snapshot.
+    let node = tokio::select! {
+        node = builder.start(Machine::new()) => node.map_err(|error| Failure::new(error.to_string()))?,
+        why = &mut stop => {
+            info!(node = %id, %why, "stopped while starting");
+            return Ok(());
+        }
+    };
     let copies = tokio::spawn(requests.serve(node.clone()));
     let cluster = cluster(config);
     let network = transport.clone().map_or(Network::None, |quic| Network::Quic(quic, Some(book)));
@@ -324,7 +332,7 @@ async fn serve(
     }));
     let stopped = tokio::select! {
         biased;
-        why = stop.wait() => {
+        why = stop => {
             info!(node = %id, %why, "stopping");
             Ok(())
         }

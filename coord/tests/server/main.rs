@@ -12,6 +12,7 @@ mod members;
 mod pages;
 mod single;
 mod snapshot;
+mod snapshot_repair;
 mod stuck_commits;
 mod support;
 mod tls;

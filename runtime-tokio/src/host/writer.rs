@@ -10,8 +10,8 @@ use std::{
 };
 
 use quorate_core::{
-    GroupId, Incarnation, Index, Input, Membership, Rebase, Receipt, Reclaimed, Recovered,
-    SnapshotReader as _, Snapshots as _, Source, Store, Write,
+    GroupId, Incarnation, Index, Input, Membership, Rebase, Receipt, Reclaimed, Recovered, Snapshots as _,
+    Store, Write,
 };
 use tokio::sync::oneshot;
 use tracing::error;
@@ -23,7 +23,6 @@ use crate::{
     integrity::Update,
     lane::Worker,
     metrics::StoreMeter,
-    snapshot::SnapshotSource,
     status::count,
     thread::Alive,
 };
@@ -70,10 +69,6 @@ pub(crate) struct Opening {
 /// A group that is open.
 pub(crate) struct Open {
     pub(crate) recovered: Recovered,
-    /// The bytes of the snapshot that `recovered` names.
-    pub(crate) snapshot: Option<Box<dyn Source + Send>>,
-    /// How many those are; 0 without one.
-    pub(crate) snapshot_bytes: u64,
     pub(crate) commit_hint: Index,
 }
 
@@ -208,19 +203,9 @@ impl<St: Store> Writer<St> {
         let failed = |error: St::Error| StartError::Store(Box::new(error));
         let recovered = match recovered {
             Some(recovered) => recovered,
-            None => self.store.recover(group).map_err(failed)?,
+            None => self.store.recover_for_repair(group).map_err(failed)?,
         };
-        let mut snapshot_bytes = 0;
-        let snapshot = match &recovered.snapshot {
-            None => None,
-            Some(snapshot) => {
-                let reader = self.store.snapshots().open(group, snapshot.last).map_err(failed)?;
-                let reader = reader.ok_or(StartError::NoSnapshot { at: snapshot.last })?;
-                snapshot_bytes = reader.info().bytes;
-                Some(Box::new(SnapshotSource::new(reader)) as Box<dyn Source + Send>)
-            }
-        };
-        Ok(Open { recovered, snapshot, snapshot_bytes, commit_hint: self.store.commit_hint(group) })
+        Ok(Open { recovered, commit_hint: self.store.commit_hint(group) })
     }
 
     fn flush(&mut self) -> Result<(), Failed> {

@@ -118,6 +118,8 @@ pub(crate) struct Meter {
     elections_won: Counter,
     leader_changes: Counter,
     snapshots: [SnapshotHandles; SnapshotKind::ALL.len()],
+    repairs: [Counter; RepairSource::ALL.len()],
+    damaged: Gauge,
     sent: [Counter; 2],
     received: [Counter; 2],
     messages_refused: Counter,
@@ -201,6 +203,42 @@ impl SnapshotKind {
     }
 }
 
+/// What replaced a damaged snapshot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum RepairSource {
+    /// The state machine.
+    Memory,
+    /// The log, replayed from its start or from an older snapshot.
+    Log,
+    /// A peer's snapshot.
+    Peer,
+    /// A newer local snapshot.
+    Newer,
+}
+
+impl RepairSource {
+    const ALL: [Self; 4] = [Self::Memory, Self::Log, Self::Peer, Self::Newer];
+
+    /// The value of the label `source`.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Memory => "memory",
+            Self::Log => "log",
+            Self::Peer => "peer",
+            Self::Newer => "newer",
+        }
+    }
+}
+
+/// Counts a group as having a damaged snapshot until dropped.
+pub(crate) struct DamageGuard(Gauge);
+
+impl Drop for DamageGuard {
+    fn drop(&mut self) {
+        self.0.decrement(1);
+    }
+}
+
 #[derive(Clone, Debug)]
 struct SnapshotHandles {
     done: Counter,
@@ -271,6 +309,9 @@ impl Meter {
                     progress: gauge(names::SNAPSHOT_PROGRESS, label),
                 }
             }),
+            repairs: RepairSource::ALL
+                .map(|source| counter(names::SNAPSHOT_REPAIRS, Some(("source", source.name())))),
+            damaged: gauge(names::SNAPSHOTS_DAMAGED, None),
             sent: classes(names::MESSAGES_SENT),
             received: classes(names::MESSAGES_RECEIVED),
             messages_refused: counter(names::MESSAGES_REFUSED, None),
@@ -318,6 +359,17 @@ impl Meter {
     /// Another replica was found to differ.
     pub(crate) fn diverged(&self) {
         self.divergences.increment(1);
+    }
+
+    pub(crate) fn damaged(&self) -> DamageGuard {
+        self.damaged.increment(1);
+        DamageGuard(self.damaged.clone())
+    }
+
+    pub(crate) fn repaired(&self, source: RepairSource) {
+        if let Some(repairs) = self.repairs.get(source as usize) {
+            repairs.increment(1);
+        }
     }
 
     /// A core took a question for `reads`.

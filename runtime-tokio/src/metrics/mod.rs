@@ -11,7 +11,9 @@ pub mod names;
 
 pub(crate) use gauges::{Gauges, GroupSample, QueueSample};
 pub use meter::MetricsLevel;
-pub(crate) use meter::{Failure, Meter, Meters, SnapshotKind, SnapshotMeter, StoreMeter};
+pub(crate) use meter::{
+    DamageGuard, Failure, Meter, Meters, RepairSource, SnapshotKind, SnapshotMeter, StoreMeter,
+};
 
 /// Tells the recorder that is installed the units and meanings of all metrics of this crate. Nodes do it when they start;
 /// more often does no harm.

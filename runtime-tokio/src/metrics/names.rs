@@ -149,6 +149,10 @@ metrics! {
         "Snapshots taken, sent, received and restored.";
     SNAPSHOT_FAILURES = "quorate_snapshot_failures_total", Counter, Count, ["kind"],
         "Those that came to nothing.";
+    SNAPSHOT_REPAIRS = "quorate_snapshot_repairs_total", Counter, Count, ["source"],
+        "Damaged snapshots that were repaired, by the source of the replacement.";
+    SNAPSHOTS_DAMAGED = "quorate_snapshots_damaged", Gauge, Count, [],
+        "Groups with a damaged snapshot that has not been replaced yet.";
     SNAPSHOT_SECONDS = "quorate_snapshot_duration_seconds", Histogram, Seconds, ["kind"],
         "How long one took.";
     SNAPSHOT_BYTES = "quorate_snapshot_bytes_total", Counter, Bytes, ["kind"],

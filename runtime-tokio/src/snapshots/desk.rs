@@ -10,7 +10,9 @@ use std::{
 use quorate_core::{GroupId, Term};
 use tokio::sync::{Semaphore, watch};
 
-use super::{frame::MAX_CHUNK, policy::SnapshotConfigError, progress::Board, throttle::Throttle};
+use super::{
+    frame::MAX_CHUNK, policy::SnapshotConfigError, progress::Board, repair::Scrubber, throttle::Throttle,
+};
 #[cfg(feature = "serde")]
 use crate::config::text;
 use crate::{lane::Runner, sync::Mutex};
@@ -44,7 +46,7 @@ pub struct SnapshotLimits {
     #[cfg_attr(feature = "serde", serde(with = "text::bytes"))]
     pub sync_bytes: u64,
     /// A transfer is given up when not even one chunk has moved for this long, and no sign of life has come. At least 1 ms, default
-    /// 30 s.
+    /// 30 s. Also how long a node that starts without an intact snapshot waits for a peer to provide one.
     #[cfg_attr(feature = "serde", serde(with = "text::duration"))]
     pub stall_timeout: Duration,
     /// For how long one waits its turn to be received before it is refused. Default 5 min.
@@ -136,6 +138,7 @@ pub(crate) struct Desk {
     pub(crate) take_throttle: Throttle,
     pub(crate) send_throttle: Throttle,
     pub(crate) receive_throttle: Throttle,
+    pub(crate) scrubber: Scrubber,
     pub(crate) board: Arc<Board>,
     slots: Mutex<BTreeMap<GroupId, Slot>>,
 }
@@ -191,6 +194,7 @@ impl Desk {
             take_throttle: Throttle::new(take_rate),
             send_throttle: Throttle::new(limits.send_rate),
             receive_throttle: Throttle::new(limits.receive_rate),
+            scrubber: Scrubber::new(),
             board: Arc::default(),
             slots: Mutex::default(),
             limits,

@@ -17,6 +17,14 @@ pub(crate) trait AnySnapshots: Send + Sync {
     fn receive(&self, group: GroupId, info: &SnapshotInfo) -> Result<Box<dyn AnyWriter>, StoreError>;
     /// [`Snapshots::open`].
     fn open(&self, group: GroupId, last: LogId) -> Result<Option<Box<dyn AnyReader>>, StoreError>;
+    /// [`Snapshots::open_uncached`].
+    fn open_uncached(&self, group: GroupId, last: LogId) -> Result<Option<Box<dyn AnyReader>>, StoreError> {
+        self.open(group, last)
+    }
+    /// [`Snapshots::quarantine_damaged`].
+    fn quarantine_damaged(&self, _: GroupId, _: Option<LogId>) -> Result<Vec<(LogId, String)>, StoreError> {
+        Ok(Vec::new())
+    }
 }
 
 /// [`SnapshotWriter`], object-safe.
@@ -55,6 +63,19 @@ impl<S: Snapshots> AnySnapshots for S {
     fn open(&self, group: GroupId, last: LogId) -> Result<Option<Box<dyn AnyReader>>, StoreError> {
         let reader = Snapshots::open(self, group, last)?;
         Ok(reader.map(|reader| Box::new(reader) as Box<dyn AnyReader>))
+    }
+
+    fn open_uncached(&self, group: GroupId, last: LogId) -> Result<Option<Box<dyn AnyReader>>, StoreError> {
+        let reader = Snapshots::open_uncached(self, group, last)?;
+        Ok(reader.map(|reader| Box::new(reader) as Box<dyn AnyReader>))
+    }
+
+    fn quarantine_damaged(
+        &self,
+        group: GroupId,
+        suspect: Option<LogId>,
+    ) -> Result<Vec<(LogId, String)>, StoreError> {
+        Ok(Snapshots::quarantine_damaged(self, group, suspect)?)
     }
 }
 

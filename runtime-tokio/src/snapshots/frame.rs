@@ -13,10 +13,11 @@
 //! | --- | --- | --- | --- |
 //! | `1` install | sender | which | the leader offers its snapshot: the message is handed to the receiver's core once the bytes are there |
 //! | `2` stage | sender | which | another node offers its own on the leader's behalf: it is only to be staged |
-//! | `3` relay | leader | target 8, least index 8, term 8 | "send your newest snapshot to that node for me, if it is at that index or later" |
+//! | `3` relay | leader, or a node without an intact snapshot | target 8, least index 8, term 8 | "send your newest snapshot to that node for me, if it is at that index or later" |
 //! | `4` chunk | sender | offset 8, bytes | |
 //! | `5` end | sender | | that was all |
 //! | `6` adopt | sender | which | the receiver has it already: this message is to be handed to its core |
+//! | `7` prepare | a node without an intact snapshot | base index 8, base term 8, term 8 | "my base is committed: take a snapshot that includes it and send it to me"; older releases refuse it as unreadable |
 //! | `16` accept | receiver | offset 8 | bytes from there on are wanted |
 //! | `17` holds | receiver | which | it has this one already, which is the one offered, or later |
 //! | `18` alive | receiver | bytes 8 | it waits or works, and has so many |
@@ -29,7 +30,7 @@
 use std::fmt;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use quorate_core::{Body, Index, Message, NodeId, SnapshotInfo, Term, wire};
+use quorate_core::{Body, Index, LogId, Message, NodeId, SnapshotInfo, Term, wire};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::error::{FrameError, TransferError};
@@ -42,6 +43,10 @@ pub(crate) const MAX_CHUNK: usize = 1 << 20;
 const MAX_BODY: usize = MAX_CHUNK + 64;
 const HEAD: usize = 5;
 const SUM: usize = 4;
+
+/// The term of a transfer that is made for no leader, and accepts a snapshot of any term. It never reaches
+/// a core.
+pub(crate) const ANY_TERM: Term = Term(Term::LIMIT.0 - 1);
 
 /// Texts are cut to this: they are for people.
 const MAX_TEXT: usize = 1024;
@@ -70,6 +75,7 @@ pub(crate) enum Frame {
     Chunk { offset: u64, bytes: Bytes },
     End,
     Adopt(Which),
+    Prepare { base: LogId, term: Term },
     Accept { offset: u64 },
     Holds(Which),
     Alive { bytes: u64 },
@@ -165,6 +171,7 @@ impl Frame {
             Self::Chunk { .. } => 4,
             Self::End => 5,
             Self::Adopt(_) => 6,
+            Self::Prepare { .. } => 7,
             Self::Accept { .. } => 16,
             Self::Holds(_) => 17,
             Self::Alive { .. } => 18,
@@ -182,6 +189,7 @@ impl Frame {
             Self::Chunk { .. } => "a chunk",
             Self::End => "an end",
             Self::Adopt(_) => "an adoption",
+            Self::Prepare { .. } => "a request for a new snapshot",
             Self::Accept { .. } => "an acceptance",
             Self::Holds(_) => "the name of another snapshot",
             Self::Alive { .. } => "a sign of life",
@@ -223,6 +231,11 @@ impl Frame {
                 out.put_slice(bytes);
             }
             Self::End => {}
+            Self::Prepare { base, term } => {
+                out.put_u64_le(base.index.0);
+                out.put_u64_le(base.term.0);
+                out.put_u64_le(term.0);
+            }
             Self::Accept { offset: number } | Self::Alive { bytes: number } => out.put_u64_le(*number),
             Self::Refused { reason, text } => {
                 out.put_u8(reason.code());
@@ -257,6 +270,11 @@ impl Frame {
                 Self::End
             }
             6 => Self::Adopt(which(kind, body)?),
+            7 => {
+                exactly(&body, 24)?;
+                let (index, base_term, term) = (body.get_u64_le(), body.get_u64_le(), body.get_u64_le());
+                Self::Prepare { base: LogId::new(Term(base_term), Index(index)), term: Term(term) }
+            }
             16 => {
                 exactly(&body, 8)?;
                 Self::Accept { offset: body.get_u64_le() }
@@ -355,6 +373,7 @@ mod tests {
             Frame::Install(which()),
             Frame::Stage(which()),
             Frame::Relay { target: NodeId(3), least: Index(5), term: Term(4) },
+            Frame::Prepare { base: LogId::new(Term(3), Index(5)), term: Term(4) },
             Frame::Chunk { offset: 1 << 33, bytes: Bytes::from(vec![7; MAX_CHUNK]) },
             Frame::Chunk { offset: 0, bytes: Bytes::from_static(b"x") },
             Frame::End,

@@ -20,6 +20,8 @@ use super::{
     error::TakeError,
     outgoing::{Errand, Ways},
     policy::{LogSize, SnapshotPolicy},
+    receive::blocking,
+    repair::Repairs,
     take::{Cancel, take},
 };
 use crate::{
@@ -27,6 +29,7 @@ use crate::{
     driver::Driver,
     error::{ReadError, SnapshotError, Stopped},
     host,
+    metrics::RepairSource,
     shared::Shared,
     thread::Alive,
 };
@@ -42,6 +45,12 @@ pub(crate) enum News {
     Sent { id: SendId, arrived: Option<Index> },
     /// The state machine has taken it on.
     Restored { at: Index, bytes: u64 },
+    /// A snapshot was quarantined, or the node started without one.
+    Damaged,
+    /// The node started from before a damaged snapshot, and should take a new one soon.
+    FellBack,
+    /// A scrub has finished.
+    Scrubbed,
 }
 
 /// A snapshot that is durable.
@@ -72,6 +81,9 @@ pub(crate) struct Keeper {
     uncut: bool,
     /// The write that cuts it, until that is durable: only then comes the next piece, for commits that are merged would be one big one.
     cutting: Option<WriteSeq>,
+    repairs: Repairs,
+    /// Take a snapshot as soon as anything was applied, whatever the policy says.
+    refresh: bool,
 }
 
 /// A snapshot that is being taken.
@@ -114,7 +126,7 @@ impl Keeper {
             policy,
             log: LogSize::new(recovered.base.index, snapshot, snapshot_bytes, recovered.applied),
             desk: shared.host.desk.clone(),
-            store: lanes.snapshots.clone(),
+            store: shared.monitored(lanes.snapshots.clone()),
             ways: shared.ways(),
             alive,
             taking: None,
@@ -124,8 +136,15 @@ impl Keeper {
             following: BTreeMap::new(),
             // It may have been stopped in the middle of that.
             uncut: true,
+            repairs: Repairs::default(),
+            refresh: false,
             cutting: None,
         }
+    }
+
+    pub(crate) const fn scrub_every(mut self, interval: Duration) -> Self {
+        self.repairs.scrub_interval = interval;
+        self
     }
 
     #[cfg(feature = "record")]
@@ -203,9 +222,14 @@ impl Keeper {
     /// When to look whether one is due, if nothing happens before.
     pub(crate) fn wake_at(&self, now: Instant) -> Option<Instant> {
         let waits = self.taking.is_none() && !self.unsupported;
-        let due = self.policy.due_at(&self.log).filter(|_| waits)?;
+        let due = self.policy.due_at(&self.log).filter(|_| waits);
+        let due = due.map(|due| Instant(u64::try_from(due.as_micros()).unwrap_or(u64::MAX)));
         // What is due now was looked at.
-        Some(Instant(u64::try_from(due.as_micros()).unwrap_or(u64::MAX))).filter(|due| *due > now)
+        [due, self.repairs.repair_due(), self.repairs.scrub_due()]
+            .into_iter()
+            .flatten()
+            .filter(|due| *due > now)
+            .min()
     }
 
     /// The node has stopped.
@@ -228,12 +252,17 @@ impl<S: StateMachine> Driver<S> {
             self.cut();
         }
         let keeper = &mut self.snapshots;
+        if keeper.log.snapshot() > Index(0) {
+            keeper.repairs.poll_scrub(self.now, &self.shared, &keeper.store);
+        }
         if keeper.taking.is_some() {
             return;
         }
         let now = Duration::from_micros(self.now.0);
         let due = !keeper.unsupported && keeper.policy.due_at(&keeper.log).is_some_and(|due| due <= now);
-        if due || !keeper.asked.is_empty() {
+        let repair = !keeper.unsupported && keeper.repairs.repair_due().is_some_and(|due| due <= self.now);
+        let refresh = self.applied > keeper.log.snapshot() && std::mem::take(&mut keeper.refresh);
+        if due || repair || refresh || !keeper.asked.is_empty() {
             keeper.log.attempted(now, keeper.policy.min_pause);
             self.take_snapshot();
         }
@@ -247,6 +276,7 @@ impl<S: StateMachine> Driver<S> {
         keeper.taking = Some(Taking { cancel: cancel.clone(), asked: answers });
         let (desk, store, alive) = (keeper.desk.clone(), keeper.store.clone(), keeper.alive.clone());
         let (shared, newest) = (self.shared.clone(), keeper.log.snapshot());
+        let newest = Newest { index: newest, suspect: keeper.repairs.begin() };
         drop(self.shared.host.runtime.spawn(async move {
             let taken = freeze_and_write(&shared, asked, desk, store, newest, cancel, alive).await;
             shared.inbox.news(News::Taken(taken));
@@ -266,6 +296,9 @@ impl<S: StateMachine> Driver<S> {
                 self.step(Input::SnapshotSent { id, arrived: arrived.is_some() });
             }
             News::Restored { at, bytes } => self.snapshots.log.restored(at, bytes),
+            News::Damaged => self.snapshots.repairs.damaged(self.now, &self.shared.meter),
+            News::FellBack => self.snapshots.refresh = true,
+            News::Scrubbed => self.snapshots.repairs.scrubbed(),
         }
     }
 
@@ -273,6 +306,11 @@ impl<S: StateMachine> Driver<S> {
         let (node, group) = (self.shared.id(), self.shared.group);
         let asked = self.snapshots.taking.take().map(|mut taking| std::mem::take(&mut taking.asked));
         let asked = asked.unwrap_or_default();
+        if self.snapshots.repairs.finish(self.now, taken.is_ok()) {
+            let written = matches!(taken, Ok(Taken { bytes: Some(_), .. }));
+            self.shared.report_repair(if written { RepairSource::Memory } else { RepairSource::Newer });
+            self.snapshots.uncut = true;
+        }
         match taken {
             Ok(Taken { last, bytes: Some(bytes) }) => {
                 info!(%node, %group, at = %last, bytes, "a snapshot was taken");
@@ -297,6 +335,10 @@ impl<S: StateMachine> Driver<S> {
     /// Tells the core of the newest snapshot, and has the next piece of the log removed.
     fn cut(&mut self) {
         if self.snapshots.cutting.is_some() || self.snapshots.log.snapshot() == Index(0) {
+            return;
+        }
+        if self.snapshots.repairs.is_damaged() {
+            // After a crash, these entries and an older snapshot may be the only way to rebuild the state.
             return;
         }
         if self.snapshots.log.snapshot() > self.applied {
@@ -377,13 +419,20 @@ impl<S: StateMachine> Driver<S> {
 /// A snapshot that is due waits for the state machine so many times as long as a caller would who wants to read.
 const PATIENCE: u32 = 20;
 
+/// The newest snapshot that the driver knows of.
+struct Newest {
+    index: Index,
+    /// It may have been quarantined.
+    suspect: bool,
+}
+
 /// Waits its turn, has the state held still, and writes it out beside all else.
 async fn freeze_and_write<S: StateMachine>(
     shared: &Arc<Shared<S>>,
     asked: bool,
     desk: Arc<Desk>,
     store: Arc<dyn AnySnapshots>,
-    newest: Index,
+    newest: Newest,
     cancel: Cancel,
     alive: Alive,
 ) -> Result<Taken, SnapshotError> {
@@ -416,11 +465,18 @@ async fn freeze_and_write<S: StateMachine>(
     };
     let (snapshot, frozen) = frozen.map_err(no_state)?.ok_or(SnapshotError::Unsupported)?;
     let last = snapshot.last;
-    match last.index.cmp(&newest) {
+    let mut lost = false;
+    if newest.suspect {
+        let (store, group) = (store.clone(), shared.group);
+        let listed = blocking(&desk.runner, move || store.list(group)).await;
+        let listed = listed.map_err(|error| failed(error.to_string()))?;
+        lost = newest.index > Index(0) && listed.iter().all(|info| info.snapshot.last.index != newest.index);
+    }
+    match last.index.cmp(&newest.index) {
         // The leader's is in the log, but not in the state yet. What was here before it is no snapshot, and becomes none.
         Less => return Err(SnapshotError::Superseded),
-        Equal => return Ok(Taken { last, bytes: None }),
-        Greater => {}
+        Equal if !lost => return Ok(Taken { last, bytes: None }),
+        Equal | Greater => {}
     }
     let (node, group, meter) = (shared.id(), shared.group, shared.meter.clone());
     let (runner, cancelled) = (desk.runner.clone(), cancel.clone());
@@ -465,6 +521,8 @@ mod tests {
             sends: BTreeMap::from([(SendId::default(), sending)]),
             following: BTreeMap::new(),
             uncut: false,
+            repairs: Repairs::default(),
+            refresh: false,
             cutting: None,
         }
     }

@@ -9,6 +9,7 @@
 //! | the sender, for one stream | `send` | |
 //! | the sender, until it has got there | `outgoing` | several streams; another node's snapshot when this one is busy |
 //! | the receiver | `receive`, `serve` | staged, published, and only then told to the core |
+//! | damaged snapshots | `repair` | scrub, quarantine and replacement |
 //! | what all groups share | `desk`, `throttle`, `progress` | how many at a time, how fast, what is going on |
 //!
 //! # A transfer
@@ -42,6 +43,7 @@ mod outgoing;
 mod policy;
 mod progress;
 mod receive;
+mod repair;
 mod send;
 mod serve;
 mod take;
@@ -54,6 +56,7 @@ pub(crate) use erased::{AnyReader, AnySnapshots, AnySource};
 pub(crate) use keeper::{Keeper, News, SnapshotAnswer};
 pub(crate) use outgoing::Ways;
 pub(crate) use receive::Inlet;
+pub(crate) use repair::DEFAULT_SCRUB_INTERVAL;
 pub(crate) use serve::{Local, serve};
 
 pub use desk::{SnapshotLimits, SnapshotSourcing};

@@ -106,7 +106,9 @@ impl Errand {
         };
         match self.send_own(permit).await {
             // Its own can't be read: another's may well be whole.
-            Err(error @ TransferError::Store(_)) if source == SnapshotSourcing::WhenBusy && !ask => {
+            Err(error @ (TransferError::Store(_) | TransferError::Gone(_)))
+                if source == SnapshotSourcing::WhenBusy && !ask =>
+            {
                 self.ask_others().await.ok_or(error)
             }
             result => result,

@@ -215,7 +215,7 @@ impl LogSize {
 
     /// One was published, here.
     pub(crate) fn published(&mut self, at: Index, bytes: u64) {
-        if at > self.snapshot {
+        if at >= self.snapshot {
             self.snapshot = at;
             self.snapshot_bytes = bytes;
         }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{GroupId, Index, Message, NodeId, SnapshotInfo};
+use quorate_core::{GroupId, Index, LogId, Message, NodeId, SnapshotInfo, Term};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::{OwnedMutexGuard, OwnedSemaphorePermit},
@@ -21,7 +21,7 @@ use super::{
     progress::{Listed, SnapshotActivity, add},
     send::{Purpose, moving},
 };
-use crate::{lane::Runner, metrics::Meter};
+use crate::{lane::Runner, metrics::Meter, transport::BoxFuture};
 
 /// The node that a snapshot is for, as whoever stages it sees it.
 pub(crate) trait Inlet: Send + Sync + 'static {
@@ -30,6 +30,11 @@ pub(crate) trait Inlet: Send + Sync + 'static {
 
     /// Hands a message to its core, as from `from`. What it announces is staged, durably, or applied here already.
     fn deliver(&self, from: NodeId, message: Message);
+
+    /// Takes a snapshot that includes `base`, which `peer` in `term` knows to be committed.
+    fn prepare(self: Arc<Self>, _peer: NodeId, _term: Term, _base: LogId) -> BoxFuture<Result<(), String>> {
+        Box::pin(async { Err("it has no state to take a snapshot of".to_owned()) })
+    }
 }
 
 /// What a transfer is about, at the receiver.
@@ -56,7 +61,7 @@ where
     W: AsyncWrite + Unpin,
 {
     let (desk, which) = (offered.desk, &offered.which);
-    if let Some(held) = offered.held().await? {
+    if let Some(held) = offered.alive(to, None, offered.held()).await?? {
         return offered.hand_over(held, stream, to).await;
     }
     let Some(turn) = desk.take_turn(offered.group, which.term) else {
@@ -70,7 +75,7 @@ where
         () = turn.superseded() => return Err(TransferError::Superseded),
     };
     // Another may have brought it while this one waited.
-    if let Some(held) = offered.held().await? {
+    if let Some(held) = offered.alive(to, None, offered.held()).await?? {
         staging.close().await;
         return offered.hand_over(held, stream, to).await.inspect(|()| listed.finish());
     }
@@ -91,11 +96,20 @@ impl Offered<'_> {
             return Ok(Some(Held::Applied));
         }
         // One that is damaged may be what this one is to take the place of: then it is as if there were none.
-        let listed = blocking(&self.desk.runner, move || Ok(store.list(group).unwrap_or_default())).await?;
-        let held = listed
-            .into_iter()
-            .rev()
-            .find(|info| *info == self.which.info || info.snapshot.last.index > last.index);
+        let offered = self.which.info.clone();
+        let find = move || {
+            for info in store.list(group).unwrap_or_default().into_iter().rev() {
+                let at = info.snapshot.last;
+                // Verified now, because a restore that fails stops the node.
+                if (info == offered || at.index > last.index)
+                    && store.quarantine_damaged(group, Some(at))?.iter().all(|(damaged, _)| *damaged != at)
+                {
+                    return Ok(Some(info));
+                }
+            }
+            Ok(None)
+        };
+        let held = blocking(&self.desk.runner, find).await?;
         match held {
             Some(held) if held.snapshot.last.term > self.which.term => {
                 Err(refusing(Reason::Stale, "it holds a snapshot of a later term"))

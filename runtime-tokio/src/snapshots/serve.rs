@@ -1,16 +1,16 @@
 //! What a node does with a stream that a peer has opened.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use quorate_core::{GroupId, Index, NodeId, Term};
-use tokio::io::{AsyncRead, AsyncReadExt, split};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, split};
 use tracing::{debug, warn};
 
 use super::{
     desk::Desk,
     erased::AnySnapshots,
     error::TransferError,
-    frame::{self, Frame, Reason, Which},
+    frame::{self, ANY_TERM, Frame, Reason, Which},
     outgoing::{Ways, open_snapshot},
     progress::{SnapshotActivity, add},
     receive::{Inlet, Offered, blocking, receive, refusal, refusing, signs_of_life},
@@ -50,16 +50,15 @@ pub(crate) async fn serve(local: &Local, from: NodeId, stream: BoxStream) {
             receive(local.offered(from, Purpose::Stage, which), &mut stream, &mut to).await
         }
         Ok(Frame::Relay { target, least, term }) => {
-            let relay = local.relay(target, least, term);
-            // Whoever has asked hangs up when he wants it no more.
-            let sent = tokio::select! {
-                sent = signs_of_life(&mut to, stall, || 0, relay) => sent.and_then(|sent| sent),
-                gone = hung_up(&mut stream) => Err(gone),
+            report(local.relay(target, least, term), &mut stream, &mut to, stall).await
+        }
+        Ok(Frame::Prepare { base, term }) => {
+            let relay = async {
+                let prepared = local.inlet.clone().prepare(from, term, base).await;
+                prepared.map_err(|why| refusing(Reason::None, &why))?;
+                local.relay(from, base.index, ANY_TERM).await
             };
-            match sent {
-                Ok(which) => moving(stall, frame::write(&mut to, &Frame::Done(which))).await,
-                Err(error) => Err(error),
-            }
+            report(relay, &mut stream, &mut to, stall).await
         }
         Ok(other) => Err(other.unexpected().into()),
         Err(error) => Err(error),
@@ -120,6 +119,20 @@ impl Local {
         add(if sent.is_ok() { &board.sent } else { &board.sends_failed }, 1);
         sent
     }
+}
+
+/// Runs a requested transfer and reports its completion. The requester cancels it by closing the stream.
+async fn report<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
+    relay: impl Future<Output = Result<Which, TransferError>>,
+    from: &mut R,
+    to: &mut W,
+    stall: Duration,
+) -> Result<(), TransferError> {
+    let which = tokio::select! {
+        sent = signs_of_life(to, stall, || 0, relay) => sent??,
+        gone = hung_up(from) => return Err(gone),
+    };
+    moving(stall, frame::write(to, &Frame::Done(which))).await
 }
 
 /// Returns when the other end has closed, or says something that it has no reason to say.
