@@ -78,6 +78,7 @@ pub(super) fn of(facts: &Facts) -> Vec<Finding> {
     lag(facts, &mut found);
     contents(facts, &mut found);
     room(facts, &mut found);
+    snapshots(facts, &mut found);
     disks_and_clocks(facts, &mut found);
     certificates(facts, &mut found);
     found.0
@@ -297,6 +298,25 @@ fn room(facts: &Facts, found: &mut Found) {
     }
 }
 
+fn snapshots(facts: &Facts, found: &mut Found) {
+    for node in &facts.told {
+        if node.damaged {
+            found.problem(
+                "snapshot",
+                format!("{} has a damaged snapshot that is not replaced yet", node.from),
+                "Keep the node running and check its log. A repair needs free disk space or, at startup, a peer.",
+            );
+        }
+        if node.repairs > 0.0 {
+            found.note(
+                "snapshot",
+                format!("{} has repaired {} damaged snapshot(s) since it started", node.from, node.repairs),
+                "No data was lost. Check the node's disk, and replace it if this happens again.",
+            );
+        }
+    }
+}
+
 fn disks_and_clocks(facts: &Facts, found: &mut Found) {
     let commits: Vec<_> = facts.told.iter().filter_map(|told| Some((&told.from, told.commit?))).collect();
     for (from, commit) in &commits {
@@ -386,7 +406,8 @@ mod tests {
             status: [status(1000), status(1010)],
             hash: Some((5, 99)),
         };
-        let told = |from: &str| Told { from: from.into(), commit: Some(0.002), ahead: Some(0.3) };
+        let told =
+            |from: &str| Told { from: from.into(), commit: Some(0.002), ahead: Some(0.3), ..Told::default() };
         Facts {
             nodes: (1..=3).map(node).collect(),
             strangers: vec![],
@@ -449,6 +470,8 @@ mod tests {
         );
         assert_eq!(found(|facts| facts.told[0].commit = Some(0.05)), [(Note, "disk")]);
         assert_eq!(found(|facts| facts.told[0].commit = Some(0.5)), [(Problem, "disk")]);
+        assert_eq!(found(|facts| facts.told[0].repairs = 1.0), [(Note, "snapshot")]);
+        assert_eq!(found(|facts| facts.told[0].damaged = true), [(Problem, "snapshot")]);
         assert_eq!(found(|facts| facts.told.clear()), [(Note, "disk")]);
         assert_eq!(found(|facts| facts.told[0].ahead = Some(-9.0)), [(Note, "clock")]);
         let today = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()).unwrap();

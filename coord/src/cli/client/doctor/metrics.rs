@@ -6,6 +6,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper_util::rt::TokioIo;
 use quorate_coord::client::Endpoint;
+use quorate_runtime_tokio::metrics::names::{SNAPSHOT_REPAIRS, SNAPSHOTS_DAMAGED};
 use tokio::{net::TcpStream, time::timeout};
 
 /// What was heard at one place.
@@ -16,6 +17,10 @@ pub(super) struct Told {
     pub(super) commit: Option<f64>,
     /// How far its clock is ahead of the one here, in seconds; it tells whole ones.
     pub(super) ahead: Option<f64>,
+    /// Snapshots repaired since the node started.
+    pub(super) repairs: f64,
+    /// Whether a damaged snapshot still awaits repair.
+    pub(super) damaged: bool,
 }
 
 /// Nobody is waited for longer.
@@ -59,7 +64,13 @@ async fn get(host: &str, port: u16) -> Option<Told> {
         let found = answer.status().is_success();
         let body = Limited::new(answer.into_body(), MOST).collect().await.ok()?.to_bytes();
         let text = if found { String::from_utf8_lossy(&body) } else { "".into() };
-        Some(Told { from: from.clone(), commit: quantile(&text, COMMIT, 0.99), ahead: date })
+        Some(Told {
+            from: from.clone(),
+            commit: quantile(&text, COMMIT, 0.99),
+            ahead: date,
+            repairs: sum(&text, SNAPSHOT_REPAIRS.name),
+            damaged: sum(&text, SNAPSHOTS_DAMAGED.name) > 0.0,
+        })
     };
     timeout(PATIENCE, asked).await.ok().flatten()
 }
@@ -72,6 +83,12 @@ fn ahead(date: &str) -> Option<f64> {
         Ok(ahead) => ahead.as_secs_f64(),
         Err(behind) => -behind.duration().as_secs_f64(),
     })
+}
+
+/// Sums all series of a metric.
+fn sum(text: &str, name: &str) -> f64 {
+    let series = text.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix('{')?.split_once('}'));
+    series.filter_map(|(_, value)| value.trim().parse::<f64>().ok()).sum()
 }
 
 /// The upper bound of the bucket in which this share is reached.

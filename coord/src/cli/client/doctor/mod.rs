@@ -15,8 +15,8 @@ use findings::{Finding, Level};
 const EXAMPLES: &str = "\
 Asks every member, changes nothing, and takes a few seconds. It looks at: who can be
 reached from here, who leads, terms and versions, how far each is behind, whether
-all hold the same keys, alarms, room, disks and clocks (where nodes tell their
-metrics: at their client port, or two ports after it, or where --metrics says), and
+all hold the same keys, alarms, room, damaged snapshots, disks and clocks (where
+nodes serve metrics: at their client port, two ports after it, or at --metrics), and
 certificates that end soon. Exits with 1 if there is a problem.
 
 Examples:
