@@ -289,7 +289,7 @@ fn log_id_in(id: Option<LogIdRecord>) -> LogId {
     id.map_or(LogId::ZERO, |id| LogId::new(Term(id.term), Index(id.index)))
 }
 
-// The messages of `proto/quorate.proto`, package `quorate.v1`; `tests/proto.rs` holds the two together.
+// The messages of `proto/quorate.proto`, package `quorate.v1`; `tests/it/proto.rs` holds the two together.
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Header {

@@ -1,0 +1,17 @@
+//! Tests that run the `quorate` binary.
+
+#[path = "../common/mod.rs"]
+mod common;
+
+mod backup;
+mod certificates;
+mod cli;
+mod dev;
+mod members;
+mod metrics;
+mod otel;
+mod secrets;
+mod signals;
+mod snapshots;
+mod space;
+mod survives_kill;

@@ -1,0 +1,83 @@
+//! Passwords, their hashes, tokens and private keys are never in a log, however much is logged, nor in an answer, an error or the metrics.
+
+use crate::common;
+
+use std::{
+    fs,
+    io::{Read as _, Write as _},
+    net::TcpStream,
+};
+
+use common::{Cluster, quorate, quorate_with};
+use quorate_coord::pb::etcdserverpb::{
+    AuthUserGetRequest, AuthenticateRequest, PutRequest, auth_client::AuthClient,
+};
+use tonic::{Request, metadata::MetadataValue};
+
+const PASSWORD: &str = "correct-horse-battery";
+const WRONG: &str = "staple-horse-battery";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_that_is_secret_is_told() {
+    let mut cluster = Cluster::make(3);
+    for node in &mut cluster.nodes {
+        node.says = Some("trace");
+        node.start_with(&["--metrics", &format!("127.0.0.1:{}", node.port + 2)]);
+    }
+    let leader = cluster.wait_for_leader().await;
+    // What a follower is asked goes to the leader over the network.
+    let follower = cluster.nodes.iter().find(|node| node.id != leader).unwrap();
+    let endpoints = ["--endpoints", &follower.endpoint()];
+
+    let mut told = String::new();
+    let mut run = |input: &str, args: &[&str]| {
+        let output = quorate_with(input, &[args, &endpoints].concat());
+        told += &String::from_utf8_lossy(&[output.stdout, output.stderr].concat());
+        output.status.success()
+    };
+    assert!(run(&format!("{PASSWORD}\n"), &["user", "add", "root"]));
+    assert!(run("", &["user", "grant-role", "root", "root"]));
+    assert!(run("", &["auth", "enable"]));
+    let [right, wrong] = [PASSWORD, WRONG].map(|password| format!("root:{password}"));
+    assert!(run("", &["put", "a", "1", "--user", &right]));
+    assert!(run(&format!("{PASSWORD}\n"), &["user", "passwd", "root", "--user", &right]));
+    assert!(!run("", &["get", "a", "--user", &wrong]));
+    assert!(!run("", &["get", "a", "--user", &right, "--no-such-flag"]));
+
+    let mut auth = AuthClient::new(follower.channel());
+    let login = |password: &str| AuthenticateRequest { name: "root".into(), password: password.into() };
+    let token = auth.authenticate(login(PASSWORD)).await.unwrap().into_inner().token;
+    told += &format!("{:?}", auth.authenticate(login(WRONG)).await.unwrap_err());
+    let mut put = Request::new(PutRequest { key: "b".into(), ..PutRequest::default() });
+    put.metadata_mut().insert("token", token.parse().unwrap());
+    follower.kv().put(put).await.unwrap();
+    // Somebody else's, or one that was changed on its way.
+    let bad = format!("{token}x");
+    let mut who = Request::new(AuthUserGetRequest { name: "root".into() });
+    who.metadata_mut().insert("token", MetadataValue::try_from(&bad).unwrap());
+    told += &format!("{:?}", auth.user_get(who).await.unwrap_err());
+
+    let mut secrets = vec![PASSWORD.to_owned(), WRONG.to_owned(), token, "$2b$".into(), "$2a$".into()];
+    for node in &cluster.nodes {
+        // Any line of the key would do.
+        let key = fs::read_to_string(node.dir.join("node.key")).unwrap();
+        secrets.push(key.lines().nth(1).unwrap().to_owned());
+    }
+    let doctor = quorate().args(["doctor", "--user", &right]).args(endpoints).output().unwrap();
+    told += &String::from_utf8_lossy(&[doctor.stdout, doctor.stderr].concat());
+    for node in &mut cluster.nodes {
+        let mut metrics = TcpStream::connect(("127.0.0.1", node.port + 2)).unwrap();
+        metrics.write_all(b"GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").unwrap();
+        let before = told.len();
+        metrics.read_to_string(&mut told).unwrap();
+        assert!(told.len() > before + 1000);
+        node.stop("TERM");
+        let log = node.log_text();
+        assert!(log.contains("TRACE") && log.contains("DEBUG"), "little was logged");
+        told += &log;
+    }
+    for secret in secrets {
+        let line = told.lines().find(|line| line.contains(&secret));
+        assert_eq!(line, None, "{secret}");
+    }
+}

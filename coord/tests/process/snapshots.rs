@@ -1,0 +1,202 @@
+//! A node that was away until the others have compacted what it lacks, against processes: it comes back by a snapshot.
+
+use crate::common;
+
+use std::{fs::OpenOptions, io::Write as _, time::Duration};
+
+use common::{Cluster, Node, quorate, until};
+use quorate_coord::pb::etcdserverpb::{
+    HashKvRequest, PutRequest, RangeRequest, maintenance_client::MaintenanceClient,
+};
+use serde_json::Value;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Puts these keys through a node; each is acknowledged.
+async fn put(node: &Node, keys: std::ops::Range<u32>) {
+    let mut kv = node.kv();
+    for n in keys {
+        let key = format!("key-{n:05}").into();
+        let value = format!("{n:-<500}").into();
+        let put = PutRequest { key, value, ..PutRequest::default() };
+        tokio::time::timeout(LIMIT, kv.put(put)).await.unwrap().unwrap();
+    }
+}
+
+/// How many keys a node has by itself.
+async fn count(node: &Node) -> Option<i64> {
+    let all = RangeRequest {
+        key: "key-".into(),
+        range_end: "key.".into(),
+        count_only: true,
+        serializable: true,
+        ..RangeRequest::default()
+    };
+    let answer = tokio::time::timeout(Duration::from_secs(2), node.kv().range(all)).await;
+    Some(answer.ok()?.ok()?.into_inner().count)
+}
+
+async fn hash(node: &Node) -> Option<(u32, i64)> {
+    let mut client = MaintenanceClient::new(node.channel());
+    let hash = client.hash_kv(HashKvRequest::default()).await.ok()?.into_inner();
+    Some((hash.hash, hash.header?.revision))
+}
+
+fn inspect(node: &Node) -> Value {
+    let output = quorate().args(["inspect", "--json"]).arg(node.data()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_was_away_until_its_entries_were_compacted_comes_back_by_a_snapshot() {
+    let mut cluster = Cluster::make(3);
+    for node in &mut cluster.nodes {
+        let mut config = OpenOptions::new().append(true).open(node.config()).unwrap();
+        config.write_all(b"[snapshots]\nentries = 200\nkeep-entries = 20\n").unwrap();
+        node.start();
+    }
+    let leader = usize::try_from(cluster.wait_for_leader().await - 1).unwrap();
+    let [away, other] = [(leader + 1) % 3, (leader + 2) % 3];
+    put(&cluster.nodes[leader], 0..20).await;
+    until("the node has the first keys", LIMIT, async || count(&cluster.nodes[away]).await == Some(20)).await;
+    cluster.nodes[away].kill();
+
+    put(&cluster.nodes[leader], 20..500).await;
+    for at in [leader, other] {
+        let node = &cluster.nodes[at];
+        until("the others take a snapshot", LIMIT, async || node.log_text().contains("a snapshot was taken"))
+            .await;
+    }
+    // What it lacks is gone with them.
+    cluster.nodes[away].start();
+    put(&cluster.nodes[leader], 500..600).await;
+    until("the node is back", LIMIT, async || count(&cluster.nodes[away]).await == Some(600)).await;
+    let log = cluster.nodes[away].log_text();
+    assert!(log.contains("a snapshot was installed"), "it came by a snapshot");
+    let hashes = async || {
+        let mut all = Vec::new();
+        for node in &cluster.nodes {
+            all.push(hash(node).await);
+        }
+        all
+    };
+    until("all have the same", LIMIT, async || {
+        let all = hashes().await;
+        all[0].is_some() && all.iter().all(|hash| *hash == all[0])
+    })
+    .await;
+
+    // What it has is durable, and it can carry the cluster.
+    cluster.nodes[away].kill();
+    let found = inspect(&cluster.nodes[away]);
+    let text = found.to_string();
+    assert!(text.contains("\"snapshots\":[{"), "{text}");
+    cluster.nodes[away].start();
+    cluster.nodes[leader].kill();
+    cluster.wait_for_leader().await;
+    put(&cluster.nodes[away], 600..620).await;
+    assert_eq!(count(&cluster.nodes[away]).await, Some(620));
+}
+
+/// Starts a cluster that serves metrics and takes its first snapshots after 40 entries.
+async fn start_for_repair(size: u16) -> Cluster {
+    let mut cluster = Cluster::make(size);
+    for node in &mut cluster.nodes {
+        let (config, port) = (std::fs::read_to_string(node.config()).unwrap(), node.port + 2);
+        let config =
+            format!("metrics = \"127.0.0.1:{port}\"\n{config}[snapshots]\nentries = 40\nkeep-entries = 2\n");
+        std::fs::write(node.config(), config).unwrap();
+        node.start();
+    }
+    cluster.wait_for_leader().await;
+    cluster
+}
+
+/// Waits for the node's first snapshot and flips a bit in it.
+async fn damage_snapshot(node: &Node) {
+    until("a snapshot is taken", LIMIT, async || node.log_text().contains("a snapshot was taken")).await;
+    let files = std::fs::read_dir(node.data()).unwrap().map(|entry| entry.unwrap().path());
+    let file = files.filter(|file| file.extension() == Some("snapshot".as_ref())).max().unwrap();
+    let mut bytes = std::fs::read(&file).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    std::fs::write(file, bytes).unwrap();
+}
+
+/// Checks for the warning, and for the `doctor` finding that is derived from the metric.
+fn assert_repair_is_reported(node: &Node, source: &str) {
+    let log = node.log_text();
+    let parts = ["WARN", "repaired a damaged snapshot", source];
+    assert!(log.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{log}");
+    let endpoint = node.endpoint();
+    let doctor =
+        quorate().args(["doctor", "--endpoints", &endpoint, "--metrics", &endpoint]).output().unwrap();
+    let text = String::from_utf8_lossy(&doctor.stdout);
+    assert!(text.contains("has repaired 1 damaged snapshot") && !text.contains("not replaced"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_repairs_the_snapshot_that_a_follower_needs() {
+    let mut cluster = start_for_repair(3).await;
+    cluster.nodes[2].kill();
+    cluster.wait_for_leader().await;
+    put(&cluster.nodes[0], 0..50).await;
+    damage_snapshot(&cluster.nodes[0]).await;
+    cluster.nodes[1].kill();
+    cluster.nodes[2].start();
+    until("the follower catches up", LIMIT, async || count(&cluster.nodes[2]).await == Some(50)).await;
+    put(&cluster.nodes[0], 50..51).await;
+    cluster.nodes[1].start();
+    cluster.wait_for_leader().await;
+    assert_repair_is_reported(&cluster.nodes[0], "memory");
+}
+
+/// Damages the snapshots of the first `affected` nodes, and restarts all nodes in `order`.
+async fn restart_with_damage(affected: usize, order: &[usize]) {
+    let mut cluster = start_for_repair(u16::try_from(order.len()).unwrap()).await;
+    put(&cluster.nodes[0], 0..50).await;
+    for node in &cluster.nodes[..affected] {
+        damage_snapshot(node).await;
+    }
+    // The compaction is durable once a later write is.
+    put(&cluster.nodes[0], 50..51).await;
+    for node in &cluster.nodes {
+        until("the write is applied", LIMIT, async || count(node).await == Some(51)).await;
+    }
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    for at in order {
+        let node = &mut cluster.nodes[*at];
+        node.start();
+        until("the node serves or fetches", LIMIT, async || {
+            assert!(node.runs());
+            let log = node.log_text();
+            log.contains("fetching one from a peer") || log.matches("serving clients").count() == 2
+        })
+        .await;
+        if *at < affected && *at == order[0] {
+            // A node that waits for a peer still shuts down cleanly.
+            node.stop("TERM");
+            node.start();
+        }
+    }
+    cluster.wait_for_leader().await;
+    put(&cluster.nodes[0], 51..52).await;
+    for node in &cluster.nodes {
+        until("no write is lost", LIMIT, async || count(node).await == Some(52)).await;
+        assert_eq!(hash(node).await.unwrap(), hash(&cluster.nodes[0]).await.unwrap());
+    }
+    assert_repair_is_reported(&cluster.nodes[0], "peer");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_nodes_restart_with_damaged_snapshots() {
+    restart_with_damage(1, &[2, 1, 0]).await;
+    restart_with_damage(2, &[0, 1, 2]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn five_nodes_restart_with_damaged_snapshots() {
+    restart_with_damage(1, &[0, 1, 2, 3, 4]).await;
+    restart_with_damage(2, &[2, 0, 3, 4, 1]).await;
+}

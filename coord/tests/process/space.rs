@@ -1,0 +1,106 @@
+//! What a node's state and its file may take, against a process.
+
+use crate::common;
+
+use std::{
+    fs,
+    io::{Read as _, Write as _},
+    net::TcpStream,
+    time::Duration,
+};
+
+use common::{Cluster, Node, until};
+use quorate_coord::pb::etcdserverpb::{
+    CompactionRequest, DefragmentRequest, PutRequest, maintenance_client::MaintenanceClient,
+};
+use tonic::Status;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+async fn put(node: &Node, key: &str, bytes: usize) -> Result<i64, Status> {
+    let put =
+        PutRequest { key: key.to_owned().into(), value: vec![b'x'; bytes].into(), ..PutRequest::default() };
+    Ok(node.kv().put(put).await?.into_inner().header.unwrap().revision)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_file_gets_shorter_while_clients_write_and_the_quota_holds() {
+    let mut cluster = Cluster::make(1);
+    let node = &mut cluster.nodes[0];
+    let mut config = fs::read_to_string(node.config()).unwrap();
+    config.push_str("[snapshots]\nentries = 100\nkeep-entries = 1\n");
+    fs::write(node.config(), config).unwrap();
+    node.start_with(&["--quota-backend-bytes", "8000000"]);
+    cluster.wait_for_leader().await;
+    let node = &cluster.nodes[0];
+    let mut last = 0;
+    for _ in 0..120 {
+        last = put(node, "a", 200_000).await.unwrap_or(last);
+        // What is superseded counts until it is forgotten.
+        let compact = CompactionRequest { revision: last, physical: false };
+        let _nothing_new = node.kv().compact(compact).await;
+    }
+    until("a snapshot is taken", LIMIT, async || node.log_text().contains("a snapshot was taken")).await;
+
+    let file = node.data().join("quorate.store");
+    let len = || fs::metadata(&file).unwrap().len();
+    let before = len();
+    assert!(before > 20_000_000, "{before}");
+    let writes = async {
+        for n in 0..200 {
+            put(node, &format!("{n}"), 10).await.unwrap();
+        }
+    };
+    let shrinks = until("the file is shorter", LIMIT, async || {
+        // The log is cut piece by piece.
+        MaintenanceClient::new(node.channel()).defragment(DefragmentRequest {}).await.unwrap();
+        len() < before / 4
+    });
+    tokio::join!(writes, shrinks);
+
+    let mut n = 0;
+    until("it is full", LIMIT, async || {
+        n += 1;
+        let full = put(node, &format!("large-{n}"), 1_000_000).await;
+        full.is_err_and(|full| full.message() == "etcdserver: mvcc: database space exceeded")
+    })
+    .await;
+    let status = node.status().await.unwrap();
+    assert_eq!(status.db_size_quota, 8_000_000);
+    assert_eq!(status.errors, ["memberID:1 alarm:NOSPACE "]);
+    // Killed and started again, it remembers.
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    node.start();
+    cluster.wait_for_leader().await;
+    let full = put(&cluster.nodes[0], "a", 1).await.unwrap_err();
+    assert_eq!(full.message(), "etcdserver: mvcc: database space exceeded");
+}
+
+/// KiB that a process has for itself: not those of its program's file.
+#[cfg(target_os = "linux")]
+fn own_memory(pid: u32) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let line = status.lines().find(|line| line.starts_with("RssAnon:")).unwrap();
+    line.split_whitespace().nth(1).unwrap().parse().unwrap()
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_only_json_needs_is_not_in_memory_before_the_first_request_in_json() {
+    let mut cluster = Cluster::make(1);
+    cluster.nodes[0].start();
+    cluster.wait_for_leader().await;
+    let node = &cluster.nodes[0];
+    put(node, "a", 1).await.unwrap();
+    let before = own_memory(node.pid());
+    let mut stream = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
+    let body = r#"{"key":"YQ=="}"#;
+    let head = format!("Host: node\r\nContent-Length: {}\r\nConnection: close", body.len());
+    write!(stream, "POST /v3/kv/range HTTP/1.1\r\n{head}\r\n\r\n{body}").unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).unwrap();
+    assert!(answer.contains(r#""count":"1""#), "{answer}");
+    let after = own_memory(node.pid());
+    assert!(after > before + 1000, "{before} KiB before, {after} after");
+}

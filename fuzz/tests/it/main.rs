@@ -1,0 +1,4 @@
+//! Replays the fuzz corpora and recorded runs of the core.
+
+mod corpus;
+mod replay;

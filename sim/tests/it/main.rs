@@ -1,0 +1,10 @@
+//! Integration tests of the simulator.
+
+mod coord;
+mod drawn;
+mod picture;
+mod schedule;
+mod seeds;
+mod sequences;
+mod simulation;
+mod spec;

@@ -1,0 +1,94 @@
+//! The coordination engine's machine is deterministic: whoever applies the same commands comes to the same state and gives the same
+//! replies, whatever the commands are, in any process, on any day, in debug and release builds, and with snapshots in between.
+//!
+//! What it comes to is written down here. **If this test fails, nodes of this version and of the last one would part** where they
+//! run side by side: a change that is meant must belong to a newer format of commands, or be in nobody's log yet. Then the
+//! values that the test prints take the place of these.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_coord::machine::{Command, KvError, Reply};
+use quorate_sim::workload::Random;
+
+#[path = "../common/commands.rs"]
+mod commands;
+
+use commands::{Pair, snapshot};
+
+/// What a hundred sequences each have led to.
+const EXPECTED: [u64; 10] = [
+    0x1ee4fc0c60282614,
+    0xc488773b532cea3b,
+    0xed807e4aab3e7c57,
+    0x048db61ba07820e8,
+    0x27117147804af692,
+    0xa86e377efe5c54a6,
+    0x46d17b9e3ba85528,
+    0xd149aabd88a69071,
+    0x1ee179ad0646785a,
+    0x8c9bd2d9fb6c4d47,
+];
+
+#[test]
+fn a_thousand_sequences_of_commands_lead_where_they_always_did() {
+    let mut met = BTreeMap::new();
+    let found: [u64; 10] = std::array::from_fn(|hundred| {
+        let mut all = Hash::default();
+        (0..100).for_each(|n| sequence(hundred as u64 * 100 + n, &mut all, &mut met));
+        all.0
+    });
+    // All kinds of command were done, and nearly all refused.
+    let never = ["ForcedRecovery", "Tick", "LeaseRenewal"];
+    for (kind, [done, refused]) in &met {
+        assert!(*done > 20 && (*refused > 20 || never.contains(&&kind[..])), "{kind}: {done}, {refused}");
+    }
+    assert_eq!(met.len(), 12);
+    assert!(found == EXPECTED, "they lead elsewhere now:\nconst EXPECTED: [u64; 10] = {found:#018x?};");
+}
+
+/// FNV-1a.
+struct Hash(u64);
+
+impl Default for Hash {
+    fn default() -> Self {
+        Self(0xcbf2_9ce4_8422_2325)
+    }
+}
+
+impl Hash {
+    fn add(&mut self, bytes: &[u8]) {
+        for byte in bytes {
+            self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+        }
+    }
+}
+
+/// Applies commands, and takes down what comes of them.
+///
+/// `met` counts what was done and refused, by the name of what was asked for.
+fn sequence(seed: u64, all: &mut Hash, met: &mut BTreeMap<String, [u32; 2]>) {
+    let random = &mut Random::new(seed);
+    let mut pair = Pair::new(random);
+    for index in 1..=random.between(1, 150) {
+        let (payload, reply) = pair.step(random, index);
+        if let Ok(command) = Command::decode(payload) {
+            let request = format!("{command:?}");
+            let name = request.split(['(', ' ']).nth(1).unwrap_or_default();
+            met.entry(name.to_owned()).or_default()[usize::from(reply.result.is_err())] += 1;
+        }
+        all.add(&told(reply));
+    }
+    pair.end();
+    all.add(&pair.one.digest().to_le_bytes());
+    all.add(&snapshot(&pair.one));
+}
+
+/// A reply's bytes. Why something is no command is said in the words of a library, which may change.
+fn told(reply: Reply) -> Bytes {
+    let result = match reply.result {
+        Err(KvError::BadCommand(_)) => Err(KvError::BadCommand(String::new())),
+        other => other,
+    };
+    Reply { result, ..reply }.into()
+}

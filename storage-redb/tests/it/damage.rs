@@ -1,0 +1,414 @@
+//! Flipped bits after an unclean stop: noticed, or harmless; never a store that is silently older than what was
+//! acknowledged, nor anything that was not written. And the limits of that, as
+//! `docs/decisions/0001-durability-of-a-commit.md` states them.
+
+use crate::common;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env,
+    io::{BufRead, BufReader, Write as _},
+    path::Path,
+    process::{Command, Stdio},
+    sync::{Arc, Mutex},
+};
+
+use common::{
+    IDENTITY,
+    contents::{Contents, Files, SECTOR, Watched, contents},
+    on_disk::OnDisk,
+    voters, write,
+};
+use quorate_core::{
+    GroupId, HardState, Index, LogId, NodeId, Rebase, Run, Snapshot, SnapshotInfo, SnapshotWriter, Snapshots,
+    Store, Term, Write,
+};
+use quorate_runtime_tokio::conformance::{Disk, Left, Rng};
+use quorate_storage_redb::{Error, Options, RedbStore};
+
+const GROUP: GroupId = GroupId(1);
+const STORE: &str = "quorate.store";
+/// Where the journal begins, behind identity and watermarks, and redb's part of the file behind it.
+const FRONT: usize = 16 << 10;
+const DATABASE: usize = FRONT + JOURNAL as usize;
+const JOURNAL: u32 = 64 << 10;
+
+fn options() -> Options {
+    Options::default().journal_bytes(JOURNAL)
+}
+
+/// What the newest commit does.
+#[derive(Clone, Copy, Debug)]
+enum Newest {
+    Append,
+    Compact,
+    Install,
+}
+
+fn id(term: u64, index: u64) -> LogId {
+    LogId::new(Term(term), Index(index))
+}
+
+fn commands(term: u64, first: u64, count: u64) -> Run {
+    let commands: Vec<Vec<u8>> = (first..first + count)
+        .map(|index| {
+            format!("{term}.{index};").bytes().cycle().take(200 + 37 * (index as usize % 7)).collect()
+        })
+        .collect();
+    Run::commands(Term(term), Index(first), &commands).unwrap()
+}
+
+/// Some commits, with a snapshot among them; then, after `before` was called, the newest one.
+fn workload(store: &mut RedbStore, newest: Newest, before: impl FnOnce()) {
+    let incarnation = store.recover(GROUP).unwrap().incarnation;
+    let mut seq = 0;
+    let mut next = |change: &dyn Fn(&mut Write)| {
+        seq += 1;
+        let mut made = write(GROUP, incarnation, seq);
+        change(&mut made);
+        made
+    };
+    for n in 0..12 {
+        let made = next(&|made| {
+            if n == 6 {
+                made.hard_state = Some(HardState { term: Term(2), vote: Some(NodeId(1)) });
+            }
+            let term = if n < 6 { 1 } else { 2 };
+            if n == 8 {
+                made.entries.push(Run::membership(Term(term), Index(1 + n * 5), &voters(&[1, 2, 3, 4])));
+                made.entries.push(commands(term, 2 + n * 5, 4));
+            } else {
+                made.entries.push(commands(term, 1 + n * 5, 5));
+            }
+        });
+        store.commit(&[made]).unwrap();
+    }
+    let membership = voters(&[1, 2, 3]);
+    let at = |last| Snapshot { last, membership: membership.clone() };
+    let mut taken = store.snapshots().take(GROUP, &at(id(1, 20))).unwrap();
+    taken.write(&[0x5A; 150_000]).unwrap();
+    taken.publish().unwrap();
+    let compact = next(&|made| made.rebase = Some(Box::new(Rebase::Compact(at(id(1, 12))))));
+    store.commit(&[compact]).unwrap();
+    let vote = next(&|made| made.hard_state = Some(HardState { term: Term(3), vote: Some(NodeId(2)) }));
+    let change = match newest {
+        Newest::Append => next(&|made| made.entries.push(commands(3, 61, 1))),
+        Newest::Compact => next(&|made| {
+            made.rebase = Some(Box::new(Rebase::Compact(at(id(1, 18)))));
+            made.entries.push(commands(3, 61, 1));
+        }),
+        Newest::Install => {
+            let info = SnapshotInfo { snapshot: at(id(2, 70)), bytes: 5, checksum: crc32c::crc32c(b"later") };
+            let mut received = store.snapshots().receive(GROUP, &info).unwrap();
+            received.write(b"later").unwrap();
+            received.publish().unwrap();
+            next(&|made| made.rebase = Some(Box::new(Rebase::Install(at(id(2, 70))))))
+        }
+    };
+    before();
+    store.commit(&[vote, change]).unwrap();
+}
+
+/// A store that was never closed.
+struct Killed {
+    options: Options,
+    /// As the process left it: what a SIGKILL leaves, for the page cache lives on.
+    live: Files,
+    /// As the disk has it if the power fails right after the newest commit was acknowledged and no page had been
+    /// written that was not synced: the watermark of that commit was not.
+    durable: Files,
+    /// The sectors that the newest commit wrote.
+    newest: BTreeSet<(String, usize)>,
+    /// What is acknowledged, and what was before the newest commit.
+    acknowledged: Contents,
+    older: Contents,
+}
+
+fn killed(options: Options, newest: Newest, last: impl FnOnce(&mut RedbStore)) -> Killed {
+    let disk = Disk::new();
+    disk.record();
+    let mut store =
+        RedbStore::create_on(options, OnDisk(disk.clone()), IDENTITY, &[(GROUP, voters(&[1, 2, 3]))])
+            .unwrap();
+    let mut before = Files::default();
+    workload(&mut store, newest, || before = Files::of_disk(&disk));
+    last(&mut store);
+    let live = Files::of_disk(&disk);
+    disk.freeze();
+    drop(store);
+    let trace = disk.take_trace();
+    let mut rng = Rng::new(1);
+    let mut replay = trace.replay();
+    while replay.step(&mut rng).is_some() {}
+    let durable = Files::of_disk(&replay.image(Left::Nothing, &mut rng));
+    let read = |files: &Files| contents(options, OnDisk(files.disk())).unwrap();
+    let (acknowledged, older) = (read(&live), read(&before));
+    assert_ne!(acknowledged, older);
+    Killed { options, newest: live.changed_since(&before), durable, live, acknowledged, older }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Found {
+    /// The damage was noticed.
+    Noticed,
+    /// All that was acknowledged is there.
+    Harmless,
+    /// What was there before the newest commit, without a word.
+    SilentlyOlder,
+}
+
+fn look(killed: &Killed, disk: Disk) -> Found {
+    let noticed = |error: &Error| match error {
+        Error::Damaged(_) | Error::Lost(_) | Error::UnknownVersion { .. } => true,
+        Error::WrongCluster { .. } | Error::WrongNode { .. } | Error::Missing { .. } => true,
+        error => panic!("damage was called {error:?}"),
+    };
+    match contents(killed.options, OnDisk(disk.clone())) {
+        // Noticed once, noticed ever after, whatever the first look has repaired.
+        Err(error) if noticed(&error) => {
+            let again = contents(killed.options, OnDisk(disk));
+            assert!(again.as_ref().is_err_and(noticed), "the second time: {again:?}");
+            Found::Noticed
+        }
+        Err(error) => panic!("{error}"),
+        Ok(found) if found == killed.acknowledged => Found::Harmless,
+        // The older one has not issued the life that this look did, if the newest commit was of a recovery; it was not.
+        Ok(found) if found == killed.older => Found::SilentlyOlder,
+        Ok(found) => panic!("neither the newest nor the one before: {found:?}"),
+    }
+}
+
+fn flipped(files: &Files, name: &str, byte: usize, bit: u8) -> Disk {
+    let disk = files.disk();
+    disk.flip(name, byte as u64, 1 << bit);
+    disk
+}
+
+/// Bits to flip in what the newest commit wrote: all in the first sectors of redb's header, some of all others.
+fn bits(killed: &Killed, rng: &mut Rng) -> Vec<(usize, u8)> {
+    let mut bits: Vec<(usize, u8)> = (DATABASE..DATABASE + 320)
+        .flat_map(|byte| [(byte, (byte % 8) as u8), (byte, ((byte + 3) % 8) as u8)])
+        .collect();
+    // The byte with redb's flags, which no checksum covers.
+    bits.extend((0..8).map(|bit| (DATABASE + 9, bit)));
+    for (_, sector) in killed.newest.iter().filter(|(name, _)| name == STORE) {
+        bits.extend(
+            (0..40).map(|_| (sector * SECTOR + rng.below(SECTOR as u64) as usize, rng.below(8) as u8)),
+        );
+    }
+    bits
+}
+
+#[test]
+fn after_a_kill_no_flipped_bit_makes_it_silently_older() {
+    let cases =
+        [(Newest::Append, false), (Newest::Append, true), (Newest::Compact, false), (Newest::Install, false)];
+    for (newest, two_phase) in cases {
+        let killed = killed(options().two_phase(two_phase), newest, |_| {});
+        assert_eq!(look(&killed, killed.live.disk()), Found::Harmless);
+        let mut rng = Rng::new(9);
+        let (mut noticed, mut harmless) = (0, 0);
+        for (byte, bit) in bits(&killed, &mut rng) {
+            match look(&killed, flipped(&killed.live, STORE, byte, bit)) {
+                Found::Noticed => noticed += 1,
+                Found::Harmless => harmless += 1,
+                Found::SilentlyOlder => panic!("{newest:?}: bit {bit} of byte {byte}: silently older"),
+            }
+        }
+        println!("{newest:?}, two phases: {two_phase}: {noticed} noticed, {harmless} harmless");
+        assert!(noticed > 100 && harmless > 10);
+    }
+}
+
+/// The limit of one phase with a watermark: the power fails before the next commit, so that the newest watermark is
+/// lost, and what the newest commit wrote is damaged though it was synced. With two phases that is noticed, but for
+/// the flag in redb's header that says which of two commits is newer.
+#[test]
+fn after_a_power_failure_damage_to_the_newest_commit_is_noticed_with_two_phases() {
+    for two_phase in [false, true] {
+        let killed = killed(options().two_phase(two_phase), Newest::Append, |_| {});
+        assert_ne!(killed.live, killed.durable, "the watermark is not durable yet");
+        assert_eq!(look(&killed, killed.durable.disk()), Found::Harmless);
+        let mut rng = Rng::new(10);
+        let mut older = BTreeSet::new();
+        for (byte, bit) in bits(&killed, &mut rng) {
+            if look(&killed, flipped(&killed.durable, STORE, byte, bit)) == Found::SilentlyOlder {
+                older.insert((byte, bit));
+            }
+        }
+        println!("two phases: {two_phase}: {} flips go unnoticed", older.len());
+        if two_phase {
+            assert_eq!(older, BTreeSet::from([(DATABASE + 9, 0)]), "that flag alone");
+        } else {
+            assert!(older.len() > 20, "the decision says that this is the limit, so it should be seen here");
+        }
+    }
+}
+
+/// Whoever settles has closed that window.
+#[test]
+fn once_settled_a_power_failure_makes_no_difference() {
+    let killed = killed(options(), Newest::Append, |store| store.settle().unwrap());
+    let mut rng = Rng::new(11);
+    for (byte, bit) in bits(&killed, &mut rng) {
+        let found = look(&killed, flipped(&killed.durable, STORE, byte, bit));
+        assert_ne!(found, Found::SilentlyOlder, "bit {bit} of byte {byte}");
+    }
+}
+
+/// As when a virtual machine's disk is put back, but not its front pages: the database is whole, and old.
+#[test]
+fn an_older_image_of_the_database_is_noticed() {
+    let killed = killed(options(), Newest::Append, |_| {});
+    let mut older = Files::default();
+    let disk = Disk::new();
+    let mut store =
+        RedbStore::create_on(killed.options, OnDisk(disk.clone()), IDENTITY, &[(GROUP, voters(&[1, 2, 3]))])
+            .unwrap();
+    workload(&mut store, Newest::Append, || older = Files::of_disk(&disk));
+    let live = &killed.live.0[STORE];
+    let file = older.0.get_mut(STORE).unwrap();
+    file[..FRONT].copy_from_slice(&live[..FRONT]);
+    let error = contents(killed.options, OnDisk(older.disk())).unwrap_err();
+    let Error::Lost(lost) = &error else { panic!("{error}") };
+    let fact = lost.facts.iter().find(|fact| fact.group == GROUP).unwrap();
+    assert_eq!((fact.last, fact.hard_state.term), (id(3, 61), Term(3)));
+    assert!(lost.found < lost.acknowledged);
+    let told = error.to_string();
+    assert!(told.contains("has lost what was acknowledged") && told.contains("a vote for node 2"), "{told}");
+    assert!(told.contains("join under a new id"), "{told}");
+}
+
+const DIR: &str = "QUORATE_TEST_DAMAGE_DIR";
+
+/// Not a test of its own: what the process does that is killed.
+#[test]
+fn child() {
+    let Ok(dir) = env::var(DIR) else { return };
+    let dir = Path::new(&dir);
+    let groups = [(GROUP, voters(&[1, 2, 3]))];
+    let mut store = RedbStore::create_with(options(), dir, IDENTITY, &groups).unwrap();
+    workload(&mut store, Newest::Append, || {
+        println!("\nbefore");
+        std::io::stdout().flush().unwrap();
+        std::io::stdin().read_line(&mut String::new()).unwrap();
+    });
+    println!("acknowledged");
+    std::io::stdout().flush().unwrap();
+    std::thread::sleep(std::time::Duration::from_secs(60));
+}
+
+/// Where a byte is, for what is said about it.
+fn class(files: &Files, newest: &BTreeSet<(String, usize)>, name: &str, byte: usize) -> &'static str {
+    let file = &files.0[name];
+    if name != STORE {
+        // Up to the membership the header has 96 bytes; the end has 20.
+        return match byte {
+            0..96 => "header of a snapshot",
+            _ if byte + 20 >= file.len() => "end of a snapshot",
+            _ => "block of a snapshot",
+        };
+    }
+    match byte {
+        0..4096 => "identity",
+        4096..FRONT => "watermarks",
+        FRONT..DATABASE => "journal",
+        _ if byte < DATABASE + 4096 => "redb's header",
+        _ if newest.contains(&(name.to_owned(), byte / SECTOR)) => "page of the newest commit",
+        // The first byte of a page of redb's says what it is.
+        _ => match file[byte - (byte - DATABASE) % 4096] {
+            1 => "leaf",
+            2 => "branch",
+            _ => "within a large value, or the allocator's",
+        },
+    }
+}
+
+/// A process on the file system is killed; then bits are flipped in every sector that a whole look at what it left reads, and in
+/// every class of them.
+#[test]
+fn no_bit_flipped_in_a_live_page_of_a_killed_process_is_served() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut child = Command::new(env::current_exe().unwrap())
+        .args(["--exact", "damage::child", "--nocapture", "--test-threads=1"])
+        .env(DIR, dir.path())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line == "before"));
+    let before = Files::of_dir(dir.path());
+    child.stdin.take().unwrap().write_all(b"\n").unwrap();
+    assert!(lines.any(|line| line == "acknowledged"));
+    child.kill().unwrap();
+    child.wait().unwrap();
+    let live = Files::of_dir(dir.path());
+    let newest = live.changed_since(&before);
+    let options = options();
+    let read = |files: &Files| contents(options, OnDisk(files.disk())).unwrap();
+    let killed = Killed {
+        options,
+        durable: Files::default(),
+        newest: newest.clone(),
+        acknowledged: read(&live),
+        older: read(&before),
+        live,
+    };
+    // What it acknowledged is what the same workload leaves on a disk in memory.
+    let expected = self::killed(options, Newest::Append, |_| {});
+    assert_eq!(killed.acknowledged, expected.acknowledged);
+
+    let sectors = Arc::new(Mutex::new(BTreeSet::new()));
+    contents(options, Watched::new(killed.live.disk(), &sectors)).unwrap();
+    let live: Vec<(String, usize)> = sectors.lock().unwrap().iter().cloned().collect();
+    let mut places: BTreeMap<&str, Vec<(&str, usize)>> = BTreeMap::new();
+    for (name, sector) in &live {
+        for byte in (sector * SECTOR..(sector + 1) * SECTOR).filter(|byte| *byte < killed.live.0[name].len())
+        {
+            places.entry(class(&killed.live, &newest, name, byte)).or_default().push((name, byte));
+        }
+    }
+    let mut rng = Rng::new(12);
+    let mut found: BTreeMap<(&str, Found), u64> = BTreeMap::new();
+    for (class, places) in &places {
+        for _ in 0..180 {
+            let (name, byte) = places[rng.below(places.len() as u64) as usize];
+            let result = look(&killed, flipped(&killed.live, name, byte, rng.below(8) as u8));
+            assert_ne!(result, Found::SilentlyOlder, "{class}: byte {byte} of {name}");
+            *found.entry((class, result)).or_default() += 1;
+        }
+    }
+    println!("{found:#?}");
+    assert!(found.values().sum::<u64>() >= 1_000);
+    for class in ["identity", "watermarks", "journal", "redb's header", "leaf", "branch"] {
+        assert!(places.contains_key(class), "no {class} was read");
+    }
+    for class in ["journal", "header of a snapshot", "block of a snapshot", "end of a snapshot", "leaf"] {
+        let noticed = found.get(&(class, Found::Noticed)).copied().unwrap_or(0);
+        assert!(noticed >= 60, "only {noticed} noticed in a {class}");
+    }
+}
+
+/// Each life crashes as soon as its recovery is durable and before that has a watermark. Were what is found newer not given one, the lead would
+/// grow until it is taken for damage.
+#[test]
+fn crashes_in_a_row_do_not_add_up() {
+    let options = options();
+    let killed = killed(options, Newest::Append, |_| {});
+    let mut left = killed.durable.clone();
+    for life in 1..8 {
+        let disk = left.disk();
+        disk.record();
+        let mut store = RedbStore::open_on(options, OnDisk(disk.clone()), IDENTITY).unwrap();
+        let recovered = store.recover(GROUP).unwrap();
+        assert_eq!((recovered.incarnation.0, recovered.last), (1 + life, Index(61)));
+        disk.freeze();
+        drop(store);
+        let trace = disk.take_trace();
+        let mut rng = Rng::new(life);
+        let mut replay = trace.replay();
+        while replay.step(&mut rng).is_some() {}
+        left = Files::of_disk(&replay.image(Left::Nothing, &mut rng));
+    }
+}

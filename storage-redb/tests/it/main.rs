@@ -1,0 +1,16 @@
+//! Integration tests of the store.
+
+#[path = "../common/mod.rs"]
+mod common;
+
+mod conformance;
+mod damage;
+mod disk_full;
+mod groups;
+mod interrupted;
+mod journal;
+mod kill;
+mod offline;
+mod races;
+mod refusals;
+mod upgrade;
