@@ -110,6 +110,7 @@ fn configure(TlsFiles { cert, key, client_ca }: &TlsFiles) -> Result<ServerConfi
     let chain = certificates(cert)?;
     let private =
         PrivateKeyDer::from_pem_slice(&read(key)?).map_err(|error| no_pem(key, "private key", &error))?;
+    #[allow(deprecated, reason = "rustls deprecates ring for lacking post-quantum key exchange")]
     let provider = Arc::new(ring::default_provider());
     let builder = ServerConfig::builder_with_provider(provider.clone());
     let builder = builder.with_safe_default_protocol_versions().map_err(|error| unfit(cert, &error))?;

@@ -50,6 +50,7 @@ fn ends(der: &[u8]) -> Option<i64> {
 
 /// When the certificate ends that a node shows.
 async fn shown(node: &Endpoint) -> Option<i64> {
+    #[allow(deprecated, reason = "rustls deprecates ring for lacking post-quantum key exchange")]
     let provider = Arc::new(ring::default_provider());
     let config =
         ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions().ok()?;
