@@ -189,9 +189,20 @@ impl Directory for FsDirectory {
     }
 }
 
+/// Unlocks the file when dropped. Closing it is not enough: a child process that another thread is spawning
+/// shares the descriptor, and so the lock, until it calls `exec`.
+struct LockGuard(File);
+
+impl Drop for LockGuard {
+    fn drop(&mut self) {
+        // If this fails, closing the last descriptor still releases the lock.
+        let _unlocked = self.0.unlock();
+    }
+}
+
 fn try_lock(file: File) -> io::Result<Option<Box<dyn Any + Send>>> {
     match file.try_lock() {
-        Ok(()) => Ok(Some(Box::new(file))),
+        Ok(()) => Ok(Some(Box::new(LockGuard(file)))),
         Err(TryLockError::WouldBlock) => Ok(None),
         Err(TryLockError::Error(error)) => Err(error),
     }
@@ -208,6 +219,18 @@ fn backend(file: File) -> io::Result<Box<dyn StorageBackend>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_inherited_descriptor_does_not_keep_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = FsDirectory::new(dir.path());
+        let file = File::create(dir.path().join(LOCK)).unwrap();
+        let _inherited = file.try_clone().unwrap();
+        let guard = try_lock(file).unwrap().unwrap();
+        assert!(files.lock().unwrap().is_none());
+        drop(guard);
+        assert!(files.lock().unwrap().is_some());
+    }
 
     #[test]
     fn what_can_not_be_opened_is_not_missing() {
