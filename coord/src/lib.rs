@@ -38,10 +38,10 @@ pub mod upkeep;
 /// The pages for users, whose code is compiled with the tests: here, where all the crates are.
 #[cfg(all(doctest, feature = "server"))]
 mod pages {
-    #[doc = include_str!("../../docs/client.md")]
+    #[doc = include_str!("../docs/client.md")]
     struct Client;
-    #[doc = include_str!("../../docs/guide.md")]
+    #[doc = include_str!("../docs/guide.md")]
     struct Guide;
-    #[doc = include_str!("../../docs/migration.md")]
+    #[doc = include_str!("../docs/migration.md")]
     struct Migration;
 }

@@ -10,7 +10,7 @@ use quorate_coord::{
 
 use crate::choices::Random;
 
-#[path = "../../sim/tests/common/commands.rs"]
+#[path = "../shared/commands.rs"]
 mod commands;
 
 use commands::{Pair, snapshot};

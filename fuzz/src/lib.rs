@@ -14,7 +14,7 @@ pub use coord::{machine, requests, state};
 pub use quorate_coord::fuzz::{json, txn};
 pub use store::{contents, store};
 
-#[path = "../../core/tests/common/chaos.rs"]
+#[path = "../shared/chaos.rs"]
 pub mod chaos;
 
 /// Bytes as a frame: read or refused; and what was read is written and read again the same.

@@ -9,7 +9,7 @@ use redb::{Database, ReadableTable, StorageBackend, TableDefinition};
 
 use crate::choices::Random;
 
-#[path = "../../storage-redb/tests/common/mod.rs"]
+#[path = "../shared/store/mod.rs"]
 mod common;
 
 use common::{

@@ -44,7 +44,7 @@ fn all() -> impl Iterator<Item = &'static Metric> {
 }
 
 fn docs() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("docs")
 }
 
 /// Three nodes, each of them at its port for metrics.

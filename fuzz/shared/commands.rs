@@ -1,0 +1,1 @@
+../../sim/tests/common/commands.rs
