@@ -10,6 +10,7 @@ mod dev;
 mod members;
 mod metrics;
 mod otel;
+mod released_data;
 mod secrets;
 mod signals;
 mod snapshots;
