@@ -4,6 +4,7 @@
 
 use std::{
     fs,
+    io::Write as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::{Mutex, OnceLock, PoisonError, mpsc},
@@ -99,12 +100,19 @@ fn a_disk_is_as_slow_as_it_is_told_to_be() {
     assert!(p50("disturbed") >= 50.0 && p50("disturbed") > p50("control"), "{found}");
 }
 
+/// Reports a missing prerequisite: fails with `CI=true`, and otherwise prints past the harness's capture.
+fn skipped(why: &str) {
+    assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "CI=true forbids skipping this test: {why}");
+    let test = std::thread::current();
+    writeln!(std::io::stderr(), "SKIPPED {}: {why}", test.name().unwrap_or("a test")).unwrap();
+}
+
 /// Runs it to its end; its JSON, if namespaces are to be had. The test fails unless all was well.
 fn run(args: &[&str]) -> Option<Value> {
     let sandbox = match Sandbox::find() {
         Ok(sandbox) => sandbox,
         Err(why) => {
-            println!("skipped: {why}");
+            skipped(&why);
             return None;
         }
     };

@@ -1,7 +1,7 @@
 //! The client library, against quorate in this process and against the real etcd: both must do.
 #![cfg(feature = "server")]
 
-/// Runs tests against both. Each is told how many nodes it needs, and which service that may not be there yet.
+/// Runs tests against both. Each is told how many nodes it needs, and which service.
 macro_rules! against_both {
     ($($test:ident($nodes:literal $(, $service:ident)?);)*) => {
         mod etcd { $(against!(Etcd $test $nodes $($service)?);)* }

@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeMap,
     io::{BufRead as _, BufReader, Write as _},
-    path::Path,
     process::{Child, Command, Stdio},
     time::Duration,
 };
@@ -18,9 +17,6 @@ use crate::{
     common::{free_ports, signal, until},
     server::{self, Served},
 };
-
-/// Debian's etcd, as `apt-get install etcd-server` puts it there.
-const ETCD: &str = "/usr/bin/etcd";
 
 /// Which of the two.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,19 +47,16 @@ impl Cluster {
         let client = cluster.client();
         until("the cluster serves clients", Duration::from_secs(30), async || client.get("a").await.is_ok())
             .await;
-        if let Some(service) = probe
-            && !service.is_served(&client).await
-        {
-            skipped(&format!("{kind:?} does not serve {service:?}"));
-            return None;
+        if let Some(service) = probe {
+            assert!(service.is_served(&client).await, "{kind:?} does not serve {service:?}");
         }
         Some(cluster)
     }
 
     /// etcd, told more; it may not serve yet. `None`, loudly, if there is none here.
     pub(crate) fn etcd(count: u16, scheme: &str, more: &[&str]) -> Option<Self> {
-        if !Path::new(ETCD).exists() {
-            skipped(&format!("{ETCD} is not installed (Debian's etcd-server)"));
+        if Command::new("etcd").arg("--version").output().is_err() {
+            skipped("etcd is not on PATH (Debian's etcd-server)");
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
@@ -112,13 +105,15 @@ impl Cluster {
     }
 }
 
-/// Says so where it is seen, though the test passes.
+/// Reports a missing prerequisite: fails with `CI=true`, and otherwise prints past the harness's capture.
 pub(crate) fn skipped(why: &str) {
-    let _unseen = writeln!(std::io::stderr(), "SKIPPED: {why}");
+    assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "CI=true forbids skipping this test: {why}");
+    let test = std::thread::current();
+    writeln!(std::io::stderr(), "SKIPPED {}: {why}", test.name().unwrap_or("a test")).unwrap();
 }
 
 fn run(args: &[String]) -> Child {
-    let mut child = Command::new(ETCD)
+    let mut child = Command::new("etcd")
         .args(args)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
@@ -142,7 +137,7 @@ pub(crate) fn client(urls: impl IntoIterator<Item = String>) -> Client {
     Options::new().in_order().connect_lazy(urls).unwrap()
 }
 
-/// What may not be served yet.
+/// A service that a test requires.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Service {
     Watch,

@@ -4,7 +4,8 @@
 use crate::common;
 
 use std::{
-    env, fs, io,
+    env, fs,
+    io::{self, Write as _},
     path::Path,
     process::{Command, Stdio},
     sync::atomic::Ordering::Relaxed,
@@ -22,6 +23,13 @@ use quorate_storage_redb::{Error, Options, RedbStore};
 const GROUP: GroupId = GroupId(0);
 const INSIDE: &str = "QUORATE_TEST_DISK_FULL";
 
+/// Reports a missing prerequisite: fails with `CI=true`, and otherwise prints past the harness's capture.
+fn skipped(why: &str) {
+    assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "CI=true forbids skipping this test: {why}");
+    let test = std::thread::current();
+    writeln!(std::io::stderr(), "SKIPPED {}: {why}", test.name().unwrap_or("a test")).unwrap();
+}
+
 #[test]
 fn a_full_disk_stops_the_store_and_nothing_acknowledged_is_lost() {
     if env::var_os(INSIDE).is_some() {
@@ -33,7 +41,7 @@ fn a_full_disk_stops_the_store_and_nothing_acknowledged_is_lost() {
         command.stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
     };
     if !may(Command::new("unshare").args(["--user", "--map-root-user", "--mount", "true"])) {
-        println!("skipped: this machine allows no mount namespaces");
+        skipped("this machine allows no mount namespaces");
         return;
     }
     let dir = tempfile::tempdir().unwrap();

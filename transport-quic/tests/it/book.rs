@@ -1,6 +1,7 @@
 //! The address book changes while the transport runs; names and both families of addresses work.
 
 use std::{
+    io::Write as _,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     sync::{
         Arc, Mutex,
@@ -205,12 +206,19 @@ async fn an_address_of_no_use_is_told() {
     a.exchanges_with(&b).await;
 }
 
+/// Reports a missing prerequisite: fails with `CI=true`, and otherwise prints past the harness's capture.
+fn skipped(why: &str) {
+    assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "CI=true forbids skipping this test: {why}");
+    let test = std::thread::current();
+    writeln!(std::io::stderr(), "SKIPPED {}: {why}", test.name().unwrap_or("a test")).unwrap();
+}
+
 /// Is there an IPv6 loopback? Says so if there isn't.
 fn has_ipv6() -> bool {
     match UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)) {
         Ok(_) => true,
         Err(err) => {
-            eprintln!("not tested over IPv6: there is no ::1 here: {err}");
+            skipped(&format!("cannot bind the IPv6 loopback address: {err}"));
             false
         }
     }
