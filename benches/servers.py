@@ -39,7 +39,7 @@ def free_ports(nodes):
 class Cluster:
     """Some nodes, whoever made them."""
 
-    program = None
+    program: str | None = None
 
     def __init__(self, folder, nodes):
         self.folder = pathlib.Path(folder)
@@ -166,6 +166,17 @@ class Quorate(Cluster):
         return subprocess.check_output([cls.program, "--version"], text=True).strip()
 
 
+class Baseline(Quorate):
+    """A second quorate binary, measured in place of etcd."""
+
+    name = "baseline"
+    program = None
+
+
+def rival() -> type[Cluster]:
+    return Baseline if Baseline.program else Etcd
+
+
 class Etcd(Cluster):
     name = "etcd"
     program = "etcd"
@@ -211,7 +222,8 @@ def arguments(description, runs):
 
 def find_programs(args):
     """Builds quorate in release, unless it is named."""
-    for program in (args.etcd, "etcdctl"):
+    Baseline.program = getattr(args, "baseline", None)
+    for program in () if Baseline.program else (args.etcd, "etcdctl"):
         if not shutil.which(program):
             sys.exit(f"{program} is not there (Debian: etcd-server, etcd-client)")
     os.environ["ETCDCTL_API"] = "3"
@@ -224,18 +236,18 @@ def find_programs(args):
 def compare(measure, args):
     """Runs both in turns, and prints a table. `measure` is given a kind of cluster, a folder and the arguments, and returns its figures by name."""
     find_programs(args)
-    runs = {kind.name: [] for kind in (Quorate, Etcd)}
+    runs = {kind.name: [] for kind in (Quorate, rival())}
     for n in range(args.runs):
-        for kind in (Quorate, Etcd):
+        for kind in (Quorate, rival()):
             with tempfile.TemporaryDirectory() as folder:
                 runs[kind.name].append(measure(kind, pathlib.Path(folder), args))
             print(f"run {n + 1} of {args.runs}, {kind.name}: {json.dumps(runs[kind.name][-1])}", file=sys.stderr)
     said = f"{circumstances()}, medians of {args.runs}"
     if args.save:
         pathlib.Path(args.save).write_text(json.dumps({"circumstances": said, "runs": runs}))
-    print(f"{said}\n\n| | quorate | etcd | ratio | in single runs |\n| --- | ---: | ---: | ---: | ---: |")
+    print(f"{said}\n\n| | quorate | {rival().name} | ratio | in single runs |\n| --- | ---: | ---: | ---: | ---: |")
     for name in runs["quorate"][0]:
-        ours, theirs = ([run[name] for run in runs[kind]] for kind in ("quorate", "etcd"))
+        ours, theirs = ([run[name] for run in runs[kind]] for kind in runs)
         ratios = sorted(our / their for our, their in zip(ours, theirs))
         ours, theirs = statistics.median(ours), statistics.median(theirs)
         print(f"| {name} | {show(ours)} | {show(theirs)} | {ours / theirs:.2f} | {ratios[0]:.2f} to {ratios[-1]:.2f} |")
@@ -248,7 +260,7 @@ def circumstances():
     # Where the figures were saved is nobody else's concern.
     told = [arg for before, arg in zip(sys.argv, sys.argv[1:]) if "--save" not in (before, arg) and not arg.startswith("--save=")]
     command = " ".join([f"benches/{pathlib.Path(sys.argv[0]).name}", *told])
-    return f"{Quorate.version()}; {Etcd.version()}; {os.cpu_count()} cores of {cpu}, Linux {platform.release()}; `{command}`"
+    return f"{Quorate.version()}; {rival().version()}; {os.cpu_count()} cores of {cpu}, Linux {platform.release()}; `{command}`"
 
 
 def show(value):
