@@ -19,6 +19,8 @@ fn patient(builder: Builder<Words>) -> Builder<Words> {
     builder.shutdown_timeout(LONG).config(|config| {
         config.election_timeout = Duration::from_secs(3600);
         config.heartbeat_interval = Duration::from_millis(20);
+        // Only nodes of the highest priority campaign at startup without waiting for the timeout.
+        config.priority = u8::MAX - 1;
     })
 }
 
