@@ -47,6 +47,7 @@ fn partitions_delay_loss_and_signals_leave_no_client_with_a_wrong_answer() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn five_nodes_too() {
     let args =
         ["nemesis", "--nodes", "5", "--seconds", "4", "--least", "1500", "--most", "2000", "--calm", "700"];
@@ -64,6 +65,7 @@ fn a_rolling_restart_fails_no_request_but_those_that_can_be_sent_again() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn more_than_can_be_done_is_refused_as_overload_and_deposes_nobody() {
     // Small values: it is not the bound on bytes that refuses them.
     let args = ["overload", "--seconds", "10", "--times", "4", "--find", "4", "--value-size", "128"];
@@ -80,6 +82,7 @@ fn a_snapshot_on_its_way_causes_no_election_and_no_wrong_answer() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn a_slow_node_causes_no_election_and_no_wrong_answer() {
     let Some(found) = run(&["slow", "--runs", "1", "--millis", "1200"]) else { return };
     let compared = found["compared"].as_array().unwrap();
@@ -91,6 +94,7 @@ fn a_slow_node_causes_no_election_and_no_wrong_answer() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn a_disk_is_as_slow_as_it_is_told_to_be() {
     // Without that, the runs with a slow disk would show nothing.
     let Some(found) = run(&["slow", "--what", "every-disk", "--runs", "1", "--millis", "2000"]) else {

@@ -171,7 +171,7 @@ fn the_checker_sees_what_is_wrong() {
     }
 }
 
-/// `QUORATE_SEEDS=1000` for a long night.
+/// The number of seeds to run. `.ci/full campaigns` raises it with `QUORATE_SEEDS`.
 fn seeds() -> u64 {
-    std::env::var("QUORATE_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(30)
+    std::env::var("QUORATE_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(8)
 }

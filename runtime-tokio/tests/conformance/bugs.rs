@@ -49,6 +49,7 @@ fn verdict(bug: Option<Bug>, name: &str) -> Option<String> {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn every_bug_is_caught_by_the_check_that_is_there_for_it() {
     // What is expected here need not be read by anyone.
     let before = panic::take_hook();
@@ -76,6 +77,7 @@ fn every_bug_is_caught_by_the_check_that_is_there_for_it() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn without_a_bug_nothing_is_caught() {
     for (name, _) in checks() {
         assert_eq!(verdict(None, name), None, "{name}");

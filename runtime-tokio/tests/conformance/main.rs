@@ -27,6 +27,7 @@ fn a_journal_conforms() {
 
 /// Seeds that the suite itself does not use: a few, or as many as `QUORATE_SEEDS` says, after a change of the suite.
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn a_journal_holds_for_other_seeds() {
     let seeds: u64 = std::env::var("QUORATE_SEEDS").map_or(2, |seeds| seeds.parse().expect("a number"));
     let (many, some) = (100..100 + seeds, 100..100 + seeds.div_ceil(4));

@@ -71,10 +71,10 @@ fn seeds_that_found_something_stay_clean() {
 
 #[test]
 fn the_same_seed_is_the_same_run_on_any_number_of_threads() {
-    let digest = |jobs| run_seeds(100..300, &Options::new(0), jobs, || true, |_| {}).digest;
+    let digest = |jobs| run_seeds(100..120, &Options::new(0), jobs, || true, |_| {}).digest;
     let one = digest(1);
     assert_ne!(one, 0);
-    // `.ci/determinism` compares debug and release builds, too.
+    // `.ci/determinism` does this for 200 seeds, in debug and release builds.
     assert_eq!(digest(3), one);
     // And another seed is another run.
     let single = |seed| run(&Options::new(seed)).unwrap().digest;

@@ -35,6 +35,7 @@ fn whatever_a_crash_leaves_what_was_acknowledged_is_there() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn with_other_seeds_if_asked_for() {
     let seeds: u64 = std::env::var("QUORATE_SEEDS").map_or(1, |seeds| seeds.parse().expect("a number"));
     println!("{}", conformance::crash_points(&usual(), 100..100 + seeds, 40));
