@@ -248,7 +248,7 @@ impl<S: StateMachine> Driver<S> {
         if self.stopping.is_some() {
             return;
         }
-        if std::mem::take(&mut self.snapshots.uncut) {
+        if std::mem::take(&mut self.snapshots.uncut) || self.follower_caught_up() {
             self.cut();
         }
         let keeper = &mut self.snapshots;
@@ -358,6 +358,13 @@ impl<S: StateMachine> Driver<S> {
             debug!(node = %self.shared.id(), group = %self.shared.group, %rejected, "the log is not cut yet");
         }
         self.act();
+    }
+
+    /// Whether a follower that received a snapshot no longer needs the entries that were kept for it.
+    fn follower_caught_up(&self) -> bool {
+        let Keeper { policy, log, following, .. } = &self.snapshots;
+        let mut peers = self.raft.progress().filter(|peer| following.contains_key(&peer.id));
+        !following.is_empty() && peers.any(|peer| peer.match_index >= policy.base(log, None))
     }
 
     /// From where on the log is needed by those who are getting a snapshot, or have just got one.
