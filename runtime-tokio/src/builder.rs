@@ -516,7 +516,7 @@ impl<S: StateMachine> Builder<S> {
         let now = host.shared.clock.now();
         #[cfg(feature = "record")]
         let origin = self.recording.map(|recording| (recording, self.config.clone(), recovered.clone()));
-        let vote_gate = VoteGate::new(recovered.incarnation);
+        let vote_gate = VoteGate::unless_member(id, &recovered);
         let raft = Raft::new(self.config, recovered, now)?;
         // Not before the core has found what was recovered to be in order.
         #[cfg(feature = "record")]

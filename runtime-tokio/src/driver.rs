@@ -91,7 +91,8 @@ pub(crate) struct Driver<S: StateMachine> {
     pub(crate) beat: u64,
     pub(crate) first_vote: FirstVote,
     pub(crate) commit_hint: CommitHint,
-    pub(crate) vote_gate: VoteGate,
+    /// Present until a leader has made this node a member.
+    pub(crate) vote_gate: Option<VoteGate>,
     pub(crate) regressions: Regressions,
     /// When the last work was taken up.
     pub(crate) now: Instant,
@@ -356,10 +357,9 @@ impl<S: StateMachine> Driver<S> {
             }
         }
         self.regressions.observe(&self.raft, from, &message, self.now);
-        if self.raft.membership().contains(node) {
-            return Some((from, message));
-        }
-        self.vote_gate.filter(self.raft.membership(), from, message, |to, poll| shared.send(to, poll))
+        self.vote_gate.take_if(|_| self.raft.membership().contains(node));
+        let Some(gate) = &mut self.vote_gate else { return Some((from, message)) };
+        gate.filter(self.raft.membership(), from, message, |to, poll| shared.send(to, poll))
     }
 
     /// Called when no actions are pending, so that a hint never reaches the store ahead of the term in which

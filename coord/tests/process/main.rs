@@ -7,6 +7,7 @@ mod backup;
 mod certificates;
 mod cli;
 mod dev;
+mod lost_state;
 mod members;
 mod metrics;
 mod otel;

@@ -1,4 +1,4 @@
-//! Withholds the vote of a node that is not a member according to its own log.
+//! Withholds the vote of a node that has never been a member according to its own log.
 //!
 //! Such a node is either joining, or a member that was wiped and started as if it were joining. Its log says
 //! nothing about what is committed, so it must not judge candidates. It cannot simply abstain either: if the
@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::{Body, Incarnation, Membership, Message, NodeId, RequestId};
+use quorate_core::{Body, Membership, Message, NodeId, Recovered, RequestId};
 
 /// How many candidates are tracked at a time.
 const MAX_CANDIDATES: usize = 64;
@@ -31,8 +31,13 @@ struct Poll {
 }
 
 impl VoteGate {
-    pub(crate) const fn new(incarnation: Incarnation) -> Self {
-        Self { last_id: RequestId { incarnation, number: u64::MAX }, polls: BTreeMap::new() }
+    /// Returns a gate unless the log lists `node` as a member at some point. A node whose removal is not
+    /// committed has a valid log, and its vote may be needed.
+    pub(crate) fn unless_member(node: NodeId, recovered: &Recovered) -> Option<Self> {
+        let mut later = recovered.memberships.iter();
+        let member = recovered.base_membership.contains(node) || later.any(|(_, found)| found.contains(node));
+        let last_id = RequestId { incarnation: recovered.incarnation, number: u64::MAX };
+        (!member).then(|| Self { last_id, polls: BTreeMap::new() })
     }
 
     /// Filters a message for a node that is not in `membership`. Returns the message for the core, if any: the

@@ -10,6 +10,7 @@ mod groups;
 mod interrupted;
 mod journal;
 mod kill;
+mod lost_state;
 mod offline;
 mod races;
 mod refusals;

@@ -3,13 +3,12 @@
 //! Each test runs the start order that is most dangerous: affected nodes first, intact nodes last. With
 //! `QUORATE_ALL_ORDERS=1`, as in `.ci/full`, it runs every order.
 
-mod common;
-
 use std::{fs, path::Path, process::Command, time::Duration};
 
-use common::{Cluster, Node, quorate, until};
 use itertools::Itertools as _;
 use quorate_coord::pb::etcdserverpb::{PutRequest, RangeRequest};
+
+use crate::common::{Cluster, Node, quorate, until};
 
 const LONG: Duration = Duration::from_secs(60);
 

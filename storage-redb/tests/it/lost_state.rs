@@ -1,12 +1,9 @@
 //! Embedded nodes whose stores are wiped, stale or restored from different backups. The real runtime and store
 //! run on simulated disks in virtual time.
 
-mod common;
-
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use common::{IDENTITY, on_disk::OnDisk, voters};
 use itertools::Itertools as _;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use quorate_core::{
@@ -16,6 +13,8 @@ use quorate_core::{
 use quorate_runtime_tokio::{Host, MemoryNetwork, Node, StartError, StateMismatch, conformance::Disk};
 use quorate_storage_redb::{ArchiveHeader, ArchiveReader, ArchiveWriter, Identity, Options, RedbStore};
 use tokio::time::{sleep, timeout};
+
+use crate::common::{IDENTITY, on_disk::OnDisk, voters};
 
 const GROUP: GroupId = GroupId(0);
 /// Long enough for several elections and a checkpoint.
@@ -280,6 +279,20 @@ async fn a_joining_node_votes_when_the_leader_dies_before_admitting_it() {
         cluster.start(&[4]).await;
         assert_eq!(cluster.count(4).await, 10);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_whose_removal_is_not_committed_still_votes() {
+    let mut cluster = Cluster::bootstrap(&[1, 2, 3], &[1, 2, 3]).await;
+    cluster.write(10).await;
+    cluster.network.isolate(NodeId(1));
+    let remove = MembershipChange::new(vec![ChangeOp::Remove(NodeId(1))]);
+    cluster.node(1).change_membership(remove).await.unwrap_err();
+    sleep(SETTLE).await;
+    cluster.kill(&[1, 2, 3]).await;
+    cluster.network.heal();
+    cluster.start(&[1, 2]).await;
+    assert_eq!(cluster.count(2).await, 10);
 }
 
 #[tokio::test(start_paused = true)]
