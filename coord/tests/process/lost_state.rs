@@ -13,7 +13,7 @@ use crate::common::{Cluster, Node, quorate, until};
 const LONG: Duration = Duration::from_secs(60);
 
 /// Start orders, beginning with the roles as given. Nodes in the same role are interchangeable.
-fn orders(roles: &[&[u64]]) -> Vec<Vec<u64>> {
+pub(crate) fn orders(roles: &[&[u64]]) -> Vec<Vec<u64>> {
     let ids = roles.concat();
     let role = |id: &u64| roles.iter().position(|role| role.contains(id));
     let all =

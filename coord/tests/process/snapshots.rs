@@ -1,6 +1,7 @@
 //! A node that was away until the others have compacted what it lacks, against processes: it comes back by a snapshot.
 
 use crate::common;
+use crate::lost_state::orders;
 
 use std::{fs::OpenOptions, io::Write as _, time::Duration};
 
@@ -153,7 +154,7 @@ async fn leader_repairs_the_snapshot_that_a_follower_needs() {
 }
 
 /// Damages the snapshots of the first `affected` nodes, and restarts all nodes in `order`.
-async fn restart_with_damage(affected: usize, order: &[usize]) {
+async fn restart_with_damage(affected: usize, order: &[u64]) {
     let mut cluster = start_for_repair(u16::try_from(order.len()).unwrap()).await;
     put(&cluster.nodes[0], 0..50).await;
     for node in &cluster.nodes[..affected] {
@@ -165,8 +166,8 @@ async fn restart_with_damage(affected: usize, order: &[usize]) {
         until("the write is applied", LIMIT, async || count(node).await == Some(51)).await;
     }
     cluster.nodes.iter_mut().for_each(Node::kill);
-    for at in order {
-        let node = &mut cluster.nodes[*at];
+    for id in order {
+        let node = cluster.node(*id);
         node.start();
         until("the node serves or fetches", LIMIT, async || {
             assert!(node.runs());
@@ -174,7 +175,7 @@ async fn restart_with_damage(affected: usize, order: &[usize]) {
             log.contains("fetching one from a peer") || log.matches("serving clients").count() == 2
         })
         .await;
-        if *at < affected && *at == order[0] {
+        if *id <= affected as u64 && *id == order[0] {
             // A node that waits for a peer still shuts down cleanly.
             node.stop("TERM");
             node.start();
@@ -191,12 +192,20 @@ async fn restart_with_damage(affected: usize, order: &[usize]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_restart_with_damaged_snapshots() {
-    restart_with_damage(1, &[2, 1, 0]).await;
-    restart_with_damage(2, &[0, 1, 2]).await;
+    for order in orders(&[&[2, 3], &[1]]) {
+        restart_with_damage(1, &order).await;
+    }
+    for order in orders(&[&[1, 2], &[3]]) {
+        restart_with_damage(2, &order).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_nodes_restart_with_damaged_snapshots() {
-    restart_with_damage(1, &[0, 1, 2, 3, 4]).await;
-    restart_with_damage(2, &[2, 0, 3, 4, 1]).await;
+    for order in orders(&[&[1], &[2, 3, 4, 5]]) {
+        restart_with_damage(1, &order).await;
+    }
+    for order in orders(&[&[3, 4, 5], &[1, 2]]) {
+        restart_with_damage(2, &order).await;
+    }
 }

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
+use itertools::Itertools as _;
 use quorate_core::{
     Entry, Frozen, GroupId, LogId, Membership, NodeId, Sink, Source, StateError, StateMachine, Store,
 };
@@ -302,9 +303,13 @@ async fn durable_state_machine_repairs_without_a_peer() {
 }
 
 /// The healthy nodes have no snapshot that is recent enough, so they must take one.
-async fn restart_with_damage(size: u64, affected: u64, orders: &[&[u64]]) {
+async fn restart_with_damage(size: u64, affected: u64) {
+    // Damaged nodes are interchangeable, and so are healthy ones.
+    let roles = |order: &Vec<u64>| order.iter().map(|id| *id <= affected).collect_vec();
+    let orders = (1..=size).permutations(size as usize).unique_by(roles).collect_vec();
+    let rounds = orders.len().max(Damage::ALL.len());
     let mut cluster = Cluster::new(size, |_| ()).await;
-    for (order, damage) in orders.iter().zip(Damage::ALL.into_iter().cycle()) {
+    for (order, damage) in orders.iter().cycle().zip(Damage::ALL.into_iter().cycle()).take(rounds) {
         let mut files = Vec::new();
         for id in 1..=affected {
             files.push((id, cluster.snapshot(id).await));
@@ -320,22 +325,20 @@ async fn restart_with_damage(size: u64, affected: u64, orders: &[&[u64]]) {
     }
 }
 
-const ORDERS: [&[u64]; 6] = [&[1, 2, 3], &[1, 3, 2], &[2, 1, 3], &[2, 3, 1], &[3, 1, 2], &[3, 2, 1]];
-
 #[tokio::test]
 async fn one_of_three_fetches_in_every_start_order() {
-    restart_with_damage(3, 1, &ORDERS).await;
+    restart_with_damage(3, 1).await;
 }
 
 #[tokio::test]
 async fn two_of_three_fetch_in_every_start_order() {
-    restart_with_damage(3, 2, &ORDERS).await;
+    restart_with_damage(3, 2).await;
 }
 
 #[tokio::test]
-async fn one_or_two_of_five_fetch() {
+async fn one_or_two_of_five_fetch_in_every_start_order() {
     for affected in [1, 2] {
-        restart_with_damage(5, affected, &[&[1, 2, 3, 4, 5], &[5, 4, 3, 2, 1], &[3, 1, 4, 2, 5]]).await;
+        restart_with_damage(5, affected).await;
     }
 }
 
