@@ -43,7 +43,7 @@ async fn the_directory_of_a_killed_node_opens() {
 
 #[tokio::test]
 async fn the_backup_restores() {
-    let mut cluster = Cluster::make_as(CLUSTER + 1, 1);
+    let cluster = Cluster::make_as(CLUSTER + 1, 1);
     let (backup, config) = (extract(&cluster, "backup"), cluster.nodes[0].config());
     let output = quorate().arg("restore").arg(backup).arg("--config").arg(config).output().unwrap();
     assert!(output.status.success(), "{output:?}");
