@@ -578,6 +578,7 @@ mod tests {
             Run::commands(Term(term), Index(first), &vec![b"12345"; count]).unwrap()
         };
         Group {
+            hint: Index(0),
             incarnation: Incarnation(1),
             next: Some(WriteSeq(1)),
             hard_state: HardState::default(),

@@ -663,6 +663,10 @@ async fn snapshots_that_wait_for_the_state_machine_are_not_lost_to_newer_ones() 
             while status(left).await.snapshot.index <= before || status(left).await.durable < end {
                 sleep(Duration::from_millis(5)).await;
             }
+            // The leader retains its log until it learns that.
+            while status(leader).await.peers.iter().any(|peer| peer.match_index < end) {
+                sleep(Duration::from_millis(5)).await;
+            }
         })
         .await;
     }
