@@ -108,7 +108,8 @@ fn a_disk_is_as_slow_as_it_is_told_to_be() {
 fn skipped(why: &str) {
     assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "CI=true forbids skipping this test: {why}");
     let test = std::thread::current();
-    writeln!(std::io::stderr(), "SKIPPED {}: {why}", test.name().unwrap_or("a test")).unwrap();
+    let notice = format!("SKIPPED {}: {why}\n", test.name().unwrap_or("a test"));
+    std::io::stderr().write_all(notice.as_bytes()).unwrap();
 }
 
 /// Runs it to its end; its JSON, if namespaces are to be had. The test fails unless all was well.

@@ -109,7 +109,8 @@ impl Cluster {
 pub(crate) fn skipped(why: &str) {
     assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "CI=true forbids skipping this test: {why}");
     let test = std::thread::current();
-    writeln!(std::io::stderr(), "SKIPPED {}: {why}", test.name().unwrap_or("a test")).unwrap();
+    let notice = format!("SKIPPED {}: {why}\n", test.name().unwrap_or("a test"));
+    std::io::stderr().write_all(notice.as_bytes()).unwrap();
 }
 
 fn run(args: &[String]) -> Child {
