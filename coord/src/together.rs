@@ -1,4 +1,4 @@
-//! All futures of a connection in one task: see `docs/decisions/0026-a-connection-is-one-task.md`.
+//! All futures of a connection in one task: see `docs/decisions/0026-per-connection-executor.md`.
 
 use std::{
     collections::VecDeque,

@@ -1,5 +1,5 @@
 //! When to take up what waits: a batch costs as much as a hundred commands in it, so few and large ones are wanted, and nobody is to wait
-//! for them in vain. See `docs/decisions/0021-what-comes-meanwhile-gathers.md`.
+//! for them in vain. See `docs/decisions/0021-adaptive-batching.md`.
 
 use quorate_core::{RoleKind, StateMachine};
 use tokio::task::yield_now;

@@ -1,7 +1,7 @@
 //! The journal: what only adds to logs is durable here first, and comes into the database many commits at a time.
 //!
 //! A commit of redb's clears, fills and writes six pages all over its file. One here is a run of bytes behind the last one, and the
-//! watermark. See `docs/decisions/0023-a-journal-before-the-database.md`.
+//! watermark. See `docs/decisions/0023-write-ahead-log.md`.
 //!
 //! It lies between the front pages and redb's part of the file, so that one `fdatasync` covers all of them:
 //!

@@ -2,7 +2,7 @@
 //!
 //! [`RedbStore`] implements [`quorate_core::Store`]: a node has one store, however many groups it is a member of. They come and go
 //! while it is open, and thousands are cheap: all that are created, recovered or written at once share one transaction
-//! (`docs/decisions/0013-groups-come-and-go.md`).
+//! (`docs/decisions/0013-group-lifecycle.md`).
 //! [`RedbStore::create`] bootstraps a directory, once; [`RedbStore::open`] opens it ever after.
 //!
 //! # What it promises
@@ -13,7 +13,7 @@
 //!   [`Error::Damaged`]: such a node must not go on under its id. Every record has a checksum over its key and value,
 //!   redb has one for each page, each block of a snapshot has its own, and a watermark tells when the database as a whole is
 //!   older than what was acknowledged. What remains unnoticed is written down in
-//!   `docs/decisions/0001-durability-of-a-commit.md`.
+//!   `docs/decisions/0001-commit-durability.md`.
 //! - **After an error from `commit`, or a failed sync of anything, nothing is written any more**: every later call says
 //!   [`Error::Stopped`]. A full disk that a snapshot runs into does no harm but to that snapshot, and a write that does not fit, or is
 //!   of a group that is not here, is undone with those beside it and does no harm but to
@@ -29,7 +29,7 @@
 //!
 //! The log begins later when it is compacted or a snapshot is installed ([`Rebase`](quorate_core::Rebase)); the entries
 //! before that are deleted in the transaction of that write, and their pages are used again. A rebase without its
-//! snapshot is refused. The bytes are in a file each, beside the database (`docs/decisions/0011-snapshots-are-files.md`): it is
+//! snapshot is refused. The bytes are in a file each, beside the database (`docs/decisions/0011-snapshot-files.md`): it is
 //! written by whoever takes or receives the snapshot while the log goes on, and gets its name when it is whole and durable. A transfer that
 //! is cut short goes on where it was. [`Options::keep_snapshots`] says how many are kept; the one that the log rests on always is.
 //!

@@ -28,7 +28,7 @@ pub struct Options {
     pub cache_bytes: usize,
     /// Commit in two phases: a second `fdatasync` for each commit, after which damage to the newest commit is
     /// noticed even if the power failed right after it was acknowledged. Default off; see
-    /// `docs/decisions/0001-durability-of-a-commit.md`.
+    /// `docs/decisions/0001-commit-durability.md`.
     pub two_phase: bool,
     /// Check every page of the file when it is opened, not only after an unclean stop. Default on: without it, damage done
     /// to a store that was closed cleanly is noticed in entries and records, but may not be in redb's own pages.

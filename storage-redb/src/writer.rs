@@ -414,7 +414,7 @@ impl Pending {
 
 /// How many of so many bytes of entries to put into one value. redb gives a value that does not fit into a page of 4 KiB one of the next power of two, and
 /// writes all of it: so all of them, if such a page is filled to more than three quarters, else what fills the next smaller one. See
-/// `docs/decisions/0010-layout-of-the-store.md`.
+/// `docs/decisions/0010-store-layout.md`.
 fn fitting(bytes: usize) -> usize {
     let around = RUN_HEADER + AROUND;
     let needed = bytes.saturating_add(around);

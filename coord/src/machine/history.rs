@@ -1,4 +1,4 @@
-//! The versions of a key, whose copy is cheap however many they are: see `docs/decisions/0032-a-snapshot-shares-history.md`.
+//! The versions of a key, whose copy is cheap however many they are: see `docs/decisions/0032-copy-on-write-history.md`.
 
 use std::{collections::VecDeque, mem, sync::Arc};
 

@@ -1,5 +1,5 @@
 //! Requests for keys by gRPC: most of all that clients ask for. They are answered without what is around all other services, and which takes longer than they
-//! do: see `docs/decisions/0029-requests-for-keys-go-straight.md`.
+//! do: see `docs/decisions/0029-kv-fast-path.md`.
 
 use std::{
     cmp::Ordering,

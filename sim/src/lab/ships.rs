@@ -88,7 +88,7 @@ impl Lab {
         Ok(())
     }
 
-    /// Another member may send its own on the leader's behalf (`docs/decisions/0014-snapshots-travel-on-streams-of-their-own.md`): of what it has
+    /// Another member may send its own on the leader's behalf (`docs/decisions/0014-snapshot-transfer.md`): of what it has
     /// applied, and not before the leader's log begins. Every third time somebody does.
     fn relayed(&self, slot: usize, to: usize, number: u64) -> Option<Picture> {
         let leader = self.nodes[slot].raft().filter(|_| number.is_multiple_of(3))?;

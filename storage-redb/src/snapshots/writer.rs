@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// After so many bytes the file is synced, whoever writes it: a commit of the log that falls together with a sync waits for all that is in it
-/// (`docs/decisions/0033-nobody-waits-for-all-of-a-chore.md`).
+/// (`docs/decisions/0033-incremental-compaction.md`).
 const SYNC_EVERY: u64 = 1 << 20;
 
 /// What a snapshot leaves to the log of a disk that is nearly full.

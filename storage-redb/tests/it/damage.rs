@@ -1,6 +1,6 @@
 //! Flipped bits after an unclean stop: noticed, or harmless; never a store that is silently older than what was
 //! acknowledged, nor anything that was not written. And the limits of that, as
-//! `docs/decisions/0001-durability-of-a-commit.md` states them.
+//! `docs/decisions/0001-commit-durability.md` states them.
 
 use crate::common;
 

@@ -1,4 +1,4 @@
-//! A compaction forgets at once, and frees memory by and by: see `docs/decisions/0033-nobody-waits-for-all-of-a-chore.md`.
+//! A compaction forgets at once, and frees memory by and by: see `docs/decisions/0033-incremental-compaction.md`.
 
 use bytes::Bytes;
 
