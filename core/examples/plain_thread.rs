@@ -1,10 +1,10 @@
-//! Three nodes, driven by a plain thread each, with channels of the standard library: no tokio, no async, no disk.
+//! Three nodes, each driven by a plain thread and connected by standard channels, without async or a disk.
 //!
 //!     cargo run --example plain_thread -p quorate-core
 //!
-//! All that a driver owes the core is here: hand in what happens with the time at which it was taken up, do what comes
-//! out, and call again at the deadline. Here a "disk" is a `Vec`, durable the moment that it is pushed to; with a real
-//! one a second thread would sync it and send the receipts back as inputs.
+//! This shows everything that a driver must do: step each input with the current time, perform the resulting
+//! actions, and tick at the deadline. The "disk" is a `Vec`, so writes are durable immediately. With a real
+//! disk, a second thread would sync the writes and send their receipts back as inputs.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -24,14 +24,14 @@ use quorate_core::{
     Proposal, Raft, Recovered, Run, StartError, Token,
 };
 
-/// What a node's thread is sent: a message or a request, or `None`: enough.
+/// An input for a node's thread, or `None` to shut it down.
 type Mail = Option<Input>;
 
-/// What the nodes tell the main thread.
+/// Notifications from the nodes to the main thread.
 enum News {
     Leads(NodeId),
     Applied(NodeId, String),
-    /// A request has ended, otherwise than by being applied.
+    /// A request was resolved other than by being applied.
     Ended(Token, Outcome),
 }
 
@@ -45,27 +45,29 @@ struct Node {
 }
 
 impl Node {
-    /// The driver's loop: wait for mail or for the deadline, step, do what comes out.
+    /// The driver loop: waits for an input or the deadline, then steps the node.
     fn run(mut self) {
         loop {
             let deadline = self.raft.deadline().map_or(u64::MAX, |(at, _reason)| at.0);
             let wait = Duration::from_micros(deadline.saturating_sub(self.now().0));
             match self.inbox.recv_timeout(wait) {
                 Ok(Some(input)) => self.step(input),
-                // Only now that the inbox is empty: a late heartbeat must not lose to a timer.
+                // Tick only when the inbox is empty, so that a waiting heartbeat is handled before the
+                // election timer.
                 Err(RecvTimeoutError::Timeout) => self.step(Input::Tick),
                 Ok(None) | Err(RecvTimeoutError::Disconnected) => return,
             }
         }
     }
 
-    /// Time, as the core wants it: µs since whenever, sampled after the input was received.
+    /// Returns the time in µs since an arbitrary epoch. Sample it after receiving the input.
     fn now(&self) -> Instant {
         Instant(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX))
     }
 
     fn step(&mut self, input: Input) {
-        // What is refused has changed nothing. A proposal on a follower would be: the main thread asks the leader.
+        // A rejected input has no effect. Followers reject proposals, so the main thread sends them to the
+        // leader.
         if let Err(rejected) = self.raft.step(self.now(), input) {
             eprintln!("node {}: {rejected}", self.raft.id());
         }
@@ -73,11 +75,11 @@ impl Node {
             match action {
                 Action::Send { to, message } => {
                     let from = self.raft.id();
-                    // A node that is gone gets no mail; the network may lose anything anyway.
+                    // Sending to a stopped node fails. That is fine: Raft tolerates lost messages.
                     let _lost = self.peers[&to].send(Some(Input::Receive { from, message }));
                 }
                 Action::Write(write) => {
-                    // Term and vote would go to disk with the entries, in one transaction.
+                    // A real store would write the term and vote in the same transaction as the entries.
                     if let Some(from) = write.truncate {
                         self.log = self.log.iter().filter_map(|run| run.ending_before(from)).collect();
                     }
@@ -94,7 +96,7 @@ impl Node {
                     self.step(Input::Applied { up_to: apply.last() });
                 }
                 Action::Load(load) => {
-                    // An answer may be short: one run will do.
+                    // A load may return fewer entries than requested, so one run is enough.
                     let end = load.last.next();
                     let run = self.log.iter().find_map(|run| run.starting_at(load.first)?.ending_before(end));
                     let result = Loaded::Entries(run.into_iter().collect());
@@ -106,7 +108,7 @@ impl Node {
                 Action::Event(Event::Leader { leader, .. }) if leader == Some(self.raft.id()) => {
                     self.tell(News::Leads(self.raft.id()));
                 }
-                // Nobody ever says `Input::Compact` here, so there are no snapshots.
+                // This example never reports `Input::Compact`, so there are no snapshots.
                 Action::Restore(_) | Action::SendSnapshot(_) | Action::Event(_) => {}
             }
         }
@@ -119,13 +121,13 @@ impl Node {
 
 fn main() -> Result<(), Box<dyn Error>> {
     let ids = [1, 2, 3].map(NodeId);
-    let (news, telegraph) = channel();
+    let (news, notifications) = channel();
     let channels = ids.map(|id| (id, channel()));
     let peers: BTreeMap<_, Sender<Mail>> =
         channels.iter().map(|(id, (mail, _))| (*id, mail.clone())).collect();
     let started = Clock::now();
     let start = |(id, (_, inbox))| -> Result<_, StartError> {
-        // As fast as these "disks" are.
+        // Short timeouts, because there is no disk latency.
         let (election_timeout, heartbeat_interval) = (Duration::from_millis(300), Duration::from_millis(60));
         let config = Config { election_timeout, heartbeat_interval, ..Config::new(id) };
         let recovered = Recovered::fresh(Incarnation(1), Membership::of_voters(ids));
@@ -135,10 +137,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     };
     let threads = channels.into_iter().map(start).collect::<Result<Vec<_>, _>>()?;
 
-    // Two commands and a read for whoever leads, and for its successor, should it lose office meanwhile.
+    // Send two commands and a read to the leader, and again to its successor if leadership changes.
     let (mut applied, mut read) = (BTreeMap::from(ids.map(|id| (id, 0))), false);
     while !read || applied.values().any(|count| *count < 2) {
-        match telegraph.recv_timeout(Duration::from_secs(30))? {
+        match notifications.recv_timeout(Duration::from_secs(30))? {
             News::Leads(leader) => {
                 println!("node {leader} leads");
                 for (token, command) in [(1, "hello"), (2, "world")] {

@@ -1,4 +1,4 @@
-//! What a node wants done: the one way out.
+//! The outputs of a node: work for the driver, request outcomes and events.
 
 use alloc::boxed::Box;
 
@@ -7,66 +7,67 @@ use crate::{
     SendId, Term, Tokens, WriteSeq,
 };
 
-/// Something to do. Each may be done the moment it is emitted, concurrently with all others, but for three ordered
-/// lanes: [`Write`](Action::Write)s among themselves; [`Apply`](Action::Apply) and [`Restore`](Action::Restore) among
-/// themselves; sends to one peer of one class (and that order is only a hint).
+/// Work for the driver. An action may be performed as soon as it is polled, concurrently with all others.
+/// Order matters only among [`Write`](Action::Write)s, among [`Apply`](Action::Apply) and
+/// [`Restore`](Action::Restore), and (as a hint) among sends of one class to one peer.
 #[derive(PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
-#[must_use = "an action that is dropped is a message lost, a write forgotten or a caller left waiting"]
-// With a tag of its own, as `Input` and `Body` have.
+#[must_use = "dropping an action loses a message or a write, or leaves a caller waiting"]
+// An explicit tag, for the same reason as in `Input` and `Body`.
 #[repr(u64)]
 pub enum Action {
-    /// Send this, if you can: the network may lose it.
+    /// Send a message. Delivery is best effort.
     Send {
-        /// To whom.
+        /// The recipient.
         to: NodeId,
-        /// What.
+        /// The message.
         message: Message,
     },
-    /// Make this durable, atomically, after the writes before it; then say so with its receipt.
+    /// Persist this write atomically, after all earlier writes. Then return its receipt in
+    /// [`Input::Persisted`](crate::Input::Persisted).
     Write(Write),
-    /// Apply these entries, in order; then say [`Input::Applied`](crate::Input::Applied).
+    /// Apply these entries in order. Then report [`Input::Applied`](crate::Input::Applied).
     Apply(Apply),
-    /// Replace the state machine's state by this snapshot, which is durable and adopted; then say
-    /// [`Input::Applied`](crate::Input::Applied) up to its index.
+    /// Restore the state machine from this snapshot, which is already durably installed. Then report
+    /// [`Input::Applied`](crate::Input::Applied) with its index.
     Restore(Box<Snapshot>),
-    /// Stream a snapshot to a peer; then say [`Input::SnapshotSent`](crate::Input::SnapshotSent).
+    /// Stream a snapshot to a peer. Then report [`Input::SnapshotSent`](crate::Input::SnapshotSent).
     SendSnapshot(SendSnapshot),
-    /// Read these entries from the log; answer with [`Input::Loaded`](crate::Input::Loaded).
+    /// Read entries from the stored log. Return them in [`Input::Loaded`](crate::Input::Loaded).
     Load(Load),
-    /// A request is at its end.
+    /// Report the outcome of requests to their callers.
     Resolve {
-        /// Which.
+        /// The requests.
         tokens: Tokens,
-        /// How.
+        /// Their outcome.
         outcome: Outcome,
     },
-    /// Something worth telling: for logs, metrics and pictures. May be ignored.
+    /// A notification for logs, metrics and diagrams. It may be ignored.
     Event(Event),
 }
 
-/// One atomic change of what is durable: all of it or nothing.
+/// An atomic update of the durable state.
 #[derive(PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
-#[must_use = "a write that is dropped stops its node for ever"]
+#[must_use = "dropping a write stalls the node permanently"]
 pub struct Write {
     /// Replaces the hard state.
     pub hard_state: Option<HardState>,
-    /// Lets the log begin later, before anything else.
+    /// Moves the start of the log. This is applied first.
     pub rebase: Option<Box<Rebase>>,
-    /// Removes the entries at this index and after, before anything is appended.
+    /// Removes the entries from this index on, before anything is appended.
     pub truncate: Option<Index>,
-    /// Appends these, without a gap.
+    /// Consecutive entries to append.
     pub entries: Few<Run>,
     pub(crate) receipt: Receipt,
 }
 
 #[cfg(feature = "replay")]
 impl Write {
-    /// A write that does nothing yet, with a receipt from thin air: its public fields are for the caller to fill in. For
-    /// tests of stores, which take writes that no core has made.
+    /// Creates an empty write with a fabricated receipt. For store tests, which fill in the public fields to
+    /// make writes that no core produced.
     pub const fn minted(group: GroupId, incarnation: Incarnation, seq: WriteSeq) -> Self {
         let receipt = Receipt { group, incarnation, first: seq, last: seq };
         Self { hard_state: None, rebase: None, truncate: None, entries: Few::new(), receipt }
@@ -74,27 +75,28 @@ impl Write {
 }
 
 impl Write {
-    /// Its number.
+    /// Returns the write's sequence number.
     #[must_use]
     pub const fn seq(&self) -> WriteSeq {
         self.receipt.last
     }
 
-    /// Bytes of entries in it.
+    /// Returns the size of its entries in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.entries.bytes()
     }
 
-    /// Its receipt, to be handed in by [`Input::Persisted`](crate::Input::Persisted) once all of it is durable.
+    /// Returns the receipt, which goes into [`Input::Persisted`](crate::Input::Persisted) once the write is
+    /// durable.
     pub const fn receipt(&self) -> &Receipt {
         &self.receipt
     }
 
-    /// Takes the receipt: to be called when all of it is durable, and not before.
+    /// Takes the receipt. Call this only after the whole write is durable.
     #[inline(always)]
     pub fn into_receipt(self) -> Receipt {
-        // Part by part: to drop it as a whole, it would be copied first.
+        // Drop field by field: dropping the whole struct would copy it first.
         let Self { rebase, entries, receipt, .. } = self;
         drop(entries);
         if let Some(rebase) = rebase {
@@ -104,46 +106,50 @@ impl Write {
     }
 }
 
-/// A point in the log, and the membership in force there.
+/// Snapshot metadata: a position in the log and the membership at that position.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Snapshot {
-    /// The last entry that it includes: lastIncludedIndex, lastIncludedTerm (paper §7).
+    /// The last entry that the snapshot includes: lastIncludedIndex and lastIncludedTerm (paper §7).
     pub last: LogId,
-    /// The membership in force there.
+    /// The membership as of that entry.
     pub membership: Membership,
 }
 
-/// Where a log begins anew. What is before comes from a snapshot that is durable.
+/// Log compaction or snapshot installation: moves the start of the log to a point that a durable snapshot
+/// covers.
+#[doc(alias("compaction", "install_snapshot"))]
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Rebase {
-    /// Compaction: the entries up to `last` are removed, and only those. A snapshot at or after it is there.
+    /// Removes the entries up to and including `last`, and no others. A snapshot at or after `last` exists.
     Compact(Snapshot),
-    /// The staged snapshot at `last` becomes the newest one, and the log holds nothing else: it begins and ends there.
+    /// Makes the staged snapshot at `last` the newest one and discards the whole log, which continues after
+    /// it.
     Install(Snapshot),
 }
 
-/// A snapshot that a peer is to get.
+/// A request to send a snapshot to a peer.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SendSnapshot {
-    /// To be given back at its end.
+    /// The id to report when the transfer ends.
     pub id: SendId,
-    /// To whom.
+    /// The recipient.
     pub to: NodeId,
-    /// A [`Body::InstallSnapshot`](crate::Body::InstallSnapshot), which says which snapshot: the newest that
-    /// [`Input::Compact`](crate::Input::Compact) told of, or that was installed. It goes last: the peer's driver hands it
-    /// to the peer's core once the bytes are staged, durably.
+    /// A [`Body::InstallSnapshot`](crate::Body::InstallSnapshot) that identifies the snapshot: the newest one
+    /// installed or reported by [`Input::Compact`](crate::Input::Compact). The peer's driver delivers it to
+    /// its core last, once the data is durably staged.
     pub message: Message,
 }
 
-/// The proof, in the type system, that somebody has dealt with a [`Write`]: it can't be copied and is used up by
-/// [`Input::Persisted`](crate::Input::Persisted).
+/// A single-use acknowledgement that a [`Write`] is durable. It cannot be cloned, and
+/// [`Input::Persisted`](crate::Input::Persisted) consumes it.
+#[doc(alias("ack", "acknowledgement"))]
 #[derive(PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
-#[must_use = "a receipt that is not handed in holds up all that waits for it"]
+#[must_use = "return the receipt in `Input::Persisted`, or everything that depends on the write stalls"]
 pub struct Receipt {
     pub(crate) group: GroupId,
     pub(crate) incarnation: Incarnation,
@@ -152,28 +158,28 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// Which group's.
+    /// Returns the group that issued the write.
     #[must_use]
     pub const fn group(&self) -> GroupId {
         self.group
     }
 
-    /// Of which incarnation.
+    /// Returns the incarnation that issued the write.
     #[must_use]
     pub const fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
 
-    /// The newest write it stands for.
+    /// Returns the sequence number of the newest write that it covers.
     #[must_use]
     pub const fn seq(&self) -> WriteSeq {
         self.last
     }
 
-    /// One receipt for this write and the `next` one, as a group commit gives for all the writes it has merged.
+    /// Merges this receipt with that of the following write, for a group commit.
     ///
     /// # Errors
-    /// Both are given back if `next` does not follow at once.
+    /// Returns both receipts if `next` does not directly follow this one.
     pub fn merge(self, next: Self) -> Result<Self, (Self, Self)> {
         let follows = self.group == next.group
             && self.incarnation == next.incarnation
@@ -186,14 +192,14 @@ impl Receipt {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Apply {
-    /// The entries, without a gap after those of the `Apply` before.
+    /// The entries, which directly follow those of the previous `Apply`.
     pub entries: Few<Run>,
-    /// Which of them were proposed here, by whom: with this, those proposals are resolved as done.
+    /// The local proposals among the entries. This resolves them as committed.
     pub done: Few<Done>,
 }
 
 impl Apply {
-    /// The last index in it.
+    /// Returns the index of the last entry.
     #[must_use]
     #[inline]
     pub fn last(&self) -> Index {
@@ -201,131 +207,133 @@ impl Apply {
     }
 }
 
-/// Proposals that are committed.
+/// A range of local proposals that are committed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Done {
-    /// Where the first of them is.
+    /// The index of the first proposal.
     pub first: Index,
-    /// Their names.
+    /// Their tokens.
     pub tokens: Tokens,
 }
 
-/// A question to the log.
+/// An asynchronous read of entries from the stored log.
+#[doc(alias("read_log", "fetch_entries"))]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Load {
-    /// To be given back with the answer.
+    /// The id to return with the result.
     pub id: LoadId,
-    /// From here.
+    /// The first index to read.
     pub first: Index,
-    /// Up to here; there is an entry at `first` at least.
+    /// The last index to read, at least `first`.
     pub last: Index,
-    /// Stop after this many bytes of entries, but answer with one entry at least.
+    /// Stop after this many bytes of entries, but return at least one entry.
     pub max_bytes: usize,
 }
 
-/// How a request ended, other than a proposal that is done: that is said by [`Apply::done`].
+/// The outcome of a request. Committed proposals are reported by [`Apply::done`] instead.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Outcome {
-    /// A read is linearizable once the state machine has applied `index`; everything up to there has been handed to
-    /// apply, so a driver that sends reads down the apply lane need not even look.
+    /// The read may be served once the state machine has applied `index`. All entries up to it have already
+    /// been handed out, so a driver that queues reads behind applies need not check the index.
     Read {
         /// readIndex (dissertation 6.4).
         index: Index,
     },
-    /// The membership that was asked for is committed: the final one, or a joint one that is to be left on request.
+    /// The requested membership is committed: the final one, or a joint one that must be left explicitly.
     Changed {
-        /// Where it is in the log.
+        /// The index of its entry.
         index: Index,
     },
-    /// Leadership was handed over.
+    /// Leadership was transferred.
     Transferred {
-        /// To whom.
+        /// The new leader.
         to: NodeId,
     },
-    /// Nothing happened: ask again, or ask the leader.
+    /// The request had no effect. Retry it, or send it to the leader.
     Refused {
-        /// Who leads now, as far as is known.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// It may yet be committed, or never: leadership was lost, or the store failed, after it was appended.
+    /// The request may or may not take effect: leadership was lost, or the store failed, after it was
+    /// accepted.
     Unknown,
 }
 
-/// The part that a node plays in its term (paper §5.1).
+/// A node's role in its current term (paper §5.1).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum RoleKind {
-    /// Answers others.
+    /// Responds to leaders and candidates.
     Follower,
-    /// Asks whether an election could be won, before it disturbs anyone.
+    /// Runs a pre-vote to find out whether it could win, before it increments its term.
     PreCandidate,
-    /// Asks for votes.
+    /// Requests votes.
     Candidate,
-    /// Decides.
+    /// Accepts proposals and replicates the log.
     Leader,
 }
 
-/// Something worth telling.
+/// A notification of a state change, for logs, metrics and diagrams.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Event {
-    /// The node plays another part, or the same in another term.
+    /// The node's role or term changed.
     Role {
-        /// Its term.
+        /// The current term.
         term: Term,
-        /// Its part.
+        /// The current role.
         role: RoleKind,
     },
-    /// Somebody is known to lead, or nobody is any more.
+    /// A leader became known, or is no longer known.
     Leader {
-        /// In which term.
+        /// The current term.
         term: Term,
-        /// Who.
+        /// The leader, if known.
         leader: Option<NodeId>,
     },
-    /// The end of the log has been replaced: a leader's log differs from there on.
+    /// A suffix of the log was removed because it conflicts with the leader's log.
     Truncated {
-        /// From this index.
+        /// The first index removed.
         from: Index,
-        /// The last one that was there.
+        /// The last entry before the truncation.
         last: LogId,
     },
-    /// Another membership is in force.
+    /// The membership changed.
     Membership {
-        /// Since this index.
+        /// The index from which it applies.
         index: Index,
-        /// Which.
+        /// The new membership.
         membership: Box<Membership>,
     },
-    /// The log begins later.
+    /// The log was compacted.
     Compacted {
-        /// After this entry.
+        /// The last entry removed.
         base: LogId,
     },
-    /// A snapshot took the place of the log.
+    /// A snapshot from the leader replaced the log.
     Installed {
-        /// What it includes.
+        /// The last entry that the snapshot includes.
         last: LogId,
     },
-    /// A leader sends to a peer in another way.
+    /// The leader changed a peer's replication mode.
     Peer {
-        /// To whom.
+        /// The peer.
         id: NodeId,
-        /// How.
+        /// The new mode.
         mode: Mode,
     },
-    /// Leadership is being handed over, or (`None`) no longer.
+    /// A leadership transfer started or ended.
     Transfer {
-        /// To whom.
+        /// The target; `None` when the transfer ends.
         to: Option<NodeId>,
     },
-    /// The node sleeps: it has nothing to do, and no deadline ([`Config::quiesce_after`](crate::Config)).
+    /// The node became quiescent and has no deadline ([`Config::quiesce_after`](crate::Config)).
     Asleep,
-    /// It sleeps no more.
+    /// The node is no longer quiescent.
     Awake,
-    /// The store has failed: this incarnation is over.
+    /// The store failed, and this incarnation has stopped.
     Stopped,
 }

@@ -1,4 +1,4 @@
-//! Handing committed entries to the state machine, in order, and no more than it can take.
+//! Hands committed entries to the state machine, in order and with backpressure.
 
 use alloc::boxed::Box;
 use core::mem::take;
@@ -6,33 +6,32 @@ use core::mem::take;
 use crate::{
     Action, Config, Done, Few, Index, Load, LoadId, Outcome, Rejected, Run, Snapshot, Token, Tokens,
     backlog::Backlog,
-    fifo::Fifo,
+    collections::{fifo::Fifo, queue::Queue},
     log::{Log, Read},
     outbox::Outbox,
-    queue::Queue,
     raft::RequestIds,
 };
 
-/// What has been handed out, and who waits for it.
+/// Tracks the entries handed to the state machine, and the proposals and reads that wait for them.
 #[derive(Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 pub(crate) struct Applying {
-    /// Up to here entries were handed out.
+    /// The last index handed to the state machine.
     handed: Index,
-    /// lastApplied: up to here the state machine has said that it is done.
+    /// lastApplied: the last index that the state machine has reported as applied.
     applied: Index,
-    /// Handed out and not yet applied.
+    /// Batches handed out but not yet applied.
     inflight: Backlog<Index>,
-    /// Old entries being read.
+    /// The pending read of entries that are no longer cached.
     load: Option<LoadId>,
-    /// A snapshot that was installed, to be handed out once that is durable.
+    /// An installed snapshot, to be restored once its write is durable.
     restore: Option<Box<Snapshot>>,
-    /// Proposals made here that have not been handed out, by index.
+    /// Local proposals that have not been handed out, in index order.
     proposed: Fifo<Done>,
-    /// Confirmed reads that wait until what they must see is handed out, by index.
+    /// Confirmed reads that wait for their read index to be handed out, in index order.
     reads: Queue<(Index, Tokens)>,
-    /// Reads that wait for an index which may never come.
+    /// `ReadKind::AtLeast` reads, whose index may never be reached.
     at_least: Queue<(Index, Tokens)>,
 }
 
@@ -66,20 +65,21 @@ impl Applying {
         self.at_least.len()
     }
 
-    /// Tokens that wait for an outcome here.
+    /// Returns the number of unresolved tokens.
     pub(crate) fn pending(&self) -> u64 {
         let proposals = self.proposed.iter().fold(0_u64, |sum, done| sum.saturating_add(done.tokens.count));
         proposals.saturating_add(self.reads.len() as u64).saturating_add(self.at_least.len() as u64)
     }
 
-    /// Proposals were appended at `first` and on.
+    /// Records proposals that were appended from index `first` on.
     #[inline]
     pub(crate) fn propose(&mut self, first: Index, tokens: Tokens) {
         self.proposed.push(Done { first, tokens });
     }
 
-    /// Leadership is lost: what isn't committed may be, one day, or not. What is committed will be handed out.
-    pub(crate) fn disown_uncommitted(&mut self, commit: Index, outbox: &mut Outbox) {
+    /// On loss of leadership, resolves uncommitted proposals as unknown: a later leader may or may not commit
+    /// them. Committed proposals are still handed out.
+    pub(crate) fn abandon_uncommitted(&mut self, commit: Index, outbox: &mut Outbox) {
         while let Some(newest) = self.proposed.pop_last() {
             let (kept, disowned) = split(newest, commit);
             if let Some(disowned) = disowned {
@@ -92,7 +92,7 @@ impl Applying {
         }
     }
 
-    /// Nothing will be handed out any more.
+    /// Resolves everything as unknown, because nothing more will be handed out.
     pub(crate) fn abandon(&mut self, outbox: &mut Outbox) {
         for done in self.proposed.iter() {
             outbox.resolve(done.tokens, Outcome::Unknown);
@@ -105,32 +105,33 @@ impl Applying {
         self.restore = None;
     }
 
-    /// Is anything with the state machine, or on its way there?
+    /// Returns whether entries are being applied or proposals are pending.
     pub(crate) const fn is_busy(&self) -> bool {
         !self.inflight.is_empty() || !self.proposed.is_empty()
     }
 
-    /// Gives back the room that a burst has taken.
-    pub(crate) fn give_back(&mut self) {
-        self.inflight.give_back();
-        self.proposed.give_back();
-        self.reads.give_back();
-        self.at_least.give_back();
+    /// Releases spare capacity.
+    pub(crate) fn shrink(&mut self) {
+        self.inflight.shrink();
+        self.proposed.shrink();
+        self.reads.shrink();
+        self.at_least.shrink();
     }
 
-    /// A read may be served from `index` on.
+    /// Resolves a confirmed read once `index` has been handed out.
     pub(crate) fn confirm(&mut self, token: Token, index: Index, outbox: &mut Outbox) {
         wait(&mut self.reads, index, token);
         self.release_reads(outbox);
     }
 
-    /// A read waits for `index`, and is known to be right then.
+    /// Resolves a `ReadKind::AtLeast` read once `index` has been handed out.
     pub(crate) fn read_at_least(&mut self, token: Token, index: Index, outbox: &mut Outbox) {
         wait(&mut self.at_least, index, token);
         self.release_reads(outbox);
     }
 
-    /// The leader is lost that has confirmed these: what they must see is not here, and may never come.
+    /// Ends the reads whose index is beyond `commit`. The leader that confirmed them is gone, and the entries
+    /// that they need may never arrive.
     pub(crate) fn end_reads_beyond(&mut self, commit: Index, outcome: Outcome, outbox: &mut Outbox) {
         while let Some((index, tokens)) = self.reads.back().copied()
             && index > commit
@@ -140,7 +141,7 @@ impl Applying {
         }
     }
 
-    /// Nobody waits for that read any more.
+    /// Cancels a pending `ReadKind::AtLeast` read.
     pub(crate) fn cancel_read(&mut self, token: Token, outbox: &mut Outbox) {
         if let Some(at) = self.at_least.iter().position(|(_, tokens)| tokens.first == token) {
             self.at_least.remove(at);
@@ -148,7 +149,8 @@ impl Applying {
         }
     }
 
-    /// A snapshot takes the place of all that wasn't handed out. What was proposed here is in it, but not its answers.
+    /// Replaces all entries not yet handed out with a snapshot. Pending local proposals resolve as unknown:
+    /// the snapshot contains their effects, but not their replies.
     pub(crate) fn install(&mut self, snapshot: Box<Snapshot>, outbox: &mut Outbox) {
         self.load = None;
         self.restore = Some(snapshot);
@@ -158,7 +160,8 @@ impl Applying {
         self.proposed.clear();
     }
 
-    /// Hands out an installed snapshot once it is durable. True if the rest must wait for that.
+    /// Hands out an installed snapshot once it is durable. Returns whether it is still pending, so that
+    /// entries must wait.
     fn restoring(&mut self, log: &Log, outbox: &mut Outbox) -> bool {
         match self.restore.take_if(|snapshot| snapshot.last.index <= log.durable()) {
             Some(snapshot) => {
@@ -172,7 +175,7 @@ impl Applying {
         }
     }
 
-    /// Hands out what is committed and durable here (contract, point 12), as far as the bound allows.
+    /// Hands out entries that are committed and locally durable (contract rule 12), up to the apply limit.
     #[inline]
     pub(crate) fn advance(
         &mut self,
@@ -203,7 +206,7 @@ impl Applying {
         }
     }
 
-    /// Is this what was asked for?
+    /// Returns whether `id` is the pending load.
     pub(crate) fn awaits(&self, id: LoadId) -> bool {
         self.load == Some(id)
     }
@@ -212,16 +215,16 @@ impl Applying {
         self.handed.next()
     }
 
-    /// Old entries have been read; they are those of the log, and committed.
+    /// Hands out loaded entries. The caller has checked that they match the log and are committed.
     pub(crate) fn on_loaded(&mut self, entries: Few<Run>, outbox: &mut Outbox) {
         self.load = None;
         self.hand_out(entries, outbox);
     }
 
-    /// The state machine is done up to `up_to`.
+    /// Records that the state machine has applied up to `up_to`.
     ///
     /// # Errors
-    /// If that was never handed out, or if more was applied before.
+    /// If that index was not handed out, or is below the applied index.
     #[inline]
     pub(crate) fn on_applied(&mut self, up_to: Index) -> Result<(), Rejected> {
         if up_to > self.handed || up_to < self.applied {
@@ -270,13 +273,13 @@ impl Applying {
     }
 }
 
-/// By index: what comes later may need less.
+/// Inserts a read in index order. A later read may need a lower index.
 fn wait(reads: &mut Queue<(Index, Tokens)>, index: Index, token: Token) {
     let at = reads.partition_point(|(other, _)| *other <= index);
     reads.insert(at, (index, Tokens::one(token)));
 }
 
-/// The part of some proposals up to `last`, and the part after it.
+/// Splits a range of proposals into those up to `last` and those after it.
 fn split(done: Done, last: Index) -> (Option<Done>, Option<Done>) {
     let count = last.next().since(done.first).min(done.tokens.count);
     let before = Done { tokens: Tokens { count, ..done.tokens }, ..done };

@@ -1,8 +1,9 @@
-//! What is under way, and how many bytes of it: the bookkeeping behind every bound on bytes.
+//! Accounting of in-flight work, on which the byte limits are based.
 
-use crate::fifo::Fifo;
+use crate::collections::fifo::Fifo;
 
-/// Parts that are under way, in order. Each has a key, an index or the number of a write, and is done once that is.
+/// A queue of in-flight items and their total size. Each item has a key, such as an index or a write's
+/// sequence number, and items complete in key order.
 #[derive(Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
@@ -16,7 +17,7 @@ impl<K: Copy + Ord + 'static> Backlog<K> {
         Self { parts: Fifo::new(), bytes: 0 }
     }
 
-    /// How many parts.
+    /// Returns the number of items.
     pub(crate) fn len(&self) -> usize {
         self.parts.len()
     }
@@ -25,19 +26,19 @@ impl<K: Copy + Ord + 'static> Backlog<K> {
         self.parts.is_empty()
     }
 
-    /// Bytes of all of them.
+    /// Returns their total size in bytes.
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Another part is under way, with a key above all others.
+    /// Adds an item whose key is above all others.
     #[inline]
     pub(crate) fn push(&mut self, key: K, bytes: usize) {
         self.bytes = self.bytes.saturating_add(bytes);
         self.parts.push((key, bytes));
     }
 
-    /// All parts up to `key` are done.
+    /// Completes all items up to and including `key`.
     #[inline(always)]
     pub(crate) fn done(&mut self, key: K) {
         while let Some((first, bytes)) = self.parts.first()
@@ -48,12 +49,12 @@ impl<K: Copy + Ord + 'static> Backlog<K> {
         }
     }
 
-    /// Gives back the room that a burst has taken.
-    pub(crate) fn give_back(&mut self) {
-        self.parts.give_back();
+    /// Releases spare capacity.
+    pub(crate) fn shrink(&mut self) {
+        self.parts.shrink();
     }
 
-    /// None of them will be.
+    /// Abandons all items.
     pub(crate) fn clear(&mut self) {
         *self = Self::new();
     }

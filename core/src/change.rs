@@ -1,44 +1,46 @@
-//! From one membership to the next (paper §6; dissertation 4.1 to 4.3): what is asked for, and what that leads to.
+//! Membership change requests and the memberships that they produce (paper §6; dissertation 4.1 to 4.3).
 //!
-//! Pure functions; when a leader may append what comes out of them is decided in `reconfigure.rs`.
+//! These are pure functions. `reconfigure.rs` decides when a leader may append the result.
 
 use alloc::vec::Vec;
 
 use crate::{Index, Membership, MembershipParts, NodeId};
 
-/// What is to change, all of it in one step.
+/// A set of membership changes that are made together.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct MembershipChange {
-    /// The changes; at most one of each node. None at all: leave the joint membership that is held.
+    /// The operations, at most one per node. An empty list leaves a held joint membership.
     pub ops: Vec<ChangeOp>,
-    /// By which way.
+    /// Whether and how to use joint consensus.
     pub transition: Transition,
 }
 
-/// A change of one node's part.
+/// A change to one node's membership.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum ChangeOp {
-    /// A new node becomes a voter at once. Its id must never have been used: after a change of unknown outcome, take another. Until it has caught up, one more of the others is needed for a majority:
-    /// [`ChangeOp::Join`] avoids that.
+    /// Adds a node as a voter immediately. Until it catches up, a majority may need one more of the other
+    /// voters; [`ChangeOp::Join`] avoids that.
+    ///
+    /// The id must never have been used. After a change with an unknown outcome, pick a new id.
     AddVoter(NodeId),
-    /// A new node becomes a learner: it receives the log and has no vote (dissertation 4.2.1).
+    /// Adds a node as a learner, which receives the log but does not vote (dissertation 4.2.1).
     AddLearner(NodeId),
-    /// A new node becomes a learner, and the leader promotes it once it has caught up (dissertation 4.2.1): when a round,
-    /// in which everything that the log held at its beginning reached the node, took less than an election timeout. It waits
-    /// while another change is under way, or held.
+    /// Adds a node as a learner, which the leader promotes once it has caught up (dissertation 4.2.1): that
+    /// is, once it takes at most an election timeout to receive everything that was in the log at the start
+    /// of a round. Promotion waits while another change is in progress or held.
     Join(NodeId),
-    /// A learner becomes a voter.
+    /// Makes a learner a voter.
     Promote(NodeId),
-    /// A voter becomes a learner.
+    /// Makes a voter a learner.
     Demote(NodeId),
-    /// Leaves. Its id is never used again.
+    /// Removes a node. Its id can never be reused.
     Remove(NodeId),
 }
 
 impl ChangeOp {
-    /// Whom it is about.
+    /// Returns the node that this operation affects.
     #[must_use]
     pub const fn node(self) -> NodeId {
         match self {
@@ -52,82 +54,82 @@ impl ChangeOp {
     }
 }
 
-/// By which way one membership becomes the next.
+/// How the cluster moves from one membership to the next.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Transition {
-    /// In one entry where at most one voter comes or goes (dissertation 4.1: any two majorities still overlap), by joint
-    /// consensus else.
+    /// Uses a single entry if at most one voter is added or removed, so that any two majorities overlap
+    /// (dissertation 4.1). Otherwise uses joint consensus.
     #[default]
     Auto,
-    /// By joint consensus (paper §6), which the leader leaves as soon as it may.
+    /// Uses joint consensus (paper §6), which the leader leaves as soon as it can.
     Implicit,
-    /// By joint consensus, until a change without any [`ops`](MembershipChange::ops) ends it.
+    /// Uses joint consensus, and holds it until a change with no [`ops`](MembershipChange::ops) ends it.
     Explicit,
 }
 
-/// Why a membership can't be changed like this, or not now.
+/// The reason why a membership change is invalid, or not possible yet.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum ChangeError {
-    /// No operations, and nothing to leave.
-    #[error("a change without operations, and no joint membership to leave")]
+    /// The change is empty, and there is no joint membership to leave.
+    #[error("the change is empty and there is no joint membership to leave")]
     Nothing,
-    /// One node twice.
+    /// The change has two operations for one node.
     #[error("node {0} is changed twice in one request")]
     Twice(NodeId),
-    /// Not a node id.
-    #[error("{0} is not a node id; they are from 1 to 2^64 - 2")]
+    /// The node id is out of range.
+    #[error("{0} is not a valid node id; ids range from 1 to 2^64 - 2")]
     NoId(NodeId),
-    /// It is in already.
-    #[error("node {0} is a member already")]
+    /// The node to add is already a member.
+    #[error("node {0} is already a member")]
     AlreadyMember(NodeId),
-    /// It isn't in.
-    #[error("node {0} is no member")]
+    /// The node to remove is not a member.
+    #[error("node {0} is not a member")]
     NotMember(NodeId),
-    /// Only learners are promoted.
-    #[error("node {0} is no learner, and so can't be promoted")]
+    /// The node to promote is not a learner.
+    #[error("cannot promote node {0}: it is not a learner")]
     NotLearner(NodeId),
-    /// Only voters are demoted.
-    #[error("node {0} is no voter, and so can't be demoted")]
+    /// The node to demote is not a voter.
+    #[error("cannot demote node {0}: it is not a voter")]
     NotVoter(NodeId),
-    /// Ids are used once.
-    #[error("node id {id} was used before, or skipped; give the node a new one, from {next} on")]
+    /// The id is below the high-water mark. Ids are never reused.
+    #[error("node id {id} was already used or skipped; give the node a new id of at least {next}")]
     IdUsed {
-        /// The id.
+        /// The requested id.
         id: NodeId,
-        /// The lowest that is free.
+        /// The lowest available id.
         next: NodeId,
     },
-    /// Nobody could decide anything any more.
+    /// The change would leave no voters.
     #[error("no voter would be left")]
     NoVoters,
-    /// One change at a time.
-    #[error("the membership at index {index} is not committed, or about to be left; wait for it")]
+    /// An earlier change is still in progress.
+    #[error("the membership change at index {index} is still in progress; wait for it")]
     Pending {
-        /// Where it is in the log.
+        /// The index of its entry.
         index: Index,
     },
-    /// First the one under way.
+    /// The held joint membership must be left first.
     #[error("the membership is joint; leave it first")]
     Joint,
-    /// A leader changes nothing before it knows what is committed (a bug of the dissertation's single-server change,
-    /// found in 2015).
+    /// The leader has not yet committed an entry of its term. Waiting for that avoids a bug in the
+    /// dissertation's single-server changes, found in 2015.
     #[error("the leader has not committed an entry of its term {term} yet; try again")]
     Early {
-        /// The term.
+        /// The leader's term.
         term: crate::Term,
     },
 }
 
 impl MembershipChange {
-    /// These changes, by the shortest way.
+    /// Returns a change that uses [`Transition::Auto`].
     #[must_use]
     pub const fn new(ops: Vec<ChangeOp>) -> Self {
         Self { ops, transition: Transition::Auto }
     }
 
-    /// The end of a change that was [`Transition::Explicit`].
+    /// Returns the change that ends a [`Transition::Explicit`] joint membership.
     #[must_use]
     pub const fn leave() -> Self {
         Self::new(Vec::new())
@@ -135,10 +137,11 @@ impl MembershipChange {
 }
 
 impl Membership {
-    /// The membership that `change` leads to from this one: a joint one if both majorities are needed on the way.
+    /// Returns the membership that results from `change`. It is joint if the transition needs both
+    /// majorities.
     ///
     /// # Errors
-    /// If it can't be made from this one.
+    /// If the change is not valid for this membership.
     pub fn change(&self, change: &MembershipChange) -> Result<Self, ChangeError> {
         if change.ops.is_empty() {
             return if self.is_joint() { Ok(self.left()) } else { Err(ChangeError::Nothing) };
@@ -162,11 +165,12 @@ impl Membership {
             next.outgoing = self.voters().to_vec();
             next.held = change.transition == Transition::Explicit;
         }
-        // Every rule has been looked at above, but the types ask again.
+        // The checks above cover every rule, so this conversion cannot fail.
         Self::try_from(next).map_err(|_| ChangeError::NoVoters)
     }
 
-    /// The membership after a joint one: the outgoing voters are gone.
+    /// Returns the membership that follows a joint one, without the outgoing voters.
+    #[doc(alias = "leave_joint")]
     #[must_use]
     pub fn left(&self) -> Self {
         let parts =
@@ -222,7 +226,7 @@ impl Membership {
         Ok(())
     }
 
-    /// How many voters come or go.
+    /// Counts the voters that are added or removed.
     fn voters_changed(&self, next: &[NodeId]) -> usize {
         let come = next.iter().filter(|id| !self.is_voter(**id)).count();
         let go = self.voters().iter().filter(|id| next.binary_search(id).is_err()).count();
@@ -258,7 +262,7 @@ mod tests {
         assert_eq!((replaced.voters(), replaced.outgoing()), (&ids(&[1, 3, 4])[..], &ids(&[1, 2, 3])[..]));
         assert_eq!(replaced.left().voters(), &ids(&[1, 3, 4])[..]);
         assert!(!replaced.left().is_joint());
-        // A learner may come with it, at no price.
+        // Adding a learner as well does not require joint consensus.
         let grown = change(&three, &[ChangeOp::AddVoter(NodeId(4)), ChangeOp::Join(NodeId(5))]).unwrap();
         assert!(!grown.is_joint() && grown.joining() == [NodeId(5)] && grown.next_id() == NodeId(6));
     }

@@ -1,88 +1,96 @@
-//! How a node is set up: parsed once, valid ever after.
+//! A node's settings and their validation.
 
 use core::time::Duration;
 
 use crate::{GroupId, NodeId, wire::MAX_FRAME};
 
-/// How a node behaves. [`Config::new`] gives good defaults for a local network; [`Raft::new`](crate::Raft::new) looks
-/// it through.
+/// A node's settings. [`Config::new`] gives defaults for a local network, and [`Raft::new`](crate::Raft::new)
+/// validates them.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Config {
-    /// This node.
+    /// This node's id.
     pub id: NodeId,
-    /// Its group, of those that the process hosts.
+    /// The group that this node belongs to.
     pub group: GroupId,
-    /// For the randomised election timeouts; group, node and incarnation are mixed in, so it may be the same for all.
+    /// The seed for randomized election timeouts. The group, node id and incarnation are mixed in, so all
+    /// nodes may use the same seed.
     pub seed: u64,
-    /// A follower that hears nothing for one to two of these begins an election (paper §5.2). Default 1 s, at least
-    /// 2 heartbeats, at most an hour.
+    /// A follower starts an election after one to two times this long without hearing from a leader (paper
+    /// §5.2). Default 1 s; at least two heartbeat intervals and at most an hour.
     pub election_timeout: Duration,
-    /// How often a leader says that it lives. Default 200 ms, at least 1 ms; a fifth of `election_timeout` is good, so set both.
-    /// What is committed is told at once, whatever this is.
+    /// How often a leader sends heartbeats. Default 200 ms; at least 1 ms. A fifth of `election_timeout`
+    /// works well, so set both together. Followers learn of commits immediately, whatever the interval.
     pub heartbeat_interval: Duration,
-    /// Ask before campaigning, so that a node that was cut off disturbs nobody when it returns (dissertation 9.6).
-    /// Default on.
+    /// Run a pre-vote before each election, so that a node returning from a partition does not disrupt the
+    /// cluster (dissertation 9.6). Default on.
     pub pre_vote: bool,
-    /// A leader that hears from no quorum for an election timeout steps down (dissertation 6.2). Default on.
+    /// Make a leader step down when no quorum has responded for an election timeout (dissertation 6.2).
+    /// Default on.
     pub check_quorum: bool,
-    /// Somebody in the cluster serves [`ReadKind::Lease`](crate::ReadKind) from a lease: all nodes must have this on then,
-    /// with the same election timeout, or none. A leader's lease rests on followers that keep their votes back for an
-    /// election timeout after they have heard it, across a restart too. Needs a clock that counts the time that the
-    /// machine was suspended. Default off.
-    pub lease_reads: bool,
-    /// By how much two clocks may drift apart within an election timeout; leases are shorter by this. Default
-    /// 100 ms, at most half an election timeout.
-    pub max_clock_drift: Duration,
-    /// A group in which nothing has happened for so long falls asleep: it sends nothing and waits for nothing until something does.
-    /// Zero: never, the default; else at least `election_timeout`. All nodes must have this on, or one that has not keeps the
-    /// leader awake; the same goes for a release that doesn't know it, so it is switched on when all nodes do. While its members
-    /// are being asked to sleep, and until it has woken, a group has no lease.
+    /// Serve [`ReadKind::Lease`](crate::ReadKind) from a leader lease. Default off.
     ///
-    /// A driver then owes [`Input::Unreachable`](crate::Input::Unreachable) and
-    /// [`Input::Reachable`](crate::Input::Reachable): nobody else notices that a leader dies in its sleep.
+    /// Enable this on all nodes, with the same election timeout, or on none. A lease relies on followers
+    /// withholding their votes for an election timeout after hearing from the leader, even across a restart.
+    /// The clock must include time spent suspended.
+    pub lease_reads: bool,
+    /// How far two clocks may drift apart within an election timeout. Leases are shortened by this much.
+    /// Default 100 ms; at most half an election timeout.
+    pub max_clock_drift: Duration,
+    /// The idle time after which a group quiesces (sleeps): it sends no heartbeats and runs no timers until
+    /// it has work again. Zero, the default, means never; any other value must be at least
+    /// `election_timeout`.
+    ///
+    /// A node that has this off, or runs a release without it, keeps the leader awake, so enable it on all
+    /// nodes. A leader has no lease from the time it asks its followers to sleep until the group wakes.
+    ///
+    /// The driver must then report [`Input::Unreachable`](crate::Input::Unreachable) and
+    /// [`Input::Reachable`](crate::Input::Reachable), because nothing else detects the failure of a sleeping
+    /// leader.
     #[cfg_attr(feature = "serde", serde(default))]
     pub quiesce_after: Duration,
-    /// Who campaigns first when a leader is lost: below 255, a node waits longer, at 0 by one more election timeout. Only
-    /// for its first attempt, so that a favourite that is dead holds nobody up for long. Default 255.
+    /// Election priority. Below 255, a node waits longer before it campaigns: at 0, by one extra election
+    /// timeout. The delay applies only to its first attempt, so a failed high-priority node cannot block
+    /// elections. Default 255.
     pub priority: u8,
-    /// Bytes of entries in one append. Default 256 KiB, at most 8 MiB.
+    /// Maximum bytes of entries in one append. Default 256 KiB; at most 8 MiB.
     pub max_append_bytes: usize,
-    /// Appends under way to one peer. Default 64.
+    /// Maximum appends in flight to one peer. Default 64.
     pub max_inflight_messages: usize,
-    /// Bytes of entries under way to one peer. Default 4 MiB.
+    /// Maximum bytes of entries in flight to one peer. Default 4 MiB.
     pub max_inflight_bytes: usize,
-    /// Bytes of proposals that are not committed, or not yet handed to apply; beyond it, proposals are refused. So no
-    /// batch may be bigger. Default 16 MiB, at most 32 MiB.
+    /// Maximum bytes of proposals that are not yet committed and handed to the state machine. Further
+    /// proposals are rejected, so this also limits the size of one batch. Default 16 MiB; at most 32 MiB.
     pub max_uncommitted_bytes: usize,
-    /// Bytes of entries that a node holds not yet durable; beyond it, a follower drops appends and a leader refuses
-    /// proposals. Default 16 MiB.
+    /// Maximum bytes of entries that are not yet durable. Beyond it, a follower drops appends and a leader
+    /// rejects proposals. Default 16 MiB.
     pub max_unpersisted_bytes: usize,
-    /// Bytes of durable entries kept in memory for followers and for apply. Default 4 MiB.
+    /// Maximum bytes of durable entries cached for replication and apply. Default 4 MiB.
     pub max_cached_bytes: usize,
-    /// Bytes of entries handed to apply and not yet applied. Default 4 MiB.
+    /// Maximum bytes of entries handed to the state machine and not yet applied. Default 4 MiB.
     pub max_applying_bytes: usize,
-    /// Reads that wait for an answer, here or at the leader; and as many that wait for an index. Default 8,192.
+    /// Maximum pending reads, whether local or forwarded. Reads that wait for a given index have a separate
+    /// limit of the same size. Default 8,192.
     pub max_reads: usize,
-    /// Actions that nobody has polled; beyond it requests are refused, messages dropped, and ticks as well, until some have
-    /// been. Default 8,192.
+    /// Maximum actions waiting to be polled. While the queue is full, requests, messages and ticks are
+    /// rejected. Default 8,192.
     pub max_actions: usize,
 }
 
-/// Why a configuration is none.
+/// A [`Config`] field that is out of range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{field} is {value}, but must be {rule}")]
 pub struct ConfigError {
     /// The field's name.
     pub field: &'static str,
-    /// What it was: µs, bytes or a count.
+    /// The field's value, in µs, bytes or as a count.
     pub value: u64,
-    /// What it must be.
+    /// The valid range, in words.
     pub rule: &'static str,
 }
 
 impl Config {
-    /// Good defaults for node `id`.
+    /// Returns the default settings for node `id`.
     #[must_use]
     pub const fn new(id: NodeId) -> Self {
         Self {
@@ -109,10 +117,10 @@ impl Config {
         }
     }
 
-    /// Is every field in its range?
+    /// Checks that every field is in range.
     ///
     /// # Errors
-    /// The first that is not, with what it must be.
+    /// The first field that is not, with its valid range.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let election = micros(self.election_timeout);
         let heartbeat = micros(self.heartbeat_interval);
@@ -130,8 +138,9 @@ impl Config {
         let quiesce = micros(self.quiesce_after);
         let fits = quiesce == 0 || quiesce >= election;
         rule(fits, "quiesce_after (µs)", quiesce, "zero, or at least election_timeout")?;
-        // Whatever is taken must fit into a frame, or it could never be replicated: an entry can't be split. An append may
-        // hold a great many small runs, each with a header that is longer than the run.
+        // An entry cannot be split, so every accepted batch must fit in a frame or it could never be
+        // replicated. The append limit leaves room for many small runs whose headers are longer than their
+        // entries.
         let append = self.max_append_bytes;
         rule((1..=MAX_FRAME / 8).contains(&append), "max_append_bytes", append as u64, "from 1 B to 8 MiB")?;
         let batch = self.max_uncommitted_bytes;

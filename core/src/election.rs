@@ -1,4 +1,4 @@
-//! Elections (paper §5.2, §5.4.1), with a question before them (dissertation 9.6).
+//! Leader election (paper §5.2, §5.4.1), with pre-vote (dissertation 9.6).
 
 use alloc::{boxed::Box, vec::Vec};
 
@@ -6,15 +6,15 @@ use crate::{
     Claims, Event, HardState, Instant, LogId, NodeId, Outcome, Rejected, RequestId, Run, Term, Tokens,
     WriteSeq,
     backlog::Backlog,
+    collections::queue::Queue,
     message::Body,
-    queue::Queue,
     quiesce::Idle,
     quorum::{self, VoteOutcome},
     raft::{Candidate, Follower, Leader, PreCandidate, Raft, Role},
     read::{ForwardedReads, LeaderReads},
 };
 
-/// Who has answered what: each counts once, whatever it says again.
+/// The votes received so far. Only each voter's first reply counts.
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
@@ -33,10 +33,11 @@ impl Votes {
 }
 
 impl Raft {
-    /// Somebody wants this node to campaign now.
+    /// Campaigns now, at the caller's request.
     ///
     /// # Errors
-    /// If it has no vote, or must not use it yet: what a leader's lease rests on is a promise that nobody's wish undoes.
+    /// If this node is not a voter, or a leader's lease may depend on it. No request can override that
+    /// promise.
     pub(crate) fn campaign(&mut self) -> Result<(), Rejected> {
         if matches!(self.role, Role::Leader(_)) {
             return Ok(());
@@ -52,10 +53,10 @@ impl Raft {
         Ok(())
     }
 
-    /// The leader is known to be gone.
+    /// Forgets a leader that the caller knows to be down.
     ///
     /// # Errors
-    /// Under leases: nobody can know that for sure.
+    /// With leases: if the caller were wrong, the leader could still be serving reads from its lease.
     pub(crate) fn forget_leader(&mut self) -> Result<(), Rejected> {
         if self.config.lease_reads {
             return Err(Rejected::Leased);
@@ -72,15 +73,17 @@ impl Raft {
         Ok(())
     }
 
-    /// The election timer has fired.
+    /// Starts an election, or a pre-vote, if this node is eligible.
     pub(crate) fn on_election_timeout(&mut self) {
         if !self.may_lead() || self.hard_state.term.next().is_none() {
-            // Nobody to campaign for; but whoever led is gone, and whoever waits for it should know.
+            // This node cannot campaign, but it still forgets the silent leader, so that waiting requests
+            // find out.
             self.become_follower(self.hard_state.term, None);
-            return self.ask_to_be_led();
+            return self.wake_leader();
         }
         if !self.outbox.is_hard_state_durable() {
-            // Another term would be another write on a disk that hasn't done the last; and nobody would hear of it.
+            // The previous term is not durable yet. A new one would only queue another write, and its vote
+            // requests could not be sent.
             return self.postpone_election();
         }
         if self.config.pre_vote {
@@ -90,10 +93,12 @@ impl Raft {
         }
     }
 
-    /// Is it a voter, or one until something is committed that takes the vote from it? "A server that is not part of its own
-    /// latest configuration should still start new elections, as it might still be needed until the Cnew entry is
-    /// committed" (dissertation 4.2.2): nobody else may have that entry. Its own vote doesn't count then. Only the latest
-    /// membership in a log may be uncommitted.
+    /// Returns whether this node is a voter, or was one before a membership change that is not yet committed.
+    ///
+    /// "A server that is not part of its own latest configuration should still start new elections, as it
+    /// might still be needed until the Cnew entry is committed" (dissertation 4.2.2): it may be the only node
+    /// with that entry. Its own vote does not count then. Only the latest membership in a log can be
+    /// uncommitted, so looking back by one is enough.
     pub(crate) fn may_lead(&self) -> bool {
         let me = self.config.id;
         let (index, membership) = self.memberships.current_entry();
@@ -110,7 +115,8 @@ impl Raft {
         }
     }
 
-    /// Asks whether an election could be won, before it disturbs anyone with a new term (dissertation 9.6).
+    /// Starts a pre-vote, to learn whether an election could be won before a new term disrupts the cluster
+    /// (dissertation 9.6).
     fn become_pre_candidate(&mut self) {
         self.leave_role();
         let id = self.request_ids.next();
@@ -124,8 +130,8 @@ impl Raft {
         self.count_pre_votes();
     }
 
-    /// A new term, and a vote for itself: both must be durable before anybody hears of them, the node itself included
-    /// (paper §5.2; contract, point 5).
+    /// Increments the term and votes for itself. Both must be durable before any node acts on them, including
+    /// this one (paper §5.2; contract rule 5).
     pub(crate) fn become_candidate(&mut self, transfer: bool) {
         let Some(term) = self.hard_state.term.next() else {
             return;
@@ -135,7 +141,7 @@ impl Raft {
         let deadline = self.now.plus(self.random_timeout());
         let last = self.log.last();
         let claims = Claims { hard_state: true, log: Some(last.index) };
-        let own_vote = self.outbox.rests_on(claims, &self.log).unwrap_or(WriteSeq(0));
+        let own_vote = self.outbox.required_write(claims, &self.log).unwrap_or(WriteSeq(0));
         self.role = Role::Candidate(Candidate { votes: Votes::default(), own_vote, deadline });
         self.announce_role();
         self.ask_voters(&Body::Vote { last, commit: self.commit_id(), transfer });
@@ -149,18 +155,18 @@ impl Raft {
         }
     }
 
-    /// RequestVote, the receiver's part (paper Figure 2), at the receiver's term.
+    /// The RequestVote receiver (paper Figure 2), for a request of the current term.
     pub(crate) fn on_vote(&mut self, from: NodeId, last: LogId, transfer: bool) {
         let HardState { term, vote } = self.hard_state;
-        // Candidates and leaders have voted for themselves.
+        // Candidates and leaders need no special case: they have already voted for themselves.
         let transfer = transfer && self.memberships.current().is_voter(from);
-        let free = vote.is_none() && (transfer || !self.keeps_vote_back()) || vote == Some(from);
+        let free = vote.is_none() && (transfer || !self.withholds_vote()) || vote == Some(from);
         let granted = free && self.is_up_to_date(last);
         if granted && vote.is_none() {
             self.write_hard_state(term, Some(from));
         }
         if granted {
-            // Granting a vote postpones one's own candidacy (paper §5.2).
+            // Granting a vote resets the election timer (paper §5.2).
             if matches!(self.role, Role::PreCandidate(_)) {
                 self.become_follower(term, None);
             }
@@ -169,7 +175,8 @@ impl Raft {
         self.send(from, Body::VoteReply { granted, commit: self.commit_id() });
     }
 
-    /// Differs from the paper: the commit index travels with votes. Whoever has that very entry knows then that it is committed.
+    /// Differs from the paper: vote requests and replies carry the sender's last committed entry. A receiver
+    /// that has the same entry can commit it too.
     pub(crate) fn learn_commit(&mut self, from: NodeId, commit: LogId) {
         let follows = !matches!(self.role, Role::Leader(_));
         if follows && self.memberships.current().contains(from) && self.log.contains(commit) {
@@ -177,18 +184,18 @@ impl Raft {
         }
     }
 
-    /// The last entry that is known to be committed.
+    /// Returns the last entry known to be committed.
     fn commit_id(&self) -> LogId {
         self.log.term_at(self.commit).map_or(LogId::ZERO, |term| LogId::new(term, self.commit))
     }
 
-    /// A RequestVote of an earlier term is refused with the own one.
+    /// Rejects a RequestVote from an earlier term. The reply tells the candidate the current term.
     pub(crate) fn refuse_vote(&mut self, from: NodeId) {
         self.send(from, Body::VoteReply { granted: false, commit: self.commit_id() });
     }
 
-    /// Would this node vote for `from` in the term after `term`? (dissertation 9.6). Nothing is promised by the answer,
-    /// and nothing changed.
+    /// Tells `from` whether this node would vote for it in the term after `term` (dissertation 9.6). The
+    /// reply is not binding, and changes neither the term nor the vote.
     pub(crate) fn on_pre_vote(&mut self, from: NodeId, term: Term, id: RequestId, last: LogId) {
         let new_term = term.next().is_some_and(|campaign| campaign > self.hard_state.term);
         let granted = new_term && !self.hears_leader_for_votes() && self.is_up_to_date(last);
@@ -198,8 +205,9 @@ impl Raft {
 
     pub(crate) fn on_pre_vote_reply(&mut self, from: NodeId, term: Term, id: RequestId, granted: bool) {
         if term > self.hard_state.term {
-            // A refusal from a later term tells a node that it lags. That term may not be durable there; but a number
-            // alone decides nothing: here it becomes durable before anything is said in it.
+            // A reply from a higher term shows that this node is behind. The term may not be durable on the
+            // sender, but adopting it is safe: this node persists it before sending anything that depends on
+            // it.
             return self.become_follower(term, None);
         }
         let Role::PreCandidate(candidate) = &mut self.role else {
@@ -220,7 +228,7 @@ impl Raft {
         self.count_votes();
     }
 
-    /// The own vote counts once it is durable, like anybody else's.
+    /// Counts the candidate's own vote once it is durable, like any other vote.
     pub(crate) fn count_own_vote(&mut self) {
         let me = self.config.id;
         let Role::Candidate(candidate) = &mut self.role else {
@@ -243,14 +251,15 @@ impl Raft {
         }
     }
 
-    /// Differs from the paper: a candidate waits for its timeout (§5.2). One that so many have refused that it can't win follows
-    /// again, and so votes for the next in whatever term comes.
+    /// Differs from the paper: in §5.2 a losing candidate waits for its timeout. Here, a candidate that can
+    /// no longer win becomes a follower at once, ready to vote in the next term.
     fn count_votes(&mut self) {
         let Role::Candidate(candidate) = &self.role else {
             return;
         };
         match quorum::vote_outcome(self.memberships.current(), |id| candidate.votes.of(id)) {
-            // Before its own vote is durable it has asked nobody, and whoever answers is wrong: the term may yet be forgotten.
+            // No request is sent before the candidate's own vote is durable, so these grants are invalid: a
+            // crash could still erase the term.
             VoteOutcome::Won if !self.outbox.is_durable(candidate.own_vote) => {}
             VoteOutcome::Won => self.become_leader(),
             VoteOutcome::Lost => self.become_follower(self.hard_state.term, None),
@@ -261,7 +270,7 @@ impl Raft {
     fn become_leader(&mut self) {
         let (term, now) = (self.hard_state.term, self.now);
         let end = self.log.last().index;
-        // The votes may have brought the news that it is no member any more.
+        // A commit index carried by the votes may have shown that this node was removed.
         if end.next() >= crate::Index::LIMIT || !self.may_lead() {
             return self.become_follower(term, None);
         }
@@ -284,9 +293,9 @@ impl Raft {
         }));
         self.announce_role();
         self.announce_leader(Some(self.config.id));
-        // What came before can only be committed together with an entry of this term (paper §5.4.2, §8).
+        // Entries of earlier terms can be committed only through an entry of this term (paper §5.4.2, §8).
         let first = if end == crate::Index(0) {
-            // A log says who is in the cluster from its beginning, whatever each node began with.
+            // The first entry of a log records the membership, whatever each node was started with.
             Run::membership(term, end.next(), self.memberships.current())
         } else {
             Run::noop(term, end.next())
@@ -297,15 +306,16 @@ impl Raft {
         self.advance_commit();
     }
 
-    /// Follows `leader`, or nobody yet, in `term`: the present one or a later one.
+    /// Becomes a follower of `leader`, if known, in `term`, which is the current term or a later one.
     pub(crate) fn become_follower(&mut self, term: Term, leader: Option<NodeId>) {
         self.leave_role();
         if term > self.hard_state.term {
             self.enter_term(term, None);
         }
         let timeout = self.random_timeout().saturating_add(self.timing.patience);
-        // Differs from the paper, which is silent about it: another term alone puts nothing off, only a leader or a vote that
-        // is granted (§5.2). Else somebody who asks again and again, and can't be elected, keeps who could be from asking.
+        // Differs from the paper, which does not say whether a higher term resets the election timer. Here
+        // only hearing from a leader or granting a vote does (§5.2). Otherwise a node that campaigns
+        // repeatedly but cannot win would keep the nodes that can win from ever campaigning.
         let now = self.now;
         let begun = self.election_deadline().filter(|begun| leader.is_none() && *begun > now);
         let deadline = self.now.plus(timeout).min(begun.unwrap_or(Instant(u64::MAX)));
@@ -314,16 +324,16 @@ impl Raft {
         self.announce_leader(leader);
     }
 
-    /// Leads no longer, by somebody's wish. It is the last to campaign next, as if its priority were 0.
+    /// Steps down at the caller's request. The node then campaigns last, as if its priority were 0.
     ///
     /// # Errors
-    /// If it doesn't lead.
+    /// If this node is not the leader.
     pub(crate) fn step_down(&mut self) -> Result<(), Rejected> {
         let Role::Leader(leader) = &self.role else {
             return Err(Rejected::NotLeader { leader: self.leader() });
         };
         if self.asleep || leader.quiescing > 0 {
-            // Nobody waits for a timeout who sleeps.
+            // Sleeping followers have no election timer, so wake them first.
             self.broadcast_heartbeat();
         }
         self.become_follower(self.hard_state.term, None);
@@ -332,7 +342,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Ends what belongs to the role that is left.
+    /// Resolves or discards the pending work of the current role.
     fn leave_role(&mut self) {
         self.end_sleep();
         let outcome = Outcome::Refused { leader: None };
@@ -345,7 +355,7 @@ impl Raft {
                 if self.transfer.as_ref().is_some_and(|transfer| !transfer.told) {
                     self.end_transfer(outcome);
                 }
-                self.applying.disown_uncommitted(self.commit, &mut self.outbox);
+                self.applying.abandon_uncommitted(self.commit, &mut self.outbox);
             }
             Role::Follower(follower) => {
                 follower.reads.end(outcome, &mut self.outbox);
@@ -368,16 +378,18 @@ impl Raft {
         self.outbox.write_hard_state(self.hard_state);
     }
 
-    /// Log at least as up-to-date as this node's: the later last term, or the same and no shorter (paper §5.4.1).
+    /// Returns whether a log that ends at `last` is at least as up-to-date as this one: it has a higher last
+    /// term, or the same last term and is no shorter (paper §5.4.1).
     fn is_up_to_date(&self, last: LogId) -> bool {
         last >= self.log.last()
     }
 
-    /// Leader stickiness: who has heard from a leader within the shortest election timeout, or leads with a quorum
-    /// behind it, helps nobody to depose it (dissertation 4.2.3).
+    /// Leader stickiness: a node that is the leader, or has heard from one within the minimum election
+    /// timeout, does not help to depose it (dissertation 4.2.3).
     ///
-    /// With leases, a restarted node may have heard one just before: it keeps its vote back as long. A follower that sleeps hears
-    /// nobody; a leader that sleeps is awake when it is asked.
+    /// With leases, a restarted node may have heard from a leader just before it stopped, so it withholds its
+    /// vote for the same period. A sleeping follower does not count as hearing its leader; a sleeping leader
+    /// wakes when it is asked for a vote.
     pub(crate) fn hears_leader(&self) -> bool {
         if self.now < self.no_vote_before {
             return true;
@@ -389,18 +401,19 @@ impl Raft {
         }
     }
 
-    /// Does it keep its vote back from candidates? Who sleeps does, from the first that asks (`quiesce.rs`).
-    pub(crate) fn keeps_vote_back(&self) -> bool {
+    /// Returns whether this node withholds its vote. A sleeping node withholds it from the candidate that
+    /// wakes it (see `quiesce.rs`).
+    pub(crate) fn withholds_vote(&self) -> bool {
         self.hears_leader() || self.asleep
     }
 
-    /// One to two election timeouts, drawn anew each time, so that split votes are rare and don't repeat
-    /// (paper §5.2).
+    /// Returns a new random duration of one to two election timeouts, so that split votes are rare and do not
+    /// repeat (paper §5.2).
     fn random_timeout(&mut self) -> u64 {
         self.timing.election.saturating_add(self.rng.below(self.timing.election))
     }
 
-    /// A follower's election timeout begins anew, and is another.
+    /// Restarts a follower's election timer with a new random timeout.
     pub(crate) fn draw_election_timeout(&mut self) {
         let timeout = self.random_timeout().saturating_add(self.timing.patience);
         self.wait_for(timeout);
@@ -421,13 +434,13 @@ impl Raft {
         }
     }
 
-    /// The leader of this term was heard.
+    /// Records contact from `from` as the leader of the current term.
     ///
     /// # Errors
-    /// If another node, or this one, leads in this term: then `from` can't.
+    /// If another node, possibly this one, is already the leader of this term.
     #[inline(always)]
     pub(crate) fn follow(&mut self, from: NodeId) -> Result<(), Rejected> {
-        // Nearly always it is the one that is followed already.
+        // Fast path: the message comes from the known leader.
         if let Role::Follower(follower) = &mut self.role
             && follower.leader == Some(from)
             && !self.asleep
@@ -455,8 +468,8 @@ impl Raft {
         self.heard = Some(self.now);
         self.reset_election_timer();
         self.wake();
-        // After a restart: what a snapshot says was committed, and a state machine that writes seldom has not kept. In a group
-        // with nothing to do nobody would ask for it again.
+        // After a restart, a state machine that flushes rarely may be behind the commit index known from the
+        // snapshot. In an idle group, nothing else would trigger applying those entries.
         self.advance_apply();
         Ok(())
     }
@@ -478,7 +491,7 @@ impl Raft {
 
     pub(crate) fn announce_leader(&mut self, leader: Option<NodeId>) {
         let news = (self.hard_state.term, leader);
-        // "Nobody" is worth telling only of a leader that was known.
+        // Report the absence of a leader only if one was known before.
         if news == self.announced_leader || leader.is_none() && self.announced_leader.1.is_none() {
             return;
         }

@@ -1,9 +1,9 @@
-//! Entries, kept and sent in runs: one immutable, shared block per batch.
+//! Log entries, stored and sent in runs that share one immutable block per batch.
 //!
-//! A block is the encoded form of a batch, made once: log, write, every follower's send and apply all point into
-//! it, and it crosses the wire and reaches the disk as it is. Each entry in it is a header of five bytes (kind,
-//! payload length little-endian) and its payload; positions are relative, so that a batch can be encoded before its
-//! index is known.
+//! A block is a batch in encoded form. It is encoded once; the log, the write, every follower's append and
+//! the apply all point into it, and it goes to the network and the disk unchanged. Each entry in a block is a
+//! five-byte header (kind, then little-endian payload length) followed by the payload. A block contains no
+//! indexes, so a batch can be encoded before its position in the log is known.
 
 use alloc::{sync::Arc, vec::Vec};
 use bytes::Bytes;
@@ -13,18 +13,18 @@ use core::fmt;
 use crate::recording::Block;
 use crate::{Few, Index, LogId, Membership, Term};
 
-/// Bytes in front of each payload in a block: kind and length.
+/// The size of the header (kind and length) before each payload in a block.
 pub const ENTRY_HEADER: usize = 5;
 
-/// What an entry is for.
+/// The kind of a log entry.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum EntryKind {
-    /// What a new leader appends to commit what came before (paper §8). No payload.
+    /// The entry that a new leader appends to commit earlier entries (paper §8). It has no payload.
     Noop,
     /// A command for the state machine.
     Command,
-    /// A [`Membership`], in force from the moment it is in the log (paper §6).
+    /// A [`Membership`], which takes effect as soon as it is in the log (paper §6).
     Membership,
 }
 
@@ -47,29 +47,29 @@ impl EntryKind {
     }
 }
 
-/// One entry, to keep: it shares its run's block.
+/// An owned log entry, which shares its run's block.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Entry {
-    /// Its name.
+    /// The entry's term and index.
     pub id: LogId,
-    /// What it is for.
+    /// The entry's kind.
     pub kind: EntryKind,
-    /// The command, or the encoded membership; points into the run's block.
+    /// The command or encoded membership, as a slice of the run's block.
     pub payload: Bytes,
 }
 
-/// One entry, looked at where it lies, without a reference to its block being counted.
+/// A borrowed log entry. Unlike [`Entry`], it needs no reference counting.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct EntryRef<'a> {
-    /// Its name.
+    /// The entry's term and index.
     pub id: LogId,
-    /// What it is for.
+    /// The entry's kind.
     pub kind: EntryKind,
-    /// The command, or the encoded membership.
+    /// The command or encoded membership.
     pub payload: &'a [u8],
 }
 
-/// Commands to propose together, encoded already. It becomes one run in the log.
+/// Encoded commands to propose together. A batch becomes one [`Run`] in the log.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(try_from = "Block", into = "Block"))]
@@ -79,7 +79,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// A batch of one command.
+    /// Returns a batch of one command.
     #[must_use]
     pub fn one(command: &[u8]) -> Self {
         let mut block = Vec::with_capacity(ENTRY_HEADER.saturating_add(command.len()));
@@ -87,27 +87,27 @@ impl Batch {
         Self { count: 1, block: block.into() }
     }
 
-    /// How many commands.
+    /// Returns the number of commands.
     #[must_use]
     pub const fn count(&self) -> u64 {
         self.count as u64
     }
 
-    /// Bytes of the encoded block: what the bounds in [`Config`](crate::Config) count.
+    /// Returns the size of the encoded block, which is what the limits in [`Config`](crate::Config) count.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.block.len()
     }
 }
 
-/// Its block.
+/// Returns the batch's encoded block.
 impl From<Batch> for Bytes {
     fn from(batch: Batch) -> Self {
         batch.block
     }
 }
 
-/// A block of commands, and of nothing else; it may be empty.
+/// Parses a block that contains only commands. It may be empty.
 impl TryFrom<Bytes> for Batch {
     type Error = BlockError;
 
@@ -123,7 +123,7 @@ impl TryFrom<Bytes> for Batch {
     }
 }
 
-/// The recorded form of a batch is its block, looked through again when it is read back.
+/// A batch is recorded as its block, and validated again when it is read back.
 #[cfg(feature = "serde")]
 impl From<Batch> for Block {
     fn from(batch: Batch) -> Self {
@@ -153,7 +153,7 @@ impl<P: AsRef<[u8]>> FromIterator<P> for Batch {
     }
 }
 
-/// Commands, copied once into one block of exactly their size.
+/// Copies the commands once, into a block of exactly the right size.
 impl<P: AsRef<[u8]>> From<&[P]> for Batch {
     fn from(commands: &[P]) -> Self {
         let bytes: usize =
@@ -166,9 +166,10 @@ impl<P: AsRef<[u8]>> From<&[P]> for Batch {
     }
 }
 
-/// Consecutive entries of one term, in one shared block. Cheap to clone and to slice: nothing is copied.
-// Every entry passes through some twenty hands (log, write, a message per follower, apply, on each node): a run is one
-// pointer, so that handing it on moves eight bytes and counts one reference.
+/// A batch of consecutive log entries of one term, in a shared block. Cloning and slicing copy no payloads.
+#[doc(alias("entries", "entry_batch"))]
+// A run is passed on some twenty times (log, write, one message per follower and apply, on each node). It is
+// a single pointer, so each handoff moves eight bytes and updates one reference count.
 #[derive(Clone, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(try_from = "RunParts", into = "RunParts"))]
@@ -196,7 +197,7 @@ impl fmt::Debug for Run {
     }
 }
 
-/// A run's fields as they are recorded: looked through again when they are read back.
+/// The recorded form of a run, validated again when it is read back.
 #[cfg(feature = "serde")]
 #[derive(serde::Serialize, serde::Deserialize)]
 struct RunParts {
@@ -221,41 +222,41 @@ impl TryFrom<RunParts> for Run {
     }
 }
 
-/// Why bytes are not a block of entries.
+/// The reason why bytes are not a valid block of entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BlockError {
-    /// No entry at all.
+    /// The block has no entries.
     #[error("a block of entries is empty")]
     Empty,
-    /// An entry's header or payload goes past the end.
+    /// An entry's header or payload extends past the end of the block.
     #[error("a block of entries ends inside the entry at byte {at}")]
     Truncated {
-        /// Where that entry begins.
+        /// The entry's byte offset.
         at: usize,
     },
-    /// An entry of a kind that this version does not know.
+    /// An entry has an unknown kind.
     #[error(
         "unknown entry kind {kind} at byte {at}; this version knows 0 (noop), 1 (command), 2 (membership)"
     )]
     Kind {
         /// The kind found.
         kind: u8,
-        /// Where.
+        /// The entry's byte offset.
         at: usize,
     },
-    /// An entry in a batch of proposals that is no command.
+    /// A batch of proposals contains an entry that is not a command.
     #[error("a batch of proposals holds a {kind:?} entry")]
     NoCommand {
-        /// What it is.
+        /// The entry's kind.
         kind: EntryKind,
     },
-    /// A membership entry whose payload is none.
+    /// A membership entry has an invalid payload.
     #[error("the membership entry at byte {at} is not valid")]
     Membership {
-        /// Where that entry begins.
+        /// The entry's byte offset.
         at: usize,
     },
-    /// A term or index out of range.
+    /// A term or index is out of range.
     #[error("a run of entries at index {first} in term {term} is out of range")]
     Range {
         /// The run's term.
@@ -266,41 +267,41 @@ pub enum BlockError {
 }
 
 impl Run {
-    /// A proposed batch at its place in the log; `None` for an empty batch.
+    /// Places a proposed batch in the log at `first`; `None` if the batch is empty.
     #[must_use]
     pub(crate) fn of(term: Term, first: Index, batch: Batch) -> Option<Self> {
         let Batch { count, block } = batch;
         (count > 0).then(|| Self::new(term, first, count, false, block))
     }
 
-    /// Of one entry at least.
+    /// `count` must be at least 1.
     fn new(term: Term, first: Index, count: u32, has_membership: bool, block: Bytes) -> Self {
         let last = first.plus(u64::from(count).saturating_sub(1));
         Self(Arc::new(Shared { term, first, last, has_membership, block }))
     }
 
-    /// The entry with which a leader's term begins (paper §8).
+    /// Returns the no-op entry with which a leader starts its term (paper §8).
     #[must_use]
     pub fn noop(term: Term, index: Index) -> Self {
         Self::single(term, index, EntryKind::Noop, &[])
     }
 
-    /// A membership entry.
+    /// Returns a run of one membership entry.
     #[must_use]
     pub fn membership(term: Term, index: Index, membership: &Membership) -> Self {
         Self::single(term, index, EntryKind::Membership, &membership.encode())
     }
 
-    /// Commands at `first` and on, for tests and tools; `None` if there are none.
+    /// Returns a run of commands starting at `first`, for tests and tools; `None` if there are no commands.
     #[must_use]
     pub fn commands<P: AsRef<[u8]>>(term: Term, first: Index, commands: &[P]) -> Option<Self> {
         Self::of(term, first, Batch::from(commands))
     }
 
-    /// A block from the network or the disk, looked through once: after this nothing about it can be wrong.
+    /// Parses a block from the network or a disk. It is fully validated here, so later accesses cannot fail.
     ///
     /// # Errors
-    /// If the bytes are not a whole number of entries of known kinds, or term or index are out of range.
+    /// If the bytes are not a sequence of complete, valid entries, or the term or an index is out of range.
     pub fn parse(term: Term, first: Index, block: Bytes) -> Result<Self, BlockError> {
         let (mut at, mut count, mut has_membership) = (0_usize, 0_u32, false);
         while at < block.len() {
@@ -332,68 +333,68 @@ impl Run {
         Self::new(term, index, 1, has_membership, block.into())
     }
 
-    /// The term of all its entries.
+    /// Returns the term of all its entries.
     #[must_use]
     pub fn term(&self) -> Term {
         self.0.term
     }
 
-    /// Its first index.
+    /// Returns the index of the first entry.
     #[must_use]
     pub fn first(&self) -> Index {
         self.0.first
     }
 
-    /// Its last index.
+    /// Returns the index of the last entry.
     #[must_use]
     pub fn last(&self) -> Index {
         self.0.last
     }
 
-    /// The name of its last entry.
+    /// Returns the id of the last entry.
     #[must_use]
     pub fn last_id(&self) -> LogId {
         LogId { term: self.0.term, index: self.last() }
     }
 
-    /// How many entries; at least one.
+    /// Returns the number of entries, which is at least 1.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.0.last.since(self.0.first).saturating_add(1)
     }
 
-    /// Bytes of its block: what the bounds in [`Config`](crate::Config) count.
+    /// Returns the size of the block, which is what the limits in [`Config`](crate::Config) count.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.0.block.len()
     }
 
-    /// Is any of its entries a membership?
+    /// Returns whether any entry is a membership.
     #[must_use]
     pub fn has_membership(&self) -> bool {
         self.0.has_membership
     }
 
-    /// The encoded entries, as they go to wire and disk; [`Run::parse`] reads them back.
+    /// Returns the encoded entries, as they are sent and stored. [`Run::parse`] reads them back.
     #[must_use]
     pub fn block(&self) -> &Bytes {
         &self.0.block
     }
 
-    /// Each entry, in order, to look at.
+    /// Iterates over the entries by reference.
     #[must_use]
     pub fn iter(&self) -> EntryRefs<'_> {
         EntryRefs { rest: self.block(), term: self.term(), index: self.first() }
     }
 
-    /// Each entry, in order, to keep.
+    /// Iterates over owned entries, which share the block.
     pub fn entries(&self) -> impl Iterator<Item = Entry> + '_ {
         let entry =
             |EntryRef { id, kind, payload }| Entry { id, kind, payload: self.block().slice_ref(payload) };
         self.iter().map(entry)
     }
 
-    /// The part of it at `from` and after; `None` if nothing is.
+    /// Returns the entries from index `from` on; `None` if there are none.
     #[must_use]
     pub fn starting_at(&self, from: Index) -> Option<Self> {
         if from <= self.first() {
@@ -402,7 +403,7 @@ impl Run {
         self.split(from).1
     }
 
-    /// The part of it before `end`; `None` if nothing is.
+    /// Returns the entries before index `end`; `None` if there are none.
     #[must_use]
     pub fn ending_before(&self, end: Index) -> Option<Self> {
         if end > self.last() {
@@ -411,7 +412,7 @@ impl Run {
         self.split(end).0
     }
 
-    /// As many of its entries as fit into `bytes`, but at least one.
+    /// Returns the longest prefix that fits in `bytes`, but at least one entry.
     #[must_use]
     pub fn within(&self, bytes: usize) -> Self {
         if self.bytes() <= bytes {
@@ -429,12 +430,12 @@ impl Run {
         self.ending_before(self.first().plus(count)).unwrap_or_else(|| self.clone())
     }
 
-    /// The memberships in it, with their indexes.
+    /// Iterates over the membership entries and their indexes.
     pub fn memberships(&self) -> impl Iterator<Item = (Index, Membership)> + '_ {
         let entries = self.has_membership().then(|| self.iter());
         entries.into_iter().flatten().filter(|entry| entry.kind == EntryKind::Membership).filter_map(
             |entry| {
-                // Every way to make a run has looked at its memberships, so none is lost here.
+                // Every constructor ensures that memberships are valid, so none is skipped here.
                 Some((entry.id.index, Membership::decode(entry.payload).ok()?))
             },
         )
@@ -474,7 +475,7 @@ impl<'a> IntoIterator for &'a Run {
     }
 }
 
-/// The entries of a [`Run`].
+/// An iterator over the entries of a [`Run`].
 #[derive(Clone, Debug)]
 pub struct EntryRefs<'a> {
     rest: &'a [u8],
@@ -484,7 +485,7 @@ pub struct EntryRefs<'a> {
 
 #[cfg(feature = "serde")]
 impl<'a> EntryRefs<'a> {
-    /// Those of a block that is in no log: what their indexes are says nothing.
+    /// Iterates over a block that is not in a log. The entries' ids are meaningless.
     pub(crate) const fn of_block(block: &'a [u8]) -> Self {
         Self { rest: block, term: Term(1), index: Index(1) }
     }
@@ -505,7 +506,7 @@ impl<'a> Iterator for EntryRefs<'a> {
 }
 
 impl Few<Run> {
-    /// Bytes of all their blocks.
+    /// Returns the total size of the runs' blocks.
     #[inline(always)]
     pub(crate) fn bytes(&self) -> usize {
         #[inline(never)]

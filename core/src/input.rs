@@ -1,321 +1,335 @@
-//! What happens to a node: the one way in.
+//! The inputs of a node, and the reasons for rejecting them.
 
 use crate::{
     Batch, ChangeError, Few, Index, Malformed, MembershipChange, Message, NodeId, Receipt, RequestId, Run,
     Term, Token, Tokens,
 };
 
-/// Something happened. Handed to [`Raft::step`](crate::Raft::step) with the time at which it was taken up.
+/// An event or request for [`Raft::step`](crate::Raft::step).
 #[derive(PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
-// With a tag of its own, instead of one hidden somewhere in the message, it is known at compile time which input it is
-// where a driver makes one. A whole word, for the gap behind a byte would be copied in three pieces.
+// An explicit tag, rather than a niche inside the message, lets the compiler see the variant where a driver
+// constructs it. The tag is a whole word because the padding after a byte would be copied in three pieces.
 #[repr(u64)]
 pub enum Input {
-    /// Time has passed: the only input that fires timers. A driver empties its inbox first, so that a process
-    /// that was paused doesn't depose a leader whose messages lie waiting.
+    /// Fires the timers that are due; no other input does. Drain pending messages first, so that a process
+    /// that was paused does not depose a leader whose heartbeats are waiting in its inbox.
     Tick,
-    /// A message came. The transport vouches for `from`.
+    /// A message arrived. The transport is responsible for authenticating `from`.
     Receive {
-        /// Its author.
+        /// The sender.
         from: NodeId,
-        /// What it says.
+        /// The message.
         message: Message,
     },
-    /// Please replicate these commands.
+    /// Replicates a batch of commands.
     Propose(Proposal),
-    /// Please tell me from where on a read may be served.
+    /// Requests the index from which a read may be served. Resolved by [`Outcome::Read`](crate::Outcome).
     Read {
-        /// The caller's name for it.
+        /// The caller's identifier for the request.
         token: Token,
-        /// What it promises.
+        /// The consistency that the read needs.
         kind: ReadKind,
     },
-    /// Gives up a [`ReadKind::AtLeast`] that still waits: it is refused. Nothing happens if none of that name does.
+    /// Cancels a pending [`ReadKind::AtLeast`] read, which is resolved as refused. Does nothing if there is
+    /// none with this token.
     CancelRead {
-        /// The name under which it was asked for.
+        /// The read's token.
         token: Token,
     },
-    /// Please change who is in the cluster. Resolved by [`Outcome::Changed`](crate::Outcome).
+    /// Changes the cluster's membership. Resolved by [`Outcome::Changed`](crate::Outcome).
     ChangeMembership {
-        /// The caller's name for it.
+        /// The caller's identifier for the request.
         token: Token,
-        /// What is to change.
+        /// The change to make.
         change: MembershipChange,
     },
-    /// Please hand leadership over. Proposals are refused meanwhile; after an election timeout it is given up. Resolved by
-    /// [`Outcome::Transferred`](crate::Outcome).
+    /// Transfers leadership. Proposals are rejected during the transfer, which is aborted after an election
+    /// timeout. Resolved by [`Outcome::Transferred`](crate::Outcome).
     TransferLeadership {
-        /// The caller's name for it.
+        /// The caller's identifier for the request.
         token: Token,
-        /// To whom; `None`: to the voter that has most of the log.
+        /// The target; `None` picks the responsive voter with the most complete log.
         to: Option<NodeId>,
     },
-    /// Gives up handing leadership over, as far as that is possible still.
+    /// Aborts a leadership transfer. A target that was already told to campaign may still win.
     AbortTransfer,
-    /// Please lead no longer, whoever leads next: this node's disk makes no progress, say. It follows nobody then, and waits
-    /// as long as a node of priority 0 before it campaigns. Its reads and transfers end as with any loss of leadership.
+    /// Makes the leader step down without choosing a successor, for example because its disk has stalled. It
+    /// becomes a follower without a leader, and waits as long as a node of priority 0 before campaigning. Its
+    /// reads and transfers end as on any loss of leadership.
     StepDown,
-    /// Please campaign now, not only when the leader is silent. It forces nothing: those who hear a leader still refuse.
+    /// Campaigns now, without waiting for the election timeout. This forces nothing: nodes that have a live
+    /// leader still withhold their votes.
     Campaign,
-    /// The leader is known to be gone: who is asked for a vote need not wait. Refused with
-    /// [`Config::lease_reads`](crate::Config), for a leader may rest on being heard.
+    /// Reports that the leader is known to be down, so this node may grant a vote without waiting. Rejected
+    /// with [`Config::lease_reads`](crate::Config), because a lease may depend on this node withholding its
+    /// vote.
     ForgetLeader,
-    /// A snapshot of the state machine at `snapshot` is durable: the log may begin later. It keeps `keep` entries before
-    /// that, for followers that lag a little: enough, if it can be, for what is committed while a snapshot is on its way to one.
+    /// Reports a durable snapshot of the state machine and compacts the log.
     Compact {
-        /// Which: applied already, and no older than the one before.
+        /// The snapshot's index. It must be applied, and no older than the previous snapshot.
         snapshot: Index,
-        /// How many entries to keep.
+        /// How many entries up to the snapshot to keep for followers that lag slightly. Ideally this covers
+        /// what is committed while a snapshot is in transit to a follower.
         keep: u64,
     },
-    /// What an [`Action::SendSnapshot`](crate::Action::SendSnapshot) asked for is over: everything was handed over, or
-    /// not.
+    /// Reports that the transfer requested by [`Action::SendSnapshot`](crate::Action::SendSnapshot) has
+    /// ended.
     SnapshotSent {
-        /// Its id.
+        /// The transfer's id.
         id: SendId,
-        /// Did all of it arrive?
+        /// Whether the whole snapshot arrived.
         arrived: bool,
     },
-    /// The transport has lost touch with a peer, and what is under way to it. The peer is the other node's part of this group: a
-    /// process that lives, but has stopped the group, is out of touch too.
+    /// The transport lost contact with a peer, and messages in flight to it may be lost. A peer is one
+    /// replica of this group, so a live process that has stopped the group is unreachable too.
     ///
-    /// With [`Config::quiesce_after`](crate::Config) nothing else tells a follower that sleeps of a leader that is gone. So it is
-    /// said whenever touch is lost, of every peer and to whoever it is lost by; and to a node that starts, of all with whom
-    /// there is none.
+    /// With [`Config::quiesce_after`](crate::Config), this is the only way for a sleeping follower to learn
+    /// that its leader is gone. Report every lost peer, whatever the roles of the two nodes, and at startup
+    /// report every peer that is not connected.
     Unreachable {
-        /// Which.
+        /// The peer.
         peer: NodeId,
     },
-    /// The transport is in touch with a peer again, or for the first time: a leader that sleeps without it brings it up to date. Owed
-    /// after each [`Input::Unreachable`], also one that was a mistake: until then nobody sleeps by that peer's leave.
+    /// The transport reached a peer, again or for the first time. A sleeping leader wakes to bring it up to
+    /// date.
+    ///
+    /// This must follow every [`Input::Unreachable`], even a spurious one. Until it does, this node ignores
+    /// that peer's requests to sleep.
     Reachable {
-        /// Which.
+        /// The peer.
         peer: NodeId,
     },
     /// A write is durable. Consumes its receipt.
     Persisted(Receipt),
-    /// What an [`Action::Load`](crate::Action::Load) asked for.
+    /// The result of an [`Action::Load`](crate::Action::Load).
     Loaded {
-        /// Its id.
+        /// The request's id.
         id: LoadId,
-        /// What was found.
+        /// What the store found.
         result: Loaded,
     },
-    /// The state machine has applied what it was handed, up to here. It says nothing of another life: a group that is started
-    /// again in one process has its apply lane emptied first.
+    /// The state machine has applied entries up to this index.
+    ///
+    /// This input carries no incarnation. Before restarting a group in the same process, drain its apply
+    /// queue.
     Applied {
         /// The last index applied.
         up_to: Index,
     },
-    /// The store has failed: final for this incarnation, there is no retry.
+    /// The store has failed. This incarnation stops permanently; there is no retry.
     StorageFailed,
 }
 
 impl Input {
-    /// A linearizable read.
+    /// Returns a request for a linearizable read.
     #[must_use]
     pub const fn read(token: Token) -> Self {
         Self::Read { token, kind: ReadKind::Linearizable }
     }
 }
 
-/// Commands, and the names under which the caller wants to hear of them: one token an entry.
+/// A batch of commands to replicate, with one token per command.
 ///
-/// They are taken or refused together, so a driver that merges proposals keeps a batch below
+/// A batch is accepted or rejected as a whole, so a driver that merges proposals must keep it within
 /// [`Config::max_uncommitted_bytes`](crate::Config).
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Proposal {
-    /// The name of the first; the others count on from it.
+    /// The token of the first command. The others follow consecutively.
     pub first_token: Token,
     /// The commands.
     pub batch: Batch,
-    /// Only in this term: refused in any other. So a leader's own decision is never carried out by a later leadership.
+    /// If set, the proposal is rejected in any other term. This keeps a decision made by a leader from being
+    /// proposed under a later leadership.
     pub term: Option<Term>,
 }
 
 impl Proposal {
-    /// One command.
+    /// Returns a proposal of one command.
     #[must_use]
     pub fn one(token: Token, command: &[u8]) -> Self {
         Self::new(token, Batch::one(command))
     }
 
-    /// Some commands, in whatever term.
+    /// Returns a proposal of `batch` that is valid in any term.
     #[must_use]
     pub const fn new(first_token: Token, batch: Batch) -> Self {
         Self { first_token, batch, term: None }
     }
 
-    /// The tokens of all its commands.
+    /// Returns the tokens of all its commands.
     #[must_use]
     pub const fn tokens(&self) -> Tokens {
         Tokens { first: self.first_token, count: self.batch.count() }
     }
 }
 
-/// What a read promises.
+/// The consistency that a read needs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum ReadKind {
-    /// It reflects all that was acknowledged before it began: a round of heartbeats confirms that (paper §8, dissertation
-    /// 6.4).
+    /// The read reflects every write acknowledged before it began. A round of heartbeats confirms this
+    /// (ReadIndex; paper §8, dissertation 6.4).
     #[default]
     Linearizable,
-    /// The same, as long as no clock drifts by more than [`Config::max_clock_drift`](crate::Config): asked of the leader,
-    /// its lease saves the round (dissertation 6.4.1). Without one, and on any other node, it is
-    /// [`ReadKind::Linearizable`].
+    /// Linearizable as long as no clock drifts by more than [`Config::max_clock_drift`](crate::Config). A
+    /// leader that holds a lease skips the heartbeat round (dissertation 6.4.1). Without a lease, or on any
+    /// other node, this is [`ReadKind::Linearizable`].
     Lease,
-    /// It reflects everything up to this index, and asks nobody: for a caller that knows what it has seen or written.
+    /// The read reflects all entries up to this index, and contacts no other node. Use it when the caller
+    /// knows the index of what it has read or written.
     AtLeast(Index),
 }
 
-/// Names a snapshot under way to a peer.
+/// Identifies a snapshot transfer to a peer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct SendId(pub RequestId);
 
-/// Names a question to the log.
+/// Identifies a [`Load`](crate::Load) request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct LoadId(pub RequestId);
 
-/// What the store found.
+/// The result of a [`Load`](crate::Load) request.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Loaded {
-    /// Entries from the first one asked for, without a gap; at least one, maybe fewer than asked for.
+    /// Consecutive entries from the first index requested: at least one, but possibly fewer than requested.
     Entries(Few<Run>),
-    /// They are gone: a snapshot has taken their place.
+    /// The entries have been compacted into a snapshot.
     Compacted,
 }
 
-/// The input was refused and nothing was changed by it. For a request this is its resolution: refused.
+/// The reason why an input was rejected. The input had no effect; for a request, this is its resolution.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub enum Rejected {
-    /// Only a leader takes proposals.
+    /// Only the leader accepts this request.
     #[error("not the leader{}", Hint(*.leader))]
     NotLeader {
-        /// Who leads in the current term, as far as is known.
+        /// The leader of the current term, if known.
         leader: Option<NodeId>,
     },
-    /// The caller wanted another term.
-    #[error("the term is {term}, not the one that was asked for")]
+    /// The proposal was restricted to another term.
+    #[error("the current term {term} is not the requested term")]
     WrongTerm {
         /// The current term.
         term: Term,
     },
-    /// No proposals and no changes while leadership is handed over.
-    #[error("leadership is being handed over to node {to}")]
+    /// Proposals and membership changes are not accepted during a leadership transfer.
+    #[error("leadership is being transferred to node {to}")]
     Transferring {
-        /// To whom.
+        /// The target of the transfer.
         to: NodeId,
     },
-    /// Nobody of that name could lead.
-    #[error("leadership can't be handed over: there is no such other voter")]
+    /// The transfer target is not another voter, or there is no other voter.
+    #[error("cannot transfer leadership: the target must be another voter")]
     NoSuchVoter,
-    /// Only a voter campaigns.
+    /// Only a voter can campaign.
     #[error("only a voter may campaign")]
     NotVoter,
-    /// With leases, a leader rests on being heard: nobody campaigns, or forgets it, until that is over.
-    #[error("a leader may hold a lease that rests on this node")]
+    /// A leader's lease may depend on this node, so it cannot campaign or forget the leader.
+    #[error("a leader may hold a lease that depends on this node")]
     Leased,
-    /// The membership can't be changed like this, or not now.
+    /// The membership change is invalid, or not possible yet.
     #[error("membership: {0}")]
     Change(ChangeError),
-    /// A snapshot of something that isn't applied, or older than the last.
-    #[error("no snapshot at {snapshot}: it must be from {from} on and applied, which is so up to {applied}")]
+    /// The snapshot index is not yet applied, or precedes the previous snapshot.
+    #[error(
+        "snapshot index {snapshot} is out of range: must be at least {from} and at most the applied index \
+         {applied}"
+    )]
     BadSnapshot {
-        /// Where it is said to be.
+        /// The index reported.
         snapshot: Index,
-        /// The last one's index.
+        /// The lowest valid index.
         from: Index,
-        /// Up to here the state machine is.
+        /// The applied index.
         applied: Index,
     },
-    /// Nobody waits to hear of that snapshot any more: harmless.
-    #[error("nobody waits for the end of this snapshot")]
+    /// The snapshot transfer is no longer pending. Harmless.
+    #[error("this snapshot transfer is no longer pending")]
     StaleSend,
-    /// An answer, or something that only members ask, from a node that has left or was never in: harmless.
-    #[error("node {from} is no member (any more)")]
+    /// A reply or members-only request came from a node that is not a member. Harmless.
+    #[error("node {from} is not a member")]
     NotMember {
-        /// Who.
+        /// The sender.
         from: NodeId,
     },
-    /// Nobody to ask for a read index.
+    /// There is no known leader to ask for a read index.
     #[error("no leader is known in term {term}")]
     NoLeader {
         /// The current term.
         term: Term,
     },
-    /// A bound would be passed; try again when some of it has been worked off.
-    #[error("overloaded: {what} would pass its bound of {bound}")]
+    /// A limit would be exceeded. Retry once the backlog has drained.
+    #[error("overloaded: {what} would exceed the limit of {bound}")]
     Overloaded {
-        /// What would.
+        /// The exhausted resource.
         what: Resource,
-        /// How much there may be.
+        /// Its limit.
         bound: u64,
     },
-    /// A batch without commands.
-    #[error("a proposal without commands")]
+    /// The batch contains no commands.
+    #[error("the proposal contains no commands")]
     Empty,
-    /// A batch that no log could ever take, for it is bigger than the bound itself.
-    #[error("a proposal of {bytes} bytes is bigger than may ever be uncommitted ({bound})")]
+    /// The batch alone exceeds [`Config::max_uncommitted_bytes`](crate::Config), so a retry cannot succeed.
+    #[error("a proposal of {bytes} bytes exceeds the limit of {bound} uncommitted bytes")]
     TooBig {
-        /// Its size.
+        /// The size of the batch.
         bytes: u64,
-        /// The bound.
+        /// The limit.
         bound: u64,
     },
-    /// A message that no correct node sends.
+    /// The message is invalid in itself; no correct node sends it.
     #[error("malformed message: {0}")]
     Malformed(#[cfg_attr(feature = "serde", serde(skip))] Malformed),
-    /// An answer, or something only a leader says, from a node that can't have sent it.
+    /// The message contradicts this node's state; a correct sender could not have sent it.
     #[error("unexpected message from node {from}")]
     Unexpected {
-        /// Who sent it.
+        /// The sender.
         from: NodeId,
     },
-    /// A receipt of another incarnation or group, or out of turn.
+    /// The receipt belongs to another incarnation or group, or is out of order.
     #[error("stale or out-of-order receipt")]
     StaleReceipt,
-    /// An answer that nobody waits for, any more or at all: harmless.
-    #[error("nobody waits for these entries")]
+    /// The load is not pending. Harmless.
+    #[error("this log read is no longer pending")]
     StaleLoad,
-    /// The answer to a question, but not with entries of this log: the store is damaged, or answers wrongly, and the
-    /// question stays open. A driver says [`Input::StorageFailed`] then.
-    #[error("the store answers with entries that are not those of this log")]
+    /// The loaded entries do not match the log: the store is damaged or faulty. The load stays pending, and
+    /// the driver should report [`Input::StorageFailed`].
+    #[error("the store returned entries that do not match the log")]
     BadLoad,
-    /// More applied than was handed out, or less than before.
-    #[error("applied up to {up_to}, but only {handed} was handed out")]
+    /// The applied index is beyond what was handed to the state machine, or went backwards.
+    #[error("applied index {up_to} is out of range: must not decrease or exceed {handed}")]
     BadApplied {
-        /// What was said.
+        /// The index reported.
         up_to: Index,
-        /// What would have been possible.
+        /// The last index handed to the state machine.
         handed: Index,
     },
-    /// The log has no room for another term or index: 2⁶³ of them have been used.
-    #[error("terms or indexes are used up")]
+    /// A term or index would reach the limit of 2⁶³.
+    #[error("a term or index would reach the limit of 2^63")]
     Exhausted,
-    /// The store has failed; only a new incarnation may go on.
+    /// The store has failed. Only a new incarnation can continue.
     #[error("stopped: the store has failed")]
     Stopped,
 }
 
-/// What is bounded.
+/// A bounded resource; see [`Rejected::Overloaded`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Resource {
-    /// Bytes proposed and not yet committed, or not yet handed to apply.
+    /// Bytes proposed but not yet committed and handed to the state machine.
     UncommittedBytes,
-    /// Bytes appended and not yet durable.
+    /// Bytes appended but not yet durable.
     UnpersistedBytes,
-    /// Reads that wait for an answer.
+    /// Pending reads.
     Reads,
-    /// Actions that nobody has polled.
+    /// Actions waiting to be polled.
     Actions,
 }
 

@@ -1,82 +1,98 @@
-//! The Raft protocol as a pure, synchronous state machine: no I/O, no clock, no threads, no async, no `unsafe`.
+//! The Raft consensus protocol as a pure, synchronous state machine: no I/O, clock, threads, async or
+//! `unsafe`.
 //!
-//! Raft keeps a log of commands the same on several nodes, as long as a majority of them lives (Ongaro and Ousterhout,
-//! *In Search of an Understandable Consensus Algorithm*, 2014: "the paper" here; Ongaro's dissertation, *Consensus:
-//! Bridging Theory and Practice*, of the same year: "diss."). This crate is to be read beside them: files and functions
-//! are named as they name things, rules cite their section, and where we do otherwise it says
-//! `Differs from the paper:` and why (all such places are listed below).
+//! Raft replicates a log of commands across several nodes and makes progress while a majority of them is
+//! available. This crate is meant to be read beside Ongaro and Ousterhout, *In Search of an Understandable
+//! Consensus Algorithm* (2014, "the paper") and Ongaro's dissertation, *Consensus: Bridging Theory and
+//! Practice* (2014, "dissertation" or "diss."). Files and functions follow their terminology, each rule cites
+//! its section, and each deviation is marked `Differs from the paper:` with the reason.
 //!
 //! # The contract
 //!
+//! A *driver* is the code that owns a [`Raft`], feeds it [`Input`]s and performs its [`Action`]s:
+//!
 //! ```text
-//! raft.step(now, input) -> Result<(), Rejected>       // the only thing that changes anything
-//! raft.poll() -> Option<Action>  /  raft.drain()      // what is to be done, from one queue
+//! raft.step(now, input) -> Result<(), Rejected>       // process one input
+//! raft.poll() -> Option<Action>  /  raft.drain()      // take actions from the output queue
 //! raft.deadline() -> Option<(Instant, Reason)>        // when to step with Input::Tick next
 //! ```
 //!
-//! * Time and randomness are arguments. The same configuration, recovered state, inputs and polls give the same actions,
-//!   bit for bit, everywhere: record the inputs of any run (feature `serde`) and replay it (feature `replay`).
-//! * An [`Action`] may be done the moment it is polled, together with all the others. Three lanes keep their
-//!   order: [writes](Action::Write); [applies](Action::Apply) and [restores](Action::Restore); messages to one peer of one
-//!   [`Class`] (a hint). There is
-//!   nothing like "send this only after that was saved" for a driver to forget: a message is held back until what it
-//!   claims is durable ([`Message::claims`]).
-//! * Durability is a [`Receipt`]: it comes with a [`Write`], can't be copied, and is used up by [`Input::Persisted`].
-//! * A request carries the caller's [`Token`] and is resolved exactly once: by an error of [`Raft::step`] (refused,
-//!   nothing happened), by [`Apply::done`], or by [`Action::Resolve`].
-//! * After [`Input::StorageFailed`] every step says [`Rejected::Stopped`]. There is no retry: nobody knows what a
-//!   disk holds after a failed fsync.
-//! * No input makes it panic: bad ones are [`Rejected`], and change nothing.
-//! * Everything is bounded, by [`Config`].
+//! * Time and randomness are arguments. The same configuration, recovered state, inputs and polls produce the
+//!   same actions, bit for bit, on every platform. Any run can be recorded (feature `serde`) and replayed
+//!   (feature `replay`).
+//! * An [`Action`] may be performed as soon as it is polled, concurrently with all others. Order matters only
+//!   among [writes](Action::Write), among [applies](Action::Apply) and [restores](Action::Restore), and (as a
+//!   hint) among messages of one [`Class`] to one peer. The driver never has to delay a send until a write
+//!   completes: the core withholds each message until the state that it depends on is durable
+//!   ([`Message::claims`]).
+//! * Each [`Write`] carries a [`Receipt`], which cannot be cloned. The driver reports durability by returning
+//!   it in [`Input::Persisted`].
+//! * A request carries the caller's [`Token`] and is resolved exactly once: by an error from [`Raft::step`]
+//!   (the request had no effect), by [`Apply::done`], or by [`Action::Resolve`].
+//! * After [`Input::StorageFailed`], every step returns [`Rejected::Stopped`]. There is no retry, because the
+//!   contents of a disk are unknown after a failed fsync.
+//! * No input causes a panic. Invalid inputs are [`Rejected`] and change nothing.
+//! * Every queue and buffer is bounded; see [`Config`].
 //!
-//! `examples/plain_thread.rs` is a driver of threads and channels; the crate `quorate-runtime-tokio` is a real one.
+//! Comments that cite "contract rule N" refer to the full, numbered contract in the repository's
+//! `docs/architecture.md`.
+//!
+//! `examples/plain_thread.rs` is a minimal driver built on threads and channels. The `quorate-runtime-tokio`
+//! crate is a production driver.
 //!
 //! # From the paper to the files
 //!
-//! | paper | what | file |
+//! | Source | Topic | Files |
 //! | --- | --- | --- |
 //! | Figure 2, "State" | currentTerm, votedFor, log, commitIndex, lastApplied | `raft.rs`, `log.rs`, `apply.rs` |
 //! | Figure 2, "Rules for Servers"; Figure 4 | terms, roles | `raft.rs`, `receive.rs` |
-//! | Figure 2, RPCs | messages, with `claims` | `message.rs`, `wire.rs` |
-//! | §5.2, §5.4.1; diss. 4.2.3, 9.6 | elections, pre-vote, stickiness | `election.rs` |
+//! | Figure 2, RPCs | messages and their encoding | `message.rs`, `wire.rs` |
+//! | §5.2, §5.4.1; diss. 4.2.3, 9.6 | elections, pre-vote, leader stickiness | `election.rs` |
 //! | §5.3; diss. 10.2.1 | replication, consistency check, pipelining | `replication.rs`, `progress.rs` |
 //! | §5.4.2, Figure 8 | commit rule | `replication.rs`, `quorum.rs` |
-//! | §6; diss. 4.1, 4.3 | membership as a log entry, joint quorums | `membership.rs`, `memberships.rs`, `quorum.rs` |
-//! | §6; diss. 4.2 | changing it, learners that catch up, a leader that leaves | `change.rs`, `reconfigure.rs` |
-//! | §7, Figure 13 | snapshots, compaction | `snapshot.rs` |
+//! | §6; diss. 4.1, 4.3 | membership entries, joint quorums | `membership.rs`, `memberships.rs`, `quorum.rs` |
+//! | §6; diss. 4.2 | membership changes, learner catch-up, leader removal | `change.rs`, `reconfigure.rs` |
+//! | §7, Figure 13 | snapshots, log compaction | `snapshot.rs` |
 //! | §8; diss. 6.4 | linearizable reads, leases | `read.rs` |
 //! | diss. 3.10 | leadership transfer | `transfer.rs` |
 //! | diss. 3.8, 10.2.1 | persist before send | `outbox.rs` |
-//! | diss. 6.2 | a leader without a quorum steps down | `raft.rs` |
-//! | — | groups without work sleep | `quiesce.rs` |
+//! | diss. 6.2 | check-quorum: a leader without a quorum steps down | `raft.rs` |
+//! | — | quiescence of idle groups | `quiesce.rs` |
 //! | §5.4.3 | evidence that a node lost durable state | `loss.rs` |
 //!
-//! # Where it differs
+//! What the paper calls a cluster configuration is a [`Membership`] here; [`Config`] holds a node's settings.
 //!
-//! * RPCs are one-way messages, and answers name what they answer. An append's answer says up to where the log is
-//!   durable ([`Body::Appended`]) or which earlier entry could be common ([`Body::Conflict`]): a leader goes back a term
-//!   at a time.
-//! * Heartbeats are messages of their own, so that they never wait behind entries, and their answers rest on term and
-//!   vote only, so that a read's round never waits for a log write.
-//! * A follower that asks for a read index has its question counted as such an answer: among three it takes no round (diss. 6.4 has one).
-//! * InstallSnapshot says which snapshot it is; the bytes travel beside it, in the driver's way.
-//! * Any change of the membership is one request; where two majorities still overlap (diss. 4.1) it takes one entry, by joint
-//!   consensus (§6) two.
-//! * The first entry of a log is its membership, so that nothing depends on what each node was started with.
-//! * The commit index travels with votes, too; a candidate that a quorum has refused gives up at once.
-//! * Another term alone doesn't begin a follower's election timeout anew.
-//! * Who keeps its vote back for a leader that it hears is silent; it doesn't refuse.
-//! * A leader that is removed tells another to campaign, as if it handed over.
-//! * A leader that has nothing to do falls silent, if [`Config::quiesce_after`] says so, once everyone has agreed; and a follower that
-//!   has agreed waits for no election timeout (§5.2 has a leader speak for ever).
-//! * A leader appends, sends and writes at once; its own log counts towards a majority when it is durable
-//!   (diss. 10.2.1).
+//! # Differences from the paper
 //!
-//! # What is not here
+//! * RPCs are one-way messages, and each reply identifies its request. The reply to an append reports how
+//!   much of the log is durable ([`Body::Appended`]), or hints at the last entry that the logs may share
+//!   ([`Body::Conflict`]) so that the leader backtracks a term at a time.
+//! * Heartbeats are separate messages, so they never queue behind entries. Their replies depend only on the
+//!   term and vote, so confirming a read never waits for a log write.
+//! * A follower's ReadIndex request counts as its heartbeat reply. With three voters, a follower read
+//!   therefore needs no heartbeat round (diss. 6.4 has one).
+//! * InstallSnapshot only identifies the snapshot. The driver transfers the data separately.
+//! * Any membership change is a single request. It takes one entry if the old and new majorities must overlap
+//!   (diss. 4.1), and otherwise two, by joint consensus (§6).
+//! * The first entry of a log is its membership, so nothing depends on the membership that each node was
+//!   started with.
+//! * Vote requests and replies also carry the commit index. A candidate that can no longer win gives up at
+//!   once.
+//! * Seeing a higher term does not by itself reset a follower's election timer.
+//! * A node that withholds its vote because it has a live leader ignores the request instead of rejecting it.
+//! * A leader that is removed tells another voter to campaign, as in a leadership transfer.
+//! * With [`Config::quiesce_after`], an idle leader stops sending heartbeats once its followers agree, and
+//!   those followers stop their election timers. In §5.2, heartbeats never stop.
+//! * A leader writes its log in parallel with replicating it, and counts itself towards a majority only for
+//!   entries that are durable locally (diss. 10.2.1).
 //!
-//! Client sessions (diss. 6.3) are a state machine's; bytes of snapshots and their chunks (Figure 13: offset, data, done) are a
-//! driver's, and so is noticing that the leader of a group that sleeps is gone. Pre-votes, stickiness and leases assume nodes that may fail and not ones
-//! that lie: a member that forges messages can do harm.
+//! # Out of scope
+//!
+//! * Client sessions (diss. 6.3) belong to the state machine, not to the protocol.
+//! * The driver transfers snapshot data (`offset`, `data` and `done` in Figure 13), and detects the failure
+//!   of a quiescent group's leader.
+//! * Byzantine faults are not tolerated. Pre-vote, stickiness and leases assume that nodes may fail but do
+//!   not lie; a member that forges messages can do harm.
 #![no_std]
 #![deny(
     clippy::arithmetic_side_effects,
@@ -104,11 +120,10 @@ mod action;
 mod apply;
 mod backlog;
 mod change;
+mod collections;
 mod config;
 mod election;
 mod entry;
-mod few;
-mod fifo;
 mod input;
 mod log;
 mod loss;
@@ -118,7 +133,6 @@ mod memberships;
 mod message;
 mod outbox;
 mod progress;
-mod queue;
 mod quiesce;
 pub mod quorum;
 mod raft;
@@ -129,7 +143,6 @@ mod reconfigure;
 pub mod recording;
 mod recovery;
 mod replication;
-mod ring;
 mod rng;
 mod snapshot;
 mod status;
@@ -142,9 +155,9 @@ pub use action::{
     Action, Apply, Done, Event, Load, Outcome, Rebase, Receipt, RoleKind, SendSnapshot, Snapshot, Write,
 };
 pub use change::{ChangeError, ChangeOp, MembershipChange, Transition};
+pub use collections::few::Few;
 pub use config::{Config, ConfigError};
 pub use entry::{Batch, BlockError, ENTRY_HEADER, Entry, EntryKind, EntryRef, EntryRefs, Run};
-pub use few::Few;
 pub use input::{Input, LoadId, Loaded, Proposal, ReadKind, Rejected, Resource, SendId};
 pub use loss::Loss;
 pub use machine::{Frozen, Sink, Source, StateError, StateMachine};

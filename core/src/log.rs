@@ -1,32 +1,36 @@
-//! The log as the protocol needs it: which term each index has, the recent entries, and what of it is durable.
+//! The in-memory view of the log: the term of each index, a cache of recent entries, and what is durable.
 //!
-//! Terms never decrease along the log, so the map from index to term is a short list of places where it changes, and
-//! every decision is answered from it: the core never reads storage (paper §5.3).
+//! Terms never decrease along the log (paper §5.3), so the map from index to term is a short list of the
+//! places where the term changes. That list answers every protocol decision, so the core never reads storage.
 
 use alloc::{collections::VecDeque, vec::Vec};
 
-use crate::{Few, Index, LogId, Recovered, Run, Term, TermStart, WriteSeq, fifo::Fifo, queue::spare};
+use crate::{
+    Few, Index, LogId, Recovered, Run, Term, TermStart, WriteSeq,
+    collections::{fifo::Fifo, queue::trim_capacity},
+};
 
 #[derive(Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 pub(crate) struct Log {
-    /// What a snapshot has replaced.
+    /// The last entry removed by compaction.
     base: LogId,
-    /// Where each term begins, above `base`.
+    /// The first index of each term after `base`.
     terms: Vec<TermStart>,
     last: LogId,
-    /// The recent entries, without a gap, up to `last`. Whatever is not durable is in here.
+    /// Consecutive recent entries, ending at `last`. This includes every entry that is not yet durable.
     cache: VecDeque<Run>,
     cached_bytes: usize,
     max_cached_bytes: usize,
-    /// The parts of the log that are not durable yet, each with the write that makes it so.
+    /// The parts of the log that are not yet durable, each with the write that persists it.
     unpersisted: Fifo<Segment>,
-    /// Up to here the log is durable, as it is now: an index that was durable with other contents doesn't count.
+    /// The current log is durable up to here. An index that is durable with since-truncated contents does not
+    /// count.
     durable: Index,
 }
 
-/// A part of the log up to `last`, that `seq` writes.
+/// The part of the log, ending at `last`, that write `seq` persists.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
@@ -35,7 +39,7 @@ struct Segment {
     seq: WriteSeq,
 }
 
-/// Recent entries, or the news that they are not in memory.
+/// The result of reading from the cache.
 #[derive(Debug)]
 pub(crate) enum Read {
     Cached(Few<Run>),
@@ -78,7 +82,7 @@ impl Log {
         self.cached_bytes
     }
 
-    /// The term at `index`; `None` below the base and above the end.
+    /// Returns the term at `index`; `None` below the base or beyond the end.
     #[inline(always)]
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         if index > self.last.index || index < self.base.index {
@@ -87,7 +91,7 @@ impl Log {
         if index == self.base.index {
             return Some(self.base.term);
         }
-        // Most questions are about the newest term.
+        // Fast path: most lookups are in the newest term.
         if let Some(newest) = self.terms.last()
             && newest.first <= index
         {
@@ -97,15 +101,15 @@ impl Log {
         self.terms.get(at.checked_sub(1)?).map(|start| start.term)
     }
 
-    /// Is the entry in the log, or in the snapshot that it begins with?
+    /// Returns whether the entry is in the log or is its base.
     #[inline(always)]
     pub(crate) fn contains(&self, id: LogId) -> bool {
         id == self.last || self.term_at(id.index) == Some(id.term)
     }
 
-    /// The last entry at or before `index` whose term is not above `term`; the base if there is none.
+    /// Returns the last entry at or before `index` whose term is at most `term`, or else the base.
     ///
-    /// With it, follower and leader skip a whole term per round trip where their logs differ (paper §5.3).
+    /// This lets follower and leader skip a whole term per round trip where their logs differ (paper §5.3).
     pub(crate) fn last_common(&self, index: Index, term: Term) -> LogId {
         let mut end = self.last.index.min(index);
         for start in self.terms.iter().rev() {
@@ -120,8 +124,8 @@ impl Log {
         self.base
     }
 
-    /// The first index of `first..=last` where this log does not hold `term`; the one after `last` if it does
-    /// everywhere. With equal terms at an index, everything before agrees as well (Log Matching, paper §5.3).
+    /// Returns the first index in `first..=last` at which this log has no entry of `term`, or the index after
+    /// `last` if there is none. Equal terms at an index imply equal logs up to it (Log Matching, paper §5.3).
     #[inline]
     pub(crate) fn first_difference(&self, first: Index, last: Index, term: Term) -> Index {
         let first = first.max(self.base.index.next());
@@ -133,7 +137,7 @@ impl Log {
         end.min(last).next()
     }
 
-    /// Appends a run that follows at once, to be made durable by write `seq`.
+    /// Appends a run that directly follows the last entry. Write `seq` persists it.
     #[inline]
     pub(crate) fn append(&mut self, run: Run, seq: WriteSeq) {
         debug_assert_eq!(run.first(), self.last.index.next(), "a gap in the log");
@@ -153,7 +157,7 @@ impl Log {
         self.evict();
     }
 
-    /// Removes the entries at `from` and after.
+    /// Removes the entries from `from` on.
     pub(crate) fn truncate(&mut self, from: Index) {
         let end = from.prev();
         while self.terms.last().is_some_and(|start| start.first >= from) {
@@ -181,7 +185,7 @@ impl Log {
         }
     }
 
-    /// The entries up to `base` are gone.
+    /// Removes the entries up to and including `base`.
     pub(crate) fn compact(&mut self, base: LogId) {
         self.base = base;
         let first = base.index.next();
@@ -197,7 +201,8 @@ impl Log {
         }
     }
 
-    /// A snapshot up to `last` takes the place of everything, with write `seq`. What is committed of it is durable already.
+    /// Replaces the whole log with a snapshot at `last`, which write `seq` installs. Until then, only the
+    /// part that was both committed and durable still counts as durable.
     pub(crate) fn install(&mut self, last: LogId, commit: Index, seq: WriteSeq) {
         self.base = last;
         self.last = last;
@@ -209,8 +214,8 @@ impl Log {
         self.unpersisted.push(Segment { last: last.index, seq });
     }
 
-    /// Everything up to write `seq` is durable. Bound to writes, not to indexes: an index is used again after a
-    /// truncation, and the write of what was there before says nothing about what is there now.
+    /// Marks all writes up to `seq` as durable. Durability is tracked by write rather than by index, because
+    /// truncation reuses indexes: the write of the old entry says nothing about the new one.
     #[inline]
     pub(crate) fn persisted(&mut self, seq: WriteSeq) {
         while let Some(segment) = self.unpersisted.first()
@@ -222,9 +227,9 @@ impl Log {
         self.evict();
     }
 
-    /// The write on which the durability of the log up to `index` rests; `None` if it is durable.
+    /// Returns the write that makes the log durable up to `index`; `None` if it already is.
     #[inline]
-    pub(crate) fn rests_on(&self, index: Index) -> Option<WriteSeq> {
+    pub(crate) fn required_write(&self, index: Index) -> Option<WriteSeq> {
         if index <= self.durable {
             return None;
         }
@@ -232,10 +237,10 @@ impl Log {
         reaches.or(self.unpersisted.last()).map(|segment| segment.seq)
     }
 
-    /// The entries of `first..=last`, up to `max_bytes` but one at least, if they are in memory.
+    /// Reads `first..=last` from the cache, up to `max_bytes` but at least one entry.
     #[inline(always)]
     pub(crate) fn read(&self, first: Index, last: Index, max_bytes: usize) -> Read {
-        // Nearly always it is the newest run, whole, and nothing is to be cut.
+        // Fast path: the range starts with the whole newest run, so nothing needs slicing.
         if let Some(newest) = self.cache.back()
             && newest.first() == first
             && newest.last() <= last
@@ -260,7 +265,7 @@ impl Log {
             let Some(part) = run.starting_at(first).and_then(|part| part.ending_before(last.next())) else {
                 break;
             };
-            // One entry at least, however small the room is: so more than there is room for can come back.
+            // `within` returns at least one entry, so its result can exceed the limit.
             let fits = part.within(left);
             if !entries.is_empty() && fits.bytes() > left {
                 break;
@@ -275,7 +280,7 @@ impl Log {
         Read::Cached(entries)
     }
 
-    /// Are these entries, read back from storage, the ones of this log from `first` on?
+    /// Returns whether entries read from storage match this log from `first` on.
     pub(crate) fn holds(&self, first: Index, entries: &[Run]) -> bool {
         let mut next = first;
         for run in entries {
@@ -287,14 +292,15 @@ impl Log {
         next > first
     }
 
-    /// Gives back the room that a burst has taken.
-    pub(crate) fn give_back(&mut self) {
-        spare(&mut self.cache);
+    /// Releases spare capacity.
+    pub(crate) fn shrink(&mut self) {
+        trim_capacity(&mut self.cache);
         self.terms.shrink_to_fit();
-        self.unpersisted.give_back();
+        self.unpersisted.shrink();
     }
 
-    /// Keeps the cache within its bound; what is not durable is never evicted.
+    /// Evicts the oldest runs until the cache is within its limit. Entries that are not durable are never
+    /// evicted.
     #[inline]
     fn evict(&mut self) {
         while self.cached_bytes > self.max_cached_bytes
@@ -319,14 +325,15 @@ mod tests {
     use super::*;
     use crate::{ENTRY_HEADER, Incarnation, Membership, NodeId};
 
-    /// Bytes of an entry here.
+    /// The size of each entry in these tests.
     const ENTRY: usize = ENTRY_HEADER + 1;
 
     fn run(term: u64, first: u64, count: usize) -> Run {
         Run::commands(Term(term), Index(first), &vec![[7_u8]; count]).unwrap()
     }
 
-    /// Entries 11 to 13 of term 2, 14 to 16 and 17 to 19 of term 3, behind a snapshot. Each run is a write.
+    /// A snapshot, then entries 11 to 13 of term 2, and 14 to 16 and 17 to 19 of term 3. Each run is one
+    /// write.
     fn log(max_cached_bytes: usize) -> Log {
         let membership = Membership::of_voters([NodeId(1)]);
         let base = LogId::new(Term(2), Index(10));
@@ -348,21 +355,21 @@ mod tests {
     #[test]
     fn what_is_durable_is_bound_to_writes() {
         let mut log = log(usize::MAX);
-        let rests_on = |log: &Log, index| log.rests_on(Index(index)).map(|seq| seq.0);
+        let required_write = |log: &Log, index| log.required_write(Index(index)).map(|seq| seq.0);
         assert_eq!(
-            [10, 11, 13, 14, 19].map(|index| rests_on(&log, index)),
+            [10, 11, 13, 14, 19].map(|index| required_write(&log, index)),
             [None, Some(1), Some(1), Some(2), Some(3)]
         );
-        // Of the second write one entry stays, and the third is of no use any more. Others come instead.
+        // Keep one entry of the second write and none of the third, then append replacements.
         log.truncate(Index(15));
         log.append(run(4, 15, 2), WriteSeq(4));
-        assert_eq!([14, 15, 16].map(|index| rests_on(&log, index)), [Some(2), Some(4), Some(4)]);
+        assert_eq!([14, 15, 16].map(|index| required_write(&log, index)), [Some(2), Some(4), Some(4)]);
         for (seq, durable) in [(1, 13), (2, 14), (3, 14), (4, 16)] {
             log.persisted(WriteSeq(seq));
             assert_eq!(log.durable(), Index(durable), "write {seq}");
         }
         log.truncate(Index(12));
-        assert_eq!((log.durable(), rests_on(&log, 11)), (Index(11), None));
+        assert_eq!((log.durable(), required_write(&log, 11)), (Index(11), None));
     }
 
     #[test]
@@ -370,7 +377,7 @@ mod tests {
         let mut log = log(6 * ENTRY);
         assert_eq!(log.cached_bytes(), 9 * ENTRY);
         log.persisted(WriteSeq(1));
-        // Exactly as much as it may hold.
+        // The cache is exactly at its limit.
         assert_eq!(log.cached_bytes(), 6 * ENTRY);
         log.persisted(WriteSeq(3));
         assert_eq!(log.cached_bytes(), 6 * ENTRY);

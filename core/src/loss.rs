@@ -1,7 +1,8 @@
 //! Detects messages that prove that some node lost durable state.
 //!
-//! Raft assumes stable storage (paper §5, Figure 2). After a disk is wiped or rolled back, nodes send messages
-//! that are impossible under that assumption. Ignoring them hides the fault, so a driver can check for them.
+//! Raft assumes stable storage (paper §5, Figure 2). After a disk is wiped or rolled back, nodes send
+//! messages that are impossible under that assumption. Ignoring them hides the fault, so a driver can check
+//! for them.
 
 use crate::{Body, Index, LogId, Message, Raft};
 

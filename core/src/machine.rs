@@ -1,4 +1,4 @@
-//! What a driver replicates. The protocol never calls it.
+//! The application's state machine. Drivers call these traits; the protocol itself never does.
 
 use alloc::boxed::Box;
 use bytes::Bytes;
@@ -6,115 +6,138 @@ use core::{error::Error, fmt};
 
 use crate::{Entry, LogId, Membership};
 
-/// What went wrong while a state was written or put back.
+/// An error from flushing, writing or restoring a state machine's state.
 pub type StateError = Box<dyn Error + Send + Sync>;
 
-/// What is replicated: the same commands in the same order give the same state everywhere.
+/// A deterministic state machine: the same commands in the same order produce the same state on every
+/// replica.
 pub trait StateMachine: Send + 'static {
-    /// What is proposed: only this can be. The log holds its byte form, which is what [`StateMachine::apply`] finds in
+    /// The type of a proposal. The log stores it as bytes, which [`StateMachine::apply`] receives in
     /// [`Entry::payload`].
     type Command: Into<Bytes>;
-    /// What a command answers to whoever proposed it. It has a byte form, so that an answer can travel to a node that
-    /// forwarded the command.
+    /// The result returned to a command's proposer. It converts to and from bytes so that it can be sent to a
+    /// node that forwarded the command.
     type Reply: Send + 'static + Into<Bytes> + TryFrom<Bytes, Error: fmt::Display>;
 
-    /// Applies one command. Must depend on nothing but the state and the entry: no clock, no randomness.
+    /// Applies one command. The result must depend only on the state and the entry, not on a clock or
+    /// randomness.
     fn apply(&mut self, entry: &Entry) -> Self::Reply;
 
-    /// Applies one command whose reply nobody waits for: so it is on all nodes but the one that leads, and with every entry that is
-    /// applied again after a start. The state must become the very one that [`StateMachine::apply`] makes. What that does for the
-    /// reply alone can be left out, such as reading; by default nothing is.
+    /// Applies a command without producing a reply, because no proposer is waiting. This is the case on
+    /// followers, and for entries replayed after a restart.
+    ///
+    /// The resulting state must be identical to that of [`StateMachine::apply`], which the default calls.
+    /// Override this to skip work that only the reply needs, such as reads.
+    #[doc(alias = "apply_without_reply")]
     fn apply_unheard(&mut self, entry: &Entry) {
         let _nobody_waits = self.apply(entry);
     }
 
-    /// Is this command applied within some ten µs, at most, and [flushed](StateMachine::flush) as soon? Then a driver may do it on a thread that has
-    /// other things to do, heartbeats among them, rather than wake one for it. That may be a thread of an async runtime: what blocks there, waiting for a
-    /// channel or for a future, can panic. `false`, the default: it may take as long as it likes, and may block.
+    /// Returns whether this command may be applied inline: applying and [flushing](StateMachine::flush) it
+    /// each take at most a few tens of µs.
+    ///
+    /// A driver may then apply it on the thread that also sends heartbeats, instead of waking another. That
+    /// thread may belong to an async runtime, where blocking on a channel or future can panic. The default,
+    /// `false`, lets the command block and take any time.
+    #[doc(alias("can_apply_inline", "inline"))]
     fn is_brief(&self, _command: &Entry) -> bool {
         false
     }
 
-    /// A membership is committed at `id`. Of interest to few.
+    /// Called when a membership is committed at `id`. Does nothing by default.
     fn membership(&mut self, _id: LogId, _membership: &Membership) {}
 
-    /// The last entry that is durable in storage of the state machine's own, together with all that it led to: one that
-    /// keeps its state on disk stores this with the data, in the same transaction. It is asked once, at the start; the log is
-    /// applied from the entry after it, and no snapshot is restored unless the log begins later than that.
-    /// [`LogId::ZERO`], the default: the state is in memory, and comes back from a snapshot and the log.
+    /// Returns the last entry whose effects are durable in the state machine's own storage. An on-disk state
+    /// machine stores this id in the same transaction as its data.
+    ///
+    /// This is called once, at startup. The log is applied from the next entry, and a snapshot is restored
+    /// only if the log starts later than that. The default, [`LogId::ZERO`], suits an in-memory state that is
+    /// rebuilt from a snapshot and the log.
     fn applied(&self) -> LogId {
         LogId::ZERO
     }
 
-    /// The entries that came together have been applied: a state machine with storage of its own may commit them
-    /// together. Nothing has to be durable when this returns: what is lost by a crash is applied again, as far as
-    /// [`StateMachine::applied`] is behind. Does nothing by default.
+    /// Called after each batch of entries, so that a state machine with its own storage can commit them
+    /// together. They need not be durable on return: after a crash, entries beyond [`StateMachine::applied`]
+    /// are applied again. Does nothing by default.
     ///
     /// # Errors
-    /// If its storage has failed: the node stops.
+    /// If the storage failed. The node then stops.
     fn flush(&mut self) -> Result<(), StateError> {
         Ok(())
     }
 
-    /// Is there nothing to [tidy](StateMachine::tidy) up? Asked after each flush, so it must be at hand. `true` by default.
+    /// Returns whether all [deferred cleanup](StateMachine::tidy) is done. This is called after every flush,
+    /// so it must be cheap. The default is `true`.
+    #[doc(alias = "gc_done")]
     fn is_tidy(&self) -> bool {
         true
     }
 
-    /// Does a part, of about a ms, of what a command has left for later so that others needn't wait for it: freeing much memory, say. A driver
-    /// calls it between commands, and when none come, until the machine [is tidy](StateMachine::is_tidy). Replicas do so at different points of the
-    /// log, or never: it must change nothing that replies, snapshots or hashes show, though there may be no hash meanwhile. Does nothing by default.
+    /// Performs about 1 ms of deferred cleanup, such as freeing memory, so that a large cleanup does not
+    /// block other commands. Does nothing by default.
+    ///
+    /// The driver calls this between commands, and while idle, until [`StateMachine::is_tidy`] returns
+    /// `true`. Replicas do so at different points in the log, or never, so it must not affect replies,
+    /// snapshots or hashes. The hash may be `None` until the cleanup is done.
+    #[doc(alias("gc_step", "gc"))]
     fn tidy(&mut self) {}
 
-    /// A hash of the whole state, by which replicas find out that they differ: equal states have equal ones, and others
-    /// almost surely not. It is called on the apply thread now and then, so it should be kept up to date rather than computed.
-    /// `None`, the default: there is none, or none just now.
+    /// Returns a hash of the whole state, used to detect divergence between replicas. Equal states must have
+    /// equal hashes, and different states should almost never collide.
+    ///
+    /// This is called periodically on the apply thread, so maintain it incrementally. The default, `None`,
+    /// means that no hash is available, at least for now.
     fn state_hash(&self) -> Option<u64> {
         None
     }
 
-    /// The state as it is now, held still so that it can be written out on another thread while commands go on being
-    /// applied here. `None`, the default: it takes no snapshots, and its log grows for ever.
+    /// Takes a point-in-time snapshot, which another thread serializes while commands continue to be applied.
+    /// The default, `None`, disables snapshots, so the log grows without bound.
     ///
-    /// This is called between two commands, which wait for it: it should be cheap, a copy of references rather than of bytes.
+    /// This runs between two commands and delays the next, so it should be cheap: share data, for example by
+    /// copy-on-write, rather than copying it.
+    #[doc(alias = "snapshot")]
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
         None
     }
 
-    /// Replaces the state by one that was [frozen](StateMachine::freeze) and written, by this release or an earlier one.
-    /// Called on a fresh state machine, and whenever a leader has sent a snapshot.
+    /// Replaces the state with a [snapshot](StateMachine::freeze) written by this or an earlier release.
+    /// Called on a new state machine, and whenever a leader sends a snapshot.
     ///
     /// # Errors
-    /// If these bytes are not a state that it knows, or can't be read. It is not used any more then.
+    /// If the data cannot be read or has an unknown format. The state machine is not used again.
     fn restore(&mut self, _state: &mut dyn Source) -> Result<(), StateError> {
         Err("this state machine takes no snapshots".into())
     }
 }
 
-/// A state that is held still.
+/// A point-in-time snapshot of a state machine, ready to be serialized.
+#[doc(alias = "snapshot")]
 pub trait Frozen: Send {
-    /// Writes it out, in chunks of any size. The bytes say their own format and version.
+    /// Serializes the state, in chunks of any size. The data should identify its own format and version.
     ///
     /// # Errors
-    /// What `out` said; else if it can't be written.
+    /// If `out` fails or the state cannot be serialized.
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError>;
 }
 
-/// Where a state is written to.
+/// The destination of a serialized state.
 pub trait Sink {
-    /// Takes all these bytes.
+    /// Writes all of `bytes`.
     ///
     /// # Errors
-    /// If it can't: nothing more is taken then.
+    /// If the write fails. The sink then accepts no more data.
     fn put(&mut self, bytes: &[u8]) -> Result<(), StateError>;
 }
 
-/// Where a state is read from.
+/// The source of a serialized state.
 pub trait Source {
-    /// Fills `out` as far as there is something: fewer bytes than asked for only at the end, 0 after it.
+    /// Reads into `out` and returns the number of bytes read. A short read occurs only at the end of the
+    /// data, and later reads return 0.
     ///
     /// # Errors
-    /// If they can't be read, or are damaged.
+    /// If the data cannot be read or is damaged.
     fn read(&mut self, out: &mut [u8]) -> Result<usize, StateError>;
 }
 
@@ -143,7 +166,7 @@ mod tests {
     use super::*;
     use crate::{EntryKind, Index, Term};
 
-    /// No more than it must be.
+    /// Implements only the required items.
     struct Sum(u64);
 
     impl StateMachine for Sum {

@@ -1,4 +1,5 @@
-//! Who is in the cluster: an entry in the log, in force from the moment it is there (paper §6, dissertation 4).
+//! Cluster membership, which the paper calls the configuration. It is stored as a log entry and takes effect
+//! as soon as it is appended (paper §6, dissertation 4).
 
 use alloc::{boxed::Box, vec::Vec};
 use bytes::Bytes;
@@ -7,22 +8,24 @@ use prost::Message as _;
 
 use crate::NodeId;
 
-/// The voters, in two sets while a change is under way (joint consensus, paper §6), and the learners.
+/// The voters and learners of a group. During joint consensus there are two sets of voters (paper §6).
 ///
-/// Sorted and without doubles; at least one voter; nobody is both voter and learner, but for a voter of the
-/// outgoing set that is to become a learner. Node ids are never used again: `next_id` only grows.
-/// [`Membership::change`] makes the next one.
+/// Each list is sorted and has no duplicates, and there is at least one voter. No node is both a voter and a
+/// learner, except an outgoing voter that is being demoted. Node ids are never reused, so `next_id` only
+/// grows. [`Membership::change`] computes the next membership.
+#[doc(alias("configuration", "ConfState"))]
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(try_from = "MembershipParts", into = "MembershipParts"))]
 pub struct Membership {
     voters: Box<[NodeId]>,
     next_id: NodeId,
-    /// `None` if there is nothing in it: a process may host tens of thousands of groups, most of them of three voters and no more.
+    /// `None` if empty, to save memory: a process may host tens of thousands of groups, most with only three
+    /// voters.
     more: Option<Box<More>>,
 }
 
-/// What most memberships have nothing of.
+/// The fields that are empty in most memberships.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 struct More {
     outgoing: Vec<NodeId>,
@@ -31,64 +34,64 @@ struct More {
     held: bool,
 }
 
-/// A membership as it comes from a caller, a wire or a disk: not looked at yet.
+/// The unvalidated fields of a [`Membership`], from a caller, the network or a disk.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct MembershipParts {
-    /// The voters; while a change is under way, those it leads to (Cnew).
+    /// The voters; during joint consensus, the incoming voters (Cnew).
     pub voters: Vec<NodeId>,
-    /// While a change is under way, the voters it comes from (Cold); else empty.
+    /// During joint consensus, the outgoing voters (Cold); otherwise empty.
     pub outgoing: Vec<NodeId>,
-    /// Who receives the log without a vote (dissertation 4.2.1).
+    /// The members that receive the log but do not vote (dissertation 4.2.1).
     pub learners: Vec<NodeId>,
-    /// The learners that the leader is to promote once they have caught up.
+    /// The learners that the leader promotes once they have caught up.
     pub joining: Vec<NodeId>,
-    /// No id at or above this was ever used; 0 means "one above the largest here".
+    /// No id at or above this was ever used. 0 stands for one above the largest id listed.
     pub next_id: NodeId,
-    /// While a change is under way: it stays so until somebody asks to leave it.
+    /// The joint membership lasts until a caller asks to leave it.
     pub held: bool,
 }
 
-/// Why something is not a membership.
+/// The reason why a membership is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MembershipError {
-    /// Nobody could ever decide anything.
-    #[error("a membership without voters could never decide anything")]
+    /// There are no voters.
+    #[error("a membership needs at least one voter")]
     NoVoters,
-    /// 0 is not a node id.
+    /// A node id is 0.
     #[error("0 is not a node id; ids begin at 1")]
     ZeroId,
-    /// A voter can't be a learner as well.
+    /// A node is both a voter and a learner.
     #[error("node {0} is both a voter and a learner")]
     VoterAndLearner(NodeId),
-    /// Only learners are promoted.
-    #[error("node {0} is to be promoted, but is no learner")]
+    /// A joining node is not a learner.
+    #[error("node {0} is marked for promotion but is not a learner")]
     JoiningNoLearner(NodeId),
-    /// Nothing to hold.
-    #[error("a membership that is not joint can't be held in that state")]
+    /// The membership is held but not joint.
+    #[error("only a joint membership can be held")]
     HeldNotJoint,
-    /// An id at or above the high-water mark.
+    /// An id is at or above the high-water mark.
     #[error("node {id} is not below next_id {next_id}")]
     NextId {
         /// The id found.
         id: NodeId,
-        /// The mark.
+        /// The high-water mark.
         next_id: NodeId,
     },
-    /// Bytes that are no membership.
-    #[error("these bytes are no membership: {0}")]
+    /// The bytes cannot be decoded.
+    #[error("cannot decode the membership: {0}")]
     Decode(&'static str),
-    /// A format that this version doesn't know.
+    /// The format version is unknown.
     #[error("unknown membership format {0}; this version knows 1")]
     Version(u32),
 }
 
 impl Membership {
-    /// The format that [`Membership::encode`] writes.
+    /// The format version that [`Membership::encode`] writes.
     pub const VERSION: u32 = 1;
 
-    /// A cluster of these voters; 0 and `u64::MAX`, which are no ids, are left out. With none at all it is of node 1 alone, so that no
-    /// membership without voters exists.
+    /// Returns a membership of these voters. The invalid ids 0 and `u64::MAX` are skipped. If no id remains,
+    /// node 1 is the only voter, because a membership always has one.
     pub fn of_voters(voters: impl IntoIterator<Item = NodeId>) -> Self {
         let mut voters: Vec<NodeId> = voters.into_iter().filter(|id| id.0 > 0 && id.0 < u64::MAX).collect();
         if voters.is_empty() {
@@ -100,62 +103,63 @@ impl Membership {
         Self { voters: voters.into(), next_id, more: None }
     }
 
-    /// The voters; during a change, those it leads to.
+    /// Returns the voters; during joint consensus, the incoming voters.
     #[must_use]
     pub fn voters(&self) -> &[NodeId] {
         &self.voters
     }
 
-    /// The voters that a change under way comes from; else empty.
+    /// Returns the outgoing voters during joint consensus; otherwise empty.
     #[must_use]
     pub fn outgoing(&self) -> &[NodeId] {
         self.more.as_ref().map_or(&[], |more| &more.outgoing)
     }
 
-    /// Who receives the log without a vote.
+    /// Returns the members that receive the log but do not vote.
     #[must_use]
     pub fn learners(&self) -> &[NodeId] {
         self.more.as_ref().map_or(&[], |more| &more.learners)
     }
 
-    /// The learners that become voters once they have caught up (dissertation 4.2.1).
+    /// Returns the learners that become voters once they have caught up (dissertation 4.2.1).
     #[must_use]
     pub fn joining(&self) -> &[NodeId] {
         self.more.as_ref().map_or(&[], |more| &more.joining)
     }
 
-    /// A change under way that ends only when it is asked to ([`MembershipChange::leave`](crate::MembershipChange)).
+    /// Returns whether this joint membership lasts until
+    /// [`MembershipChange::leave`](crate::MembershipChange::leave) ends it.
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.more.as_ref().is_some_and(|more| more.held)
     }
 
-    /// The lowest id that was never used.
+    /// Returns the lowest id that a new node may have.
     #[must_use]
     pub const fn next_id(&self) -> NodeId {
         self.next_id
     }
 
-    /// Is a change under way?
+    /// Returns whether this is a joint membership.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.outgoing().is_empty()
     }
 
-    /// Does `id` have a vote, in either set?
+    /// Returns whether `id` is a voter in either set.
     #[must_use]
     pub fn is_voter(&self, id: NodeId) -> bool {
-        // Clusters are small.
+        // A linear search, because clusters are small.
         self.voters.contains(&id) || self.outgoing().contains(&id)
     }
 
-    /// Is `id` part of it in any role?
+    /// Returns whether `id` is a voter or a learner.
     #[must_use]
     pub fn contains(&self, id: NodeId) -> bool {
         self.is_voter(id) || self.learners().binary_search(&id).is_ok()
     }
 
-    /// Everyone, sorted, each once.
+    /// Returns all members, sorted and without duplicates.
     #[must_use]
     pub fn members(&self) -> Vec<NodeId> {
         let mut all: Vec<NodeId> =
@@ -165,7 +169,7 @@ impl Membership {
         all
     }
 
-    /// As the payload of an entry: its format version is inside.
+    /// Encodes the membership, with its format version, as the payload of an entry.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         Bytes::from(self.record().encode_to_vec())
@@ -184,10 +188,10 @@ impl Membership {
         }
     }
 
-    /// The payload of an entry, looked through.
+    /// Decodes and validates the payload of a membership entry.
     ///
     /// # Errors
-    /// If the bytes are none, of an unknown version, or break a rule that every membership keeps.
+    /// If the bytes are malformed, have an unknown version, or describe an invalid membership.
     pub fn decode(bytes: &[u8]) -> Result<Self, MembershipError> {
         let record =
             MembershipRecord::decode(bytes).map_err(|_| MembershipError::Decode("not a protobuf message"))?;
@@ -257,7 +261,8 @@ impl From<Membership> for MembershipParts {
     }
 }
 
-/// As its [parts](MembershipParts): recordings have digests of it, and how it is kept makes no difference.
+/// Hashes like [`MembershipParts`]. Recordings contain digests of this, so it must not depend on the
+/// representation.
 impl Hash for Membership {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let lists = (self.voters(), self.outgoing(), self.learners(), self.joining());

@@ -1,17 +1,17 @@
-//! Which membership is in force: the latest in the log, committed or not (paper §6; dissertation 4.1).
+//! Tracks the current membership: the latest in the log, committed or not (paper §6; dissertation 4.1).
 
 use alloc::vec::Vec;
 use core::mem::replace;
 
 use crate::{Index, Membership};
 
-/// The memberships that the log holds, and the one it begins with.
+/// The membership at the log's base, and those in the log.
 #[derive(Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 pub(crate) struct Memberships {
     current: (Index, Membership),
-    /// Those before it, in order.
+    /// The earlier memberships, oldest first.
     older: Vec<(Index, Membership)>,
 }
 
@@ -32,28 +32,28 @@ impl Memberships {
         (self.current.0, &self.current.1)
     }
 
-    /// The one that was in force when the log ended at `index`.
+    /// Returns the membership that was current when the log ended at `index`.
     pub(crate) fn at(&self, index: Index) -> &Membership {
         let newest_first = core::iter::once(&self.current).chain(self.older.iter().rev());
         let oldest = self.older.first().unwrap_or(&self.current);
         &newest_first.into_iter().find(|(at, _)| *at <= index).unwrap_or(oldest).1
     }
 
-    /// Those that came after `index`, in order.
+    /// Returns the memberships after `index`, in order.
     #[cfg(feature = "replay")]
     pub(crate) fn above(&self, index: Index) -> impl Iterator<Item = (Index, &Membership)> {
         let all = self.older.iter().chain(core::iter::once(&self.current));
         all.filter(move |(at, _)| *at > index).map(|(at, membership)| (*at, membership))
     }
 
-    /// An entry with a membership was appended.
+    /// Records an appended membership entry.
     pub(crate) fn push(&mut self, index: Index, membership: Membership) {
-        // There are few, and each group in a process has its own.
+        // Avoid spare capacity: there are few memberships, and every group has its own list.
         self.older.reserve_exact(1);
         self.older.push(replace(&mut self.current, (index, membership)));
     }
 
-    /// The entries at `from` and after are gone, and what they said. True if that changes what is in force.
+    /// Removes the memberships from index `from` on. Returns whether the current membership changed.
     pub(crate) fn truncate(&mut self, from: Index) -> bool {
         let before = self.current.0;
         while self.current.0 >= from
@@ -64,7 +64,7 @@ impl Memberships {
         self.current.0 != before
     }
 
-    /// The log begins after `base` now: with the last that came up to there.
+    /// Removes the memberships up to `base`, except the last of them.
     pub(crate) fn compact(&mut self, base: Index) {
         if self.current.0 <= base {
             self.older.clear();
@@ -74,7 +74,7 @@ impl Memberships {
         }
     }
 
-    /// The log begins and ends at `base`.
+    /// Resets to the membership of a snapshot installed at `base`.
     pub(crate) fn install(&mut self, base: Index, membership: Membership) {
         *self = Self::new(base, membership, Vec::new());
     }

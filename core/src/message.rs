@@ -1,206 +1,214 @@
-//! What nodes say to each other: the RPCs of Figure 2, as one-way messages, with fields named as in the paper.
+//! Messages between nodes: the RPCs of Figure 2, as one-way messages.
 
 use alloc::boxed::Box;
 
 use crate::{Few, Incarnation, Index, LogId, Run, Snapshot, Term};
 
-/// One message: its author's term, and what it says.
+/// A message between two nodes of a group.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Message {
-    /// The author's current term.
+    /// The sender's current term.
     pub term: Term,
-    /// What it says.
+    /// The message's kind and contents.
     pub body: Body,
 }
 
-/// The kinds of message.
+/// The kind and contents of a [`Message`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-// With a tag of its own, instead of one hidden in the entries: what a message is, is asked four times between its maker
-// and its reader, and often known beforehand.
+// An explicit tag, rather than a niche inside the entries: the variant is tested four times between sender
+// and receiver, and is often known at compile time.
 #[repr(u64)]
 pub enum Body {
-    /// "Would you vote for me in the term after mine?" (dissertation 9.6). Changes nobody's state.
+    /// Asks whether the receiver would vote for the sender in the sender's next term (dissertation 9.6). It
+    /// changes no term or vote.
     PreVote {
-        /// Which of the author's questions this is.
+        /// The id of this pre-vote.
         id: RequestId,
-        /// The end of its log.
+        /// The sender's last log entry.
         last: LogId,
     },
-    /// The answer to a [`Body::PreVote`].
+    /// The reply to a [`Body::PreVote`].
     PreVoteReply {
-        /// The question's id.
+        /// The id of the pre-vote.
         id: RequestId,
-        /// Yes or no.
+        /// Whether the sender would grant its vote.
         granted: bool,
     },
     /// RequestVote (paper §5.2, §5.4.1).
     Vote {
-        /// The end of the candidate's log: lastLogIndex, lastLogTerm.
+        /// The candidate's last log entry: lastLogIndex and lastLogTerm.
         last: LogId,
-        /// The last entry that it knows to be committed: whoever has it too, and lags, knows it then as well.
+        /// The last entry that the candidate knows to be committed. A receiver that has this entry can commit
+        /// it too.
         commit: LogId,
-        /// The leader has asked it to campaign ([`Body::TimeoutNow`]): who still hears that leader may vote all the same
-        /// (dissertation 3.10).
+        /// The leader told the candidate to campaign ([`Body::TimeoutNow`]), so nodes that still hear from
+        /// that leader may vote anyway (dissertation 3.10).
         transfer: bool,
     },
-    /// The answer to a [`Body::Vote`] of the same term.
+    /// The reply to a [`Body::Vote`] of the same term.
     VoteReply {
         /// voteGranted.
         granted: bool,
         /// The last entry that the voter knows to be committed.
         commit: LogId,
     },
-    /// AppendEntries (paper §5.3), also without entries.
+    /// AppendEntries (paper §5.3). It may carry no entries.
     Append {
         /// prevLogIndex, prevLogTerm.
         prev: LogId,
         /// leaderCommit.
         commit: Index,
-        /// The entries after `prev`, without a gap.
+        /// The entries that directly follow `prev`.
         entries: Few<Run>,
     },
-    /// "My log agrees with yours up to here, and that part of it is durable."
+    /// A successful AppendEntries reply: the follower's log matches the leader's, and is durable, up to an
+    /// index.
     Appended {
-        /// Up to which index.
+        /// The last index that matches and is durable.
         up_to: Index,
     },
-    /// "I don't have the entry before those that you sent."
+    /// A failed AppendEntries reply: the follower does not have the entry that precedes the new ones.
     Conflict {
-        /// prevLogIndex of the append that is answered.
+        /// The prevLogIndex of the rejected append.
         prev: Index,
-        /// The last entry that could be common to both logs: no later than `prev`, of no later term than
-        /// prevLogTerm. The leader goes back a whole term at a time (paper §5.3, last paragraphs).
+        /// The last entry that the logs could share: its index is at most `prev` and its term at most
+        /// prevLogTerm. This lets the leader backtrack a whole term at a time (end of paper §5.3).
         hint: LogId,
     },
-    /// The leader is alive (paper §5.2), and asks to be acknowledged as such (§8).
+    /// Maintains the leader's authority (paper §5.2) and asks the follower to confirm it (§8).
     Heartbeat {
-        /// leaderCommit, but never beyond what is known to match on this peer.
+        /// leaderCommit, capped at the receiver's matchIndex.
         commit: Index,
-        /// Counts the leader's rounds of heartbeats within its term.
+        /// The number of this heartbeat round within the term.
         round: u64,
-        /// The leader has nothing to do, and its log ends at `commit`: whoever has all of it may sleep
+        /// The leader is idle and its log ends at `commit`. A follower that has the whole log may sleep
         /// ([`Config::quiesce_after`](crate::Config)).
         quiesce: bool,
     },
-    /// "I still follow you."
+    /// The reply to a [`Body::Heartbeat`].
     HeartbeatReply {
-        /// Which heartbeat is answered; 0: none, but the author is of a later term.
+        /// The round acknowledged; 0 in a reply that only tells a stale leader of a higher term.
         round: u64,
-        /// It asked to sleep, and the author does.
+        /// The follower is asleep, as the heartbeat requested.
         asleep: bool,
     },
-    /// More has been committed; nothing to answer.
+    /// Announces a new commit index. There is no reply.
     Commit {
-        /// leaderCommit, but never beyond what is known to match on this peer.
+        /// leaderCommit, capped at the receiver's matchIndex.
         commit: Index,
     },
-    /// A follower asks up to where it must have applied, to serve reads that it holds (dissertation 6.4).
+    /// Asks the leader for the index that a follower must apply before it serves its pending reads
+    /// (dissertation 6.4).
     ReadIndex {
-        /// Which of the author's questions this is.
+        /// The id of this request.
         id: RequestId,
     },
-    /// The answer to a [`Body::ReadIndex`].
+    /// The reply to a [`Body::ReadIndex`].
     ReadIndexReply {
-        /// The question's id.
+        /// The id of the request.
         id: RequestId,
-        /// readIndex; `None` if the node that was asked does not lead.
+        /// readIndex; `None` if the sender is not the leader.
         index: Option<Index>,
     },
-    /// "Campaign now": the leader hands over to a voter that has all of its log (dissertation 3.10).
+    /// Tells an up-to-date voter to start an election now, to transfer leadership to it (dissertation 3.10).
     TimeoutNow,
-    /// InstallSnapshot (paper §7), but for the bytes, which travel beside the core: the receiver's driver hands this in
-    /// when they are staged, durably. They are adopted by a [`Write`](crate::Write) of that very step, or not wanted:
-    /// then the driver may throw them away. Answered by [`Body::Appended`].
+    /// InstallSnapshot (paper §7), without the data. The receiver's driver delivers this message once it has
+    /// durably staged the data. If the same step emits no [`Write`](crate::Write) that installs the snapshot,
+    /// the driver may discard the data. The reply is [`Body::Appended`].
     InstallSnapshot {
-        /// Which state.
+        /// The snapshot's metadata.
         snapshot: Box<Snapshot>,
     },
 }
 
-/// Who says such a thing, and why.
+/// The role in which a node sends a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Voice {
-    /// Somebody who might campaign, about a term that nobody is in yet.
+pub(crate) enum SenderRole {
+    /// Requests a pre-vote, for a term that has not started.
     PreCandidate,
-    /// Whoever was asked by one.
+    /// Replies to a pre-vote.
     PreVoter,
-    /// A candidate, in its term.
+    /// Requests a vote in its own term.
     Candidate,
-    /// The leader, of its own accord.
+    /// Sends unprompted, as the leader.
     Leader,
-    /// Whoever wants to know something.
-    Asker,
-    /// Whoever was asked, or told, by a leader or a candidate.
-    Answerer,
+    /// Requests a read index.
+    Requester,
+    /// Replies to any request other than a pre-vote.
+    Responder,
 }
 
 impl Body {
-    pub(crate) const fn voice(&self) -> Voice {
+    pub(crate) const fn sender_role(&self) -> SenderRole {
         match self {
-            Self::PreVote { .. } => Voice::PreCandidate,
-            Self::PreVoteReply { .. } => Voice::PreVoter,
-            Self::Vote { .. } => Voice::Candidate,
+            Self::PreVote { .. } => SenderRole::PreCandidate,
+            Self::PreVoteReply { .. } => SenderRole::PreVoter,
+            Self::Vote { .. } => SenderRole::Candidate,
             Self::Append { .. }
             | Self::Heartbeat { .. }
             | Self::Commit { .. }
             | Self::TimeoutNow
-            | Self::InstallSnapshot { .. } => Voice::Leader,
-            Self::ReadIndex { .. } => Voice::Asker,
+            | Self::InstallSnapshot { .. } => SenderRole::Leader,
+            Self::ReadIndex { .. } => SenderRole::Requester,
             Self::VoteReply { .. }
             | Self::Appended { .. }
             | Self::Conflict { .. }
             | Self::HeartbeatReply { .. }
-            | Self::ReadIndexReply { .. } => Voice::Answerer,
+            | Self::ReadIndexReply { .. } => SenderRole::Responder,
         }
     }
 }
 
-/// A question's number: with the incarnation in it, an answer to an earlier life is never taken for one to this.
+/// Identifies a request. It includes the incarnation, so a reply to a request from before a restart is never
+/// mistaken for a current one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RequestId {
-    /// Who asks, as which incarnation.
+    /// The requester's incarnation.
     pub incarnation: Incarnation,
-    /// Counts within it.
+    /// A counter within the incarnation.
     pub number: u64,
 }
 
-/// What a message asserts about its author, and what must therefore be durable before it leaves.
+/// The persist-before-send dependencies of a message: the sender's state that must be durable before it is
+/// sent.
+#[doc(alias = "persist_before_send")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Claims {
-    /// It speaks for the author's term and vote.
+    /// The message depends on the sender's term and vote.
     pub hard_state: bool,
-    /// It says that the author's log is durable up to here.
+    /// The message asserts that the sender's log is durable up to this index.
     pub log: Option<Index>,
 }
 
-/// How a transport should queue a message: one class never waits for another.
+/// A message's traffic class. A transport should not let one class wait behind another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Class {
-    /// Small and urgent: votes, heartbeats, acknowledgements, reads.
+    /// Small and latency-sensitive: votes, heartbeats, acknowledgements and reads.
     Control,
-    /// May be big: entries. What announces a snapshot travels with its bytes, in whatever way the driver sends them.
+    /// Possibly large: log entries. InstallSnapshot travels with its data, by whatever means the driver uses.
     Append,
 }
 
 impl Message {
-    /// What it asserts. Exhaustive on purpose: a new kind of message can't be sent before this is answered.
+    /// Returns the state that must be durable before this message is sent. The match is deliberately
+    /// exhaustive, so that every new kind of message has to declare its dependencies.
     #[must_use]
     #[inline]
     pub const fn claims(&self) -> Claims {
         const NOTHING: Claims = Claims { hard_state: false, log: None };
         const TERM_AND_VOTE: Claims = Claims { hard_state: true, log: None };
         match &self.body {
-            // Promises nothing: whoever says "I would" may do otherwise.
+            // A pre-vote is not binding.
             Body::PreVote { .. } | Body::PreVoteReply { .. } => NOTHING,
-            // Let it go before its log is durable, and a candidate that loses the tail in a crash is
-            // elected by grants that were for a longer log.
+            // The request also waits for the log that it advertises. Otherwise a candidate could lose the end
+            // of its log in a crash, and then be elected by votes that were granted to the longer log.
             Body::Vote { last, .. } => Claims { hard_state: true, log: Some(last.index) },
             Body::Appended { up_to } => Claims { hard_state: true, log: Some(*up_to) },
-            // A leader's appends don't wait for its own disk: replication overlaps its fsync
-            // (dissertation 10.2.1). Heartbeat replies speak of term and vote only, so reads don't wait
+            // A leader's appends do not wait for its own disk, so replication overlaps its fsync
+            // (dissertation 10.2.1). Heartbeat replies depend only on the term and vote, so reads do not wait
             // for log writes.
             Body::VoteReply { .. }
             | Body::Append { .. }
@@ -215,7 +223,7 @@ impl Message {
         }
     }
 
-    /// How a transport should queue it.
+    /// Returns the message's traffic class.
     #[must_use]
     pub const fn class(&self) -> Class {
         match &self.body {
@@ -235,14 +243,15 @@ impl Message {
         }
     }
 
-    /// Is it well-formed in itself, whoever sent it? [`decode`](crate::wire::decode) and
-    /// [`step`](crate::Raft::step) both ask, so that a transport without bytes is held to the same rules.
+    /// Checks that the message is well formed, independently of any node's state. Both
+    /// [`decode`](crate::wire::decode) and [`step`](crate::Raft::step) call this, so the rules also cover
+    /// transports that do not serialize.
     ///
     /// # Errors
-    /// The first rule that it breaks.
+    /// The first rule that the message breaks.
     #[inline]
     pub fn validate(&self) -> Result<(), Malformed> {
-        // Before its first election a node is in term 0, and has nothing to say but pre-votes.
+        // Before its first election a node is in term 0, and sends only pre-votes and their replies.
         let early = matches!(self.body, Body::PreVote { .. } | Body::PreVoteReply { .. });
         if self.term >= Term::LIMIT || self.term == Term(0) && !early {
             return Err(Malformed::Term(self.term));
@@ -251,7 +260,7 @@ impl Message {
             Body::PreVote { last, .. } => log_id(*last, self.term),
             Body::Vote { last, commit, .. } => {
                 log_id(*last, self.term)?;
-                // Nobody has committed more than it has.
+                // The commit index cannot be beyond the end of the log.
                 log_id(*commit, last.term)?;
                 if commit.index <= last.index { Ok(()) } else { Err(Malformed::Index(commit.index)) }
             }
@@ -290,29 +299,29 @@ impl Message {
     }
 }
 
-/// Why a message is malformed: no correct node sends it.
+/// The reason why a message is malformed. No correct node sends such a message.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
 pub enum Malformed {
-    /// A term that no correct node is in.
-    #[error("no correct node sends this in term {0} (terms are from 1 and below 2^63)")]
+    /// The term is out of range.
+    #[error("term {0} is out of range (from 1 and below 2^63)")]
     Term(Term),
-    /// An index beyond any log.
+    /// An index is out of range.
     #[error("index {0} is out of range (below 2^63)")]
     Index(Index),
-    /// An entry's name that can't be: of a later term than its author, or half zero.
-    #[error("no log in term {term} has an entry {id}")]
+    /// An entry id is impossible: its term is too high, or only one of its term and index is zero.
+    #[error("entry id {id} is invalid in term {term}")]
     LogId {
-        /// The name.
+        /// The entry id.
         id: LogId,
-        /// The message's term.
+        /// The highest term that the entry could have.
         term: Term,
     },
-    /// Entries with a gap, out of order, or of a term that cannot follow.
+    /// The entries have a gap, are out of order, or have an impossible term.
     #[error("entries ending at {found} cannot follow {after}")]
     Entries {
-        /// What they should follow.
+        /// The preceding entry.
         after: LogId,
-        /// The end of the run that doesn't.
+        /// The last entry of the offending run.
         found: LogId,
     },
 }

@@ -1,20 +1,25 @@
-//! The one way out: what is to be done, what is to be made durable, and what must wait for it.
+//! The action queue, and the persist-before-send rule.
 //!
-//! No message that claims something leaves before it is durable (dissertation 3.8, 10.2.1). There is no order in which
-//! a driver would have to do things: a message whose claim isn't durable is not emitted yet. It is parked, bound to
-//! the number of the write that it rests on. Never to an index: an index is used again after a truncation, so when
-//! term 2's write of 5..8 completes, that must not let go term 3's acknowledgement of its own 5'..8'.
+//! A message is never sent before the state that it claims is durable (dissertation 3.8, 10.2.1). The driver
+//! does not have to order sends after writes, because the outbox parks such a message until the write
+//! completes.
+//!
+//! A parked message waits for a write's sequence number, never for a log index, because truncation reuses
+//! indexes. When term 2's write of entries 5..8 completes, it must not release term 3's acknowledgement of
+//! different entries 5'..8'.
 
 use alloc::{boxed::Box, collections::VecDeque};
 use core::mem::{discriminant, take};
 
 use crate::{
     Action, Apply, Body, Claims, Done, Event, Few, GroupId, HardState, Incarnation, Index, Message, NodeId,
-    Outcome, Rebase, Receipt, Rejected, Run, Term, Tokens, Write, WriteSeq, backlog::Backlog, log::Log,
-    queue::Queue, ring::Ring,
+    Outcome, Rebase, Receipt, Rejected, Run, Term, Tokens, Write, WriteSeq,
+    backlog::Backlog,
+    collections::{queue::Queue, ring::Ring},
+    log::Log,
 };
 
-/// Messages that may wait at once: beyond it they are lost, as the network might lose them.
+/// The maximum number of parked messages. Further ones are dropped, as the network might drop them.
 const MAX_PARKED: usize = 256;
 
 #[derive(Debug)]
@@ -24,15 +29,15 @@ pub(crate) struct Outbox {
     group: GroupId,
     incarnation: Incarnation,
     actions: Ring<Action>,
-    /// What this step changes of what is durable, if anything; one write a step at most.
+    /// The write being assembled. Each step emits at most one.
     draft: Option<Draft>,
     /// The newest write emitted.
     issued: WriteSeq,
     /// The newest write known to be durable.
     persisted: WriteSeq,
-    /// The newest write that has term and vote in it.
+    /// The newest write that contains the term and vote.
     hard_state_seq: WriteSeq,
-    /// Writes under way, with their bytes of entries.
+    /// Writes in flight, with the size of their entries.
     writes: Backlog<WriteSeq>,
     parked: Queue<Parked>,
     owed: Option<Owed>,
@@ -58,18 +63,18 @@ struct Parked {
     message: Message,
 }
 
-/// An append acknowledgement that is due as the log becomes durable.
+/// An append acknowledgement that is sent incrementally as the log becomes durable.
 ///
-/// It isn't parked as a message: under load the next append arrives before the last one is durable, so the newest
-/// acknowledgement would always be waiting and none would ever leave. What leaves instead is as much of it as is
-/// durable already; the log binds that to writes.
+/// It is not parked as a message. Under load, each append arrives before the previous one is durable, so the
+/// newest acknowledgement would always be waiting and none would be sent. Instead, each completed write
+/// acknowledges the prefix that is durable so far, which the log tracks by write.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 struct Owed {
     to: NodeId,
     up_to: Index,
-    /// As much of it has been said.
+    /// The index acknowledged so far.
     said: Index,
 }
 
@@ -112,7 +117,7 @@ impl Outbox {
         self.parked.len().saturating_add(usize::from(self.owed.is_some()))
     }
 
-    /// Emits something that claims nothing.
+    /// Emits an action that does not depend on durable state.
     pub(crate) fn emit(&mut self, action: Action) {
         debug_assert!(!matches!(action, Action::Send { .. }), "messages leave by `send`");
         self.actions.reserve();
@@ -134,11 +139,11 @@ impl Outbox {
         self.emit(Action::Resolve { tokens, outcome });
     }
 
-    /// The choke point: sends the message now, or once what it claims is durable.
-    // Inlined, so that what a message claims is known where it is made.
+    /// Sends a message now, or parks it until its claims are durable. Every `Action::Send` originates here.
+    // Inlined, so that a message's claims are computed at compile time where it is constructed.
     #[inline(always)]
     pub(crate) fn send(&mut self, to: NodeId, message: Message, log: &Log) {
-        match self.rests_on(message.claims(), log) {
+        match self.required_write(message.claims(), log) {
             None => {
                 self.actions.reserve();
                 self.actions.put(Action::Send { to, message });
@@ -147,14 +152,15 @@ impl Outbox {
         }
     }
 
-    /// Acknowledges entries up to `up_to`, as they become durable.
+    /// Acknowledges entries up to `up_to` as they become durable.
     #[inline(always)]
     pub(crate) fn acknowledge(&mut self, to: NodeId, term: Term, up_to: Index, log: &Log) {
         if up_to <= log.durable() {
             let message = Message { term, body: Body::Appended { up_to } };
             return self.send(to, message, log);
         }
-        // Within a term what was verified is never truncated, so the highest includes the others.
+        // Entries that matched the leader are never truncated within its term, so the highest index covers
+        // the rest.
         let before = self.owed.filter(|owed| owed.to == to);
         self.owed = Some(Owed {
             to,
@@ -163,21 +169,21 @@ impl Outbox {
         });
     }
 
-    /// The write on which a claim rests; `None` if it is durable already.
+    /// Returns the write that `claims` depends on; `None` if everything claimed is durable.
     #[inline(always)]
-    pub(crate) fn rests_on(&self, claims: Claims, log: &Log) -> Option<WriteSeq> {
+    pub(crate) fn required_write(&self, claims: Claims, log: &Log) -> Option<WriteSeq> {
         let hard_state =
             (claims.hard_state && self.hard_state_seq > self.persisted).then_some(self.hard_state_seq);
-        let log = claims.log.and_then(|index| log.rests_on(index));
+        let log = claims.log.and_then(|index| log.required_write(index));
         hard_state.max(log)
     }
 
-    /// Are term and vote durable?
+    /// Returns whether the term and vote are durable.
     pub(crate) fn is_hard_state_durable(&self) -> bool {
         self.hard_state_seq <= self.persisted
     }
 
-    /// Is the write durable?
+    /// Returns whether write `seq` is durable.
     pub(crate) fn is_durable(&self, seq: WriteSeq) -> bool {
         seq <= self.persisted
     }
@@ -187,7 +193,8 @@ impl Outbox {
         let kind = discriminant(&parked.message.body);
         let same = |other: &&mut Parked| other.to == parked.to && discriminant(&other.message.body) == kind;
         if let Some(older) = self.parked.iter_mut().find(same) {
-            // A late duplicate's answer says less than the one that waits.
+            // Keep one message per peer and kind. The reply to a delayed duplicate must not replace a newer
+            // reply.
             let says_more = match (&older.message.body, &parked.message.body) {
                 (Body::HeartbeatReply { round: older, .. }, Body::HeartbeatReply { round, .. }) => {
                     older > round
@@ -203,20 +210,21 @@ impl Outbox {
         }
     }
 
-    /// A new term: what was waiting to be said in the old one is of no use to anybody.
+    /// Drops all parked messages. They are obsolete once the term changes.
     pub(crate) fn forget_parked(&mut self) {
         self.parked.clear();
         self.owed = None;
     }
 
-    /// A candidacy is over: nobody should vote for it any more, and the log that it speaks of may go.
+    /// Drops parked vote requests when a candidacy ends. They should win no more votes, and the log that they
+    /// advertise may be truncated.
     pub(crate) fn forget_candidacy(&mut self) {
         if !self.parked.is_empty() {
             self.parked.retain(|parked| !matches!(parked.message.body, Body::Vote { .. }));
         }
     }
 
-    /// The number of the write that this step's changes will have.
+    /// Returns the sequence number that this step's write will have.
     pub(crate) const fn draft_seq(&self) -> WriteSeq {
         self.issued.next()
     }
@@ -226,12 +234,12 @@ impl Outbox {
         self.hard_state_seq = self.draft_seq();
     }
 
-    /// The only change to the log in its step.
+    /// A rebase must be the only change to the log in its step.
     pub(crate) fn write_rebase(&mut self, rebase: Rebase) {
         self.draft.get_or_insert_default().rebase = Some(Box::new(rebase));
     }
 
-    /// Only ever before the entries of the same step are appended.
+    /// A truncation must precede any append in the same step.
     pub(crate) fn write_truncate(&mut self, from: Index) {
         let draft = self.draft.get_or_insert_default();
         debug_assert!(draft.entries.is_empty(), "a step truncates before it appends");
@@ -243,7 +251,7 @@ impl Outbox {
         self.draft.get_or_insert_default().entries.push(run);
     }
 
-    /// The end of a step: term, vote, truncation and entries that belong together become one write.
+    /// Ends a step by emitting its term, vote, truncation and entries as one atomic write.
     #[inline]
     pub(crate) fn flush(&mut self) {
         if self.draft.is_some() {
@@ -257,17 +265,17 @@ impl Outbox {
         let seq = self.draft_seq();
         self.writes.push(seq, draft.entries.bytes());
         self.actions.reserve();
-        // Only now, with no call ahead: so it is moved once.
+        // Take the draft only now, with no calls left that could unwind, so that it is moved just once.
         let Some(Draft { hard_state, rebase, truncate, entries }) = self.draft.take() else {
             return;
         };
         self.issued = seq;
-        self.rest(false);
+        self.set_idle(false);
         let receipt = Receipt { group: self.group, incarnation: self.incarnation, first: seq, last: seq };
         self.actions.put(Action::Write(Write { hard_state, rebase, truncate, entries, receipt }));
     }
 
-    /// Is this the receipt that comes next?
+    /// Checks that `receipt` belongs to this incarnation and is the next one expected.
     #[inline]
     pub(crate) fn check(&self, receipt: &Receipt) -> Result<(), Rejected> {
         let ours = receipt.group == self.group && receipt.incarnation == self.incarnation;
@@ -275,7 +283,7 @@ impl Outbox {
         if ours && next && receipt.first <= receipt.last { Ok(()) } else { Err(Rejected::StaleReceipt) }
     }
 
-    /// A write is durable, and so are all before it: lets go what waited for them.
+    /// Marks all writes up to `seq` as durable, and releases the messages that waited for them.
     #[inline]
     pub(crate) fn persisted(&mut self, seq: WriteSeq, term: Term, log: &Log) {
         self.persisted = seq;
@@ -304,23 +312,23 @@ impl Outbox {
         }
     }
 
-    /// Gives back the room that a burst has taken. True if nothing is being written.
-    pub(crate) fn give_back(&mut self) -> bool {
-        self.writes.give_back();
-        self.parked.give_back();
+    /// Releases spare capacity. Returns whether no write is in flight.
+    pub(crate) fn shrink(&mut self) -> bool {
+        self.writes.shrink();
+        self.parked.shrink();
         self.writes.is_empty()
     }
 
-    /// Nothing is under way, or something may be. At rest the actions' room is given back as often as they are done.
-    pub(crate) const fn rest(&mut self, rests: bool) {
-        self.actions.rest(rests);
+    /// Sets whether the node is idle. While it is, the action queue frees its buffer whenever it is drained.
+    pub(crate) const fn set_idle(&mut self, idle: bool) {
+        self.actions.set_idle(idle);
     }
 
-    pub(crate) const fn rests(&self) -> bool {
-        self.actions.rests()
+    pub(crate) const fn is_idle(&self) -> bool {
+        self.actions.is_idle()
     }
 
-    /// The store has failed: nothing may be said any more.
+    /// Discards the draft and all parked messages after a storage failure.
     pub(crate) fn stop(&mut self) {
         self.draft = None;
         self.forget_parked();
@@ -334,7 +342,7 @@ mod tests {
     use super::*;
     use crate::{LogId, Membership, Recovered};
 
-    /// A node whose log is durable up to 9, while its term is being written.
+    /// A node whose log is durable up to index 9 and whose term is still being written.
     fn writing() -> (Outbox, Log) {
         let fresh = Recovered::fresh(Incarnation(1), Membership::of_voters([NodeId(1)]));
         let log = Log::new(&Recovered { last: Index(9), ..fresh }, 0);
@@ -344,7 +352,7 @@ mod tests {
         (outbox, log)
     }
 
-    /// What is sent once the term is written, if these were to be sent to one node meanwhile.
+    /// Sends `bodies` to one peer while the term is being written, and returns what is released afterwards.
     fn sent(bodies: impl IntoIterator<Item = Body>) -> Vec<Body> {
         let (mut outbox, log) = writing();
         assert!(!outbox.is_hard_state_durable() && matches!(outbox.poll(), Some(Action::Write(_))));
@@ -392,7 +400,7 @@ mod tests {
         let (mut outbox, mut log) = writing();
         assert!(matches!(outbox.poll(), Some(Action::Write(_))));
         outbox.persisted(WriteSeq(1), Term(2), &log);
-        // A write without entries comes between those of the two.
+        // Write 3, between these two, has no entries.
         for (index, seq) in [(10, 2), (11, 4)] {
             log.append(Run::noop(Term(2), Index(index)), WriteSeq(seq));
         }
@@ -450,7 +458,7 @@ mod tests {
     #[test]
     fn nothing_is_written_or_said_once_the_store_has_failed() {
         let (mut outbox, log) = writing();
-        assert!(!outbox.give_back(), "a write is under way");
+        assert!(!outbox.shrink(), "a write is under way");
         outbox.send(NodeId(2), Message { term: Term(2), body: Body::TimeoutNow }, &log);
         outbox.write_hard_state(HardState { term: Term(3), vote: None });
         outbox.stop();
@@ -458,6 +466,6 @@ mod tests {
         outbox.persisted(WriteSeq(1), Term(2), &log);
         let actions: Vec<_> = core::iter::from_fn(|| outbox.poll()).collect();
         assert!(matches!(actions[..], [Action::Write(_)]), "the one of before alone: {actions:?}");
-        assert!(outbox.give_back());
+        assert!(outbox.shrink());
     }
 }

@@ -1,5 +1,5 @@
-//! What a leader knows of each peer, and how much it has under way to it (paper Figure 2, nextIndex and matchIndex;
-//! dissertation 10.2).
+//! A leader's replication progress and flow control for each peer (nextIndex and matchIndex in paper
+//! Figure 2; dissertation 10.2).
 
 use alloc::boxed::Box;
 
@@ -10,39 +10,40 @@ use crate::{Index, Instant, LoadId, LogId, Mode, NodeId, PeerStatus, SendId, bac
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 pub(crate) struct Peer {
     pub(crate) id: NodeId,
-    /// matchIndex: its durable log agrees with ours up to here. Never goes back.
+    /// matchIndex: the peer's durable log matches the leader's up to here. It never decreases.
     match_index: Index,
-    /// nextIndex: what to send next. In `Replicate` it runs ahead of what is acknowledged.
+    /// nextIndex: the next entry to send. In `Replicate`, it runs ahead of the acknowledgements.
     next_index: Index,
     mode: Mode,
-    /// Up to here something was sent in this term: nothing beyond it can be acknowledged.
+    /// The highest index sent in this term, which bounds what the peer can acknowledge.
     sent: Index,
-    /// In `Probe`: an append is out whose answer decides how to go on.
+    /// In `Probe`, whether a probe is awaiting its reply.
     probing: bool,
-    /// Appends under way.
+    /// Appends in flight.
     inflight: Backlog<Index>,
-    /// The heartbeat round during which something was last sent: an answer to a later round, with something still
-    /// under way from before it, hints at a loss.
+    /// The heartbeat round during which the last append was sent. A reply to a later round, while that append
+    /// is still unacknowledged, suggests that it was lost.
     sent_in_round: u64,
-    /// When that was: rounds for reads follow each other as fast as answers come.
+    /// When the last append was sent. Rounds alone do not measure time, because reads start them back to
+    /// back.
     sent_at: Instant,
-    /// The newest heartbeat round that it has answered.
+    /// The newest heartbeat round that the peer has acknowledged.
     pub(crate) acked_round: u64,
-    /// Does it sleep, by that answer?
+    /// Whether that reply reported the peer as asleep.
     pub(crate) asleep: bool,
-    /// The highest commit index that it was told.
+    /// The highest commit index sent to the peer.
     pub(crate) told_commit: Index,
-    /// When it was last heard of.
+    /// When the peer last responded.
     pub(crate) heard: Instant,
-    /// Old entries being read for it, from this index on.
+    /// The pending log read for this peer, and its first index.
     pub(crate) load: Option<Box<(LoadId, Index)>>,
-    /// In `Snapshot`: the snapshot under way to it.
+    /// In `Snapshot`, the transfer in progress and the snapshot's index.
     sending: Option<Box<(SendId, Index)>>,
-    /// For a learner that is to be promoted: where the present round of catching up ends, and when it began.
+    /// For a learner awaiting promotion, the target index and start time of the current catch-up round.
     catching_up: Option<Box<(Index, Instant)>>,
 }
 
-/// How much may be under way to one peer.
+/// The limits on appends in flight to one peer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Window {
     pub(crate) messages: usize,
@@ -79,7 +80,7 @@ impl Peer {
         self.next_index
     }
 
-    /// May another append be sent?
+    /// Returns whether another append may be sent.
     #[inline]
     pub(crate) fn has_room(&self, window: Window) -> bool {
         match self.mode {
@@ -89,7 +90,7 @@ impl Peer {
         }
     }
 
-    /// An append was sent that ends at `end` (its `prev`, if it is empty).
+    /// Records an append that ends at `end` (its `prev`, if it is empty).
     #[inline(always)]
     pub(crate) fn on_sent(&mut self, end: Index, bytes: usize, round: u64, now: Instant) {
         self.sent = self.sent.max(end);
@@ -105,12 +106,13 @@ impl Peer {
         }
     }
 
-    /// Could a correct peer have said this?
+    /// Returns whether a correct peer could acknowledge `up_to`.
     pub(crate) fn could_acknowledge(&self, up_to: Index) -> bool {
         up_to <= self.sent.max(self.match_index)
     }
 
-    /// It agrees up to `up_to`, durably; the leader's log goes back to `base`. True if that is news.
+    /// Records that the peer durably matches up to `up_to`. `base` is the base of the leader's log. Returns
+    /// whether matchIndex advanced.
     #[inline(always)]
     pub(crate) fn on_appended(&mut self, up_to: Index, base: Index) -> bool {
         let news = up_to > self.match_index;
@@ -120,10 +122,11 @@ impl Peer {
         }
         self.inflight.done(up_to);
         let answered = match self.mode {
-            // Where a probe went, it is known now that the logs agree. An acknowledgement of something before that
-            // doesn't answer it.
+            // The probe succeeded if the logs match at its position. An acknowledgement of an earlier index
+            // does not answer it.
             Mode::Probe => up_to >= self.next_index.prev(),
-            // What it lacks is in the log again: by the snapshot, or because an append came first after all.
+            // The peer can continue from the log again, thanks to the snapshot or to an append that arrived
+            // first.
             Mode::Snapshot => up_to >= base,
             Mode::Replicate => false,
         };
@@ -136,7 +139,8 @@ impl Peer {
         news
     }
 
-    /// It lacks the entry at `prev`. Goes back to where the logs may agree; false if that is old news.
+    /// Records that the peer lacks the entry at `prev`, and moves nextIndex back to where the logs may match.
+    /// Returns `false` if the reply is stale.
     pub(crate) fn on_conflict(&mut self, prev: Index, hint: LogId, log: &Log) -> bool {
         let current = match self.mode {
             Mode::Probe => prev == self.next_index.prev(),
@@ -146,7 +150,8 @@ impl Peer {
         if !current || prev <= self.match_index {
             return false;
         }
-        // Nothing that this log still has can be common then: only a snapshot helps, and no append need be wasted to find out.
+        // If the hint precedes the base, the logs share no entry that this one still has. Go straight to a
+        // snapshot instead of probing.
         let base = log.base();
         let common = if hint.index < base.index || hint.term < base.term {
             hint.index.min(base.index.prev())
@@ -158,13 +163,14 @@ impl Peer {
         true
     }
 
-    /// Answers heartbeat `round`: was what is under way to it sent before, and so perhaps lost?
+    /// Returns whether a reply to heartbeat `round` suggests that the appends in flight were lost: they were
+    /// sent in an earlier round, at least one heartbeat interval ago.
     pub(crate) fn seems_lost(&self, round: u64, now: Instant, heartbeat: u64) -> bool {
         let later = round > self.sent_in_round && now.since(self.sent_at) >= heartbeat;
         later && (self.probing || !self.inflight.is_empty())
     }
 
-    /// What is under way to it is lost.
+    /// Treats the appends in flight as lost.
     pub(crate) fn on_unreachable(&mut self) {
         if self.mode == Mode::Replicate {
             self.next_index = self.match_index.next();
@@ -172,7 +178,7 @@ impl Peer {
         }
     }
 
-    /// A snapshot goes out, which ends at `last`.
+    /// Records the start of a transfer of the snapshot at `last`.
     pub(crate) fn begin_snapshot(&mut self, id: SendId, last: Index, round: u64, now: Instant) {
         self.become_probe();
         self.mode = Mode::Snapshot;
@@ -180,12 +186,12 @@ impl Peer {
         self.on_sent(last, 0, round, now);
     }
 
-    /// Is it being sent this snapshot?
+    /// Returns whether `id` is the snapshot transfer in progress.
     pub(crate) fn sends(&self, id: SendId) -> bool {
         self.sending.as_ref().is_some_and(|sending| sending.0 == id)
     }
 
-    /// The snapshot has been sent, or not: once it has answered another heartbeat, it is seen what it has.
+    /// Records the end of a snapshot transfer. The peer is probed after it answers another heartbeat.
     pub(crate) fn end_snapshot(&mut self, arrived: bool, round: u64, now: Instant) {
         let last = self.sending.take().map_or(Index(0), |sending| sending.1);
         self.become_probe();
@@ -193,7 +199,8 @@ impl Peer {
         self.on_sent(self.match_index, 0, round, now);
     }
 
-    /// Does a round of catching up end here, soon enough for a voter to be? Else the next one begins.
+    /// Returns whether a learner has just completed a catch-up round within `most` µs, and so may be
+    /// promoted. Completing a round starts the next.
     pub(crate) fn ends_round(&mut self, last: Index, now: Instant, most: u64) -> bool {
         let Some(round) = &mut self.catching_up else {
             self.catching_up = Some(Box::new((last, now)));
@@ -207,17 +214,17 @@ impl Peer {
         ends && now.since(began) <= most
     }
 
-    /// Gives back the room that a burst has taken.
-    pub(crate) fn give_back(&mut self) {
-        self.inflight.give_back();
+    /// Releases spare capacity.
+    pub(crate) fn shrink(&mut self) {
+        self.inflight.shrink();
     }
 
-    /// Is no entry under way to it?
+    /// Returns whether all entries sent have been acknowledged.
     pub(crate) fn has_answered(&self) -> bool {
         self.inflight.is_empty()
     }
 
-    /// The outstanding probe is given up: another may be sent.
+    /// Abandons the outstanding probe, so that another may be sent.
     pub(crate) fn probe_again(&mut self) {
         self.probing = false;
     }
@@ -256,7 +263,7 @@ mod tests {
 
     const NOW: Instant = Instant(1_000_000);
 
-    /// A peer that has everything up to 10.
+    /// A peer whose log matches up to index 10.
     fn replicating() -> Peer {
         let mut peer = Peer::new(NodeId(2), Index(11), NOW);
         peer.on_sent(Index(10), 0, 1, NOW);
@@ -274,7 +281,7 @@ mod tests {
             assert_eq!(peer.has_room(window), room, "by its bytes");
         }
         assert!(peer.on_appended(Index(12), Index(0)));
-        // One that only asks takes no room.
+        // An empty append does not count against the window.
         peer.on_sent(Index(12), 0, 1, NOW);
         for (end, room) in [(13, true), (14, true), (15, false)] {
             peer.on_sent(Index(end), 1, 1, NOW);
@@ -293,7 +300,7 @@ mod tests {
         }
     }
 
-    /// Entries 11 to 20, of terms 2 and 3, behind what was compacted.
+    /// The log has entries 11 to 20, of terms 2 and 3, after a compacted prefix.
     #[test]
     fn goes_back_to_where_the_logs_may_agree_and_no_further_than_the_log_does() {
         let base = LogId::new(Term(2), Index(10));
@@ -307,7 +314,7 @@ mod tests {
             (3, 18, 19),
             (2, 18, 15),
             (2, 12, 13),
-            // Where the log begins the two can still agree. Before it, or in an earlier term, only a snapshot helps.
+            // The logs can still match at the base. A lower index or term needs a snapshot.
             (2, 10, 11),
             (3, 10, 11),
             (2, 9, 10),

@@ -1,81 +1,94 @@
-//! Quiescence: a group that has had nothing to do for a while falls asleep. It says nothing and waits for nothing, so that
-//! tens of thousands of idle groups cost a process nothing. The paper knows no such thing: its leaders speak for ever (§5.2).
+//! Quiescence: a group that has been idle for a while goes to sleep. It sends no messages and runs no timers,
+//! so a process can host tens of thousands of idle groups at almost no cost. The paper has no equivalent; its
+//! leaders send heartbeats forever (§5.2).
 //!
-//! Falling asleep is a handshake, for who is silent must not be taken for dead, nor who is awake for asleep:
+//! Going to sleep is a handshake, so that a silent node is not presumed dead and an awake node is not
+//! presumed asleep:
 //!
-//! 1. A leader that is [at rest](Raft::is_at_rest), and has been for [`Config::quiesce_after`](crate::Config), marks its next round
-//!    of heartbeats with `quiesce`. With that it gives up its lease: nothing sent so far counts for one any more.
-//! 2. A follower takes such a heartbeat for leave to sleep only if its log ends where the leader's does, durably, and the round is
-//!    later than any that it has heard in the term; and not by one of a leader whom its transport has lost since, for who would wake
-//!    it? It forgets that it hears a leader, and answers with `asleep`.
-//! 3. When that is everyone's newest word, about this round or one of those before it that asked for the same, the leader sleeps,
-//!    too: an answer may take longer than the next round. Whom the transport has [lost](crate::Input::Unreachable) need not, but a
-//!    quorum must. Until then it goes on with such rounds, and whatever else it has to do ends the attempt: its next plain heartbeat
-//!    wakes those who sleep already.
+//! 1. A leader that has had [no work](Raft::has_no_work) for [`Config::quiesce_after`](crate::Config) sets
+//!    `quiesce` in its next heartbeat round. This gives up its lease: no round sent so far counts towards
+//!    one.
+//! 2. A follower sleeps on such a heartbeat only if its durable log ends where the leader's does, and the
+//!    round is later than any it has seen in this term. It stays awake if its transport has reported the
+//!    leader unreachable, because nothing would wake it afterwards. When it sleeps, it drops leader
+//!    stickiness and replies with `asleep`.
+//! 3. The leader sleeps once every peer's latest reply is `asleep`. A reply to any of the latest consecutive
+//!    quiescing rounds counts, because a reply can take longer than a heartbeat interval.
+//!    [Unreachable](crate::Input::Unreachable) peers are exempt, but a quorum must have replied. Until then
+//!    the leader keeps sending quiescing rounds. Any new work ends the attempt, and the next ordinary
+//!    heartbeat wakes the followers that are already asleep.
 //!
-//! *Why the round must be later.* A leader sends quiescing round 5, has something to do, sends round 6 to everyone and takes a lease
-//! on their answers. If the network now brings round 5 once more, and a follower slept by it, it would help the next candidate to
-//! depose a leader that serves reads from that lease.
+//! *Why the round must be later.* Suppose a leader sends quiescing round 5, gets new work, sends round 6, and
+//! obtains a lease from the replies. If the network redelivered round 5 and a follower slept on it, that
+//! follower would help the next candidate to depose a leader that is still serving reads from its lease.
 //!
-//! *What wakes.* A leader: a proposal, a read, a change, a transfer that it has taken; a question or a request from a member;
-//! whatever comes from somebody who was lost; a lost peer that [is back](crate::Input::Reachable); so many lost that the others
-//! are no quorum. It says so to everyone at once, and has its quorum to find anew within an election timeout. A follower: any word
-//! of its leader but that of sleeping on; a member's request for a vote; a read or a campaign here; its leader
-//! [lost](crate::Input::Unreachable), or [forgotten](crate::Input::ForgetLeader). It waits for an election timeout then, drawn
-//! anew. So it comes down to the transport to notice that a leader is gone while everybody sleeps.
+//! *What wakes a leader.* An accepted proposal, read, membership change or transfer; a request from a member;
+//! any message from an unreachable peer; a peer that becomes [reachable](crate::Input::Reachable); or the
+//! loss of so many peers that no quorum remains. The leader sends heartbeats at once, and must hear from a
+//! quorum within an election timeout.
 //!
-//! *Votes.* A follower that sleeps doesn't count as one that hears its leader, but whoever asks it for its vote is not helped at once:
-//! that wakes it, as it wakes the leader, which has an election timeout to be heard. If it isn't, or if something else has woken
-//! the follower, the log alone decides. Were the first one helped, then somebody who can speak and not hear would depose
-//! leader after leader, whenever all sleep. Only members wake anybody: the membership of a group that sleeps is settled, and who
-//! was removed disturbs nobody.
+//! *What wakes a follower.* Any message from its leader except another quiescing heartbeat; a member's vote
+//! request; a local read or campaign; or its leader becoming [unreachable](crate::Input::Unreachable) or
+//! being [forgotten](crate::Input::ForgetLeader). The follower then starts a new random election timeout.
+//! While the whole group sleeps, only the transport can detect that the leader is gone.
+//!
+//! *Votes.* A sleeping follower does not count as hearing its leader, but it does not grant the first vote
+//! request either. That request wakes it, and wakes the leader, which then has an election timeout to make
+//! itself heard. If the leader stays silent, or something else woke the follower, the log alone decides the
+//! vote. If the first request were granted, a node that can send but not receive would depose the leader
+//! every time the group slept. Only members can wake a node: a sleeping group's membership is committed, so a
+//! removed node cannot disturb it.
 
 use crate::{
     Body, Event, Index, Instant, LogId, Message, Mode, NodeId, Rejected,
-    message::Voice,
+    message::SenderRole,
     progress::Peer,
     quorum,
     raft::{Leader, Raft, Role},
 };
 
-/// Since when a leader has nothing to do.
+/// The start of a leader's idle period.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 pub(crate) struct Idle {
     pub(crate) since: Instant,
-    /// The end of its log then.
+    /// The last log index at that time.
     pub(crate) last: Index,
 }
 
 impl Raft {
-    /// Is it asleep? Then it has no [`deadline`](Raft::deadline), and says nothing before it is woken.
+    /// Returns whether the node is quiescent. If so, it has no [`deadline`](Raft::deadline) and sends nothing
+    /// unprompted until it wakes.
+    #[doc(alias = "is_quiescent")]
     #[must_use]
     pub const fn is_asleep(&self) -> bool {
         self.asleep
     }
 
-    /// A message comes to who is asleep, and may wake it: if it is taken at all. What a follower hears of its leader wakes it
-    /// [where it follows](Raft::follow).
+    /// Handles a message while asleep. It can wake the node only if it is accepted. Messages from a
+    /// follower's own leader wake it in [`Raft::follow`].
     #[cold]
     #[inline(never)]
     pub(crate) fn receive_asleep(&mut self, from: NodeId, message: Message) -> Result<(), Rejected> {
-        let voice = message.body.voice();
+        let sender_role = message.body.sender_role();
         let leads = matches!(self.role, Role::Leader(_));
         let wakes = if leads {
-            self.wakes_leader(from, voice)
+            self.wakes_leader(from, sender_role)
         } else {
-            matches!(voice, Voice::PreCandidate | Voice::Candidate)
+            matches!(sender_role, SenderRole::PreCandidate | SenderRole::Candidate)
                 && self.memberships.current().contains(from)
         };
         let result = self.receive(from, message);
         if wakes && self.asleep && result.is_ok() {
             if !leads {
-                // As if it had just heard its leader, who was asked as well.
+                // Act as if the leader had just been heard. It received the same request and gets time to
+                // respond.
                 self.heard = Some(self.now);
             }
             self.wake();
-            // But its link to whoever asks may be the one that is down: told that somebody is awake, it is heard again.
+            // The leader's link to the candidate may be the one that is down, so tell the leader that this
+            // node is awake. It then resumes its heartbeats.
             if let Some(leader) = self.leader().filter(|leader| !leads && *leader != from) {
                 self.send(leader, Body::HeartbeatReply { round: self.round_heard, asleep: false });
             }
@@ -83,25 +96,27 @@ impl Raft {
         result
     }
 
-    /// Late answers wake no leader: everybody who could have sent one sleeps. Who was lost has not said so.
-    fn wakes_leader(&self, from: NodeId, voice: Voice) -> bool {
-        let asks = match voice {
-            Voice::PreCandidate | Voice::Candidate | Voice::Asker => true,
-            Voice::PreVoter | Voice::Answerer | Voice::Leader => false,
+    /// Returns whether a message wakes a sleeping leader. Late replies do not, because their senders have
+    /// since reported that they are asleep. Unreachable peers are the exception: they made no such report.
+    fn wakes_leader(&self, from: NodeId, sender_role: SenderRole) -> bool {
+        let asks = match sender_role {
+            SenderRole::PreCandidate | SenderRole::Candidate | SenderRole::Requester => true,
+            SenderRole::PreVoter | SenderRole::Responder | SenderRole::Leader => false,
         };
         matches!(&self.role, Role::Leader(leader) if leader.peer(from).is_some())
             && (asks || self.is_lost(from))
     }
 
-    /// A leader is asked to be followed by somebody else. If it lets the others sleep, whoever was asked as well may be awake by now:
-    /// it is heard at once, and doesn't go to sleep by what they have said before.
+    /// Handles a request from a peer while the leader is asking followers to sleep. The request may have
+    /// woken other followers too, so the leader sends an ordinary heartbeat at once and disregards their
+    /// earlier replies.
     pub(crate) fn stay_awake(&mut self, from: NodeId) {
         if matches!(&self.role, Role::Leader(leader) if leader.quiescing > 0 && leader.peer(from).is_some()) {
             self.broadcast_heartbeat();
         }
     }
 
-    /// Ends sleep; nothing, if it has ended already.
+    /// Wakes the node if it is asleep.
     #[cold]
     pub(crate) fn wake(&mut self) {
         if !self.asleep {
@@ -116,7 +131,7 @@ impl Raft {
         }
     }
 
-    /// It is awake; its timers are the caller's.
+    /// Marks the node as awake. The caller restarts the timers.
     pub(crate) fn end_sleep(&mut self) {
         if core::mem::take(&mut self.asleep) {
             self.outbox.event(Event::Awake);
@@ -132,35 +147,36 @@ impl Raft {
 
     // ---- the leader ----
 
-    /// A round of heartbeats is due: does it ask everyone to sleep?
-    pub(crate) fn beat(&mut self) {
+    /// Sends the heartbeat round that is due, as a quiescing round if the group is idle.
+    pub(crate) fn on_heartbeat_timeout(&mut self) {
         if self.is_idle() {
-            // From here on, whoever has answered may help somebody else.
+            // Give up the lease: a follower that sleeps on this round no longer guarantees to withhold its
+            // vote.
             self.forget_rounds();
             self.send_heartbeats(true);
-            // A lone voter needs nobody's word, and there may be nobody else who could give it.
+            // A sole voter needs no replies, and may have no reachable peer to send one.
             self.consider_sleep();
         } else {
             self.broadcast_heartbeat();
         }
     }
 
-    /// Has there been nothing to do for long enough?
+    /// Returns whether the leader has had no work for long enough to quiesce.
     fn is_idle(&mut self) -> bool {
         if self.timing.quiesce == 0 {
             return false;
         }
-        let (now, last, rests) = (self.now, self.log.last().index, self.is_at_rest());
+        let (now, last, idle) = (self.now, self.log.last().index, self.has_no_work());
         let Role::Leader(leader) = &mut self.role else { return false };
-        if !rests || leader.idle.last != last {
+        if !idle || leader.idle.last != last {
             leader.idle = Idle { since: now, last };
         }
         now.since(leader.idle.since) >= self.timing.quiesce
     }
 
-    /// Is there nothing to do? All that is in the log is committed and handed out, everyone who can be reached has it, nobody
-    /// waits for anything, and the membership is to stay.
-    pub(crate) fn is_at_rest(&self) -> bool {
+    /// Returns whether this is a leader without work: the whole log is committed, handed out and replicated
+    /// to every reachable peer, no request is pending, and the membership is stable.
+    pub(crate) fn has_no_work(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let last = self.log.last().index;
         let membership = self.memberships.current();
@@ -175,13 +191,14 @@ impl Raft {
             && !membership.is_joint()
             && membership.joining().is_empty()
             && !leader.peers.is_empty()
-            && leader.peers.iter().all(|peer| peer.is_at_rest(last, self.is_lost(peer.id)))
+            && leader.peers.iter().all(|peer| peer.has_no_work(last, self.is_lost(peer.id)))
     }
 
-    /// A peer has answered, or was lost: does everybody sleep who can?
+    /// Puts the leader to sleep if every reachable peer is asleep. Called when a peer replies or becomes
+    /// unreachable.
     pub(crate) fn consider_sleep(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
-        if leader.quiescing > 0 && self.everyone_sleeps(leader) && self.is_at_rest() {
+        if leader.quiescing > 0 && self.everyone_sleeps(leader) && self.has_no_work() {
             self.fall_asleep();
         }
     }
@@ -193,7 +210,7 @@ impl Raft {
             && self.is_quorum(|id| leader.peer(id).is_some_and(sleeps))
     }
 
-    /// The transport has lost touch with somebody while this node sleeps.
+    /// Handles a peer becoming unreachable while this node is asleep.
     pub(crate) fn on_lost_asleep(&mut self, id: NodeId) {
         let wakes = match &self.role {
             Role::Leader(_) => !self.is_quorum(|id| !self.is_lost(id)),
@@ -205,15 +222,15 @@ impl Raft {
         }
     }
 
-    /// Are these, and this node, a quorum?
+    /// Returns whether this node and the peers selected by `has` form a quorum.
     pub(crate) fn is_quorum(&self, has: impl Fn(NodeId) -> bool) -> bool {
         let me = self.config.id;
         quorum::reached(self.memberships.current(), |id| u64::from(id == me || has(id))) > 0
     }
 
-    /// The transport is in touch with a peer again: it is waited for from now on.
+    /// Handles a peer becoming reachable. The leader needs its reply before it can sleep again.
     pub(crate) fn on_reachable(&mut self, id: NodeId) {
-        self.found(id);
+        self.note_reachable(id);
         if matches!(&self.role, Role::Leader(leader) if leader.peer(id).is_some()) {
             self.wake();
         }
@@ -221,25 +238,26 @@ impl Raft {
 
     // ---- both ----
 
-    /// With every heartbeat, sent or received: a group at rest takes little room.
-    pub(crate) fn give_back(&mut self) {
-        // Nothing has been under way since all was given back.
-        if self.outbox.rests() || !self.outbox.give_back() {
+    /// Releases spare capacity, so that an idle group uses little memory. Called for every heartbeat sent or
+    /// received.
+    pub(crate) fn shrink(&mut self) {
+        // Skip this if nothing has happened since the last time, or a write is in flight.
+        if self.outbox.is_idle() || !self.outbox.shrink() {
             return;
         }
-        self.log.give_back();
-        self.applying.give_back();
-        let mut rests = !self.applying.is_busy() && self.pending_reads() == 0;
+        self.log.shrink();
+        self.applying.shrink();
+        let mut idle = !self.applying.is_busy() && self.pending_reads() == 0;
         if let Role::Leader(leader) = &mut self.role {
-            leader.uncommitted.give_back();
-            leader.reads.give_back();
-            leader.peers.iter_mut().for_each(Peer::give_back);
-            rests = rests && leader.uncommitted.is_empty() && leader.peers.iter().all(Peer::has_answered);
+            leader.uncommitted.shrink();
+            leader.reads.shrink();
+            leader.peers.iter_mut().for_each(Peer::shrink);
+            idle = idle && leader.uncommitted.is_empty() && leader.peers.iter().all(Peer::has_answered);
         }
-        self.outbox.rest(rests);
+        self.outbox.set_idle(idle);
     }
 
-    /// Remembered whoever leads: the next leader should not wait for it either.
+    /// Records an unreachable member. Every role does, so that a future leader does not wait for it either.
     pub(crate) fn note_lost(&mut self, id: NodeId) {
         let membership = self.memberships.current();
         if !self.lost.is_empty() {
@@ -251,10 +269,10 @@ impl Raft {
     }
 
     #[inline]
-    pub(crate) fn found(&mut self, id: NodeId) {
+    pub(crate) fn note_reachable(&mut self, id: NodeId) {
         if !self.lost.is_empty() {
             self.lost.retain(|other| *other != id);
-            self.lost.give_back();
+            self.lost.shrink();
         }
     }
 
@@ -264,8 +282,8 @@ impl Raft {
 
     // ---- the follower ----
 
-    /// Does this quiescing heartbeat allow this node to sleep, or to sleep on? The leader's log ends at what it says is committed,
-    /// and with an entry of its own term, as each leader's does.
+    /// Returns whether a quiescing heartbeat lets this node fall or stay asleep. The leader's log ends at
+    /// `commit`, and like every leader's log it ends with an entry of the current term.
     pub(crate) fn may_sleep(&self, from: NodeId, commit: Index, round: u64) -> bool {
         let Role::Follower(follower) = &self.role else { return false };
         let newest = round > self.round_heard || self.asleep && round == self.round_heard;
@@ -279,8 +297,8 @@ impl Raft {
             && self.log.durable() == commit
     }
 
-    /// Sleeps by the leader's leave. Whoever hears of no leader keeps its vote back for none.
-    pub(crate) fn sleep_by(&mut self, commit: Index, round: u64) {
+    /// Sleeps at the leader's request, and drops leader stickiness.
+    pub(crate) fn sleep_as_follower(&mut self, commit: Index, round: u64) {
         self.commit_up_to(commit);
         self.round_heard = round;
         self.heard = None;
@@ -290,9 +308,10 @@ impl Raft {
         self.fall_asleep();
     }
 
-    /// Who has no vote doesn't campaign when it hears of no leader. It asks all the same, if only to be heard: the leader may sleep. A
-    /// pre-vote changes nobody's state, and speaks for no term: so it can't depose a leader whom only the author doesn't hear.
-    pub(crate) fn ask_to_be_led(&mut self) {
+    /// Sends a pre-vote from a non-voter whose election timer expired, only to wake a leader that may be
+    /// asleep. A pre-vote changes no term or vote, so it cannot depose a leader that only this node fails to
+    /// hear.
+    pub(crate) fn wake_leader(&mut self) {
         if self.timing.quiesce > 0 && self.memberships.current().contains(self.config.id) {
             let (id, last) = (self.request_ids.next(), self.log.last());
             self.ask_voters(&Body::PreVote { id, last });
@@ -301,8 +320,8 @@ impl Raft {
 }
 
 impl Peer {
-    /// Has it all there is, or can't it be reached?
-    fn is_at_rest(&self, last: Index, lost: bool) -> bool {
+    /// Returns whether the peer needs nothing from the leader, because it is up to date or unreachable.
+    fn has_no_work(&self, last: Index, lost: bool) -> bool {
         let has_all = self.mode() == Mode::Replicate && self.match_index() == last;
         (has_all || lost && self.mode() != Mode::Snapshot) && self.load.is_none()
     }

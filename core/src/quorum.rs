@@ -1,32 +1,34 @@
-//! Majorities, and two of them at once while the membership changes (paper §6): pure functions.
+//! Pure functions for majority quorums, including joint quorums during a membership change (paper §6).
 
 use alloc::vec::Vec;
 
 use crate::{Membership, NodeId};
 
-/// How an election stands.
+/// The state of an election.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum VoteOutcome {
-    /// A quorum has said yes.
+    /// A quorum has granted its votes.
     Won,
-    /// So many have said no that no quorum can say yes.
+    /// Too many voters have refused for a quorum to be possible.
     Lost,
-    /// Neither yet.
+    /// The election is undecided.
     Pending,
 }
 
-/// How many of `voters` decide: more than half.
+/// Returns the size of a majority of `voters`: more than half.
 #[must_use]
 pub const fn majority(voters: usize) -> usize {
     (voters / 2).saturating_add(1)
 }
 
-/// The highest value that a quorum of `membership` has reached: with acknowledged indexes, what is committed; with
-/// heartbeat rounds, what is confirmed; with times of last contact, since when a quorum is silent. While a change is
-/// under way, both of its majorities must have reached it.
+/// Returns the highest value that a quorum of `membership` has reached. During joint consensus, both
+/// majorities must have reached it.
+///
+/// Over acknowledged indexes, this gives the candidate commit index; over heartbeat rounds, the confirmed
+/// round; and over times of last contact, when a quorum was last heard from.
 #[inline]
 pub fn reached<T: Ord + Copy + Default>(membership: &Membership, value: impl Fn(NodeId) -> T) -> T {
-    // The middle one of three: most clusters are of so many, and never sort.
+    // Fast path: the median of three, the most common cluster size, needs no sort.
     if let [a, b, c] = membership.voters()
         && !membership.is_joint()
     {
@@ -37,8 +39,8 @@ pub fn reached<T: Ord + Copy + Default>(membership: &Membership, value: impl Fn(
     if membership.is_joint() { new.min(reached_by(membership.outgoing(), &value)) } else { new }
 }
 
-/// How an election stands in `membership`, given who has answered what. While a change is under way, it is won by
-/// winning in both of its majorities, and lost by losing in one.
+/// Returns the state of an election, given each voter's reply. During joint consensus, winning takes both
+/// majorities, and losing either loses the election.
 pub fn vote_outcome(membership: &Membership, vote: impl Fn(NodeId) -> Option<bool>) -> VoteOutcome {
     let new = outcome_in(membership.voters(), &vote);
     if !membership.is_joint() {
@@ -54,7 +56,8 @@ pub fn vote_outcome(membership: &Membership, vote: impl Fn(NodeId) -> Option<boo
 }
 
 fn reached_by<T: Ord + Copy + Default>(voters: &[NodeId], value: impl Fn(NodeId) -> T) -> T {
-    // The k-th largest is what k have reached. Clusters are small: sort in place, on the stack.
+    // The k-th largest value is the highest that k voters have reached. Small clusters are sorted on the
+    // stack.
     const SMALL: usize = 9;
     let skip = majority(voters.len()).saturating_sub(1);
     let mut small = [T::default(); SMALL];

@@ -1,8 +1,9 @@
-//! The node: what it holds, and how what happens reaches the rules (paper Figures 2 and 4).
+//! The state of a node, and the dispatch of inputs to the protocol rules (paper Figures 2 and 4).
 //!
-//! Methods of [`Raft`] come in three kinds. **Inputs**: [`Raft::step`], the only one that changes anything.
-//! **Outputs**: [`Raft::poll`] and [`Raft::drain`], two views of one queue of actions, and [`Raft::deadline`]. **Looks**:
-//! all the others. There is no order that a caller owes: actions may be done as they come, whenever they come.
+//! [`Raft`] has three kinds of methods. **Input**: [`Raft::step`] drives every state transition. **Output**:
+//! [`Raft::poll`] and [`Raft::drain`] take actions from one queue, and [`Raft::deadline`] reports the next
+//! timer. **Getters**: all others. They may be called in any order, and each action may be performed as soon
+//! as it is polled.
 
 use alloc::{boxed::Box, vec::Vec};
 
@@ -12,13 +13,13 @@ use crate::{
     Resource, RoleKind, Snapshot, Status, Term, Tokens, WriteSeq,
     apply::Applying,
     backlog::Backlog,
+    collections::queue::Queue,
     config::micros,
     election::Votes,
     log::Log,
     memberships::Memberships,
     outbox::Outbox,
     progress::Peer,
-    queue::Queue,
     quiesce::Idle,
     quorum,
     read::{ForwardedReads, LeaderReads},
@@ -28,12 +29,12 @@ use crate::{
     transfer::Transfer,
 };
 
-/// One node of one group.
+/// One node of one Raft group.
 ///
 /// ```
 /// use quorate_core::{Action, Config, Incarnation, Input, Instant, Membership, NodeId, Proposal, Raft, Recovered, Token};
 ///
-/// // A cluster of one, on a store that is durable at once.
+/// // A single-node cluster whose writes are durable immediately.
 /// let fresh = Recovered::fresh(Incarnation(1), Membership::of_voters([NodeId(1)]));
 /// let mut raft = Raft::new(Config::new(NodeId(1)), fresh, Instant(0))?;
 /// let (mut applied, mut now) = (0, Instant(0));
@@ -55,8 +56,9 @@ use crate::{
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// With the feature `serde` all of it can be written at any moment between two calls, and with `replay` it is read back: from
-/// then on both do the same, bit for bit. Whoever reads one back mints receipts, so that is for replays only.
+/// With the `serde` feature, the whole node can be serialized between any two calls. With `replay`, it can be
+/// deserialized, and the copy then behaves identically. Deserializing duplicates write receipts, so use it
+/// only for replays.
 #[derive(Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
@@ -68,9 +70,9 @@ pub struct Raft {
     pub(crate) request_ids: RequestIds,
     pub(crate) now: Instant,
     clock_regressions: u64,
-    /// The caller's clock lies before `now`, which waits for it.
+    /// The caller's clock went backwards and has not yet caught up with `now`.
     pub(crate) clock_held: bool,
-    /// currentTerm and votedFor, as they will be durable.
+    /// currentTerm and votedFor, including changes that are not yet durable.
     pub(crate) hard_state: HardState,
     pub(crate) role: Role,
     pub(crate) log: Log,
@@ -81,31 +83,31 @@ pub struct Raft {
     /// The newest snapshot.
     pub(crate) snapshot: Option<Box<Snapshot>>,
     pub(crate) outbox: Outbox,
-    /// When the leader of the term was last heard, for stickiness.
+    /// When this node last heard from the current leader, for leader stickiness.
     pub(crate) heard: Option<Instant>,
-    /// With leases: what was promised in an earlier life may bind until then.
+    /// With leases, a leader may still rely on a heartbeat reply sent before the restart until this time.
     pub(crate) no_vote_before: Instant,
     pub(crate) transfer: Option<Box<Transfer>>,
     pub(crate) announced_role: Option<(Term, RoleKind)>,
     pub(crate) announced_leader: (Term, Option<NodeId>),
-    /// Members with which the transport has lost touch, and that have answered no heartbeat since.
+    /// Members that the transport reported unreachable and that have not answered a heartbeat since.
     pub(crate) lost: Queue<NodeId>,
-    /// There is nothing to do.
+    /// The node is quiescent; see `quiesce.rs`.
     pub(crate) asleep: bool,
-    /// The latest round of heartbeats heard in this term.
+    /// The latest heartbeat round received in this term.
     pub(crate) round_heard: u64,
     stopped: bool,
 }
 
-/// The part that a node plays, with all that belongs to it and nothing else.
+/// A node's role, together with the state that exists only in that role.
 ///
 /// ```text
-///                timeout                    quorum would            quorum did
+///                timeout                    pre-vote won           election won
 ///  Follower ───────────────► PreCandidate ──────────────► Candidate ──────────► Leader
 ///   ▲ ▲ ▲                        │  │ ▲ timeout               │ │ timeout        │
-///   │ │ └── leader, later term ──┘  └─┘                       │ └─► PreCandidate │
-///   │ └──────── leader, later term, refused by a quorum ──────┘                  │
-///   └─────────────── later term, no word from a quorum ──────────────────────────┘
+///   │ │ └── leader, higher term ─┘  └─┘                       │ └─► PreCandidate │
+///   │ └──────── leader, higher term, election lost ───────────┘                  │
+///   └─────────────── higher term, no contact with a quorum ──────────────────────┘
 /// ```
 #[derive(Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
@@ -117,19 +119,19 @@ pub(crate) enum Role {
     Leader(Box<Leader>),
 }
 
-/// Answers others (paper §5.2).
+/// Responds to leaders and candidates (paper §5.2).
 #[derive(Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 pub(crate) struct Follower {
     pub(crate) leader: Option<NodeId>,
-    /// This follower's randomised election timeout, in µs.
+    /// This follower's randomized election timeout, in µs.
     pub(crate) timeout: u64,
     pub(crate) deadline: Instant,
     pub(crate) reads: ForwardedReads,
 }
 
-/// Asks whether it could win (dissertation 9.6).
+/// Runs a pre-vote to find out whether it could win an election (dissertation 9.6).
 #[derive(Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
@@ -139,61 +141,63 @@ pub(crate) struct PreCandidate {
     pub(crate) deadline: Instant,
 }
 
-/// Asks for votes (paper §5.2).
+/// Requests votes (paper §5.2).
 #[derive(Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 pub(crate) struct Candidate {
     pub(crate) votes: Votes,
-    /// The write that makes its own vote durable: until then that doesn't count.
+    /// The write that persists its vote for itself. That vote counts only once the write is durable.
     pub(crate) own_vote: WriteSeq,
     pub(crate) deadline: Instant,
 }
 
-/// Decides (paper §5.3).
+/// Replicates the log and decides what is committed (paper §5.3).
 #[derive(Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 pub(crate) struct Leader {
-    /// The index of the entry with which its term begins: nothing is known to be committed before that is.
+    /// The index of the first entry of its term. Until that is committed, the leader's commit index may be
+    /// stale.
     pub(crate) term_start: Index,
-    /// Everyone else, sorted by id.
+    /// All other members, sorted by id.
     pub(crate) peers: Vec<Peer>,
     pub(crate) heartbeat_due: Instant,
-    /// When to see next whether a quorum still answers.
+    /// When to next check that a quorum is still responding.
     pub(crate) quorum_due: Instant,
-    /// Counts the rounds of heartbeats.
+    /// The number of the latest heartbeat round.
     pub(crate) round: u64,
-    /// Proposals not yet committed, or not handed out.
+    /// Proposals that are not yet committed, or not yet handed to the state machine.
     pub(crate) uncommitted: Backlog<Index>,
-    /// Something was proposed, and is sent with the next poll.
+    /// New proposals are waiting to be sent by the next poll.
     pub(crate) unsent: bool,
     pub(crate) reads: LeaderReads,
-    /// With leases: when the last rounds of heartbeats were sent.
+    /// With leases, the send times of recent heartbeat rounds.
     pub(crate) rounds: Queue<(u64, Instant)>,
-    /// In this term another node was told to campaign.
+    /// TimeoutNow was sent in this term.
     pub(crate) told_to_campaign: bool,
-    /// Who waits for a membership change.
+    /// The caller waiting for the current membership change.
     pub(crate) change: Option<PendingChange>,
-    /// The membership in force isn't committed, or was not when last looked at.
+    /// The current membership was not committed when it was last checked.
     pub(crate) unsettled: bool,
     pub(crate) idle: Idle,
-    /// The first of the rounds, up to the newest, that all ask everyone to sleep; 0 if the newest doesn't.
+    /// The first of the latest consecutive rounds that ask followers to sleep; 0 if the latest round does
+    /// not.
     pub(crate) quiescing: u64,
 }
 
-/// The configuration's durations, in µs.
+/// Durations derived from the configuration, in µs.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 pub(crate) struct Timing {
     pub(crate) election: u64,
     pub(crate) heartbeat: u64,
-    /// How long a lease lasts.
+    /// The length of a leader lease.
     pub(crate) lease: u64,
-    /// How much longer a node of low priority waits before its first attempt.
+    /// The extra delay before a low-priority node first campaigns.
     pub(crate) patience: u64,
-    /// After how long without work a group sleeps; 0 for never.
+    /// The idle time after which the group sleeps; 0 for never.
     pub(crate) quiesce: u64,
 }
 
@@ -211,7 +215,7 @@ impl Timing {
     }
 }
 
-/// Numbers for questions, never used twice: the incarnation is part of them (contract, point 7).
+/// Generates request ids. They include the incarnation, so they are unique across restarts (contract rule 7).
 #[derive(Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
@@ -224,44 +228,45 @@ impl RequestIds {
     }
 }
 
-/// Why a node wants to be woken.
+/// The timer that a [`Raft::deadline`] belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Reason {
-    /// To begin an election, or another one.
+    /// Start or retry an election.
     Election,
-    /// To say that it lives.
+    /// Send heartbeats.
     Heartbeat,
-    /// To see whether a quorum still answers it.
+    /// Check that a quorum is still responding to the leader.
     CheckQuorum,
-    /// To ask the leader again for a read index.
+    /// Retry a ReadIndex request.
     Read,
-    /// To give up handing leadership over.
+    /// Abort a leadership transfer.
     Transfer,
 }
 
-/// Why a node can't start from what its store holds.
+/// An error from [`Raft::new`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StartError {
-    /// The configuration is not valid.
+    /// The configuration is invalid.
     #[error("configuration: {0}")]
     Config(#[from] ConfigError),
-    /// What was recovered contradicts itself: the store is damaged, or lies.
-    #[error("what the store has recovered can't be: {0}")]
+    /// The recovered state is inconsistent: the store is damaged or faulty.
+    #[error("the recovered state is inconsistent: {0}")]
     Recovered(&'static str),
 }
 
 impl Raft {
-    /// A node as it starts: from its configuration and what its store holds.
+    /// Starts a node as a follower, from its configuration and the state recovered from its store.
     ///
     /// # Errors
-    /// If one of them is not valid.
+    /// If the configuration or the recovered state is invalid.
     pub fn new(config: Config, recovered: Recovered, now: Instant) -> Result<Self, StartError> {
         config.validate()?;
         recovery::validate(&recovered).map_err(StartError::Recovered)?;
         let timing = Timing::of(&config);
         let incarnation = recovered.incarnation;
         let log = Log::new(&recovered, config.max_cached_bytes);
-        // commitIndex is volatile (paper Figure 2), but what was applied or is in a snapshot was committed.
+        // commitIndex is volatile (paper Figure 2), but applied entries and snapshots are known to be
+        // committed.
         let applied = recovered.base.index.max(recovered.applied);
         let commit = recovered.snapshot.as_ref().map_or(applied, |snapshot| snapshot.last.index.max(applied));
         let mut rng = Rng::new([config.seed, config.group.0, config.id.0, incarnation.0]);
@@ -271,10 +276,10 @@ impl Raft {
         let no_vote_before = if before { now.plus(timing.election) } else { Instant(0) };
         let memberships =
             Memberships::new(recovered.base.index, recovered.base_membership, recovered.memberships);
-        // Who is alone has nobody to wait for.
+        // A sole member has no leader to wait for.
         let alone =
             memberships.current().members() == [config.id] && memberships.current().is_voter(config.id);
-        // Nobody but those to whom it promised, under leases, not to use its vote yet.
+        // It campaigns at once, unless a lease from before the restart may still be running.
         let deadline = if alone { now.max(no_vote_before) } else { now.plus(timeout) };
         let follower = Follower { leader: None, timeout, deadline, reads: ForwardedReads::default() };
         Ok(Self {
@@ -308,13 +313,15 @@ impl Raft {
 
     // ---- inputs ----
 
-    /// Something happened, and was taken up at `now`.
+    /// Processes one input at time `now`.
     ///
-    /// `now` is sampled after the input was received. One that lies before the last is taken for the same.
+    /// Sample `now` after receiving the input, never before. If `now` is earlier than in a previous step, the
+    /// previous value is used.
     ///
     /// # Errors
-    /// If the input is refused: nothing but the clock has changed then. For a request this is its resolution.
-    // Inlined, so that where a driver says which input it is, only that one's code is run and nothing is moved.
+    /// If the input is rejected. Only the node's clock has changed then. For a request, the error is its
+    /// resolution.
+    // Inlined so that a call with a known input variant compiles to that arm alone, without moving the input.
     #[inline(always)]
     pub fn step(&mut self, now: Instant, input: Input) -> Result<(), Rejected> {
         if now < self.now {
@@ -326,30 +333,30 @@ impl Raft {
             return Err(Rejected::Stopped);
         }
         let result = match input {
-            Input::Tick => self.uncongested().map(|()| self.tick()),
+            Input::Tick => self.check_action_queue().map(|()| self.tick()),
             Input::Receive { from, message } if self.asleep => self.receive_asleep(from, message),
             Input::Receive { from, message } => self.receive(from, message),
             Input::Propose(proposal) => self.propose(proposal),
             Input::Read { token, kind: ReadKind::AtLeast(index) } => {
-                self.uncongested().and_then(|()| self.read_at_least(token, index))
+                self.check_action_queue().and_then(|()| self.read_at_least(token, index))
             }
             Input::CancelRead { token } => {
                 self.applying.cancel_read(token, &mut self.outbox);
                 Ok(())
             }
-            Input::Read { token, kind } => self.uncongested().and_then(|()| self.read(token, kind)),
+            Input::Read { token, kind } => self.check_action_queue().and_then(|()| self.read(token, kind)),
             Input::ChangeMembership { token, change } => {
-                self.uncongested().and_then(|()| self.change_membership(token, &change))
+                self.check_action_queue().and_then(|()| self.change_membership(token, &change))
             }
             Input::TransferLeadership { token, to } => {
-                self.uncongested().and_then(|()| self.transfer(token, to))
+                self.check_action_queue().and_then(|()| self.transfer(token, to))
             }
             Input::AbortTransfer => {
                 self.abort_transfer();
                 Ok(())
             }
             Input::StepDown => self.step_down(),
-            Input::Campaign => self.uncongested().and_then(|()| self.campaign()),
+            Input::Campaign => self.check_action_queue().and_then(|()| self.campaign()),
             Input::ForgetLeader => self.forget_leader(),
             Input::Compact { snapshot, keep } => self.compact(snapshot, keep),
             Input::SnapshotSent { id, arrived } => self.on_snapshot_sent(id, arrived),
@@ -373,7 +380,7 @@ impl Raft {
         result
     }
 
-    /// The caller's clock was set back: time stands still until it has caught up.
+    /// Handles a clock that went backwards: the node's time stands still until the clock catches up.
     #[cold]
     fn hold_clock(&mut self) {
         self.clock_held = true;
@@ -383,8 +390,10 @@ impl Raft {
 
     // ---- outputs ----
 
-    /// The next thing to do. What was proposed is sent when the queue would run empty: so proposals that arrive together
-    /// travel together.
+    /// Returns the next action to perform, if any.
+    ///
+    /// Appends for new proposals are generated when the queue is about to run empty, so proposals that arrive
+    /// together are sent together.
     #[inline]
     pub fn poll(&mut self) -> Option<Action> {
         if self.outbox.len() <= 1 {
@@ -393,12 +402,12 @@ impl Raft {
         self.outbox.poll()
     }
 
-    /// All there is to do, in order. What is left of it when the iterator is dropped stays queued.
+    /// Returns an iterator over all pending actions, in order. Actions that it does not yield stay queued.
     pub fn drain(&mut self) -> impl Iterator<Item = Action> + '_ {
         core::iter::from_fn(|| self.poll())
     }
 
-    /// When to step with [`Input::Tick`] next, and why; `None` if nothing will ever be due by itself.
+    /// Returns when to step with [`Input::Tick`] next, and why; `None` if no timer is running.
     #[must_use]
     pub fn deadline(&self) -> Option<(Instant, Reason)> {
         if self.stopped || self.asleep {
@@ -421,33 +430,33 @@ impl Raft {
         [first, second, transfer].into_iter().flatten().min()
     }
 
-    // ---- looks ----
+    // ---- getters ----
 
-    /// Who it is.
+    /// Returns this node's id.
     #[must_use]
     pub const fn id(&self) -> NodeId {
         self.config.id
     }
 
-    /// How it is set up.
+    /// Returns this node's configuration.
     #[must_use]
     pub const fn config(&self) -> &Config {
         &self.config
     }
 
-    /// Its term.
+    /// Returns the current term.
     #[must_use]
     pub const fn term(&self) -> Term {
         self.hard_state.term
     }
 
-    /// Its term and vote.
+    /// Returns the current term and vote, which may not be durable yet.
     #[must_use]
     pub const fn hard_state(&self) -> HardState {
         self.hard_state
     }
 
-    /// The part it plays.
+    /// Returns the current role.
     #[must_use]
     pub const fn role(&self) -> RoleKind {
         match &self.role {
@@ -458,7 +467,7 @@ impl Raft {
         }
     }
 
-    /// Who leads in its term, as far as it knows.
+    /// Returns the leader of the current term, if known.
     #[must_use]
     pub const fn leader(&self) -> Option<NodeId> {
         match &self.role {
@@ -468,49 +477,49 @@ impl Raft {
         }
     }
 
-    /// commitIndex.
+    /// Returns the highest index known to be committed (commitIndex).
     #[must_use]
     pub const fn commit(&self) -> Index {
         self.commit
     }
 
-    /// The end of its log.
+    /// Returns the id of the last log entry.
     #[must_use]
     pub const fn last(&self) -> LogId {
         self.log.last()
     }
 
-    /// The end of the durable part of its log.
+    /// Returns the index up to which the log is durable.
     #[must_use]
     pub const fn durable(&self) -> Index {
         self.log.durable()
     }
 
-    /// Bytes of entries that were written and are not durable yet.
+    /// Returns the size of the entries in writes that are not yet durable.
     #[must_use]
     pub const fn unpersisted_bytes(&self) -> usize {
         self.outbox.unpersisted_bytes()
     }
 
-    /// Up to here entries were handed to apply.
+    /// Returns the last index handed to the state machine by [`Action::Apply`] or [`Action::Restore`].
     #[must_use]
     pub const fn handed(&self) -> Index {
         self.applying.handed()
     }
 
-    /// The term of the entry at `index`; `None` if its log doesn't have it any more, or not yet.
+    /// Returns the term of the entry at `index`; `None` if it is compacted or beyond the end of the log.
     #[must_use]
     pub fn term_at(&self, index: Index) -> Option<Term> {
         self.log.term_at(index)
     }
 
-    /// The membership in force: the latest in the log, committed or not (paper §6).
+    /// Returns the current membership: the latest in the log, committed or not (paper §6).
     #[must_use]
     pub fn membership(&self) -> &Membership {
         self.memberships.current()
     }
 
-    /// A leader's view of the others; nothing from anyone else.
+    /// Returns the replication progress of each peer; empty unless this node is the leader.
     pub fn progress(&self) -> impl Iterator<Item = PeerStatus> + '_ {
         let peers: &[Peer] = match &self.role {
             Role::Leader(leader) => &leader.peers,
@@ -519,13 +528,13 @@ impl Raft {
         peers.iter().map(Peer::status)
     }
 
-    /// Has its store failed?
+    /// Returns whether the node has stopped after [`Input::StorageFailed`].
     #[must_use]
     pub const fn is_stopped(&self) -> bool {
         self.stopped
     }
 
-    /// All about it.
+    /// Returns a summary of the node's state.
     #[must_use]
     pub fn status(&self) -> Status {
         let uncommitted_bytes = match &self.role {
@@ -566,11 +575,11 @@ impl Raft {
         }
     }
 
-    // ---- what happens ----
+    // ---- input handlers ----
 
-    /// Nobody drains the queue: then nothing more is taken in that would fill it (contract, point 4).
+    /// Rejects an input that would add to a full action queue (contract rule 4).
     #[inline]
-    pub(crate) fn uncongested(&self) -> Result<(), Rejected> {
+    pub(crate) fn check_action_queue(&self) -> Result<(), Rejected> {
         let bound = self.config.max_actions;
         if self.outbox.len() < bound {
             Ok(())
@@ -579,13 +588,14 @@ impl Raft {
         }
     }
 
-    /// Time has passed.
+    /// Fires the timers that are due.
     #[inline(never)]
     fn tick(&mut self) {
         if self.transfer.as_ref().is_some_and(|transfer| transfer.deadline <= self.now) {
             self.abort_transfer();
         }
-        // What a snapshot says was committed can be applied before anything else happens.
+        // After a restart, entries that a snapshot proves committed can be applied without waiting for a
+        // leader.
         if self.applying.handed() < self.commit {
             self.advance_apply();
         }
@@ -598,7 +608,7 @@ impl Raft {
         match &self.role {
             Role::Follower(follower) => {
                 if follower.reads.deadline().is_some_and(|deadline| deadline <= self.now) {
-                    self.ask_again();
+                    self.retry_read_index();
                 }
             }
             Role::PreCandidate(_) | Role::Candidate(_) => {}
@@ -608,14 +618,14 @@ impl Raft {
                     self.check_quorum();
                 }
                 if heartbeat {
-                    self.beat();
+                    self.on_heartbeat_timeout();
                 }
             }
         }
     }
 
-    /// A leader that no quorum has answered for an election timeout steps down: the others may have another by now,
-    /// and clients should not wait for it (dissertation 6.2).
+    /// Steps down if no quorum has responded for an election timeout. The others may have elected a new
+    /// leader by now, and clients should not keep waiting for this one (dissertation 6.2).
     fn check_quorum(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let (me, now) = (self.config.id, self.now);
@@ -631,7 +641,7 @@ impl Raft {
         }
     }
 
-    /// A write is durable.
+    /// Handles a write that has become durable.
     #[inline(never)]
     fn on_persisted(&mut self, receipt: &Receipt) -> Result<(), Rejected> {
         self.outbox.check(receipt)?;
@@ -653,8 +663,9 @@ impl Raft {
         Ok(())
     }
 
-    /// The store has failed. What was appended may be durable or not; nothing is acknowledged any more, and there is no
-    /// retry: after a failed fsync nobody knows what the disk holds (contract, point 8).
+    /// Stops after a storage failure. Appended entries may or may not be durable, so nothing more is
+    /// acknowledged. There is no retry, because the disk's contents are unknown after a failed fsync
+    /// (contract rule 8).
     fn stop(&mut self) {
         match &mut self.role {
             Role::Leader(leader) => leader.reads.end(Outcome::Unknown, &mut self.outbox),
@@ -670,7 +681,7 @@ impl Raft {
         self.applying.abandon(&mut self.outbox);
         self.outbox.stop();
         self.asleep = false;
-        // Whatever it was, it plays no part any more.
+        // A stopped node reports itself as a follower without a leader.
         let nothing = Follower {
             leader: None,
             timeout: self.timing.election,
@@ -682,7 +693,7 @@ impl Raft {
         self.stopped = true;
     }
 
-    /// Says something, through the outbox's choke point.
+    /// Sends a message in the current term, once the state that it depends on is durable.
     pub(crate) fn send(&mut self, to: NodeId, body: Body) {
         let message = Message { term: self.hard_state.term, body };
         self.outbox.send(to, message, &self.log);

@@ -1,27 +1,30 @@
 //! Linearizable reads without a log entry: ReadIndex (paper §8, dissertation 6.4).
 //!
-//! A read takes the leader's commit index as of its arrival, and is confirmed once a quorum has answered a round of
-//! heartbeats that was sent after that: then no other leader can have committed anything before the read arrived. Reads
-//! that arrive while a round is under way share the next one. A follower asks its leader for an index and waits until
-//! it has handed that much to its own state machine. Its question says by itself what the answer to a heartbeat would: where the
-//! two are a quorum, as among three, it takes no round.
+//! The leader records its commit index when a read arrives. The read is confirmed once a quorum acknowledges
+//! a heartbeat round that was sent after that, which proves that no newer leader had committed anything when
+//! the read arrived. Reads that arrive during a round share the next one.
 //!
-//! With leases (dissertation 6.4.1) the round may be saved: whoever answered a heartbeat keeps its vote back for an election
-//! timeout after it has heard it, so nobody else is elected within an election timeout after that round was *sent*. The
-//! lease ends earlier by what clocks may drift, and is looked at anew with each read, under the membership then in force.
-//! Once another node was told to campaign, there is none for the rest of the term: those who hear the leader may vote then.
+//! A follower asks the leader for a read index, and waits until it has handed that index to its own state
+//! machine. Its request proves as much as a heartbeat reply would, so no round is needed if the leader and
+//! that follower form a quorum, as with three voters.
+//!
+//! A lease (dissertation 6.4.1) also saves the round. A follower withholds its vote for an election timeout
+//! after each heartbeat, so no other node can be elected within an election timeout of when an acknowledged
+//! round was *sent*. The lease is shorter than that by the maximum clock drift, and is evaluated for each
+//! read under the current membership. After TimeoutNow is sent, followers may vote despite hearing from the
+//! leader, so there is no lease for the rest of the term.
 
 use alloc::boxed::Box;
 
 use crate::{
     Index, Instant, NodeId, Outcome, ReadKind, Rejected, RequestId, Resource, Token, Tokens,
+    collections::queue::Queue,
     message::Body,
     outbox::Outbox,
-    queue::Queue,
     raft::{Raft, Role},
 };
 
-/// Who waits for an index.
+/// The origin of a read: a local caller or a follower.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
@@ -30,14 +33,14 @@ pub(crate) enum Reader {
     There { from: NodeId, id: RequestId },
 }
 
-/// Reads that a leader has not confirmed.
+/// The reads that a leader has not yet confirmed.
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 pub(crate) struct LeaderReads {
-    /// Came before the term's first commit: until then the leader doesn't know what is committed.
+    /// Reads that arrived before the first commit of the term, while the commit index may still be stale.
     early: Queue<Reader>,
-    /// In order of arrival: each with the index it must see and the round that confirms it.
+    /// Reads in arrival order, each with the round that confirms it and its read index.
     waiting: Queue<(u64, Index, Reader)>,
 }
 
@@ -46,13 +49,13 @@ impl LeaderReads {
         self.early.len().saturating_add(self.waiting.len())
     }
 
-    /// Gives back the room that a burst has taken.
-    pub(crate) fn give_back(&mut self) {
-        self.early.give_back();
-        self.waiting.give_back();
+    /// Releases spare capacity.
+    pub(crate) fn shrink(&mut self) {
+        self.early.shrink();
+        self.waiting.shrink();
     }
 
-    /// Is there a read that no round sent so far confirms?
+    /// Returns whether any read needs a round later than `round`.
     fn wants_round_after(&self, round: u64) -> bool {
         self.waiting.back().is_some_and(|(needed, _, _)| *needed > round)
     }
@@ -65,7 +68,7 @@ impl LeaderReads {
         })
     }
 
-    /// Ends every local one; remote ones ask again, or hear of the next leader.
+    /// Resolves all local reads with `outcome`. Followers retry theirs, or learn of the next leader.
     pub(crate) fn end(&mut self, outcome: Outcome, outbox: &mut Outbox) {
         for token in self.local_tokens() {
             outbox.resolve(Tokens::one(token), outcome);
@@ -74,7 +77,7 @@ impl LeaderReads {
     }
 }
 
-/// Reads that a follower has passed on, or will.
+/// The reads that a follower has forwarded to the leader or has queued for forwarding.
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
@@ -83,17 +86,17 @@ pub(crate) struct ForwardedReads {
     queued: Queue<Token>,
 }
 
-/// A question to the leader, on behalf of these.
+/// A ReadIndex request in flight, and the reads that it covers.
 #[derive(Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 struct Asked {
-    /// Each time it was asked it had another id, from `first` to `latest`. An answer to any of them will do: all were
-    /// asked after the last of these reads came.
+    /// Each retry has a new id, from `first` to `latest`. A reply to any of them is valid, because all were
+    /// sent after the last of these reads arrived.
     first: RequestId,
     latest: RequestId,
     tokens: Queue<Token>,
-    /// When to ask again, should there be no answer.
+    /// When to retry if there is no reply.
     again: Instant,
 }
 
@@ -106,7 +109,7 @@ impl ForwardedReads {
         self.asked.as_ref().map(|asked| asked.again)
     }
 
-    /// Ends every one of them.
+    /// Resolves all reads with `outcome`.
     pub(crate) fn end(&mut self, outcome: Outcome, outbox: &mut Outbox) {
         let asked = self.asked.take().map(|asked| asked.tokens).unwrap_or_default();
         for token in asked.iter().chain(core::mem::take(&mut self.queued).iter()) {
@@ -116,15 +119,15 @@ impl ForwardedReads {
 }
 
 impl Raft {
-    /// A local read: from where on is it linearizable?
+    /// Starts to determine the read index of a local read.
     ///
     /// # Errors
-    /// If nobody can be asked, or too many wait already.
+    /// If no leader is known, or too many reads are pending.
     pub(crate) fn read(&mut self, token: Token, kind: ReadKind) -> Result<(), Rejected> {
         if self.pending_reads() >= self.config.max_reads {
             return Err(Rejected::Overloaded { what: Resource::Reads, bound: self.config.max_reads as u64 });
         }
-        self.outbox.rest(false);
+        self.outbox.set_idle(false);
         let leased = kind == ReadKind::Lease && self.has_lease();
         match &mut self.role {
             Role::Leader(leader) if leased => {
@@ -146,15 +149,16 @@ impl Raft {
         Ok(())
     }
 
-    /// A read that asks nobody: it waits until everything up to `index` has been handed to the state machine.
+    /// Starts a read that contacts no other node and waits until `index` has been handed to the state
+    /// machine.
     ///
     /// # Errors
-    /// If too many like it wait already, or no log could ever have that index.
+    /// If too many such reads are pending, or the index is out of range.
     pub(crate) fn read_at_least(&mut self, token: Token, index: Index) -> Result<(), Rejected> {
         if index >= Index::LIMIT {
             return Err(Rejected::Exhausted);
         }
-        // A bound of their own: they may wait for ever, and must not hold up the others.
+        // These reads have their own limit, because they may wait indefinitely and must not block the others.
         if self.applying.reads_at_least() >= self.config.max_reads {
             return Err(Rejected::Overloaded { what: Resource::Reads, bound: self.config.max_reads as u64 });
         }
@@ -171,7 +175,7 @@ impl Raft {
         unconfirmed.saturating_add(self.applying.reads())
     }
 
-    /// May the leader serve reads without asking anybody?
+    /// Returns whether this node is a leader that may serve reads from its lease.
     fn has_lease(&self) -> bool {
         match &self.role {
             Role::Leader(leader) => {
@@ -181,7 +185,7 @@ impl Raft {
         }
     }
 
-    /// Until when the newest round that a quorum has answered gives a lease.
+    /// Returns when the lease from the newest round acknowledged by a quorum expires.
     pub(crate) fn lease_until(&self) -> Option<Instant> {
         let Role::Leader(leader) = &self.role else { return None };
         if !self.config.lease_reads || leader.told_to_campaign {
@@ -192,17 +196,17 @@ impl Raft {
         newest.map(|(_, sent)| sent.plus(self.timing.lease))
     }
 
-    /// A round of heartbeats goes out: when, for the lease.
+    /// Records the send time of a heartbeat round, from which a lease is measured.
     pub(crate) fn note_round(&mut self) {
         if !self.config.lease_reads {
             return;
         }
         let (now, lease, confirmed) = (self.now, self.timing.lease, self.confirmed_round());
         let Role::Leader(leader) = &mut self.role else { return };
-        // A clock that was set back says nothing about how much time passes.
+        // While the clock is held after going backwards, it does not measure elapsed time.
         if !self.clock_held {
             leader.rounds.push_back((leader.round, now));
-            // The newest that a quorum has answered says more than those before it.
+            // The newest round acknowledged by a quorum supersedes the earlier ones.
             let said =
                 |rounds: &Queue<(u64, Instant)>| rounds.get(1).is_some_and(|(next, _)| *next <= confirmed);
             let over = |(_, sent): &(u64, Instant)| sent.plus(lease) <= now;
@@ -212,19 +216,20 @@ impl Raft {
         }
     }
 
-    /// The clock was set back, or everyone may sleep: no lease rests on what was sent before.
+    /// Gives up any lease based on the rounds sent so far, because the clock went backwards or followers may
+    /// sleep.
     pub(crate) fn forget_rounds(&mut self) {
         if let Role::Leader(leader) = &mut self.role {
             leader.rounds.clear();
         }
     }
 
-    /// A follower's question.
+    /// Handles a follower's ReadIndex request.
     pub(crate) fn on_read_index(&mut self, from: NodeId, id: RequestId) {
         if !matches!(self.role, Role::Leader(_)) {
             return self.send(from, Body::ReadIndexReply { id, index: None });
         }
-        // Over the bound it is dropped, as the network might; the follower asks again.
+        // Over the limit, drop the request as the network might. The follower retries.
         if self.pending_reads() < self.config.max_reads {
             self.lead_read(Reader::There { from, id });
         }
@@ -236,27 +241,29 @@ impl Raft {
             return;
         };
         leader.idle.since = now;
-        self.outbox.rest(false);
+        self.outbox.set_idle(false);
         if commit < leader.term_start {
             return leader.reads.early.push_back(reader);
         }
-        // Differs from the dissertation, which has a round for these as well (6.4): after the read came, whoever asks was in this term, so
-        // nobody whom it has elected since can have committed anything before that.
+        // Differs from the dissertation, which runs a round for follower reads too (6.4). The follower was
+        // still in this term after the read arrived. If it forms a quorum with the leader, no newer leader
+        // can have committed anything before then.
         if let Reader::There { from, id } = reader
             && self.is_quorum(|voter| voter == from)
         {
-            // It may have said before that it sleeps, and no round tells the others that there is something to do.
+            // The follower may have reported earlier that it was asleep, and there is no round to wake the
+            // others.
             self.stay_awake(from);
             return self.send(from, Body::ReadIndexReply { id, index: Some(commit) });
         }
         let Role::Leader(leader) = &mut self.role else { return };
-        // A round under way was sent before this read came, and proves nothing about it.
+        // A round in flight was sent before this read arrived, so it cannot confirm the read.
         let needed = leader.round.saturating_add(1);
         leader.reads.waiting.push_back((needed, commit, reader));
         self.advance_reads();
     }
 
-    /// The term's first commit: what came before it can be served from it on.
+    /// After the first commit of the term, assigns that commit index to the reads that arrived earlier.
     pub(crate) fn release_early_reads(&mut self) {
         let commit = self.commit;
         let Role::Leader(leader) = &mut self.role else {
@@ -272,7 +279,7 @@ impl Raft {
         self.advance_reads();
     }
 
-    /// Confirms what a quorum has confirmed, and begins the next round if one is wanted and none is under way.
+    /// Releases confirmed reads, and starts the next round if one is needed and none is in flight.
     pub(crate) fn advance_reads(&mut self) {
         if !matches!(&self.role, Role::Leader(leader) if !leader.reads.waiting.is_empty()) {
             return;
@@ -281,12 +288,12 @@ impl Raft {
         let Role::Leader(leader) = &self.role else { return };
         if leader.reads.wants_round_after(leader.round) && self.confirmed_round() >= leader.round {
             self.broadcast_heartbeat();
-            // A quorum of one has confirmed it already.
+            // A sole voter confirms its own round immediately.
             self.confirm_reads();
         }
     }
 
-    /// The newest round that a quorum of the membership now in force has answered.
+    /// Returns the newest round that a quorum of the current membership has acknowledged.
     fn confirmed_round(&self) -> u64 {
         let Role::Leader(leader) = &self.role else {
             return 0;
@@ -316,7 +323,7 @@ impl Raft {
         }
     }
 
-    /// Asks the leader on behalf of the reads that are queued, one question at a time.
+    /// Sends one ReadIndex request for all queued reads, unless a request is already in flight.
     pub(crate) fn forward_reads(&mut self) {
         let again = self.now.plus(self.timing.heartbeat);
         let Role::Follower(follower) = &mut self.role else {
@@ -332,8 +339,8 @@ impl Raft {
         self.send(leader, Body::ReadIndex { id });
     }
 
-    /// The leader has not answered in time: asks again, under a new id.
-    pub(crate) fn ask_again(&mut self) {
+    /// Retries an unanswered ReadIndex request under a new id.
+    pub(crate) fn retry_read_index(&mut self) {
         let again = self.now.plus(self.timing.heartbeat);
         let Role::Follower(follower) = &mut self.role else {
             return;
@@ -347,7 +354,7 @@ impl Raft {
         self.send(leader, Body::ReadIndex { id });
     }
 
-    /// The leader's answer; one that nobody waits for is old news.
+    /// Handles the leader's reply to a ReadIndex request. Stale replies are ignored.
     pub(crate) fn on_read_index_reply(&mut self, from: NodeId, id: RequestId, index: Option<Index>) {
         let Role::Follower(follower) = &mut self.role else {
             return;

@@ -1,34 +1,34 @@
-//! What a message meets first: is it possible, and which term is it of? (paper Figure 2, "Rules for All Servers").
+//! Validation, term handling and dispatch of incoming messages (paper Figure 2, "Rules for All Servers").
 
 use crate::{
     Body, Message, NodeId, Rejected, Resource, Term,
-    message::Voice,
+    message::SenderRole,
     raft::{Raft, Role},
 };
 
 impl Raft {
-    /// "Rules for all servers" (paper Figure 2): terms first, then what the message says.
+    /// Validates a message, compares terms, and then dispatches it ("Rules for All Servers", paper Figure 2).
     pub(crate) fn receive(&mut self, from: NodeId, message: Message) -> Result<(), Rejected> {
-        self.uncongested()?;
+        self.check_action_queue()?;
         message.validate().map_err(Rejected::Malformed)?;
         if from == self.config.id || from == NodeId(0) {
             return Err(Rejected::Unexpected { from });
         }
         self.check_bounds(&message)?;
         let term = message.term;
-        // Answers count from members only. Requests are answered whoever in the cluster sends them: a voter that lags behind
-        // the membership must still be led.
-        let voice = message.body.voice();
-        let among_members = match voice {
-            Voice::PreVoter | Voice::Answerer | Voice::Asker => true,
-            // A leader that has just left hands over, too.
-            Voice::Leader => matches!(message.body, Body::TimeoutNow) && self.leader() != Some(from),
-            Voice::PreCandidate | Voice::Candidate => false,
+        // Replies count only from members. Requests from leaders and candidates are handled whoever sends
+        // them, because this node's membership may be out of date and it must still be able to follow.
+        let sender_role = message.body.sender_role();
+        let among_members = match sender_role {
+            SenderRole::PreVoter | SenderRole::Responder | SenderRole::Requester => true,
+            // TimeoutNow is also accepted from the current leader, which may have just been removed.
+            SenderRole::Leader => matches!(message.body, Body::TimeoutNow) && self.leader() != Some(from),
+            SenderRole::PreCandidate | SenderRole::Candidate => false,
         };
         if among_members && !self.memberships.current().contains(from) && !self.still_leads(from, term) {
             return Err(Rejected::NotMember { from });
         }
-        if term != self.hard_state.term && !self.meet_other_term(from, term, voice, &message.body)? {
+        if term != self.hard_state.term && !self.on_other_term(from, term, sender_role, &message.body)? {
             return Ok(());
         }
         match message.body {
@@ -69,7 +69,9 @@ impl Raft {
         }
     }
 
-    /// Who has left is led until that is committed, so that it hears of it; but it can't depose its leader any more.
+    /// Returns whether this leader still replicates to `from`. A removed node remains a peer until its
+    /// removal is committed, so that it learns of it, but it can no longer depose the leader with a higher
+    /// term.
     fn still_leads(&self, from: NodeId, term: Term) -> bool {
         match &self.role {
             Role::Leader(leader) => term == self.hard_state.term && leader.peer(from).is_some(),
@@ -77,29 +79,31 @@ impl Raft {
         }
     }
 
-    /// A message of another term: a later one is taken on, an earlier one answered at best. True if it is to be read
-    /// on.
+    /// Handles a message from another term: adopts a higher term, and may reply to a lower one. Returns
+    /// whether to go on processing the message.
     #[cold]
-    fn meet_other_term(
+    fn on_other_term(
         &mut self,
         from: NodeId,
         term: Term,
-        voice: Voice,
+        sender_role: SenderRole,
         body: &Body,
     ) -> Result<bool, Rejected> {
-        // Pre-votes are about a term that nobody is in yet.
-        if matches!(voice, Voice::PreCandidate | Voice::PreVoter) {
+        // Pre-votes concern a term that has not started.
+        if matches!(sender_role, SenderRole::PreCandidate | SenderRole::PreVoter) {
             return Ok(true);
         }
         if term < self.hard_state.term {
-            self.on_earlier_term(from, voice);
+            self.on_earlier_term(from, sender_role);
             return Ok(false);
         }
-        // Only a voter can have been asked to take over; one that has left meanwhile deposes nobody.
+        // Only a voter can be the target of a transfer. One that has since been removed must not depose the
+        // leader.
         let transfer =
             matches!(body, Body::Vote { transfer: true, .. }) && self.memberships.current().is_voter(from);
-        // Differs from the paper: the candidate gets no answer at all (§6 has its request "disregarded").
-        if voice == Voice::Candidate && !transfer && self.hears_leader_for_votes() {
+        // Differs from the paper: the candidate gets no reply at all (§6 says that its request is
+        // "disregarded").
+        if sender_role == SenderRole::Candidate && !transfer && self.hears_leader_for_votes() {
             self.stay_awake(from);
             return Ok(false);
         }
@@ -108,7 +112,7 @@ impl Raft {
         Ok(true)
     }
 
-    /// A follower whose disk can't keep up drops appends; its leader sends them again.
+    /// Drops an append if the disk has fallen too far behind. The leader sends it again.
     #[inline]
     fn check_bounds(&self, message: &Message) -> Result<(), Rejected> {
         let Body::Append { entries, .. } = &message.body else {
@@ -125,7 +129,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Refuses what no correct leader of a later term says, before that term is taken on.
+    /// Rejects a message that no correct leader of a higher term could send, before that term is adopted.
     fn check_later_term(&self, from: NodeId, body: &Body) -> Result<(), Rejected> {
         let possible = match body {
             Body::Append { prev, entries, .. } => !self.contradicts_commit(*prev, entries),
@@ -145,23 +149,29 @@ impl Raft {
         if possible { Ok(()) } else { Err(Rejected::Unexpected { from }) }
     }
 
-    /// A message of an earlier term. Who sends appends or heartbeats in it must learn of the own one, or a node that
-    /// is stuck at a later term never comes back; all else is old news.
-    fn on_earlier_term(&mut self, from: NodeId, voice: Voice) {
-        match voice {
-            // Whoever it is: the leader may be one that this node, which lags, has never heard of.
-            Voice::Leader => self.send(from, Body::HeartbeatReply { round: 0, asleep: false }),
-            // A refusal, which speaks of the present term, must not be taken for the answer to the vote that was granted.
-            Voice::Candidate if self.hard_state.vote == Some(from) => {}
-            Voice::Candidate => self.refuse_vote(from),
-            Voice::PreCandidate | Voice::PreVoter | Voice::Asker | Voice::Answerer => {}
+    /// Handles a message from a lower term. A stale leader must learn the current term, or a node that is
+    /// stuck at a higher term could never rejoin. Stale candidates are rejected, and everything else is
+    /// ignored.
+    fn on_earlier_term(&mut self, from: NodeId, sender_role: SenderRole) {
+        match sender_role {
+            // Reply even to a non-member: a lagging node may never have heard of the leader.
+            SenderRole::Leader => self.send(from, Body::HeartbeatReply { round: 0, asleep: false }),
+            // A rejection carries the current term, so it could be mistaken for the reply to the request that
+            // this node granted in that term.
+            SenderRole::Candidate if self.hard_state.vote == Some(from) => {}
+            SenderRole::Candidate => self.refuse_vote(from),
+            SenderRole::PreCandidate
+            | SenderRole::PreVoter
+            | SenderRole::Requester
+            | SenderRole::Responder => {}
         }
     }
 
-    /// A leader that isn't held to a quorum (check-quorum off) could hold on to a cluster that it can't lead: only with it
-    /// on does a leader ignore candidates. One that sleeps ignores the first, who wakes it.
+    /// Returns whether leader stickiness applies to vote requests. A leader ignores candidates only with
+    /// check-quorum on; otherwise it could hold on to a cluster that it cannot lead. A sleeping leader
+    /// ignores the first candidate, which wakes it.
     pub(crate) fn hears_leader_for_votes(&self) -> bool {
         let deaf = self.config.check_quorum || self.asleep || !matches!(self.role, Role::Leader(_));
-        deaf && self.keeps_vote_back()
+        deaf && self.withholds_vote()
     }
 }

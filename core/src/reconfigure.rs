@@ -1,8 +1,10 @@
-//! Changing the membership (paper §6; dissertation 4): when a leader may append one, and what follows from its commit.
+//! Membership changes (paper §6; dissertation 4): when a leader may append one, and what happens when it
+//! commits.
 //!
-//! A membership is in force from the moment it is in the log, committed or not. So there is never more than one that is not
-//! committed, and none before the leader has committed an entry of its term: else two leaders could each have a majority of
-//! its own (the bug of single-server changes found after the dissertation).
+//! A membership takes effect as soon as it is in the log, committed or not. A leader therefore allows only
+//! one uncommitted change at a time, and none until it has committed an entry of its own term. Otherwise two
+//! leaders could have disjoint majorities (the bug in single-server changes that was found after the
+//! dissertation).
 
 use alloc::vec;
 
@@ -14,7 +16,7 @@ use crate::{
     raft::{Raft, Role},
 };
 
-/// A change that somebody waits for.
+/// The caller waiting for a membership change.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
@@ -23,10 +25,10 @@ pub(crate) struct PendingChange {
 }
 
 impl Raft {
-    /// Appends the membership that `change` leads to.
+    /// Appends the membership that results from `change`.
     ///
     /// # Errors
-    /// If this node doesn't lead, or the change is not possible, or not now.
+    /// If this node is not the leader, or the change is invalid or not possible yet.
     pub(crate) fn change_membership(
         &mut self,
         token: Token,
@@ -41,7 +43,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Looked at against the latest membership *in the log*, which is the one in force.
+    /// Validates `change` against the current membership, which is the latest one *in the log*.
     fn next_membership(&self, change: &MembershipChange) -> Result<Membership, Rejected> {
         let Role::Leader(leader) = &self.role else {
             return Err(Rejected::NotLeader { leader: self.leader() });
@@ -60,7 +62,8 @@ impl Raft {
         membership.change(change).map_err(Rejected::Change)
     }
 
-    /// The entry, its new peers, and all that a smaller quorum may decide at once.
+    /// Appends a membership entry and starts replicating to new peers. A smaller quorum may commit entries
+    /// and confirm reads immediately.
     fn append_membership(&mut self, membership: &Membership) {
         let index = self.log.last().index.next();
         if let Role::Leader(leader) = &mut self.role {
@@ -73,7 +76,8 @@ impl Raft {
         self.advance_reads();
     }
 
-    /// Who is new is sent to from now on. Who has left still is, until that is committed: so it hears of it.
+    /// Adds new members as peers. Removed members remain peers until the change commits, so that they learn
+    /// of it.
     fn add_peers(&mut self) {
         let (me, next, now) = (self.config.id, self.log.last().index, self.now);
         let Role::Leader(leader) = &mut self.role else { return };
@@ -84,8 +88,8 @@ impl Raft {
         }
     }
 
-    /// The leader has committed more: is the membership in force committed now? A joint one is left then (paper §6), by
-    /// whichever leader sees it; any other is final.
+    /// Acts on the current membership once it is committed. Whichever leader sees a committed joint
+    /// membership leaves it (paper §6), unless it is held; any other membership completes the change.
     pub(crate) fn settle_membership(&mut self) {
         let (index, membership) = self.memberships.current_entry();
         let Role::Leader(leader) = &mut self.role else { return };
@@ -110,13 +114,14 @@ impl Raft {
         }
     }
 
-    /// "The leader steps down once it has committed the Cnew log entry" that it is not part of (paper §6), and has the
-    /// furthest of the others begin an election, so that nobody waits for a timeout (dissertation 4.2.2).
+    /// "The leader steps down once it has committed the Cnew log entry" that excludes it (paper §6;
+    /// dissertation 4.2.2).
     ///
-    /// Differs from the paper: §6 has the others wait for their timeouts.
+    /// Differs from the paper: in §6 the others wait for their election timeouts. Here the leader tells the
+    /// most up-to-date voter to campaign at once.
     fn resign(&mut self) {
         let furthest = self.furthest_voter();
-        // Whoever it was handing over to anyway. Whether that one leads next is known later.
+        // Prefer the target of a transfer in progress. That transfer resolves once the next leader is known.
         let to = self.transfer.as_mut().map(|transfer| {
             transfer.told = true;
             transfer.to
@@ -127,9 +132,9 @@ impl Raft {
         self.become_follower(self.hard_state.term, None);
     }
 
-    /// Has a learner that is to become a voter caught up? The log is brought to it in rounds; each ends when it has all
-    /// that was there when the round began. One that took less than an election timeout is short enough for the cluster
-    /// to wait for (dissertation 4.2.1).
+    /// Promotes a joining learner once it has caught up. Catch-up proceeds in rounds, each of which ends when
+    /// the learner has all entries that existed at its start. If a round takes at most an election timeout,
+    /// the learner is close enough not to stall the cluster (dissertation 4.2.1).
     pub(crate) fn consider_promotion(&mut self, id: NodeId) {
         if !self.memberships.current().joining().contains(&id) {
             return;
@@ -140,7 +145,7 @@ impl Raft {
         if !caught_up {
             return;
         }
-        // If not now, then with one of its next answers.
+        // If a change is not possible now, a later reply from the learner retries it.
         if let Ok(next) = self.next_membership(&MembershipChange::new(vec![ChangeOp::Promote(id)])) {
             self.append_membership(&next);
         }

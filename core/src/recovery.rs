@@ -1,11 +1,11 @@
-//! What a store brings back is looked through before it is believed.
+//! Validation of the state that a store recovers.
 
 use crate::{Index, LogId, NodeId, Recovered, Term};
 
 #[cfg(feature = "replay")]
 impl crate::Raft {
-    /// What its store would bring back if all that was ever issued were durable, and its state machine had applied all that
-    /// was handed out. For a replay that begins in the middle.
+    /// Returns the state that the store would recover if every issued write were durable and every entry
+    /// handed out were applied. For replays that start in the middle of a run.
     #[must_use]
     pub fn as_recovered(&self) -> Recovered {
         let base = self.log.base();
@@ -23,14 +23,14 @@ impl crate::Raft {
         }
     }
 
-    /// The newest write that it has issued, and the newest of which it knows that it is durable.
+    /// Returns the newest write issued and the newest write known to be durable.
     #[must_use]
     pub const fn writes(&self) -> (crate::WriteSeq, crate::WriteSeq) {
         self.outbox.writes()
     }
 }
 
-/// Could a correct node have left this behind?
+/// Checks that a correct node could have left this state behind.
 pub(crate) fn validate(recovered: &Recovered) -> Result<(), &'static str> {
     let Recovered { incarnation, hard_state, base, snapshot, terms, last, memberships, applied, .. } =
         recovered;

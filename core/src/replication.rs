@@ -14,12 +14,12 @@ use alloc::{boxed::Box, vec::Vec};
 impl Raft {
     // ---- the leader ----
 
-    /// Appends commands to the log and sends them on; they are durable and committed later.
+    /// Appends commands to the log and schedules their replication. They become durable and committed later.
     ///
     /// # Errors
-    /// If this node does not lead, or a bound would be passed. Nothing has changed then.
+    /// If this node is not the leader or a limit would be exceeded. Nothing changes then.
     pub(crate) fn propose(&mut self, proposal: Proposal) -> Result<(), Rejected> {
-        self.uncongested()?;
+        self.check_action_queue()?;
         let (bytes, tokens) = (proposal.batch.bytes(), proposal.tokens());
         let bound = self.config.max_uncommitted_bytes;
         let first = self.log.last().index.next();
@@ -38,7 +38,7 @@ impl Raft {
         if over {
             return Err(Rejected::Overloaded { what: Resource::UncommittedBytes, bound: bound as u64 });
         }
-        // With a stalled disk of its own, a leader could go on for ever: its followers commit without it.
+        // Followers can commit without the leader, so a leader with a stalled disk needs this limit too.
         let (unpersisted, bound) = (self.outbox.unpersisted_bytes(), self.config.max_unpersisted_bytes);
         if unpersisted > 0 && unpersisted.saturating_add(bytes) > bound {
             return Err(Rejected::Overloaded { what: Resource::UnpersistedBytes, bound: bound as u64 });
@@ -50,7 +50,7 @@ impl Raft {
             return Err(Rejected::Empty);
         };
         leader.uncommitted.push(run.last(), bytes);
-        // Sent once the actions are polled: what arrives together leaves together.
+        // Sending is deferred to the next poll, so that proposals that arrive together are sent together.
         leader.unsent = true;
         self.applying.propose(first, tokens);
         self.append(run);
@@ -60,7 +60,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Sends on what was proposed since the last poll.
+    /// Sends the entries proposed since the last poll.
     #[inline]
     pub(crate) fn send_proposed(&mut self) {
         if let Role::Leader(leader) = &mut self.role
@@ -70,33 +70,33 @@ impl Raft {
         }
     }
 
-    /// Puts entries at the end of the log, to be durable with this step's write.
+    /// Appends entries to the log and to this step's write.
     #[inline]
     pub(crate) fn append(&mut self, run: Run) {
         if run.has_membership() {
-            self.take_up_memberships(&run);
+            self.adopt_memberships(&run);
         }
         self.log.append(run.clone(), self.outbox.draft_seq());
         self.outbox.write_entries(run);
     }
 
-    /// A membership is in force from the moment it is in the log (paper §6).
+    /// A membership takes effect as soon as it is in the log (paper §6).
     #[cold]
-    fn take_up_memberships(&mut self, run: &Run) {
+    fn adopt_memberships(&mut self, run: &Run) {
         for (index, membership) in run.memberships() {
             self.outbox.event(Event::Membership { index, membership: Box::new(membership.clone()) });
             self.memberships.push(index, membership);
         }
     }
 
-    /// Everyone else, as a new leader sees them.
+    /// Returns a new leader's initial progress for every other member.
     pub(crate) fn peers_from(&self, next: Index) -> Vec<Peer> {
         let mut others = self.memberships.current().members();
         others.retain(|id| *id != self.config.id);
         others.into_iter().map(|id| Peer::new(id, next, self.now)).collect()
     }
 
-    /// Sends each peer what it lacks, as far as its window allows.
+    /// Sends each peer the entries that it lacks, up to its in-flight limits.
     pub(crate) fn broadcast_append(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         for at in 0..leader.peers.len() {
@@ -119,8 +119,8 @@ impl Raft {
         }
     }
 
-    /// Sends one peer what it lacks. In `Replicate`, appends follow each other without waiting for answers
-    /// (dissertation 10.2.1); in `Probe`, one goes out to find where the logs agree.
+    /// Sends one peer the entries that it lacks. `Replicate` pipelines appends without waiting for replies
+    /// (dissertation 10.2.1); `Probe` sends a single append to find where the logs match.
     #[inline(always)]
     fn replicate_to(&mut self, at: usize) {
         while let Role::Leader(leader) = &self.role
@@ -130,7 +130,7 @@ impl Raft {
         {}
     }
 
-    /// Sends one peer one append, if its window has room. True if it lacks more.
+    /// Sends one append to a peer if its window has room. Returns whether more entries remain to be sent.
     #[inline(never)]
     fn send_next(&mut self, at: usize) -> bool {
         let last = self.log.last().index;
@@ -183,26 +183,26 @@ impl Raft {
     #[inline(always)]
     fn send_append(&mut self, to: NodeId, next: Index, entries: Few<Run>) {
         let prev = next.prev();
-        // Every index that a peer can be sent from is in the log or its base.
+        // `prev` is always in the log or is its base; a peer that is further behind gets a snapshot.
         let Some(term) = self.log.term_at(prev) else {
             return;
         };
-        self.outbox.rest(false);
+        self.outbox.set_idle(false);
         let body = Body::Append { prev: LogId::new(term, prev), commit: self.commit, entries };
         self.outbox.send(to, Message { term: self.hard_state.term, body }, &self.log);
     }
 
-    /// A peer has the log up to `up_to`, durably.
+    /// Handles a peer's acknowledgement that its log matches, and is durable, up to `up_to`.
     ///
     /// # Errors
-    /// If it was never sent that much, and neither can others have.
+    /// If the peer cannot have received that much, from this leader or from another node.
     #[inline(always)]
     pub(crate) fn on_appended(&mut self, from: NodeId, up_to: Index) -> Result<(), Rejected> {
         let (now, base, commit) = (self.now, self.log.base().index, self.commit);
         let Some(peer) = self.peer_mut(from) else {
             return Ok(());
         };
-        // It may have got the snapshot of another node, of anything that is committed.
+        // A peer may have received any committed index through another node's snapshot.
         if up_to > commit && !peer.could_acknowledge(up_to) {
             return Err(Rejected::Unexpected { from });
         }
@@ -213,15 +213,15 @@ impl Raft {
         if mode != before {
             self.outbox.event(Event::Peer { id: from, mode });
         }
-        // What is committed already commits nothing more.
+        // An acknowledgement at or below the commit index cannot advance it.
         if news && up_to > self.commit {
             self.advance_commit();
         }
-        // Only now: what was committed may have been a membership without some peer.
+        // Look the peer up again: a newly committed membership may have removed peers.
         let Some(at) = self.peer_at(from) else { return Ok(()) };
         self.replicate_to(at);
         if news {
-            // If it has gone up by this, all have been told.
+            // If the commit index advanced, it has just been sent to every peer.
             if self.commit == commit {
                 self.tell_commit(at);
             }
@@ -235,10 +235,10 @@ impl Raft {
         Ok(())
     }
 
-    /// A peer lacks what an append built on.
+    /// Handles an append that failed the peer's consistency check.
     ///
     /// # Errors
-    /// If no correct peer can have said this.
+    /// If no correct peer could have sent this reply.
     pub(crate) fn on_conflict(&mut self, from: NodeId, prev: Index, hint: LogId) -> Result<(), Rejected> {
         let Role::Leader(leader) = &mut self.role else {
             return Ok(());
@@ -260,7 +260,8 @@ impl Raft {
         Ok(())
     }
 
-    /// The transport has lost touch with a peer: what was under way to it is sent again, from what it is known to have.
+    /// Handles lost contact with a peer. Appends in flight are presumed lost, and are sent again from its
+    /// matchIndex.
     pub(crate) fn on_unreachable(&mut self, id: NodeId) {
         let asleep = self.asleep;
         self.note_lost(id);
@@ -269,7 +270,7 @@ impl Raft {
             if peer.mode() == Mode::Replicate {
                 peer.on_unreachable();
                 self.outbox.event(Event::Peer { id, mode: Mode::Probe });
-                // Who sleeps asks when it is awake again.
+                // A sleeping leader probes when it wakes.
                 if !asleep {
                     self.replicate_to_id(id);
                 }
@@ -278,10 +279,10 @@ impl Raft {
         if asleep { self.on_lost_asleep(id) } else { self.consider_sleep() }
     }
 
-    /// Says to everyone that it lives (paper §5.2), with a new round number.
+    /// Starts a new heartbeat round (paper §5.2), which also wakes a sleeping group.
     ///
-    /// Differs from the paper: a heartbeat is no AppendEntries. It never waits behind entries, and its answer speaks of term and
-    /// vote only, so that a read's round never waits for a log write.
+    /// Differs from the paper: a heartbeat is not an AppendEntries. It never queues behind entries, and its
+    /// reply depends only on the term and vote, so confirming a read never waits for a log write.
     pub(crate) fn broadcast_heartbeat(&mut self) {
         let (asleep, now, check) = (self.asleep, self.now, self.now.plus(self.timing.election));
         if let Role::Leader(leader) = &mut self.role
@@ -296,7 +297,7 @@ impl Raft {
         self.send_heartbeats(false);
     }
 
-    /// Sends a round of heartbeats, to say that it lives, or that everybody may sleep.
+    /// Sends a round of heartbeats. With `quiesce`, they ask the followers to sleep.
     pub(crate) fn send_heartbeats(&mut self, quiesce: bool) {
         let (commit, due) = (self.commit, self.now.plus(self.timing.heartbeat));
         let Role::Leader(leader) = &mut self.role else {
@@ -313,7 +314,7 @@ impl Raft {
         if !quiesce {
             self.note_round();
         }
-        self.give_back();
+        self.shrink();
         let Role::Leader(leader) = &self.role else { return };
         for at in 0..leader.peers.len() {
             let Role::Leader(leader) = &mut self.role else {
@@ -322,7 +323,7 @@ impl Raft {
             let Some(peer) = leader.peers.get_mut(at) else {
                 return;
             };
-            // Beyond what is known to match, its log may hold something else.
+            // Beyond its matchIndex, the peer's log may hold different entries, which it must not commit.
             let commit = commit.min(peer.match_index());
             peer.told_commit = peer.told_commit.max(commit);
             let to = peer.id;
@@ -330,7 +331,7 @@ impl Raft {
         }
     }
 
-    /// A peer still follows.
+    /// Handles a peer's reply to a heartbeat.
     ///
     /// # Errors
     /// If that round was never sent.
@@ -358,16 +359,16 @@ impl Raft {
         }
         if peer.seems_lost(round, now, heartbeat) {
             match peer.mode() {
-                // Its end is said by the driver.
+                // The driver reports the end of the transfer.
                 Mode::Snapshot => {}
-                // What it would follow is compacted away: there is nothing to ask, it gets the snapshot.
+                // The preceding entry is compacted, so there is nothing to probe: the peer gets a snapshot.
                 Mode::Probe if peer.next_index() <= base => peer.probe_again(),
                 Mode::Replicate if peer.next_index() <= base => {
                     peer.on_unreachable();
                     self.outbox.event(Event::Peer { id: from, mode: Mode::Probe });
                 }
-                // An empty append behind everything that is under way: its answer says what arrived. On a slow link it may
-                // still be under way, and isn't sent again each time.
+                // Send an empty append behind those in flight; its reply shows what arrived. On a slow link
+                // they may still be in transit, so they are not resent each time.
                 Mode::Probe | Mode::Replicate => {
                     let next = peer.next_index();
                     peer.on_sent(next.prev(), 0, now_round, now);
@@ -375,7 +376,7 @@ impl Raft {
                 }
             }
         }
-        self.found(from);
+        self.note_reachable(from);
         self.replicate_to_id(from);
         self.advance_reads();
         self.consider_promotion(from);
@@ -385,15 +386,15 @@ impl Raft {
         if asleep {
             self.consider_sleep();
         } else if newest && self.asleep {
-            // It has woken since it said that it sleeps.
+            // The peer has woken since it reported that it was asleep.
             self.wake();
         }
         Ok(())
     }
 
-    /// The commit rule: an entry of the leader's own term that is durable on a quorum is committed, and all before it
-    /// (paper §5.3, §5.4.2). An earlier term's entry is never committed by counting (Figure 8). The leader's own log
-    /// counts as far as it is durable.
+    /// The commit rule: once an entry of the leader's own term is durable on a quorum, it and all earlier
+    /// entries are committed (paper §5.3, §5.4.2). An entry of an earlier term is never committed by counting
+    /// replicas (Figure 8). The leader's own log counts only as far as it is durable.
     pub(crate) fn advance_commit(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -420,7 +421,7 @@ impl Raft {
         }
     }
 
-    /// Tells a peer what is committed of what it has, if no append has said so already.
+    /// Sends a peer the commit index, capped at its matchIndex, unless an earlier message already carried it.
     #[inline(always)]
     fn tell_commit(&mut self, at: usize) {
         let (term, commit) = (self.hard_state.term, self.commit);
@@ -443,10 +444,10 @@ impl Raft {
 
     // ---- the follower ----
 
-    /// AppendEntries, the receiver's part (paper Figure 2), at the receiver's term.
+    /// The AppendEntries receiver (paper Figure 2), for a request of the current term.
     ///
     /// # Errors
-    /// If it contradicts what is committed here: no correct leader does. Nothing has changed then.
+    /// If the append contradicts a committed entry, which no correct leader does. Nothing changes then.
     #[inline(always)]
     pub(crate) fn on_append(
         &mut self,
@@ -456,7 +457,7 @@ impl Raft {
         entries: Few<Run>,
     ) -> Result<(), Rejected> {
         let floor = self.log.base().index;
-        // Below the base everything is committed, and so agrees.
+        // Entries below the base are committed, so they match.
         if prev.index >= floor && !self.log.contains(prev) {
             if prev.index <= self.commit {
                 return Err(Rejected::Unexpected { from });
@@ -466,8 +467,8 @@ impl Raft {
             self.send(from, Body::Conflict { prev: prev.index, hint });
             return Ok(());
         }
-        // Only an entry that conflicts removes anything: an append that comes late, and is shorter than the
-        // log has grown since, must not (paper §5.3).
+        // Only a conflicting entry truncates the log. A delayed append that ends before the current end of
+        // the log must not remove anything (paper §5.3).
         let different = self.first_different(&entries);
         let contradicts_base = prev.index < floor && self.contradicts_base(&entries);
         if contradicts_base || different.is_some_and(|index| index <= self.commit) {
@@ -493,7 +494,7 @@ impl Raft {
         Ok(())
     }
 
-    /// The same run came before, and part of it is here.
+    /// Appends the part of `run` from `index` on. The log already has the part before it.
     #[cold]
     #[inline(never)]
     fn append_from(&mut self, index: Index, run: &Run) {
@@ -502,7 +503,7 @@ impl Raft {
         }
     }
 
-    /// Would this append change what is committed?
+    /// Returns whether this append would change a committed entry.
     pub(crate) fn contradicts_commit(&self, prev: LogId, entries: &Few<Run>) -> bool {
         let commit = self.commit;
         let known = prev.index >= self.log.base().index && prev.index <= commit;
@@ -511,17 +512,17 @@ impl Raft {
             || self.first_different(entries).is_some_and(|index| index <= commit)
     }
 
-    /// Does it have another entry where a snapshot ends?
+    /// Returns whether `entries` has a different entry at the log's base.
     fn contradicts_base(&self, entries: &Few<Run>) -> bool {
         let base = self.log.base();
         let covers = |run: &&Run| run.first() <= base.index && base.index <= run.last();
         entries.iter().find(covers).is_some_and(|run| run.term() != base.term)
     }
 
-    /// The first entry that this log does not have as it is.
+    /// Returns the index of the first entry that is missing from this log or conflicts with it.
     #[inline(always)]
     fn first_different(&self, entries: &Few<Run>) -> Option<Index> {
-        // Nearly always none of them is here.
+        // Fast path: all entries are new.
         let first = entries.first()?.first();
         if first > self.log.last().index {
             return Some(first);
@@ -532,7 +533,8 @@ impl Raft {
         })
     }
 
-    /// Removes what conflicts with the leader's log. The membership goes back as well (paper §6).
+    /// Removes entries that conflict with the leader's log, and rolls back any membership among them (paper
+    /// §6).
     fn truncate(&mut self, from: Index) {
         let last = self.log.last();
         self.log.truncate(from);
@@ -545,10 +547,10 @@ impl Raft {
         }
     }
 
-    /// A heartbeat, at the receiver's term.
+    /// Handles a heartbeat of the current term.
     ///
     /// # Errors
-    /// If its author can't be the leader.
+    /// If the sender cannot be the leader.
     pub(crate) fn on_heartbeat(
         &mut self,
         from: NodeId,
@@ -558,21 +560,21 @@ impl Raft {
     ) -> Result<(), Rejected> {
         let asleep = quiesce && self.may_sleep(from, commit, round);
         if asleep {
-            self.sleep_by(commit, round);
+            self.sleep_as_follower(commit, round);
         } else {
             self.on_commit(from, commit)?;
             self.round_heard = self.round_heard.max(round);
         }
         self.send(from, Body::HeartbeatReply { round, asleep });
-        self.give_back();
+        self.shrink();
         Ok(())
     }
 
-    /// More is committed.
+    /// Handles a commit index from the leader.
     ///
     /// # Errors
-    /// If its author can't be the leader, or it speaks of more than this log has: a leader tells nobody of
-    /// more than what it knows to match.
+    /// If the sender cannot be the leader, or the index is beyond this log. A correct leader caps it at the
+    /// receiver's matchIndex.
     #[inline(always)]
     pub(crate) fn on_commit(&mut self, from: NodeId, commit: Index) -> Result<(), Rejected> {
         if commit > self.log.last().index {
@@ -592,10 +594,10 @@ impl Raft {
 
     // ---- both ----
 
-    /// Hands out what may be applied.
+    /// Hands committed, durable entries to the state machine.
     #[inline]
     pub(crate) fn advance_apply(&mut self) {
-        // Asked with every write and every apply that is done; seldom is there something to hand out.
+        // This runs after every completed write and apply, and there is rarely anything to hand out.
         if self.applying.handed() < self.commit.min(self.log.durable()) {
             self.hand_out();
         }
@@ -603,21 +605,23 @@ impl Raft {
 
     fn hand_out(&mut self) {
         self.applying.advance(self.commit, &self.log, &mut self.outbox, &mut self.request_ids, &self.config);
-        // Only now: else a state machine that lags would let proposals pile up.
+        // Release the budget here rather than at commit, or proposals would pile up behind a slow state
+        // machine.
         if let Role::Leader(leader) = &mut self.role {
             leader.uncommitted.done(self.applying.handed());
         }
     }
 
-    /// Old entries have been read.
+    /// Handles entries read from storage.
     ///
     /// # Errors
-    /// If nobody waits for them (any more), or if they are not those of the log.
+    /// If the load is no longer pending, or the entries do not match the log.
     pub(crate) fn on_loaded(&mut self, id: LoadId, result: Loaded) -> Result<(), Rejected> {
-        self.outbox.rest(false);
+        self.outbox.set_idle(false);
         let entries = match result {
             Loaded::Entries(entries) => entries,
-            // Nothing that apply waits for is ever compacted: a store that says so has lost something.
+            // Unapplied entries are never compacted, so for apply an empty result means that the store lost
+            // data.
             Loaded::Compacted => Few::new(),
         };
         if self.applying.awaits(id) {
@@ -634,7 +638,7 @@ impl Raft {
             return Err(Rejected::BadLoad);
         }
         self.applying.on_loaded(entries, &mut self.outbox);
-        // Also if that was all: what was handed out is uncommitted no more.
+        // Even if nothing more can be applied, this releases the uncommitted budget of the loaded entries.
         self.hand_out();
         Ok(())
     }
@@ -651,7 +655,7 @@ impl Raft {
             return Err(Rejected::StaleLoad);
         };
         let (to, next, base) = (peer.id, peer.next_index(), self.log.base().index);
-        // Compaction may have come first: what it took was found or not, and either way the log knows no more of it.
+        // The log may have been compacted since the request. Drop any entries that it no longer covers.
         let entries: Few<Run> = entries.iter().filter_map(|run| run_after(run, base.next())).collect();
         if next <= base || entries.is_empty() && asked <= base {
             peer.load = None;
@@ -663,7 +667,7 @@ impl Raft {
             return Err(Rejected::BadLoad);
         }
         peer.load = None;
-        // It may have moved on meanwhile: what it has by now is not sent again.
+        // The peer may have advanced since the request. Skip the entries that it already has.
         let wanted: Few<Run> = entries.iter().filter_map(|run| run_after(run, next)).collect();
         if !wanted.is_empty() {
             Self::note_sent(peer, next, &wanted, round, now, commit);

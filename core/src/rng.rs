@@ -1,13 +1,13 @@
-//! Randomness that is an argument: SplitMix64, whose sequence is ours to keep stable.
+//! A deterministic random number generator: SplitMix64, implemented here so that its sequence never changes.
 
-/// A small generator for election timeouts. Not for secrets.
+/// A small generator for election timeouts. It is not cryptographically secure.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 pub(crate) struct Rng(u64);
 
 impl Rng {
-    /// Seeded with everything that tells one life of one node from another.
+    /// Seeds the generator from the values that distinguish nodes and their incarnations.
     pub(crate) fn new(parts: [u64; 4]) -> Self {
         let mut rng = Self(0x9E37_79B9_7F4A_7C15);
         for part in parts {
@@ -24,9 +24,9 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// Evenly from `0..bound`; 0 for a bound of 0.
+    /// Returns a uniform value in `0..bound`, or 0 if `bound` is 0.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        // The high half of a 64×64 product: the bias is below bound / 2⁶⁴.
+        // The high half of a 64×64-bit product. The bias is below bound / 2⁶⁴.
         let product = u128::from(self.next()).wrapping_mul(u128::from(bound));
         u64::try_from(product >> 64).unwrap_or_default()
     }

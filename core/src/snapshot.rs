@@ -1,5 +1,7 @@
-//! Snapshots take the place of the log's beginning (paper §7). Their bytes never pass through here: what does is which
-//! one there is, who needs it, and when it may be believed.
+//! Log compaction and snapshot installation (paper §7).
+//!
+//! Snapshot data never passes through the core. The core tracks which snapshot is the newest, which peers
+//! need it, and when a received one may be installed.
 
 use alloc::boxed::Box;
 
@@ -10,12 +12,12 @@ use crate::{
 };
 
 impl Raft {
-    // ---- every node, of its own ----
+    // ---- every node ----
 
-    /// A snapshot at `index` is durable: what it includes need not stay in the log, but for `keep` entries.
+    /// Records a durable snapshot at `index`, and removes the entries that it covers except the last `keep`.
     ///
     /// # Errors
-    /// If not all of it has been applied here, or a later one is there already.
+    /// If `index` is not yet applied, or a later snapshot exists.
     pub(crate) fn compact(&mut self, index: Index, keep: u64) -> Result<(), Rejected> {
         let applied = self.applying.applied();
         let from = self.snapshot_id().index.max(self.log.base().index).max(Index(1));
@@ -39,35 +41,36 @@ impl Raft {
         Ok(())
     }
 
-    /// The newest snapshot; zero without one.
+    /// Returns the last entry of the newest snapshot, or zero if there is none.
     pub(crate) fn snapshot_id(&self) -> LogId {
         self.snapshot.as_ref().map_or(LogId::ZERO, |snapshot| snapshot.last)
     }
 
     // ---- the leader ----
 
-    /// A peer needs entries that the log no longer has: it gets the newest snapshot instead.
+    /// Sends the newest snapshot to a peer that needs compacted entries.
     pub(crate) fn send_snapshot(&mut self, at: usize) {
         let (term, now) = (self.hard_state.term, self.now);
         let Role::Leader(leader) = &mut self.role else { return };
         let round = leader.round;
-        // Nothing is compacted without a snapshot.
+        // A compacted log always has a snapshot.
         let (Some(peer), Some(snapshot)) = (leader.peers.get_mut(at), &self.snapshot) else { return };
         let id = SendId(self.request_ids.next());
         peer.begin_snapshot(id, snapshot.last.index, round, now);
         let message = Message { term, body: Body::InstallSnapshot { snapshot: snapshot.clone() } };
         let to = peer.id;
-        // It need not pass the choke point: the term is what it claims, and a leader's is durable, or its own vote didn't count.
+        // This may bypass `Outbox::send`. It claims only the term, and a leader's term is durable, or its own
+        // vote would not have counted.
         debug_assert!(self.outbox.is_hard_state_durable(), "a leader's term is durable");
         self.outbox.emit(Action::SendSnapshot(SendSnapshot { id, to, message }));
         self.outbox.event(Event::Peer { id: to, mode: Mode::Snapshot });
     }
 
-    /// A snapshot has been sent, or could not be. Either way the peer is probed again, after a heartbeat: it may have
-    /// adopted the snapshot, or still need one.
+    /// Handles the end of a snapshot transfer. Whether or not it succeeded, the peer is probed again after a
+    /// heartbeat, because it may have installed the snapshot or may still need one.
     ///
     /// # Errors
-    /// If nobody waits to hear that.
+    /// If the transfer is no longer pending.
     pub(crate) fn on_snapshot_sent(&mut self, id: SendId, arrived: bool) -> Result<(), Rejected> {
         let now = self.now;
         let Role::Leader(leader) = &mut self.role else {
@@ -85,12 +88,12 @@ impl Raft {
 
     // ---- the follower ----
 
-    /// InstallSnapshot, the receiver's part (paper Figure 13), once its bytes are staged.
+    /// The InstallSnapshot receiver (paper Figure 13), called once the data is staged.
     ///
-    /// Differs from the paper: there are no chunks, for the bytes travel beside it.
+    /// Differs from the paper: there are no chunks, because the driver transfers the data.
     ///
     /// # Errors
-    /// If it contradicts what is committed here: no correct leader's does. Nothing has changed then.
+    /// If the snapshot contradicts a committed entry, which no correct leader's does. Nothing changes then.
     pub(crate) fn on_install_snapshot(
         &mut self,
         from: NodeId,
@@ -102,8 +105,9 @@ impl Raft {
         }
         self.follow(from)?;
         if last.index <= self.commit || self.log.contains(last) {
-            // "If existing log entry has same index and term as snapshot's last included entry, retain log entries
-            // following it." And those before it: they are committed then, and can be applied as they are.
+            // "If existing log entry has same index and term as snapshot's last included entry, retain log
+            // entries following it." The entries before it are kept too: they are committed, and can be
+            // applied from the log.
             self.commit_up_to(last.index);
         } else {
             self.install(snapshot);
@@ -112,7 +116,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Would this snapshot change what is committed?
+    /// Returns whether this snapshot would change a committed entry.
     pub(crate) fn snapshot_contradicts_commit(&self, last: LogId) -> bool {
         if last.index > self.commit {
             // Terms never decrease along a log.
@@ -121,8 +125,8 @@ impl Raft {
         last.index >= self.log.base().index && !self.log.contains(last)
     }
 
-    /// "Discard the entire log; reset state machine using snapshot contents (and load snapshot's cluster configuration)."
-    /// The state machine follows once the write is durable.
+    /// "Discard the entire log; reset state machine using snapshot contents (and load snapshot's cluster
+    /// configuration)." The state machine is restored once the write is durable.
     fn install(&mut self, snapshot: Box<Snapshot>) {
         let last = snapshot.last;
         self.log.install(last, self.commit, self.outbox.draft_seq());

@@ -1,95 +1,95 @@
-//! A look at a node from outside: cheap, and nothing but data.
+//! Plain data that describes a node, for monitoring.
 
 use alloc::vec::Vec;
 
 use crate::{GroupId, Incarnation, Index, Instant, LogId, Membership, NodeId, RoleKind, Term};
 
-/// What a node knows and does.
+/// A summary of a node's state; see [`Raft::status`](crate::Raft::status).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Status {
-    /// Who it is.
+    /// The node's id.
     pub id: NodeId,
-    /// In which group.
+    /// Its group.
     pub group: GroupId,
-    /// In which of its lives.
+    /// Its incarnation.
     pub incarnation: Incarnation,
-    /// Its term.
+    /// The current term.
     pub term: Term,
-    /// Whom it voted for in that term.
+    /// The candidate that it voted for in that term.
     pub vote: Option<NodeId>,
-    /// The part it plays.
+    /// The current role.
     pub role: RoleKind,
-    /// Who leads, as far as it knows.
+    /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// Where its log begins: what a snapshot has replaced.
+    /// The last entry removed by compaction. The log starts after it.
     pub base: LogId,
-    /// The newest snapshot; [`LogId::ZERO`] without one.
+    /// The last entry of the newest snapshot; [`LogId::ZERO`] if there is none.
     pub snapshot: LogId,
-    /// The end of its log.
+    /// The last log entry.
     pub last: LogId,
-    /// The end of the durable part of its log.
+    /// The index up to which the log is durable.
     pub durable: Index,
     /// commitIndex.
     pub commit: Index,
     /// lastApplied.
     pub applied: Index,
-    /// The membership in force.
+    /// The current membership.
     pub membership: Membership,
-    /// Since which index.
+    /// The index from which that membership applies.
     pub membership_index: Index,
-    /// To whom leadership is being handed over.
+    /// The target of a leadership transfer in progress.
     pub transfer: Option<NodeId>,
-    /// Until when a leader's lease lasts, by its clock; `None` without one.
+    /// When the leader's lease expires, by its own clock; `None` without a lease.
     pub lease_until: Option<Instant>,
-    /// A leader's view of the others; else empty.
+    /// The replication progress of each peer; empty unless the node is the leader.
     pub peers: Vec<PeerStatus>,
     /// Bytes of entries not yet committed.
     pub uncommitted_bytes: u64,
     /// Bytes of entries not yet durable.
     pub unpersisted_bytes: u64,
-    /// Bytes of entries in memory.
+    /// Bytes of entries cached in memory.
     pub cached_bytes: u64,
-    /// Requests without an outcome yet.
+    /// The number of unresolved requests.
     pub pending: u64,
-    /// Messages that wait for a write.
+    /// The number of messages waiting for a write to become durable.
     pub parked: u64,
-    /// How often `now` went backwards and was held.
+    /// The number of steps whose `now` was in the past and was clamped.
     pub clock_regressions: u64,
-    /// Does it sleep, for there is nothing to do?
+    /// Whether the node is quiescent.
     pub asleep: bool,
-    /// Has the store failed?
+    /// Whether the node has stopped because its store failed.
     pub stopped: bool,
 }
 
-/// A leader's view of one other member.
+/// A leader's view of one peer's replication progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct PeerStatus {
-    /// Who.
+    /// The peer's id.
     pub id: NodeId,
-    /// When it answered last; before it has answered at all, when the leader was elected, or when it was added.
+    /// When the peer last responded. Until it first does, when the leader was elected or the peer was added.
     pub heard: Instant,
-    /// matchIndex: its durable log agrees with the leader's up to here.
+    /// matchIndex: the peer's durable log matches the leader's up to here.
     pub match_index: Index,
-    /// nextIndex: what is sent to it next.
+    /// nextIndex: the next entry to send.
     pub next_index: Index,
-    /// How it is sent to.
+    /// The replication mode.
     pub mode: Mode,
-    /// Appends under way to it.
+    /// Appends in flight to the peer.
     pub inflight_messages: u64,
-    /// Bytes of entries under way to it.
+    /// Bytes of entries in flight to the peer.
     pub inflight_bytes: u64,
 }
 
-/// How a leader sends to a peer.
+/// How a leader replicates to a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Mode {
-    /// One append at a time, to find where the logs agree.
+    /// Sends one append at a time, to find where the logs match.
     Probe,
-    /// As many as the window has room for.
+    /// Pipelines appends, up to the in-flight limits.
     Replicate,
-    /// Nothing: it lacks what the log no longer has, and is getting a snapshot.
+    /// Sends no appends: the peer needs compacted entries and is receiving a snapshot.
     Snapshot,
 }

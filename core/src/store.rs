@@ -1,67 +1,70 @@
-//! What a driver brings: somewhere durable. The protocol never calls it.
+//! Durable storage for logs and snapshots. Drivers call these traits; the protocol itself never does.
 
 use alloc::{string::String, vec::Vec};
 
 use crate::{GroupId, HardState, Incarnation, Index, Load, Loaded, LogId, Membership, Snapshot, Term, Write};
 
-/// Durable state of one or more groups.
+/// The durable state of one or more groups.
 ///
-/// A store is owned by one thread that writes; [`Store::reader`] and [`Store::snapshots`] give others a view.
+/// One writer thread owns the store. Other threads use [`Store::reader`] and [`Store::snapshots`].
 ///
-/// Groups come and go while it is open: [`Store::create`], [`Store::groups`], [`Store::remove`]. A group that was removed never comes
-/// back: its replica has forgotten its votes and what it had acknowledged, and would promise otherwise under the same name.
+/// Groups can be [created](Store::create), [listed](Store::groups) and [removed](Store::remove) while the
+/// store is open. A removed group can never be created again: its replica has forgotten its votes and
+/// acknowledgements, and could contradict them under the same id.
 pub trait Store: Send + 'static {
-    /// What can go wrong. After an error from [`Store::commit`] the store is never written again.
+    /// The store's error type. After an error from [`Store::commit`], the store is not written again, except
+    /// as described for [`Store::refused`].
     type Error: core::error::Error + Send + Sync + 'static;
-    /// Reads the log beside the writer.
+    /// Reads the log concurrently with the writer.
     type Reader: LogReader<Error = Self::Error>;
-    /// Keeps the bytes of snapshots.
+    /// Stores snapshot data.
     type Snapshots: Snapshots<Error = Self::Error>;
 
-    /// The groups that are here, in order: created, and not removed.
+    /// Lists the groups that were created and not removed, in ascending order.
     ///
     /// # Errors
-    /// If it can't be told.
+    /// If the list cannot be read.
     fn groups(&self) -> Result<Vec<GroupId>, Self::Error>;
 
-    /// A group begins: with this membership, an empty log, no vote. It is durable when this returns; whatever interrupts this, it is
-    /// either here as a whole or not at all. It takes writes once it is recovered.
+    /// Creates a group with this membership, an empty log and no vote, atomically and durably. The group
+    /// accepts writes once it has been recovered.
     ///
     /// # Errors
-    /// If the group is here already, or was removed here; nothing has changed then, and the store goes on. After another error as of
-    /// [`Store::commit`].
+    /// If the group exists or was removed; the store is then unchanged and remains usable. Other errors are
+    /// as for [`Store::commit`].
     fn create(&mut self, group: GroupId, membership: &Membership) -> Result<(), Self::Error>;
 
-    /// As [`Store::create`] of each, in order; a store that can, does it in one go, so that many cost little more than one. By default
-    /// one by one.
+    /// Creates several groups in order, as [`Store::create`] does. A store may do so in one transaction; the
+    /// default creates them one by one.
     ///
     /// # Errors
-    /// As [`Store::create`]: of the first that can't be. Those before it may have been created, those after it are not.
+    /// The first error, as for [`Store::create`]. Earlier groups may have been created; later ones have not.
     fn create_many(&mut self, groups: &[(GroupId, Membership)]) -> Result<(), Self::Error> {
         groups.iter().try_for_each(|(group, membership)| self.create(*group, membership))
     }
 
-    /// A group ends: its log, its votes, its snapshots, and what is staged of any are gone, and their space is used again in time. Whatever
-    /// interrupts this, all of it is here or none. It is durable when this returns: what remains is the knowledge that it was
-    /// here, so that it never is again.
+    /// Removes a group's log, votes and snapshots, staged or published, atomically and durably. Their space
+    /// is eventually reused. A tombstone remains, so that the group cannot be created again.
     ///
-    /// Nothing of the group can be reached after that: writes, also those that were minted before, recovery, loads, and
-    /// snapshots are refused, and a [`SnapshotWriter`] that is in the middle of one can't go on. But who has a
-    /// [`SnapshotReader`] can read it to its end.
+    /// Afterwards the store rejects the group's writes (including those issued earlier), recovery, loads and
+    /// snapshot operations, and an open [`SnapshotWriter`] fails. An open [`SnapshotReader`] can still be
+    /// read to the end.
     ///
     /// # Errors
-    /// If the group is not here; nothing has changed then, and the store goes on. After another error as of [`Store::commit`].
+    /// If the group does not exist; the store is then unchanged and remains usable. Other errors are as for
+    /// [`Store::commit`].
     fn remove(&mut self, group: GroupId) -> Result<(), Self::Error>;
 
-    /// What is durable of `group`, without its payloads, in a new incarnation whose number is durable before
-    /// this returns.
+    /// Starts a new incarnation of `group` and returns its durable state, without payloads. The incarnation
+    /// number is durable on return.
     ///
-    /// [`Recovered::snapshot`] is the newest snapshot that is published and whose entry is in the log or is its base, and
-    /// [`Recovered::applied`] is its index: whoever starts from that puts the snapshot's bytes into the state machine first.
+    /// [`Recovered::snapshot`] is the newest published snapshot whose last entry is in the log or is its
+    /// base, and [`Recovered::applied`] is its index. The caller must restore the state machine from that
+    /// snapshot first.
     ///
     /// # Errors
-    /// If the group does not exist, or anything in it is damaged or missing: also if the log begins after an entry and
-    /// there is no snapshot at it or later.
+    /// If the group does not exist or any of its state is damaged or missing. That includes a compacted log
+    /// with no snapshot at or after its base.
     fn recover(&mut self, group: GroupId) -> Result<Recovered, Self::Error>;
 
     /// Like [`Store::recover`], for a driver that repairs snapshots: a damaged or missing snapshot is not an
@@ -75,56 +78,67 @@ pub trait Store: Send + 'static {
         self.recover(group)
     }
 
-    /// As [`Store::recover`] of each, in order; a store that can, makes all the new incarnations durable in one go, so that ten thousand
-    /// groups start with one sync. By default one by one.
+    /// Recovers several groups in order, as [`Store::recover`] does. A store may persist all the new
+    /// incarnations together, so that ten thousand groups start with one sync; the default recovers them one
+    /// by one.
     ///
     /// # Errors
-    /// As [`Store::recover`]: of the first that can't be. None counts as recovered then, and each may have spent an incarnation.
+    /// The first error, as for [`Store::recover`]. No group counts as recovered then, although each may have
+    /// used up an incarnation.
     fn recover_many(&mut self, groups: &[GroupId]) -> Result<Vec<Recovered>, Self::Error> {
         groups.iter().map(|group| self.recover(*group)).collect()
     }
 
-    /// Makes all the writes durable, of however many groups, in order, each atomically: in one transaction if it can. When it returns, their
-    /// receipts may be handed in. Whatever interrupts this, a write is there only if all those before it in `writes` are.
+    /// Makes `writes` durable, in order and each atomically, in one transaction if possible. They may belong
+    /// to several groups. On success, their receipts may be returned to the cores. After an interruption, the
+    /// writes that survive are a prefix of `writes`.
     ///
-    /// A [`Rebase`](crate::Rebase) is refused unless its snapshot is published: for a compaction one at its entry or
-    /// later that is in the log, for an installation the very one. So nothing is discarded that no snapshot replaces.
+    /// The store rejects any write that is inconsistent with its state, which a correct core never issues.
+    /// Neither that write nor any later one is stored. Inconsistent writes are:
     ///
-    /// Refused is also what does not fit what is there, and what no core writes: a write of another incarnation than the
-    /// newest, or that is not the next one in it; a term that goes back, or another vote in the same term; entries that leave a
-    /// gap, or whose term is before the last one's; a truncation at the base or before it; a log that would begin where
-    /// it begins already, or before, or be compacted to an entry that it does not hold. Nothing of such a write is left, nor of those
-    /// after it.
+    /// * a [`Rebase`](crate::Rebase) without a published snapshot to replace the discarded entries. A
+    ///   compaction needs a snapshot of an entry in the log at or after the new base; an installation needs
+    ///   that exact snapshot;
+    /// * a rebase that does not move the base forward, or a compaction to an entry that is not in the log;
+    /// * a write that is not the next one of the newest incarnation;
+    /// * a lower term, or a different vote in the same term;
+    /// * entries that leave a gap, or have a lower term than the last entry;
+    /// * a truncation at or before the base.
     ///
     /// # Errors
-    /// If any of it may not be durable, or does not fit. No receipt may be handed in then. After an I/O error all that
-    /// follows is refused, recovery too: nobody knows what is on the disk. For an error that is the fault of one group
-    /// alone see [`Store::refused`].
+    /// If any write is rejected or may not be durable. No receipt may be returned then. After an I/O error
+    /// the disk's contents are unknown, so all later operations fail, including recovery. For errors that
+    /// concern only one group, see [`Store::refused`].
     fn commit(&mut self, writes: &[Write]) -> Result<(), Self::Error>;
 
-    /// Whose write was refused, if `error` is of a commit of which nothing was written *and* the store goes on as if it had not been
-    /// called: the writes of that group did not fit, or there is no such group (any more). One group's fault, or a write that was
-    /// still queued for one that was removed, then stops no other: its writes are taken out, their receipts are never handed in, and the
-    /// others' are committed again. `None`, which is the default, says that the store has stopped.
+    /// Returns the group at fault, if `error` came from a commit that wrote nothing *and* left the store
+    /// usable. This happens when a group's writes are inconsistent, or the group does not exist, for example
+    /// because a write was still queued when it was removed.
+    ///
+    /// The driver then drops that group's writes, never returns their receipts, and commits the others again,
+    /// so one group cannot stop the rest. The default, `None`, means that the store has stopped.
     fn refused(error: &Self::Error) -> Option<GroupId> {
         let _ = error;
         None
     }
 
-    /// There is nothing to write for a while: a store that leaves something for its next commit to make durable, such as
-    /// what guards the last one, does so now. Does nothing by default.
+    /// Syncs anything that the store deferred to its next commit, such as a watermark that protects the last
+    /// one. Drivers call this when the store is idle. Does nothing by default.
     ///
     /// # Errors
     /// As [`Store::commit`].
+    #[doc(alias = "idle_sync")]
     fn settle(&mut self) -> Result<(), Self::Error> {
         Ok(())
     }
 
-    /// Gives space that it doesn't need any more back to the file system; how much it held before and after. Commits wait, so it is
-    /// only done on request. What is durable stays so, whenever it is interrupted. `None`, the default: it holds none back.
+    /// Releases unused space to the file system, and returns the size before and after. Commits wait
+    /// meanwhile, so this runs only on request. An interruption loses no durable state. The default, `None`,
+    /// means that the store retains no unused space.
     ///
     /// # Errors
     /// As [`Store::commit`].
+    #[doc(alias = "defragment")]
     fn reclaim(&mut self) -> Result<Option<Reclaimed>, Self::Error> {
         Ok(None)
     }
@@ -152,8 +166,8 @@ pub trait Store: Send + 'static {
         None
     }
 
-    /// Replaces the metadata, atomically and durably. Keep it in the same file or database as the log, so that
-    /// an old copy of one is an old copy of both. Not called if [`Store::metadata`] returns `None`.
+    /// Replaces the metadata, atomically and durably. Keep it in the same file or database as the log, so
+    /// that an old copy of one is an old copy of both. Not called if [`Store::metadata`] returns `None`.
     ///
     /// # Errors
     /// As [`Store::commit`].
@@ -166,68 +180,72 @@ pub trait Store: Send + 'static {
     /// This must not block.
     ///
     /// Nodes with different fingerprints for the same group refuse each other. The empty state has the
-    /// fingerprint 0. The default, `None`, matches any origin, as suits a node that joins an existing cluster.
+    /// fingerprint 0. The default, `None`, matches any origin, as suits a node that joins an existing
+    /// cluster.
     fn origin(&self) -> Option<(GroupId, u64)> {
         None
     }
 
-    /// A view of the log for another thread.
+    /// Returns a handle for reading the log from another thread.
     fn reader(&self) -> Self::Reader;
 
-    /// The bytes of snapshots, for other threads: neither staging nor reading one holds up a commit.
+    /// Returns a handle for using snapshots from other threads. Staging or reading one does not block
+    /// commits.
     fn snapshots(&self) -> Self::Snapshots;
 }
 
-/// What [`Store::reclaim`] has done, in bytes of the store's file.
+/// The size of the store's file around a call to [`Store::reclaim`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reclaimed {
-    /// How long it was.
+    /// The size before, in bytes.
     pub before: u64,
-    /// How long it is.
+    /// The size after, in bytes.
     pub after: u64,
 }
 
-/// Reads entries while another thread writes.
+/// Reads log entries while another thread writes.
 pub trait LogReader: Clone + Send + 'static {
-    /// What can go wrong.
+    /// The reader's error type.
     type Error: core::error::Error + Send + Sync + 'static;
 
-    /// The entries that `load` asks for; it may stop short, but not before the first. None at all if the log has been
-    /// truncated below them since: nobody waits for them then.
+    /// Reads the entries that `load` requests. It may return only a prefix of them, but at least one. If they
+    /// have since been truncated, the request is stale and the result has no entries.
     ///
     /// # Errors
-    /// If they can't be read, or are damaged.
+    /// If the entries cannot be read or are damaged.
     fn load(&self, group: GroupId, load: &Load) -> Result<Loaded, Self::Error>;
 }
 
-/// What a store found when it was opened.
+/// A group's durable state, from which a node starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Recovered {
-    /// The number of this life of the node, never used before.
+    /// The new incarnation, never used before.
     pub incarnation: Incarnation,
-    /// Term and vote.
+    /// The term and vote.
     pub hard_state: HardState,
-    /// Where the log begins: the last entry that was compacted away, or [`LogId::ZERO`].
+    /// The last entry removed by compaction, or [`LogId::ZERO`]. The log starts after it.
     pub base: LogId,
-    /// The membership in force at `base`.
+    /// The membership as of `base`.
     pub base_membership: Membership,
-    /// The newest snapshot, at `base` or after it; `None` only if nothing was compacted.
+    /// The newest snapshot, at or after `base`. It may be `None` only if nothing was compacted.
     pub snapshot: Option<Snapshot>,
-    /// For every term in the log, in order, the first index that has it.
+    /// The first index of each term in the log, in order.
     pub terms: Vec<TermStart>,
-    /// The last index in the log, or `base`'s.
+    /// The last index in the log, or that of `base` if the log is empty.
     pub last: Index,
-    /// The memberships in the log above `base`, in order.
+    /// The membership entries after `base`, in order.
     pub memberships: Vec<(Index, Membership)>,
-    /// What the state machine holds already: what it has applied durably, or the snapshot that its driver has restored
-    /// before the start. Below `base` it counts as `base`.
+    /// The index that the state machine already reflects: what it applied durably, or the snapshot that the
+    /// driver restored before starting. A value below `base` counts as `base`.
     pub applied: Index,
 }
 
 impl Recovered {
-    /// A new node's: nothing in the log, this membership. For the first nodes of a cluster it is the same everywhere;
-    /// for one that joins later any without itself, such as the cluster's present one: the log brings the rest.
+    /// Returns the state of a new node: an empty log and the given membership.
+    ///
+    /// The founding nodes of a cluster must all use the same membership. A node that joins later may use any
+    /// membership that excludes itself, such as the cluster's current one, and learns the rest from the log.
     #[must_use]
     pub const fn fresh(incarnation: Incarnation, membership: Membership) -> Self {
         Self {
@@ -244,7 +262,7 @@ impl Recovered {
     }
 }
 
-/// From `first` on, entries are of `term`.
+/// The point in the log at which a term's entries start.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct TermStart {
@@ -254,50 +272,52 @@ pub struct TermStart {
     pub term: Term,
 }
 
-/// Keeps the bytes of snapshots, beside the thread that writes the log.
+/// Stores snapshot data, concurrently with the thread that writes the log.
 ///
-/// A snapshot is staged in chunks and then published: it is listed whole or not at all, whatever is interrupted. The
-/// store removes those that newer ones have replaced: those before the newest one that is in the log or its base. That one is never
-/// removed, for the log rests on it; nor is one after it, which may be about to be installed.
+/// A snapshot is staged in chunks and then published atomically. The store deletes snapshots that are older
+/// than the newest one whose entry is in the log or is its base. It never deletes that one, because the log
+/// depends on it, nor any later one, which may be about to be installed.
 ///
-/// A sync that fails, of a file or of a directory, is as final as an error of [`Store::commit`]: the store refuses all that
-/// follows. After another error, such as a full disk, it may go on, and the snapshot can be staged again.
+/// A failed sync of a file or directory is as fatal as an error from [`Store::commit`]: all later operations
+/// fail. After other errors, such as a full disk, the store may continue, and the snapshot can be staged
+/// again.
 pub trait Snapshots: Clone + Send + Sync + 'static {
-    /// What can go wrong.
+    /// The error type of snapshot operations.
     type Error: core::error::Error + Send + Sync + 'static;
-    /// Stages one.
+    /// Stages a snapshot.
     type Writer: SnapshotWriter<Error = Self::Error>;
-    /// Reads one.
+    /// Reads a snapshot.
     type Reader: SnapshotReader<Error = Self::Error>;
 
-    /// What is published of `group`, in the order of indexes.
+    /// Lists the published snapshots of `group` in index order.
     ///
     /// # Errors
-    /// If the group does not exist, or it can't be told.
+    /// If the group does not exist or the list cannot be read.
     fn list(&self, group: GroupId) -> Result<Vec<SnapshotInfo>, Self::Error>;
 
-    /// Begins to stage a snapshot that is taken here, from its first byte.
+    /// Starts staging a locally taken snapshot, from its first byte.
     ///
     /// # Errors
-    /// If one is being taken already, there is one at that index or a later one, or it can't be written.
+    /// If one is already being taken, one exists at the same or a later index, or it cannot be written.
     fn take(&self, group: GroupId, snapshot: &Snapshot) -> Result<Self::Writer, Self::Error>;
 
-    /// Stages a snapshot that a peer has. It goes on where an earlier attempt at *the same* bytes was cut short: see
-    /// [`SnapshotWriter::staged`]. What is left of an attempt at any other is removed. If there is one at this very entry it is
-    /// there until this one takes its place.
+    /// Starts staging a snapshot from a peer. An interrupted transfer of *the same* bytes is resumed (see
+    /// [`SnapshotWriter::staged`]), and any other partial transfer is deleted. An existing snapshot at the
+    /// same entry remains until this one replaces it.
     ///
     /// # Errors
-    /// If one is being received already, there is a later one, or it can't be written.
+    /// If one is already being received, a later one exists, or it cannot be written.
     fn receive(&self, group: GroupId, info: &SnapshotInfo) -> Result<Self::Writer, Self::Error>;
 
-    /// Opens a published snapshot; `None` if there is none at this entry. It can be read to its end even if the store
-    /// removes it meanwhile.
+    /// Opens the published snapshot at `last`, if there is one. It stays readable even if the store deletes
+    /// it.
     ///
     /// # Errors
-    /// If it can't be read, or is damaged.
+    /// If the snapshot cannot be read or is damaged.
     fn open(&self, group: GroupId, last: LogId) -> Result<Option<Self::Reader>, Self::Error>;
 
-    /// Like [`Snapshots::open`], but reads from the medium instead of a cache where possible. Used for scrubs.
+    /// Like [`Snapshots::open`], but reads from the medium instead of a cache where possible. Used for
+    /// scrubs.
     ///
     /// # Errors
     /// As [`Snapshots::open`], which the default calls.
@@ -326,59 +346,64 @@ pub trait Snapshots: Clone + Send + Sync + 'static {
     }
 }
 
-/// A published snapshot, in short.
+/// Describes a published snapshot.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SnapshotInfo {
-    /// Where in the log it is, and the membership there.
+    /// Its position in the log and its membership.
     pub snapshot: Snapshot,
-    /// How many bytes it has.
+    /// The size of its data in bytes.
     pub bytes: u64,
-    /// CRC-32C of all of them. Two snapshots of one entry may differ in their bytes, as when two releases have taken
-    /// them: a transfer that is resumed must go on with the same ones.
+    /// The CRC-32C of its data. Two snapshots of the same entry can differ, for example if different releases
+    /// took them, and a resumed transfer must continue with the same bytes.
     pub checksum: u32,
 }
 
-/// Stages a snapshot. Dropped, it leaves at least what [`SnapshotWriter::sync`] has made durable of a received one, to be resumed,
-/// unless the disk was full; of one that is taken here it leaves nothing.
+/// Stages a snapshot.
+///
+/// Dropping the writer of a received snapshot keeps at least what [`SnapshotWriter::sync`] made durable, so
+/// that the transfer can resume, unless the disk was full. Dropping the writer of a local snapshot discards
+/// it.
 pub trait SnapshotWriter: Send + 'static {
-    /// What can go wrong.
+    /// The writer's error type.
     type Error: core::error::Error + Send + Sync + 'static;
 
-    /// How many bytes are staged: the next write continues there. More than 0 at the beginning if it is resumed.
+    /// Returns the number of bytes staged, which is the offset of the next write. A resumed transfer starts
+    /// above 0.
     fn staged(&self) -> u64;
 
-    /// Adds a chunk of any size.
+    /// Appends a chunk of any size.
     ///
     /// # Errors
-    /// If it can't be written, or it is more than was announced. Nothing can be staged by this writer after that.
+    /// If the write fails or exceeds the announced size. The writer is unusable afterwards.
     fn write(&mut self, bytes: &[u8]) -> Result<(), Self::Error>;
 
-    /// Makes what is staged durable, as far as the store can resume there; to be called now and then.
+    /// Makes the staged data durable, up to the last point from which the store can resume. Call this
+    /// periodically.
     ///
     /// # Errors
-    /// If it may not be durable.
+    /// If the data may not be durable.
     fn sync(&mut self) -> Result<(), Self::Error>;
 
-    /// All bytes are here. When this returns they are durable and the snapshot is listed.
+    /// Completes the snapshot. On return it is durable and listed.
     ///
     /// # Errors
-    /// If they are not what was announced, or may not be durable: then it is not listed.
+    /// If the data differs from what was announced, or may not be durable. The snapshot is not listed then.
     fn publish(self) -> Result<SnapshotInfo, Self::Error>;
 }
 
-/// Reads a snapshot, in any order of offsets.
+/// Reads a snapshot at arbitrary offsets.
 pub trait SnapshotReader: Send + 'static {
-    /// What can go wrong.
+    /// The reader's error type.
     type Error: core::error::Error + Send + Sync + 'static;
 
-    /// Which it is.
+    /// Returns the snapshot's description.
     fn info(&self) -> &SnapshotInfo;
 
-    /// Fills `out` from `offset` on, as far as there is something: fewer bytes than asked for only at the end, 0 beyond it.
-    /// Every byte has been checked against damage before it is given.
+    /// Reads into `out` from `offset` and returns the number of bytes read. A short read occurs only at the
+    /// end of the data, and reads beyond it return 0. Every byte is verified before it is returned.
     ///
     /// # Errors
-    /// If they can't be read, or are damaged.
+    /// If the data cannot be read or is damaged.
     fn read_at(&mut self, offset: u64, out: &mut [u8]) -> Result<usize, Self::Error>;
 }

@@ -1,7 +1,8 @@
-//! Handing leadership over to another voter (dissertation 3.10).
+//! Leadership transfer (dissertation 3.10).
 //!
-//! The leader stops taking proposals, brings the other up to date, and tells it to campaign at once. It is given up after an
-//! election timeout; but what was told can't be unsaid, so there is no lease for the rest of the term.
+//! The leader stops accepting proposals, brings the target up to date, and sends it TimeoutNow. The transfer
+//! is aborted after an election timeout. TimeoutNow cannot be revoked, so once it is sent the leader has no
+//! lease for the rest of the term.
 
 use alloc::boxed::Box;
 
@@ -12,7 +13,7 @@ use crate::{
     raft::{Raft, Role},
 };
 
-/// Leadership is being handed over. It outlives the leadership, until it is known who leads next.
+/// A transfer in progress. It outlasts this node's leadership, until the next leader is known.
 #[derive(Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
@@ -20,13 +21,15 @@ pub(crate) struct Transfer {
     pub(crate) token: Token,
     pub(crate) to: NodeId,
     pub(crate) deadline: Instant,
-    /// It was told to campaign.
+    /// Whether TimeoutNow was sent.
     pub(crate) told: bool,
 }
 
 impl Raft {
+    /// Starts a leadership transfer.
+    ///
     /// # Errors
-    /// If this node doesn't lead, hands over already, or there is nobody to hand over to.
+    /// If this node is not the leader, a transfer is in progress, or there is no valid target.
     pub(crate) fn transfer(&mut self, token: Token, to: Option<NodeId>) -> Result<(), Rejected> {
         self.refuse_while_transferring()?;
         let leader_hint = self.leader();
@@ -48,7 +51,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Of the voters that answer, else of all, the one that has most of the log.
+    /// Returns the voter with the highest matchIndex, preferring voters that responded recently.
     pub(crate) fn furthest_voter(&self) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else { return None };
         let voters = leader.peers.iter().filter(|peer| self.memberships.current().is_voter(peer.id));
@@ -56,8 +59,7 @@ impl Raft {
         voters.max_by_key(|peer| (answers(peer), peer.match_index())).map(|peer| peer.id)
     }
 
-    /// # Errors
-    /// While leadership is handed over.
+    /// Fails if this leader is transferring its leadership.
     pub(crate) fn refuse_while_transferring(&self) -> Result<(), Rejected> {
         match (&self.role, &self.transfer) {
             (Role::Leader(_), Some(transfer)) => Err(Rejected::Transferring { to: transfer.to }),
@@ -65,7 +67,8 @@ impl Raft {
         }
     }
 
-    /// The other one has all of the log: it may campaign. Said again with each of its heartbeats, for it may be lost.
+    /// Sends TimeoutNow if the target has the whole log. The message may be lost, so it is repeated after
+    /// each heartbeat reply.
     pub(crate) fn tell_to_campaign(&mut self) {
         let last = self.log.last().index;
         let (Role::Leader(leader), Some(transfer)) = (&mut self.role, &mut self.transfer) else { return };
@@ -77,7 +80,7 @@ impl Raft {
         }
     }
 
-    /// Gives up: too late, or no longer wanted.
+    /// Aborts the transfer, on timeout or on request.
     pub(crate) fn abort_transfer(&mut self) {
         let leader = self.leader();
         if let Some(transfer) = &self.transfer {
@@ -86,7 +89,7 @@ impl Raft {
         }
     }
 
-    /// Somebody leads now: whoever was meant to, or another.
+    /// Resolves the transfer now that the next leader is known, whether or not it is the target.
     pub(crate) fn note_leader_for_transfer(&mut self, leader: NodeId) {
         if let Some(to) = self.transfer.as_ref().map(|transfer| transfer.to) {
             self.end_transfer(if leader == to { Outcome::Transferred { to } } else { Outcome::Unknown });
@@ -100,14 +103,15 @@ impl Raft {
         }
     }
 
-    /// The leader hands over to this node: it campaigns at once, and asks nobody whether that disturbs.
+    /// Handles TimeoutNow by starting an election at once, without a pre-vote.
     ///
     /// # Errors
-    /// If `from` doesn't lead.
+    /// If `from` cannot be the leader.
     pub(crate) fn on_timeout_now(&mut self, from: NodeId) -> Result<(), Rejected> {
         self.follow(from)?;
         let voter = self.may_lead();
-        // Another term on a disk that hasn't done the last would only wait; the leader says it again.
+        // If the current term is not yet durable, a new one would only queue behind it. The leader repeats
+        // the message.
         if voter && self.outbox.is_hard_state_durable() {
             self.become_candidate(true);
         }

@@ -1,4 +1,4 @@
-//! The numbers of the protocol, each with a type of its own so that none is taken for another.
+//! Newtypes for the protocol's numbers, so that they cannot be confused with one another.
 
 use core::fmt;
 
@@ -24,53 +24,54 @@ macro_rules! number {
 }
 
 number! {
-    /// A logical clock of leaderships: at most one leader per term (paper §5.1). Below 2⁶³; 0 is before
-    /// the first election.
+    /// An election term: Raft's logical clock. Each term has at most one leader (paper §5.1). Terms are below
+    /// 2⁶³, and 0 precedes the first election.
     Term, "T"
 }
 
 number! {
-    /// A position in the log, from 1; 0 is the empty log (paper §5.3). Below 2⁶³.
+    /// A position in the log, starting at 1; 0 stands for the empty log (paper §5.3). Indexes are below 2⁶³.
     Index, "i"
 }
 
 number! {
-    /// Who. Never 0, and never used again once its node has left (see [`Membership`](crate::Membership)).
+    /// Identifies a node. Never 0, and never reused after its node leaves (see
+    /// [`Membership`](crate::Membership)).
     NodeId, "n"
 }
 
 number! {
-    /// Which Raft group, of the many that one process may host.
+    /// Identifies one of the Raft groups that a process hosts.
     GroupId, "g"
 }
 
 number! {
-    /// How many times the store of a node was opened: issued by the store, durable before the first step, so
-    /// that nothing from an earlier life is taken for something of this one.
+    /// Counts a node's restarts. The store issues it and makes it durable before the first step, so that
+    /// replies and receipts from an earlier run are never mistaken for current ones.
     Incarnation, "inc"
 }
 
 number! {
-    /// The number of a [`Write`](crate::Write) within an incarnation, from 1, without holes.
+    /// The sequence number of a [`Write`](crate::Write) within an incarnation, consecutive from 1.
     WriteSeq, "w"
 }
 
 number! {
-    /// The caller's name for a request; the core only hands it back.
+    /// The caller's identifier for a request. The core returns it with the outcome and does not interpret it.
     Token, "t"
 }
 
 number! {
-    /// A moment: µs since an epoch that the driver picks. It must count the time that the machine was
-    /// suspended (CLOCK_BOOTTIME on Linux) once leases are in use.
+    /// A point in time, in µs since an epoch that the driver picks. With leases, the clock must include time
+    /// spent suspended (`CLOCK_BOOTTIME` on Linux).
     Instant, "@"
 }
 
 impl Term {
-    /// Terms are below this, so that adding one never overflows and a hostile one is told at once.
+    /// The exclusive upper bound of terms. It keeps increments from overflowing and exposes absurd values.
     pub const LIMIT: Self = Self(1 << 63);
 
-    /// The term after this one; `None` at the end of time.
+    /// Returns the next term; `None` if it would reach [`Term::LIMIT`].
     #[must_use]
     pub fn next(self) -> Option<Self> {
         let next = Self(self.0.saturating_add(1));
@@ -79,28 +80,28 @@ impl Term {
 }
 
 impl Index {
-    /// Indexes are below this.
+    /// The exclusive upper bound of indexes.
     pub const LIMIT: Self = Self(1 << 63);
 
-    /// The index after this one. Indexes are below 2⁶³ by validation, so it can't overflow.
+    /// Returns the next index. Valid indexes are below 2⁶³, so this cannot overflow.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 
-    /// The index before this one; 0 has none but itself.
+    /// Returns the previous index, saturating at 0.
     #[must_use]
     pub const fn prev(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
 
-    /// The index `count` entries on.
+    /// Returns the index `count` entries later.
     #[must_use]
     pub const fn plus(self, count: u64) -> Self {
         Self(self.0.saturating_add(count))
     }
 
-    /// How many entries lie between, `earlier` left out and `self` included; 0 if `earlier` isn't earlier.
+    /// Returns the number of entries after `earlier` up to and including `self`, saturating at 0.
     #[must_use]
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
@@ -108,13 +109,13 @@ impl Index {
 }
 
 impl Instant {
-    /// This moment, `us` microseconds later.
+    /// Returns the instant `us` microseconds later.
     #[must_use]
     pub const fn plus(self, us: u64) -> Self {
         Self(self.0.saturating_add(us))
     }
 
-    /// Microseconds since `earlier`; 0 if it isn't earlier.
+    /// Returns the microseconds elapsed since `earlier`, saturating at 0.
     #[must_use]
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
@@ -122,30 +123,31 @@ impl Instant {
 }
 
 impl WriteSeq {
-    /// The write after this one.
+    /// Returns the next sequence number.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 }
 
-/// An entry's name: two logs that hold the same one agree on everything up to it (Log Matching, paper §5.3).
+/// Identifies a log entry. Two logs that contain the same id are identical up to it (Log Matching, paper
+/// §5.3).
 ///
-/// Ordered by term, then index, which is "at least as up-to-date" of paper §5.4.1.
+/// Ids are ordered by term, then index, which is the "up-to-date" comparison of paper §5.4.1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LogId {
-    /// When a leader appended it.
+    /// The term in which a leader appended the entry.
     pub term: Term,
-    /// Where it is.
+    /// The entry's position in the log.
     pub index: Index,
 }
 
 impl LogId {
-    /// Before the first entry.
+    /// The position before the first entry.
     pub const ZERO: Self = Self { term: Term(0), index: Index(0) };
 
-    /// The entry at `index`, appended in `term`.
+    /// Returns the id of the entry appended at `index` in `term`.
     #[must_use]
     pub const fn new(term: Term, index: Index) -> Self {
         Self { term, index }
@@ -164,34 +166,35 @@ impl fmt::Debug for LogId {
     }
 }
 
-/// What must be durable before anything is said that rests on it: Figure 2's currentTerm and votedFor.
+/// The persistent currentTerm and votedFor of Figure 2. They must be durable before a message that depends on
+/// them is sent.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct HardState {
     /// The latest term that this node has seen.
     pub term: Term,
-    /// Whom it voted for in that term.
+    /// The candidate that this node voted for in that term.
     pub vote: Option<NodeId>,
 }
 
-/// A run of consecutive tokens: a batch of proposals takes one token an entry.
+/// A range of consecutive tokens. A batch of proposals uses one token per entry.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Tokens {
-    /// The first.
+    /// The first token.
     pub first: Token,
-    /// How many.
+    /// The number of tokens.
     pub count: u64,
 }
 
 impl Tokens {
-    /// One token.
+    /// Returns a range of one token.
     #[must_use]
     pub const fn one(token: Token) -> Self {
         Self { first: token, count: 1 }
     }
 
-    /// Each of them, in order.
+    /// Iterates over the tokens in order.
     pub fn iter(self) -> impl Iterator<Item = Token> {
         (0..self.count).map(move |i| Token(self.first.0.wrapping_add(i)))
     }

@@ -1,11 +1,11 @@
-//! Messages as bytes, versioned: a small protobuf header and the blocks of entries as they are.
+//! The versioned wire format of messages: a small protobuf header followed by unmodified blocks of entries.
 //!
-//! A frame is `version: u8`, `header length: u32 LE`, the header (`quorate.v1.Header` of `proto/quorate.proto`), then
-//! the blocks one after the other; the header says how long each is. How frames are told apart on a stream, and which
-//! group they are for, is the transport's.
+//! A frame is `version: u8`, `header length: u32 LE`, the header (`quorate.v1.Header` in
+//! `proto/quorate.proto`), and then the blocks, whose lengths are in the header. The transport delimits
+//! frames on a stream and routes them to groups.
 //!
-//! A block is encoded once, when its batch is proposed, and is shared by every frame that carries it; a received one is
-//! copied once, so that a small payload never pins a receive buffer.
+//! A block is encoded once, when its batch is proposed, and is shared by every frame that carries it. A
+//! received block is copied once, so that a small payload never pins a receive buffer.
 
 mod hot;
 
@@ -24,13 +24,13 @@ pub const VERSION: u8 = 1;
 /// The versions that [`decode`] reads.
 pub const KNOWN_VERSIONS: &[u8] = &[1];
 
-/// The longest frame that [`decode`] reads, and so the most that one may be asked to buffer: 2 GiB would be a way
-/// to take a node's memory.
+/// The longest frame that [`decode`] accepts. It bounds what a peer can make a node buffer.
 pub const MAX_FRAME: usize = 64 << 20;
 
 const PREFIX: usize = 5;
 
-/// A message as bytes, in pieces to be written one after the other (one vectored write). The entries are not copied.
+/// An encoded message, in pieces suitable for one vectored write. It borrows the entries instead of copying
+/// them.
 #[derive(Clone, Debug)]
 pub struct Frame<'a> {
     head: Head,
@@ -40,13 +40,13 @@ pub struct Frame<'a> {
 /// Version, header length and header.
 #[derive(Clone, Debug)]
 enum Head {
-    /// Nearly always: without an allocation.
+    /// The common case, which needs no allocation.
     Short(hot::Head),
     Long(Vec<u8>),
 }
 
 impl<'a> Frame<'a> {
-    /// What comes first: version, header length and header.
+    /// Returns the first piece: version, header length and header.
     #[must_use]
     pub fn head(&self) -> &[u8] {
         match &self.head {
@@ -55,18 +55,18 @@ impl<'a> Frame<'a> {
         }
     }
 
-    /// The entries, which follow it.
+    /// Returns the blocks of entries that follow the head.
     pub fn blocks(&self) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         self.entries.iter().map(Run::block)
     }
 
-    /// How many bytes in all.
+    /// Returns the frame's total size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.blocks().fold(self.head().len(), |sum, block| sum.saturating_add(block.len()))
     }
 
-    /// Appends all of it to `out`.
+    /// Appends the whole frame to `out`.
     pub fn write_to(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(self.head());
         for block in self.blocks() {
@@ -74,7 +74,7 @@ impl<'a> Frame<'a> {
         }
     }
 
-    /// All of it in one piece.
+    /// Copies the frame into one buffer.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         let mut bytes = Vec::with_capacity(self.bytes());
@@ -83,50 +83,50 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// Why bytes are not a message.
+/// The reason why bytes are not a valid message.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// Written by a version that is not known here.
+    /// The wire version is unknown.
     #[error("unknown wire version {found}; this node knows {known:?}", known = KNOWN_VERSIONS)]
     Version {
         /// The version found.
         found: u8,
     },
-    /// Longer than any message may be.
+    /// The frame exceeds [`MAX_FRAME`].
     #[error("a frame of {len} bytes is longer than {MAX_FRAME}")]
     TooLong {
-        /// Its length.
+        /// The frame's length.
         len: usize,
     },
-    /// It ends early.
+    /// The frame is truncated.
     #[error("the frame ends after {len} bytes, but {wanted} were announced")]
     Truncated {
-        /// Its length.
+        /// The frame's length.
         len: usize,
-        /// What it should be.
+        /// The length expected.
         wanted: usize,
     },
-    /// It goes on after its end.
+    /// Extra bytes follow the frame.
     #[error("{extra} bytes follow the end of the frame")]
     Trailing {
-        /// How many.
+        /// The number of extra bytes.
         extra: usize,
     },
-    /// The header is no protobuf, or says nothing.
+    /// The header is not valid protobuf, or lacks a required part.
     #[error("the frame's header can't be read: {0}")]
     Header(&'static str),
-    /// The entries are none.
+    /// A block of entries is invalid.
     #[error("the frame's entries: {0}")]
     Block(#[from] BlockError),
-    /// A snapshot's membership is none.
+    /// A snapshot's membership is invalid.
     #[error("the snapshot's membership: {0}")]
     Membership(#[from] MembershipError),
-    /// No correct node says this.
+    /// The message decodes but fails [`Message::validate`].
     #[error("{0}")]
     Malformed(#[from] Malformed),
 }
 
-/// A message as bytes.
+/// Encodes a message.
 #[must_use]
 pub fn encode(message: &Message) -> Frame<'_> {
     let entries = if let Body::Append { entries, .. } = &message.body { entries.as_slice() } else { &[] };
@@ -139,15 +139,15 @@ fn long_head(message: &Message) -> Head {
     let mut head = Vec::with_capacity(PREFIX.saturating_add(len));
     head.push(VERSION);
     head.extend_from_slice(&u32::try_from(len).unwrap_or(u32::MAX).to_le_bytes());
-    // A Vec grows as needed: encoding into it can't fail.
+    // A `Vec` grows as needed, so encoding cannot fail.
     let _infallible = header.encode(&mut head);
     Head::Long(head)
 }
 
-/// Bytes as a message, looked through once: after this nothing about it can be wrong but that it isn't true.
+/// Decodes and validates a message. The result is well formed, but may still contradict the receiver's state.
 ///
 /// # Errors
-/// If they are not one whole frame of a known version, or say what no correct node says.
+/// If the bytes are not exactly one frame of a known version, or the message is malformed.
 pub fn decode(frame: &[u8]) -> Result<Message, DecodeError> {
     let len = frame.len();
     let (&found, rest) = frame.split_first().ok_or(DecodeError::Truncated { len, wanted: PREFIX })?;
@@ -215,7 +215,7 @@ fn header_of(message: &Message) -> Header {
 }
 
 fn message_of(header: Header, blocks: &[u8], len: usize) -> Result<Message, DecodeError> {
-    let body = match header.kind.ok_or(DecodeError::Header("a kind of message that is not known here"))? {
+    let body = match header.kind.ok_or(DecodeError::Header("unknown message kind"))? {
         Kind::PreVote(m) => Body::PreVote { id: id_in(m.id), last: log_id_in(m.last) },
         Kind::PreVoteReply(m) => Body::PreVoteReply { id: id_in(m.id), granted: m.granted },
         Kind::Vote(m) => {
@@ -250,7 +250,7 @@ fn message_of(header: Header, blocks: &[u8], len: usize) -> Result<Message, Deco
     Ok(Message { term: Term(header.term), body })
 }
 
-/// The entries of an append: `blocks` are theirs, and nobody else's, in a frame of `len` bytes.
+/// Parses an append's entries, which must fill `blocks` exactly. `len` is the length of the whole frame.
 fn append_in<'a>(
     prev: LogId,
     runs: impl Iterator<Item = &'a RunHeader>,
@@ -289,7 +289,7 @@ fn log_id_in(id: Option<LogIdRecord>) -> LogId {
     id.map_or(LogId::ZERO, |id| LogId::new(Term(id.term), Index(id.index)))
 }
 
-// The messages of `proto/quorate.proto`, package `quorate.v1`; `tests/it/proto.rs` holds the two together.
+// The messages of `proto/quorate.proto`, package `quorate.v1`. `tests/it/proto.rs` checks that the two agree.
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Header {
@@ -471,7 +471,7 @@ mod tests {
         (number(), number()).prop_map(|(term, index)| LogId::new(Term(term), Index(index)))
     }
 
-    /// Of every length that a number can have.
+    /// Generates numbers of every varint length.
     fn number() -> impl Strategy<Value = u64> {
         (any::<u64>(), 0..=64_u32).prop_map(|(value, less)| value.checked_shr(less).unwrap_or(0))
     }
@@ -499,7 +499,7 @@ mod tests {
         ]
     }
 
-    /// As if there were no other way.
+    /// Decodes with prost alone, bypassing the fast path.
     fn by_prost(frame: &[u8]) -> Option<Result<Message, DecodeError>> {
         let (len, rest) = frame.get(1..)?.split_first_chunk::<4>()?;
         let (header, blocks) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
@@ -550,7 +550,7 @@ mod tests {
         ) {
             let mut frame = encode(&Message { term: Term(term), body }).into_bytes().to_vec();
             for (at, byte) in changes {
-                // Where the header is, mostly.
+                // Mostly corrupt the header.
                 let at = at.index(frame.len().min(40)).max(PREFIX).min(frame.len() - 1);
                 frame[at] = byte;
             }

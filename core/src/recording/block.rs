@@ -1,4 +1,4 @@
-//! The one form in which payloads are recorded, and left out of a recording.
+//! The recorded form of a block of entries, with or without its payloads.
 
 use alloc::vec::Vec;
 
@@ -11,35 +11,35 @@ use crate::{
     wire::MAX_FRAME,
 };
 
-/// The name by which [`pack`](super::pack) knows a block when it sees one.
+/// The serde name by which [`pack`](super::pack) recognizes a block.
 pub(super) const BLOCK: &str = "quorate-core:block";
-/// Its forms, in the order of [`Form`].
+/// The variant indexes of [`Form`].
 pub(super) const PLAIN: u32 = 0;
 pub(super) const LEFT_OUT: u32 = 1;
 
-/// A block of entries. Whatever holds payloads, a batch or a run, is recorded through this.
+/// A block of entries. Every batch and run is recorded through this type.
 #[derive(Clone)]
 pub(crate) struct Block(pub(crate) Bytes);
 
-/// A block as it is in a binary recording.
+/// A block in a binary recording.
 #[derive(Deserialize)]
 enum Form {
     Plain(Bytes),
     LeftOut(Vec<Left>),
 }
 
-/// What is left of an entry without its payload.
+/// An entry whose payload is omitted.
 #[derive(Deserialize)]
 enum Left {
-    /// So many bytes.
+    /// The payload's length.
     Noop(u32),
-    /// So many bytes.
+    /// The payload's length.
     Command(u32),
-    /// The core reads these: they stay.
+    /// Memberships are kept, because the core reads them.
     Membership(Bytes),
 }
 
-/// The same, to be written.
+/// The borrowed form of [`Left`], for writing.
 #[derive(Serialize)]
 enum LeftRef<'a> {
     Noop(u32),
@@ -64,14 +64,14 @@ impl<'de> Deserialize<'de> for Block {
         }
         match Form::deserialize(deserializer)? {
             Form::Plain(block) => Ok(Self(block)),
-            Form::LeftOut(entries) => {
-                fill(&entries).map(Self).ok_or_else(|| D::Error::custom("a block is bigger than any can be"))
-            }
+            Form::LeftOut(entries) => fill(&entries)
+                .map(Self)
+                .ok_or_else(|| D::Error::custom("a block exceeds the maximum frame size")),
         }
     }
 }
 
-/// A block of which the payloads are left out: a list of [`Left`].
+/// Serializes a block without its payloads, as a list of [`Left`].
 pub(super) struct LeftOut<'a>(pub(super) &'a [u8]);
 
 impl Serialize for LeftOut<'_> {
@@ -90,7 +90,7 @@ impl Serialize for LeftOut<'_> {
     }
 }
 
-/// A block of the same shape and length, with zeros for payloads.
+/// Rebuilds a block of the same shape and length, with zeros for the omitted payloads.
 fn fill(entries: &[Left]) -> Option<Bytes> {
     let mut block = Vec::new();
     for entry in entries {

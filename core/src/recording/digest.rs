@@ -1,4 +1,4 @@
-//! One number for all that was done.
+//! A portable hash of a node's actions.
 
 use core::{
     hash::{Hash, Hasher},
@@ -7,20 +7,20 @@ use core::{
 
 use crate::{Action, Apply, Body, Few, Message, Run, Write};
 
-/// A hash that is the same on every platform, whatever its byte order or word size. It guards against accidents, not against
-/// anybody who wants two runs to look alike.
+/// A hash that is the same on every platform, whatever its byte order or word size. It detects accidental
+/// differences, and is not collision resistant against an adversary.
 #[derive(Clone, Debug, Default)]
 pub struct Digest(u64);
 
 impl Digest {
-    /// Takes up something more.
+    /// Adds a value to the digest.
     #[inline]
     pub fn add(&mut self, item: &impl Hash) {
         item.hash(self);
     }
 
-    /// Takes up an action. Payloads count by their lengths alone: the core never looks at them, and so a recording without them
-    /// has the same digest. Memberships count whole.
+    /// Adds an action. Only the length of payloads counts, because the core never reads them, so a recording
+    /// without payloads has the same digest. Memberships count in full.
     pub fn action(&mut self, action: &Action) {
         discriminant(action).hash(self);
         match action {
@@ -44,7 +44,7 @@ impl Digest {
         }
     }
 
-    /// Takes up a message, with its payloads as in [`Digest::action`].
+    /// Adds a message, treating payloads as [`Digest::action`] does.
     pub fn message(&mut self, message: &Message) {
         let Message { term, body } = message;
         if let Body::Append { prev, commit, entries } = body {
@@ -67,7 +67,7 @@ impl Digest {
         }
     }
 
-    /// The value of bytes alone.
+    /// Returns the digest of `bytes`.
     #[must_use]
     pub fn of(bytes: &[u8]) -> u64 {
         let mut digest = Self::default();
@@ -75,7 +75,7 @@ impl Digest {
         digest.value()
     }
 
-    /// Its value so far.
+    /// Returns the digest of everything added so far.
     #[must_use]
     pub const fn value(&self) -> u64 {
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -232,7 +232,7 @@ mod tests {
         assert_ne!(of(1), of(2));
     }
 
-    /// Recordings outlive a release: these may only change together with [`VERSION`](super::super::VERSION).
+    /// Recordings outlive releases, so these values may change only with [`VERSION`](super::super::VERSION).
     #[test]
     fn is_the_same_on_every_platform_and_for_ever() {
         for same in [of(&9_u8), of(&9_u16), of(&9_u32), of(&9_usize)] {

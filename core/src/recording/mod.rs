@@ -1,23 +1,24 @@
-//! How a run is recorded, so that it can be replayed step by step (contract, point 3): what a recorder and a replay harness
-//! must agree on, and nothing of either.
+//! The format in which a run is recorded for step-by-step replay (contract rule 3). This module defines what
+//! a recorder and a replay harness share, and implements neither.
 //!
-//! A recording is a sequence of *segments*, a file each, any of which a replay can begin with:
+//! A recording is a sequence of *segments*, one per file. A replay can start at any of them.
 //!
 //! ```text
 //! MAGIC  VERSION (u32, little-endian)
 //! length (u32)  CRC-32C of the rest (u32)  notes…       a chunk
-//! length (u32)  CRC-32C of the rest (u32)  notes…       another
+//! length (u32)  CRC-32C of the rest (u32)  notes…       another chunk
 //! …
 //! ```
 //!
-//! The first note of a segment is a [`Begin`]; it says where the core stood: at its start, or in the middle, which is then the
-//! whole core ([`Raft`] itself is what is written). Then come steps, what was polled after them, and maybe an [`Ended`]. A life
-//! whose last segment has no end was cut off: its process was killed, or its machine lost power. The last chunk may be torn then.
+//! A *note* is one record. The first in a segment is a [`Begin`], which holds either the core's startup state
+//! or, in the middle of a run, the whole serialized [`Raft`]. Steps and polls follow, and possibly an
+//! [`Ended`]. If an incarnation's last segment has no end note, its process was killed or lost power, and the
+//! last chunk may be torn.
 //!
-//! In a [`Begin`] payloads are always left out; in the other notes they may be: see [`Payloads`]. So the payloads in a recording
-//! are those that came while it was made.
+//! A [`Begin`] always omits payloads, and other notes may (see [`Payloads`]). A recording therefore contains
+//! only payloads that arrived while it was being made.
 //!
-//! Notes are in [postcard](https://postcard.jamesmunns.com)'s format, written by [`pack`].
+//! Notes are in the [postcard](https://postcard.jamesmunns.com) format, written by [`pack`].
 
 mod block;
 mod digest;
@@ -33,110 +34,111 @@ pub(crate) use block::Block;
 pub use digest::Digest;
 pub use pack::{Payloads, pack};
 
-/// The version of the format that is written, and the only one that is known.
+/// The format version, which is the only one that can be read or written.
 pub const VERSION: u32 = 3;
 
-/// The bytes with which each segment begins; then comes the [`VERSION`].
+/// The bytes that start each segment, before the [`VERSION`].
 pub const MAGIC: [u8; 16] = *b"quorate-flight\r\n";
 
-/// Bytes in front of each chunk: its length, and the CRC-32C of what follows.
+/// The size of a chunk's header: its length and the CRC-32C of its contents.
 pub const CHUNK_HEADER: usize = 8;
 
-/// One thing that is taken down, as it is written. It borrows, for none of it can be copied.
+/// A record, in the form used for writing. It borrows its contents, which cannot be cloned.
 #[derive(Debug, serde::Serialize)]
 pub enum NoteRef<'a> {
-    /// Always the first of a segment, and nowhere else.
+    /// The first note of a segment. It appears nowhere else.
     Begin(&'a Head, Origin<'a>),
-    /// The core is told something.
+    /// An input passed to [`Raft::step`].
     Step(Instant, &'a Input),
-    /// An action came out of its queue: only if the recorder was asked for actions. They come before the [`Polled`] that
-    /// counts them.
+    /// A polled action, if the recorder was configured to include actions. It precedes the [`Polled`] that
+    /// counts it.
     Action(&'a Action),
-    /// Its queue was polled.
+    /// The action queue was polled.
     Polled(Polled),
-    /// Nothing follows in this life.
+    /// The end of this incarnation's recording.
     End(Ended),
 }
 
-/// Where a segment begins, as it is written.
+/// The state at the start of a segment, in the form used for writing.
 #[derive(Debug, serde::Serialize)]
 pub enum Origin<'a> {
-    /// A life begins: this is what its core is made from.
+    /// An incarnation starts, from this configuration and recovered state.
     Start(&'a Config, &'a Recovered),
-    /// The segment before it was full: nothing is missing between them.
+    /// The previous segment was full. Nothing is missing between the two.
     Full(&'a Raft),
-    /// Something is missing before it: the recorder couldn't keep up.
+    /// Steps are missing before this segment, because the recorder fell behind.
     Gap(&'a Raft),
 }
 
-/// The same as [`NoteRef`], read back.
+/// A deserialized [`NoteRef`].
 #[cfg(feature = "replay")]
 #[derive(Debug, serde::Deserialize)]
 pub enum Note {
-    /// Always the first of a segment, and nowhere else.
+    /// The first note of a segment. It appears nowhere else.
     Begin(Head, Begin),
-    /// The core is told something.
+    /// An input passed to [`Raft::step`].
     Step(Instant, Input),
-    /// An action came out of its queue.
+    /// A polled action.
     Action(Action),
-    /// Its queue was polled.
+    /// The action queue was polled.
     Polled(Polled),
-    /// Nothing follows in this life.
+    /// The end of this incarnation's recording.
     End(Ended),
 }
 
-/// The same as [`Origin`], read back.
+/// A deserialized [`Origin`].
 #[cfg(feature = "replay")]
 #[derive(Debug, serde::Deserialize)]
 pub enum Begin {
-    /// A life begins: this is what its core is made from.
+    /// An incarnation starts, from this configuration and recovered state.
     Start(Box<(Config, Recovered)>),
-    /// The segment before it was full: nothing is missing between them.
+    /// The previous segment was full. Nothing is missing between the two.
     Full(Box<Raft>),
-    /// Something is missing before it: the recorder couldn't keep up.
+    /// Steps are missing before this segment, because the recorder fell behind.
     Gap(Box<Raft>),
 }
 
-/// What a segment says of itself.
+/// A segment's header.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Head {
-    /// The release that recorded it: only the same core is bound to do the same.
+    /// The release that made the recording. Only the same release is guaranteed to replay it identically.
     pub release: String,
-    /// Whose core.
+    /// The recorded node.
     pub node: NodeId,
-    /// Of which group.
+    /// Its group.
     pub group: GroupId,
-    /// In which life.
+    /// Its incarnation.
     pub incarnation: Incarnation,
-    /// Which segment of that life, from 0.
+    /// The segment's number within the incarnation, from 0.
     pub segment: u64,
-    /// Steps in that life before it, those in gaps included.
+    /// The number of earlier steps in the incarnation, including those lost in gaps.
     pub steps: u64,
-    /// When, in µs since 1970, by the machine's wall clock: brings recordings of several machines together, roughly.
+    /// The wall-clock time in µs since the Unix epoch, for roughly aligning recordings from several machines.
     pub unix_us: u64,
-    /// The same moment, by the clock that the core goes by.
+    /// The same moment on the core's clock.
     pub now: Instant,
-    /// Are payloads left out of what follows?
+    /// Whether the following notes include payloads.
     pub payloads: Payloads,
 }
 
-/// The queue of actions was polled: when that happens matters, for its bound does, and so does what is sent together.
+/// A poll of the action queue. Polls are recorded because they affect the queue's limit and how appends are
+/// batched.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Polled {
-    /// So many actions came out.
+    /// The number of actions polled.
     pub count: u64,
-    /// The queue wasn't empty after that, as far as anybody looked.
+    /// Polling stopped before the queue was seen to be empty.
     pub more: bool,
     /// The [`Digest`] of all actions in this segment so far, little-endian.
     pub digest: [u8; 8],
 }
 
-/// Why the recording of a life ends.
+/// The reason why an incarnation's recording ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Ended {
-    /// The node has stopped: this is all there was.
+    /// The node stopped, and the recording is complete.
     Stopped,
-    /// The recorder couldn't keep up, and the node stopped before it could go on.
+    /// The recorder fell behind, and the node stopped before recording resumed.
     Gap,
 }

@@ -1,8 +1,8 @@
-//! Writes [postcard](https://postcard.jamesmunns.com/wire-format)'s format, which any reader of that reads back, and can leave
-//! payloads out on the way.
+//! A serializer for the [postcard](https://postcard.jamesmunns.com/wire-format) format that can omit
+//! payloads. Any postcard reader can read its output.
 //!
-//! Not postcard's own writer, for the sake of that: wherever in an input, in an action or in the core itself entries are kept, they
-//! come by here as a [`Block`](super::block), so no holder of payloads can be forgotten.
+//! Postcard's own serializer cannot omit them. Here, all entries in an input, an action or the core itself
+//! pass through as a [`Block`](super::block), so no payload can be overlooked.
 
 use alloc::{string::ToString as _, vec::Vec};
 use core::fmt;
@@ -11,18 +11,20 @@ use serde::ser::{self, Serialize};
 
 use super::block::{BLOCK, LEFT_OUT, LeftOut};
 
-/// What becomes of payloads: of what is proposed, and so of what clients write.
+/// Whether a recording includes payloads, which are the data that clients write.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub enum Payloads {
-    /// They are in the recording.
+    /// Payloads are recorded.
     #[default]
     Kept,
-    /// Only how long each is. A replay has zeros in their place and does the same, for the core doesn't look at them. No hash
-    /// either: of something short, such as a PIN, that would say as much as the bytes.
+    /// Only their lengths are recorded. A replay substitutes zeros and behaves identically, because the core
+    /// does not read payloads. No hash is recorded either, because it would reveal a short value such as a
+    /// PIN.
     LeftOut,
 }
 
-/// Adds something to `out`. Only what serde calls a sequence of unknown length can't be written, and nothing here has one.
+/// Serializes `item` and appends it to `out`. Sequences of unknown length are not supported; no recorded type
+/// has one.
 pub fn pack(item: &impl Serialize, payloads: Payloads, out: &mut Vec<u8>) {
     let _written = item.serialize(&mut Packer { out, payloads, in_block: false });
 }
@@ -30,7 +32,7 @@ pub fn pack(item: &impl Serialize, payloads: Payloads, out: &mut Vec<u8>) {
 struct Packer<'a> {
     out: &'a mut Vec<u8>,
     payloads: Payloads,
-    /// The bytes that come next are a block's.
+    /// The next byte string is a block whose payloads must be omitted.
     in_block: bool,
 }
 
@@ -62,7 +64,7 @@ impl Packer<'_> {
     }
 }
 
-/// A sequence that doesn't say how long it is.
+/// The error for a sequence of unknown length.
 #[derive(Debug)]
 struct Unsized;
 
@@ -280,7 +282,7 @@ impl ser::Serializer for &mut Packer<'_> {
     }
 }
 
-/// Parts follow one another, and nothing stands between them or after the last.
+/// Compound values are written as their elements in order, with no separators or terminator.
 macro_rules! parts {
     ($($of:ident :: $method:ident $(($name:ty))?),+) => { $(
         impl ser::$of for &mut Packer<'_> {

@@ -1,12 +1,12 @@
-//! The headers that a busy cluster is full of, written and read by hand: for prost each of them is a thousand instructions.
+//! Fast path for the most frequent headers, which prost takes about a thousand instructions each to process.
 //!
-//! The bytes are the ones that prost writes, and are as well to be read by any protobuf library. Whatever does not look exactly so is
-//! left to prost: a header with many runs, fields in another order, one that is not known here.
+//! The output is byte for byte what prost writes, so any protobuf library can read it. Anything unusual falls
+//! back to prost: a header with many runs, fields in another order, or an unknown field.
 
 use super::{DecodeError, PREFIX, RunHeader, VERSION, append_in};
 use crate::{Body, Few, Index, LogId, Message, Run, Term};
 
-/// Keys of fields: their number, and whether a number follows (0) or so many bytes (2).
+/// A protobuf field key: the field number and the wire type, varint (0) or length-delimited (2).
 const fn number(tag: u8) -> u8 {
     tag << 3
 }
@@ -15,13 +15,13 @@ const fn nested(tag: u8) -> u8 {
     tag << 3 | 2
 }
 
-/// More of them, and the length of what they are in might take more than a byte.
+/// With more runs, the length of the enclosing message might not fit in one byte.
 const MAX_RUNS: usize = 3;
 
-/// Room for the head of an append with one run, whatever its numbers are, and for all that are shorter.
+/// Enough for the head of an append with one run, whatever its values, and for all shorter heads.
 const ROOM: usize = 80;
 
-/// Version, length and header; `None` for a message that prost has to write.
+/// Encodes the version, length and header; `None` if the message needs prost.
 pub(super) fn head(message: &Message) -> Option<Head> {
     let mut out = Head { bytes: [0; ROOM], len: PREFIX };
     out.field(1, message.term.0);
@@ -64,7 +64,7 @@ pub(super) fn head(message: &Message) -> Option<Head> {
     out.finish()
 }
 
-/// A message, of its header and what follows that in a frame of `len` bytes; `None` for one that prost has to read.
+/// Decodes a message from the header and blocks of a frame of `len` bytes; `None` if it needs prost.
 pub(super) fn message(header: &[u8], blocks: &[u8], len: usize) -> Option<Result<Message, DecodeError>> {
     let mut header = In(header);
     let term = Term(header.field(1)?);
@@ -104,7 +104,7 @@ pub(super) fn message(header: &[u8], blocks: &[u8], len: usize) -> Option<Result
     (header.0.is_empty() && blocks.is_empty()).then_some(Ok(Message { term, body }))
 }
 
-/// A head, as it grows and when it is whole.
+/// A fixed-size buffer for a frame's head.
 #[derive(Clone, Debug)]
 pub(super) struct Head {
     bytes: [u8; ROOM],
@@ -118,7 +118,7 @@ impl Head {
     }
 
     fn byte(&mut self, byte: u8) {
-        // If there is no room, `finish` notices.
+        // `finish` detects an overflow.
         if let Some(next) = self.bytes.get_mut(self.len) {
             *next = byte;
         }
@@ -135,7 +135,7 @@ impl Head {
         self.byte(low);
     }
 
-    /// A number; one of 0 is not written.
+    /// Writes a varint field. Protobuf omits a value of 0.
     #[inline]
     fn field(&mut self, tag: u8, value: u64) {
         if value > 0 {
@@ -144,7 +144,7 @@ impl Head {
         }
     }
 
-    /// A message in the message.
+    /// Writes a nested message.
     #[inline]
     fn within(&mut self, tag: u8, write: impl FnOnce(&mut Self)) {
         self.byte(nested(tag));
@@ -157,7 +157,7 @@ impl Head {
         }
     }
 
-    /// `None` if it was too long.
+    /// Fills in the prefix; `None` if the buffer overflowed.
     fn finish(mut self) -> Option<Self> {
         let header = u32::try_from(self.len.checked_sub(PREFIX)?).ok()?;
         let (version, rest) = self.bytes.split_first_mut()?;
@@ -167,7 +167,7 @@ impl Head {
     }
 }
 
-/// What is left to read.
+/// The unread part of a header.
 struct In<'a>(&'a [u8]);
 
 impl<'a> In<'a> {
@@ -184,7 +184,7 @@ impl<'a> In<'a> {
 
     fn long_varint(&mut self) -> Option<u64> {
         let mut value = 0;
-        // As many as never overflow; what is longer is for prost to judge.
+        // Nine bytes cannot overflow. Longer varints fall back to prost.
         for shift in (0..63).step_by(7) {
             let (&byte, rest) = self.0.split_first()?;
             self.0 = rest;
@@ -196,7 +196,7 @@ impl<'a> In<'a> {
         None
     }
 
-    /// The number that comes next, or 0 if another field does.
+    /// Reads the varint field `tag`, or returns 0 if another field comes next.
     #[inline]
     fn field(&mut self, tag: u8) -> Option<u64> {
         match self.0.split_first() {
@@ -208,13 +208,13 @@ impl<'a> In<'a> {
         }
     }
 
-    /// The same, and then nothing.
+    /// Like `field`, but requires that nothing follows.
     #[inline]
     fn last_field(&mut self, tag: u8) -> Option<u64> {
         self.field(tag).filter(|_| self.0.is_empty())
     }
 
-    /// The message that comes next.
+    /// Reads the nested message `tag`.
     #[inline]
     fn within(&mut self, tag: u8) -> Option<Self> {
         let (_, rest) = self.0.split_first().filter(|(key, _)| **key == nested(tag))?;

@@ -31,7 +31,7 @@ async fn storm(node: &Node<Words>, words: impl IntoIterator<Item = String>) -> (
             Ok(_) => done += 1,
             Err(ProposeError::Overloaded { what }) => {
                 assert!(
-                    what.contains("would pass its bound") || what.contains("would pass their bound"),
+                    what.contains("would exceed the limit") || what.contains("would pass their bound"),
                     "{what}"
                 );
                 refused += 1;

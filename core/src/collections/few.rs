@@ -1,9 +1,10 @@
-//! A list that is nearly always of one: kept in place, without an allocation.
+//! A small vector for lists that almost always have one element.
 
 use alloc::{boxed::Box, vec, vec::Vec};
 use core::{fmt, mem::ManuallyDrop, slice};
 
-/// Zero, one or many of `T`; one takes no allocation.
+/// A small vector that stores a single element inline, without allocating.
+#[doc(alias = "SmallVec")]
 #[derive(Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(from = "Vec<T>"))]
 pub struct Few<T>(Repr<T>);
@@ -12,11 +13,12 @@ pub struct Few<T>(Repr<T>);
 enum Repr<T> {
     None,
     One(T),
-    /// In a box, so that runs are a tag and a pointer, and travel in two registers.
+    /// Boxed, so that a `Few<Run>` is a tag and a pointer and fits in two registers.
     Many(Box<Spilled<T>>),
 }
 
-/// A vector that is dropped by a call: with its loop inlined, each drop of a list of one would save registers for that.
+/// A vector that is dropped out of line. With the drop loop inlined, dropping even a one-element list would
+/// have to save registers for it.
 #[derive(Clone, PartialEq, Eq)]
 struct Spilled<T>(ManuallyDrop<Vec<T>>);
 
@@ -39,19 +41,19 @@ impl<T> Drop for Spilled<T> {
 }
 
 impl<T> Few<T> {
-    /// An empty list.
+    /// Returns an empty list.
     #[must_use]
     pub const fn new() -> Self {
         Self(Repr::None)
     }
 
-    /// A list of one.
+    /// Returns a list of one element.
     #[must_use]
     pub const fn one(item: T) -> Self {
         Self(Repr::One(item))
     }
 
-    /// Adds at the end.
+    /// Appends an element.
     #[inline]
     pub fn push(&mut self, item: T) {
         match &mut self.0 {
@@ -69,49 +71,49 @@ impl<T> Few<T> {
         self.0 = Repr::Many(Spilled::new(items));
     }
 
-    /// All of them, in order.
+    /// Returns the elements as a slice.
     #[must_use]
     #[inline]
     pub fn as_slice(&self) -> &[T] {
-        // Asked first, for it is nearly always so.
+        // Fast path: one element.
         if let Some(item) = self.only() {
             return slice::from_ref(item);
         }
         if let Repr::Many(items) = &self.0 { &items.0 } else { &[] }
     }
 
-    /// Each of them, in order.
+    /// Iterates over the elements.
     pub fn iter(&self) -> slice::Iter<'_, T> {
         self.as_slice().iter()
     }
 
-    /// How many.
+    /// Returns the number of elements.
     #[must_use]
     pub fn len(&self) -> usize {
         self.as_slice().len()
     }
 
-    /// None at all?
+    /// Returns whether the list is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.as_slice().is_empty()
     }
 
-    /// The first.
+    /// Returns the first element.
     #[must_use]
     #[inline]
     pub fn first(&self) -> Option<&T> {
         self.only().or_else(|| self.as_slice().first())
     }
 
-    /// The last.
+    /// Returns the last element.
     #[must_use]
     #[inline]
     pub fn last(&self) -> Option<&T> {
         self.only().or_else(|| self.as_slice().last())
     }
 
-    /// The one, if it is kept in place: nearly always, and told by one comparison.
+    /// Returns the element if it is stored inline. This is the common case and takes one comparison.
     #[inline]
     pub(crate) const fn only(&self) -> Option<&T> {
         if let Repr::One(item) = &self.0 { Some(item) } else { None }
@@ -124,7 +126,7 @@ impl<T> Default for Few<T> {
     }
 }
 
-/// As its slice: how it is kept makes no difference.
+/// Serializes as a slice, independently of the representation.
 #[cfg(feature = "serde")]
 impl<T: serde::Serialize> serde::Serialize for Few<T> {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -138,7 +140,7 @@ impl<T: fmt::Debug> fmt::Debug for Few<T> {
     }
 }
 
-/// As its slice hashes: how it is kept makes no difference.
+/// Hashes as a slice, independently of the representation.
 impl<T: core::hash::Hash> core::hash::Hash for Few<T> {
     fn hash<H: core::hash::Hasher>(&self, state: &mut H) {
         self.as_slice().hash(state);
@@ -198,7 +200,7 @@ impl<'a, T> IntoIterator for &'a Few<T> {
     }
 }
 
-/// The items of a [`Few`], by value.
+/// An owning iterator over a [`Few`].
 #[derive(Debug)]
 pub struct IntoIter<T>(Inner<T>);
 

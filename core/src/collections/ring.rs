@@ -1,27 +1,29 @@
-//! First in, first out, for what is too big to be moved about.
+//! A ring buffer for items that are too large to move cheaply.
 
 use alloc::vec::Vec;
 use core::mem::forget;
 
-/// A queue of big things. Each is built where it lies, in a slot that [`Ring::reserve`] has made sure of: were there a
-/// call in between that could unwind, as there is in `VecDeque::push_back`, it would be built elsewhere and moved.
+/// A FIFO queue whose items are constructed in place, in a slot guaranteed by [`Ring::reserve`].
+///
+/// `VecDeque::push_back` contains a call that can unwind, which makes the compiler build the item elsewhere
+/// and then move it.
 #[derive(Debug)]
 pub(crate) struct Ring<T> {
-    /// Their number is a power of two, or none.
+    /// The number of slots is zero or a power of two.
     slots: Vec<Option<T>>,
-    /// How many were ever taken out, and put in; wrapping.
+    /// Wrapping counts of the items popped and pushed.
     head: usize,
     tail: usize,
-    /// The slots go whenever all of them are found empty.
-    rests: bool,
+    /// Whether to free the slots whenever `pop` finds the ring empty.
+    idle: bool,
 }
 
-/// The first slots are so many.
+/// The initial number of slots.
 const FIRST: usize = 2;
 
 impl<T> Ring<T> {
     pub(crate) const fn new() -> Self {
-        Self { slots: Vec::new(), head: 0, tail: 0, rests: false }
+        Self { slots: Vec::new(), head: 0, tail: 0, idle: false }
     }
 
     #[inline]
@@ -34,7 +36,7 @@ impl<T> Ring<T> {
         self.tail == self.head
     }
 
-    /// Makes room for one more.
+    /// Ensures that there is a slot for one more item.
     #[inline(always)]
     pub(crate) fn reserve(&mut self) {
         if self.len() == self.slots.len() {
@@ -42,13 +44,13 @@ impl<T> Ring<T> {
         }
     }
 
-    /// Puts it in, after [`Ring::reserve`].
+    /// Appends an item. Call [`Ring::reserve`] first.
     #[inline(always)]
     pub(crate) fn put(&mut self, item: T) {
-        debug_assert!(self.len() < self.slots.len(), "no room was made");
+        debug_assert!(self.len() < self.slots.len(), "`reserve` must precede `put`");
         let at = self.tail & self.mask();
         match self.slots.get_mut(at) {
-            // The slot was empty, so there is nothing to drop; nor is there ever no slot.
+            // The slot always exists and is empty, so `forget` leaks nothing and avoids drop code.
             Some(slot) => forget(slot.replace(item)),
             None => forget(item),
         }
@@ -58,7 +60,7 @@ impl<T> Ring<T> {
     #[inline]
     pub(crate) fn pop(&mut self) -> Option<T> {
         if self.is_empty() {
-            if self.rests {
+            if self.idle {
                 self.release();
             }
             return None;
@@ -71,19 +73,19 @@ impl<T> Ring<T> {
         }
     }
 
-    /// Little happens from now on, or much: a ring at rest gives all of its room back whenever it is found empty.
+    /// Sets whether the ring is idle. An idle ring frees its slots whenever `pop` finds it empty.
     #[inline]
-    pub(crate) const fn rest(&mut self, rests: bool) {
-        self.rests = rests;
+    pub(crate) const fn set_idle(&mut self, idle: bool) {
+        self.idle = idle;
     }
 
     #[cold]
     fn release(&mut self) {
-        *self = Self { rests: true, ..Self::new() };
+        *self = Self { idle: true, ..Self::new() };
     }
 
-    pub(crate) const fn rests(&self) -> bool {
-        self.rests
+    pub(crate) const fn is_idle(&self) -> bool {
+        self.idle
     }
 
     const fn mask(&self) -> usize {
@@ -94,7 +96,7 @@ impl<T> Ring<T> {
     fn grow(&mut self) {
         let len = self.slots.len();
         if len == 0 {
-            // No more than these, for a ring at rest does this with each heartbeat.
+            // Keep this small, because an idle ring allocates again for every heartbeat.
             self.slots = Vec::from([const { None }; FIRST]);
             return;
         }
@@ -105,7 +107,7 @@ impl<T> Ring<T> {
     }
 }
 
-/// As what is in it, in order: how it is kept makes no difference.
+/// Serializes as a sequence, independently of the representation.
 #[cfg(feature = "serde")]
 impl<T: serde::Serialize> serde::Serialize for Ring<T> {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -153,9 +155,9 @@ mod tests {
                 taken += usize::from(expected.is_some());
             }
             let room = ring.slots.capacity();
-            ring.rest(false);
+            ring.set_idle(false);
             assert!(!ring.is_empty() || ring.pop().is_none() && ring.slots.capacity() == room);
-            ring.rest(true);
+            ring.set_idle(true);
             assert_eq!((ring.len(), ring.is_empty()), (put - taken, put == taken));
             assert!(!ring.is_empty() || ring.pop().is_none() && ring.slots.capacity() == 0);
         }

@@ -1,14 +1,14 @@
-//! A queue that mostly holds one thing or none: that one is kept in place, and needs no ring.
+//! A queue optimized for holding at most one item.
 
-use crate::queue::Queue;
+use crate::collections::queue::Queue;
 
-/// First in, first out.
+/// A FIFO queue that stores its first item inline.
 #[derive(Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 pub(crate) struct Fifo<T> {
     first: Option<T>,
-    /// Empty unless there is a first.
+    /// Empty if `first` is `None`.
     rest: Queue<T>,
 }
 
@@ -17,7 +17,7 @@ impl<T: Copy + 'static> Fifo<T> {
         Self { first: None, rest: Queue::new() }
     }
 
-    // Asked with every append, as is the last: the rest is looked into only if there is one.
+    // This and `last` run for every append, so they look into `rest` only if it is not empty.
     pub(crate) fn len(&self) -> usize {
         let first = usize::from(self.first.is_some());
         if self.rest.is_empty() { first } else { first.saturating_add(self.rest.len()) }
@@ -36,7 +36,7 @@ impl<T: Copy + 'static> Fifo<T> {
         if self.rest.is_empty() { self.first } else { self.rest.back().copied() }
     }
 
-    /// In order.
+    /// Iterates from oldest to newest.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
         self.first.iter().chain(self.rest.iter())
     }
@@ -50,12 +50,12 @@ impl<T: Copy + 'static> Fifo<T> {
         }
     }
 
-    /// Another one takes the first one's place.
+    /// Replaces the first item.
     pub(crate) const fn replace_first(&mut self, item: T) {
         self.first = Some(item);
     }
 
-    /// Another one takes the last one's place.
+    /// Replaces the last item.
     #[inline]
     pub(crate) fn replace_last(&mut self, item: T) {
         if self.rest.is_empty() {
@@ -78,9 +78,9 @@ impl<T: Copy + 'static> Fifo<T> {
         *self = Self::new();
     }
 
-    /// Gives back the room that a burst has taken.
-    pub(crate) fn give_back(&mut self) {
-        self.rest.give_back();
+    /// Releases spare capacity.
+    pub(crate) fn shrink(&mut self) {
+        self.rest.shrink();
     }
 }
 

@@ -1,12 +1,12 @@
-//! A queue that is mostly empty: then it takes no more room than a pointer. Tens of thousands of groups may lie idle in one
-//! process, and each has several of these.
+//! A queue that takes only one pointer while empty. A process may host tens of thousands of idle groups, and
+//! each has several such queues.
 
 use alloc::{boxed::Box, collections::VecDeque};
 use core::ops::{Deref, DerefMut};
 
-/// A queue. Whoever changes it in a way that has no method here gives it room of its own first.
+/// A lazily allocated `VecDeque`. Mutating it through `DerefMut` allocates it, even if it stays empty.
 #[derive(Debug)]
-#[expect(clippy::box_collection, reason = "a box takes a quarter of the room")]
+#[expect(clippy::box_collection, reason = "a box takes a quarter of the space")]
 pub(crate) struct Queue<T>(Option<Box<VecDeque<T>>>);
 
 impl<T> Queue<T> {
@@ -19,7 +19,7 @@ impl<T> Queue<T> {
         self.0.as_ref().is_none_or(|queue| queue.is_empty())
     }
 
-    // Seldom needed where it is used most: kept out of there.
+    // Not inlined, because its hottest callers rarely reach it.
     #[inline(never)]
     pub(crate) fn push_back(&mut self, item: T) {
         self.0.get_or_insert_default().push_back(item);
@@ -39,21 +39,21 @@ impl<T> Queue<T> {
         self.0 = None;
     }
 
-    /// Gives back the room that a burst has taken.
-    pub(crate) fn give_back(&mut self) {
+    /// Releases spare capacity.
+    pub(crate) fn shrink(&mut self) {
         match &mut self.0 {
             Some(queue) if queue.is_empty() => self.0 = None,
-            Some(queue) => spare(queue),
+            Some(queue) => trim_capacity(queue),
             None => {}
         }
     }
 }
 
-/// A queue at rest keeps room for as many.
+/// The capacity that a queue keeps when it shrinks.
 const SPARE: usize = 4;
 
-/// Gives back what a queue has left over from a burst.
-pub(crate) fn spare<T>(queue: &mut VecDeque<T>) {
+/// Releases the capacity left over from a burst.
+pub(crate) fn trim_capacity<T>(queue: &mut VecDeque<T>) {
     if queue.capacity() > SPARE {
         queue.shrink_to(SPARE);
     }
@@ -84,7 +84,7 @@ impl<T: 'static> DerefMut for Queue<T> {
     }
 }
 
-/// As what is in it: how it is kept makes no difference.
+/// Serializes as a sequence, independently of the representation.
 #[cfg(feature = "serde")]
 impl<T: serde::Serialize> serde::Serialize for Queue<T> {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -114,14 +114,14 @@ mod tests {
         assert!(queue.0.is_none() && size_of_val(&queue) == size_of::<usize>());
         queue.extend(0..100);
         assert_eq!((queue.pop_front(), queue.pop_back(), queue.len()), (Some(0), Some(99), 98));
-        queue.give_back();
+        queue.shrink();
         assert!(queue.capacity() >= 98);
         queue.truncate(2);
-        queue.give_back();
+        queue.shrink();
         assert_eq!((queue.capacity(), queue.is_empty()), (SPARE, false));
         queue.truncate(0);
         assert!(queue.is_empty() && queue.0.is_some());
-        queue.give_back();
+        queue.shrink();
         assert!(queue.0.is_none());
     }
 }
