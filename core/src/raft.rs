@@ -32,7 +32,9 @@ use crate::{
 /// One node of one Raft group.
 ///
 /// ```
-/// use quorate_core::{Action, Config, Incarnation, Input, Instant, Membership, NodeId, Proposal, Raft, Recovered, Token};
+/// use quorate_core::{
+///     Action, Config, Incarnation, Input, Instant, Membership, NodeId, Proposal, Raft, Recovered, Token,
+/// };
 ///
 /// // A single-node cluster whose writes are durable immediately.
 /// let fresh = Recovered::fresh(Incarnation(1), Membership::of_voters([NodeId(1)]));

@@ -151,8 +151,8 @@ pub trait Store: Send + 'static {
         let _ = (group, index);
     }
 
-    /// The highest durable commit hint of `group`, for [`Raft::detect_loss`](crate::Raft::detect_loss).
-    /// The default is 0.
+    /// The highest durable commit hint of `group`, for [`Raft::detect_loss`](crate::Raft::detect_loss). The
+    /// default is 0.
     fn commit_hint(&self, group: GroupId) -> Index {
         let _ = group;
         Index(0)

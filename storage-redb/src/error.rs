@@ -1,4 +1,4 @@
-//! What can go wrong, told so that an operator knows what to do.
+//! The store's errors. Each fatal one tells the operator a safe next step.
 
 use std::{fmt, io, path::PathBuf};
 
@@ -6,253 +6,268 @@ use quorate_core::{GroupId, HardState, Incarnation, Index, LogId, NodeId, Term, 
 
 use crate::Identity;
 
-/// What can go wrong with a store.
+/// An error from the store.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// There is nothing to open.
-    #[error("{} holds no store. Check the path and that the volume is mounted. Create a store only for a node id \
-         that has never run; if this node's data is gone, remove it from the cluster and let a replacement \
-         join under a new id", dir.display())]
+    /// The directory contains no store.
+    #[error(
+        "{} holds no store. Check the path and that the volume is mounted. Create a store only for a node \
+         id that has never run; if this node's data is gone, remove it from the cluster and let a \
+         replacement join under a new id",
+        dir.display()
+    )]
     Missing {
         /// The directory.
         dir: PathBuf,
     },
-    /// There is a store already, so it is not bootstrapped again: that would forget its log and its votes.
-    #[error("{} already holds a store{}. Start the node with the existing store", dir.display(), Of(*.identity))]
+    /// The directory already contains a store. Bootstrapping it again would discard its log and votes.
+    #[error(
+        "{} already holds a store{}. Start the node with the existing store",
+        dir.display(),
+        Of(*.identity)
+    )]
     AlreadyBootstrapped {
         /// The directory.
         dir: PathBuf,
-        /// Whose store it is, if that can be read.
+        /// The existing store's identity, if it can be read.
         identity: Option<Identity>,
     },
-    /// There are snapshots, but no store: somebody has removed its file. A new one would forget whom it had voted for.
+    /// The directory contains snapshots, but the store's file was deleted. A new store would forget the
+    /// node's votes.
     #[error("{} holds snapshots, but no store: its file was removed. {REPLACE}", dir.display())]
     SnapshotsAlone {
         /// The directory.
         dir: PathBuf,
     },
-    /// The store is of another cluster.
+    /// The store belongs to another cluster.
     #[error(
-        "this store is of cluster {found:016x}, not of cluster {expected:016x}. Check the data directory and the configured cluster id"
+        "this store belongs to cluster {found:016x}, not cluster {expected:016x}. Check the data directory \
+         and the configured cluster id"
     )]
     WrongCluster {
-        /// The cluster asked for.
+        /// The expected cluster id.
         expected: u128,
-        /// The cluster found.
+        /// The store's cluster id.
         found: u128,
     },
-    /// The store is of another node.
+    /// The store belongs to another node.
     #[error(
-        "this store is of node {found}, not of node {expected}. Check the data directory and the configured node id"
+        "this store belongs to node {found}, not node {expected}. Check the data directory and the \
+         configured node id"
     )]
     WrongNode {
-        /// The node asked for.
+        /// The expected node id.
         expected: NodeId,
-        /// The node found.
+        /// The store's node id.
         found: NodeId,
     },
-    /// Something in the file is of a format that this version does not know.
+    /// The data has a format version that this release does not support.
     #[error(
-        "unknown version {found} of {what} ({file}); this release knows {known}. Run the release that wrote it, or a newer one"
+        "unknown version {found} of {what} ({file}); this release knows {known}. Run the release that \
+         wrote it, or a newer one"
     )]
     UnknownVersion {
-        /// In which file.
+        /// The file.
         file: String,
-        /// Of what.
+        /// The kind of data.
         what: &'static str,
         /// The version found.
         found: u32,
-        /// The versions known.
+        /// The supported versions.
         known: &'static str,
     },
-    /// A new cluster needs an id that was never used.
+    /// The id for a new cluster has been used before.
     #[error(
-        "cluster {0:016x} is there already: its nodes may live and remember otherwise. Choose an id that was never used"
+        "cluster id {0:016x} has already been used, and its nodes may still hold a different history. \
+         Choose an id that was never used"
     )]
     SameCluster(u128),
-    /// Another process, or another part of this one, has it open.
-    #[error(
-        "the store is in use: another process has it open, or this one has it open already. Stop that node first"
-    )]
+    /// The store is already open, in this process or another.
+    #[error("the store is in use by this process or another. Stop that node first")]
     InUse,
-    /// No such group in this store.
+    /// The group does not exist in this store.
     #[error("group {0} is not in this store")]
     UnknownGroup(GroupId),
-    /// The group is there already.
-    #[error("group {0} is in this store already")]
+    /// The group already exists in this store.
+    #[error("group {0} already exists in this store")]
     GroupExists(GroupId),
-    /// The group was here, and was removed: what its replica had promised is forgotten, so it never comes back.
+    /// The group was removed. Its votes and acknowledgements are gone, so it cannot be created again.
     #[error(
-        "group {0} was removed from this store, and what its replica had promised with it: it is not taken again. Let another node \
-         have it, or this one under a new id"
+        "group {0} was removed from this store along with its votes and log, and cannot be created again. \
+         Place it on another node, or on this one under a new id"
     )]
     GroupRemoved(GroupId),
-    /// Something that was written is missing or not what was written.
+    /// Stored data is missing or corrupt.
     #[error(transparent)]
     Damaged(#[from] Box<Damage>),
-    /// The newest commit was acknowledged, and the database has forgotten it.
+    /// The database has lost an acknowledged commit.
     #[error(transparent)]
     Lost(#[from] Box<Lost>),
-    /// A write that does not fit onto what is there: a fault of the caller.
+    /// A write is inconsistent with the stored state. This is a bug in the caller.
     #[error(
-        "write {seq} of group {group} was refused: {why}. The store is unchanged: restart the node and report this as a bug"
+        "write {seq} of group {group} was refused: {why}. The store is unchanged: restart the node and \
+         report this as a bug"
     )]
     BadWrite {
-        /// Its group.
+        /// The write's group.
         group: GroupId,
-        /// Its number.
+        /// The write's sequence number.
         seq: WriteSeq,
-        /// What was wrong.
+        /// The inconsistency.
         why: Misfit,
     },
-    /// The file system or the disk.
+    /// An I/O error.
     #[error("{doing}: {source}. {RESTART}")]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// What it said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The database, for a reason that is neither damage nor I/O.
+    /// A database error other than corruption or I/O.
     #[error("{doing}: {source}. {RESTART}")]
     Database {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// What it said.
+        /// The underlying error.
         source: Box<redb::Error>,
     },
-    /// A snapshot is not what was written, or no snapshot at all.
+    /// A snapshot file is corrupt or otherwise unusable.
     #[error("{file} can't be used: {what}{}", At(*.offset))]
     BadSnapshot {
-        /// Which file.
+        /// The file.
         file: String,
-        /// Near which byte of what it holds, if that is known.
+        /// The approximate offset within the snapshot's data, if known.
         offset: Option<u64>,
-        /// What is wrong.
+        /// The problem.
         what: &'static str,
     },
-    /// The file of a snapshot can't be written or read. Of a disk that is full the store itself takes no harm.
+    /// An I/O error on a snapshot file. A full disk fails only the snapshot, not the store.
     #[error("{doing} {file}: {source}")]
     SnapshotIo {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// To which file.
+        /// The file.
         file: String,
-        /// What it said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Another snapshot of the group is being taken, or received.
+    /// Another snapshot of the group is being taken or received.
     #[error("another snapshot of group {0} is being staged: wait until it is done")]
     SnapshotBusy(GroupId),
-    /// A snapshot that newer ones make useless.
-    #[error("a snapshot of group {group} at index {found} is of no use: there is one at {newest}")]
+    /// The snapshot is obsolete, because one that is at least as new exists.
+    #[error("a snapshot of group {group} at index {found} is obsolete: one exists at index {newest}")]
     SnapshotNotNewer {
-        /// Of which group.
+        /// The group.
         group: GroupId,
-        /// The newest one there is.
+        /// The index of the newest existing snapshot.
         newest: Index,
-        /// The one that should be staged.
+        /// The index of the snapshot to be staged.
         found: Index,
     },
-    /// What was received is not what was announced.
+    /// The received data does not have the announced size or checksum.
     #[error(
-        "the snapshot of group {group} at {last} is not the one that was announced: {found} bytes came, {expected} were expected, \
-         or their checksum differs. What was staged of it is removed"
+        "the snapshot of group {group} at {last} does not have the announced size or checksum: received \
+         {found} bytes, expected {expected}. The staged data was removed"
     )]
     SnapshotMismatch {
-        /// Of which group.
+        /// The group.
         group: GroupId,
-        /// At which entry.
+        /// The snapshot's last entry.
         last: LogId,
-        /// How many bytes it has.
+        /// The announced size in bytes.
         expected: u64,
-        /// How many came.
+        /// The number of bytes received.
         found: u64,
     },
-    /// The writer of a snapshot was used after it had failed.
-    #[error("staging a snapshot of group {0} has failed before: begin again")]
+    /// A snapshot writer was used after it had failed.
+    #[error("staging a snapshot of group {0} has already failed: start again")]
     SnapshotAbandoned(GroupId),
-    /// An earlier commit failed. What it left on the disk is not known, so nothing is written after it.
+    /// An earlier commit or sync failed. The disk's contents are unknown, so the store accepts no more
+    /// writes.
     #[error("the store was stopped by an earlier error: {first}")]
     Stopped {
-        /// The first error, in words.
+        /// The message of the first error.
         first: String,
     },
-    /// The store that this reader belongs to is closed.
+    /// The store that this handle belongs to is closed.
     #[error("the store is closed")]
     Closed,
 }
 
-/// Why a write does not fit.
+/// The reason why a write is inconsistent with the stored state.
+#[doc(alias = "InvalidWrite")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Misfit {
-    /// It was made in another life of the group.
-    #[error("it is of incarnation {found}, the group's is {current}")]
+    /// The write belongs to another incarnation of the group.
+    #[error("it belongs to incarnation {found}, but the group's incarnation is {current}")]
     Incarnation {
-        /// The group's.
+        /// The group's incarnation.
         current: Incarnation,
-        /// The write's.
+        /// The write's incarnation.
         found: Incarnation,
     },
-    /// Nobody has recovered the group since the store was opened.
+    /// The group has not been recovered since the store was opened.
     #[error("the group was not recovered since the store was opened")]
     NotRecovered,
-    /// A write was left out, or came twice.
+    /// A write was skipped or repeated.
     #[error("write {expected} is next")]
     Order {
-        /// The number that is next.
+        /// The expected sequence number.
         expected: WriteSeq,
     },
-    /// Entries that don't follow the last one.
-    #[error("its entries begin with {found}, the log ends with {last}")]
+    /// The entries do not follow the last entry of the log.
+    #[error("its entries start at {found}, but the log ends at {last}")]
     Gap {
-        /// The end of the log.
+        /// The last entry of the log.
         last: LogId,
         /// The first entry of the run.
         found: LogId,
     },
-    /// It would remove what a snapshot has replaced.
+    /// The write truncates entries that are already compacted.
     #[error("it truncates at {at}, but the log begins after {base}")]
     BelowBase {
-        /// Where it truncates.
+        /// The truncation index.
         at: Index,
-        /// Where the log begins.
+        /// The log's base.
         base: LogId,
     },
-    /// It lets the log begin where it has begun already, or with an entry that it does not hold.
+    /// The write does not move the base forward, or compacts to an entry that is not in the log.
     #[error(
-        "it lets the log begin after {found}; it begins after {base}, and must hold the entry unless a snapshot is installed"
+        "it moves the log's base to {found}, which must be after the current base {base} and, unless a \
+         snapshot is installed, in the log"
     )]
     Base {
-        /// Where the log begins.
+        /// The log's base.
         base: LogId,
-        /// Where it should begin.
+        /// The requested base.
         found: LogId,
     },
-    /// It lets the log begin after an entry, but no snapshot replaces what is before.
-    #[error("it lets the log begin after {0}, but no published snapshot replaces what is before")]
+    /// No published snapshot covers the entries that the write discards.
+    #[error("it moves the log's base to {0}, but no published snapshot covers that entry")]
     NoSnapshot(LogId),
-    /// It would make the term go back, or change a vote that was given.
-    #[error("its term or vote takes back what was promised in term {term}", term = .current.term)]
+    /// The write lowers the term or changes a vote that was already cast.
+    #[error("it lowers the term or changes the vote of term {term}", term = .current.term)]
     HardState {
-        /// What was promised.
+        /// The stored term and vote.
         current: HardState,
     },
 }
 
-/// Something that was written is missing or is not what was written.
+/// Describes stored data that is missing or corrupt.
 ///
-/// A damaged record is never skipped: what it held may have been acknowledged.
+/// A damaged record is never skipped, because its contents may have been acknowledged.
+#[doc(alias = "Corruption")]
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Damage {
-    /// Which file.
+    /// The damaged file.
     pub file: String,
-    /// Of which group, if of one.
+    /// The affected group, if known.
     pub group: Option<GroupId>,
-    /// At which index, if an entry.
+    /// The affected log index, if known.
     pub index: Option<Index>,
-    /// What is wrong.
+    /// The problem.
     pub what: String,
 }
 
@@ -265,7 +280,7 @@ impl fmt::Display for Damage {
         if let Some(index) = self.index {
             write!(f, " at index {index}")?;
         }
-        if self.file.ends_with(".snapshot") || self.what.ends_with(crate::recovery::NO_SNAPSHOT) {
+        if self.file.ends_with(".snapshot") || self.what.ends_with(crate::database::recovery::NO_SNAPSHOT) {
             let advice =
                 "Keep this directory and start the node: it replaces the snapshot from its log or a peer";
             return write!(f, ": {}. {advice}", self.what);
@@ -276,37 +291,39 @@ impl fmt::Display for Damage {
 
 impl std::error::Error for Damage {}
 
-/// The database is older than what was acknowledged, as after an unclean stop when its newest commit is damaged and
-/// it falls back to the one before.
+/// Describes a database that is older than the newest acknowledged commit. This happens, for example, when
+/// redb finds its newest commit damaged after an unclean shutdown and falls back to the previous one.
+#[doc(alias = "LostCommit")]
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Lost {
-    /// Which file.
+    /// The store's file.
     pub file: String,
-    /// The newest commit that was acknowledged.
+    /// The number of the newest acknowledged commit.
     pub acknowledged: u64,
-    /// The newest commit that is there.
+    /// The number of the newest commit in the database.
     pub found: u64,
-    /// What the acknowledged commit had made durable, by group.
+    /// The state of each group that the acknowledged commit changed.
     pub facts: Vec<Fact>,
 }
 
-/// What is durable of a group, in short.
+/// A summary of a group's durable state, as recorded in the watermark.
+#[doc(alias = "GroupSummary")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Fact {
-    /// Which group.
+    /// The group.
     pub group: GroupId,
-    /// In which of its lives.
+    /// Its incarnation.
     pub incarnation: Incarnation,
     /// Its term and vote.
     pub hard_state: HardState,
-    /// The end of its log.
+    /// The last entry of its log.
     pub last: LogId,
-    /// Was it removed? Then there is nothing else to be said of it.
+    /// Whether the group was removed. If so, the incarnation, hard state and last entry are zero.
     pub removed: bool,
 }
 
 impl Fact {
-    /// That a group was removed.
+    /// Returns the summary of a removed group.
     pub(crate) const fn removed(group: GroupId) -> Self {
         let hard_state = HardState { term: Term(0), vote: None };
         Self { group, incarnation: Incarnation(0), hard_state, last: LogId::ZERO, removed: true }
@@ -316,8 +333,8 @@ impl Fact {
 impl fmt::Display for Lost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { file, acknowledged, found, facts } = self;
-        write!(f, "{file} has lost what was acknowledged: commit {acknowledged} is missing or changed, ")?;
-        write!(f, "the newest one there is {found}")?;
+        write!(f, "{file} has lost acknowledged data: commit {acknowledged} is missing or changed, ")?;
+        write!(f, "and the newest commit found is {found}")?;
         for fact in facts {
             if fact.removed {
                 write!(f, "; group {} was removed", fact.group)?;
@@ -339,10 +356,12 @@ impl fmt::Display for Lost {
 impl std::error::Error for Lost {}
 
 /// The next step when acknowledged state is gone.
-const REPLACE: &str = "Keep this directory, remove the node from the cluster, and let a replacement join under a \
-    new id; if the other nodes have no quorum, follow \"A quorum lost for good\" in docs/operations.md";
+const REPLACE: &str = "Keep this directory, remove the node from the cluster, and let a replacement join \
+    under a new id; if the other nodes have no quorum, follow \"A quorum lost for good\" in \
+    docs/operations.md";
 
-/// The next step after an I/O error. After a failed sync, the page cache may hold data that is not on the disk.
+/// The next step after an I/O error. After a failed sync, the page cache may hold data that is not on the
+/// disk.
 pub(crate) const RESTART: &str = "Keep this directory, fix the cause and start the node again; if the disk \
     failed a write or sync, restart the machine first";
 
@@ -358,28 +377,28 @@ struct At(Option<u64>);
 
 impl fmt::Display for At {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.map_or(Ok(()), |offset| write!(f, " (at byte {offset} of what it holds)"))
+        self.0.map_or(Ok(()), |offset| write!(f, " (at byte {offset} of its data)"))
     }
 }
 
-/// An error about the file of a snapshot.
+/// Converts an I/O error on a snapshot file.
 pub(crate) fn io_damage(file: &str, doing: &'static str, source: io::Error) -> Error {
-    // Cut while it was read.
+    // The file was truncated while it was being read.
     if source.kind() == io::ErrorKind::UnexpectedEof {
-        return Error::BadSnapshot { file: file.to_owned(), offset: None, what: "it is cut short" };
+        return Error::BadSnapshot { file: file.to_owned(), offset: None, what: "it is truncated" };
     }
     Error::SnapshotIo { doing, file: file.to_owned(), source }
 }
 
-/// Has the disk lost a part of a snapshot's file? That is as bad as other bytes there, and no worse. Other errors, such as too many open files,
-/// may be gone the next time.
+/// Returns whether the disk failed to read part of a snapshot file (`EIO`), which is treated like corruption.
+/// Other errors, such as too many open files, may be transient.
 pub(crate) fn is_unreadable(error: &Error) -> bool {
     let unreadable = Some(rustix::io::Errno::IO.raw_os_error());
     matches!(error, Error::SnapshotIo { source, .. } if source.raw_os_error() == unreadable)
 }
 
-/// Turns what redb says into what it means here. redb says `Corrupted` for damage, also as an I/O error of kind
-/// `InvalidData` when the file is none of its own at all.
+/// Converts a redb error. redb reports damage as `Corrupted`, or as an I/O error of kind `InvalidData` if the
+/// file is not a redb database at all.
 pub(crate) fn from_redb(file: &str, doing: &'static str, error: impl Into<redb::Error>) -> Error {
     let damage = |what: String| {
         Error::from(Box::new(Damage {
@@ -392,11 +411,9 @@ pub(crate) fn from_redb(file: &str, doing: &'static str, error: impl Into<redb::
     match error.into() {
         redb::Error::DatabaseAlreadyOpen => Error::InUse,
         redb::Error::Corrupted(what) => damage(what),
-        // No store was ever written in an older format of redb's.
-        redb::Error::UpgradeRequired(version) => {
-            damage(format!("it says that it is in format {version} of redb"))
-        }
-        // The second is a page number that points beyond the end of the file.
+        // No store was ever written in an older redb format, so this is corruption.
+        redb::Error::UpgradeRequired(version) => damage(format!("it claims to be in redb format {version}")),
+        // `UnexpectedEof` means that a page number points beyond the end of the file.
         redb::Error::Io(source)
             if matches!(source.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof) =>
         {
@@ -413,7 +430,7 @@ pub(crate) fn from_redb(file: &str, doing: &'static str, error: impl Into<redb::
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::latch::Latch;
+    use crate::poison::Poison;
 
     #[test]
     fn fatal_errors_name_one_next_step_that_keeps_the_data() {
@@ -426,9 +443,9 @@ mod tests {
             Error::SnapshotIo { doing, file: file(), source: source() },
             Error::Database { doing, source: Box::new(redb::Error::PreviousIo) },
         ] {
-            let latch = Latch::default();
-            latch.set(&error);
-            let text = latch.check().unwrap_err().to_string().to_lowercase();
+            let poison = Poison::default();
+            poison.set(&error);
+            let text = poison.check().unwrap_err().to_string().to_lowercase();
             assert!(
                 text.matches("keep this directory").count() == 1 && !text.contains("bootstrap"),
                 "{text}"

@@ -1,4 +1,4 @@
-//! Looking at a store without changing it: also at one that was not closed, or is damaged.
+//! Read-only inspection of a store, including one that is damaged or was not closed cleanly.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -9,54 +9,56 @@ use redb::{Database, StorageBackend};
 
 use crate::{
     ArchiveReader, Directory, Error, Identity, Options, RedbReader, RedbStore, archive,
-    directory::FsDirectory,
+    database::{
+        handle::OwnedDb,
+        recovery::{self, Scanned},
+    },
     error::io_damage,
-    front::Owner,
-    held::Owned,
+    file::{directory::FsDirectory, header::Owner, medium::FILE, overlay::Overlay},
     journal::Tail,
-    medium::FILE,
-    open::{self, Checked},
-    overlay::Overlay,
-    recovery::{self, Scanned},
     snapshots::{Name, Stage, foreign},
-    store::Group,
+    store::{
+        Group,
+        open::{self, Checked},
+    },
 };
 
-/// What a store's directory holds.
+/// A report on the contents of a store's directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Inspection {
     /// The store's file.
     pub file: String,
-    /// How long it is.
+    /// Its size in bytes.
     pub bytes: u64,
-    /// The version of its format.
+    /// Its format version.
     pub format: u32,
-    /// Whose it is.
+    /// The cluster and node that the store belongs to.
     pub identity: Identity,
-    /// The cluster it was of before it was [cut loose](RedbStore::force_single).
+    /// The cluster that it belonged to before [`RedbStore::force_single`].
     pub formerly: Option<u128>,
-    /// The number of its newest commit; 0 if the database can't be read.
+    /// The number of its newest commit; 0 if the database is unreadable.
     pub newest_commit: u64,
-    /// Its groups, in order.
+    /// Its groups, in ascending order.
     pub groups: Vec<GroupInspection>,
-    /// The groups that were removed from it, in order.
+    /// Its removed groups, in ascending order.
     pub removed: Vec<GroupId>,
-    /// What is wrong with the store as a whole, in words. Without any here or in a group or snapshot, every checksum
-    /// there is was right.
+    /// Problems with the store as a whole. If there are none here or in any group or snapshot, every checksum
+    /// matched.
     pub problems: Vec<String>,
 }
 
 impl Inspection {
-    /// Looks at all that is in `dir`, and checks every checksum. Nothing is changed, not even after an unclean stop.
+    /// Inspects everything in `dir` and verifies every checksum. Nothing is modified, even after an unclean
+    /// shutdown.
     ///
     /// # Errors
-    /// [`Error::Missing`] without a store; [`Error::InUse`] while a node runs on it; [`Error::UnknownVersion`];
-    /// [`Error::Damaged`] if not even its identity can be read; else if a file can't be read.
+    /// [`Error::Missing`] if there is no store; [`Error::InUse`] while a node runs on it;
+    /// [`Error::UnknownVersion`]; [`Error::Damaged`] if even its identity is unreadable; or an I/O error.
     pub fn of(dir: impl AsRef<Path>) -> Result<Self, Error> {
         Ok(Inspector::open(dir)?.inspection)
     }
 
-    /// Is nothing wrong?
+    /// Returns whether no problem was found.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         let group = |group: &GroupInspection| {
@@ -66,71 +68,71 @@ impl Inspection {
     }
 }
 
-/// What a store holds of a group.
+/// A report on one group in a store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GroupInspection {
-    /// Which.
+    /// The group.
     pub group: GroupId,
-    /// How often it was started.
+    /// Its incarnation, which counts its starts.
     pub incarnation: Incarnation,
-    /// Term and vote.
+    /// Its term and vote.
     pub hard_state: HardState,
-    /// Where the log begins.
+    /// The last entry removed by compaction. The log starts after it.
     pub base: LogId,
-    /// The membership there.
+    /// The membership as of `base`.
     pub base_membership: Membership,
-    /// Where it ends.
+    /// The last log entry.
     pub last: LogId,
-    /// How many entries are between.
+    /// The number of entries in the log.
     pub entries: u64,
-    /// How many bytes they take, as they are stored.
+    /// Their stored size in bytes.
     pub log_bytes: u64,
-    /// For every term in the log, the first index that has it.
+    /// The first index of each term in the log.
     pub terms: Vec<TermStart>,
-    /// The memberships in the log.
+    /// The membership entries in the log.
     pub memberships: Vec<(Index, Membership)>,
-    /// Its snapshots, by index, those that are not whole included.
+    /// Its snapshots in index order, including incomplete ones.
     pub snapshots: Vec<SnapshotInspection>,
-    /// What is wrong with its log.
+    /// The problem with its log, if any.
     pub problem: Option<String>,
 }
 
 impl GroupInspection {
-    /// The membership in force at the end of the log.
+    /// Returns the membership at the end of the log.
     #[must_use]
     pub fn membership(&self) -> &Membership {
         self.memberships.last().map_or(&self.base_membership, |(_, newest)| newest)
     }
 }
 
-/// What a store holds of a snapshot.
+/// A report on one snapshot file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotInspection {
-    /// Its file.
+    /// The file.
     pub file: String,
-    /// How long that is.
+    /// Its size in bytes.
     pub file_bytes: u64,
-    /// At which entry.
+    /// The last entry that the snapshot includes.
     pub last: LogId,
-    /// Is it published? Else it is what is left of one that was being staged.
+    /// Whether it is published, rather than left over from staging.
     pub published: bool,
-    /// What it holds, if that can be told.
+    /// Its description, if it is complete and valid.
     pub info: Option<SnapshotInfo>,
-    /// What is wrong with it; none for one that is merely not whole yet.
+    /// The problem with it, if any. An unpublished snapshot that is merely incomplete has none.
     pub problem: Option<String>,
 }
 
-/// A store that is being looked at. Nobody else has it meanwhile.
+/// A store opened read-only for inspection. It holds the directory's lock.
 #[derive(Debug)]
 pub struct Inspector {
     inspection: Inspection,
     directory: FsDirectory,
-    db: Option<Owned>,
+    db: Option<OwnedDb>,
     _lock: Box<dyn std::any::Any + Send>,
 }
 
 impl Inspector {
-    /// Looks at all that is in `dir`.
+    /// Opens and inspects the store in `dir`.
     ///
     /// # Errors
     /// As [`Inspection::of`].
@@ -142,8 +144,8 @@ impl Inspector {
         if RedbStore::identity_in(dir)?.is_none() {
             return Err(missing());
         }
-        let lock = directory.lock_to_look().map_err(io)?.ok_or(Error::InUse)?;
-        let medium = crate::medium::open_read_only(dir)?;
+        let lock = directory.lock_read_only().map_err(io)?.ok_or(Error::InUse)?;
+        let medium = crate::file::medium::open_read_only(dir)?;
         let owner = open::owner_in(&medium, &directory.describe(FILE))?;
         let bytes = medium.len().map_err(io)?;
         let medium: Arc<dyn StorageBackend> = Arc::new(Overlay::new(Box::new(medium)).map_err(io)?);
@@ -168,33 +170,33 @@ impl Inspector {
         let mut snapshots = snapshots(&directory, owner).map_err(io)?;
         let db = checked.map(|Checked { db, groups, bases, removed, commit, .. }| {
             inspection.newest_commit = commit;
-            // What may be left of them goes when the store is opened.
+            // Leftover files of removed groups are deleted at the next open.
             snapshots.retain(|id, _| !removed.contains(id));
             inspection.removed = removed.into_iter().collect();
             for (id, group) in groups {
                 let Some(base) = bases.get(&id) else { continue };
                 let snapshots = snapshots.remove(&id).unwrap_or_default();
-                let found = look(&db, &inspection.file, id, &group, &base.membership, snapshots);
+                let found = inspect_group(&db, &inspection.file, id, &group, &base.membership, snapshots);
                 inspection.groups.push(found);
             }
-            Owned::new(db)
+            OwnedDb::new(db)
         });
         for left in snapshots.into_values().flatten() {
             if db.is_some() {
-                inspection.problems.push(format!("{} is of no group that is known", left.file));
+                inspection.problems.push(format!("{} belongs to no known group", left.file));
             }
             inspection.problems.extend(left.problem);
         }
         Ok(Self { inspection, directory, db, _lock: lock })
     }
 
-    /// What was found.
+    /// Returns the report.
     #[must_use]
     pub const fn inspection(&self) -> &Inspection {
         &self.inspection
     }
 
-    /// Reads the log, if there is one that can be read, for as long as this lives.
+    /// Returns a log reader, valid while this inspector lives; `None` if the database is unreadable.
     #[must_use]
     pub fn reader(&self) -> Option<RedbReader> {
         Some(RedbReader::new(self.db.as_ref()?, &Arc::from(self.inspection.file.as_str()), &Tail::default()))
@@ -203,7 +205,7 @@ impl Inspector {
     /// Opens a published snapshot.
     ///
     /// # Errors
-    /// If it can't be read, or is damaged.
+    /// If it cannot be read or is damaged.
     pub fn snapshot(&self, group: GroupId, last: LogId) -> Result<Option<ArchiveReader>, Error> {
         let name = Name { group, last, stage: Stage::Published }.text();
         let described = self.directory.describe(&name);
@@ -213,7 +215,7 @@ impl Inspector {
     }
 }
 
-fn look(
+fn inspect_group(
     db: &Database,
     file: &str,
     id: GroupId,
@@ -248,7 +250,7 @@ fn look(
     }
 }
 
-/// Every snapshot's file, read whole.
+/// Reads and verifies every snapshot file.
 fn snapshots(
     directory: &FsDirectory,
     owner: Owner,
@@ -268,7 +270,7 @@ fn snapshots(
             snapshot.file_bytes = backend.len()?;
             let archive = ArchiveReader::on(backend, file).and_then(|mut archive| {
                 archive.verify()?;
-                archive::check_place(&archive, name.group, name.last)?;
+                archive::check_name(&archive, name.group, name.last)?;
                 Ok(archive)
             });
             match archive {
@@ -278,7 +280,7 @@ fn snapshots(
                     snapshot.problem = foreign.map(|what| format!("{} can't be used: {what}", snapshot.file));
                 }
                 Err(error) if snapshot.published => snapshot.problem = Some(error.to_string()),
-                // Not whole yet.
+                // An unpublished snapshot may be incomplete.
                 Err(_) => {}
             }
         }

@@ -1,22 +1,27 @@
-//! The journal: what only adds to logs is durable here first, and comes into the database many commits at a time.
+//! The journal: a write-ahead log for append-only commits, which are later checkpointed into the database in
+//! bulk.
 //!
-//! A commit of redb's clears, fills and writes six pages all over its file. One here is a run of bytes behind the last one, and the
-//! watermark. See `docs/decisions/0023-write-ahead-log.md`.
+//! redb is a copy-on-write B-tree, and each of its commits writes about six pages scattered over the file. A
+//! journal commit is the fast path: one sequential write and the watermark. See
+//! `docs/decisions/0023-write-ahead-log.md`.
 //!
-//! It lies between the front pages and redb's part of the file, so that one `fdatasync` covers all of them:
+//! The journal lies between the file header and the database, so one `fdatasync` covers all three. Each
+//! record is one commit:
 //!
-//! | bytes of a record | what |
+//! | Offset | Contents |
 //! | --- | --- |
-//! | 0.. | its length, these included |
-//! | 4.. | CRC-32C of all that follows |
-//! | 8.. | the number of the commit |
-//! | 16.. | its writes, then its commit hints |
-//! | after them | four zeros, until the next record takes their place: none has that length |
+//! | 0 | the record's length, including this field |
+//! | 4 | CRC-32C of the rest of the record |
+//! | 8 | the commit number |
+//! | 16 | the writes, then the commit hints |
+//! | after the record | four zero bytes (an invalid length), until the next record overwrites them |
 //!
-//! Records count if they lead on from the newest commit of the database, each one further than the last. The first that does not, or is not
-//! whole, is the end: it was being written, or is left from before. Were it acknowledged and damaged, the watermark would know.
+//! Replay accepts records with consecutive commit numbers that continue from the database's newest commit. It
+//! stops at the first record that is out of sequence, which is stale, or invalid, which was torn. If that
+//! record was acknowledged and later damaged, the watermark reveals the loss.
 //!
-//! What is left from before never follows the newest record: there are commands in it, and whoever has sent them may have made them look like the next one.
+//! The zeros keep stale bytes from directly following the newest record. Those bytes contain commands, which
+//! a client could have crafted to look like the next record.
 
 use std::{
     collections::BTreeMap,
@@ -28,47 +33,49 @@ use redb::{Database, Durability, StorageBackend};
 
 use crate::{
     Damage, Error, Lost, RedbStore,
+    database::{
+        record::{GROUPS, LOG, RUN_HEADER, RunHeader, decode_run, encode_run, state_key},
+        recovery::bad_entry,
+        writer::{Changed, LogTable, Staged, regresses},
+    },
     error::from_redb,
-    front::{Cursor, FRONT},
-    record::{GROUPS, LOG, RUN_HEADER, RunHeader, decode_run, encode_run, state_key},
-    recovery::bad_entry,
+    file::header::{Cursor, HEADER_LEN},
     store::Group,
-    writer::{Changed, LogTable, Staged, takes_back},
 };
 
-/// Length, checksum, number.
+/// The size of a record's header: length, checksum and commit number.
 const HEAD: usize = 16;
 
-/// What follows the newest record, so that nothing is taken for the next one.
+/// The terminator after the newest record.
 const END: [u8; 4] = [0; 4];
 
 /// Follows the group id of a commit hint, where a write has 0 or 1 for whether it has a hard state.
 const HINT: u8 = 2;
 
-/// Is written whole or not at all.
+/// The unit that a disk writes atomically.
 const SECTOR: u64 = 512;
 
-/// A commit of more bytes than this goes to the database at once. Six pages less are little beside its own bytes, which would be written twice; and
-/// with many such the journal would be full at every few commits, which all who have come meanwhile wait for.
+/// Larger commits bypass the journal. Saving six pages matters little when their data would be written twice,
+/// and they would fill the journal every few commits, making other writes wait for the checkpoint.
 const LARGE: usize = 96 << 10;
 
-/// Where the store's next record goes, and what the database does not have yet.
+/// The journal's write position, and the changes that are not yet checkpointed.
 #[derive(Debug)]
 pub(crate) struct Journal {
-    /// How long it may get; 0 for none.
+    /// The capacity in bytes; 0 if the journal is disabled.
     len: u64,
-    /// How long it is.
+    /// The offset of the next record.
     at: u64,
     tail: Tail,
 }
 
-/// What is in the journal and not in the database, also for those who read beside the writer.
+/// An in-memory copy of the changes that are not yet checkpointed, shared with readers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tail(Arc<RwLock<Additions>>);
 
 pub(crate) type Additions = BTreeMap<GroupId, Added>;
 
-/// What was added to a group.
+/// One group's changes in the journal.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Added {
     pub(crate) runs: Vec<Run>,
@@ -81,14 +88,15 @@ impl Tail {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whoever holds this while the database takes it over and clears it lets nobody see one without the other.
+    /// Hold this across a checkpoint's commit and the clearing of the tail, so that readers see both or
+    /// neither.
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, Additions> {
         self.0.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Journal {
-    /// An empty one.
+    /// Returns an empty journal of `len` bytes.
     pub(crate) fn new(len: u32) -> Self {
         Self { len: u64::from(len), at: 0, tail: Tail::default() }
     }
@@ -97,22 +105,22 @@ impl Journal {
         &self.tail
     }
 
-    /// The database has all of it: the next record takes the place of the first.
-    pub(crate) const fn begin_again(&mut self) {
+    /// Restarts at the beginning after a checkpoint.
+    pub(crate) const fn reset(&mut self) {
         self.at = 0;
     }
 }
 
 impl RedbStore {
-    /// Makes these durable in the journal, if they only add to logs, and not very much, and there is room. Says whether it has.
-    pub(crate) fn enter(&mut self, writes: &[Write]) -> Result<bool, Error> {
+    /// Commits `writes` to the journal if they are append-only, small, and fit. Returns whether it did.
+    pub(crate) fn try_journal(&mut self, writes: &[Write]) -> Result<bool, Error> {
         let adds = |write: &Write| write.rebase.is_none() && write.truncate.is_none();
         let large = || writes.iter().map(Write::bytes).sum::<usize>() > LARGE;
         if self.journal.len == 0 || !writes.iter().all(adds) || large() {
             return Ok(false);
         }
         let number = self.commit.saturating_add(1);
-        let mut staged = Staged::new(&self.groups, &self.removed, &self.file, number, &self.shelf);
+        let mut staged = Staged::new(&self.groups, &self.removed, &self.file, number, &self.catalog);
         writes.iter().try_for_each(|write| staged.check(write))?;
         staged.hints(&self.hints)?;
         let changed: Vec<_> =
@@ -124,7 +132,7 @@ impl RedbStore {
         }
         record.extend_from_slice(&END);
         let io = |source| Error::Io { doing: "writing a commit into the journal", source };
-        self.medium.write(FRONT.saturating_add(self.journal.at), &record).map_err(io)?;
+        self.medium.write(HEADER_LEN.saturating_add(self.journal.at), &record).map_err(io)?;
         self.medium.sync_data().map_err(io)?;
         self.journal.at = end;
         for group in self.hints.keys() {
@@ -138,12 +146,12 @@ impl RedbStore {
         Ok(true)
     }
 
-    /// Brings what is in the journal into the database.
-    pub(crate) fn drain(&mut self) -> Result<(), Error> {
+    /// Moves the journal's contents into the database.
+    pub(crate) fn checkpoint(&mut self) -> Result<(), Error> {
         if self.journal.tail.read().is_empty() {
             return Ok(());
         }
-        self.latched(|store| store.transact(|_, _| Ok(())))
+        self.poison_on_error(|store| store.transact(|_, _| Ok(())))
     }
 }
 
@@ -153,14 +161,14 @@ impl Added {
         self.runs.extend(runs.cloned());
     }
 
-    /// Puts it into the log of its group, which ends with it already.
-    pub(crate) fn pour(&self, changed: &mut Changed<'_>, log: &mut LogTable<'_>) -> Result<(), Error> {
+    /// Writes these entries to the `log` table. The group's in-memory state already includes them.
+    pub(crate) fn write_to(&self, changed: &mut Changed<'_>, log: &mut LogTable<'_>) -> Result<(), Error> {
         changed.state_changed |= self.state;
         self.runs.iter().try_for_each(|run| changed.append(log, run))
     }
 }
 
-/// The record of a commit that goes to `at` in the journal.
+/// Encodes a commit's record, to be written at offset `at` in the journal.
 fn encode(at: u64, number: u64, writes: &[Write], hints: &BTreeMap<GroupId, Index>) -> Vec<u8> {
     let mut record = vec![0; 8];
     record.extend_from_slice(&number.to_le_bytes());
@@ -195,7 +203,8 @@ fn encode(at: u64, number: u64, writes: &[Write], hints: &BTreeMap<GroupId, Inde
         record.push(HINT);
         record.extend_from_slice(&hint.0.to_le_bytes());
     }
-    // The zeros behind it must be in its last sector, so that a power failure leaves both or neither. If they would not be, a write of nothing makes it longer.
+    // The terminator must share the record's last sector, so that a power failure keeps both or neither. If
+    // it would not, pad the record with an empty write.
     let within = at.saturating_add(record.len() as u64) % SECTOR;
     if let Some(group) =
         writes.iter().map(|write| write.receipt().group()).chain(hints.keys().copied()).next()
@@ -210,9 +219,9 @@ fn encode(at: u64, number: u64, writes: &[Write], hints: &BTreeMap<GroupId, Inde
     record
 }
 
-/// Reads the journal of a store that was not closed: `groups` and `commit` are those of the database, and then as they were when it stopped. Returns what
-/// the database has yet to take over.
-pub(crate) fn read_back(
+/// Replays the journal after an unclean shutdown. This advances `groups` and `commit` from the database's
+/// state to the state at shutdown, and returns the changes that must be checkpointed.
+pub(crate) fn replay(
     medium: &dyn StorageBackend,
     len: u32,
     name: &str,
@@ -220,10 +229,11 @@ pub(crate) fn read_back(
     commit: &mut u64,
 ) -> Result<Additions, Error> {
     let mut added = Additions::new();
-    let (mut at, end) = (FRONT, FRONT.saturating_add(u64::from(len)));
+    let (mut at, end) = (HEADER_LEN, HEADER_LEN.saturating_add(u64::from(len)));
     while let Some((number, writes)) = read_record(medium, at, end)? {
-        if number > commit.saturating_add(1) && at == FRONT {
-            // Nothing is written here before the commit before it is acknowledged.
+        if number > commit.saturating_add(1) && at == HEADER_LEN {
+            // A record is written only after the previous commit was acknowledged, so the database has lost
+            // that commit.
             let (acknowledged, found) = (number.saturating_sub(1), *commit);
             return Err(
                 Box::new(Lost { file: name.to_owned(), acknowledged, found, facts: Vec::new() }).into()
@@ -232,14 +242,14 @@ pub(crate) fn read_back(
         if number != commit.saturating_add(1) {
             break;
         }
-        take_back(&writes, name, groups, &mut added)?;
+        replay_record(&writes, name, groups, &mut added)?;
         *commit = number;
         at = at.saturating_add((HEAD as u64).saturating_add(writes.len() as u64));
     }
     Ok(added)
 }
 
-/// The number and the writes of the record that begins here, if it is whole.
+/// Returns the commit number and body of the record at `at`, if it is valid.
 fn read_record(medium: &dyn StorageBackend, at: u64, end: u64) -> Result<Option<(u64, Vec<u8>)>, Error> {
     let io = |source| Error::Io { doing: "reading the journal", source };
     let room = end.saturating_sub(at);
@@ -259,8 +269,8 @@ fn read_record(medium: &dyn StorageBackend, at: u64, end: u64) -> Result<Option<
     Ok((found == sum).then_some((number, writes)))
 }
 
-/// Adds what a record says to what is known of its groups.
-fn take_back(
+/// Applies one record to the in-memory state of its groups.
+fn replay_record(
     writes: &[u8],
     name: &str,
     groups: &mut BTreeMap<GroupId, Group>,
@@ -275,8 +285,8 @@ fn take_back(
         }
         let (id, hard_state, runs) = parse_write(&mut rest, name)?;
         let group = groups.get_mut(&id).ok_or_else(|| damaged(name, id, "there is no such group"))?;
-        if hard_state.is_some_and(|new| takes_back(group.hard_state, new)) {
-            return Err(damaged(name, id, "its term or vote takes back what was promised"));
+        if hard_state.is_some_and(|new| regresses(group.hard_state, new)) {
+            return Err(damaged(name, id, "a record lowers the term or changes the vote"));
         }
         group.hard_state = hard_state.unwrap_or(group.hard_state);
         for run in &runs {
@@ -301,7 +311,7 @@ fn parse_hint(rest: &mut Cursor<'_>) -> Option<(GroupId, Index)> {
 type Written = (GroupId, Option<HardState>, Vec<Run>);
 
 fn parse_write(rest: &mut Cursor<'_>, name: &str) -> Result<Written, Error> {
-    let short = |group| damaged(name, group, "it ends too early");
+    let short = |group| damaged(name, group, "a record is truncated");
     let group = GroupId(rest.u64().ok_or_else(|| short(GroupId(0)))?);
     let mut parse = || {
         let [has_state] = rest.take()?;
@@ -325,21 +335,21 @@ fn parse_write(rest: &mut Cursor<'_>, name: &str) -> Result<Written, Error> {
     Ok((group, state, runs))
 }
 
-/// A record whose checksum is right says what no release has written.
+/// The error for a record that has a valid checksum but contents that no release writes.
 fn damaged(name: &str, group: GroupId, what: &str) -> Error {
     let what = format!("its journal: {what}");
     Box::new(Damage { file: name.to_owned(), group: Some(group), index: None, what }).into()
 }
 
-/// Brings what [`read_back`] has found into the database, as the commit `number`.
-pub(crate) fn pour(
+/// Checkpoints the changes found by [`replay`] into the database, as commit `number`.
+pub(crate) fn checkpoint_replayed(
     db: &Database,
     name: &str,
     number: u64,
     groups: &BTreeMap<GroupId, Group>,
     added: &Additions,
 ) -> Result<(), Error> {
-    let failed = |error: redb::Error| from_redb(name, "bringing the journal into the database", error);
+    let failed = |error: redb::Error| from_redb(name, "checkpointing the journal", error);
     let mut txn = db.begin_write().map_err(|error| failed(error.into()))?;
     txn.set_durability(Durability::Immediate).map_err(|error| failed(error.into()))?;
     {
@@ -348,7 +358,7 @@ pub(crate) fn pour(
         for (id, added) in added {
             let group = groups.get(id).ok_or(Error::UnknownGroup(*id))?;
             let mut changed = Changed::new(name, number, *id, *group);
-            added.pour(&mut changed, &mut log)?;
+            added.write_to(&mut changed, &mut log)?;
             changed.flush(&mut log)?;
             if let Some(state) = changed.state() {
                 records

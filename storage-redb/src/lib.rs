@@ -1,92 +1,100 @@
-//! A durable log, hard state and snapshots for quorate's groups, on [redb](https://docs.rs/redb).
+//! Durable storage for the logs, hard state and snapshots of quorate's Raft groups, built on
+//! [redb](https://docs.rs/redb).
 //!
-//! [`RedbStore`] implements [`quorate_core::Store`]: a node has one store, however many groups it is a member of. They come and go
-//! while it is open, and thousands are cheap: all that are created, recovered or written at once share one transaction
-//! (`docs/decisions/0013-group-lifecycle.md`).
-//! [`RedbStore::create`] bootstraps a directory, once; [`RedbStore::open`] opens it ever after.
+//! [`RedbStore`] implements [`quorate_core::Store`]. A node has one store for all its groups, which can be
+//! created and removed while it is open. Thousands of groups are cheap, because those that are created,
+//! recovered or written together share one transaction (`docs/decisions/0013-group-lifecycle.md`).
+//! [`RedbStore::create`] bootstraps a directory once; [`RedbStore::open`] opens it from then on.
 //!
-//! # What it promises
+//! Small appends go to a write-ahead log, called the *journal*, and are later checkpointed in bulk into
+//! redb's copy-on-write B-tree. A *watermark* outside the database records the newest acknowledged commit.
 //!
-//! - **One [`Write`](quorate_core::Write) is atomic**: all of it or nothing. All that is handed to one `commit`, of
-//!   however many groups, is one transaction and, with [`Options::two_phase`] off, about one `fdatasync`.
-//! - **What was acknowledged and is then missing or damaged is noticed** before any of it is used, and told by [`Error::Lost`] or
-//!   [`Error::Damaged`]: such a node must not go on under its id. Every record has a checksum over its key and value,
-//!   redb has one for each page, each block of a snapshot has its own, and a watermark tells when the database as a whole is
-//!   older than what was acknowledged. What remains unnoticed is written down in
-//!   `docs/decisions/0001-commit-durability.md`.
-//! - **After an error from `commit`, or a failed sync of anything, nothing is written any more**: every later call says
-//!   [`Error::Stopped`]. A full disk that a snapshot runs into does no harm but to that snapshot, and a write that does not fit, or is
-//!   of a group that is not here, is undone with those beside it and does no harm but to
-//!   [its group](quorate_core::Store::refused).
-//! - **A group that was removed never comes back**: a record of 33 bytes, its key included, says so for ever.
-//! - **Recovery holds no payloads**: it reads the log value by value, checks each, and keeps terms and memberships.
-//! - **One process has a directory**, and one cluster and node: another is refused.
+//! # Guarantees
 //!
-//! The tests are those of `quorate_runtime_tokio::conformance`, which any other store can run too, and those in
-//! `storage-redb/tests`. `storage-redb/mutants/run` breaks the store in some ninety ways and sees each of them noticed.
+//! - **Each [`Write`](quorate_core::Write) is atomic.** All writes passed to one `commit`, for any number of
+//!   groups, form one transaction and cost about one `fdatasync` unless [`Options::two_phase`] is on.
+//! - **Loss or corruption of acknowledged data is detected** before the data is used, and reported as
+//!   [`Error::Lost`] or [`Error::Damaged`]. A node that has lost log entries or votes must not continue under
+//!   its id. Records (key and value), redb pages and snapshot blocks all have checksums, and the watermark
+//!   reveals a database that is older than what was acknowledged.
+//!   `docs/decisions/0001-commit-durability.md` lists what remains undetected.
+//! - **Nothing is written after a failed commit or sync.** Every later call returns [`Error::Stopped`]. There
+//!   are two exceptions: a snapshot that runs out of disk space fails alone, and a write that is inconsistent
+//!   or belongs to an unknown group rolls back its commit and affects only
+//!   [that group](quorate_core::Store::refused).
+//! - **A removed group cannot be created again.** A permanent tombstone of 33 bytes, including its key,
+//!   prevents it.
+//! - **Recovery keeps no payloads in memory.** It verifies the log one value at a time, and keeps only terms
+//!   and memberships.
+//! - **A directory belongs to one node of one cluster**, and only one process can have it open.
+//!
+//! The store is tested by the conformance suite (`quorate_runtime_tokio::conformance`), which any store can
+//! run, and by `storage-redb/tests`. `storage-redb/mutants/run` injects bugs and checks that the tests catch
+//! each one.
 //!
 //! # Snapshots
 //!
-//! The log begins later when it is compacted or a snapshot is installed ([`Rebase`](quorate_core::Rebase)); the entries
-//! before that are deleted in the transaction of that write, and their pages are used again. A rebase without its
-//! snapshot is refused. The bytes are in a file each, beside the database (`docs/decisions/0011-snapshot-files.md`): it is
-//! written by whoever takes or receives the snapshot while the log goes on, and gets its name when it is whole and durable. A transfer that
-//! is cut short goes on where it was. [`Options::keep_snapshots`] says how many are kept; the one that the log rests on always is.
+//! Compaction and snapshot installation ([`Rebase`](quorate_core::Rebase)) delete the entries before the new
+//! base in the same transaction, and their pages are reused. A rebase without a covering snapshot is
+//! rejected.
 //!
-//! # Not running
+//! Each snapshot is a file beside the database (`docs/decisions/0011-snapshot-files.md`). It is written
+//! concurrently with log commits, and renamed into place once it is complete and durable. An interrupted
+//! transfer resumes where it stopped. [`Options::keep_snapshots`] sets how many are retained; the one that
+//! the log depends on always is.
 //!
-//! [`Inspection::of`] looks at a directory and leaves it as it is. [`ArchiveReader`] and [`ArchiveWriter`] read and write a snapshot as a
-//! file of its own, as a backup is; [`RedbStore::restore`] makes a node of a new cluster from one. [`RedbStore::force_single`] is for
-//! a cluster whose quorum is lost. [`RedbStore::reclaim`] makes a file short that was long.
+//! # Maintenance
 //!
-//! # What it assumes
+//! - [`Inspection::of`] verifies a stopped node's directory without modifying it.
+//! - [`ArchiveReader`] and [`ArchiveWriter`] read and write a standalone snapshot file, such as a backup.
+//! - [`RedbStore::restore`] bootstraps a node of a new cluster from a backup.
+//! - [`RedbStore::force_single`] recovers from the permanent loss of a quorum.
+//! - [`RedbStore::reclaim`] releases unused space to the file system.
 //!
-//! That `fdatasync` returns when the data is on the medium, or fails; that a sector of 512 bytes is written whole or not
-//! at all; that renaming a file is atomic; that nobody else writes into the directory. After an `fdatasync` that failed, Linux may show
-//! pages that are not on the disk: restart the machine, or better replace the node, before it is trusted again.
+//! # Assumptions
 //!
-//! # The files
+//! - `fdatasync` returns only once the data is on the medium, or else fails.
+//! - A 512-byte sector is written atomically.
+//! - Renaming a file is atomic.
+//! - No other program writes to the directory.
 //!
-//! | file | what |
+//! After a failed `fdatasync`, Linux may serve cached pages that are not on the disk. Restart the machine, or
+//! preferably replace the node, before trusting the store again.
+//!
+//! # Files
+//!
+//! | File | Contents |
 //! | --- | --- |
-//! | `quorate.store` | 16 KiB of our own: the identity (cluster, node, format version) and two slots for the watermark. The journal and redb's file follow: they are one file so that one sync covers all |
+//! | `quorate.store` | a 16 KiB header, the journal and the database; one sync covers all three |
 //! | `quorate.lock` | empty; locked while the store is open |
-//! | `GROUP-INDEX-TERM.snapshot` | a snapshot, the numbers in hexadecimal |
-//! | `….taking`, `….receiving` | one that is not whole yet |
+//! | `GROUP-INDEX-TERM.snapshot` | a snapshot; the numbers are hexadecimal |
+//! | `….taking`, `….receiving` | an incomplete snapshot |
 //!
-//! Formats have versions: one that this release does not know is refused, with those that it knows. Stores of
-//! versions 1 to 4 are upgraded to version 5 when they are opened, and earlier releases then refuse them. A store
-//! that was created before version 4 continues without a journal.
+//! The header holds the store's identity (cluster, node and format version) and two slots for the watermark.
+//!
+//! Every format is versioned. An unknown version is rejected with an error that lists the known ones. Stores
+//! of versions 1 to 4 are upgraded to version 5 when they are opened, and earlier releases then refuse them.
+//! A store that was created before version 4 continues without a journal.
 
 mod archive;
-mod directory;
+mod database;
 mod error;
-mod front;
-mod groups;
-mod held;
+mod file;
 mod inspect;
 mod journal;
-mod latch;
-mod medium;
 mod offline;
-mod open;
 mod options;
-mod overlay;
-mod reader;
-mod reclaim;
-mod record;
-mod recovery;
+mod poison;
 mod snapshots;
 mod store;
-mod writer;
 
 pub use archive::{ArchiveHeader, ArchiveReader, ArchiveWriter};
-pub use directory::Directory;
+pub use database::reader::RedbReader;
 pub use error::{Damage, Error, Fact, Lost, Misfit};
+pub use file::directory::Directory;
 pub use inspect::{GroupInspection, Inspection, Inspector, SnapshotInspection};
 pub use offline::Forced;
 pub use options::{Identity, Options};
 pub use quorate_core::Reclaimed;
-pub use reader::RedbReader;
 pub use snapshots::{RedbSnapshotReader, RedbSnapshotWriter, RedbSnapshots};
 pub use store::RedbStore;

@@ -1,5 +1,5 @@
-//! What is done to a store while no node runs on it: a new one is made from a backup, and one is cut loose from a cluster that has
-//! lost its quorum.
+//! Disaster recovery on a stopped node: restoring from a backup, and forcing a single-node cluster after the
+//! loss of a quorum.
 
 use std::{path::Path, sync::Arc};
 
@@ -10,40 +10,42 @@ use quorate_core::{
 
 use crate::{
     ArchiveReader, Directory, Error, Identity, Options, RedbStore,
-    directory::FsDirectory,
-    front::write_identity,
-    open,
-    record::{Base, Metadata},
+    database::record::{Base, Metadata},
+    file::{directory::FsDirectory, header::write_identity},
+    store::open,
 };
 
-/// What [`RedbStore::force_single`] has done to a group.
+/// The changes that [`RedbStore::force_single`] made to one group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Forced {
-    /// Which group.
+    /// The group.
     pub group: GroupId,
-    /// Whose store it was.
+    /// The store's previous identity.
     pub before: Identity,
-    /// Whose it is: the same node, in a cluster of its own.
+    /// Its new identity: the same node in a new cluster.
     pub after: Identity,
-    /// The membership that was in force.
+    /// The previous membership.
     pub membership_before: Membership,
-    /// Where the log ended. Everything up to here counts as committed from now on.
+    /// The previous end of the log. All entries up to it now count as committed.
     pub last_before: LogId,
-    /// Where the membership of this node alone was put into the log.
+    /// The id of the appended single-voter membership.
     pub membership_at: LogId,
-    /// Where the caller's record of all this was put into the log.
+    /// The id of the appended command that holds the caller's record.
     pub record_at: LogId,
 }
 
 impl RedbStore {
-    /// Bootstraps a store in `dir` whose group begins with what a backup holds: its log begins, and ends, at the backup's entry, with
-    /// this membership. Each node of a new cluster is made so, from the same backup, under a cluster id that was never used.
-    /// The store's [origin](quorate_core::Store::origin) identifies the backup, so nodes that were restored from
-    /// different backups refuse each other.
+    /// Bootstraps a store in `dir` from a backup. The group starts with the backup as its snapshot, an empty
+    /// log after it, and the given membership.
+    ///
+    /// Restore every node of the new cluster from the same backup, under a cluster id that was never used.
+    /// The store's [origin](quorate_core::Store::origin) identifies the backup, so nodes that were restored
+    /// from different backups refuse each other.
     ///
     /// # Errors
-    /// As [`RedbStore::create`]; [`Error::SameCluster`] if the backup is of the very cluster that `identity` names, for its nodes may
-    /// live and remember otherwise; and if the backup can't be read or is damaged. There is no store then.
+    /// As [`RedbStore::create`]; [`Error::SameCluster`] if `identity` names the backup's own cluster, whose
+    /// nodes may still hold a different history; or if the backup is unreadable or damaged. No store is
+    /// created then.
     pub fn restore(
         dir: impl AsRef<Path>,
         identity: Identity,
@@ -52,11 +54,11 @@ impl RedbStore {
         archive: &mut ArchiveReader,
     ) -> Result<Self, Error> {
         let dir = dir.as_ref();
-        let result = Self::restore_in(&open::made(dir)?, identity, group, membership, archive);
+        let result = Self::restore_in(&open::create_directory(dir)?, identity, group, membership, archive);
         result.map_err(|error| open::with_dir(error, dir))
     }
 
-    /// The same in a directory of the caller's: for tests with faults.
+    /// Like [`RedbStore::restore`], in a custom [`Directory`]. For fault-injection tests.
     ///
     /// # Errors
     /// As [`RedbStore::restore`].
@@ -101,7 +103,7 @@ impl RedbStore {
             }
             let (expected, found) = (archive.info().checksum, writer.publish()?.checksum);
             if expected != found {
-                return Err(archive.other_bytes());
+                return Err(archive.checksum_mismatch());
             }
             store.begin_at(
                 group,
@@ -111,9 +113,9 @@ impl RedbStore {
         })
     }
 
-    /// The log of a fresh group begins, and ends, here.
+    /// Moves a new group's empty log to `base`, and records the store's origin.
     fn begin_at(&mut self, group: GroupId, base: Base, fingerprint: u64) -> Result<(), Error> {
-        self.latched(|store| {
+        self.poison_on_error(|store| {
             store.transact(|staged, _| {
                 let changed = staged.group(group)?;
                 (changed.group.base, changed.group.last) = (base.id, base.id);
@@ -126,17 +128,22 @@ impl RedbStore {
         })
     }
 
-    /// Cuts the node in `dir` loose from a cluster whose quorum is lost for good: it becomes the only voter of each of its groups, in
-    /// a cluster of its own with the id `new_cluster`, so that a node of the old one that comes back can't be
-    /// mixed up with it. All that is in its log counts as committed. What others had acknowledged and this one has
-    /// not is lost; what nobody was told of may become true. So does dissertation 4.3 warn of removing nodes by force.
+    /// Turns the node in `dir` into a single-node cluster after its cluster has permanently lost its quorum.
     ///
-    /// Each group's log is continued by the membership of this node alone, and a command whose payload is `record`'s.
-    /// If it is interrupted it can be done again, under another id if the store says that this one is there already.
+    /// The node becomes the only voter of each of its groups. It takes the cluster id `new_cluster`, so that
+    /// nodes of the old cluster cannot rejoin by mistake. Its whole log counts as committed: writes that only
+    /// other nodes held are lost, and writes that were never acknowledged may take effect. Dissertation 4.3
+    /// warns against removing nodes by force for this reason.
+    ///
+    /// Each group's log gets a single-voter membership, followed by a command with the payload that `record`
+    /// returns. After an interruption, call this again, with another id if the store reports this one as
+    /// used.
     ///
     /// # Errors
-    /// As [`RedbStore::open`]; [`Error::SameCluster`] if the id is the one it has, or one that it had. [`Error::BadSnapshot`] if a snapshot is
-    /// of a cluster that it was of so many times ago that it would not be known any more: nothing is changed then.
+    /// As [`RedbStore::open`]; [`Error::SameCluster`] if the store has or had this cluster id; or
+    /// [`Error::BadSnapshot`] if a snapshot belongs to a former cluster so old that the store would forget
+    /// its id. Nothing changes then.
+    #[doc(alias = "force_new_cluster")]
     pub fn force_single(
         dir: impl AsRef<Path>,
         new_cluster: u128,
@@ -148,7 +155,8 @@ impl RedbStore {
         Self::force_in(directory, before, new_cluster, record)
     }
 
-    /// The same in a directory of the caller's, of which he knows whose it is: for tests with faults.
+    /// Like [`RedbStore::force_single`], in a custom [`Directory`] whose store has the identity `before`. For
+    /// fault-injection tests.
     ///
     /// # Errors
     /// As [`RedbStore::force_single`].
@@ -173,27 +181,28 @@ impl RedbStore {
         let after = Identity { cluster: new_cluster, node: before.node };
         let mut store = open::open_on(Options::default(), directory, before)?;
         let groups = store.groups()?;
-        // All is looked through before anything is changed.
+        // Validate everything before changing anything.
         let owner = open::owner_in(&*store.medium, &store.file)?;
         if owner.formerly.contains(&new_cluster) {
             return Err(Error::SameCluster(new_cluster));
         }
         let moved = owner.moved_to(new_cluster);
         for group in &groups {
-            store.shelf.check_move(*group, moved)?;
+            store.catalog.check_move(*group, moved)?;
         }
         let recovered = store.recover_many(&groups)?.into_iter();
         let memberships: Vec<Membership> = recovered
             .map(|mut it| it.memberships.pop().map_or(it.base_membership, |(_, newest)| newest))
             .collect();
-        // The name first: under the old one, with a log that says otherwise, it might be let in again.
+        // Change the identity first. With the old identity and a diverged log, the node could rejoin the old
+        // cluster.
         let io = |source| Error::Io { doing: "writing the new identity of the store", source };
-        store.latched(|store| {
+        store.poison_on_error(|store| {
             write_identity(&*store.medium, moved).map_err(io)?;
             store.medium.sync_data().map_err(io)
         })?;
         let mut done = Vec::with_capacity(groups.len());
-        store.latched(|store| {
+        store.poison_on_error(|store| {
             store.transact(|staged, log| {
                 // The run history belongs to the old cluster, which may have fenced this node.
                 staged.metadata = Some(Metadata::default());
@@ -201,7 +210,7 @@ impl RedbStore {
                     let alone = only(after.node, &membership_before);
                     let changed = staged.group(group)?;
                     let last_before = changed.group.last;
-                    // As a leader of a new term would append it, elected by itself.
+                    // Append as a leader would after electing itself in a new term.
                     let term = Term(changed.group.hard_state.term.max(last_before.term).0.saturating_add(1));
                     changed.group.hard_state = HardState { term, vote: Some(after.node) };
                     changed.state_changed = true;
@@ -238,7 +247,7 @@ fn fnv(hash: u64, bytes: &[u8]) -> u64 {
     bytes.iter().fold(hash, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
 }
 
-/// This node alone; ids that were used before stay used.
+/// Returns a membership of `node` alone, in which used ids stay used.
 fn only(node: NodeId, before: &Membership) -> Membership {
     let next_id = before.next_id().max(NodeId(node.0.saturating_add(1)));
     let parts = MembershipParts { voters: vec![node], next_id, ..MembershipParts::default() };

@@ -1,15 +1,15 @@
-//! Whose a store is, and how it is opened.
+//! A store's identity and options.
 
 use std::fmt;
 
 use quorate_core::NodeId;
 
-/// Whose a store is: written at bootstrap, checked whenever it is opened.
+/// The cluster and node that a store belongs to. It is written at bootstrap and checked on every open.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Identity {
-    /// The cluster's id, minted once, when the cluster is bootstrapped.
+    /// The cluster's id, generated once when the cluster is bootstrapped.
     pub cluster: u128,
-    /// The node's id in it.
+    /// The node's id within the cluster.
     pub node: NodeId,
 }
 
@@ -19,26 +19,30 @@ impl fmt::Display for Identity {
     }
 }
 
-/// How a store is opened. The file is the same with any of them.
+/// Options for creating or opening a store. A store can be reopened with different options.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// Bytes of the file that are kept in memory. Default 16 MiB: the protocol caches recent entries itself, so that
-    /// only slow followers read here, and nothing was measured that is faster with more.
+    /// The size of redb's page cache in bytes. Default 16 MiB. The core caches recent entries itself, so only
+    /// slow followers read from the store, and a larger cache showed no gain in benchmarks.
     pub cache_bytes: usize,
-    /// Commit in two phases: a second `fdatasync` for each commit, after which damage to the newest commit is
-    /// noticed even if the power failed right after it was acknowledged. Default off; see
+    /// Use redb's two-phase commit. It costs a second `fdatasync` per commit, and detects damage to the
+    /// newest commit even if power failed right after it was acknowledged. Default off; see
     /// `docs/decisions/0001-commit-durability.md`.
     pub two_phase: bool,
-    /// Check every page of the file when it is opened, not only after an unclean stop. Default on: without it, damage done
-    /// to a store that was closed cleanly is noticed in entries and records, but may not be in redb's own pages.
+    /// Verify every page on open, not only after an unclean shutdown. Default on. Without it, damage to a
+    /// cleanly closed store is still detected in entries and records, but may be missed in redb's own pages.
     pub verify_on_open: bool,
-    /// How many snapshots of a group are kept, from 1: the newest, which its log rests on, and those before it, as a
-    /// second chance for whoever is in the middle of sending one. Default 2.
+    /// The number of snapshots to retain per group, at least 1. The log depends on the newest; older ones let
+    /// a transfer that is in progress finish. Default 2.
     pub keep_snapshots: usize,
-    /// How many bytes of the file are for the journal, in which commits that only add to logs are durable first; the database takes over
-    /// what has come when it is full. Rounded up to whole pages of 4 KiB; 0 for none. It counts when a store is made, and is not used
-    /// with [`Options::two_phase`]. Default 1 MiB.
+    /// The size of the journal (write-ahead log) in bytes, rounded up to a multiple of 4 KiB; 0 disables it.
+    /// Default 1 MiB.
+    ///
+    /// Append-only commits become durable in the journal first, and are checkpointed into the database when
+    /// it is full. The size is fixed when the store is created. The journal is not used with
+    /// [`Options::two_phase`].
+    #[doc(alias = "wal_bytes")]
     pub journal_bytes: u32,
 }
 

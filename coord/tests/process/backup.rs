@@ -315,7 +315,7 @@ fn what_a_backup_is_not_is_said() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("text");
     fs::write(&file, "not a backup, but long enough to have a header and an end, were it one").unwrap();
-    assert!(failed(&run(&["inspect"], &[&file])).contains("does not begin as a snapshot does"));
+    assert!(failed(&run(&["inspect"], &[&file])).contains("start with a snapshot header"));
     assert!(failed(&run(&["inspect"], &[dir.path()])).contains("holds no store"));
     assert!(failed(&run(&["recover", "--force-single", "--yes"], &[dir.path()])).contains("holds no store"));
     assert_eq!(run(&["recover", "--yes"], &[dir.path()]).status.code(), Some(2), "it has to be said");
@@ -376,7 +376,7 @@ async fn one_node_of_three_goes_on_alone_and_those_lost_are_not_let_in() {
     // With the old configuration it doesn't start; with what it was told to change it does, and has everything.
     let config = cluster.nodes[2].config();
     let serve = || run(&["serve", "--config"], &[&config]);
-    assert!(failed(&serve()).contains("not of cluster"));
+    assert!(failed(&serve()).contains("not cluster"));
     let old = fs::read_to_string(&config).unwrap();
     let member = |id: u64| {
         let from = old.find(&format!("[[members]]\nid = {id}\n")).unwrap();
@@ -434,7 +434,7 @@ async fn one_node_of_three_goes_on_alone_and_those_lost_are_not_let_in() {
     fs::write(&config, text).unwrap();
     ca.issue(NodeId(2)).unwrap().save(&cluster.nodes[1].dir).unwrap();
     let output = quorate().args(["serve", "--config"]).arg(&config).stdin(Stdio::null()).output().unwrap();
-    assert!(failed(&output).contains("not of cluster"));
+    assert!(failed(&output).contains("not cluster"));
 
     // The record is in what is made of its backups, and under neither of its names.
     for (cluster, why) in

@@ -332,8 +332,8 @@ async fn a_store_is_made_once_and_is_its_nodes_alone() {
     let _known = fs::remove_file(dir.path().join("new"));
     for (id, cluster, more, expected) in [
         ("1", "00c0ffee00c0ffee", &["--bootstrap"][..], "already holds a store"),
-        ("2", "00c0ffee00c0ffee", &[], "of node 1, not of node 2"),
-        ("1", "00c0ffee00c0fff0", &[], "not of cluster"),
+        ("2", "00c0ffee00c0ffee", &[], "to node 1, not node 2"),
+        ("1", "00c0ffee00c0fff0", &[], "not cluster"),
     ] {
         let (code, message) = failed(&serve(id, cluster, more).output().unwrap());
         assert_eq!(code, Some(1));

@@ -1,41 +1,42 @@
-//! What an archive holds, cut into blocks: for whoever writes one, wherever it goes.
+//! Splits an archive's data into checksummed blocks, for any destination.
 
 use super::format::{BLOCK, END_LEN, encode_block, encode_end};
 
-/// Fills one block after the other.
+/// Encodes data into consecutive blocks.
 #[derive(Debug)]
 pub(crate) struct Blocks {
     header_sum: u32,
-    /// The block that is being filled.
+    /// The data of the current block.
     block: Vec<u8>,
-    /// How many are done.
+    /// The number of completed blocks.
     done: u64,
     bytes: u64,
     checksum: u32,
 }
 
 impl Blocks {
-    /// None yet, behind the header with this checksum.
+    /// Starts after a header with this checksum.
     pub(crate) const fn new(header_sum: u32) -> Self {
         Self::after(header_sum, 0, 0)
     }
 
-    /// So many full ones are there, with this checksum of what is in them.
+    /// Resumes after `done` full blocks whose data has this checksum.
     pub(crate) const fn after(header_sum: u32, done: u64, checksum: u32) -> Self {
         Self { header_sum, block: Vec::new(), done, bytes: done.saturating_mul(BLOCK as u64), checksum }
     }
 
-    /// How many bytes came, those included that are in blocks before.
+    /// Returns the total size of the data so far.
     pub(crate) const fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The checksum of them all.
+    /// Returns the checksum of the data so far.
     pub(crate) const fn checksum(&self) -> u32 {
         self.checksum
     }
 
-    /// Takes from the front of `bytes` what fits, and gives the block if it is full by then.
+    /// Consumes as much of `bytes` as fits in the current block, and returns the encoded block if it is now
+    /// full.
     pub(crate) fn fill(&mut self, bytes: &mut &[u8]) -> Option<Vec<u8>> {
         let room = BLOCK.saturating_sub(self.block.len());
         let (now, later) = bytes.split_at(bytes.len().min(room));
@@ -46,7 +47,7 @@ impl Blocks {
         if self.block.len() == BLOCK { self.take() } else { None }
     }
 
-    /// The block that is being filled, with what is in front of it, if there is anything in it.
+    /// Returns the current block with its header; `None` if it is empty.
     pub(crate) fn take(&mut self) -> Option<Vec<u8>> {
         if self.block.is_empty() {
             return None;
@@ -57,7 +58,7 @@ impl Blocks {
         Some(whole)
     }
 
-    /// What comes after the last one.
+    /// Returns the trailer that follows the last block.
     pub(crate) fn end(&self) -> [u8; END_LEN] {
         encode_end(self.header_sum, self.bytes, self.checksum)
     }

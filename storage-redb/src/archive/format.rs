@@ -1,45 +1,45 @@
-//! The bytes of an archive.
+//! Encoding and decoding of an archive's header, blocks and trailer.
 
 use quorate_core::{GroupId, Index, LogId, Membership, NodeId, Snapshot, Term};
 
-use crate::{Error, Identity, front::Cursor};
+use crate::{Error, Identity, file::header::Cursor};
 
 const MAGIC: &[u8; 16] = b"quorate snap\r\n\x1a\0";
 /// The version that this release writes.
 const VERSION: u32 = 1;
 const KNOWN: &str = "1";
 
-/// Bytes in a block.
+/// The size of a full block's data.
 pub(crate) const BLOCK: usize = 64 << 10;
-/// In front of a block: length and checksum.
+/// The size of a block's header: length and checksum.
 pub(crate) const BLOCK_HEADER: usize = 8;
-/// After the last block.
+/// The size of the trailer.
 pub(crate) const END_LEN: usize = 20;
-/// Where a block's length would be.
+/// Marks the trailer, in place of a block's length.
 const END_MARK: u32 = u32::MAX;
-/// In front of the membership.
+/// The size of the header's fields before the membership.
 const FIXED: usize = 16 + 4 + 4 + 16 + 8 + 8 + 8 + 8 + 4 + 8 + 4;
-/// No membership is so large, or it is refused when it is written: some 100,000 nodes.
+/// The maximum header size, enough for about 100,000 members. A larger header is rejected when it is written.
 pub(crate) const MAX_HEADER: usize = 1 << 20;
-/// Enough of a file to know how long its header is.
+/// The number of leading bytes that determine the header's length.
 pub(crate) const HEADER_START: usize = 16 + 4 + 4;
 
-/// What an archive holds, and where it is from.
+/// Describes an archive's snapshot and its source.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ArchiveHeader {
-    /// Whose store wrote it.
+    /// The store that wrote the archive.
     pub identity: Identity,
-    /// Of which group.
+    /// The group.
     pub group: GroupId,
-    /// Where in the log it is, and the membership there.
+    /// The snapshot's position in the log and its membership.
     pub snapshot: Snapshot,
 }
 
-/// The header of an archive, and what goes with it only in a store.
+/// An archive's header, with the fields that only a store uses.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Prefix {
     pub(crate) header: ArchiveHeader,
-    /// If a peer has sent it: how many bytes were announced, with which checksum.
+    /// For a snapshot from a peer, its announced size and checksum.
     pub(crate) announced: Option<(u64, u32)>,
 }
 
@@ -65,35 +65,35 @@ impl Prefix {
         out
     }
 
-    /// Could it be read back?
+    /// Returns whether the header is within [`MAX_HEADER`], so that it can be read back.
     pub(crate) fn fits(&self) -> bool {
         self.encode().len() <= MAX_HEADER
     }
 
-    /// How long the header is that begins so.
-    pub(crate) fn len(start: &[u8]) -> Result<usize, Fault> {
+    /// Returns the header's length, given its first [`HEADER_START`] bytes.
+    pub(crate) fn len(start: &[u8]) -> Result<usize, FormatError> {
         let mut rest = Cursor(start);
         if rest.take() != Some(*MAGIC) {
-            return Err(Fault::Damaged("it does not begin as a snapshot does"));
+            return Err(FormatError::Damaged("it does not start with a snapshot header"));
         }
         let (version, len) = (rest.u32(), rest.u32());
         match version {
             Some(VERSION) => {}
-            Some(found) => return Err(Fault::Version(found)),
-            None => return Err(Fault::Damaged("its header is cut short")),
+            Some(found) => return Err(FormatError::Version(found)),
+            None => return Err(FormatError::Damaged("its header is truncated")),
         }
         let len = len.and_then(|len| usize::try_from(len).ok());
         len.filter(|len| (FIXED + 4..=MAX_HEADER).contains(len))
-            .ok_or(Fault::Damaged("its header is not whole"))
+            .ok_or(FormatError::Damaged("its header has an invalid length"))
     }
 
-    /// Reads a header of exactly these bytes, and its checksum.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<(Self, u32), Fault> {
-        let cut = Fault::Damaged("its header is cut short");
+    /// Decodes a header that fills `bytes` exactly, and returns it with its checksum.
+    pub(crate) fn decode(bytes: &[u8]) -> Result<(Self, u32), FormatError> {
+        let cut = FormatError::Damaged("its header is truncated");
         let (body, sum) = bytes.split_last_chunk::<4>().ok_or(cut)?;
         let sum = u32::from_le_bytes(*sum);
         if crc32c::crc32c(body) != sum {
-            return Err(Fault::Damaged("the checksum of its header does not match"));
+            return Err(FormatError::Damaged("the checksum of its header does not match"));
         }
         let mut rest = Cursor(body.get(HEADER_START..).unwrap_or_default());
         let mut parse = || {
@@ -103,25 +103,26 @@ impl Prefix {
             let (flag, bytes, checksum) = (rest.u32()?, rest.u64()?, rest.u32()?);
             Some((Identity { cluster, node }, group, last, (flag > 0).then_some((bytes, checksum))))
         };
-        let (identity, group, last, announced) = parse().ok_or(Fault::Damaged("its header is cut short"))?;
+        let (identity, group, last, announced) =
+            parse().ok_or(FormatError::Damaged("its header is truncated"))?;
         let membership =
-            Membership::decode(rest.0).map_err(|_| Fault::Damaged("its header has no membership"))?;
+            Membership::decode(rest.0).map_err(|_| FormatError::Damaged("its header has no membership"))?;
         let snapshot = Snapshot { last, membership };
         Ok((Self { header: ArchiveHeader { identity, group, snapshot }, announced }, sum))
     }
 }
 
-/// Why something is no archive.
+/// The reason why a file is not a valid archive.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Fault {
-    /// Written by another release.
+pub(crate) enum FormatError {
+    /// It has an unknown version.
     Version(u32),
-    /// Not what was written.
+    /// It is corrupt.
     Damaged(&'static str),
 }
 
-impl Fault {
-    /// As an error about this file.
+impl FormatError {
+    /// Converts this into an error about `file`.
     pub(crate) fn of(self, file: &str) -> Error {
         match self {
             Self::Version(found) => {
@@ -132,7 +133,7 @@ impl Fault {
     }
 }
 
-/// How long the file is, with so long a header and so many bytes in it.
+/// Returns the size of an archive with a header of `header` bytes and `bytes` of data.
 pub(crate) const fn file_len(header: usize, bytes: u64) -> u64 {
     let blocks = bytes.div_ceil(BLOCK as u64);
     (header as u64)
@@ -141,7 +142,7 @@ pub(crate) const fn file_len(header: usize, bytes: u64) -> u64 {
         .saturating_add(END_LEN as u64)
 }
 
-/// Where a block begins.
+/// Returns the file offset of block number `place`.
 pub(crate) const fn block_at(header: usize, place: u64) -> u64 {
     (header as u64).saturating_add(place.saturating_mul((BLOCK + BLOCK_HEADER) as u64))
 }
@@ -156,7 +157,7 @@ fn block_sum(header_sum: u32, place: u64, block: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&front), block)
 }
 
-/// What is in front of a block.
+/// Encodes a block's header.
 pub(crate) fn encode_block(header_sum: u32, place: u64, block: &[u8]) -> [u8; BLOCK_HEADER] {
     let mut out = [0; BLOCK_HEADER];
     let (len, sum) = out.split_at_mut(4);
@@ -165,7 +166,7 @@ pub(crate) fn encode_block(header_sum: u32, place: u64, block: &[u8]) -> [u8; BL
     out
 }
 
-/// A block without what is in front of it, if that is right.
+/// Verifies a block and returns its data.
 pub(crate) fn decode_block(header_sum: u32, place: u64, bytes: &[u8]) -> Option<&[u8]> {
     let mut rest = Cursor(bytes);
     let (len, sum) = (rest.u32()?, rest.u32()?);
@@ -174,7 +175,7 @@ pub(crate) fn decode_block(header_sum: u32, place: u64, bytes: &[u8]) -> Option<
     right.then_some(block)
 }
 
-/// The end of an archive.
+/// Encodes the trailer.
 pub(crate) fn encode_end(header_sum: u32, bytes: u64, checksum: u32) -> [u8; END_LEN] {
     let mut out = [0; END_LEN];
     let mut body = Vec::with_capacity(END_LEN);
@@ -187,7 +188,7 @@ pub(crate) fn encode_end(header_sum: u32, bytes: u64, checksum: u32) -> [u8; END
     out
 }
 
-/// Bytes in all and their checksum, as the end says.
+/// Verifies the trailer and returns the size and checksum of the data.
 pub(crate) fn decode_end(header_sum: u32, end: &[u8; END_LEN]) -> Option<(u64, u32)> {
     let (body, _) = end.split_last_chunk::<4>()?;
     let mut rest = Cursor(end);

@@ -1,4 +1,4 @@
-//! Reading an archive, in any order, with every block checked before any of it is given.
+//! Random-access reads of an archive. Each block is verified before any of its data is returned.
 
 use std::{fs::File, path::Path};
 
@@ -6,7 +6,7 @@ use quorate_core::{GroupId, LogId, SnapshotInfo, SnapshotReader};
 use redb::{StorageBackend, backends::FileBackend};
 
 use super::format::{
-    ArchiveHeader, BLOCK, BLOCK_HEADER, END_LEN, Fault, HEADER_START, Prefix, block_at, decode_block,
+    ArchiveHeader, BLOCK, BLOCK_HEADER, END_LEN, FormatError, HEADER_START, Prefix, block_at, decode_block,
     decode_end, file_len,
 };
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
     error::{from_redb, io_damage},
 };
 
-/// Reads a backup, or a snapshot of a store that is not running.
+/// Reads a backup, or a snapshot file of a stopped store.
 #[derive(Debug)]
 pub struct ArchiveReader {
     body: Body,
@@ -22,10 +22,10 @@ pub struct ArchiveReader {
 }
 
 impl ArchiveReader {
-    /// Opens the file, which must be whole: its header and its end are looked at.
+    /// Opens an archive and verifies its header, trailer and length.
     ///
     /// # Errors
-    /// If it can't be read, is no archive, is not whole, or is of a version that this release does not know.
+    /// If the file is unreadable, incomplete, not an archive, or of an unknown version.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();
         let name = path.display().to_string();
@@ -41,7 +41,7 @@ impl ArchiveReader {
         Ok(Self { body, info })
     }
 
-    /// What it holds, and where it is from.
+    /// Returns the archive's header.
     #[must_use]
     pub const fn header(&self) -> &ArchiveHeader {
         &self.body.prefix.header
@@ -51,10 +51,10 @@ impl ArchiveReader {
         self.body.prefix.announced
     }
 
-    /// Reads all of it.
+    /// Reads the whole archive and verifies its checksums.
     ///
     /// # Errors
-    /// If any of it is damaged, or can't be read.
+    /// If any part is damaged or unreadable.
     pub fn verify(&mut self) -> Result<SnapshotInfo, Error> {
         let mut checksum = 0;
         let mut at = 0;
@@ -64,14 +64,14 @@ impl ArchiveReader {
             at = at.saturating_add(block.len() as u64);
         }
         if checksum != self.info.checksum {
-            return Err(self.other_bytes());
+            return Err(self.checksum_mismatch());
         }
         Ok(self.info.clone())
     }
 
-    /// Each block was right, and yet they are not what its end says.
-    pub(crate) fn other_bytes(&self) -> Error {
-        Fault::Damaged("the checksum of all its bytes does not match").of(&self.body.name)
+    /// The error for data whose blocks are each valid, but whose checksum differs from the trailer's.
+    pub(crate) fn checksum_mismatch(&self) -> Error {
+        FormatError::Damaged("the checksum of all its bytes does not match").of(&self.body.name)
     }
 }
 
@@ -102,16 +102,16 @@ impl SnapshotReader for ArchiveReader {
     }
 }
 
-/// An archive that may not be whole yet.
+/// An archive that may be incomplete.
 #[derive(Debug)]
 pub(crate) struct Body {
     backend: Box<dyn StorageBackend>,
-    /// What it is called in errors.
+    /// The file's name in error messages.
     name: String,
     pub(crate) prefix: Prefix,
     pub(crate) header_len: usize,
     pub(crate) header_sum: u32,
-    /// The block that was read last, with what is in front of it.
+    /// The most recently read block, including its header.
     block: Vec<u8>,
     place: Option<u64>,
 }
@@ -119,11 +119,11 @@ pub(crate) struct Body {
 impl Body {
     /// Reads the header.
     pub(crate) fn open(backend: Box<dyn StorageBackend>, name: String) -> Result<Self, Error> {
-        let fault = |fault: Fault| fault.of(&name);
+        let fault = |fault: FormatError| fault.of(&name);
         let len = backend.len().map_err(|source| io_damage(&name, "reading", source))?;
         let read = |wanted: usize| {
             if len < wanted as u64 {
-                return Err(fault(Fault::Damaged("its header is cut short")));
+                return Err(fault(FormatError::Damaged("its header is truncated")));
             }
             let mut bytes = vec![0; wanted];
             backend.read(0, &mut bytes).map_err(|source| io_damage(&name, "reading", source))?;
@@ -134,29 +134,29 @@ impl Body {
         Ok(Self { backend, name, prefix, header_len, header_sum, block: Vec::new(), place: None })
     }
 
-    /// What it holds, if it has its end and the length that goes with it.
+    /// Verifies the trailer and the file's length, and returns the snapshot's description.
     fn whole(&self) -> Result<SnapshotInfo, Error> {
         let io = |source| io_damage(&self.name, "reading", source);
-        let damaged = |what| Err(Fault::Damaged(what).of(&self.name));
+        let damaged = |what| Err(FormatError::Damaged(what).of(&self.name));
         let len = self.backend.len().map_err(io)?;
         let Some(at) = len.checked_sub(END_LEN as u64).filter(|at| *at >= self.header_len as u64) else {
-            return damaged("it is cut short");
+            return damaged("it is truncated");
         };
         let mut end = [0; END_LEN];
         self.backend.read(at, &mut end).map_err(io)?;
         let Some((bytes, checksum)) = decode_end(self.header_sum, &end) else {
-            return damaged("it has no end, or a damaged one");
+            return damaged("its trailer is missing or damaged");
         };
         if file_len(self.header_len, bytes) != len {
-            return damaged("its length is not what its end says");
+            return damaged("its length does not match its trailer");
         }
         if self.prefix.announced.is_some_and(|announced| announced != (bytes, checksum)) {
-            return damaged("it is not what was announced");
+            return damaged("it does not have the announced size or checksum");
         }
         Ok(SnapshotInfo { snapshot: self.prefix.header.snapshot.clone(), bytes, checksum })
     }
 
-    /// A block of an archive that holds so many bytes.
+    /// Returns the data of block number `place`, in an archive with `bytes` of data.
     fn block(&mut self, place: u64, bytes: u64) -> Result<&[u8], Error> {
         let before = place.saturating_mul(BLOCK as u64);
         let len = usize::try_from(bytes.saturating_sub(before)).unwrap_or(usize::MAX).min(BLOCK);
@@ -167,7 +167,7 @@ impl Body {
         Ok(self.block.get(BLOCK_HEADER..).unwrap_or_default())
     }
 
-    /// Reads a block of this length; is it right?
+    /// Reads a block with `len` bytes of data, and returns whether it is valid.
     fn load(&mut self, place: u64, len: usize) -> Result<bool, Error> {
         if self.place == Some(place) && self.block.len() == BLOCK_HEADER + len {
             return Ok(true);
@@ -182,7 +182,7 @@ impl Body {
         Ok(right)
     }
 
-    /// How many full blocks at its beginning are right, and the checksum of what is in them.
+    /// Returns the number of valid full blocks at the start, and the checksum of their data.
     pub(crate) fn full_blocks(&mut self) -> Result<(u64, u32), Error> {
         let len = self.backend.len().map_err(|source| io_damage(&self.name, "reading", source))?;
         let (mut blocks, mut checksum) = (0_u64, 0);
@@ -193,17 +193,17 @@ impl Body {
         Ok((blocks, checksum))
     }
 
-    /// The file.
+    /// Returns the underlying file.
     pub(crate) fn into_backend(self) -> Box<dyn StorageBackend> {
         self.backend
     }
 }
 
-/// Is it the archive that its name says?
-pub(crate) fn check_place(archive: &ArchiveReader, group: GroupId, last: LogId) -> Result<(), Error> {
+/// Checks that the archive has the group and entry that its file name states.
+pub(crate) fn check_name(archive: &ArchiveReader, group: GroupId, last: LogId) -> Result<(), Error> {
     let header = archive.header();
     if header.group == group && header.snapshot.last == last {
         return Ok(());
     }
-    Err(Fault::Damaged("its name is of another group or entry than what it holds").of(&archive.body.name))
+    Err(FormatError::Damaged("its name does not match its group or entry").of(&archive.body.name))
 }

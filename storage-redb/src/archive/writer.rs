@@ -1,4 +1,4 @@
-//! Writing an archive from its beginning to its end.
+//! Sequential writing of an archive.
 
 use std::io;
 
@@ -9,7 +9,7 @@ use super::{
     format::{ArchiveHeader, Prefix, file_len},
 };
 
-/// Writes an archive to anything that takes bytes.
+/// Writes an archive, such as a backup, to any [`io::Write`].
 #[derive(Debug)]
 pub struct ArchiveWriter<W> {
     out: W,
@@ -18,10 +18,10 @@ pub struct ArchiveWriter<W> {
 }
 
 impl<W: io::Write> ArchiveWriter<W> {
-    /// Begins an archive.
+    /// Starts an archive by writing its header.
     ///
     /// # Errors
-    /// What `out` says; if the membership is of 100,000 nodes and more.
+    /// If `out` fails, or the membership is too large (about 100,000 nodes).
     pub fn new(mut out: W, header: &ArchiveHeader) -> io::Result<Self> {
         let prefix = Prefix { header: header.clone(), announced: None };
         if !prefix.fits() {
@@ -32,13 +32,13 @@ impl<W: io::Write> ArchiveWriter<W> {
         }
         let prefix = prefix.encode();
         out.write_all(&prefix)?;
-        Ok(Self { out, header: header.clone(), blocks: Blocks::new(sum_of(&prefix)) })
+        Ok(Self { out, header: header.clone(), blocks: Blocks::new(header_checksum(&prefix)) })
     }
 
-    /// Adds to what it holds.
+    /// Appends snapshot data.
     ///
     /// # Errors
-    /// What `out` says.
+    /// If `out` fails.
     pub fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             if let Some(block) = self.blocks.fill(&mut bytes) {
@@ -48,10 +48,11 @@ impl<W: io::Write> ArchiveWriter<W> {
         Ok(())
     }
 
-    /// Ends it: without this it is not whole. Nothing is made durable.
+    /// Writes the trailer and flushes `out`, without syncing it. An archive is incomplete until this is
+    /// called.
     ///
     /// # Errors
-    /// What `out` says.
+    /// If `out` fails.
     pub fn finish(mut self) -> io::Result<(W, SnapshotInfo)> {
         if let Some(block) = self.blocks.take() {
             self.out.write_all(&block)?;
@@ -67,14 +68,14 @@ impl<W: io::Write> ArchiveWriter<W> {
 }
 
 impl ArchiveWriter<io::Sink> {
-    /// How long an archive of so many bytes is.
+    /// Returns the total size of an archive with this header and `bytes` of data.
     #[must_use]
     pub fn archive_len(header: &ArchiveHeader, bytes: u64) -> u64 {
         file_len(Prefix { header: header.clone(), announced: None }.encode().len(), bytes)
     }
 }
 
-/// The checksum at the end of a header.
-pub(crate) fn sum_of(prefix: &[u8]) -> u32 {
+/// Returns the checksum at the end of an encoded header.
+pub(crate) fn header_checksum(prefix: &[u8]) -> u32 {
     prefix.last_chunk().map_or(0, |sum| u32::from_le_bytes(*sum))
 }

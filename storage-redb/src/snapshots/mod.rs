@@ -1,18 +1,18 @@
-//! Snapshots beside the database: a file each, that gets its name once it is whole and durable.
+//! Snapshot files, each renamed into place once it is complete and durable.
 //!
-//! They are files and not records because they are large: their pages would be the database's for ever, and staging one
-//! would hold up the log's commits. The database knows of them only through its log: what begins after an entry rests on a
-//! snapshot at that entry or later.
+//! Snapshots are files rather than database records because they are large: the database would keep their
+//! pages, and staging one would block log commits. The database refers to them only through each log's base,
+//! which must be covered by a snapshot at that entry or later.
 //!
-//! | name | what |
+//! | Name | Contents |
 //! | --- | --- |
-//! | `GROUP-INDEX-TERM.snapshot` | published |
-//! | `GROUP-INDEX-TERM.taking` | being taken here: removed when the store is opened |
-//! | `GROUP-INDEX-TERM.receiving` | being received, or left by a transfer that was cut short: to be resumed |
+//! | `GROUP-INDEX-TERM.snapshot` | a published snapshot |
+//! | `GROUP-INDEX-TERM.taking` | being taken locally; deleted when the store is opened |
+//! | `GROUP-INDEX-TERM.receiving` | being received, or left by an interrupted transfer that can resume |
 //! | `GROUP-snapshot.damaged` | the latest damaged snapshot that was replaced; never read |
 
+mod catalog;
 mod names;
-mod shelf;
 mod writer;
 
 use std::sync::Arc;
@@ -21,20 +21,21 @@ use quorate_core::{GroupId, LogId, Snapshot, SnapshotInfo, SnapshotReader, Snaps
 
 use crate::{ArchiveReader, Damage, Error};
 
+pub(crate) use catalog::{Catalog, Origin, foreign};
 pub(crate) use names::{Name, Stage};
-pub(crate) use shelf::{Origin, Shelf, foreign};
 pub use writer::RedbSnapshotWriter;
 pub(crate) use writer::SPARE;
 
-/// The snapshots of a [`RedbStore`](crate::RedbStore). Cheap to clone; it does not keep the store open.
+/// The snapshots of a [`RedbStore`](crate::RedbStore). This handle is cheap to clone and does not keep the
+/// store open.
 #[derive(Clone, Debug)]
 pub struct RedbSnapshots {
-    shelf: Arc<Shelf>,
+    catalog: Arc<Catalog>,
 }
 
 impl RedbSnapshots {
-    pub(crate) const fn new(shelf: Arc<Shelf>) -> Self {
-        Self { shelf }
+    pub(crate) const fn new(catalog: Arc<Catalog>) -> Self {
+        Self { catalog }
     }
 }
 
@@ -44,27 +45,27 @@ impl Snapshots for RedbSnapshots {
     type Reader = RedbSnapshotReader;
 
     fn list(&self, group: GroupId) -> Result<Vec<SnapshotInfo>, Error> {
-        let _open = self.shelf.open()?;
-        self.shelf.list(group)
+        let _open = self.catalog.open()?;
+        self.catalog.list(group)
     }
 
     fn take(&self, group: GroupId, snapshot: &Snapshot) -> Result<RedbSnapshotWriter, Error> {
-        RedbSnapshotWriter::take(&self.shelf, group, snapshot)
+        RedbSnapshotWriter::take(&self.catalog, group, snapshot)
     }
 
     fn receive(&self, group: GroupId, info: &SnapshotInfo) -> Result<RedbSnapshotWriter, Error> {
-        RedbSnapshotWriter::receive(&self.shelf, group, info)
+        RedbSnapshotWriter::receive(&self.catalog, group, info)
     }
 
     fn open(&self, group: GroupId, last: LogId) -> Result<Option<RedbSnapshotReader>, Error> {
-        let _open = self.shelf.open()?;
-        self.shelf.reader(group, last)
+        let _open = self.catalog.open()?;
+        self.catalog.reader(group, last)
     }
 
     fn open_uncached(&self, group: GroupId, last: LogId) -> Result<Option<RedbSnapshotReader>, Error> {
-        let _open = self.shelf.open()?;
-        self.shelf.directory.evict(&Name { group, last, stage: Stage::Published }.text());
-        self.shelf.reader(group, last)
+        let _open = self.catalog.open()?;
+        self.catalog.directory.evict(&Name { group, last, stage: Stage::Published }.text());
+        self.catalog.reader(group, last)
     }
 
     fn quarantine_damaged(
@@ -72,7 +73,7 @@ impl Snapshots for RedbSnapshots {
         group: GroupId,
         suspect: Option<LogId>,
     ) -> Result<Vec<(LogId, String)>, Error> {
-        self.shelf.quarantine_damaged(group, suspect)
+        self.catalog.quarantine_damaged(group, suspect)
     }
 }
 
@@ -85,16 +86,16 @@ pub struct RedbSnapshotReader {
 }
 
 impl RedbSnapshotReader {
-    /// Reads all of it.
+    /// Reads the whole snapshot and verifies its checksums.
     ///
     /// # Errors
-    /// If any of it is damaged, or can't be read.
+    /// If any part is damaged or unreadable.
     pub fn verify(&mut self) -> Result<SnapshotInfo, Error> {
         let result = self.archive.verify();
         result.map_err(|error| self.in_store(error))
     }
 
-    /// Damage in a store is told with group and index, and with what is to be done.
+    /// Adds the group, index and next step to an error that reports damage.
     fn in_store(&self, error: Error) -> Error {
         in_store(error, &self.file, self.group, self.archive.header().snapshot.last)
     }
@@ -116,8 +117,8 @@ impl SnapshotReader for RedbSnapshotReader {
 fn in_store(error: Error, file: &str, group: GroupId, last: LogId) -> Error {
     match error {
         Error::BadSnapshot { offset, what, .. } => {
-            let at = offset.map_or_else(String::new, |offset| format!(" at byte {offset} of what it holds"));
-            let what = format!("the snapshot is not what was written: {what}{at}");
+            let at = offset.map_or_else(String::new, |offset| format!(" at byte {offset} of its data"));
+            let what = format!("the snapshot is corrupt: {what}{at}");
             let (group, index) = (Some(group), Some(last.index));
             Box::new(Damage { file: file.to_owned(), group, index, what }).into()
         }

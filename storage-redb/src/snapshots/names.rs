@@ -1,8 +1,8 @@
-//! What the files of snapshots are called.
+//! The names of snapshot files.
 
 use quorate_core::{GroupId, Index, LogId, Term};
 
-/// How far a snapshot's file is.
+/// The lifecycle stage of a snapshot file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Stage {
     Taking,
@@ -10,7 +10,7 @@ pub(crate) enum Stage {
     Published,
 }
 
-/// The name of a snapshot's file.
+/// The parsed name of a snapshot file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Name {
     pub(crate) group: GroupId,
@@ -29,7 +29,7 @@ impl Name {
         format!("{:x}-{:016x}-{:x}.{stage}", group.0, last.index.0, last.term.0)
     }
 
-    /// Reads a name; `None` if it is none of ours.
+    /// Parses a file name; `None` if it is not that of a snapshot.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (front, stage) = text.split_once('.')?;
         let stage = match stage {
@@ -41,7 +41,7 @@ impl Name {
         let mut numbers = front.split('-').map(|number| u64::from_str_radix(number, 16).ok());
         let (group, index, term) = (numbers.next()??, numbers.next()??, numbers.next()??);
         let name = Self { group: GroupId(group), last: LogId::new(Term(term), Index(index)), stage };
-        // Written in another way it would be another file.
+        // Accept only the canonical spelling, because the store finds files by formatting their names.
         (name.text() == text).then_some(name)
     }
 }

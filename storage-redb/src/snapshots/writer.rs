@@ -1,79 +1,83 @@
-//! Staging a snapshot.
+//! Staging and publishing a snapshot file.
 
 use std::{io::ErrorKind, sync::Arc};
 
 use quorate_core::{GroupId, Snapshot, SnapshotInfo, SnapshotWriter};
 use redb::StorageBackend;
 
-use super::{Name, Origin, Shelf, Stage, shelf::resumable};
+use super::{Catalog, Name, Origin, Stage, catalog::resumable};
 use crate::{
     ArchiveHeader, Error,
-    archive::{Blocks, Prefix, block_at, sum_of},
+    archive::{Blocks, Prefix, block_at, header_checksum},
     error::{io_damage, is_unreadable},
 };
 
-/// After so many bytes the file is synced, whoever writes it: a commit of the log that falls together with a sync waits for all that is in it
-/// (`docs/decisions/0033-incremental-compaction.md`).
+/// The file is synced after this many bytes, because a log commit that coincides with a sync waits for all of
+/// that sync's data (`docs/decisions/0033-incremental-compaction.md`).
 const SYNC_EVERY: u64 = 1 << 20;
 
-/// What a snapshot leaves to the log of a disk that is nearly full.
+/// The free space that a snapshot leaves for the log on a nearly full disk.
 pub(crate) const SPARE: u64 = 8 << 20;
 
 /// Stages a snapshot in the directory of a [`RedbStore`](crate::RedbStore).
 #[derive(Debug)]
 pub struct RedbSnapshotWriter {
-    shelf: Arc<Shelf>,
+    catalog: Arc<Catalog>,
     name: Name,
     origin: Origin,
     snapshot: Snapshot,
     announced: Option<(u64, u32)>,
-    /// The file; none after an error, or once it is published.
+    /// The open file; `None` after an error or after publishing.
     file: Option<Box<dyn StorageBackend>>,
-    /// Where the next block goes.
+    /// The offset of the next block.
     end: u64,
     blocks: Blocks,
     published: bool,
-    /// Up to where the file is durable.
+    /// The offset up to which the file is durable.
     synced: u64,
-    /// Is the file's name durable?
+    /// Whether the file's directory entry is durable.
     named: bool,
 }
 
 impl RedbSnapshotWriter {
-    pub(super) fn take(shelf: &Arc<Shelf>, group: GroupId, snapshot: &Snapshot) -> Result<Self, Error> {
-        Self::begin(shelf, group, snapshot, None)
+    pub(super) fn take(catalog: &Arc<Catalog>, group: GroupId, snapshot: &Snapshot) -> Result<Self, Error> {
+        Self::begin(catalog, group, snapshot, None)
     }
 
-    pub(super) fn receive(shelf: &Arc<Shelf>, group: GroupId, info: &SnapshotInfo) -> Result<Self, Error> {
-        Self::begin(shelf, group, &info.snapshot, Some((info.bytes, info.checksum)))
+    pub(super) fn receive(
+        catalog: &Arc<Catalog>,
+        group: GroupId,
+        info: &SnapshotInfo,
+    ) -> Result<Self, Error> {
+        Self::begin(catalog, group, &info.snapshot, Some((info.bytes, info.checksum)))
     }
 
     fn begin(
-        shelf: &Arc<Shelf>,
+        catalog: &Arc<Catalog>,
         group: GroupId,
         snapshot: &Snapshot,
         announced: Option<(u64, u32)>,
     ) -> Result<Self, Error> {
-        let open = shelf.open()?;
-        shelf.latch.check()?;
+        let open = catalog.open()?;
+        catalog.poison.check()?;
         let (origin, stage) = match announced {
             None => (Origin::Taken, Stage::Taking),
             Some(_) => (Origin::Received, Stage::Receiving),
         };
-        let header = ArchiveHeader { identity: shelf.identity, group, snapshot: snapshot.clone() };
+        let header = ArchiveHeader { identity: catalog.identity, group, snapshot: snapshot.clone() };
         let prefix = Prefix { header, announced };
         let name = Name { group, last: snapshot.last, stage };
         if !prefix.fits() {
             return Err(Error::BadSnapshot {
-                file: shelf.directory.describe(&name.text()),
+                file: catalog.directory.describe(&name.text()),
                 offset: None,
                 what: "its membership is too large",
             });
         }
-        shelf.begin(group, snapshot.last, origin)?;
-        // From here on dropping it ends the staging.
+        catalog.begin(group, snapshot.last, origin)?;
+        // From here on, dropping the writer ends the staging.
         let mut writer = Self {
-            shelf: Arc::clone(shelf),
+            catalog: Arc::clone(catalog),
             name,
             origin,
             snapshot: snapshot.clone(),
@@ -86,8 +90,8 @@ impl RedbSnapshotWriter {
             named: false,
         };
         let begun = writer.resume_or_create(&prefix);
-        // If that has failed it is dropped, which looks whether the store is open itself: a second look while somebody waits to close it would wait for
-        // him, and he for the first.
+        // Release the guard first. On an error the writer is dropped, which takes the lock again, and would
+        // deadlock with a thread that is waiting to close the store.
         drop(open);
         begun.map(|()| writer)
     }
@@ -100,18 +104,19 @@ impl RedbSnapshotWriter {
         if !resumed {
             self.create(prefix)?;
         }
-        if self.announced.is_some() { self.check_room(self.to_come()) } else { Ok(()) }
+        if self.announced.is_some() { self.check_room(self.remaining()) } else { Ok(()) }
     }
 
-    /// Goes on with what is there of exactly this snapshot. What is left of others is removed.
+    /// Resumes an interrupted transfer of exactly this snapshot, and deletes any others. Returns whether it
+    /// resumed.
     fn resume(&mut self, prefix: &Prefix) -> Result<bool, Error> {
         if self.origin != Origin::Received {
             return Ok(false);
         }
-        let directory = &*self.shelf.directory;
-        for last in self.shelf.other_transfers(self.name.group, self.name.last) {
+        let directory = &*self.catalog.directory;
+        for last in self.catalog.other_transfers(self.name.group, self.name.last) {
             if directory.remove(&Name { last, ..self.name }.text()).is_ok() {
-                self.shelf.forget_transfer(self.name.group, last);
+                self.catalog.forget_transfer(self.name.group, last);
             }
         }
         let Some(mut body) = resumable(directory, &self.name.text(), prefix)? else { return Ok(false) };
@@ -125,24 +130,24 @@ impl RedbSnapshotWriter {
 
     fn create(&mut self, prefix: &Prefix) -> Result<(), Error> {
         let bytes = prefix.encode();
-        self.blocks = Blocks::new(sum_of(&bytes));
+        self.blocks = Blocks::new(header_checksum(&bytes));
         let name = self.name.text();
         let file = self
-            .shelf
+            .catalog
             .directory
             .create(&name)
-            .map_err(|source| self.io("making the file of a snapshot", source))?;
+            .map_err(|source| self.io("creating a snapshot file", source))?;
         self.file = Some(file);
         self.put(&bytes)
     }
 
-    /// Adds to the file.
+    /// Appends to the file.
     fn put(&mut self, bytes: &[u8]) -> Result<(), Error> {
         let Some(file) = &self.file else { return Err(Error::SnapshotAbandoned(self.name.group)) };
         if let Err(source) = file.write(self.end, bytes) {
             self.file = None;
             if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
-                // Others need the room.
+                // Free the space for the log and other snapshots.
                 self.remove();
             }
             return Err(self.io("writing a snapshot", source));
@@ -151,30 +156,32 @@ impl RedbSnapshotWriter {
         Ok(())
     }
 
-    /// How much more there is; of one that is taken here, until the next look.
-    fn to_come(&self) -> u64 {
+    /// Returns the bytes still expected. The size of a local snapshot is unknown, so this counts up to the
+    /// next check.
+    fn remaining(&self) -> u64 {
         self.announced.map_or(SYNC_EVERY, |(bytes, _)| bytes.saturating_sub(self.staged()))
     }
 
-    /// Gives up if so much more would fill the disk: no commit would have room then, and the store would stop, with all its groups.
+    /// Abandons the snapshot if `more` bytes would fill the disk. A full disk would fail the next commit and
+    /// stop every group.
     fn check_room(&mut self, more: u64) -> Result<(), Error> {
-        // A small disk may have room for a small one.
+        // A small snapshot needs less headroom, so that it can fit on a small disk.
         let spare = self.announced.map_or(SPARE, |(bytes, _)| bytes.min(SPARE));
         let wanted = more.saturating_add(spare);
-        if self.shelf.directory.free().is_none_or(|free| free >= wanted) {
+        if self.catalog.directory.free().is_none_or(|free| free >= wanted) {
             return Ok(());
         }
         self.remove();
-        Err(self.io("making room for a snapshot", ErrorKind::StorageFull.into()))
+        Err(self.io("checking free space for a snapshot", ErrorKind::StorageFull.into()))
     }
 
-    /// What a failed sync leaves on the disk is not known, of this file and of any: nothing is written after it.
+    /// Syncs the file. A failure leaves the contents of any file unknown, so it poisons the store.
     fn sync_file(&mut self) -> Result<(), Error> {
         let Some(file) = &self.file else { return Err(Error::SnapshotAbandoned(self.name.group)) };
         if let Err(source) = file.sync_data() {
             self.file = None;
             let error = self.io("syncing a snapshot", source);
-            self.shelf.latch.set(&error);
+            self.catalog.poison.set(&error);
             return Err(error);
         }
         self.synced = self.end;
@@ -182,10 +189,10 @@ impl RedbSnapshotWriter {
     }
 
     fn sync_names(&mut self, doing: &'static str) -> Result<(), Error> {
-        self.shelf.directory.sync().map_err(|source| {
+        self.catalog.directory.sync().map_err(|source| {
             self.file = None;
             let error = self.io(doing, source);
-            self.shelf.latch.set(&error);
+            self.catalog.poison.set(&error);
             error
         })?;
         self.named = true;
@@ -193,7 +200,7 @@ impl RedbSnapshotWriter {
     }
 
     fn io(&self, doing: &'static str, source: std::io::Error) -> Error {
-        io_damage(&self.shelf.directory.describe(&self.name.text()), doing, source)
+        io_damage(&self.catalog.directory.describe(&self.name.text()), doing, source)
     }
 
     fn mismatch(&self, found: u64) -> Error {
@@ -207,7 +214,7 @@ impl RedbSnapshotWriter {
 
     fn remove(&mut self) {
         self.file = None;
-        let _still_there = self.shelf.directory.remove(&self.name.text());
+        let _still_there = self.catalog.directory.remove(&self.name.text());
     }
 }
 
@@ -219,10 +226,10 @@ impl SnapshotWriter for RedbSnapshotWriter {
     }
 
     fn write(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
-        let shelf = Arc::clone(&self.shelf);
-        let _open = shelf.open()?;
-        shelf.latch.check()?;
-        shelf.check_here(self.name.group)?;
+        let catalog = Arc::clone(&self.catalog);
+        let _open = catalog.open()?;
+        catalog.poison.check()?;
+        catalog.check_group_exists(self.name.group)?;
         if self.file.is_none() {
             return Err(Error::SnapshotAbandoned(self.name.group));
         }
@@ -236,20 +243,20 @@ impl SnapshotWriter for RedbSnapshotWriter {
             self.put(&block)?;
             if self.end.saturating_sub(self.synced) >= SYNC_EVERY {
                 self.sync_file()?;
-                // The log grows meanwhile, and so do other snapshots.
-                self.check_room(self.to_come())?;
+                // The log and other snapshots may have grown meanwhile.
+                self.check_room(self.remaining())?;
             }
         }
         Ok(())
     }
 
-    /// Full blocks of 64 KiB are resumed; what is beyond the last one is staged again.
+    /// A transfer resumes after its last full 64 KiB block; any later bytes are staged again.
     fn sync(&mut self) -> Result<(), Error> {
-        let shelf = Arc::clone(&self.shelf);
-        let _open = shelf.open()?;
-        shelf.latch.check()?;
-        shelf.check_here(self.name.group)?;
-        // What is taken here is not resumed.
+        let catalog = Arc::clone(&self.catalog);
+        let _open = catalog.open()?;
+        catalog.poison.check()?;
+        catalog.check_group_exists(self.name.group)?;
+        // A local snapshot is never resumed.
         if self.announced.is_none() {
             return Ok(());
         }
@@ -257,15 +264,15 @@ impl SnapshotWriter for RedbSnapshotWriter {
         if !self.named {
             self.sync_names("syncing a snapshot")?;
         }
-        // As in `write`, which counts from here again.
-        self.check_room(self.to_come())
+        // This sync resets the interval after which `write` checks, so check here too.
+        self.check_room(self.remaining())
     }
 
     fn publish(mut self) -> Result<SnapshotInfo, Error> {
-        let shelf = Arc::clone(&self.shelf);
-        let _open = shelf.open()?;
-        shelf.latch.check()?;
-        shelf.check_here(self.name.group)?;
+        let catalog = Arc::clone(&self.catalog);
+        let _open = catalog.open()?;
+        catalog.poison.check()?;
+        catalog.check_group_exists(self.name.group)?;
         if let Some(block) = self.blocks.take() {
             self.put(&block)?;
         }
@@ -275,7 +282,7 @@ impl SnapshotWriter for RedbSnapshotWriter {
             return Err(self.mismatch(bytes));
         }
         self.put(&self.blocks.end())?;
-        // Something longer may be left of an attempt that was cut short.
+        // An interrupted attempt may have left a longer file.
         if let Some(file) = &self.file
             && let Err(source) = file.set_len(self.end)
         {
@@ -283,14 +290,14 @@ impl SnapshotWriter for RedbSnapshotWriter {
             return Err(self.io("writing a snapshot", source));
         }
         self.sync_file()?;
-        // Whole and durable: now it gets its name.
+        // The file is complete and durable, so rename it into place.
         let name = Name { stage: Stage::Published, ..self.name };
-        shelf.move_quarantined(self.name.group);
-        let directory = &*shelf.directory;
+        catalog.move_quarantined(self.name.group);
+        let directory = &*catalog.directory;
         directory.rename(&self.name.text(), &name.text()).map_err(|source| {
-            // Whoever has removed the group has removed the file.
-            shelf
-                .check_here(self.name.group)
+            // Removing the group also deletes the file.
+            catalog
+                .check_group_exists(self.name.group)
                 .err()
                 .unwrap_or_else(|| self.io("publishing a snapshot", source))
         })?;
@@ -298,7 +305,7 @@ impl SnapshotWriter for RedbSnapshotWriter {
         self.published = true;
         self.sync_names("publishing a snapshot")?;
         let info = SnapshotInfo { snapshot: self.snapshot.clone(), bytes, checksum };
-        shelf.publish(self.name.group, info.clone(), self.origin).inspect_err(|_| {
+        catalog.publish(self.name.group, info.clone(), self.origin).inspect_err(|_| {
             let _still_there = directory.remove(&name.text());
         })?;
         Ok(info)
@@ -307,20 +314,20 @@ impl SnapshotWriter for RedbSnapshotWriter {
 
 impl Drop for RedbSnapshotWriter {
     fn drop(&mut self) {
-        let shelf = Arc::clone(&self.shelf);
+        let catalog = Arc::clone(&self.catalog);
         self.file = None;
-        // Of one that is taken here nothing stays, nor of any if its group is gone.
-        let open = shelf.open();
+        // Only a transfer is kept for resuming, and only if its group still exists.
+        let open = catalog.open();
         let stays = self.published || self.origin == Origin::Received || open.is_err();
         if !stays {
-            let _gone = shelf.directory.remove(&self.name.text());
+            let _gone = catalog.directory.remove(&self.name.text());
         }
-        let here = shelf.end(self.name.group, self.origin);
+        let here = catalog.end(self.name.group, self.origin);
         if here && open.is_ok() {
-            // There may be a later one by now.
-            shelf.prune(self.name.group);
+            // A later snapshot may have made this transfer obsolete.
+            catalog.prune(self.name.group);
         } else if !self.published && open.is_ok() {
-            let _gone = shelf.directory.remove(&self.name.text());
+            let _gone = catalog.directory.remove(&self.name.text());
         }
     }
 }

@@ -275,7 +275,7 @@ fn an_older_image_of_the_database_is_noticed() {
     assert_eq!((fact.last, fact.hard_state.term), (id(3, 61), Term(3)));
     assert!(lost.found < lost.acknowledged);
     let told = error.to_string();
-    assert!(told.contains("has lost what was acknowledged") && told.contains("a vote for node 2"), "{told}");
+    assert!(told.contains("has lost acknowledged data") && told.contains("a vote for node 2"), "{told}");
     assert!(told.contains("join under a new id"), "{told}");
 }
 

@@ -311,7 +311,7 @@ fn a_record_that_takes_back_a_promise_is_damage() {
     let end = FRONT + first_record(&Files::of_disk(&disk));
     disk.open(STORE).unwrap().write_at(end as u64, &record(4, 1, 0)).unwrap();
     let error = open(&disk, options(4096)).unwrap_err();
-    assert!(matches!(error, Error::Damaged(_)) && error.to_string().contains("takes back"), "{error}");
+    assert!(matches!(error, Error::Damaged(_)) && error.to_string().contains("changes the vote"), "{error}");
 }
 
 #[test]

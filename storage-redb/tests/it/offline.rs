@@ -283,7 +283,7 @@ fn a_node_is_not_cut_loose_so_often_that_it_forgets_whose_its_snapshots_are() {
     }
     let error = force(109).unwrap_err();
     assert!(
-        matches!(error, Error::BadSnapshot { .. }) && error.to_string().contains("let it take another"),
+        matches!(error, Error::BadSnapshot { .. }) && error.to_string().contains("take a new snapshot"),
         "{error}"
     );
     let mut store = RedbStore::open(dir.path(), Identity { cluster: 108, ..IDENTITY }).unwrap();
@@ -440,7 +440,7 @@ fn a_snapshot_is_known_by_what_it_holds_and_not_by_its_name_alone() {
     let (right, wrong) = ("0-0000000000000008-2.snapshot", "0-0000000000000009-2.snapshot");
     fs::rename(killed.join(right), killed.join(wrong)).unwrap();
     let error = RedbStore::open(&killed, IDENTITY).unwrap().recover(GROUP).unwrap_err().to_string();
-    assert!(error.contains("its name is of another group or entry"), "{error}");
+    assert!(error.contains("its name does not match"), "{error}");
     assert!(!Inspection::of(&killed).unwrap().is_sound());
 }
 

@@ -1,4 +1,8 @@
-//! The store: one transaction for all that is to be committed, then the watermark, then the answer.
+//! [`RedbStore`] and its commit path: make the writes durable, write the watermark, then acknowledge.
+
+mod groups;
+pub(crate) mod open;
+mod reclaim;
 
 use std::{
     any::Any,
@@ -14,95 +18,96 @@ use redb::{Durability, StorageBackend, WriteTransaction};
 
 use crate::{
     Directory, Error, Fact, Identity, Options, RedbReader, RedbSnapshots,
-    error::from_redb,
-    front::{Slot, write_watermark},
-    held::Owned,
-    journal::Journal,
-    latch::Latch,
-    open,
-    record::{
-        Base, COMMIT_KEY, GROUPS, GroupKey, LOG, METADATA_KEY, Metadata, Removed, base_key, encode_commit,
-        removed_key, state_key,
+    database::{
+        handle::OwnedDb,
+        record::{
+            Base, COMMIT_KEY, GROUPS, GroupKey, LOG, METADATA_KEY, Metadata, Removed, base_key,
+            encode_commit, removed_key, state_key,
+        },
+        writer::{LogTable, Staged},
     },
-    snapshots::Shelf,
-    writer::{LogTable, Staged},
+    error::from_redb,
+    file::header::{Slot, write_watermark},
+    journal::Journal,
+    poison::Poison,
+    snapshots::Catalog,
 };
 
-/// The durable state of a node's groups. See the [crate's page](crate) for what it promises.
+/// The durable state of a node's groups. See the [crate documentation](crate) for its guarantees.
 ///
-/// Owned by the one thread that writes; [`Store::reader`] and [`Store::snapshots`] give others a view. Dropping it closes
-/// the file, as [`RedbStore::close`] does.
+/// One writer thread owns the store; other threads use [`Store::reader`] and [`Store::snapshots`]. Dropping
+/// the store closes the file, and [`RedbStore::close`] also reports errors.
 #[derive(Debug)]
 pub struct RedbStore {
-    /// Shared by whoever commits or reads; exclusive only for [`RedbStore::reclaim`].
-    pub(crate) db: Owned,
+    /// Shared by commits and readers. Only [`RedbStore::reclaim`] and closing need exclusive access.
+    pub(crate) db: OwnedDb,
     pub(crate) medium: Arc<dyn StorageBackend>,
-    /// What the file is called in errors.
+    /// The file's name in error messages.
     pub(crate) file: Arc<str>,
     pub(crate) identity: Identity,
     pub(crate) two_phase: bool,
     pub(crate) journal: Journal,
-    /// The newest commit's number.
+    /// The number of the newest commit.
     pub(crate) commit: u64,
-    /// Where the next watermark goes.
+    /// The slot for the next watermark.
     pub(crate) slot: Slot,
-    /// Is the newest watermark durable?
+    /// Whether the newest watermark is durable.
     pub(crate) settled: bool,
     pub(crate) groups: BTreeMap<GroupId, Group>,
     pub(crate) bases: BTreeMap<GroupId, Base>,
-    /// The groups that were here, and must never be again.
+    /// The removed groups, which must never be created again.
     pub(crate) removed: BTreeSet<GroupId>,
     /// Commit hints that wait for the next commit.
     pub(crate) hints: BTreeMap<GroupId, Index>,
     pub(crate) metadata: Metadata,
-    /// The first error of a commit.
-    pub(crate) latch: Latch,
-    pub(crate) shelf: Arc<Shelf>,
-    /// Last, so that the directory is let go of when all else is closed.
-    pub(crate) lock: Closing,
+    /// Set by the first fatal error.
+    pub(crate) poison: Poison,
+    pub(crate) catalog: Arc<Catalog>,
+    /// Declared last, so that the directory is unlocked after everything else is closed.
+    pub(crate) lock: CloseGuard,
 }
 
-/// Closes the shelf, then lets go of the directory.
+/// Closes the snapshot catalog and then unlocks the directory.
 #[derive(Debug)]
-pub(crate) struct Closing {
-    shelf: Arc<Shelf>,
+pub(crate) struct CloseGuard {
+    catalog: Arc<Catalog>,
     _lock: Box<dyn Any + Send>,
 }
 
-impl Closing {
-    pub(crate) fn new(shelf: &Arc<Shelf>, lock: Box<dyn Any + Send>) -> Self {
-        Self { shelf: Arc::clone(shelf), _lock: lock }
+impl CloseGuard {
+    pub(crate) fn new(catalog: &Arc<Catalog>, lock: Box<dyn Any + Send>) -> Self {
+        Self { catalog: Arc::clone(catalog), _lock: lock }
     }
 }
 
-impl Drop for Closing {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
-        self.shelf.close();
+        self.catalog.close();
     }
 }
 
-/// What is kept in memory of a group.
+/// A group's in-memory state.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Group {
     pub(crate) incarnation: Incarnation,
     pub(crate) hard_state: HardState,
     pub(crate) base: LogId,
-    /// The end of the log.
+    /// The last log entry.
     pub(crate) last: LogId,
     /// The durable commit hint.
     pub(crate) hint: Index,
-    /// The write that is next; none before the group was recovered.
+    /// The next expected write; `None` until the group is recovered.
     pub(crate) next: Option<WriteSeq>,
 }
 
-/// How a store comes to be, and what it tells of itself.
+/// Creating, opening and closing a store.
 impl RedbStore {
-    /// Bootstraps a store in `dir`, which is made if need be: of this node, with these groups, each with the
-    /// membership that it begins with. It is durable when this returns.
+    /// Bootstraps a store for `identity` in `dir`, creating the directory if needed. Each group starts with
+    /// the given membership. The store is durable on return.
     ///
     /// # Errors
-    /// [`Error::AlreadyBootstrapped`] if `dir` holds a store: it is left as it is. [`Error::GroupExists`] if a group
-    /// is named twice. Else if the file can't be written.
+    /// [`Error::AlreadyBootstrapped`] if `dir` already holds a store, which is left unchanged;
+    /// [`Error::GroupExists`] if a group is listed twice; or an I/O error.
     pub fn create(
         dir: impl AsRef<Path>,
         identity: Identity,
@@ -111,7 +116,7 @@ impl RedbStore {
         Self::create_with(Options::default(), dir, identity, groups)
     }
 
-    /// The same with these options.
+    /// Like [`RedbStore::create`], with options.
     ///
     /// # Errors
     /// As [`RedbStore::create`].
@@ -124,7 +129,7 @@ impl RedbStore {
         open::create_in(options, dir.as_ref(), identity, groups)
     }
 
-    /// The same in a directory of the caller's: for tests with faults.
+    /// Like [`RedbStore::create_with`], in a custom [`Directory`]. For fault-injection tests.
     ///
     /// # Errors
     /// As [`RedbStore::create`].
@@ -138,20 +143,20 @@ impl RedbStore {
         open::create_on(options, &directory, identity, groups)
     }
 
-    /// Opens the store in `dir`, which must be of this node.
+    /// Opens the store in `dir`, which must belong to `expected`.
     ///
-    /// After an unclean stop, and with [`Options::verify_on_open`], every page of the database is read and checked, so
-    /// this takes as long as reading the file does.
+    /// After an unclean shutdown, or with [`Options::verify_on_open`], every database page is verified, so
+    /// this takes as long as reading the file.
     ///
     /// # Errors
-    /// [`Error::Missing`], [`Error::WrongCluster`], [`Error::WrongNode`], [`Error::UnknownVersion`],
-    /// [`Error::InUse`]; [`Error::Damaged`] or [`Error::Lost`] if this node has lost what it had promised; else if
-    /// the file can't be read.
+    /// [`Error::Missing`], [`Error::WrongCluster`], [`Error::WrongNode`], [`Error::UnknownVersion`] or
+    /// [`Error::InUse`]; [`Error::Damaged`] or [`Error::Lost`] if acknowledged state was lost; or an I/O
+    /// error.
     pub fn open(dir: impl AsRef<Path>, expected: Identity) -> Result<Self, Error> {
         Self::open_with(Options::default(), dir, expected)
     }
 
-    /// The same with these options.
+    /// Like [`RedbStore::open`], with options.
     ///
     /// # Errors
     /// As [`RedbStore::open`].
@@ -159,7 +164,7 @@ impl RedbStore {
         open::open_in(options, dir.as_ref(), expected)
     }
 
-    /// The same in a directory of the caller's: for tests with faults.
+    /// Like [`RedbStore::open_with`], in a custom [`Directory`]. For fault-injection tests.
     ///
     /// # Errors
     /// As [`RedbStore::open`].
@@ -167,35 +172,36 @@ impl RedbStore {
         open::open_on(options, Arc::new(directory), expected)
     }
 
-    /// Whose store is in `dir`, if there is one. Opens nothing for writing, so it may be asked while the store is in
-    /// use.
+    /// Returns the identity of the store in `dir`, if there is one. This only reads, so it works while the
+    /// store is in use.
     ///
     /// # Errors
-    /// If there is something that can't be read, or is no store of a known version.
+    /// If the file cannot be read or is not a store of a known version.
     pub fn identity_in(dir: impl AsRef<Path>) -> Result<Option<Identity>, Error> {
         open::identity_in(dir.as_ref())
     }
 
-    /// Whose store this is.
+    /// Returns the store's identity.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// The groups that were removed from it, in order: they can't be created here again.
+    /// Returns the removed groups in ascending order. They cannot be created again.
     pub fn removed(&self) -> impl Iterator<Item = GroupId> + '_ {
         self.removed.iter().copied()
     }
 
-    /// Closes the file, once the loads that are under way have ended, and says how that went. What was committed is durable either way; after a close that succeeds
-    /// the next open need not repair anything.
+    /// Waits for loads in progress and closes the file. Commits are durable whatever the result; a clean
+    /// close only spares the next open a repair.
     ///
     /// # Errors
     /// If the file could not be closed cleanly.
     pub fn close(mut self) -> Result<(), Error> {
-        // The next open need not either. One that was stopped leaves the journal to it. redb, unless the error was its own, closes its part in good order even so:
-        // that changes nothing of what was committed there.
-        let drained = if self.latch.check().is_ok() { self.drain() } else { Ok(()) };
+        // Checkpoint, so that the next open has no journal to replay. A poisoned store leaves that to the
+        // next open. redb still closes cleanly then, unless the error was its own, which does not affect
+        // committed data.
+        let drained = if self.poison.check().is_ok() { self.checkpoint() } else { Ok(()) };
         let Self { db, file, lock, .. } = self;
         let result = db
             .take()
@@ -214,20 +220,21 @@ impl Store for RedbStore {
         Ok(self.groups.keys().copied().collect())
     }
 
-    /// One `fdatasync`, as each commit.
+    /// Costs one `fdatasync`, like any commit.
     fn create(&mut self, group: GroupId, membership: &Membership) -> Result<(), Error> {
         self.create_many(&[(group, membership.clone())])
     }
 
-    /// All in one transaction: all of them or, after an error, none.
+    /// Creates all the groups, or none, in one transaction.
     fn create_many(&mut self, groups: &[(GroupId, Membership)]) -> Result<(), Error> {
-        self.latch.check()?;
+        self.poison.check()?;
         if groups.is_empty() { Ok(()) } else { self.add_groups(groups) }
     }
 
-    /// One `fdatasync`. The files of its snapshots are removed after it; those that could not be are when the store is opened.
+    /// Costs one `fdatasync`. The group's snapshot files are deleted afterwards, or at the next open if that
+    /// fails.
     fn remove(&mut self, group: GroupId) -> Result<(), Error> {
-        self.latch.check()?;
+        self.poison.check()?;
         self.remove_group(group)
     }
 
@@ -236,18 +243,18 @@ impl Store for RedbStore {
         recovered.pop().ok_or(Error::UnknownGroup(group))
     }
 
-    /// All logs are read, then all incarnations are written in one transaction.
+    /// Reads all the logs, then writes all the incarnations in one transaction.
     fn recover_many(&mut self, groups: &[GroupId]) -> Result<Vec<Recovered>, Error> {
-        self.latch.check()?;
+        self.poison.check()?;
         self.recover_groups(groups, false)
     }
 
     fn recover_for_repair(&mut self, group: GroupId) -> Result<Recovered, Error> {
-        self.latch.check()?;
+        self.poison.check()?;
         self.recover_groups(&[group], true)?.pop().ok_or(Error::UnknownGroup(group))
     }
 
-    /// The transaction of a commit that is refused is undone: nothing of it is on the disk.
+    /// A refused commit is rolled back and leaves nothing on disk.
     fn refused(error: &Error) -> Option<GroupId> {
         match error {
             Error::BadWrite { group, .. } | Error::UnknownGroup(group) | Error::GroupRemoved(group) => {
@@ -258,31 +265,34 @@ impl Store for RedbStore {
     }
 
     fn commit(&mut self, writes: &[Write]) -> Result<(), Error> {
-        self.latch.check()?;
+        self.poison.check()?;
         if writes.is_empty() {
             return Ok(());
         }
-        self.latched(|store| {
-            if store.enter(writes)? {
+        self.poison_on_error(|store| {
+            if store.try_journal(writes)? {
                 return Ok(());
             }
             store.transact(|staged, log| writes.iter().try_for_each(|write| staged.write(log, write)))
         })
     }
 
-    /// Makes the newest watermark durable now, and not with the next commit: one `fdatasync`, or nothing if that is
-    /// done. It bounds how long damage to the newest commit after a power failure could go unnoticed.
+    /// Syncs the newest watermark now instead of with the next commit, and persists pending commit hints.
+    /// This costs at most one `fdatasync`. It bounds the time in which a power failure could leave damage to
+    /// the newest commit undetected.
     fn settle(&mut self) -> Result<(), Error> {
-        self.latch.check()?;
+        self.poison.check()?;
         if !self.hints.is_empty() {
             // This commit's sync covers the last watermark. Its own watermark guards only hints.
-            self.latched(|store| if store.enter(&[])? { Ok(()) } else { store.transact(|_, _| Ok(())) })?;
+            self.poison_on_error(|store| {
+                if store.try_journal(&[])? { Ok(()) } else { store.transact(|_, _| Ok(())) }
+            })?;
             self.settled = true;
         }
         if self.settled {
             return Ok(());
         }
-        self.latched(|store| {
+        self.poison_on_error(|store| {
             let io = |source| Error::Io { doing: "syncing the watermark of a commit", source };
             store.medium.sync_data().map_err(io)?;
             store.settled = true;
@@ -290,6 +300,7 @@ impl Store for RedbStore {
         })
     }
 
+    /// See [`RedbStore::reclaim`].
     fn reclaim(&mut self) -> Result<Option<Reclaimed>, Error> {
         Self::reclaim(self).map(Some)
     }
@@ -310,9 +321,9 @@ impl Store for RedbStore {
     }
 
     fn set_metadata(&mut self, metadata: &[u8]) -> Result<(), Error> {
-        self.latch.check()?;
+        self.poison.check()?;
         let metadata = Metadata { origin: self.metadata.origin, bytes: metadata.to_vec() };
-        self.latched(|store| {
+        self.poison_on_error(|store| {
             store.transact(|staged, _| {
                 staged.metadata = Some(metadata);
                 Ok(())
@@ -329,51 +340,55 @@ impl Store for RedbStore {
     }
 
     fn snapshots(&self) -> RedbSnapshots {
-        RedbSnapshots::new(Arc::clone(&self.shelf))
+        RedbSnapshots::new(Arc::clone(&self.catalog))
     }
 }
 
 impl RedbStore {
-    /// After an error nothing may be written any more: what is on the disk is not known. Not so if only something was refused.
-    pub(crate) fn latched<T>(
+    /// Runs `commit`, and poisons the store if it fails, because the disk's contents are then unknown. A
+    /// refused write does not poison the store.
+    pub(crate) fn poison_on_error<T>(
         &mut self,
         commit: impl FnOnce(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let latch = self.latch.clone();
+        let poison = self.poison.clone();
         commit(self).inspect_err(|error| {
             if Self::refused(error).is_none() {
-                latch.set(error);
+                poison.set(error);
             }
         })
     }
 
-    /// One durable commit of the database, which takes over the journal with it: the transaction, then the watermark. In this order, so that
-    /// the watermark never says more than the database can hold; and both before the answer, so that the answer never says more
-    /// than the watermark. A crash in between leaves a database that is one commit newer, which nobody was told of.
+    /// Commits one durable database transaction, which also checkpoints the journal, and then writes the
+    /// watermark.
+    ///
+    /// In this order, the watermark never claims more than the database holds. Both precede the
+    /// acknowledgement, so that never claims more than the watermark. A crash between the two leaves the
+    /// database ahead by one unacknowledged commit.
     pub(crate) fn transact(
         &mut self,
         change: impl FnOnce(&mut Staged<'_>, &mut LogTable<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let failed = |error: redb::Error| from_redb(&self.file, "committing", error);
         let number = self.commit.saturating_add(1);
-        let db = self.db.held().read();
+        let db = self.db.shared().read();
         let mut txn = db.db()?.begin_write().map_err(|error| failed(error.into()))?;
         txn.set_durability(Durability::Immediate).map_err(|error| failed(error.into()))?;
         txn.set_two_phase_commit(self.two_phase);
-        let mut staged = Staged::new(&self.groups, &self.removed, &self.file, number, &self.shelf);
+        let mut staged = Staged::new(&self.groups, &self.removed, &self.file, number, &self.catalog);
         // The first commit stores the origin.
         staged.metadata = (number == 1).then(|| self.metadata.clone());
         staged.hints(&self.hints)?;
         let take_over = |staged: &mut Staged<'_>, log: &mut LogTable<'_>| {
             let tail = self.journal.tail().read();
-            tail.iter().try_for_each(|(group, added)| added.pour(staged.group(*group)?, log))?;
+            tail.iter().try_for_each(|(group, added)| added.write_to(staged.group(*group)?, log))?;
             drop(tail);
             change(staged, log)
         };
         let filled =
             self.fill_log(&txn, &mut staged, take_over).and_then(|()| self.fill_groups(&txn, &staged));
         if let Err(error) = filled {
-            // Nothing of it stays. Where even that fails the store has failed, whatever the first error was.
+            // Roll back. If that fails too, its error takes precedence, because the store has then failed.
             txn.abort().map_err(|error| failed(error.into()))?;
             return Err(error);
         }
@@ -387,10 +402,10 @@ impl RedbStore {
         let (bases, gone) = (staged.bases, staged.gone);
         let changed: Vec<_> =
             staged.changed.into_iter().map(|(group, changed)| (group, changed.group)).collect();
-        self.journal.begin_again();
+        self.journal.reset();
         self.acknowledge(number, changed, &gone)?;
         for (group, base) in bases {
-            self.shelf.rebase(group, base.id);
+            self.catalog.rebase(group, base.id);
             self.bases.insert(group, base);
         }
         for (group, _) in gone {
@@ -401,7 +416,8 @@ impl RedbStore {
         Ok(())
     }
 
-    /// A commit is durable, and will be missed from now on. That comes before whoever waits for it hears so.
+    /// Records a durable commit in the watermark, so that its loss can be detected. This must precede
+    /// acknowledging the commit to the caller.
     pub(crate) fn acknowledge(
         &mut self,
         number: u64,
@@ -423,7 +439,7 @@ impl RedbStore {
         Ok(())
     }
 
-    /// Puts what changes into the logs.
+    /// Writes the transaction's changes to the `log` table.
     fn fill_log(
         &self,
         txn: &WriteTransaction,
@@ -436,7 +452,7 @@ impl RedbStore {
         staged.flush_all(&mut log)
     }
 
-    /// Puts what changes beside the logs into the other table.
+    /// Writes the transaction's changes to the `groups` table.
     fn fill_groups(&self, txn: &WriteTransaction, staged: &Staged<'_>) -> Result<(), Error> {
         let failed = |error: redb::Error| from_redb(&self.file, "committing", error);
         if let Some(metadata) = &staged.metadata {
@@ -447,7 +463,7 @@ impl RedbStore {
             staged.changed.iter().filter_map(|(id, changed)| Some((*id, changed.state()?))).collect();
         let nothing = staged.changed.is_empty() && staged.gone.is_empty();
         if states.is_empty() && staged.bases.is_empty() && staged.gone.is_empty() && !nothing {
-            // Nothing but entries.
+            // Only entries were appended, and they carry the commit number themselves.
             return Ok(());
         }
         let mut groups = txn.open_table(GROUPS).map_err(|error| failed(error.into()))?;
@@ -477,7 +493,7 @@ impl RedbStore {
 }
 
 impl Group {
-    /// What is durable of it, in short.
+    /// Returns the group's summary for the watermark.
     pub(crate) fn fact(&self, group: GroupId) -> Fact {
         let Self { incarnation, hard_state, last, .. } = *self;
         Fact { group, incarnation, hard_state, last, removed: false }

@@ -1,4 +1,4 @@
-//! Where a store's files are: a directory of the file system, or one of a test's that can fail.
+//! The directory that holds a store's files, abstracted so that tests can inject faults.
 
 use std::{
     any::Any,
@@ -13,53 +13,53 @@ use redb::{StorageBackend, backends::FileBackend};
 
 /// The directory of one store.
 ///
-/// It is the seam for tests with faults: what a crash leaves of files and names is up to it. A file grows when it is
-/// written beyond its end. A name that was made, changed or removed is durable once [`Directory::sync`] has returned, what is
-/// in a file once the file's own `sync_data` has.
+/// Tests implement this to inject faults and to control what survives a crash. A file grows when it is
+/// written beyond its end. Creating, renaming or removing a file is durable after [`Directory::sync`], and a
+/// file's contents are durable after its own `sync_data`.
 pub trait Directory: fmt::Debug + Send + Sync + 'static {
-    /// Takes the directory for as long as the returned guard lives; `None` if somebody else has it.
+    /// Locks the directory until the returned guard is dropped; `None` if it is already locked.
     ///
     /// # Errors
-    /// If that can't be found out.
+    /// If locking fails for another reason.
     fn lock(&self) -> io::Result<Option<Box<dyn Any + Send>>>;
 
-    /// Opens a file, to be read and written; `None` if there is none.
+    /// Opens a file for reading and writing; `None` if it does not exist.
     ///
     /// # Errors
-    /// If there is one and it can't be opened.
+    /// If the file exists but cannot be opened.
     fn open(&self, name: &str) -> io::Result<Option<Box<dyn StorageBackend>>>;
 
-    /// Makes an empty file, in the place of one that may be there.
+    /// Creates an empty file, replacing any existing one.
     ///
     /// # Errors
-    /// If it can't be made.
+    /// If the file cannot be created.
     fn create(&self, name: &str) -> io::Result<Box<dyn StorageBackend>>;
 
-    /// Renames a file, atomically, over one that may be there. Whoever has it open keeps it.
+    /// Renames a file atomically, replacing any existing one. Open handles stay valid.
     ///
     /// # Errors
-    /// If it can't be renamed.
+    /// If the file cannot be renamed.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Removes a file. Whoever has it open keeps it.
+    /// Removes a file. Open handles stay valid.
     ///
     /// # Errors
-    /// If there is none, or it can't be removed.
+    /// If the file does not exist or cannot be removed.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// The names of all files, in any order.
+    /// Returns the names of all files, in any order.
     ///
     /// # Errors
-    /// If they can't be read.
+    /// If the directory cannot be read.
     fn list(&self) -> io::Result<Vec<String>>;
 
-    /// Makes names durable.
+    /// Makes the directory's entries durable.
     ///
     /// # Errors
-    /// If they may not be.
+    /// If they may not be durable.
     fn sync(&self) -> io::Result<()>;
 
-    /// How many bytes there is room for; `None` if that can't be told.
+    /// Returns the available space in bytes; `None` if it is unknown.
     fn free(&self) -> Option<u64> {
         None
     }
@@ -67,7 +67,7 @@ pub trait Directory: fmt::Debug + Send + Sync + 'static {
     /// Drops a file from the operating system's cache, as a best effort. Does nothing by default.
     fn evict(&self, _name: &str) {}
 
-    /// What a file is called in errors.
+    /// Returns a file's name for error messages.
     fn describe(&self, name: &str) -> String {
         name.to_owned()
     }
@@ -76,7 +76,7 @@ pub trait Directory: fmt::Debug + Send + Sync + 'static {
 /// The file that is locked while a store is open.
 const LOCK: &str = "quorate.lock";
 
-/// A directory of the file system.
+/// A directory in the file system.
 #[derive(Debug)]
 pub(crate) struct FsDirectory {
     path: PathBuf,
@@ -87,17 +87,17 @@ impl FsDirectory {
         Self { path: path.to_owned() }
     }
 
-    /// Takes the directory, without changing anything in it.
-    pub(crate) fn lock_to_look(&self) -> io::Result<Option<Box<dyn Any + Send>>> {
+    /// Locks the directory without creating anything in it.
+    pub(crate) fn lock_read_only(&self) -> io::Result<Option<Box<dyn Any + Send>>> {
         match File::open(self.path.join(LOCK)) {
             Ok(file) => try_lock(file),
-            // Of an earlier release, which had none, or a copy without it.
+            // An earlier release had no lock file, and a copy of a directory may lack it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Some(Box::new(()))),
             Err(error) => Err(error),
         }
     }
 
-    /// Opens a file to look at it.
+    /// Opens a file read-only.
     pub(crate) fn open_read_only(&self, name: &str) -> io::Result<Option<Box<dyn StorageBackend>>> {
         match File::open(self.path.join(name)) {
             Ok(file) => backend(file).map(Some),
@@ -106,16 +106,18 @@ impl FsDirectory {
         }
     }
 
-    /// Makes the directory, and those that it is in, if they are not there; durably.
+    /// Durably creates the directory and any missing ancestors.
     pub(crate) fn make(&self) -> io::Result<()> {
         let missing = self.path.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.is_dir());
-        // One that is there may have been made by an attempt that was cut short right after.
+        // Sync one extra level: an interrupted attempt may have created a directory without syncing its
+        // parent.
         let made = 1 + missing.count();
-        // Keys and values are its owner's alone.
+        // The log holds user data, so only the owner may access it.
         DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
         for parent in self.path.ancestors().skip(1).take(made) {
             let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
-            // Where it can't be opened, or is on a file system that syncs no directories, the name is as durable as it gets.
+            // Nothing more can be done if the parent cannot be opened or its file system does not sync
+            // directories.
             if let Ok(parent) = File::open(parent) {
                 parent.sync_all().or_else(|error| match error.kind() {
                     io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported => Ok(()),
@@ -162,7 +164,7 @@ impl Directory for FsDirectory {
 
     fn list(&self) -> io::Result<Vec<String>> {
         let names = fs::read_dir(&self.path)?;
-        // A name that is not UTF-8 is none of ours.
+        // The store creates only UTF-8 names.
         names
             .filter_map(|entry| entry.map(|entry| entry.file_name().into_string().ok()).transpose())
             .collect()
@@ -237,11 +239,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = FsDirectory::new(dir.path());
         assert!(files.open("a").unwrap().is_none() && files.open_read_only("a").unwrap().is_none());
-        // No file goes by a name that is longer than names may be.
+        // An over-long name fails with an error other than "not found".
         let long = "a".repeat(1000);
         assert!(files.open(&long).is_err() && files.open_read_only(&long).is_err());
-        assert!(FsDirectory::new(&dir.path().join(long)).lock_to_look().is_err());
-        assert!(files.lock_to_look().unwrap().is_some(), "a copy without its lock");
+        assert!(FsDirectory::new(&dir.path().join(long)).lock_read_only().is_err());
+        assert!(files.lock_read_only().unwrap().is_some(), "a copy without its lock");
         assert!(files.free().unwrap() > 0);
         assert_eq!(files.describe("a"), dir.path().join("a").display().to_string());
     }

@@ -1,4 +1,4 @@
-//! The one file of a store: where it is, who may open it, and redb's part of it.
+//! The name of the store's file, and redb's view of it.
 
 use std::{fs::File, io, ops::Bound, path::Path, sync::Arc};
 
@@ -6,16 +6,16 @@ use redb::{BackendError, StorageBackend, backends::FileBackend};
 
 use crate::Error;
 
-/// The file of a store in its directory.
+/// The name of the store's file within its directory.
 pub(crate) const FILE: &str = "quorate.store";
-/// The same while it is being bootstrapped: it gets its name once it is whole and durable.
+/// The file's name during bootstrap. It is renamed once it is complete and durable.
 pub(crate) const UNFINISHED: &str = "quorate.store.new";
 
-/// What redb sees: all of the medium but what is ours, which is so long. The locks that redb takes are on the medium as they are.
+/// redb's view of the file: everything from the given offset on. Lock ranges are passed through unshifted.
 #[derive(Debug)]
-pub(crate) struct BehindFront(pub(crate) Arc<dyn StorageBackend>, pub(crate) u64);
+pub(crate) struct OffsetBackend(pub(crate) Arc<dyn StorageBackend>, pub(crate) u64);
 
-impl StorageBackend for BehindFront {
+impl StorageBackend for OffsetBackend {
     fn len(&self) -> io::Result<u64> {
         Ok(self.0.len()?.saturating_sub(self.1))
     }
@@ -65,13 +65,13 @@ impl StorageBackend for BehindFront {
     }
 }
 
-impl BehindFront {
+impl OffsetBackend {
     fn shifted(&self, offset: u64) -> io::Result<u64> {
         offset.checked_add(self.1).ok_or_else(|| io::Error::from(io::ErrorKind::InvalidInput))
     }
 }
 
-/// Opens the store's file to look at its front pages.
+/// Opens the store's file read-only.
 pub(crate) fn open_read_only(dir: &Path) -> Result<FileBackend, Error> {
     match File::open(dir.join(FILE)) {
         Ok(file) => backend(file),

@@ -1,4 +1,4 @@
-//! Which snapshots there are, and which may go.
+//! The snapshot catalog: which snapshots exist, and which may be deleted.
 
 mod quarantine;
 
@@ -12,34 +12,34 @@ use quorate_core::{GroupId, Index, LogId, SnapshotInfo, Term};
 use super::{Name, RedbSnapshotReader, Stage, in_store};
 use crate::{
     ArchiveReader, Damage, Directory, Error, Identity,
-    archive::{Body, Prefix, check_place},
+    archive::{Body, Prefix, check_name},
     error::io_damage,
-    front::Owner,
-    latch::Latch,
+    file::header::Owner,
+    poison::Poison,
 };
 
-/// Shared by a store, its handles, and who stages or reads.
+/// The catalog, shared by the store, its snapshot handles and their writers.
 #[derive(Debug)]
-pub(crate) struct Shelf {
+pub(crate) struct Catalog {
     pub(crate) directory: Arc<dyn Directory>,
-    pub(crate) latch: Latch,
+    pub(crate) poison: Poison,
     pub(crate) identity: Identity,
-    /// How many snapshots of a group are kept.
+    /// The number of snapshots to retain per group.
     keep: usize,
     groups: Mutex<BTreeMap<GroupId, Group>>,
-    /// Is the store open? Whoever touches the directory holds it until he is done, so that no one does
-    /// once the store is closed and another has the directory.
+    /// Whether the store is open. Directory operations hold the read lock, so that none runs after the store
+    /// is closed and another process may own the directory.
     open: RwLock<bool>,
 }
 
 #[derive(Debug, Default)]
 struct Group {
-    /// By index, then term.
+    /// Ordered by index, then term.
     published: BTreeMap<(Index, Term), Published>,
-    /// Which is being taken.
+    /// The snapshot being taken locally.
     taking: Option<LogId>,
     receiving: bool,
-    /// Transfers that may have left a file: the one that is under way, and those that were cut short.
+    /// Transfers that may have a file: the one in progress and any interrupted ones.
     transfers: BTreeSet<LogId>,
     base: LogId,
     /// Damaged snapshots whose files still have their published names.
@@ -48,28 +48,29 @@ struct Group {
     compactable: Index,
 }
 
-/// A snapshot that is whole, or was.
+/// A published snapshot, which may have been damaged since.
 #[derive(Clone, Debug)]
 pub(crate) struct Published {
     pub(crate) origin: Origin,
-    /// Why it can't be used, if it can't.
+    /// Its description, or the reason why it is unusable.
     pub(crate) info: Result<SnapshotInfo, String>,
 }
 
-/// Where a snapshot is from.
+/// The source of a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Origin {
-    /// It was taken here, of what was applied: its entry is in the log.
+    /// Taken locally from applied state, so its entry belongs to this log.
     Taken,
-    /// A peer has sent it. Until it is installed, its entry may be beyond the log's end, or another's place.
+    /// Received from a peer. Until it is installed, its entry may lie beyond the end of the log or conflict
+    /// with it.
     Received,
 }
 
-impl Shelf {
-    /// Finds out what is in the directory; removes what is of no use.
+impl Catalog {
+    /// Builds the catalog from the directory, and deletes obsolete files.
     pub(crate) fn load(
         directory: Arc<dyn Directory>,
-        latch: Latch,
+        poison: Poison,
         owner: Owner,
         keep: usize,
         bases: impl Iterator<Item = (GroupId, LogId)>,
@@ -82,9 +83,9 @@ impl Shelf {
         let mut left = Vec::new();
         for name in names.iter().filter_map(|name| Name::parse(name)) {
             match (name.stage, groups.get_mut(&name.group)) {
-                // It could not be removed when the store was opened.
+                // Opening the store already tried to delete this file.
                 (Stage::Taking, _) => {}
-                // The process ended before all files of a group that was removed were.
+                // The process stopped before it had deleted all files of a removed group.
                 _ if removed.contains(&name.group) => left.push(name),
                 (Stage::Published, Some(group)) => {
                     let found = find(&*directory, name, owner)?;
@@ -93,7 +94,7 @@ impl Shelf {
                 (Stage::Receiving, Some(group)) => {
                     group.transfers.insert(name.last);
                 }
-                // Those of a group that is not known are left alone: they are nobody's to remove.
+                // Files of unknown groups are left alone.
                 (Stage::Receiving | Stage::Published, None) => {}
             }
         }
@@ -106,20 +107,20 @@ impl Shelf {
         }
         let keep = keep.max(1);
         let open = RwLock::new(true);
-        let shelf =
-            Self { directory, latch, identity: owner.identity, keep, groups: Mutex::new(groups), open };
-        let ids: Vec<GroupId> = shelf.lock().keys().copied().collect();
-        ids.into_iter().for_each(|id| shelf.prune(id));
-        Ok(Arc::new(shelf))
+        let catalog =
+            Self { directory, poison, identity: owner.identity, keep, groups: Mutex::new(groups), open };
+        let ids: Vec<GroupId> = catalog.lock().keys().copied().collect();
+        ids.into_iter().for_each(|id| catalog.prune(id));
+        Ok(Arc::new(catalog))
     }
 
-    /// For as long as this is held the store is not closed.
+    /// Returns a guard that keeps the store from closing.
     pub(crate) fn open(&self) -> Result<RwLockReadGuard<'_, bool>, Error> {
         let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
         if *open { Ok(open) } else { Err(Error::Closed) }
     }
 
-    /// The store is closed: nobody touches the directory any more.
+    /// Waits for directory operations in progress, and rejects further ones.
     pub(crate) fn close(&self) {
         *self.open.write().unwrap_or_else(PoisonError::into_inner) = false;
     }
@@ -128,7 +129,7 @@ impl Shelf {
         self.lock().entry(id).or_default();
     }
 
-    /// The group is gone for good, and so are its files. One that can't be removed now is when the store is opened.
+    /// Forgets a removed group and deletes its files. Any that remain are deleted at the next open.
     pub(crate) fn remove_group(&self, id: GroupId) {
         let Some(group) = self.lock().remove(&id) else { return };
         let name = |last, stage| Name { group: id, last, stage };
@@ -142,19 +143,19 @@ impl Shelf {
         }
     }
 
-    /// Is the group still here that somebody stages a snapshot of?
-    pub(crate) fn check_here(&self, id: GroupId) -> Result<(), Error> {
+    /// Fails if the group has been removed.
+    pub(crate) fn check_group_exists(&self, id: GroupId) -> Result<(), Error> {
         if self.lock().contains_key(&id) { Ok(()) } else { Err(Error::GroupRemoved(id)) }
     }
 
-    /// What may be left of transfers of other snapshots than this.
+    /// Returns the transfers other than that of `last` that may have left a file.
     pub(crate) fn other_transfers(&self, id: GroupId, last: LogId) -> Vec<LogId> {
         let groups = self.lock();
         let transfers = groups.get(&id).into_iter().flat_map(|group| &group.transfers);
         transfers.filter(|other| **other != last).copied().collect()
     }
 
-    /// Nothing is left of a transfer.
+    /// Forgets a transfer whose file was deleted.
     pub(crate) fn forget_transfer(&self, id: GroupId, last: LogId) {
         if let Some(group) = self.lock().get_mut(&id) {
             group.transfers.remove(&last);
@@ -171,14 +172,14 @@ impl Shelf {
         found.collect()
     }
 
-    /// All that there is of a group, the newest first.
+    /// Returns a group's published snapshots, newest first.
     pub(crate) fn newest_first(&self, id: GroupId) -> Vec<(LogId, Published)> {
         let groups = self.lock();
         let published = groups.get(&id).into_iter().flat_map(|group| group.published.iter().rev());
         published.map(|((index, term), found)| (LogId::new(*term, *index), found.clone())).collect()
     }
 
-    /// Is there one at this very entry that can be used?
+    /// Returns whether a usable snapshot exists at exactly this entry.
     pub(crate) fn holds(&self, id: GroupId, last: LogId) -> bool {
         let groups = self.lock();
         let found = groups.get(&id).and_then(|group| group.published.get(&(last.index, last.term)));
@@ -202,7 +203,8 @@ impl Shelf {
         let file = self.directory.describe(&name);
         let io = |source| io_damage(&file, "opening a snapshot", source);
         let Some(backend) = self.directory.open(&name).map_err(io)? else {
-            // It was removed between the look and this: a newer one has replaced it; or somebody has done that to us.
+            // The file was deleted after the lookup, either because a newer snapshot replaced it or by
+            // another program.
             let gone = self
                 .lock()
                 .get(&id)
@@ -210,21 +212,21 @@ impl Shelf {
             if gone {
                 return Ok(None);
             }
-            let what = "the file of the snapshot is gone".to_owned();
+            let what = "the snapshot file is missing".to_owned();
             return Err(Box::new(Damage { file, group: Some(id), index: Some(last.index), what }).into());
         };
         let archive =
             ArchiveReader::on(backend, file.clone()).map_err(|error| in_store(error, &file, id, last))?;
-        check_place(&archive, id, last).map_err(|error| in_store(error, &file, id, last))?;
+        check_name(&archive, id, last).map_err(|error| in_store(error, &file, id, last))?;
         Ok(Some(RedbSnapshotReader { archive, file, group: id }))
     }
 
-    /// Why a snapshot can't be used.
+    /// Returns the error that explains why a snapshot is unusable.
     pub(crate) fn damage(&self, id: GroupId, last: LogId) -> Error {
         let groups = self.lock();
         let found = groups.get(&id).and_then(|group| group.published.get(&(last.index, last.term)));
         let what = found.and_then(|found| found.info.as_ref().err()).cloned();
-        self.damaged(id, last, what.unwrap_or_else(|| "the snapshot is gone".to_owned()))
+        self.damaged(id, last, what.unwrap_or_else(|| "the snapshot is missing".to_owned()))
     }
 
     fn damaged(&self, id: GroupId, last: LogId, what: String) -> Error {
@@ -232,7 +234,7 @@ impl Shelf {
         Box::new(Damage { file, group: Some(id), index: Some(last.index), what }).into()
     }
 
-    /// Would all that can be used be one's own still, if the store became another cluster's?
+    /// Checks that every usable snapshot would still be recognized after the store moves to another cluster.
     pub(crate) fn check_move(&self, id: GroupId, moved: Owner) -> Result<(), Error> {
         for (last, found) in self.newest_first(id) {
             if found.info.is_err() {
@@ -241,19 +243,19 @@ impl Shelf {
             if let Some(RedbSnapshotReader { archive, file, .. }) = self.reader(id, last)?
                 && foreign(&archive, moved).is_some()
             {
-                let what =
-                    "the cluster that it is of would be forgotten. Start the node, and let it take another";
+                let what = "its cluster id would be forgotten. Start the node and let it take a new snapshot";
                 return Err(Error::BadSnapshot { file, offset: None, what });
             }
         }
         Ok(())
     }
 
-    /// Begins to stage: one of each kind at a time, and only what is newer than what there is.
+    /// Starts staging a snapshot, unless it is obsolete. A group can take one and receive one at a time.
     pub(crate) fn begin(&self, id: GroupId, last: LogId, origin: Origin) -> Result<(), Error> {
         let mut groups = self.lock();
         let group = groups.get_mut(&id).ok_or(Error::UnknownGroup(id))?;
-        // One that is there may be received again: whoever asks was cut off before he knew, and its bytes may be others.
+        // An existing snapshot may be received again: the sender may have missed the confirmation, and its
+        // bytes may differ.
         let useless = |newest: &Index| match origin {
             Origin::Taken => *newest >= last.index,
             Origin::Received => *newest > last.index,
@@ -268,12 +270,12 @@ impl Shelf {
         if busy {
             return Err(Error::SnapshotBusy(id));
         }
-        let mut overtaken = BTreeSet::new();
+        let mut obsolete = BTreeSet::new();
         match origin {
             Origin::Taken => {
                 group.taking = Some(last);
-                // Nobody goes on with what was applied meanwhile, and this one may need the room.
-                overtaken = group.take_overtaken(last.index.next());
+                // Transfers up to this index are obsolete, and the new snapshot may need their space.
+                obsolete = group.take_obsolete(last.index.next());
             }
             Origin::Received => {
                 group.receiving = true;
@@ -281,11 +283,11 @@ impl Shelf {
             }
         }
         drop(groups);
-        self.remove_transfers(id, overtaken);
+        self.remove_transfers(id, obsolete);
         Ok(())
     }
 
-    /// Staging is over, one way or another. Is the group still here?
+    /// Ends staging, successful or not. Returns whether the group still exists.
     pub(crate) fn end(&self, id: GroupId, origin: Origin) -> bool {
         let mut groups = self.lock();
         let Some(group) = groups.get_mut(&id) else { return false };
@@ -296,7 +298,7 @@ impl Shelf {
         true
     }
 
-    /// A snapshot has its name, durably.
+    /// Registers a snapshot that was durably renamed into place.
     ///
     /// # Errors
     /// If its group was removed meanwhile.
@@ -314,7 +316,7 @@ impl Shelf {
         Ok(())
     }
 
-    /// The log begins later.
+    /// Records the log's new base, and prunes.
     pub(crate) fn rebase(&self, id: GroupId, base: LogId) {
         if let Some(group) = self.lock().get_mut(&id) {
             group.base = base;
@@ -322,17 +324,17 @@ impl Shelf {
         self.prune(id);
     }
 
-    /// Removes what newer ones have replaced, and what is left of transfers of earlier ones. A snapshot that can't be removed now is tried again the
-    /// next time, a transfer when the store is opened.
+    /// Deletes superseded snapshots and obsolete transfers. If deletion fails, a snapshot is retried at the
+    /// next prune, and a transfer at the next open.
     pub(super) fn prune(&self, id: GroupId) {
-        let (mut replaced, mut overtaken) = (Vec::new(), BTreeSet::new());
+        let (mut replaced, mut obsolete) = (Vec::new(), BTreeSet::new());
         if let Some(group) = self.lock().get_mut(&id) {
             let gone = group.replaced(self.keep).into_iter();
             replaced.extend(gone.filter_map(|at| group.published.remove_entry(&at)));
-            overtaken = group.newest().map_or_else(BTreeSet::new, |newest| group.take_overtaken(newest));
+            obsolete = group.newest().map_or_else(BTreeSet::new, |newest| group.take_obsolete(newest));
         }
-        // Not under the lock: removing a large file takes a while, and a commit may want to know what there is.
-        self.remove_transfers(id, overtaken);
+        // Delete outside the lock: a large file takes a while, and a commit may need the catalog.
+        self.remove_transfers(id, obsolete);
         for ((index, term), found) in replaced {
             let name = Name { group: id, last: LogId::new(term, index), stage: Stage::Published };
             if self.directory.remove(&name.text()).is_err()
@@ -343,7 +345,7 @@ impl Shelf {
         }
     }
 
-    /// Their files. One that can't be removed now is when the store is opened.
+    /// Deletes the files of these transfers. Any that remain are deleted at the next open.
     fn remove_transfers(&self, id: GroupId, transfers: BTreeSet<LogId>) {
         for last in transfers {
             let name = Name { group: id, last, stage: Stage::Receiving };
@@ -357,25 +359,29 @@ impl Shelf {
 }
 
 impl Group {
-    /// Where the newest one is that can be used. A damaged one is no reason not to have it once more.
+    /// Returns the index of the newest usable snapshot. Damaged ones do not count, so that they can be
+    /// replaced.
     fn newest(&self) -> Option<Index> {
         let mut usable = self.published.iter().rev().filter(|(_, found)| found.info.is_ok());
         usable.next().map(|((index, _), _)| *index)
     }
 
-    /// Lets go of the transfers that nobody goes on with: what they would bring is before `index`, and there already.
-    fn take_overtaken(&mut self, index: Index) -> BTreeSet<LogId> {
+    /// Takes the interrupted transfers of snapshots before `index`, which will never be resumed.
+    fn take_obsolete(&mut self, index: Index) -> BTreeSet<LogId> {
         if self.receiving {
             return BTreeSet::new();
         }
         let all = std::mem::take(&mut self.transfers).into_iter();
-        let (overtaken, left) = all.partition(|last| last.index < index);
+        let (obsolete, left) = all.partition(|last| last.index < index);
         self.transfers = left;
-        overtaken
+        obsolete
     }
 
-    /// Which may go. The log rests on a snapshot at its base or later whose entry is its own: that is sure of one that
-    /// was taken here, and of any at or below the base. A received one beyond may not be installed yet.
+    /// Returns the snapshots that may be deleted.
+    ///
+    /// The log depends on a snapshot of one of its own entries, at or after its base. A snapshot is known to
+    /// belong to the log if it was taken locally or lies at or below the base. A received one beyond the base
+    /// may not be installed yet.
     fn replaced(&self, keep: usize) -> Vec<(Index, Term)> {
         let sure = |(at, found): &(&(Index, Term), &Published)| {
             found.info.is_ok() && (found.origin == Origin::Taken || at.0 <= self.base.index)
@@ -383,11 +389,12 @@ impl Group {
         let mut kept = self.published.iter().rev().filter(sure).map(|(at, _)| *at);
         let Some(newest) = kept.next() else { return Vec::new() };
         if newest.0 < self.base.index {
-            // What the log rests on is among those that are not sure.
+            // The log depends on one of the snapshots that are not known to belong to it.
             return Vec::new();
         }
         let oldest = kept.take(keep.saturating_sub(1)).last().unwrap_or(newest);
-        // Any that is beyond may be about to be installed. One before that is damaged is of no use to anyone, and in the way of a list.
+        // Later snapshots may be about to be installed. An earlier damaged one is useless, and would make
+        // `list` fail.
         let useless = |(at, found): &(&(Index, Term), &Published)| {
             **at < oldest || (**at < newest && found.info.is_err())
         };
@@ -395,7 +402,7 @@ impl Group {
     }
 }
 
-/// Looks at a published snapshot.
+/// Opens a published snapshot and checks its header and trailer.
 fn find(directory: &dyn Directory, name: Name, owner: Owner) -> Result<Published, Error> {
     let file = directory.describe(&name.text());
     let io = |source| io_damage(&file, "opening a snapshot", source);
@@ -403,14 +410,14 @@ fn find(directory: &dyn Directory, name: Name, owner: Owner) -> Result<Published
     let opened = directory.open(&name.text()).map_err(io);
     let archive = match opened.and_then(|it| it.map(|it| ArchiveReader::on(it, file)).transpose()) {
         Ok(Some(archive)) => archive,
-        Ok(None) => return Ok(bad("the file of the snapshot is gone".to_owned())),
+        Ok(None) => return Ok(bad("the snapshot file is missing".to_owned())),
         Err(Error::BadSnapshot { what, .. }) => {
-            return Ok(bad(format!("the snapshot is not what was written: {what}")));
+            return Ok(bad(format!("the snapshot is corrupt: {what}")));
         }
-        // All other groups would suffer for a sector.
+        // One bad sector must not keep all other groups from starting.
         Err(error) => return quarantine::damage_of(error).map(bad),
     };
-    if let Err(Error::BadSnapshot { what, .. }) = check_place(&archive, name.group, name.last) {
+    if let Err(Error::BadSnapshot { what, .. }) = check_name(&archive, name.group, name.last) {
         return Ok(bad(what.to_owned()));
     }
     if let Some(what) = foreign(&archive, owner) {
@@ -420,14 +427,14 @@ fn find(directory: &dyn Directory, name: Name, owner: Owner) -> Result<Published
     Ok(Published { origin, info: Ok(quorate_core::SnapshotReader::info(&archive).clone()) })
 }
 
-/// Is it of another cluster?
+/// Describes the problem if the snapshot belongs to another cluster.
 pub(crate) fn foreign(archive: &ArchiveReader, owner: Owner) -> Option<String> {
     let cluster = archive.header().identity.cluster;
     let own = cluster == owner.identity.cluster || owner.formerly.contains(&cluster);
     (!own).then(|| format!("it is a snapshot of cluster {cluster:016x}, not of this one"))
 }
 
-/// What is left of a transfer of exactly this, if there is anything.
+/// Opens the partial file of an interrupted transfer of exactly this snapshot, if there is one.
 pub(crate) fn resumable(
     directory: &dyn Directory,
     name: &str,
@@ -469,10 +476,10 @@ mod tests {
         assert_eq!(goes(5, &[(5, Received)], 1), []);
         assert_eq!(goes(5, &[(3, Taken), (5, Received), (8, Taken)], 1), [3, 5]);
         assert_eq!(goes(5, &[(3, Taken), (5, Received), (8, Taken)], 2), [3]);
-        // One that was received and not installed is no reason to let go of what there is, nor of another such.
+        // A snapshot that was received but not installed supersedes no other.
         assert_eq!(goes(5, &[(5, Taken), (9, Received)], 1), []);
         assert_eq!(goes(5, &[(5, Taken), (8, Received), (9, Received)], 1), []);
-        // The log begins after an entry that is covered only by such a one: its own entry, after all.
+        // Only received snapshots cover the base, so one of them must belong to the log.
         assert_eq!(goes(7, &[(5, Taken), (8, Received), (9, Received)], 1), []);
         assert_eq!(goes(8, &[(5, Taken), (8, Received), (9, Received)], 1), [5]);
     }
@@ -491,7 +498,7 @@ mod tests {
         assert_eq!(gone(5, &[3]), [2, 3]);
         assert_eq!(gone(5, &[5]), [2, 5]);
         assert_eq!(gone(5, &[2, 3, 5]), [2, 3, 5]);
-        // The newest one tells of the damage; what is before may be what the log needs, and no other counts as sure.
+        // The damaged newest snapshot stays, to be reported. The log may need the earlier ones.
         assert_eq!(gone(5, &[9]), [2]);
         assert_eq!(gone(7, &[9]), []);
     }

@@ -1,4 +1,4 @@
-//! A file that is only looked at: what is written goes into memory, and is forgotten.
+//! A copy-on-write view of a file: writes go to memory and are discarded.
 
 use std::{
     collections::BTreeMap,
@@ -9,11 +9,11 @@ use std::{
 
 use redb::{BackendError, StorageBackend};
 
-/// Bytes that are kept together.
+/// The unit of copying, in bytes.
 const PAGE: u64 = 4096;
 
-/// redb repairs what an unclean stop has left, and for that it writes. Over this the file itself stays as it is. What is kept is
-/// what repair writes: headers and the allocator's state, little beside the file.
+/// Lets redb repair a database after an unclean shutdown without modifying the file. Memory holds only what
+/// the repair writes, which is small: headers and the allocator's state.
 #[derive(Debug)]
 pub(crate) struct Overlay {
     file: Box<dyn StorageBackend>,
@@ -23,7 +23,8 @@ pub(crate) struct Overlay {
 #[derive(Debug)]
 struct Inner {
     len: u64,
-    /// How much of the file counts: what it was cut to, and made longer after, reads as zeros.
+    /// The length of the underlying file that is still visible. Bytes that were truncated and then regrown
+    /// read as zeros.
     file_len: u64,
     pages: BTreeMap<u64, Box<[u8]>>,
 }
@@ -38,7 +39,7 @@ impl Overlay {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What the file has there, with zeros beyond its end.
+    /// Reads from the underlying file, with zeros beyond `file_len`.
     fn read_file(&self, file_len: u64, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let there = usize::try_from(file_len.saturating_sub(offset)).unwrap_or(usize::MAX).min(out.len());
         let (from_file, beyond) = out.split_at_mut(there);
@@ -47,7 +48,7 @@ impl Overlay {
     }
 }
 
-/// The part of a page that lies within `offset..offset + len`: where in the page, and where in the buffer.
+/// Returns the overlap of a page with `offset..offset + len`, as ranges in the page and in the buffer.
 fn overlap(page: u64, offset: u64, len: usize) -> (std::ops::Range<usize>, std::ops::Range<usize>) {
     let start = page.saturating_mul(PAGE);
     let from = start.max(offset);
@@ -114,7 +115,7 @@ impl StorageBackend for Overlay {
     }
 
     fn try_lock_range(&self, _: Bound<u64>, _: Bound<u64>) -> Result<bool, BackendError> {
-        // Nobody else writes: whoever looks has the directory.
+        // The inspector holds the directory's lock, so there is no other writer.
         Ok(true)
     }
 
@@ -153,7 +154,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 50, failure_persistence: None, ..ProptestConfig::default() })]
 
-        /// It reads like a file to which the same was done, and the file beneath is as it was.
+        /// The overlay reads like a file that received the same operations, and the underlying file is
+        /// unchanged.
         #[test]
         fn reads_back_what_was_written_over_the_file(start in prop::collection::vec(any::<u8>(), 0..20_000), ops in prop::collection::vec(op(), 0..20)) {
             let file = InMemoryBackend::new();

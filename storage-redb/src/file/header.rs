@@ -1,16 +1,16 @@
-//! The first pages of the file, in front of redb's: whose store it is, and the watermark.
+//! The file header (superblock): the store's identity and the watermark.
 //!
-//! | bytes | what |
+//! | Offset | Contents |
 //! | --- | --- |
-//! | 0.. | identity: written once, at bootstrap |
-//! | 4096.. | watermark, one of two slots |
-//! | 8192.. | watermark, the other |
-//! | 16384.. | the journal, if there is one: [`journal`](crate::journal) |
-//! | after it | redb's file |
+//! | 0 | identity |
+//! | 4096 | watermark, first slot |
+//! | 8192 | watermark, second slot |
+//! | 16384 | the [journal](crate::journal), if any |
+//! | after the journal | the redb database |
 //!
-//! They share the file with the database so that one `fdatasync` covers both: the watermark of a commit becomes
-//! durable along with the next commit, for no sync of its own. Each part has a page of its own, so that a page torn
-//! while one is written leaves the others whole.
+//! The header shares a file with the database so that one `fdatasync` covers both: a commit's watermark
+//! becomes durable with the next commit and needs no sync of its own. Each part has its own page, so a torn
+//! write of one leaves the others intact.
 
 use std::io;
 
@@ -19,37 +19,40 @@ use redb::StorageBackend;
 
 use crate::{Error, Fact, Identity};
 
-/// Where these pages end: the journal follows, then redb's part of the file.
-pub(crate) const FRONT: u64 = 16 << 10;
+/// The size of the header. The journal and then the database follow it.
+pub(crate) const HEADER_LEN: u64 = 16 << 10;
 
-/// The version of the file that this release writes. Version 1 had no `formerly`, and no snapshots beside it; up to version 2 no group was
-/// ever removed: a release that does not know of it would take one again that must not come back. Up to version 3 there was no journal: a release
-/// that does not read it would miss what is in it. Version 5 adds commit hints and the metadata record.
+/// The file format version that this release writes.
+///
+/// - Version 2 adds `formerly` and snapshot files.
+/// - Version 3 adds group removal. An older release would let a removed group be created again.
+/// - Version 4 adds the journal. An older release would miss the commits in it.
+/// - Version 5 adds commit hints and the metadata record.
 const VERSION: u32 = 5;
 const KNOWN: &str = "1 to 5";
 
 const MAGIC: &[u8; 16] = b"quorate store\r\n\x1a";
 const IDENTITY_LEN: usize = 16 + 4 + 16 + 8 + MAX_FORMERLY * 16 + 4 + 4;
 const IDENTITY_LEN_3: usize = IDENTITY_LEN - 4;
-/// How many clusters it can have been of before.
+/// The number of former cluster ids that a store remembers.
 const MAX_FORMERLY: usize = 8;
 const IDENTITY_LEN_1: usize = 16 + 4 + 16 + 8 + 4;
 
-// A sector is written whole or not at all: so is an identity that replaces another.
+// The identity fits in one sector, so overwriting it is atomic.
 const _: () = assert!(IDENTITY_LEN <= 512);
 
 const SLOTS: [u64; 2] = [4096, 8192];
 const SLOT_MAGIC: &[u8; 8] = b"qtrmark\x01";
 const SLOT_LEN: usize = 4096;
 const FACT_LEN: usize = 6 * 8;
-/// The incarnation in the fact of a group that was removed: none ever has that.
+/// The incarnation that marks a removed group in a watermark. No real incarnation reaches it.
 const REMOVED: u64 = u64::MAX;
-/// A slot has room for this many groups; of more, those beyond are known by the number of the commit alone.
+/// The number of groups that a slot can describe. Further groups are protected only by the commit number.
 const MAX_FACTS: usize = 64;
 
 const _: () = assert!(8 + 8 + 4 + MAX_FACTS * FACT_LEN + 4 <= SLOT_LEN);
 
-/// Writes who this store is of. Done last at bootstrap: a store without it is none.
+/// Writes the identity. Bootstrap does this last, because a file without an identity is not a store.
 pub(crate) fn write_identity(medium: &dyn StorageBackend, owner: Owner) -> io::Result<()> {
     let Owner { identity, formerly, journal, version: _ } = owner;
     let mut page = Vec::with_capacity(IDENTITY_LEN);
@@ -63,16 +66,16 @@ pub(crate) fn write_identity(medium: &dyn StorageBackend, owner: Owner) -> io::R
     medium.write(0, &page)
 }
 
-/// Whose a store is.
+/// The contents of the identity page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Owner {
     pub(crate) identity: Identity,
-    /// The clusters it was of before their quorum was lost, the latest first, then zeros:
-    /// [`RedbStore::force_single`](crate::RedbStore::force_single).
+    /// The clusters that the store belonged to before
+    /// [`RedbStore::force_single`](crate::RedbStore::force_single), newest first and padded with zeros.
     pub(crate) formerly: [u128; MAX_FORMERLY],
-    /// How long the journal may get, in bytes: all that is between these pages and redb's.
+    /// The size in bytes of the journal, which lies between the header and the database.
     pub(crate) journal: u32,
-    /// The version of the file.
+    /// The file format version.
     pub(crate) version: u32,
 }
 
@@ -81,7 +84,7 @@ impl Owner {
         Self { identity, formerly: [0; MAX_FORMERLY], journal: 0, version: VERSION }
     }
 
-    /// The same node, in another cluster from now on.
+    /// Returns the same node as a member of `cluster`.
     pub(crate) fn moved_to(mut self, cluster: u128) -> Self {
         self.formerly.rotate_right(1);
         self.formerly[0] = self.identity.cluster;
@@ -89,50 +92,50 @@ impl Owner {
         Self { version: VERSION, ..self }
     }
 
-    /// The cluster it was of before.
+    /// Returns the previous cluster, if any.
     pub(crate) fn former(self) -> Option<u128> {
         self.formerly.first().copied().filter(|cluster| *cluster > 0)
     }
 
-    /// Where redb's part of the file begins.
-    pub(crate) const fn front(self) -> u64 {
-        FRONT + self.journal as u64
+    /// Returns the offset of the database within the file.
+    pub(crate) const fn database_offset(self) -> u64 {
+        HEADER_LEN + self.journal as u64
     }
 
-    /// Is the file of an earlier version, to be brought up to this one?
+    /// Returns whether the file needs an upgrade to the current version.
     pub(crate) const fn is_old(self) -> bool {
         self.version < VERSION
     }
 }
 
-/// What the first page says.
-pub(crate) enum Front {
-    /// A store of this node.
-    Of(Owner),
-    /// Nothing was ever written there.
+/// The result of reading the identity page.
+pub(crate) enum IdentityPage {
+    /// A valid identity.
+    Valid(Owner),
+    /// The page was never written.
     Blank,
-    /// Something else, or damaged.
+    /// The page is corrupt, or the file is not a store.
     Damaged(&'static str),
 }
 
-/// Reads who this store is of.
-pub(crate) fn read_identity(medium: &dyn StorageBackend, file: &str) -> Result<Front, Error> {
+/// Reads the identity page.
+pub(crate) fn read_identity(medium: &dyn StorageBackend, file: &str) -> Result<IdentityPage, Error> {
     let io = |source| Error::Io { doing: "reading the identity of the store", source };
-    if medium.len().map_err(io)? < FRONT {
-        return Ok(Front::Blank);
+    if medium.len().map_err(io)? < HEADER_LEN {
+        return Ok(IdentityPage::Blank);
     }
     let mut page = [0; IDENTITY_LEN];
     medium.read(0, &mut page).map_err(io)?;
     parse_identity(&page, file)
 }
 
-fn parse_identity(page: &[u8], file: &str) -> Result<Front, Error> {
+fn parse_identity(page: &[u8], file: &str) -> Result<IdentityPage, Error> {
     if page.iter().all(|byte| *byte == 0) {
-        return Ok(Front::Blank);
+        return Ok(IdentityPage::Blank);
     }
     let mut rest = Cursor(page);
     if rest.take() != Some(*MAGIC) {
-        return Ok(Front::Damaged("it does not begin as a store does"));
+        return Ok(IdentityPage::Damaged("it does not start with a store header"));
     }
     let version = rest.u32().unwrap_or_default();
     let len = match version {
@@ -157,30 +160,34 @@ fn parse_identity(page: &[u8], file: &str) -> Result<Front, Error> {
         let owner = Owner { identity: Identity { cluster, node }, formerly, journal, version };
         (rest.u32()? == sum).then_some(owner)
     };
-    Ok(parse().map_or(Front::Damaged("the checksum of the store's identity does not match"), Front::Of))
+    Ok(parse().map_or(
+        IdentityPage::Damaged("the checksum of the store's identity does not match"),
+        IdentityPage::Valid,
+    ))
 }
 
-/// The newest commit that was acknowledged: written before the acknowledgement, durable with the next commit.
+/// A record of the newest acknowledged commit. It is written before the acknowledgement and becomes durable
+/// with the next commit.
 ///
-/// What it is for: redb's one-phase commit, opened after an unclean stop, silently falls back to the commit before
-/// when the newest one is damaged. A database older than its watermark has lost something.
+/// After an unclean shutdown, redb's one-phase commit silently falls back to the previous commit if the
+/// newest is damaged. The watermark exposes this: a database that is older than its watermark has lost data.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Watermark {
-    /// The commit's number; 0 before the first.
+    /// The commit's number; 0 before the first commit.
     pub(crate) commit: u64,
-    /// What it made durable, by group.
+    /// The state of each group that the commit changed.
     pub(crate) facts: Vec<Fact>,
 }
 
-/// Where the next watermark goes.
+/// One of the two watermark slots, which are written alternately.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Slot(usize);
 
 impl Slot {
-    /// Where the first watermark of a store goes.
+    /// The slot of a store's first watermark.
     pub(crate) const FIRST: Self = Self(0);
 
-    /// The other one.
+    /// Returns the other slot.
     pub(crate) const fn other(self) -> Self {
         Self(1 - self.0)
     }
@@ -190,7 +197,7 @@ impl Slot {
     }
 }
 
-/// Writes a watermark, and leaves the other slot alone.
+/// Writes a watermark to `slot`, leaving the other slot intact.
 pub(crate) fn write_watermark(
     medium: &dyn StorageBackend,
     slot: Slot,
@@ -219,9 +226,9 @@ pub(crate) fn write_watermark(
     medium.write(slot.offset(), &page)
 }
 
-/// The newer of the two watermarks, and where the next one goes; `None` if neither is whole.
+/// Returns the newer valid watermark and the slot for the next one; `None` if neither is valid.
 ///
-/// One that is not whole is expected after a power failure: it was being written.
+/// One invalid slot is expected after a power failure, which can tear the write in progress.
 pub(crate) fn read_watermark(medium: &dyn StorageBackend) -> io::Result<Option<(Watermark, Slot)>> {
     let mut newest: Option<(Watermark, Slot)> = None;
     for slot in [Slot(0), Slot(1)] {
@@ -262,7 +269,7 @@ fn parse_watermark(page: &[u8]) -> Option<Watermark> {
     (rest.u32()? == crc32c::crc32c(page.get(..body)?)).then_some(Watermark { commit, facts })
 }
 
-/// Reads numbers off the front of bytes.
+/// Reads little-endian values from the start of a byte slice.
 pub(crate) struct Cursor<'a>(pub(crate) &'a [u8]);
 
 impl Cursor<'_> {
@@ -280,7 +287,7 @@ impl Cursor<'_> {
         self.take().map(u64::from_le_bytes)
     }
 
-    /// A vote: 0 is none, for no node has that id.
+    /// Reads a vote. 0 stands for none, because it is not a valid node id.
     pub(crate) fn vote(&mut self) -> Option<Option<NodeId>> {
         self.u64().map(|id| (id > 0).then_some(NodeId(id)))
     }
@@ -293,7 +300,7 @@ mod tests {
 
     fn medium() -> InMemoryBackend {
         let medium = InMemoryBackend::new();
-        medium.set_len(FRONT).unwrap();
+        medium.set_len(HEADER_LEN).unwrap();
         medium
     }
 
@@ -318,20 +325,20 @@ mod tests {
     #[test]
     fn an_identity_is_read_back_and_every_flipped_bit_of_it_is_noticed() {
         let medium = medium();
-        assert!(matches!(read_identity(&medium, "file"), Ok(Front::Blank)));
+        assert!(matches!(read_identity(&medium, "file"), Ok(IdentityPage::Blank)));
         let identity = Identity { cluster: 0xABCD << 100, node: NodeId(7) };
         let owner =
             Owner::new(Identity { cluster: 0xFE << 90, ..identity }).moved_to(3).moved_to(identity.cluster);
         assert_eq!((owner.identity, owner.former(), owner.formerly[1]), (identity, Some(3), 0xFE << 90));
         write_identity(&medium, owner).unwrap();
-        assert!(matches!(read_identity(&medium, "file"), Ok(Front::Of(found)) if found == owner));
+        assert!(matches!(read_identity(&medium, "file"), Ok(IdentityPage::Valid(found)) if found == owner));
         let mut page = [0; IDENTITY_LEN];
         medium.read(0, &mut page).unwrap();
         for bit in 0..page.len() * 8 {
             let mut flipped = page;
             flipped[bit / 8] ^= 1 << (bit % 8);
             assert!(
-                !matches!(parse_identity(&flipped, "file"), Ok(Front::Of(_) | Front::Blank)),
+                !matches!(parse_identity(&flipped, "file"), Ok(IdentityPage::Valid(_) | IdentityPage::Blank)),
                 "bit {bit}"
             );
         }
@@ -352,7 +359,7 @@ mod tests {
             read_watermark(&medium).unwrap(),
             Some((Watermark { commit: 2, facts: facts(3) }, Slot(0)))
         );
-        // Torn or flipped anywhere, the newer one is out, and the older one counts.
+        // Any damage to the newer watermark makes the older one count.
         let mut page = vec![0; 8 + 8 + 4 + 3 * FACT_LEN + 4];
         medium.read(SLOTS[1], &mut page).unwrap();
         for bit in 0..page.len() * 8 {

@@ -1,17 +1,18 @@
-//! The records in the database: keys, bytes, checksums.
+//! The format of the database's records: keys, values and checksums.
 //!
-//! Two tables. `log` maps (group, first index) to a run of entries: a header and the block as it came.
-//! `groups` maps (group, kind) to what is known of the group. The group is in every key. Every value begins with its
-//! format's version and has a CRC-32C of key and value in it, so that a value at another's place is noticed too.
+//! There are two tables. `log` maps (group, first index) to a run of entries: a header followed by the
+//! unmodified block. `groups` maps (group, kind) to the group's other state. Every value starts with its
+//! format version and contains a CRC-32C of both key and value, so a value under the wrong key is detected
+//! too.
 
 use bytes::Bytes;
 use quorate_core::{BlockError, GroupId};
 use quorate_core::{HardState, Incarnation, Index, LogId, Membership, Run, Term};
 use redb::TableDefinition;
 
-use crate::front::Cursor;
+use crate::file::header::Cursor;
 
-/// (group, first index), big-endian, so that they sort.
+/// (group, first index), big-endian so that keys sort numerically.
 pub(crate) type LogKey = [u8; 16];
 /// (group, kind).
 pub(crate) type GroupKey = [u8; 9];
@@ -19,36 +20,36 @@ pub(crate) type GroupKey = [u8; 9];
 pub(crate) const LOG: TableDefinition<'static, &LogKey, &[u8]> = TableDefinition::new("log");
 pub(crate) const GROUPS: TableDefinition<'static, &GroupKey, &[u8]> = TableDefinition::new("groups");
 
-/// The version of the records that this release writes.
+/// The record version that this release writes.
 const VERSION: u8 = 1;
-/// The versions it reads.
+/// The record versions that this release reads.
 pub(crate) const KNOWN: &str = "1";
 
 const KIND_BASE: u8 = 0;
 const KIND_STATE: u8 = 1;
 const KIND_REMOVED: u8 = 3;
-/// Where the number of a commit that changed no group is: that of a bootstrap without any.
+/// The key of the number of a commit that changed no group, such as a bootstrap without groups.
 pub(crate) const COMMIT_KEY: GroupKey = [0, 0, 0, 0, 0, 0, 0, 0, 2];
-/// Where the store's [`Metadata`] is.
+/// The key of the store's [`Metadata`].
 pub(crate) const METADATA_KEY: GroupKey = [0, 0, 0, 0, 0, 0, 0, 0, 4];
 
-/// Bytes in front of a run's block.
+/// The size of the header before a run's block.
 pub(crate) const RUN_HEADER: usize = 44;
 const STATE_LEN: usize = 4 + 6 * 8 + 8 + 4;
 const REMOVED_LEN: usize = 4 + 2 * 8 + 4;
 
 const FLAG_MEMBERSHIP: u8 = 1;
 
-/// Why a record can't be used.
+/// The reason why a record is unusable.
 #[derive(Debug)]
-pub(crate) enum Bad {
-    /// Written by another release.
+pub(crate) enum RecordError {
+    /// It has an unknown version.
     Version(u8),
-    /// Not what was written.
+    /// It is corrupt.
     Damaged(String),
 }
 
-impl From<&str> for Bad {
+impl From<&str> for RecordError {
     fn from(what: &str) -> Self {
         Self::Damaged(what.to_owned())
     }
@@ -61,35 +62,35 @@ pub(crate) fn log_key(group: GroupId, first: Index) -> LogKey {
     key
 }
 
-/// The index in a log key.
+/// Returns the index in a log key.
 pub(crate) fn index_of(key: &LogKey) -> Index {
     let [.., a, b, c, d, e, f, g, h] = *key;
     Index(u64::from_be_bytes([a, b, c, d, e, f, g, h]))
 }
 
-/// Where a group's [`State`] is.
+/// Returns the key of a group's [`State`].
 pub(crate) fn state_key(group: GroupId) -> GroupKey {
     group_key(group, KIND_STATE)
 }
 
-/// Where a group's [`Base`] is.
+/// Returns the key of a group's [`Base`].
 pub(crate) fn base_key(group: GroupId) -> GroupKey {
     group_key(group, KIND_BASE)
 }
 
-/// Where it is written that a group was [removed](Removed).
+/// Returns the key of a group's [tombstone](Removed).
 pub(crate) fn removed_key(group: GroupId) -> GroupKey {
     group_key(group, KIND_REMOVED)
 }
 
-/// What a record in the table `groups` is of, by its key.
+/// The kind of a record in the `groups` table, as given by its key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
-    /// A [`State`]: each group has one.
+    /// A [`State`]. Every group has one.
     State(GroupId),
     /// A [`Removed`].
     Removed(GroupId),
-    /// A [`Base`], which goes with a state; or a record of the store as a whole.
+    /// A [`Base`], which accompanies a state, or a store-wide record.
     Other,
 }
 
@@ -109,17 +110,18 @@ fn group_key(group: GroupId, kind: u8) -> GroupKey {
     key
 }
 
-/// What is known of a group beside its entries. Written when term, vote or incarnation change, or entries are removed;
-/// not when entries are only appended, for each run says itself which commit it is of.
+/// A group's state apart from its entries. It is written when the term, vote, incarnation or commit hint
+/// changes, or entries are removed. Appends do not rewrite it, because each run records its own commit
+/// number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct State {
-    /// The number of the store's commit that wrote this.
+    /// The number of the commit that wrote this record.
     pub(crate) commit: u64,
-    /// The group's latest life.
+    /// The group's latest incarnation.
     pub(crate) incarnation: Incarnation,
-    /// Term and vote.
+    /// The term and vote.
     pub(crate) hard_state: HardState,
-    /// The end of the log after that commit, unless a run of a later commit follows.
+    /// The last entry as of that commit. Runs of later commits may follow it.
     pub(crate) last: LogId,
     /// The commit hint. Earlier store versions wrote 0 here.
     pub(crate) hint: Index,
@@ -147,7 +149,7 @@ impl State {
         value
     }
 
-    pub(crate) fn decode(group: GroupId, value: &[u8]) -> Result<Self, Bad> {
+    pub(crate) fn decode(group: GroupId, value: &[u8]) -> Result<Self, RecordError> {
         let mut rest = checked(&state_key(group), value)?;
         let mut parse = || {
             Some(Self {
@@ -158,16 +160,16 @@ impl State {
                 hint: Index(rest.u64()?),
             })
         };
-        parse().ok_or_else(|| "its state is cut short".into())
+        parse().ok_or_else(|| "its state is truncated".into())
     }
 }
 
-/// Where the log begins. It is also the newest snapshot that the store knows of: see the [crate's page](crate).
+/// The start of a group's log. A snapshot at or after it must exist, unless it is zero.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Base {
-    /// The last entry that a snapshot has replaced.
+    /// The last entry removed by compaction.
     pub(crate) id: LogId,
-    /// The membership there.
+    /// The membership as of that entry.
     pub(crate) membership: Membership,
 }
 
@@ -183,22 +185,23 @@ impl Base {
         value
     }
 
-    pub(crate) fn decode(group: GroupId, value: &[u8]) -> Result<Self, Bad> {
+    pub(crate) fn decode(group: GroupId, value: &[u8]) -> Result<Self, RecordError> {
         let mut rest = checked(&base_key(group), value)?;
         let (Some(term), Some(index)) = (rest.u64(), rest.u64()) else {
-            return Err("the beginning of its log is cut short".into());
+            return Err("its base record is truncated".into());
         };
-        let membership = Membership::decode(rest.0).map_err(|error| Bad::Damaged(error.to_string()))?;
+        let membership =
+            Membership::decode(rest.0).map_err(|error| RecordError::Damaged(error.to_string()))?;
         Ok(Self { id: LogId::new(Term(term), Index(index)), membership })
     }
 }
 
-/// All that is left of a group that was removed: it must never be here again.
+/// The tombstone of a removed group, which prevents creating it again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Removed {
-    /// The number of the store's commit that has removed it.
+    /// The number of the commit that removed the group.
     pub(crate) commit: u64,
-    /// Its last life.
+    /// The group's last incarnation.
     pub(crate) incarnation: Incarnation,
 }
 
@@ -213,14 +216,14 @@ impl Removed {
         value
     }
 
-    pub(crate) fn decode(group: GroupId, value: &[u8]) -> Result<Self, Bad> {
+    pub(crate) fn decode(group: GroupId, value: &[u8]) -> Result<Self, RecordError> {
         let mut rest = checked(&removed_key(group), value)?;
         let mut parse = || Some(Self { commit: rest.u64()?, incarnation: Incarnation(rest.u64()?) });
-        parse().ok_or_else(|| "the record of its removal is cut short".into())
+        parse().ok_or_else(|| "its tombstone is truncated".into())
     }
 }
 
-/// What the store keeps for the node as a whole.
+/// Store-wide metadata.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Metadata {
     /// See [`Store::origin`](quorate_core::Store::origin).
@@ -240,7 +243,7 @@ impl Metadata {
         value
     }
 
-    pub(crate) fn decode(value: &[u8]) -> Result<Self, Bad> {
+    pub(crate) fn decode(value: &[u8]) -> Result<Self, RecordError> {
         let mut rest = checked(&METADATA_KEY, value)?;
         let (Some([known]), Some(group), Some(fingerprint)) = (rest.take(), rest.u64(), rest.u64()) else {
             return Err("the metadata record is truncated".into());
@@ -249,7 +252,7 @@ impl Metadata {
     }
 }
 
-/// The number of a commit that changed no group.
+/// Encodes the number of a commit that changed no group.
 pub(crate) fn encode_commit(commit: u64) -> [u8; 16] {
     let mut value = [0; 16];
     value[0] = VERSION;
@@ -259,27 +262,27 @@ pub(crate) fn encode_commit(commit: u64) -> [u8; 16] {
     value
 }
 
-pub(crate) fn decode_commit(value: &[u8]) -> Result<u64, Bad> {
-    checked(&COMMIT_KEY, value)?.u64().ok_or_else(|| "the number of a commit is cut short".into())
+pub(crate) fn decode_commit(value: &[u8]) -> Result<u64, RecordError> {
+    checked(&COMMIT_KEY, value)?.u64().ok_or_else(|| "the commit number is truncated".into())
 }
 
-/// A version first, a checksum last: what is between, once both are right.
-fn checked<'a>(key: &[u8], value: &'a [u8]) -> Result<Cursor<'a>, Bad> {
+/// Verifies a record's leading version and trailing checksum, and returns the fields between them.
+fn checked<'a>(key: &[u8], value: &'a [u8]) -> Result<Cursor<'a>, RecordError> {
     let version = *value.first().ok_or("a record is empty")?;
     if version != VERSION {
-        return Err(Bad::Version(version));
+        return Err(RecordError::Version(version));
     }
-    let (body, sum) = value.split_last_chunk::<4>().ok_or("a record is cut short")?;
+    let (body, sum) = value.split_last_chunk::<4>().ok_or("a record is truncated")?;
     if checksum(key, &[body]) != u32::from_le_bytes(*sum) {
         return Err("the checksum of a record does not match".into());
     }
     Ok(Cursor(body.get(4..).unwrap_or_default()))
 }
 
-/// What is in front of a run's block. Knowing it is enough for recovery, but for memberships.
+/// The header of a stored run. Recovery needs nothing else, unless the run contains a membership.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RunHeader {
-    /// The number of the store's commit that wrote it.
+    /// The number of the commit that wrote the run.
     pub(crate) commit: u64,
     pub(crate) term: Term,
     pub(crate) first: Index,
@@ -288,18 +291,18 @@ pub(crate) struct RunHeader {
 }
 
 impl RunHeader {
-    /// The name of the run's last entry.
+    /// Returns the id of the run's last entry.
     pub(crate) fn last_id(&self) -> LogId {
         LogId::new(self.term, self.first.plus(u64::from(self.count)).prev())
     }
 
-    /// Is this entry in the run?
+    /// Returns whether the run contains this entry.
     pub(crate) fn holds(&self, id: LogId) -> bool {
         id.term == self.term && (self.first..=self.last_id().index).contains(&id.index)
     }
 }
 
-/// Writes a run of entries, whose block is in parts, into `value`, which has exactly its size.
+/// Encodes a run, whose block is given in parts, into `value`, which must have exactly the right size.
 pub(crate) fn encode_run(group: GroupId, header: RunHeader, block: &[Bytes], value: &mut [u8]) {
     let len: usize = block.iter().map(Bytes::len).sum();
     debug_assert_eq!(value.len(), RUN_HEADER + len, "the value was reserved for this run");
@@ -324,14 +327,18 @@ pub(crate) fn encode_run(group: GroupId, header: RunHeader, block: &[Bytes], val
     }
 }
 
-/// The header of a run, with its block, once the checksum of both is right.
-pub(crate) fn check_run(group: GroupId, first: Index, value: &[u8]) -> Result<(RunHeader, &[u8]), Bad> {
+/// Verifies a stored run's checksum, and returns its header and block.
+pub(crate) fn check_run(
+    group: GroupId,
+    first: Index,
+    value: &[u8],
+) -> Result<(RunHeader, &[u8]), RecordError> {
     let version = *value.first().ok_or("the record is empty")?;
     if version != VERSION {
-        return Err(Bad::Version(version));
+        return Err(RecordError::Version(version));
     }
-    let (head, block) = value.split_at_checked(RUN_HEADER).ok_or("the record is cut short")?;
-    let (fields, sum) = head.split_last_chunk::<4>().ok_or("the record is cut short")?;
+    let (head, block) = value.split_at_checked(RUN_HEADER).ok_or("the record is truncated")?;
+    let (fields, sum) = head.split_last_chunk::<4>().ok_or("the record is truncated")?;
     if checksum(&log_key(group, first), &[fields, block]) != u32::from_le_bytes(*sum) {
         return Err("the checksum does not match".into());
     }
@@ -343,18 +350,18 @@ pub(crate) fn check_run(group: GroupId, first: Index, value: &[u8]) -> Result<(R
             RunHeader { commit, term, first: at, count, has_membership: flags & FLAG_MEMBERSHIP != 0 };
         Some((header, len))
     };
-    let (header, len) = parse().ok_or("the record is cut short")?;
+    let (header, len) = parse().ok_or("the record is truncated")?;
     if header.first != first || len != block.len() as u64 || header.count == 0 {
-        return Err("the header contradicts its place or its length".into());
+        return Err("the header contradicts its key or its length".into());
     }
     Ok((header, block))
 }
 
-/// A run, read back whole.
-pub(crate) fn decode_run(group: GroupId, first: Index, value: &[u8]) -> Result<Run, Bad> {
+/// Verifies and decodes a stored run.
+pub(crate) fn decode_run(group: GroupId, first: Index, value: &[u8]) -> Result<Run, RecordError> {
     let (header, block) = check_run(group, first, value)?;
     let run = Run::parse(header.term, first, Bytes::copy_from_slice(block))
-        .map_err(|error: BlockError| Bad::Damaged(error.to_string()))?;
+        .map_err(|error: BlockError| RecordError::Damaged(error.to_string()))?;
     if run.count() != u64::from(header.count) {
         return Err("the header contradicts the number of entries".into());
     }
@@ -424,7 +431,7 @@ mod tests {
     fn another_version_is_told_apart_from_damage() {
         let mut value = encoded(&Run::noop(Term(2), Index(5)));
         value[0] = 2;
-        assert!(matches!(check_run(GROUP, Index(5), &value), Err(Bad::Version(2))));
+        assert!(matches!(check_run(GROUP, Index(5), &value), Err(RecordError::Version(2))));
     }
 
     #[test]

@@ -6,7 +6,7 @@
 
 use quorate_core::{GroupId, Index, LogId};
 
-use super::{Name, Shelf, Stage};
+use super::{Catalog, Name, Stage};
 use crate::{Error, error::is_unreadable};
 
 /// The name of the group's most recently replaced damaged snapshot.
@@ -30,7 +30,7 @@ pub(super) fn damage_of(error: Error) -> Result<String, Error> {
     }
 }
 
-impl Shelf {
+impl Catalog {
     /// Implements [`Snapshots::quarantine_damaged`](quorate_core::Snapshots::quarantine_damaged).
     pub(crate) fn quarantine_damaged(
         &self,

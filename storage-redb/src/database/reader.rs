@@ -1,4 +1,5 @@
-//! Reading entries beside the writer: each load sees the newest commit there is, and holds up nobody.
+//! Reads log entries concurrently with the writer. Each load sees the newest commit and does not hold up the
+//! writer.
 
 use std::sync::Arc;
 
@@ -7,21 +8,23 @@ use redb::{ReadOnlyTable, ReadTransaction, ReadableDatabase};
 
 use crate::{
     Damage, Error,
-    error::from_redb,
-    held::{Held, Owned},
-    journal::Tail,
-    record::{
-        Base, GROUPS, GroupKey, LOG, LogKey, State, base_key, decode_run, index_of, log_key, removed_key,
-        state_key,
+    database::{
+        handle::{OwnedDb, SharedDb},
+        record::{
+            Base, GROUPS, GroupKey, LOG, LogKey, State, base_key, decode_run, index_of, log_key, removed_key,
+            state_key,
+        },
+        recovery::{bad_entry, bad_group, end_of_log},
     },
-    recovery::{bad_entry, bad_group, end_of_log},
+    error::from_redb,
+    journal::Tail,
 };
 
-/// Reads the log of a [`RedbStore`](crate::RedbStore) from another thread. Cheap to clone; it does not keep the store
-/// open.
+/// Reads the log of a [`RedbStore`](crate::RedbStore) from another thread. It is cheap to clone and does not
+/// keep the store open.
 #[derive(Clone, Debug)]
 pub struct RedbReader {
-    db: Held,
+    db: SharedDb,
     file: Arc<str>,
     tail: Tail,
 }
@@ -29,12 +32,12 @@ pub struct RedbReader {
 impl LogReader for RedbReader {
     type Error = Error;
 
-    /// As [`LogReader::load`] says. Where a leader has truncated the log since the entries were asked for, so
-    /// that there are none any more, the list is empty.
+    /// See [`LogReader::load`]. The result has no entries if they were truncated after the request was made.
     fn load(&self, group: GroupId, load: &Load) -> Result<Loaded, Error> {
-        // Shared with the writer; only giving space back, and closing, have it alone.
+        // This lock is shared with the writer. Only reclaiming space and closing take it exclusively.
         let db = self.db.read();
-        // Both as they are at one moment, for the database takes over what is in the journal.
+        // Read the journal and start the transaction under one lock, because a checkpoint moves entries from
+        // one to the other.
         let (txn, added) = {
             let tail = self.tail.read();
             let wanted = |run: &&Run| run.last() >= load.first && run.first() <= load.last;
@@ -51,17 +54,17 @@ impl LogReader for RedbReader {
         let (_, last) = end_of_log(&log, &self.file, group, base.id, &state)?;
         let last = last.index.min(load.last);
         let mut found = self.entries(&log, group, load.first, last, load.max_bytes)?;
-        go_on(&mut found, added, load);
+        extend_from_journal(&mut found, added, load);
         Ok(Loaded::Entries(found))
     }
 }
 
 impl RedbReader {
-    pub(crate) fn new(db: &Owned, file: &Arc<str>, tail: &Tail) -> Self {
-        Self { db: db.held().clone(), file: Arc::clone(file), tail: tail.clone() }
+    pub(crate) fn new(db: &OwnedDb, file: &Arc<str>, tail: &Tail) -> Self {
+        Self { db: db.shared().clone(), file: Arc::clone(file), tail: tail.clone() }
     }
 
-    /// What there is from `first` to `last`, as far as it fits, but at least one value's worth of one entry.
+    /// Reads `first..=last` from the database, up to `max_bytes` but at least one entry.
     fn entries(
         &self,
         log: &ReadOnlyTable<&'static LogKey, &'static [u8]>,
@@ -74,7 +77,7 @@ impl RedbReader {
         if last < first {
             return Ok(found);
         }
-        // The value that holds `first` may begin before it.
+        // The value that contains `first` may start before it.
         let (start, middle, end) = (log_key(group, Index(0)), log_key(group, first), log_key(group, last));
         let holds = log.range::<&LogKey>(&start..=&middle).map_err(|error| self.failed(error))?.next_back();
         let after =
@@ -85,8 +88,10 @@ impl RedbReader {
         for entry in holds.into_iter().chain(after) {
             let (key, value) = entry.map_err(|error| self.failed(error))?;
             let at = index_of(key.value());
-            if !found.is_empty() && value.value().len() > room.saturating_add(crate::record::RUN_HEADER) {
-                // Part of it might fit, but the rest would be read again with the next load.
+            if !found.is_empty()
+                && value.value().len() > room.saturating_add(crate::database::record::RUN_HEADER)
+            {
+                // Part of this value might fit, but the next load would have to read it again.
                 break;
             }
             let run =
@@ -112,7 +117,7 @@ impl RedbReader {
         txn: &ReadTransaction,
         group: GroupId,
         key: &GroupKey,
-        decode: impl FnOnce(GroupId, &[u8]) -> Result<T, crate::record::Bad>,
+        decode: impl FnOnce(GroupId, &[u8]) -> Result<T, crate::database::record::RecordError>,
     ) -> Result<T, Error> {
         let groups = txn.open_table(GROUPS).map_err(|error| self.failed(error))?;
         let Some(value) = groups.get(key).map_err(|error| self.failed(error))? else {
@@ -132,8 +137,8 @@ impl RedbReader {
     }
 }
 
-/// Adds what comes after `found` and fits, of what the database does not have yet.
-fn go_on(found: &mut Few<Run>, added: Vec<Run>, load: &Load) {
+/// Extends `found` with the following entries from the journal, as far as they fit.
+fn extend_from_journal(found: &mut Few<Run>, added: Vec<Run>, load: &Load) {
     let mut room = load.max_bytes.saturating_sub(found.iter().map(Run::bytes).sum());
     let mut next = found.last().map_or(load.first, |run| run.last().next());
     for run in added {

@@ -1,4 +1,4 @@
-//! Groups come, start and go.
+//! Creating, recovering and removing groups.
 
 use quorate_core::{
     GroupId, HardState, Incarnation, Index, LogId, Membership, Recovered, Snapshot, WriteSeq,
@@ -6,13 +6,15 @@ use quorate_core::{
 
 use crate::{
     Error, RedbStore,
-    record::Base,
-    recovery::{self, Scanned},
+    database::{
+        record::Base,
+        recovery::{self, Scanned},
+    },
     store::Group,
 };
 
 impl RedbStore {
-    /// New groups, all in one transaction.
+    /// Creates groups in one transaction.
     pub(crate) fn add_groups(&mut self, groups: &[(GroupId, Membership)]) -> Result<(), Error> {
         let fresh = Group {
             incarnation: Incarnation(0),
@@ -30,7 +32,7 @@ impl RedbStore {
         if let Some([twice, _]) = named.windows(2).find(|pair| pair.first() == pair.last()) {
             return Err(Error::GroupExists(*twice));
         }
-        self.latched(|store| {
+        self.poison_on_error(|store| {
             store.transact(|staged, _| {
                 for (group, membership) in groups {
                     staged.add(*group, fresh);
@@ -39,7 +41,7 @@ impl RedbStore {
                 Ok(())
             })
         })?;
-        groups.iter().for_each(|(group, _)| self.shelf.add_group(*group));
+        groups.iter().for_each(|(group, _)| self.catalog.add_group(*group));
         Ok(())
     }
 
@@ -53,26 +55,27 @@ impl RedbStore {
         Ok(())
     }
 
-    /// Log, state and base go in one transaction, which leaves word that the group was here; then the files.
+    /// Replaces the group's log, state and base with a tombstone in one transaction, then deletes its files.
     pub(crate) fn remove_group(&mut self, group: GroupId) -> Result<(), Error> {
-        self.latched(|store| store.transact(|staged, log| staged.remove(log, group)))?;
-        self.shelf.remove_group(group);
+        self.poison_on_error(|store| store.transact(|staged, log| staged.remove(log, group)))?;
+        self.catalog.remove_group(group);
         Ok(())
     }
 
-    /// Reads the logs, and issues new incarnations in one transaction. With `repair`, skips damaged snapshots.
+    /// Reads the logs, and issues new incarnations in one transaction. With `repair`, skips damaged
+    /// snapshots.
     pub(crate) fn recover_groups(
         &mut self,
         groups: &[GroupId],
         repair: bool,
     ) -> Result<Vec<Recovered>, Error> {
-        self.drain()?;
+        self.checkpoint()?;
         let mut found =
-            groups.iter().map(|group| self.look(*group, repair)).collect::<Result<Vec<_>, _>>()?;
+            groups.iter().map(|group| self.read_group(*group, repair)).collect::<Result<Vec<_>, _>>()?;
         if found.is_empty() {
             return Ok(found);
         }
-        self.latched(|store| {
+        self.poison_on_error(|store| {
             store.transact(|staged, _| {
                 for (group, recovered) in groups.iter().zip(&mut found) {
                     let changed = staged.group(*group)?;
@@ -87,13 +90,13 @@ impl RedbStore {
         Ok(found)
     }
 
-    /// What is there of a group, in the life that it has.
-    fn look(&self, group: GroupId, repair: bool) -> Result<Recovered, Error> {
+    /// Reads a group's durable state, without starting a new incarnation.
+    fn read_group(&self, group: GroupId, repair: bool) -> Result<Recovered, Error> {
         let (Some(found), Some(base)) = (self.groups.get(&group), self.bases.get(&group)) else {
             let removed = self.removed.contains(&group);
             return Err(if removed { Error::GroupRemoved(group) } else { Error::UnknownGroup(group) });
         };
-        let log = recovery::scan(self.db.held().read().db()?, &self.file, group, base.id, found.last)?;
+        let log = recovery::scan(self.db.shared().read().db()?, &self.file, group, base.id, found.last)?;
         let snapshot = self.newest_snapshot(group, base, found.last, &log, repair)?;
         Ok(Recovered {
             incarnation: found.incarnation,
@@ -108,8 +111,9 @@ impl RedbStore {
         })
     }
 
-    /// The newest published snapshot that is of this log. One that was received and never installed may be beyond its end, or of an entry
-    /// that another leader's has replaced: it waits, or goes when a newer one comes.
+    /// Returns the newest published snapshot that belongs to this log. One that was received but never
+    /// installed may lie beyond the log's end, or at an entry that another leader has since replaced. It is
+    /// skipped, and deleted once a newer one exists.
     fn newest_snapshot(
         &self,
         group: GroupId,
@@ -119,7 +123,7 @@ impl RedbStore {
         repair: bool,
     ) -> Result<Option<Snapshot>, Error> {
         let mut published =
-            self.shelf.newest_first(group).into_iter().filter(|(_, found)| !repair || found.info.is_ok());
+            self.catalog.newest_first(group).into_iter().filter(|(_, found)| !repair || found.info.is_ok());
         let Some((id, found)) = published.find(|(id, _)| log.holds(base.id, last, *id)) else {
             return if repair || base.id == LogId::ZERO {
                 Ok(None)
@@ -127,7 +131,8 @@ impl RedbStore {
                 Err(recovery::no_snapshot(&self.file, group, base.id))
             };
         };
-        // Damage to the newest one is not passed over: the one before may be too old for the log, and the disk is bad.
-        found.info.map(|info| Some(info.snapshot)).map_err(|_| self.shelf.damage(group, id))
+        // Do not fall back from a damaged snapshot: the previous one may be too old for the log, and the disk
+        // is faulty.
+        found.info.map(|info| Some(info.snapshot)).map_err(|_| self.catalog.damage(group, id))
     }
 }

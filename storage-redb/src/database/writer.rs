@@ -1,4 +1,4 @@
-//! How writes change the log: what is staged for one transaction.
+//! Validates writes and stages their changes for one database transaction.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map::Entry};
 
@@ -8,56 +8,59 @@ use redb::{ReadableTable, Table};
 
 use crate::{
     Error, Misfit,
-    error::from_redb,
-    record::{
-        Base, LogKey, Metadata, RUN_HEADER, RunHeader, State, check_run, decode_run, encode_run, index_of,
-        log_key,
+    database::{
+        record::{
+            Base, LogKey, Metadata, RUN_HEADER, RunHeader, State, check_run, decode_run, encode_run,
+            index_of, log_key,
+        },
+        recovery::bad_entry,
     },
-    recovery::bad_entry,
-    snapshots::{Origin, Shelf},
+    error::from_redb,
+    snapshots::{Catalog, Origin},
     store::Group,
 };
 
-/// The table of entries, open for writing.
+/// The `log` table, open for writing.
 pub(crate) type LogTable<'txn> = Table<'txn, &'static LogKey, &'static [u8]>;
 
-/// Bytes of entries in one value, unless it is a single entry: with header and key it just fits into 64 KiB, which redb
-/// rounds a value's page up to. It bounds what recovery, a load or a truncation handles at a time.
-const MAX_BLOCK: usize = (64 << 10) - RUN_HEADER - AROUND;
-/// What redb puts around a value, at most.
-const AROUND: usize = 128;
+/// The maximum bytes of entries in one value, unless it holds a single entry. With its header and key, the
+/// value then just fits in a 64 KiB redb page. This bounds how much recovery, a load or a truncation handles
+/// at once.
+const MAX_BLOCK: usize = (64 << 10) - RUN_HEADER - VALUE_OVERHEAD;
+/// An upper bound on redb's overhead per value.
+const VALUE_OVERHEAD: usize = 128;
 
-/// What a transaction is going to change. Nothing of it counts before the transaction is durable.
+/// The changes of one transaction. They take effect only once it is durable.
 pub(crate) struct Staged<'a> {
     current: &'a BTreeMap<GroupId, Group>,
-    /// Those that were here once.
+    /// The groups that were removed earlier.
     removed: &'a BTreeSet<GroupId>,
     file: &'a str,
     /// The number of this commit.
     pub(crate) number: u64,
-    shelf: &'a Shelf,
+    catalog: &'a Catalog,
     pub(crate) changed: BTreeMap<GroupId, Changed<'a>>,
     pub(crate) bases: BTreeMap<GroupId, Base>,
-    /// Those that this removes, and the last life of each.
+    /// The groups that this transaction removes, with their last incarnations.
     pub(crate) gone: BTreeMap<GroupId, Incarnation>,
     /// New metadata, if it changes.
     pub(crate) metadata: Option<Metadata>,
 }
 
-/// A group as it will be.
+/// A group's state after the transaction.
 pub(crate) struct Changed<'a> {
     file: &'a str,
     number: u64,
     id: GroupId,
     pub(crate) group: Group,
-    /// Must its state be written, or do the entries appended say it all?
+    /// Whether the state record must be written. Appending entries alone does not require it.
     pub(crate) state_changed: bool,
     appended: bool,
-    /// Entries that wait for more of their term, to share a value.
+    /// Entries buffered so that more of the same term can share their value.
     pending: Option<Pending>,
 }
 
-/// Runs of one term, one after the other.
+/// Consecutive runs of one term.
 #[derive(Default)]
 struct Pending {
     runs: VecDeque<Run>,
@@ -70,14 +73,14 @@ impl<'a> Staged<'a> {
         removed: &'a BTreeSet<GroupId>,
         file: &'a str,
         number: u64,
-        shelf: &'a Shelf,
+        catalog: &'a Catalog,
     ) -> Self {
         Self {
             current,
             removed,
             file,
             number,
-            shelf,
+            catalog,
             changed: BTreeMap::new(),
             bases: BTreeMap::new(),
             gone: BTreeMap::new(),
@@ -85,12 +88,12 @@ impl<'a> Staged<'a> {
         }
     }
 
-    /// A new group, which is not here.
+    /// Adds a new group.
     pub(crate) fn add(&mut self, group: GroupId, fresh: Group) {
         self.changed.insert(group, Changed::new(self.file, self.number, group, fresh));
     }
 
-    /// A group goes, with all of its log.
+    /// Removes a group and its whole log.
     pub(crate) fn remove(&mut self, log: &mut LogTable<'_>, group: GroupId) -> Result<(), Error> {
         let incarnation = self.group(group)?.group.incarnation;
         if let Some(changed) = self.changed.remove(&group) {
@@ -100,7 +103,7 @@ impl<'a> Staged<'a> {
         Ok(())
     }
 
-    /// A group, to be changed.
+    /// Returns a group's staged state.
     pub(crate) fn group(&mut self, group: GroupId) -> Result<&mut Changed<'a>, Error> {
         match self.changed.entry(group) {
             Entry::Occupied(entry) => Ok(entry.into_mut()),
@@ -118,14 +121,14 @@ impl<'a> Staged<'a> {
         }
     }
 
-    /// One write: a new beginning of the log, truncation, entries, hard state. That it fits onto what is there is checked, though the
-    /// core sees to it, for what is written here is what others will be told.
+    /// Stages one write: rebase, truncation, entries and hard state, in that order. The core only issues
+    /// consistent writes, but they are checked again, because other nodes will rely on what is stored.
     pub(crate) fn write(&mut self, log: &mut LogTable<'_>, write: &Write) -> Result<(), Error> {
         let group = write.receipt().group();
-        let shelf = self.shelf;
+        let catalog = self.catalog;
         let changed = self.group(group)?;
         let misfit = |why| Error::BadWrite { group, seq: write.seq(), why };
-        changed.take_turn(write).map_err(misfit)?;
+        changed.admit(write).map_err(misfit)?;
         if let Some(rebase) = &write.rebase {
             changed.flush(log)?;
             let Snapshot { last: id, membership } = match &**rebase {
@@ -134,14 +137,14 @@ impl<'a> Staged<'a> {
                     if !changed.holds(log, new.last)? {
                         return Err(misfit(Misfit::Base { base, found: new.last }));
                     }
-                    if !changed.is_replaced(log, shelf, new.last)? {
+                    if !changed.is_replaced(log, catalog, new.last)? {
                         return Err(misfit(Misfit::NoSnapshot(new.last)));
                     }
                     changed.compact(log, new.last)?;
                     new
                 }
                 Rebase::Install(snapshot) => {
-                    if !shelf.holds(group, snapshot.last) {
+                    if !catalog.holds(group, snapshot.last) {
                         return Err(misfit(Misfit::NoSnapshot(snapshot.last)));
                     }
                     changed.install(log, snapshot.last)?;
@@ -166,12 +169,12 @@ impl<'a> Staged<'a> {
         Ok(())
     }
 
-    /// One write that only adds: checked in the same way, and written nowhere.
+    /// Validates an append-only write and updates the staged state, without touching the database.
     pub(crate) fn check(&mut self, write: &Write) -> Result<(), Error> {
         let group = write.receipt().group();
         let changed = self.group(group)?;
         let misfit = |why| Error::BadWrite { group, seq: write.seq(), why };
-        changed.take_turn(write).map_err(misfit)?;
+        changed.admit(write).map_err(misfit)?;
         for run in &write.entries {
             changed.follows(run).map_err(misfit)?;
             changed.group.last = run.last_id();
@@ -189,7 +192,7 @@ impl<'a> Staged<'a> {
         Ok(())
     }
 
-    /// Writes out what waits.
+    /// Writes all buffered entries to the table.
     pub(crate) fn flush_all(&mut self, log: &mut LogTable<'_>) -> Result<(), Error> {
         self.changed.values_mut().try_for_each(|changed| changed.flush(log))
     }
@@ -200,8 +203,8 @@ impl<'a> Changed<'a> {
         Self { file, number, id, group, state_changed: false, appended: false, pending: None }
     }
 
-    /// The state to write with this commit, unless the entries say it all: the number of the commit must be in
-    /// the database, or it would be missed when the store is opened.
+    /// Returns the state record to write, unless only entries were appended. One or the other must carry the
+    /// commit number, or the commit would appear lost at the next open.
     pub(crate) fn state(&self) -> Option<State> {
         let Group { incarnation, hard_state, last, hint, .. } = self.group;
         (self.state_changed || !self.appended).then_some(State {
@@ -213,8 +216,9 @@ impl<'a> Changed<'a> {
         })
     }
 
-    /// Is it this write's turn, and does it keep what was promised? Nothing is changed if not.
-    fn take_turn(&mut self, write: &Write) -> Result<(), Misfit> {
+    /// Checks a write's incarnation, sequence number, base and hard state, then advances the expected
+    /// sequence number. Nothing changes on an error.
+    fn admit(&mut self, write: &Write) -> Result<(), Misfit> {
         let Group { incarnation, hard_state, base, next, .. } = self.group;
         let expected = next.ok_or(Misfit::NotRecovered)?;
         let found = write.receipt().incarnation();
@@ -234,14 +238,14 @@ impl<'a> Changed<'a> {
         if let Some(at) = write.truncate.filter(|at| *at <= base.index) {
             return Err(Misfit::BelowBase { at, base });
         }
-        if write.hard_state.is_some_and(|new| takes_back(hard_state, new)) {
+        if write.hard_state.is_some_and(|new| regresses(hard_state, new)) {
             return Err(Misfit::HardState { current: hard_state });
         }
         self.group.next = Some(expected.next());
         Ok(())
     }
 
-    /// Does this run go on where the log ends?
+    /// Checks that `run` directly follows the end of the log.
     fn follows(&self, run: &Run) -> Result<(), Misfit> {
         let (last, found) = (self.group.last, LogId::new(run.term(), run.first()));
         let fits = found.index == last.index.next() && found.term >= last.term;
@@ -281,8 +285,7 @@ impl<'a> Changed<'a> {
         Ok(())
     }
 
-    /// Removes the entries at `at` and after. The value that holds `at` in its middle is written again with what is
-    /// before.
+    /// Removes the entries from `at` on. A value that straddles `at` is rewritten with its earlier entries.
     fn truncate(&mut self, log: &mut LogTable<'_>, at: Index) -> Result<(), Error> {
         if at > self.group.last.index {
             return Ok(());
@@ -302,9 +305,10 @@ impl<'a> Changed<'a> {
         Ok(())
     }
 
-    /// Does a published snapshot replace the entries up to `base`? One that was received may be of another log.
-    fn is_replaced(&self, log: &LogTable<'_>, shelf: &Shelf, base: LogId) -> Result<bool, Error> {
-        for (id, found) in shelf.newest_first(self.id) {
+    /// Returns whether a published snapshot covers the entries up to `base`. A received snapshot counts only
+    /// if its entry is in this log.
+    fn is_replaced(&self, log: &LogTable<'_>, catalog: &Catalog, base: LogId) -> Result<bool, Error> {
+        for (id, found) in catalog.newest_first(self.id) {
             if id.index < base.index {
                 break;
             }
@@ -313,17 +317,17 @@ impl<'a> Changed<'a> {
                 return Ok(true);
             }
         }
-        Ok(shelf.was_compactable(self.id, base.index))
+        Ok(catalog.was_compactable(self.id, base.index))
     }
 
-    /// Is this entry in the log?
+    /// Returns whether the log contains this entry.
     fn holds(&self, log: &LogTable<'_>, id: LogId) -> Result<bool, Error> {
         let found = newest_before(log, self.file, self.id, id.index.next(), "looking for an entry")?;
         Ok(found.is_some_and(|(header, _)| header.holds(id)))
     }
 
-    /// Removes the entries up to `base`, which is one of them. The value that holds it in its middle is written
-    /// again with what is after it.
+    /// Removes the entries up to and including `base`. A value that straddles it is rewritten with its later
+    /// entries.
     fn compact(&mut self, log: &mut LogTable<'_>, base: LogId) -> Result<(), Error> {
         const DOING: &str = "compacting the log";
         let holds = newest_before(log, self.file, self.id, base.index.next(), DOING)?;
@@ -337,7 +341,7 @@ impl<'a> Changed<'a> {
         Ok(())
     }
 
-    /// Removes all entries: the log begins and ends at `base`.
+    /// Removes all entries, leaving an empty log after `base`.
     fn install(&mut self, log: &mut LogTable<'_>, base: LogId) -> Result<(), Error> {
         self.remove(log, Index(0), Index(u64::MAX), "installing a snapshot")?;
         self.group.base = base;
@@ -346,7 +350,7 @@ impl<'a> Changed<'a> {
         Ok(())
     }
 
-    /// Removes the values that begin from `first` to `last`.
+    /// Removes the values whose first index is in `first..=last`.
     fn remove(
         &self,
         log: &mut LogTable<'_>,
@@ -359,7 +363,7 @@ impl<'a> Changed<'a> {
             .map_err(|error| from_redb(self.file, doing, error))
     }
 
-    /// Writes runs that follow one another, and are of one term, as one value.
+    /// Writes consecutive runs of one term as one value.
     fn put(&self, log: &mut LogTable<'_>, runs: &[Run]) -> Result<(), Error> {
         let Some(first) = runs.first() else { return Ok(()) };
         let count: u64 = runs.iter().map(Run::count).sum();
@@ -386,12 +390,12 @@ impl Pending {
         same_term && self.bytes.saturating_add(piece.bytes()) <= MAX_BLOCK
     }
 
-    /// As much from the front as goes well into one value; `None` when all is taken.
+    /// Takes the entries for the next value; `None` if none remain.
     fn take_fitting(&mut self) -> Option<Vec<Run>> {
         let mut room = fitting(self.bytes);
         let mut taken = Vec::new();
         while let Some(run) = self.runs.pop_front() {
-            // An entry at least, however large.
+            // `within` returns at least one entry, however large.
             let part = run.within(room);
             if part.bytes() > room && !taken.is_empty() {
                 self.runs.push_front(run);
@@ -412,22 +416,24 @@ impl Pending {
     }
 }
 
-/// How many of so many bytes of entries to put into one value. redb gives a value that does not fit into a page of 4 KiB one of the next power of two, and
-/// writes all of it: so all of them, if such a page is filled to more than three quarters, else what fills the next smaller one. See
-/// `docs/decisions/0010-store-layout.md`.
+/// Returns how many of `bytes` to put in one value.
+///
+/// redb rounds a value that exceeds a 4 KiB page up to the next power of two, and writes that whole page. So
+/// take everything if it fills more than three quarters of such a page, and otherwise fill the next smaller
+/// size. See `docs/decisions/0010-store-layout.md`.
 fn fitting(bytes: usize) -> usize {
-    let around = RUN_HEADER + AROUND;
+    let around = RUN_HEADER + VALUE_OVERHEAD;
     let needed = bytes.saturating_add(around);
     let page = needed.next_power_of_two();
     if page <= 4096 || needed > page / 4 * 3 { bytes } else { page / 2 - around }
 }
 
-/// Would `new` take back what `old` has promised: the term, or the vote in it?
-pub(crate) fn takes_back(old: HardState, new: HardState) -> bool {
+/// Returns whether `new` lowers the term of `old` or changes its vote within the term.
+pub(crate) fn regresses(old: HardState, new: HardState) -> bool {
     new.term < old.term || (new.term == old.term && old.vote.is_some() && new.vote != old.vote)
 }
 
-/// The value that begins last before `at`; with its entries if `at` is in its middle.
+/// Returns the header of the last value that starts before `at`, and its entries if it also contains `at`.
 fn newest_before(
     log: &LogTable<'_>,
     file: &str,
@@ -466,7 +472,7 @@ mod tests {
         pending
     }
 
-    /// How many bytes each value has.
+    /// Returns the size of each value.
     fn values(mut pending: Pending) -> Vec<usize> {
         let (all, mut next) = (pending.bytes, Index(1));
         let mut values = Vec::new();
@@ -483,17 +489,17 @@ mod tests {
 
     #[test]
     fn values_fill_their_pages() {
-        // An entry has 5 bytes in front.
+        // Each entry has a 5-byte header.
         assert_eq!(values(pending(&[&[256]])), [261]);
         assert_eq!(values(pending(&[&[256], &[256, 256]])), [783]);
-        // 35,500 bytes would take a page of 64 KiB: 32 KiB are filled, and a small one.
+        // 35,500 bytes would take a 64 KiB page, so they fill a 32 KiB page and a small one.
         assert_eq!(values(pending(&[&[350; 100]])), [91 * 355, 9 * 355]);
         assert_eq!(values(pending(&[&[350; 50], &[350; 50]])), [91 * 355, 9 * 355]);
-        // More than three quarters of one.
+        // This fills more than three quarters of a page.
         assert_eq!(values(pending(&[&[350; 150]])), [150 * 355]);
-        // What is left is cut again.
+        // The remainder is split again.
         assert_eq!(values(pending(&[&[100; 415]])), [310 * 105, 76 * 105, 29 * 105]);
-        // A large entry is not cut, and one that does not fit behind others comes after them.
+        // A large entry is never split. One that does not fit after others gets its own value.
         assert_eq!(values(pending(&[&[200_000]])), [200_005]);
         assert_eq!(values(pending(&[&[10], &[33_000]])), [15, 33_005]);
     }

@@ -1,25 +1,25 @@
-//! What is durable of a group, read value by value: every checksum is looked at, no payload is kept.
+//! Scans a group's log at recovery, one value at a time. Every checksum is verified, and no payload is kept.
 
 use quorate_core::{GroupId, Index, LogId, Membership, Term, TermStart};
 use redb::{Database, ReadableDatabase, ReadableTable};
 
 use crate::{
     Damage, Error,
+    database::record::{KNOWN, LOG, LogKey, RecordError, State, check_run, decode_run, index_of, log_key},
     error::from_redb,
-    record::{Bad, KNOWN, LOG, LogKey, State, check_run, decode_run, index_of, log_key},
 };
 
-/// The log without its payloads.
+/// A summary of a log, without its payloads.
 #[derive(Debug, Default)]
 pub(crate) struct Scanned {
     pub(crate) terms: Vec<TermStart>,
     pub(crate) memberships: Vec<(Index, Membership)>,
-    /// How many bytes it takes, as it is stored.
+    /// The log's stored size in bytes.
     pub(crate) bytes: u64,
 }
 
 impl Scanned {
-    /// Is this entry in the log that leads from `base` to `last`, or its base?
+    /// Returns whether `id` is `base`, or an entry of the log from `base` to `last`.
     pub(crate) fn holds(&self, base: LogId, last: LogId, id: LogId) -> bool {
         let start = self.terms.iter().rev().find(|start| start.first <= id.index);
         let within = base.index < id.index && id.index <= last.index;
@@ -30,13 +30,13 @@ impl Scanned {
 /// Ends the description of a missing snapshot, which is repairable unlike other damage to a log.
 pub(crate) const NO_SNAPSHOT: &str = "there is no snapshot at it or later";
 
-/// The log begins after an entry, and nothing is there of what was before.
+/// The error for a compacted log that no snapshot covers.
 pub(crate) fn no_snapshot(file: &str, group: GroupId, base: LogId) -> Error {
     let what = format!("the log begins after {base}, but {NO_SNAPSHOT}");
-    bad_entry(file, group, base.index, Bad::Damaged(what))
+    bad_entry(file, group, base.index, RecordError::Damaged(what))
 }
 
-/// Reads the log of `group`, which must lead from `base` to `last` without a hole.
+/// Scans the log of `group`, which must run from `base` to `last` without a gap.
 pub(crate) fn scan(
     db: &Database,
     file: &str,
@@ -56,13 +56,16 @@ pub(crate) fn scan(
         let bad = |error| bad_entry(file, group, first, error);
         let (header, _) = check_run(group, first, value.value()).map_err(bad)?;
         if first != at.index.next() {
-            return Err(bad(Bad::Damaged(format!(
+            return Err(bad(RecordError::Damaged(format!(
                 "the entry before it should be {}, but {at} is",
                 first.prev()
             ))));
         }
         if header.term < at.term {
-            return Err(bad(Bad::Damaged(format!("its term {} is below the one before it", header.term))));
+            return Err(bad(RecordError::Damaged(format!(
+                "its term {} is below the one before it",
+                header.term
+            ))));
         }
         if scanned.terms.last().map_or(Term(0), |start| start.term) != header.term {
             scanned.terms.push(TermStart { first, term: header.term });
@@ -76,12 +79,12 @@ pub(crate) fn scan(
     }
     if at != last {
         let what = format!("the log ends with {at}, but was written up to {last}");
-        return Err(bad_entry(file, group, at.index, Bad::Damaged(what)));
+        return Err(bad_entry(file, group, at.index, RecordError::Damaged(what)));
     }
     Ok(scanned)
 }
 
-/// How a log ends: with the newest run, and what its group's state says.
+/// Returns the group's newest commit number and last entry, from its newest run and its state record.
 pub(crate) fn end_of_log(
     log: &impl ReadableTable<&'static LogKey, &'static [u8]>,
     file: &str,
@@ -102,45 +105,45 @@ pub(crate) fn end_of_log(
         }
     };
     if commit > state.commit {
-        // Nothing but entries was written since.
+        // Only entries were written after the state record.
         return Ok((commit, last));
     }
     if last != state.last {
         let what = format!("the log ends with {last}, but was written up to {}", state.last);
-        return Err(bad_entry(file, group, last.index, Bad::Damaged(what)));
+        return Err(bad_entry(file, group, last.index, RecordError::Damaged(what)));
     }
     Ok((state.commit, last))
 }
 
-/// A run that can't be used, as an error.
-pub(crate) fn bad_entry(file: &str, group: GroupId, index: Index, bad: Bad) -> Error {
+/// The error for an unusable run.
+pub(crate) fn bad_entry(file: &str, group: GroupId, index: Index, bad: RecordError) -> Error {
     error(file, Some(group), Some(index), bad)
 }
 
-/// A record of a group that can't be used, as an error.
-pub(crate) fn bad_group(file: &str, group: GroupId, bad: Bad) -> Error {
+/// The error for an unusable record of a group.
+pub(crate) fn bad_group(file: &str, group: GroupId, bad: RecordError) -> Error {
     error(file, Some(group), None, bad)
 }
 
-/// A record of the store as a whole that can't be used, as an error.
-pub(crate) fn bad_record(file: &str, bad: Bad) -> Error {
+/// The error for an unusable store-wide record.
+pub(crate) fn bad_record(file: &str, bad: RecordError) -> Error {
     error(file, None, None, bad)
 }
 
-fn error(file: &str, group: Option<GroupId>, index: Option<Index>, bad: Bad) -> Error {
+fn error(file: &str, group: Option<GroupId>, index: Option<Index>, bad: RecordError) -> Error {
     match bad {
-        Bad::Version(found) => {
+        RecordError::Version(found) => {
             let (file, what) = (file.to_owned(), "a record in the store");
             Error::UnknownVersion { file, what, found: u32::from(found), known: KNOWN }
         }
-        Bad::Damaged(what) => Box::new(Damage { file: file.to_owned(), group, index, what }).into(),
+        RecordError::Damaged(what) => Box::new(Damage { file: file.to_owned(), group, index, what }).into(),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::{RUN_HEADER, RunHeader, encode_run};
+    use crate::database::record::{RUN_HEADER, RunHeader, encode_run};
     use quorate_core::{HardState, Incarnation, Run};
     use redb::backends::InMemoryBackend;
 
@@ -150,7 +153,7 @@ mod tests {
         LogId::new(Term(term), Index(index))
     }
 
-    /// Runs of so many entries, each whole, wherever they are.
+    /// Builds a log from `(term, first index, count)` runs, each valid in itself.
     fn log(runs: &[(u64, u64, usize)]) -> Database {
         let db = Database::builder().create_with_backend(InMemoryBackend::new()).unwrap();
         let txn = db.begin_write().unwrap();
@@ -215,12 +218,12 @@ mod tests {
             let log = txn.open_table(LOG).unwrap();
             end_of_log(&log, "file", GROUP, id(1, 3), &state).map_err(|error| error.to_string())
         };
-        // Appended after the state was written, with it, and long before.
+        // The last run was appended after the state record, with it, and long before it.
         assert_eq!(end(&[(2, 4, 3), (2, 7, 1)], state(1, id(2, 6))), Ok((2, id(2, 7))));
         assert_eq!(end(&[(2, 4, 3), (2, 7, 1)], state(2, id(2, 7))), Ok((2, id(2, 7))));
         assert_eq!(end(&[(2, 4, 3)], state(9, id(2, 6))), Ok((9, id(2, 6))));
         assert_eq!(end(&[], state(9, id(1, 3))), Ok((9, id(1, 3))));
-        // Entries that are missing, or should be gone.
+        // Entries are missing, or should have been removed.
         for (runs, last) in [(&[][..], id(2, 6)), (&[(2, 4, 2)], id(2, 6)), (&[(2, 4, 3)], id(2, 5))] {
             let error = end(runs, state(9, last)).unwrap_err();
             assert!(error.contains("but was written up to"), "{error}");

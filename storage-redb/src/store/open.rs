@@ -1,4 +1,4 @@
-//! How a store is made and opened, and how what it holds is held against what was acknowledged.
+//! Creating and opening a store, and checking the database against its watermark.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,25 +11,34 @@ use redb::{Database, ReadableDatabase, ReadableTable, StorageBackend};
 
 use crate::{
     Damage, Directory, Error, Fact, Identity, Lost, Options, RedbStore,
-    directory::FsDirectory,
-    error::from_redb,
-    front::{Front, Owner, Slot, Watermark, read_identity, read_watermark, write_identity, write_watermark},
-    held::Owned,
-    journal::{self, Journal},
-    latch::Latch,
-    medium::{self, BehindFront, FILE, UNFINISHED},
-    record::{
-        Base, COMMIT_KEY, GROUPS, Kind, LOG, METADATA_KEY, Metadata, Removed, State, base_key, decode_commit,
-        kind_of, state_key,
+    database::{
+        handle::OwnedDb,
+        record::{
+            Base, COMMIT_KEY, GROUPS, Kind, LOG, METADATA_KEY, Metadata, Removed, State, base_key,
+            decode_commit, kind_of, state_key,
+        },
+        recovery::{bad_group, bad_record, end_of_log, no_snapshot},
     },
-    recovery::{bad_group, bad_record, end_of_log, no_snapshot},
-    snapshots::{Name, SPARE, Shelf, Stage},
-    store::{Closing, Group},
+    error::from_redb,
+    file::{
+        directory::FsDirectory,
+        header::{
+            IdentityPage, Owner, Slot, Watermark, read_identity, read_watermark, write_identity,
+            write_watermark,
+        },
+        medium::{self, FILE, OffsetBackend, UNFINISHED},
+    },
+    journal::{self, Journal},
+    poison::Poison,
+    snapshots::{Catalog, Name, SPARE, Stage},
+    store::{CloseGuard, Group},
 };
 
-/// A crash in the middle of syncing commit *n* may leave that commit on the disk, but not yet the watermark of *n* − 1
-/// that was synced along with it: only the one of *n* − 2 is sure to be there. If *n* was in the journal, the next open has brought it into the database
-/// with a commit of its own, and may have been cut short before that had a watermark.
+/// How many commits the database can legitimately be ahead of its watermark.
+///
+/// A crash while syncing commit *n* can leave that commit on disk without the watermark of *n* − 1, which
+/// shares the sync. Only the watermark of *n* − 2 is certain. If *n* was in the journal, the next open
+/// checkpoints it as commit *n* + 1, and can crash again before writing a watermark.
 const MAX_LEAD: u64 = 3;
 
 pub(crate) fn create_in(
@@ -38,11 +47,12 @@ pub(crate) fn create_in(
     identity: Identity,
     groups: &[(GroupId, Membership)],
 ) -> Result<RedbStore, Error> {
-    create_seeded(options, &made(dir)?, identity, groups, |_| Ok(())).map_err(|error| with_dir(error, dir))
+    create_seeded(options, &create_directory(dir)?, identity, groups, |_| Ok(()))
+        .map_err(|error| with_dir(error, dir))
 }
 
-/// The directory, made if need be.
-pub(crate) fn made(dir: &Path) -> Result<Arc<dyn Directory>, Error> {
+/// Returns the directory, creating it if needed.
+pub(crate) fn create_directory(dir: &Path) -> Result<Arc<dyn Directory>, Error> {
     let directory = FsDirectory::new(dir);
     directory.make().map_err(|source| Error::Io { doing: "creating the store's directory", source })?;
     Ok(Arc::new(directory))
@@ -57,7 +67,7 @@ pub(crate) fn create_on(
     create_seeded(options, directory, identity, groups, |_| Ok(()))
 }
 
-/// Makes a store, lets `seed` put something into it, and gives it its name.
+/// Creates a store under a temporary name, lets `seed` populate it, and renames it into place.
 pub(crate) fn create_seeded(
     options: Options,
     directory: &Arc<dyn Directory>,
@@ -70,27 +80,28 @@ pub(crate) fn create_seeded(
     if let Some((group, _)) = groups.iter().find(|(group, _)| !named.insert(*group)) {
         return Err(Error::GroupExists(*group));
     }
-    if let Some(already) = there(&**directory)? {
+    if let Some(already) = existing_store(&**directory)? {
         return Err(already);
     }
     let lock = directory.lock().map_err(io)?.ok_or(Error::InUse)?;
-    // Another bootstrap may have finished between the look and the lock.
-    if let Some(already) = there(&**directory)? {
+    // Another bootstrap may have finished between the check and the lock.
+    if let Some(already) = existing_store(&**directory)? {
         return Err(already);
     }
     clear(&**directory)?;
     let medium: Arc<dyn StorageBackend> = Arc::from(directory.create(UNFINISHED).map_err(io)?);
     let journal = options.journal_bytes.checked_next_multiple_of(4096).unwrap_or(0);
     let owner = Owner { journal, ..Owner::new(identity) };
-    medium.set_len(owner.front()).map_err(io)?;
-    // Before there are snapshots: without it they would look like those of a store that is gone.
+    medium.set_len(owner.database_offset()).map_err(io)?;
+    // Make the file's name durable before any snapshot exists. Snapshots without it would look like the
+    // remains of a deleted store.
     directory.sync().map_err(io)?;
     let name = directory.describe(FILE);
     let db = open_database(options, Arc::clone(&medium), owner, &name)?;
-    let latch = Latch::default();
-    let shelf = Shelf::load(
+    let poison = Poison::default();
+    let catalog = Catalog::load(
         Arc::clone(directory),
-        latch.clone(),
+        poison.clone(),
         owner,
         options.keep_snapshots,
         std::iter::empty(),
@@ -99,7 +110,7 @@ pub(crate) fn create_seeded(
     let founded = groups.iter().filter(|(_, membership)| membership.is_voter(identity.node));
     let origin = founded.map(|(group, _)| (*group, 0)).min();
     let mut store = RedbStore {
-        db: Owned::new(db),
+        db: OwnedDb::new(db),
         medium,
         file: name.into(),
         identity,
@@ -113,31 +124,32 @@ pub(crate) fn create_seeded(
         removed: BTreeSet::new(),
         hints: BTreeMap::new(),
         metadata: Metadata { origin, bytes: Vec::new() },
-        latch,
-        lock: Closing::new(&shelf, lock),
-        shelf,
+        poison,
+        lock: CloseGuard::new(&catalog, lock),
+        catalog,
     };
-    // Commit 1 also makes the tables.
+    // Commit 1 also creates the tables.
     store.add_groups(groups)?;
     seed(&mut store)?;
     store.settle()?;
     write_identity(&*store.medium, owner).map_err(io)?;
     store.medium.sync_data().map_err(io)?;
-    // From here on it is a store.
-    let io = |source| Error::Io { doing: "giving the new store its name", source };
+    // The rename completes the bootstrap.
+    let io = |source| Error::Io { doing: "renaming the new store into place", source };
     directory.rename(UNFINISHED, FILE).map_err(io)?;
     directory.sync().map_err(io)?;
     Ok(store)
 }
 
-/// A bootstrap that was cut short is begun again: nobody was ever told that it was a store. But snapshots without even the beginning of a
-/// store are what is left of one that was: they are not removed.
+/// Cleans up after an interrupted bootstrap, which was never acknowledged. Snapshots without an unfinished
+/// store file are the remains of a real store, so they cause an error instead.
 fn clear(directory: &dyn Directory) -> Result<(), Error> {
-    let io = |source| Error::Io { doing: "looking for what an earlier attempt has left", source };
+    let io = |source| Error::Io { doing: "cleaning up an interrupted bootstrap", source };
     let names = directory.list().map_err(io)?;
     let snapshots = || names.iter().filter(|name| Name::parse(name).is_some());
     if names.iter().any(|name| name == UNFINISHED) {
-        // It stays, to be emptied by whoever begins again: were it gone, a snapshot that a power failure brings back would look like one of a store that is gone.
+        // Keep the unfinished file; the new attempt truncates it. Without it, a snapshot that reappears after
+        // a power failure would look like the remains of a deleted store.
         for name in snapshots() {
             directory.remove(name).map_err(io)?;
         }
@@ -147,12 +159,12 @@ fn clear(directory: &dyn Directory) -> Result<(), Error> {
     Ok(())
 }
 
-/// Why there can't be a store made here, if there is one.
-fn there(directory: &dyn Directory) -> Result<Option<Error>, Error> {
+/// Returns the error to report if the directory already holds a store.
+fn existing_store(directory: &dyn Directory) -> Result<Option<Error>, Error> {
     let io = |source| Error::Io { doing: "looking for a store", source };
     let Some(medium) = directory.open(FILE).map_err(io)? else { return Ok(None) };
     let identity = match read_identity(&*medium, FILE) {
-        Ok(Front::Of(owner)) => Some(owner.identity),
+        Ok(IdentityPage::Valid(owner)) => Some(owner.identity),
         _ => None,
     };
     Ok(Some(Error::AlreadyBootstrapped { dir: directory.describe("").into(), identity }))
@@ -165,7 +177,7 @@ pub(crate) fn open_in(options: Options, dir: &Path, expected: Identity) -> Resul
     open_on(options, Arc::new(FsDirectory::new(dir)), expected).map_err(|error| with_dir(error, dir))
 }
 
-/// Some errors name the directory.
+/// Fills in the path of errors that name the directory.
 pub(crate) fn with_dir(error: Error, path: &Path) -> Error {
     match error {
         Error::Missing { .. } => Error::Missing { dir: path.to_owned() },
@@ -187,31 +199,31 @@ pub(crate) fn open_on(
     let missing = || Error::Missing { dir: directory.describe("").into() };
     let medium: Arc<dyn StorageBackend> = Arc::from(directory.open(FILE).map_err(io)?.ok_or_else(missing)?);
     let owner = owner_in(&*medium, &name)?;
-    // Nothing is left in a directory that is another's.
+    // Check before locking, so that no lock file is created in another node's directory.
     check_identity(expected, owner.identity)?;
     let lock = directory.lock().map_err(io)?.ok_or(Error::InUse)?;
-    // It may have been cut loose from its cluster between the look and the lock.
+    // `force_single` may have changed the identity between the check and the lock.
     let owner = owner_in(&*medium, &name)?;
     check_identity(expected, owner.identity)?;
-    // A process that was killed may have given names, of the store or of a snapshot, that are not durable yet.
-    directory.sync().map_err(|source| Error::Io { doing: "making the names of files durable", source })?;
+    // A killed process may have renamed the store or a snapshot without syncing the directory.
+    directory.sync().map_err(|source| Error::Io { doing: "syncing the store's directory", source })?;
     make_room(&*directory, owner)?;
-    let latch = Latch::default();
+    let poison = Poison::default();
     let checked = check(options, &medium, owner, &name)?;
     if owner.is_old() {
         upgrade(&*medium, owner, &checked, &name)?;
     }
     let Checked { db, groups, bases, removed, metadata, commit, slot, settled } = checked;
-    let shelf = Shelf::load(
+    let catalog = Catalog::load(
         directory,
-        latch.clone(),
+        poison.clone(),
         owner,
         options.keep_snapshots,
         groups.iter().map(|(id, group)| (*id, group.base)),
         &removed,
     )?;
     Ok(RedbStore {
-        db: Owned::new(db),
+        db: OwnedDb::new(db),
         medium,
         file: name.into(),
         identity: expected,
@@ -225,13 +237,14 @@ pub(crate) fn open_on(
         removed,
         hints: BTreeMap::new(),
         metadata,
-        latch,
-        lock: Closing::new(&shelf, lock),
-        shelf,
+        poison,
+        lock: CloseGuard::new(&catalog, lock),
+        catalog,
     })
 }
 
-/// Opening needs room too, for what is in the journal and a new incarnation: on a full disk, what can be had again gives way to it.
+/// Deletes incomplete snapshots, because opening needs space for the journal's checkpoint and a new
+/// incarnation. Resumable transfers are deleted only if the disk is nearly full.
 fn make_room(directory: &dyn Directory, owner: Owner) -> Result<(), Error> {
     let names = directory.list().map_err(|source| Error::Io { doing: "looking for snapshots", source })?;
     let needed = SPARE.saturating_add(owner.journal.into());
@@ -248,12 +261,12 @@ fn make_room(directory: &dyn Directory, owner: Owner) -> Result<(), Error> {
     Ok(())
 }
 
-/// A database that holds what was acknowledged.
+/// A database that is verified to contain every acknowledged commit.
 pub(crate) struct Checked {
     pub(crate) db: Database,
     pub(crate) groups: BTreeMap<GroupId, Group>,
     pub(crate) bases: BTreeMap<GroupId, Base>,
-    /// The groups that were removed.
+    /// The removed groups.
     pub(crate) removed: BTreeSet<GroupId>,
     pub(crate) commit: u64,
     metadata: Metadata,
@@ -261,7 +274,7 @@ pub(crate) struct Checked {
     settled: bool,
 }
 
-/// Opens the database, and holds it against its watermark.
+/// Opens the database, replays the journal, and checks the result against the watermark.
 pub(crate) fn check(
     options: Options,
     medium: &Arc<dyn StorageBackend>,
@@ -269,25 +282,25 @@ pub(crate) fn check(
     name: &str,
 ) -> Result<Checked, Error> {
     let io = |source| Error::Io { doing: "reading the store's watermark", source };
-    // redb would make a new database where there is none at all.
-    if medium.len().map_err(io)? <= owner.front() {
+    // redb would silently create a new database in an empty file.
+    if medium.len().map_err(io)? <= owner.database_offset() {
         return Err(damaged(name, "the database is missing"));
     }
     let db = open_database(options, Arc::clone(medium), owner, name)?;
     let Found { mut groups, bases, removed, metadata, mut commit, mut newest } = read_groups(&db, name)?;
-    let added = journal::read_back(&**medium, owner.journal, name, &mut groups, &mut commit)?;
+    let added = journal::replay(&**medium, owner.journal, name, &mut groups, &mut commit)?;
     let mut settled = false;
     let Some((watermark, mut slot)) = read_watermark(&**medium).map_err(io)? else {
-        return Err(damaged(name, "neither copy of the watermark is whole"));
+        return Err(damaged(name, "both copies of the watermark are corrupt"));
     };
     check_watermark(name, &watermark, commit, &groups, &removed)?;
     if !added.is_empty() {
         commit = commit.saturating_add(1);
-        journal::pour(&db, name, commit, &groups, &added)?;
+        journal::checkpoint_replayed(&db, name, commit, &groups, &added)?;
         newest = added.into_keys().collect();
     }
     if watermark.commit < commit {
-        // What is there counts from now on, so that it is missed if it goes.
+        // Advance the watermark to what was found, so that losing it later is detected.
         let fact = |id: &GroupId| groups.get(id).map_or(Fact::removed(*id), |group| group.fact(*id));
         let facts: Vec<Fact> = newest.iter().map(fact).collect();
         let io = |source| Error::Io { doing: "writing the store's watermark", source };
@@ -299,13 +312,14 @@ pub(crate) fn check(
     Ok(Checked { db, groups, bases, removed, metadata, commit, slot, settled })
 }
 
-/// Brings a file of an earlier version up to this one's. That of version 1 has no snapshots beside it: none of its logs may rest on one.
+/// Upgrades the file to the current version. Version 1 had no snapshot files, so none of its logs may be
+/// compacted.
 fn upgrade(medium: &dyn StorageBackend, owner: Owner, checked: &Checked, name: &str) -> Result<(), Error> {
     let mut bases = checked.bases.iter().filter(|_| owner.version == 1);
     if let Some((group, base)) = bases.find(|(_, base)| base.id != LogId::ZERO) {
         return Err(no_snapshot(name, *group, base.id));
     }
-    let io = |source| Error::Io { doing: "bringing the store's file up to this release's version", source };
+    let io = |source| Error::Io { doing: "upgrading the store's file", source };
     write_identity(medium, Owner { version: Owner::new(owner.identity).version, ..owner }).map_err(io)?;
     medium.sync_data().map_err(io)
 }
@@ -319,12 +333,13 @@ pub(crate) fn identity_in(dir: &Path) -> Result<Option<Identity>, Error> {
     owner_in(&medium::open_read_only(dir)?, &name).map(|owner| Some(owner.identity))
 }
 
-/// Whose this file is. It got its name when it had an owner, so one without is damaged.
+/// Reads the file's identity. A store is renamed into place only after that is written, so a missing identity
+/// means damage.
 pub(crate) fn owner_in(medium: &dyn StorageBackend, name: &str) -> Result<Owner, Error> {
     match read_identity(medium, name)? {
-        Front::Of(owner) => Ok(owner),
-        Front::Blank => Err(damaged(name, "it has no identity")),
-        Front::Damaged(what) => Err(damaged(name, what)),
+        IdentityPage::Valid(owner) => Ok(owner),
+        IdentityPage::Blank => Err(damaged(name, "it has no identity")),
+        IdentityPage::Damaged(what) => Err(damaged(name, what)),
     }
 }
 
@@ -347,19 +362,19 @@ fn open_database(
     Database::builder()
         .set_cache_size(options.cache_bytes)
         .set_check_integrity_on_open(options.verify_on_open)
-        .create_with_backend(BehindFront(medium, owner.front()))
+        .create_with_backend(OffsetBackend(medium, owner.database_offset()))
         .map_err(|error| from_redb(name, "opening the database", error))
 }
 
-/// What is in the database, without the logs.
+/// The database's contents, without the log entries.
 struct Found {
     groups: BTreeMap<GroupId, Group>,
     bases: BTreeMap<GroupId, Base>,
     removed: BTreeSet<GroupId>,
     metadata: Metadata,
-    /// The newest commit.
+    /// The number of the newest commit.
     commit: u64,
-    /// The groups that it is of.
+    /// The groups that the newest commit changed.
     newest: Vec<GroupId>,
 }
 
@@ -390,18 +405,19 @@ fn read_groups(db: &Database, name: &str) -> Result<Found, Error> {
             Kind::Removed(id) => {
                 let removed = Removed::decode(id, value.value()).map_err(|bad| bad_group(name, id, bad))?;
                 if table.get(&state_key(id)).map_err(|error| failed(error.into()))?.is_some() {
-                    return Err(bad_group(name, id, "it was removed, but is there".into()));
+                    return Err(bad_group(name, id, "it has both a tombstone and a state".into()));
                 }
                 commits.push((id, removed.commit));
                 found.removed.insert(id);
                 continue;
             }
-            // A base has its group's state right after it.
+            // A base is read below, together with its group's state.
             Kind::Other => continue,
         };
         let state = State::decode(id, value.value()).map_err(|bad| bad_group(name, id, bad))?;
         let base = table.get(&base_key(id)).map_err(|error| failed(error.into()))?;
-        let base = base.ok_or_else(|| bad_group(name, id, "where its log begins is missing".into()))?;
+        let base =
+            base.ok_or_else(|| bad_group(name, id, "the record of its log's base is missing".into()))?;
         let base = Base::decode(id, base.value()).map_err(|bad| bad_group(name, id, bad))?;
         let (commit, last) = end_of_log(&log, name, id, base.id, &state)?;
         commits.push((id, commit));
@@ -415,8 +431,8 @@ fn read_groups(db: &Database, name: &str) -> Result<Found, Error> {
     Ok(found)
 }
 
-/// Is the database as new as what was acknowledged? It may be newer: then a crash came between a commit and
-/// its watermark, or took the watermark along.
+/// Checks that the database is at least as new as the watermark. It may be newer, if a crash came between a
+/// commit and its watermark or lost the unsynced watermark.
 fn check_watermark(
     name: &str,
     watermark: &Watermark,
@@ -439,7 +455,7 @@ fn check_watermark(
     }
     if commit > watermark.commit.saturating_add(MAX_LEAD) {
         let what =
-            format!("its watermark is of commit {}, but the database is at {commit}", watermark.commit);
+            format!("its watermark is at commit {}, but the database is at {commit}", watermark.commit);
         return Err(damaged(name, what));
     }
     Ok(())
@@ -476,7 +492,7 @@ mod tests {
         check(9, facts(group(5, 2), group(7, 1))).unwrap();
         check(9, Vec::new()).unwrap();
         check(9, vec![Fact::removed(GroupId(4))]).unwrap();
-        // Others may have changed since: only the number counts then.
+        // A later commit may have changed the groups, so only the commit number is compared.
         check(10, facts(group(4, 2), group(7, 1))).unwrap();
         check(11, Vec::new()).unwrap();
         check(12, Vec::new()).unwrap();
