@@ -1,4 +1,4 @@
-//! No input makes the core panic, and a refused one changes nothing (contract, point 9).
+//! No input makes the core panic, and a refused one changes nothing (contract rule 9).
 
 use crate::chaos_driver as chaos;
 

@@ -1,4 +1,4 @@
-//! A core that is written in the middle of a run and read back goes on exactly as the one that was written (contract, point 3);
+//! A core that is written in the middle of a run and read back goes on exactly as the one that was written (contract rule 3);
 //! and no payload need be in what is written.
 
 use crate::chaos_driver as chaos;
