@@ -252,7 +252,7 @@ fn a_wrong_configuration_is_named_with_its_line() {
         assert!(!node.dir.join("store/quorate.store").exists(), "{from} -> {to} made a store");
     }
     fs::write(&file, &good).unwrap();
-    assert!(serve(&[]).contains("with --bootstrap, if this node has never run before"));
+    assert!(serve(&[]).contains("a first start takes --bootstrap for a new cluster"));
 }
 
 #[test]

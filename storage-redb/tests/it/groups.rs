@@ -143,7 +143,7 @@ fn a_removal_that_is_lost_is_noticed() {
     now.extend_from_slice(&old[front..]);
     let error = RedbStore::open_on(Options::default(), OnDisk(files.disk()), IDENTITY).unwrap_err();
     assert!(matches!(error, Error::Lost(_)), "{error}");
-    assert!(error.to_string().contains("; group 1 was removed. This node"), "{error}");
+    assert!(error.to_string().contains("; group 1 was removed. Keep this directory"), "{error}");
 }
 
 /// Loads and errors of commits say what has become of the group.

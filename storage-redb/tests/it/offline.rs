@@ -343,7 +343,7 @@ fn a_store_is_looked_at_and_left_as_it_is() {
     let found = Inspection::of(&killed).unwrap();
     assert!(contents(&killed) == before);
     assert!(found.is_sound(), "{found:?}");
-    assert_eq!((found.identity, found.formerly, found.format), (IDENTITY, None, 4));
+    assert_eq!((found.identity, found.formerly, found.format), (IDENTITY, None, 5));
     assert_eq!(found.newest_commit, 4);
     let [group] = &found.groups[..] else { panic!("one group") };
     assert_eq!((group.base, group.last, group.entries), (id(2, 6), id(2, 10), 4));

@@ -99,7 +99,7 @@ fn a_store_of_another_cluster_or_node_is_refused_and_left_alone() {
     let before = fs::read(node.join("quorate.store")).unwrap();
     let error = RedbStore::open(&node, Identity { cluster: 1, ..IDENTITY }).unwrap_err();
     assert!(matches!(error, Error::WrongCluster { expected: 1, found } if found == IDENTITY.cluster));
-    assert!(error.to_string().contains("cluster 0000000000000001:"), "{error}");
+    assert!(error.to_string().contains("cluster 0000000000000001. Check"), "{error}");
     let error = RedbStore::open(&node, Identity { node: NodeId(4), ..IDENTITY }).unwrap_err();
     assert!(matches!(error, Error::WrongNode { expected: NodeId(4), found: NodeId(3) }), "{error}");
     assert_eq!(fs::read(node.join("quorate.store")).unwrap(), before);
@@ -112,12 +112,14 @@ fn an_unknown_version_is_refused_with_those_that_are_known() {
     let node = dir.path().join("node");
     store.close().unwrap();
     let file = fs::OpenOptions::new().write(true).open(node.join("quorate.store")).unwrap();
-    file.write_all_at(&5_u32.to_le_bytes(), 16).unwrap();
+    file.write_all_at(&6_u32.to_le_bytes(), 16).unwrap();
     for error in [RedbStore::open(&node, IDENTITY).unwrap_err(), RedbStore::identity_in(&node).unwrap_err()] {
-        assert!(matches!(error, Error::UnknownVersion { found: 5, .. }));
+        assert!(matches!(error, Error::UnknownVersion { found: 6, .. }));
         let file = node.join("quorate.store");
-        let expected =
-            format!("unknown version 5 of the store's file ({}); this release knows 1 to 4", file.display());
+        let expected = format!(
+            "unknown version 6 of the store's file ({}); this release knows 1 to 5. Run the release that wrote it, or a newer one",
+            file.display()
+        );
         assert_eq!(error.to_string(), expected);
     }
 }
