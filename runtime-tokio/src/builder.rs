@@ -26,7 +26,7 @@ use crate::{
     config::{NodeConfig, NodeConfigError, validate_driver},
     control::Controls,
     driver::{Driver, Lanes, Reads, brief_each},
-    error::StopReason,
+    error::{STORE_BUG, StopReason, WRONG_VERSION},
     first_vote::FirstVote,
     health::DiskHealth,
     host::{self, Host, HostBuilder, NoPlace, Open, Opening, Place},
@@ -101,16 +101,18 @@ pub enum StartError {
     #[error("the store can't be opened: {0}")]
     Store(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// The store panicked.
-    #[error("the store panicked while it was being opened")]
+    #[error("the store panicked while it was being opened. {STORE_BUG}")]
     StorePanicked,
     /// The store names a snapshot that it does not hold.
-    #[error("the store names a snapshot at {at} and does not hold it")]
+    #[error(
+        "the store names a snapshot at {at} and does not hold it. Keep the data, and replace the node under a new id"
+    )]
     NoSnapshot {
         /// Which.
         at: LogId,
     },
     /// The state machine can't take the state that the snapshot holds.
-    #[error("the state machine can't be restored from the snapshot at {at}: {source}")]
+    #[error("the state machine can't be restored from the snapshot at {at}: {source}. {WRONG_VERSION}")]
     Restore {
         /// Which.
         at: LogId,

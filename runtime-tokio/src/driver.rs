@@ -27,7 +27,7 @@ use crate::{
     answer::Answer,
     apply::{Job, Reading},
     control::{Controls, Handover},
-    error::{Refusal, StopReason, Stopped},
+    error::{Refusal, STORE_BUG, StopReason, Stopped},
     first_vote::FirstVote,
     health::DiskHealth,
     host,
@@ -346,13 +346,8 @@ impl<S: StateMachine> Driver<S> {
                 return None;
             }
             Some(_) => {
-                shared.host.meters.state_mismatch();
-                let why = format!(
-                    "leader {from} lacks entries that node {node} knows to be committed, so other nodes have \
-                     lost state. This node's log is intact and may be the only copy: keep its data, and follow \
-                     \"A leader that lacks committed entries\" in docs/operations.md"
-                );
-                self.stop(StopReason::Storage(why.into()));
+                // A fence outlasts a restart, after which the leader's snapshot could replace the log.
+                shared.host.verifier.fence(StateMismatch::IncompleteLeader { node, leader: from });
                 return None;
             }
         }
@@ -367,7 +362,7 @@ impl<S: StateMachine> Driver<S> {
     fn update_commit_hint(&mut self) {
         let committed = self.raft.commit().min(self.raft.durable());
         if !self.raft.is_stopped() && self.commit_hint.advance(committed, self.now) {
-            self.shared.host.verifier.committed();
+            self.shared.host.verifier.committed(self.shared.group);
         }
         let hint = self.commit_hint.take_due(self.now);
         self.store_hint(hint);
@@ -404,7 +399,7 @@ impl<S: StateMachine> Driver<S> {
     pub(crate) fn step(&mut self, input: Input) {
         let Err(rejected) = self.raft.step(self.now, input) else { return };
         if rejected == Rejected::BadLoad {
-            self.stop(StopReason::Storage(rejected.to_string().into()));
+            self.stop(StopReason::Storage(format!("{rejected}. {STORE_BUG}").into()));
         } else if !matches!(
             rejected,
             Rejected::StaleLoad | Rejected::StaleSend | Rejected::Leased | Rejected::Stopped

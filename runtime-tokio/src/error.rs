@@ -238,6 +238,14 @@ impl From<Rejected> for ControlError {
     }
 }
 
+/// The next step after a store panicked or broke its contract.
+pub(crate) const STORE_BUG: &str =
+    "Keep the data, report this as a bug in the store, and start the node again";
+
+/// The next step after a state machine rejected an intact snapshot.
+pub(crate) const WRONG_VERSION: &str =
+    "Keep the data, and start the node with a version of the application that can read this snapshot";
+
 /// The node has stopped, for ever: only a new one, started from its store, goes on.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the node has stopped: {why}")]
@@ -263,7 +271,7 @@ pub enum StopReason {
     Storage(Arc<str>),
     /// Its state machine could not be brought to a snapshot that its leader has sent: the store doesn't have it (any more), or the
     /// state machine can't take what it holds.
-    #[error("its state machine could not be restored from the snapshot at {at}: {message}")]
+    #[error("its state machine could not be restored from the snapshot at {at}: {message}. {WRONG_VERSION}")]
     Restore {
         /// What the snapshot includes.
         at: LogId,

@@ -20,7 +20,11 @@ async fn put(node: &Node, keys: std::ops::Range<u32>) {
         let key = format!("key-{n:05}").into();
         let value = format!("{n:-<500}").into();
         let put = PutRequest { key, value, ..PutRequest::default() };
-        tokio::time::timeout(LIMIT, kv.put(put)).await.unwrap().unwrap();
+        // An election can fail a put, and repeating it changes nothing that the tests compare.
+        until("a put is acknowledged", LIMIT, async || {
+            matches!(tokio::time::timeout(LIMIT, kv.put(put.clone())).await, Ok(Ok(_)))
+        })
+        .await;
     }
 }
 
@@ -139,18 +143,28 @@ fn assert_repair_is_reported(node: &Node, source: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_repairs_the_snapshot_that_a_follower_needs() {
-    let mut cluster = start_for_repair(3).await;
-    cluster.nodes[2].kill();
-    cluster.wait_for_leader().await;
-    put(&cluster.nodes[0], 0..50).await;
-    damage_snapshot(&cluster.nodes[0]).await;
-    cluster.nodes[1].kill();
-    cluster.nodes[2].start();
-    until("the follower catches up", LIMIT, async || count(&cluster.nodes[2]).await == Some(50)).await;
-    put(&cluster.nodes[0], 50..51).await;
-    cluster.nodes[1].start();
-    cluster.wait_for_leader().await;
-    assert_repair_is_reported(&cluster.nodes[0], "memory");
+    for (size, affected) in [(3, 1), (5, 1), (5, 2)] {
+        let mut cluster = start_for_repair(size).await;
+        let quorum = usize::from(size / 2 + 1);
+        cluster.nodes[quorum..].iter_mut().for_each(Node::kill);
+        cluster.wait_for_leader().await;
+        put(&cluster.nodes[0], 0..50).await;
+        for node in &cluster.nodes[..affected] {
+            damage_snapshot(node).await;
+        }
+        // Only nodes with a damaged snapshot can lead now, and they need the lagging nodes for a quorum.
+        cluster.nodes[affected..quorum].iter_mut().for_each(Node::kill);
+        cluster.nodes[quorum..].iter_mut().for_each(Node::start);
+        for node in &cluster.nodes[quorum..] {
+            until("the follower catches up", LIMIT, async || count(node).await == Some(50)).await;
+        }
+        put(&cluster.nodes[0], 50..51).await;
+        cluster.nodes[affected..quorum].iter_mut().for_each(Node::start);
+        cluster.wait_for_leader().await;
+        let repaired =
+            cluster.nodes.iter().find(|node| node.log_text().contains("repaired a damaged snapshot"));
+        assert_repair_is_reported(repaired.expect("a repair is logged"), "memory");
+    }
 }
 
 /// Damages the snapshots of the first `affected` nodes, and restarts all nodes in `order`.

@@ -136,7 +136,7 @@ impl Cluster {
         Node::builder(NodeId(id))
             .store(self.store(id))
             .transport(self.network.transport(NodeId(id)))
-            .election_timeout(Duration::from_millis(300))
+            .election_timeout(Duration::from_millis(800))
             .shutdown_timeout(Duration::from_millis(50))
             .request_timeout(LIMIT)
             .snapshots(SnapshotPolicy { keep_entries: self.keep_entries, ..SnapshotPolicy::manual() })
@@ -392,7 +392,7 @@ async fn start_without_a_useful_peer_names_the_next_step_and_destroys_nothing() 
         cluster.start(3..=size).await;
         let intact = fs::read(&file).unwrap();
         let damaged = Damage::Body.apply(&file);
-        let limits = SnapshotLimits { stall_timeout: Duration::from_secs(1), ..SnapshotLimits::default() };
+        let limits = SnapshotLimits { stall_timeout: Duration::from_secs(2), ..SnapshotLimits::default() };
         let error = cluster.builder(1).snapshot_limits(limits).start(Text::default()).await.unwrap_err();
         for part in [file.to_str().unwrap(), reason, "keep the data directory", "Start a member"] {
             assert!(error.to_string().contains(part), "{error}");

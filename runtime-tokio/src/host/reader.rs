@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::Port;
 use crate::{
-    error::{StopReason, chain, panic_message},
+    error::{STORE_BUG, StopReason, chain, panic_message},
     lane::Worker,
     metrics::StoreMeter,
     status::count,
@@ -67,7 +67,7 @@ impl<R: LogReader> Worker<Question> for Reader<R> {
                     continue;
                 }
                 Ok(Err(error)) => chain(&error),
-                Err(panic) => format!("it panicked: {}", panic_message(&*panic)),
+                Err(panic) => format!("it panicked: {}. {STORE_BUG}", panic_message(&*panic)),
             };
             port.fail(StopReason::Storage(why.into()));
         }

@@ -19,7 +19,7 @@ use tracing::error;
 use super::Port;
 use crate::{
     builder::StartError,
-    error::{GroupError, StopReason, chain, panic_message},
+    error::{GroupError, STORE_BUG, StopReason, chain, panic_message},
     integrity::Update,
     lane::Worker,
     metrics::StoreMeter,
@@ -158,7 +158,7 @@ impl<St: Store> Writer<St> {
     /// A store that panics has failed like one that returns an error from a commit: it is never written again.
     fn guarded<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Result<T, Failed> {
         catch_unwind(AssertUnwindSafe(|| work(self)))
-            .map_err(|panic| Failed(format!("it panicked: {}", panic_message(&*panic))))
+            .map_err(|panic| Failed(format!("it panicked: {}. {STORE_BUG}", panic_message(&*panic))))
     }
 
     /// Runs an operation whose failure stops the store.
@@ -270,7 +270,7 @@ impl<St: Store> Writer<St> {
         let before = self.batch.len();
         self.batch.retain(|write| write.receipt().group() != group);
         if self.batch.len() == before {
-            return Err(Failed(format!("it refuses what it was not given: {}", chain(why))));
+            return Err(Failed(format!("it refuses what it was not given: {}. {STORE_BUG}", chain(why))));
         }
         if let Some((_, port)) = self.ports.remove(&group) {
             port.fail(StopReason::Storage(chain(why).into()));

@@ -45,6 +45,8 @@ struct Fence {
     witness: u64,
     #[prost(bool, tag = "2")]
     origin: bool,
+    #[prost(bool, tag = "3")]
+    incomplete_leader: bool,
 }
 
 /// Stored as the store's metadata. With `peers` reduced to the receiver, it is also the handshake's greeting.
@@ -106,18 +108,22 @@ impl History {
 
     /// Marks the store as unusable. The first reason is kept.
     pub(super) fn fence(&mut self, why: StateMismatch) {
-        self.fence.get_or_insert(match why {
-            StateMismatch::Lost { witness, .. } => Fence { witness: witness.0, origin: false },
-            StateMismatch::Origin { witness, .. } => Fence { witness: witness.0, origin: true },
-        });
+        let (witness, origin, incomplete_leader) = match why {
+            StateMismatch::Lost { witness, .. } => (witness, false, false),
+            StateMismatch::Origin { witness, .. } => (witness, true, false),
+            StateMismatch::IncompleteLeader { leader, .. } => (leader, false, true),
+        };
+        self.fence.get_or_insert(Fence { witness: witness.0, origin, incomplete_leader });
     }
 
     /// Why `node`, the owner of this history, is fenced.
     pub(super) fn fenced(&self, node: NodeId) -> Option<StateMismatch> {
-        let Fence { witness, origin } = self.fence?;
+        let Fence { witness, origin, incomplete_leader } = self.fence?;
         let witness = NodeId(witness);
         Some(if origin {
             StateMismatch::Origin { node, witness }
+        } else if incomplete_leader {
+            StateMismatch::IncompleteLeader { node, leader: witness }
         } else {
             StateMismatch::Lost { node, witness }
         })
@@ -256,7 +262,7 @@ mod tests {
             peers: [(5, Position { number: 6, ..Position::default() })].into(),
             origin: Some(Origin { group: 7, fingerprint: 8 }),
             confirmed: true,
-            fence: Some(Fence { witness: 9, origin: true }),
+            fence: Some(Fence { witness: 9, origin: true, incomplete_leader: false }),
         };
         let bytes = b"\x0a\x16\x09\x01\0\0\0\0\0\0\0\x10\x02\x19\x03\0\0\0\0\0\0\0\x20\x04\
             \x12\x06\x08\x05\x12\x02\x10\x06\x1a\x0b\x08\x07\x11\x08\0\0\0\0\0\0\0\x20\x01\x2a\x04\x08\x09\x10\x01";

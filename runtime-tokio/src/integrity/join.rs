@@ -50,6 +50,8 @@ impl VoteGate {
         mut send: impl FnMut(NodeId, Message),
     ) -> Option<(NodeId, Message)> {
         let (candidate, poll) = match message.body {
+            // Another gated node is asking for this node's judgement, which is worth as little as its own.
+            Body::PreVote { id, .. } if id.number > u64::MAX / 2 => return None,
             Body::PreVote { last, .. } | Body::Vote { last, .. } => {
                 self.last_id.number -= 1;
                 let id = self.last_id;
@@ -73,7 +75,9 @@ impl VoteGate {
             _ => return Some((from, message)),
         };
         poll.supporters.insert(from);
-        let supported = poll.supporters.len() > membership.voters().len() / 2;
+        // A supporter that the membership does not list is one more voter.
+        let unlisted = poll.supporters.iter().filter(|id| !membership.voters().contains(id)).count();
+        let supported = poll.supporters.len() > (membership.voters().len() + unlisted) / 2;
         Some((candidate, poll.request.take_if(|_| supported)?))
     }
 }

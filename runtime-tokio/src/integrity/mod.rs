@@ -25,7 +25,7 @@ pub(crate) use verifier::{Update, Verifier};
 
 /// A node's durable state is not what the cluster knows of it.
 ///
-/// The node at fault stops, and [`Node::state_mismatch`](crate::Node::state_mismatch) returns this error. Later
+/// The node that the error names stops, and [`Node::state_mismatch`](crate::Node::state_mismatch) returns this error. Later
 /// starts on the same store fail with a [`StartError::Store`](crate::StartError::Store) that contains it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -33,9 +33,9 @@ pub enum StateMismatch {
     /// The store was wiped or replaced by an older copy.
     #[error(
         "node {node} has lost state that node {witness} saw it have: its data was wiped or replaced by an older \
-         copy. Start it with its latest data if that still exists. Otherwise keep this directory, remove node \
-         {node} from the cluster, and let a replacement join under a new id; if the other nodes have no quorum, \
-         follow \"A quorum lost for good\" in docs/operations.md"
+         copy. Keep all of its directories, and start it with its latest data if that still exists. Otherwise, or \
+         if that is refused too, remove node {node} from the cluster and let a replacement join under a new id; if \
+         the other nodes have no quorum, follow \"A node that lost state\" in docs/operations.md"
     )]
     #[non_exhaustive]
     Lost {
@@ -43,6 +43,19 @@ pub enum StateMismatch {
         node: NodeId,
         /// The peer that remembers the lost state.
         witness: NodeId,
+    },
+    /// Other nodes lost state and elected a leader without committed entries. This node is the intact one.
+    #[error(
+        "leader {leader} lacks entries that node {node} knows to be committed, so other nodes have lost state. \
+         The log of node {node} is intact and may be the only copy: keep its data, and follow \"A leader that \
+         lacks committed entries\" in docs/operations.md"
+    )]
+    #[non_exhaustive]
+    IncompleteLeader {
+        /// The node that holds the entries.
+        node: NodeId,
+        /// The leader that lacks them.
+        leader: NodeId,
     },
     /// The two stores did not start from the same state.
     #[error(

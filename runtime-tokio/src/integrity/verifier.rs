@@ -50,7 +50,9 @@ struct Inner {
     /// What is durable. `None` if the store keeps no metadata.
     history: Option<Mutex<History>>,
     fenced: OnceLock<StateMismatch>,
-    /// Whether an entry was committed during this run.
+    /// The group that the store's own origin belongs to. Only its commits confirm the origin.
+    origin_group: Option<GroupId>,
+    /// Whether an entry of that group, or without one of any group, was committed during this run.
     confirmed: AtomicBool,
     checkpoint_scheduled: AtomicBool,
     /// The last refusal logged for each peer, because a refused peer keeps reconnecting.
@@ -80,6 +82,7 @@ impl Verifier {
             host: OnceLock::new(),
             history: history.map(Mutex::new),
             fenced: OnceLock::new(),
+            origin_group: store.origin().map(|(group, _)| group),
             confirmed: AtomicBool::new(false),
             checkpoint_scheduled: AtomicBool::new(false),
             reported: Mutex::default(),
@@ -114,11 +117,13 @@ impl Verifier {
     }
 
     /// Notes that a group's commit index advanced, and schedules a checkpoint.
-    pub(crate) fn committed(&self) {
+    pub(crate) fn committed(&self, group: GroupId) {
+        if !self.0.confirmed.load(Relaxed) && self.0.origin_group.is_none_or(|origin| origin == group) {
+            self.0.confirmed.store(true, Relaxed);
+        }
         if self.0.checkpoint_scheduled.load(Relaxed) || self.0.checkpoint_scheduled.swap(true, Relaxed) {
             return;
         }
-        self.0.confirmed.store(true, Relaxed);
         let Some(host) = self.host().filter(|host| host.transport.is_some()) else { return };
         let this = self.clone();
         host.runtime.spawn(async move {

@@ -252,7 +252,8 @@ async fn a_failure_is_told_although_a_shutdown_comes_with_it() {
 async fn a_store_that_panics_has_failed() {
     let faulty = Faulty { panics: true, ..Faulty::unreadable(alone()) };
     let node = Node::builder(NodeId(1)).store(faulty).start(Words::default()).await.unwrap();
-    assert_stopped(&node, &storage("it panicked: disk on fire")).await;
+    let why = "it panicked: disk on fire. Keep the data, report this as a bug in the store, and start the node again";
+    assert_stopped(&node, &storage(why)).await;
 }
 
 #[tokio::test]

@@ -137,7 +137,10 @@ async fn a_snapshot_that_the_machine_can_not_take_is_named_and_harms_nothing() {
         assert!(error.to_string().contains(&format!("snapshot at {}", at.last)), "{error}");
         // Nor by one that takes none.
         let error = Node::builder(NodeId(1)).store(store).start(Never).await.unwrap_err();
-        assert!(error.to_string().ends_with("this state machine takes no snapshots"), "{error}");
+        assert!(
+            error.to_string().contains("this state machine takes no snapshots. Keep the data"),
+            "{error}"
+        );
     }
 }
 

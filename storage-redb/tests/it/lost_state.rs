@@ -262,6 +262,43 @@ async fn a_wiped_node_that_joins_does_not_elect_a_node_that_never_met_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_wiped_node_that_lists_one_peer_does_not_take_the_candidates_word() {
+    let mut cluster = Cluster::bootstrap(&[1, 2, 3], &[1, 2]).await;
+    cluster.write(10).await;
+    cluster.kill(&[1, 2]).await;
+    cluster.disks.insert(2, created(2, &[1]));
+    cluster.start(&[2, 3]).await;
+    assert_eq!(cluster.node(3).leadership().borrow().leader, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_wiped_nodes_that_join_do_not_vouch_for_each_other() {
+    let mut cluster = Cluster::bootstrap(&[1, 2, 3, 4, 5], &[1, 2, 3]).await;
+    cluster.write(10).await;
+    cluster.kill(&[1, 2, 3]).await;
+    cluster.disks.extend([(2, created(2, &[1, 3, 4, 5])), (3, created(3, &[1, 2, 4, 5]))]);
+    cluster.start(&[2, 3, 4, 5]).await;
+    assert_eq!(cluster.node(4).leadership().borrow().leader, None);
+    cluster.start(&[1]).await;
+    assert_eq!(cluster.count(4).await, 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn commits_of_another_group_do_not_confirm_a_backup() {
+    let ids = [1, 2, 3];
+    let mut cluster = Cluster::new(&ids, |id| restored(id, &ids, if id == 1 { 50 } else { 20 }));
+    cluster.start(&[1]).await;
+    let host = &cluster.running[&1].0;
+    host.create(GroupId(1), voters(&[1])).await.unwrap();
+    let local = host.group(GroupId(1)).start(Count(0)).await.unwrap();
+    local.propose("x").await.unwrap();
+    cluster.start(&[2]).await;
+    cluster.start(&[3]).await;
+    assert_eq!(cluster.count(2).await, 20);
+    cluster.assert_fenced(1).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_joining_node_votes_when_the_leader_dies_before_admitting_it() {
     // The new membership reaches both followers, or only node 2.
     for cut in [false, true] {
@@ -311,6 +348,7 @@ async fn a_restarted_node_keeps_committed_entries_that_the_leader_lacks() {
         assert_eq!(cluster.count(3).await, 0);
         cluster.start(&[1]).await;
         assert!(cluster.stopped(1).await.contains("lacks entries that node 1 knows to be committed"));
+        cluster.assert_fenced(1).await;
         assert_eq!(cluster.recover(1).await, writes);
     }
 }
