@@ -74,6 +74,7 @@ fn more_than_can_be_done_is_refused_as_overload_and_deposes_nobody() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn a_snapshot_on_its_way_causes_no_election_and_no_wrong_answer() {
     let Some(found) = run(&["snapshot", "--mib", "24", "--runs", "1"]) else { return };
     assert_eq!(found["flights"].as_array().unwrap().len(), 1, "{found}");

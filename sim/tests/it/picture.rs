@@ -89,6 +89,7 @@ fn the_last_events_are_the_ones_it_keeps() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn a_violation_is_shown_and_explained() {
     let (options, violation, page) = a_violation();
     let data = data(&page);

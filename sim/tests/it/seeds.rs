@@ -36,6 +36,7 @@ fn forty_seeds_of_everything_are_clean_and_meet_every_fault() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn the_other_profiles_are_clean() {
     for profile in [Profile::Calm, Profile::Network, Profile::Disk] {
         all(profile, 1000..1006);
@@ -50,6 +51,7 @@ fn the_other_profiles_are_clean() {
 /// Clocks that drift further than the configuration allows for do break leases, and a disk that loses what it said was durable
 /// breaks everything: then that must be seen.
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn what_no_core_survives_is_noticed() {
     for (profile, expected) in [(Profile::Drift, "R2"), (Profile::Lies, "D3"), (Profile::Stale, "D3")] {
         for first in [0, 1000] {

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 /// What the command line does for 200 seeds. Every action of the specification is taken somewhere.
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn seeds_of_all_profiles_are_allowed() {
     let mut taken = BTreeSet::new();
     for (profile, seeds) in [

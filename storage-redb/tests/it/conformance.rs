@@ -26,8 +26,15 @@ fn it_keeps_the_contract() {
     conformance::leaves_nothing_of_removed_groups(&usual());
 }
 
+#[test]
+fn acknowledged_writes_survive_a_crash() {
+    let report = conformance::crash_points(&usual(), 13..16, 30);
+    assert!(report.points >= 3_000, "{report}");
+}
+
 /// At least 20,000 crash points: every write, resize, sync, rename and removal, with each kind of what a crash leaves.
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn whatever_a_crash_leaves_what_was_acknowledged_is_there() {
     let report = conformance::crash_points(&usual(), 0..13, 30);
     println!("{report}");

@@ -200,6 +200,7 @@ fn bits(killed: &Killed, rng: &mut Rng) -> Vec<(usize, u8)> {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn after_a_kill_no_flipped_bit_makes_it_silently_older() {
     let cases =
         [(Newest::Append, false), (Newest::Append, true), (Newest::Compact, false), (Newest::Install, false)];
