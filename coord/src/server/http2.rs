@@ -27,7 +27,7 @@ use tokio::{
 use tonic::Status;
 use tracing::debug;
 
-use super::{MAX_STREAMS, accept::Services, connection::Peer, keys::Keys};
+use super::{MAX_STREAMS, accept::Services, connection::Peer, intake::HEAD, keys::Keys};
 use crate::together::Together;
 
 /// After so much silence at most a client is asked whether it is there, which it has so long to answer. What waits for a client that is gone takes room
@@ -45,8 +45,14 @@ const HEADERS: u32 = 16 << 10;
 /// Bytes that h2 may hold for a stream until they are sent.
 const SENDING: usize = 400 << 10;
 
-/// After so many mistakes with its streams, a client is taken for one that only wants to be a burden.
-const MISTAKES: usize = 1_024;
+/// The limit for each of h2's reset counters. Their defaults (20, 50 and 1,024) are too low for a client that
+/// cancels, or is refused, all of its [`MAX_STREAMS`] streams. Beyond the limit, a flood of resets closes the
+/// connection.
+const MAX_RESETS: usize = 4 * MAX_STREAMS as usize;
+
+/// h2 charges up to 256 bytes for each unread DATA frame and closes the connection when this budget is spent.
+/// clientv3 sends a frame per keepalive, so a stream must be able to fill its window with the smallest messages.
+const DATA_FRAME_BUDGET: usize = STREAM_WINDOW as usize / HEAD * 256;
 
 /// What answers requests: those for keys, and all others.
 #[derive(Clone)]
@@ -69,7 +75,10 @@ pub(super) async fn serve(
         .max_concurrent_streams(MAX_STREAMS)
         .max_header_list_size(HEADERS)
         .max_send_buffer_size(SENDING)
-        .max_local_error_reset_streams(Some(MISTAKES))
+        .max_pending_accept_reset_streams(MAX_RESETS)
+        .max_concurrent_reset_streams(MAX_RESETS)
+        .max_local_error_reset_streams(Some(MAX_RESETS))
+        .data_frame_budget(DATA_FRAME_BUDGET)
         .handshake(client)
         .await?;
     let pings = connection.ping_pong();
@@ -246,27 +255,137 @@ impl Body for Received {
 #[cfg(test)]
 mod tests {
     use h2::client::handshake;
-    use tokio::{io::duplex, sync::oneshot};
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex},
+        sync::oneshot,
+        task::JoinHandle,
+    };
     use tonic::{service::Routes, transport::server::TcpConnectInfo};
 
     use super::*;
     use crate::server::{ClientName, Limits, context::Context as Served, intake::Intake, observe::Observe};
 
-    #[tokio::test(start_paused = true)]
-    async fn a_client_may_be_silent_as_long_as_it_says_that_it_is_there() {
-        let (context, _stops) = Served::alone().await;
-        let node = context.node.clone();
+    /// Serves one in-memory connection, and returns the client's end.
+    fn connect(context: Served) -> (DuplexStream, JoinHandle<Result<(), h2::Error>>) {
         let (intake, observe) = (Intake::new(&Limits::default()), Observe::new(&[], 1).unwrap());
         let keys = Arc::new(Keys::new(context, intake, observe));
         let serving = Serving { keys, services: Routes::default().prepare() };
         let address = TcpConnectInfo { local_addr: None, remote_addr: None };
         let about = (Peer { address, name: ClientName::default() }, Arc::default());
-        let (near, far) = duplex(1 << 16);
+        let (near, far) = duplex(4 << 20);
         let (together, run) = Together::new();
         tokio::spawn(run);
-        let served =
-            tokio::spawn(async move { serve(near, about, serving, &together, std::future::pending()).await });
+        (
+            far,
+            tokio::spawn(async move { serve(near, about, serving, &together, std::future::pending()).await }),
+        )
+    }
 
+    const DATA: u8 = 0;
+    const HEADERS_FRAME: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const PING: u8 = 6;
+    const GOAWAY: u8 = 7;
+
+    /// A client that writes frames itself, so that the server finds all of a burst in its buffer.
+    struct RawClient {
+        io: DuplexStream,
+        burst: Vec<u8>,
+    }
+
+    impl RawClient {
+        async fn new(context: Served) -> Self {
+            let mut client =
+                Self { io: connect(context).0, burst: b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".into() };
+            client.frame(SETTINGS, 0, 0, &[]);
+            client.flush().await.unwrap();
+            // The acknowledgement puts the server's windows into effect.
+            client.frame(SETTINGS, 1, 0, &[]);
+            client.flush().await.unwrap();
+            client
+        }
+
+        fn frame(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
+            let len = (payload.len() as u32).to_be_bytes();
+            self.burst.extend([&len[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat());
+        }
+
+        /// Opens the `n`th stream with `POST /`, and returns its id.
+        fn open(&mut self, n: u32) -> u32 {
+            self.frame(HEADERS_FRAME, 4, 2 * n + 1, &[0x83, 0x86, 0x84]);
+            2 * n + 1
+        }
+
+        fn open_and_cancel(&mut self, streams: std::ops::Range<u32>) {
+            for n in streams {
+                let id = self.open(n);
+                self.frame(RST_STREAM, 0, id, &u32::from(Reason::CANCEL).to_be_bytes());
+            }
+        }
+
+        /// Sends the burst and waits until the server has read it, or returns the debug text of its GOAWAY.
+        async fn flush(&mut self) -> Result<(), String> {
+            self.frame(PING, 0, 0, &[0; 8]);
+            self.io.write_all(&std::mem::take(&mut self.burst)).await.unwrap();
+            loop {
+                let mut head = [0; 9];
+                self.io.read_exact(&mut head).await.unwrap();
+                let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
+                self.io.read_exact(&mut payload).await.unwrap();
+                match (head[3], head[4]) {
+                    (PING, 1) => return Ok(()),
+                    (GOAWAY, _) => return Err(String::from_utf8_lossy(&payload[8..]).into()),
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn cancelling_every_stream_is_allowed_but_a_reset_flood_is_not() {
+        let (context, _stops) = Served::alone().await;
+        let mut client = RawClient::new(context.clone()).await;
+        for round in 0..10 {
+            client.open_and_cancel(round * MAX_STREAMS..(round + 1) * MAX_STREAMS);
+            assert_eq!(client.flush().await, Ok(()), "round {round}");
+        }
+        client.open_and_cancel(10 * MAX_STREAMS..20 * MAX_STREAMS);
+        assert_eq!(client.flush().await, Err("too_many_resets".into()));
+        context.node.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn a_stream_can_fill_its_window_with_small_messages() {
+        let (context, _stops) = Served::alone().await;
+        let mut client = RawClient::new(context.clone()).await;
+        let (id, keep_alive) = (client.open(0), [0, 0, 0, 0, 2, 8, 1]);
+        for _ in 0..STREAM_WINDOW as usize / keep_alive.len() {
+            client.frame(DATA, 0, id, &keep_alive);
+        }
+        assert_eq!(client.flush().await, Ok(()));
+        context.node.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn data_in_flight_for_refused_requests_is_ignored() {
+        let (context, _stops) = Served::alone().await;
+        let mut client = RawClient::new(context.clone()).await;
+        let ids: Vec<u32> = (0..MAX_STREAMS).map(|n| client.open(n)).collect();
+        client.flush().await.unwrap();
+        client.flush().await.unwrap();
+        for id in ids.repeat(3) {
+            client.frame(DATA, 0, id, &[0; 256]);
+        }
+        assert_eq!(client.flush().await, Ok(()));
+        context.node.shutdown().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_may_be_silent_as_long_as_it_says_that_it_is_there() {
+        let (context, _stops) = Served::alone().await;
+        let node = context.node.clone();
+        let (far, served) = connect(context);
         let (client, mut connection) = handshake(far).await.unwrap();
         let (leaves, left) = oneshot::channel();
         let there = tokio::spawn(async move {
