@@ -17,15 +17,14 @@ use tokio::{
 };
 use tonic::{Status, metadata::MetadataMap};
 
-use super::{Cluster, Limits, caller::Gate, lease::Renewals, limits::Answers, status, watch::Watches};
+use super::{
+    Cluster, Limits, caller::Gate, keep_alive::Renewals, limits::Answers, require_leader, status,
+    watch::Watches,
+};
 use crate::{
     machine::{KvError, Machine},
     pb::etcdserverpb::ResponseHeader,
 };
-
-/// A client can ask for a stream that ends when the node has lost touch with a leader, so that it can go elsewhere: with this
-/// metadata, as etcd's clients do.
-const WANTS_LEADER: &str = "hasleader";
 
 /// So long without a leader is lost touch; an election is over sooner.
 const LEADERLESS: Duration = Duration::from_secs(3);
@@ -98,26 +97,18 @@ impl Context {
         }
     }
 
-    /// What ends a stream from this side, and how: the server stops, or there is no leader and the client wants one.
-    ///
-    /// # Errors
-    /// If that is so already.
-    pub(super) fn over(
-        &self,
-        metadata: &MetadataMap,
-    ) -> Result<impl Future<Output = Status> + Send + 'static, Status> {
-        let wanted = metadata.get(WANTS_LEADER).is_some_and(|value| value == "true");
+    /// Resolves to the status with which the server ends a stream: the server is stopping, or the stream
+    /// requires a leader and there has been none for [`LEADERLESS`].
+    pub(super) fn stream_end(&self, metadata: &MetadataMap) -> impl Future<Output = Status> + Send + use<> {
+        let required = require_leader::is_set(metadata.as_ref());
         let (mut stopping, mut leadership) = (self.stopping.clone(), self.node.leadership());
-        if wanted && leadership.borrow().leader.is_none() {
-            return Err(status::no_leader());
-        }
-        Ok(async move {
+        async move {
             tokio::select! {
-                // Its sender is the server's.
+                // A dropped sender also means that the server has stopped.
                 _ = stopping.wait_for(|stopping| *stopping) => status::stopped(),
-                () = leaderless(&mut leadership), if wanted => status::no_leader(),
+                () = leaderless(&mut leadership), if required => status::no_leader(),
             }
-        })
+        }
     }
 
     /// Lets one more request for keys be under way, until this is dropped.

@@ -80,7 +80,7 @@ impl Election for Context {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let (over, caller) = (self.over(request.metadata())?, self.caller(&request));
+        let (over, caller) = (self.stream_end(request.metadata()), self.caller(&request));
         let line = line(&request.into_inner().name);
         let context = self.clone();
         let (out, responses) = mpsc::channel(1);

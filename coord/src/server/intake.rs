@@ -2,6 +2,7 @@
 //! be in good time, and all that are not have only so much [`Room`] together.
 
 use std::{
+    cmp::Ordering,
     mem,
     pin::Pin,
     task::{Context, Poll},
@@ -62,18 +63,34 @@ impl Intake {
 
     /// A body that is handed on when it has come as a whole.
     pub(super) fn whole<B>(&self, body: B) -> Arriving<B> {
-        self.arriving(body, false)
+        self.arriving(body, Framing::Opaque)
     }
 
-    fn arriving<B>(&self, body: B, many: bool) -> Arriving<B> {
+    /// Buffers the body of a unary gRPC request, and fails unless it holds exactly one message.
+    pub(super) fn unary<B>(&self, body: B) -> Arriving<B> {
+        self.arriving(body, Framing::Unary)
+    }
+
+    fn arriving<B>(&self, body: B, framing: Framing) -> Arriving<B> {
         let (first, more) = (Bytes::new(), BytesMut::new());
-        Arriving { body, many, first, more, ended: false, unfinished: self.unfinished() }
+        Arriving { body, framing, first, more, ended: false, unfinished: self.unfinished() }
     }
 
     /// For a message that is about to come.
     pub(super) fn unfinished(&self) -> Unfinished {
         Unfinished { intake: self.clone(), waits: None }
     }
+}
+
+/// How a request body is divided into messages.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Framing {
+    /// The whole body is one message with no length prefix, as in JSON.
+    Opaque,
+    /// One gRPC message.
+    Unary,
+    /// Any number of gRPC messages.
+    Stream,
 }
 
 /// A message that isn't whole, or not begun.
@@ -115,8 +132,7 @@ impl Unfinished {
 #[derive(Debug)]
 pub(super) struct Arriving<B = Body> {
     body: B,
-    /// May there be several messages?
-    many: bool,
+    framing: Framing,
     /// What has come and isn't handed on: as it was, or if it came in pieces, put together. One of the two is empty.
     first: Bytes,
     more: BytesMut,
@@ -144,7 +160,7 @@ impl<B> Arriving<B> {
 
     /// What can be handed on.
     fn take(&mut self) -> Option<Bytes> {
-        let len = match (self.ended, self.many) {
+        let len = match (self.ended, self.framing == Framing::Stream) {
             // Whoever reads it says what is wrong with it, if it is cut off.
             (true, _) => self.held().len(),
             (false, true) => messages(self.held()),
@@ -172,7 +188,8 @@ impl<B: http_body::Body<Data = Bytes, Error = Status> + Unpin> http_body::Body f
                 return Poll::Ready(Some(Err(too_long)));
             }
             if let Some(data) = this.take() {
-                return Poll::Ready(Some(Ok(Frame::data(data))));
+                let checked = if this.framing == Framing::Unary { check_single(&data) } else { Ok(()) };
+                return Poll::Ready(Some(checked.map(|()| Frame::data(data))));
             }
             if this.ended {
                 return Poll::Ready(None);
@@ -189,7 +206,9 @@ impl<B: http_body::Body<Data = Bytes, Error = Status> + Unpin> http_body::Body f
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error))),
                 Poll::Ready(None) => this.ended = true,
                 // Between two messages a client may take its time.
-                Poll::Pending if this.many && this.held().is_empty() => return Poll::Pending,
+                Poll::Pending if this.framing == Framing::Stream && this.held().is_empty() => {
+                    return Poll::Pending;
+                }
                 Poll::Pending => {
                     let held = this.held().len();
                     return this.unfinished.poll_refused(held, context).map(|refused| Some(Err(refused)));
@@ -200,6 +219,18 @@ impl<B: http_body::Body<Data = Bytes, Error = Status> + Unpin> http_body::Body f
 
     fn is_end_stream(&self) -> bool {
         self.held().is_empty() && (self.ended || self.body.is_end_stream())
+    }
+}
+
+/// Checks that `body` is exactly one length-prefixed message.
+fn check_single(body: &[u8]) -> Result<(), Status> {
+    let Some(([_, len @ ..], message)) = body.split_first_chunk::<HEAD>() else {
+        return Err(Status::internal("quorate: the request has an incomplete message prefix"));
+    };
+    match message.len().cmp(&(u32::from_be_bytes(*len) as usize)) {
+        Ordering::Equal => Ok(()),
+        Ordering::Less => Err(Status::out_of_range("quorate: the request ends before its message does")),
+        Ordering::Greater => Err(Status::internal("quorate: the request has more than one message")),
     }
 }
 
@@ -242,8 +273,8 @@ impl<S: Service<Request<Arriving>>> Service<Request<Body>> for TakingIn<S> {
     }
 
     fn call(&mut self, request: Request<Body>) -> S::Future {
-        let many = OF_MANY.contains(&request.uri().path());
-        let request = request.map(|body| self.intake.arriving(body, many));
+        let framing = if OF_MANY.contains(&request.uri().path()) { Framing::Stream } else { Framing::Unary };
+        let request = request.map(|body| self.intake.arriving(body, framing));
         self.services.call(request)
     }
 }
@@ -326,7 +357,7 @@ mod tests {
         for cut in 1..all.len() {
             let intake = intake(ROOM);
             let (send, body) = body();
-            let mut body = intake.arriving(body, true);
+            let mut body = intake.arriving(body, Framing::Stream);
             let mut come = Vec::new();
             for part in [&all[..cut], &all[cut..]] {
                 send.send(part.to_vec()).await.unwrap();

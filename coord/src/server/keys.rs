@@ -2,7 +2,6 @@
 //! do: see `docs/decisions/0029-requests-for-keys-go-straight.md`.
 
 use std::{
-    cmp::Ordering,
     future::{Future, poll_fn},
     pin::{Pin, pin},
     sync::Arc,
@@ -25,6 +24,7 @@ use super::{
     intake::{HEAD, Intake},
     limits::{COUNTED, Held},
     observe::{Observe, Wish, piece},
+    require_leader,
 };
 
 /// Answers them.
@@ -104,9 +104,13 @@ impl Keys {
     ) -> impl Future<Output = Result<(), h2::Error>> + Send + use<> {
         let caller = Caller::new(request.headers(), Some(client));
         let (mut call, wish) = self.observe.begin(request.uri().path(), request.headers());
+        let needs_leader = require_leader::is_set(request.headers());
         let body = request.into_body();
         async move {
             let answer = async {
+                if needs_leader {
+                    require_leader::check(&self.context.node)?;
+                }
                 let (body, context, caller) = (self.read(body).await?, &self.context, &caller);
                 // In boxes, as they are large, and each of another size. Those for `Range` and `Put` are just small enough for glibc to have such pieces
                 // at hand: 1,000 bytes.
@@ -147,24 +151,16 @@ impl Keys {
 
     /// The one message of a request.
     async fn read(&self, body: RecvStream) -> Result<Bytes, Status> {
-        let mut body = self.intake.whole(Received(body));
+        let mut body = self.intake.unary(Received(body));
         let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await else {
             return Err(Status::internal("quorate: the request has no message"));
         };
         let mut message = frame?.into_data().unwrap_or_default();
-        let (compressed, len) = match message.first_chunk::<HEAD>() {
-            Some([compressed, len @ ..]) => (*compressed != 0, u32::from_be_bytes(*len) as usize),
-            None => return Err(Status::internal("quorate: the request has no whole message")),
-        };
-        if compressed {
-            return Err(Status::internal("quorate: the request is compressed, and doesn't say how"));
+        if message.first() != Some(&0) {
+            return Err(Status::internal("quorate: the message is compressed, but grpc-encoding is not set"));
         }
         message.advance(HEAD);
-        match message.len().cmp(&len) {
-            Ordering::Equal => Ok(message),
-            Ordering::Less => Err(Status::out_of_range("quorate: the request ends before its message does")),
-            Ordering::Greater => Err(Status::internal("quorate: the request has more than one message")),
-        }
+        Ok(message)
     }
 }
 

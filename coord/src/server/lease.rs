@@ -1,22 +1,19 @@
 //! The lease service.
 
-use std::{collections::BTreeMap, mem};
-
-use quorate_runtime_tokio::{Node, ProposeError};
+use futures_util::stream::BoxStream;
 use ring::rand::{SecureRandom as _, SystemRandom};
-use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use super::{
     caller::Caller,
     context::Context,
-    status::{mismatch, of_proposal, of_request, too_many},
+    keep_alive,
+    status::{mismatch, too_many},
 };
 use crate::{
     machine::{Command, KvError, Machine, Response as Applied},
     pb::{
-        command::{Author, LeaseRenewal},
+        command::Author,
         etcdserverpb::{
             LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
             LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
@@ -25,11 +22,9 @@ use crate::{
     },
 };
 
-/// How many leases are renewed by one entry of the log.
-const TOGETHER: usize = 1024;
-
-/// How many renewals may wait; more wait at their streams.
-const WAITING: usize = 4096;
+/// The size limit of a lease request, which holds two numbers at most. A low limit bounds the time that a batch
+/// of keepalives takes to decompress.
+pub(super) const MAX_MESSAGE_BYTES: usize = 1 << 10;
 
 #[async_trait]
 impl Lease for Context {
@@ -58,41 +53,14 @@ impl Lease for Context {
         Ok(Response::new(response))
     }
 
-    type LeaseKeepAliveStream = ReceiverStream<Result<LeaseKeepAliveResponse, Status>>;
+    type LeaseKeepAliveStream = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
 
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let (caller, over) = (self.caller(&request), self.over(request.metadata())?);
-        let mut requests = request.into_inner();
-        let context = self.clone();
-        let (out, responses) = mpsc::channel(1);
-        tokio::spawn(async move {
-            let alive = async {
-                while let Ok(Some(LeaseKeepAliveRequest { id })) = requests.message().await {
-                    let may = move |machine: &Machine, author: &Author| machine.may_hold_lease(author, id);
-                    let renewed = match context.read_as(&caller, true, may).await {
-                        Ok(()) => context.renewals.renew(id).await,
-                        Err(status) => Err(status),
-                    };
-                    let response = renewed.map(|(ttl, revision)| {
-                        let header = Some(context.header(revision));
-                        LeaseKeepAliveResponse { header, id, ttl }
-                    });
-                    let failed = response.is_err();
-                    if out.send(response).await.is_err() || failed {
-                        break;
-                    }
-                }
-            };
-            tokio::select! {
-                () = alive => {}
-                () = out.closed() => {}
-                status = over => { let _gone = out.send(Err(status)).await; }
-            }
-        });
-        Ok(Response::new(ReceiverStream::new(responses)))
+        let (caller, end) = (self.caller(&request), self.stream_end(request.metadata()));
+        Ok(Response::new(keep_alive::responses(self.clone(), caller, request.into_inner(), end)))
     }
 
     async fn lease_time_to_live(
@@ -169,57 +137,4 @@ fn any_id() -> Result<i64, Status> {
     let random = SystemRandom::new().fill(&mut bytes);
     random.map_err(|_| Status::internal("quorate: the system gives no random numbers"))?;
     Ok((i64::from_be_bytes(bytes) & i64::MAX).max(1))
-}
-
-/// Renews leases: those of all streams that come while one entry is on its way go together with the next.
-#[derive(Clone, Debug)]
-pub(super) struct Renewals {
-    asks: mpsc::Sender<(i64, Answer)>,
-}
-
-/// For how many seconds it lives, and the store's revision.
-type Answer = oneshot::Sender<Result<(i64, i64), Status>>;
-
-impl Renewals {
-    pub(super) fn start(node: Node<Machine>) -> Self {
-        let (asks, asked) = mpsc::channel(WAITING);
-        tokio::spawn(renew(node, asked));
-        Self { asks }
-    }
-
-    /// Says for how many seconds the lease lives from now on, 0 if there is none, and the store's revision.
-    async fn renew(&self, id: i64) -> Result<(i64, i64), Status> {
-        let (answer, answered) = oneshot::channel();
-        let _ended = self.asks.send((id, answer)).await;
-        answered.await.unwrap_or_else(|_ended| Err(super::status::stopped()))
-    }
-}
-
-async fn renew(node: Node<Machine>, mut asked: mpsc::Receiver<(i64, Answer)>) {
-    let mut some = Vec::new();
-    while asked.recv_many(&mut some, TOGETHER).await > 0 {
-        // Whoever asks twice is answered twice, but the lease is in there once.
-        let mut waiting: BTreeMap<i64, Vec<Answer>> = BTreeMap::new();
-        for (id, answer) in mem::take(&mut some) {
-            waiting.entry(id).or_default().push(answer);
-        }
-        let renewal = LeaseRenewal { ids: waiting.keys().copied().collect() };
-        let replied = node.propose(Command::LeaseRenew(renewal).encode()).await;
-        let renewed = ttls(replied);
-        for (at, answers) in waiting.into_values().enumerate() {
-            for answer in answers {
-                let ttl =
-                    renewed.as_ref().map(|(ttls, revision)| (ttls.get(at).copied().unwrap_or(0), *revision));
-                let _gone = answer.send(ttl.map_err(Clone::clone));
-            }
-        }
-    }
-}
-
-fn ttls(replied: Result<crate::machine::Reply, ProposeError>) -> Result<(Vec<i64>, i64), Status> {
-    let reply = replied.map_err(|error| of_proposal(&error))?;
-    match reply.result.map_err(|error| of_request(&error))? {
-        Applied::LeaseRenew(renewed) => Ok((renewed.ttls, reply.revision)),
-        _ => Err(mismatch()),
-    }
 }

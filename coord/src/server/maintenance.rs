@@ -87,7 +87,7 @@ impl Maintenance for Context {
                 return Err(Status::failed_precondition(format!("quorate: {error}")));
             }
         }
-        Ok(Response::new(DefragmentResponse { header: Some(self.header(0)) }))
+        Ok(Response::new(DefragmentResponse { header: None }))
     }
 
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {

@@ -46,6 +46,7 @@ mod front;
 mod gateway;
 mod http2;
 mod intake;
+mod keep_alive;
 mod keys;
 mod kv;
 mod lease;
@@ -56,6 +57,7 @@ mod observe;
 mod on_demand;
 mod pages;
 mod password;
+mod require_leader;
 mod room;
 mod sending;
 mod snapshot;
@@ -69,7 +71,7 @@ use std::{future::Future, sync::Arc};
 
 use quorate_runtime_tokio::Node;
 use tokio::{net::TcpListener, sync};
-use tonic::service::Routes;
+use tonic::{codec::CompressionEncoding, service::Routes};
 use tower_layer::Layer as _;
 
 use crate::{
@@ -96,6 +98,7 @@ use intake::Intake;
 use keys::Keys;
 use on_demand::OnDemand;
 use pages::Pages;
+use require_leader::RequireLeader;
 
 pub use connection::ClientName;
 pub use limits::{Limits, LimitsError};
@@ -212,21 +215,27 @@ pub async fn serve_with(
     let observe = observe::Observe::new(&definitions, limits.streams)?;
     let intake = Intake::new(&limits);
     let front = Front::new(Gateway::new(&intake), Pages::new(context.clone(), metrics));
-    let (most, keys) = (limits.message_bytes(), context.clone());
-    let routes = Routes::new(KvServer::new(context.clone()).max_decoding_message_size(most))
-        .add_service(WatchServer::new(context.clone()).max_decoding_message_size(most))
-        .add_service(LeaseServer::new(context.clone()).max_decoding_message_size(most))
-        .add_service(LockServer::new(context.clone()).max_decoding_message_size(most))
-        .add_service(ElectionServer::new(context.clone()).max_decoding_message_size(most))
-        .add_service(AuthServer::new(context.clone()).max_decoding_message_size(most))
-        .add_service(ClusterServer::new(context.clone()).max_decoding_message_size(most))
-        .add_service(MaintenanceServer::new(context).max_decoding_message_size(most))
-        .add_service(health_server)
-        .add_service(OnDemand::new(move || reflection().build_v1()))
-        .add_service(OnDemand::new(move || reflection().build_v1alpha()))
+    let max = limits.message_bytes();
+    // tonic applies the size limit to a message both as it is sent and while it is decompressed.
+    macro_rules! configured {
+        ($service:expr, $max:expr) => {
+            $service.accept_compressed(CompressionEncoding::Gzip).max_decoding_message_size($max)
+        };
+    }
+    let routes = Routes::new(configured!(KvServer::new(context.clone()), max))
+        .add_service(configured!(WatchServer::new(context.clone()), max))
+        .add_service(configured!(LeaseServer::new(context.clone()), lease::MAX_MESSAGE_BYTES))
+        .add_service(configured!(LockServer::new(context.clone()), max))
+        .add_service(configured!(ElectionServer::new(context.clone()), max))
+        .add_service(configured!(AuthServer::new(context.clone()), max))
+        .add_service(configured!(ClusterServer::new(context.clone()), max))
+        .add_service(configured!(MaintenanceServer::new(context.clone()), max))
+        .add_service(configured!(health_server, max))
+        .add_service(OnDemand::new(move || reflection().build_v1().map(|v1| configured!(v1, max))))
+        .add_service(OnDemand::new(move || reflection().build_v1alpha().map(|alpha| configured!(alpha, max))))
         .prepare();
-    let keys = Arc::new(Keys::new(keys, intake.clone(), observe.clone()));
-    let services = front.layer(observe.layer(intake.layer(routes)));
+    let keys = Arc::new(Keys::new(context.clone(), intake.clone(), observe.clone()));
+    let services = front.layer(observe.layer(intake.layer(RequireLeader::new(context.node, routes))));
     let serving = Serving { keys, services };
     let shutdown = async {
         shutdown.await;

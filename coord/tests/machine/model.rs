@@ -312,7 +312,8 @@ impl Model {
                 any = true;
                 let kv = event.kv.clone().unwrap();
                 if revision > self.compacted {
-                    assert_eq!(event.prev_kv.as_ref(), before.get(&kv.key));
+                    let created = kv.create_revision == revision;
+                    assert_eq!(event.prev_kv.as_ref(), before.get(&kv.key).filter(|_| !created));
                 }
                 if event.r#type == 0 {
                     state.insert(kv.key.clone(), kv);

@@ -12,8 +12,9 @@ use quorate_coord::{
             AuthRoleRevokePermissionRequest, AuthStatusRequest, AuthUserAddRequest,
             AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
             AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest, AuthenticateRequest,
-            CompactionRequest, HashKvRequest, HashRequest, MemberListRequest, MemberRemoveRequest,
-            RangeRequest, RequestOp, SnapshotRequest, StatusRequest, TxnRequest, auth_client::AuthClient,
+            CompactionRequest, HashKvRequest, HashRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
+            MemberListRequest, MemberRemoveRequest, PutRequest, RangeRequest, RequestOp, SnapshotRequest,
+            StatusRequest, TxnRequest, auth_client::AuthClient, lease_client::LeaseClient,
             request_op::Request as Op, watch_request::RequestUnion,
         },
     },
@@ -76,6 +77,23 @@ async fn enable(served: &Served) {
     auth.user_grant_role(grant("root", "root")).await.unwrap();
     auth.user_grant_role(grant("alice", "a")).await.unwrap();
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_batch_of_keepalives_is_answered_up_to_the_first_forbidden_lease() {
+    let served = alone().await;
+    let mut leases = LeaseClient::new(served.channel().await);
+    for (lease, key) in [(1, "a"), (2, "z")] {
+        leases.lease_grant(LeaseGrantRequest { ttl: 600, id: lease }).await.unwrap();
+        served.kv().await.put(PutRequest { lease, ..put(key, "") }).await.unwrap();
+    }
+    enable(&served).await;
+    let alice = login(&mut served.auth().await, "alice", "alice").await.unwrap();
+    let requests = tokio_stream::iter([1, 2, 1].map(|id| LeaseKeepAliveRequest { id }));
+    let mut responses = leases.lease_keep_alive(with(&alice, requests)).await.unwrap().into_inner();
+    assert_eq!(responses.message().await.unwrap().map(|renewed| (renewed.id, renewed.ttl)), Some((1, 600)));
+    is(responses.message().await, DENIED);
+    served.stop().await;
 }
 
 #[tokio::test]

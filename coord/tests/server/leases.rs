@@ -7,7 +7,7 @@ use quorate_coord::pb::etcdserverpb::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, lease_client::LeaseClient,
 };
 use tokio::{sync::mpsc, time::sleep};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tonic::{Code, Streaming, transport::Channel};
 
 use crate::{
@@ -87,6 +87,27 @@ async fn a_lease_ends_with_its_keys_unless_it_is_kept_alive() {
     let leases =
         client(&nodes[&2]).await.lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner().leases;
     assert_eq!(leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [kept]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pipelined_keepalives_share_log_entries_and_are_answered_in_order() {
+    let (_network, nodes) = start(3).await;
+    leader(&nodes).await;
+    for id in 1..=5 {
+        grant(&nodes[&1], id, 600 + id).await;
+    }
+    // Descending and repeated ids, some of them of no lease.
+    let ids: Vec<i64> = (0..1000).rev().map(|n| n % 7 + 1).collect();
+    let expected: Vec<_> = ids.iter().map(|&id| (id, if id <= 5 { 600 + id } else { 0 })).collect();
+    for served in nodes.values() {
+        let before = served.node.progress().borrow().last;
+        let requests = tokio_stream::iter(ids.clone()).map(|id| LeaseKeepAliveRequest { id });
+        let responses = client(served).await.lease_keep_alive(requests).await.unwrap().into_inner();
+        let responses = responses.map(|response| response.map(|renewed| (renewed.id, renewed.ttl)).unwrap());
+        assert_eq!(within(responses.collect::<Vec<_>>()).await, expected);
+        let entries = served.node.progress().borrow().last.0 - before.0;
+        assert!(entries <= 100, "{entries} entries");
+    }
 }
 
 /// A new leader goes on counting where the last one stopped.

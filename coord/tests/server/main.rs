@@ -10,6 +10,7 @@ mod limits;
 mod maintenance;
 mod members;
 mod pages;
+mod policy;
 mod single;
 mod snapshot;
 mod snapshot_repair;

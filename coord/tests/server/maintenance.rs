@@ -161,7 +161,7 @@ async fn there_is_no_way_back_to_an_older_version() {
         is(&maintenance.downgrade(request).await.unwrap_err(), code, words);
     }
     // A store in memory has nothing to give back.
-    maintenance.defragment(DefragmentRequest {}).await.unwrap();
+    assert_eq!(maintenance.defragment(DefragmentRequest {}).await.unwrap().into_inner().header, None);
     served.stop().await;
 }
 

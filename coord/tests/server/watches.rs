@@ -5,8 +5,8 @@ use std::time::Duration;
 use quorate_coord::{
     pb::{
         etcdserverpb::{
-            CompactionRequest, DeleteRangeRequest, TxnRequest, WatchCancelRequest, WatchCreateRequest,
-            WatchProgressRequest, WatchRequest, WatchResponse, request_op::Request as Op,
+            CompactionRequest, DeleteRangeRequest, RequestOp, TxnRequest, WatchCancelRequest,
+            WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse, request_op::Request as Op,
             watch_client::WatchClient, watch_create_request::FilterType, watch_request::RequestUnion,
         },
         mvccpb::{Event, event::EventType},
@@ -264,6 +264,7 @@ async fn a_stream_has_many_watches_that_come_and_go() {
     for (request, why) in [
         (WatchCreateRequest { watch_id: 1, ..on("b", "") }, "duplicate watch ID"),
         (on("b", "a"), "watcher range is empty"),
+        (from(-1), "etcdserver: mvcc: required revision has been compacted"),
     ] {
         stream.ask(RequestUnion::CreateRequest(request)).await;
         let refused = stream.next().await;
@@ -282,6 +283,65 @@ async fn a_stream_has_many_watches_that_come_and_go() {
     let progress = stream.next().await;
     assert_eq!((progress.watch_id, progress.header.unwrap().revision), (-1, 4));
     assert!(progress.events.is_empty() && !progress.canceled);
+    served.stop().await;
+}
+
+#[tokio::test]
+async fn no_progress_is_reported_below_the_start_revision() {
+    let served = alone().await;
+    let mut kv = served.kv().await;
+    let mut stream = Stream::open(&served).await;
+    let reporting =
+        |start_revision| WatchCreateRequest { start_revision, progress_notify: true, ..on("quiet", "") };
+    let (future, _) = stream.watch(reporting(3)).await;
+    let (current, _) = stream.watch(reporting(0)).await;
+    let progress = |response: WatchResponse| (response.watch_id, response.header.unwrap().revision);
+
+    stream.ask(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
+    stream.watch(on("other", "")).await;
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(600)).await;
+    tokio::time::resume();
+    assert_eq!(progress(stream.next().await), (current, 1), "watch {future} has not started");
+
+    kv.put(put("a", "1")).await.unwrap();
+    kv.put(put("a", "2")).await.unwrap();
+    stream.ask(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
+    assert_eq!(progress(stream.next().await), (-1, 3));
+    served.stop().await;
+}
+
+#[tokio::test]
+async fn a_recreated_key_and_a_compacted_value_have_no_prev_kv() {
+    let served = alone().await;
+    let mut kv = served.kv().await;
+    let mut live = Stream::open(&served).await;
+    live.watch(WatchCreateRequest { prev_kv: true, ..from(0) }).await;
+    for value in ["1", "2", "3"] {
+        kv.put(put("a", value)).await.unwrap();
+    }
+    let all = DeleteRangeRequest { key: bytes("a"), range_end: bytes("\0"), prev_kv: false };
+    let ops = [Op::RequestDeleteRange(all), Op::RequestPut(put("a", "4"))];
+    let success = ops.map(|op| RequestOp { request: Some(op) }).into();
+    kv.txn(TxnRequest { success, ..TxnRequest::default() }).await.unwrap();
+    kv.compact(CompactionRequest { revision: 3, physical: false }).await.unwrap();
+    let previous = |events: Vec<Event>| -> Vec<_> {
+        events.into_iter().map(|event| event.prev_kv.map(|kv| kv.value)).collect()
+    };
+    let was = |value| Some(bytes(value));
+    assert_eq!(previous(live.events(5).await), [None, was("1"), was("2"), was("3"), None]);
+    let mut late = Stream::open(&served).await;
+    late.watch(WatchCreateRequest { prev_kv: true, ..from(3) }).await;
+    assert_eq!(previous(late.events(4).await), [None, was("2"), was("3"), None]);
+    served.stop().await;
+}
+
+#[tokio::test]
+async fn an_oversized_request_ends_the_stream_with_an_error() {
+    let served = alone().await;
+    let mut stream = Stream::open(&served).await;
+    stream.ask(RequestUnion::CreateRequest(on(&"k".repeat(MAX_MESSAGE_BYTES), ""))).await;
+    assert_eq!(within(stream.responses.message()).await.unwrap_err().code(), Code::ResourceExhausted);
     served.stop().await;
 }
 

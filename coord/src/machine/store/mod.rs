@@ -300,10 +300,12 @@ fn event(key: &Bytes, versions: &History<Version>, at: usize) -> Option<Event> {
     let deletion = || KeyValue { key: key.clone(), mod_revision: version.modified, ..KeyValue::default() };
     // As it was before the transaction, whatever that did to it first.
     let before = (0..at).filter_map(|at| versions.get(at)).rfind(|before| before.modified < version.modified);
+    // A key that the transaction deleted and put again is new, as in etcd.
+    let created = version.stored.as_ref().is_some_and(|stored| stored.created == version.modified);
     Some(Event {
         r#type: r#type.into(),
         kv: Some(kv.unwrap_or_else(deletion)),
-        prev_kv: before.and_then(whole),
+        prev_kv: before.filter(|_| !created).and_then(whole),
     })
 }
 

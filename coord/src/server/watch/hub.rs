@@ -248,7 +248,11 @@ impl Task {
             let Some(watch) = self.watches.get_mut(&number) else { continue };
             let new = mem::take(&mut watch.new);
             if new {
-                watch.line.tell(Told::Began { watch: number, revision: state.revision });
+                watch.line.tell(Told::Began {
+                    watch: number,
+                    revision: state.revision,
+                    compacted: state.compacted,
+                });
             }
             if watch.next == 0 {
                 watch.next = state.revision.saturating_add(1);

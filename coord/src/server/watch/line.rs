@@ -23,7 +23,7 @@ pub(super) type Which = Vec<(u64, Vec<Range<u32>>)>;
 #[derive(Clone, Debug)]
 pub(super) enum Told {
     /// A new watch will hear of everything after `revision`, or from where it wants to begin.
-    Began { watch: u64, revision: i64 },
+    Began { watch: u64, revision: i64, compacted: i64 },
     /// Something has changed: for each watch, which of the events are for it. About so many bytes are held for that.
     Changed { recent: Arc<Recent>, which: Which, bytes: usize },
     /// A watch has to be told by its stream what has changed from `next` on, and then to be put in again.

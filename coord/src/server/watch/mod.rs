@@ -89,7 +89,7 @@ impl Watch for Context {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let (over, caller) = (self.over(request.metadata())?, self.caller(&request));
+        let (over, caller) = (self.stream_end(request.metadata()), self.caller(&request));
         let place = self.watches.admit()?;
         let (out, answers) = mpsc::channel(WAITING);
         tokio::spawn(Session::new(self.clone(), caller, request.into_inner(), out, place).run(over));

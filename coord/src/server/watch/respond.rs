@@ -33,10 +33,11 @@ impl Wishes {
         }
     }
 
-    /// An event as it is to be told, if it is.
-    pub(super) fn apply(&self, event: &Event) -> Option<Event> {
+    /// Applies the watch's filters to an event. Up to revision `compacted`, previous values are left out.
+    pub(super) fn apply(&self, event: &Event, compacted: i64) -> Option<Event> {
         let wanted = if event.r#type() == EventType::Put { self.puts } else { self.deletions };
-        let prev_kv = if self.prev_kv { event.prev_kv.clone() } else { None };
+        let has_history = event.kv.as_ref().is_some_and(|kv| kv.mod_revision > compacted);
+        let prev_kv = if self.prev_kv && has_history { event.prev_kv.clone() } else { None };
         wanted.then(|| Event { r#type: event.r#type, kv: event.kv.clone(), prev_kv })
     }
 }

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    task::yield_now,
     time::{Instant, Interval, MissedTickBehavior, interval_at},
 };
 use tonic::{Status, Streaming};
@@ -26,7 +27,7 @@ use super::{
     respond::{Wishes, responses},
 };
 use crate::{
-    machine::Machine,
+    machine::{KvError, Machine},
     pb::{
         command::Author,
         etcdserverpb::{
@@ -87,6 +88,11 @@ pub(super) struct Session {
 struct Open {
     id: i64,
     keys: (Bytes, Bytes),
+    /// The start revision that the client asked for, or 0. A client resumes from the last progress that it saw,
+    /// so progress below this revision would make it receive earlier events.
+    start: i64,
+    /// The compaction revision when the watch was created. Events up to it have no previous value.
+    compacted: i64,
     wishes: Wishes,
     /// Does it want to hear how far it is?
     reports: bool,
@@ -155,12 +161,19 @@ impl Session {
                 }
                 () = out.closed() => return,
                 request = next(&mut self.early, &mut self.requests), if asks => match request {
-                    Ok(Some(request)) => self.serve(request).await,
+                    Ok(Some(request)) => {
+                        // Buffered requests are ready at once, and each may take long to decompress.
+                        yield_now().await;
+                        self.serve(request).await
+                    }
                     Ok(None) => {
                         asks = false;
                         Ok(())
                     }
-                    Err(_gone) => return,
+                    Err(status) => {
+                        let _gone = out.send((Err(status), None)).await;
+                        return;
+                    }
                 },
                 told = self.line.next() => self.hear(told).await,
                 _ = reports.tick() => self.ask_upto(Why::Report).await,
@@ -208,6 +221,7 @@ impl Session {
         let place = may.and_then(|()| self.context.watches.admit_to(&scope));
         let is_empty = !range_end.is_empty() && range_end != [0][..] && key >= range_end;
         let place = match place {
+            _ if start_revision < 0 => Err(KvError::Compacted.to_string()),
             // As Go writes an error of gRPC: there is no other field for the code.
             Err(no) => Err(format!("rpc error: code = {:?} desc = {}", no.code(), no.message())),
             Ok(_) if is_empty => Err(EMPTY_RANGE.to_owned()),
@@ -233,6 +247,8 @@ impl Session {
         let open = Open {
             id,
             keys: (key, range_end),
+            start: start_revision,
+            compacted: 0,
             wishes,
             reports: progress_notify,
             begun: false,
@@ -241,7 +257,7 @@ impl Session {
         };
         self.watches.insert(number, open);
         self.ids.insert(id, number);
-        let watch = Watch { number, scope, next: start_revision.max(0), new: true };
+        let watch = Watch { number, scope, next: start_revision, new: true };
         self.context.watches.hub.watch(watch, &self.line).await;
         // Requests are answered in their order: clients count on that where an answer has no id.
         loop {
@@ -290,9 +306,9 @@ impl Session {
     /// Passes on what the hub says.
     async fn hear(&mut self, told: Told) -> Result {
         match told {
-            Told::Began { watch, revision } => {
+            Told::Began { watch, revision, compacted } => {
                 let Some(open) = self.watches.get_mut(&watch) else { return Ok(()) };
-                open.begun = true;
+                (open.begun, open.compacted) = (true, compacted);
                 let began = WatchResponse { watch_id: open.id, created: true, ..WatchResponse::default() };
                 self.respond(revision, began).await
             }
@@ -312,7 +328,8 @@ impl Session {
     /// Tells a watch of what has changed up to revision `upto`.
     async fn tell(&mut self, watch: u64, events: impl Iterator<Item = &Event> + Send, upto: i64) -> Result {
         let Some(open) = self.watches.get_mut(&watch) else { return Ok(()) };
-        let events: Vec<Event> = events.filter_map(|event| open.wishes.apply(event)).collect();
+        let events: Vec<Event> =
+            events.filter_map(|event| open.wishes.apply(event, open.compacted)).collect();
         open.told |= !events.is_empty();
         let (watch_id, fragment) = (open.id, open.wishes.fragment);
         let mut responses = responses(events, fragment).into_iter().peekable();
@@ -379,9 +396,15 @@ impl Session {
             return self.ask_upto(why).await;
         }
         if why == Why::Request {
+            // The response goes to every watch on the stream. As in etcd, the request is dropped.
+            if self.watches.values().any(|open| revision < open.start) {
+                return Ok(());
+            }
             return self.respond(revision, WatchResponse { watch_id: ALL, ..WatchResponse::default() }).await;
         }
-        let idle = |open: &mut Open| (!std::mem::take(&mut open.told) && open.reports).then_some(open.id);
+        let idle = |open: &mut Open| {
+            (!std::mem::take(&mut open.told) && open.reports && revision >= open.start).then_some(open.id)
+        };
         let idle: Vec<i64> = self.watches.values_mut().filter_map(idle).collect();
         for watch_id in idle {
             self.respond(revision, WatchResponse { watch_id, ..WatchResponse::default() }).await?;

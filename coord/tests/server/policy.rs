@@ -1,0 +1,201 @@
+//! The fast path and tonic apply the same policy: each table of requests runs through both.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Request;
+use prost::Message;
+use quorate_coord::{
+    pb::etcdserverpb::{
+        AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, DeleteRangeRequest,
+        LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest,
+        TxnRequest, lease_client::LeaseClient, request_op::Request as Op,
+    },
+    server::{Limits, MAX_MESSAGE_BYTES, Options},
+};
+use quorate_core::NodeId;
+use tokio::net::TcpStream;
+use tonic::{Code, Status, codec::CompressionEncoding::Gzip};
+
+use crate::support::{Served, alone, alone_with, bytes, get, leader, put, start, within};
+
+const REQUIRE_LEADER: (&str, &str) = ("hasleader", "true");
+
+/// A request to a method of the KV service.
+#[derive(Clone)]
+struct Call {
+    method: &'static str,
+    header: Option<(&'static str, &'static str)>,
+    body: Vec<u8>,
+    /// Whether the client ends the request after the body.
+    ends: bool,
+}
+
+impl Call {
+    fn raw(method: &'static str, body: &[u8]) -> Self {
+        Self { method, header: None, body: body.into(), ends: true }
+    }
+
+    fn new(method: &'static str, message: &impl Message) -> Self {
+        let len = message.encoded_len() as u32;
+        Self::raw(method, &[&[0][..], &len.to_be_bytes(), &message.encode_to_vec()].concat())
+    }
+
+    fn with(self, header: (&'static str, &'static str)) -> Self {
+        Self { header: Some(header), ..self }
+    }
+
+    /// A request with a `grpc-encoding` header does not take the fast path.
+    async fn send(&self, served: &Served, through_tonic: bool) -> Status {
+        let tcp = TcpStream::connect(served.url.trim_start_matches("http://")).await.unwrap();
+        let (mut client, connection) = h2::client::handshake(tcp).await.unwrap();
+        tokio::spawn(connection);
+        let mut request = Request::post(format!("{}/etcdserverpb.KV/{}", served.url, self.method))
+            .header("content-type", "application/grpc");
+        for (name, value) in
+            through_tonic.then_some(("grpc-encoding", "identity")).into_iter().chain(self.header)
+        {
+            request = request.header(name, value);
+        }
+        let (response, mut body) = client.send_request(request.body(()).unwrap(), false).unwrap();
+        body.send_data(Bytes::from(self.body.clone()), self.ends).unwrap();
+        let mut response = response.await.unwrap();
+        if let Some(status) = Status::from_header_map(response.headers()) {
+            return status;
+        }
+        while response.body_mut().data().await.transpose().unwrap().is_some() {}
+        Status::from_header_map(&response.body_mut().trailers().await.unwrap().unwrap()).unwrap()
+    }
+}
+
+/// Each row has the expected code and a part of the expected message.
+async fn check(served: &Served, table: impl IntoIterator<Item = (Call, Code, &'static str)>) {
+    for (row, (call, code, text)) in table.into_iter().enumerate() {
+        for through_tonic in [false, true] {
+            let status = within(call.send(served, through_tonic)).await;
+            assert!(
+                status.code() == code && status.message().contains(text),
+                "row {row}, through tonic: {through_tonic}: {status:?}"
+            );
+        }
+    }
+}
+
+/// One valid request to each method of the fast path.
+fn valid() -> [Call; 4] {
+    let txn = TxnRequest {
+        success: vec![RequestOp { request: Some(Op::RequestPut(put("a", "1"))) }],
+        ..TxnRequest::default()
+    };
+    [
+        Call::new("Range", &RangeRequest { serializable: true, ..get("a") }),
+        Call::new("Put", &put("a", "1")),
+        Call::new("DeleteRange", &DeleteRangeRequest { key: bytes("a"), ..DeleteRangeRequest::default() }),
+        Call::new("Txn", &txn),
+    ]
+}
+
+#[tokio::test]
+async fn both_paths_check_framing_sizes_and_deadlines() {
+    let mut limits = Limits::default();
+    limits.request_seconds = 1;
+    let served = alone_with(Options { limits, ..Options::default() }).await;
+    let one = Call::new("Put", &put("refused", "1"));
+    let endless = Call { ends: false, ..one.clone() };
+    let table = [
+        (Call::raw("Put", &[]), Code::Internal, "message"),
+        (Call::raw("Put", &one.body[..3]), Code::Internal, "incomplete message prefix"),
+        (Call::raw("Put", &one.body[..7]), Code::OutOfRange, "ends before its message"),
+        (Call::raw("Put", &one.body.repeat(2)), Code::Internal, "more than one message"),
+        (Call::raw("Put", &[&[1], &one.body[1..]].concat()), Code::Internal, "grpc-encoding"),
+        (Call::raw("Put", &[0, 0, 0, 0, 1, 0xff]), Code::Internal, "failed to decode"),
+        (Call::new("Put", &put("", "1")), Code::InvalidArgument, "key is not provided"),
+        (endless.clone().with(("grpc-timeout", "10m")), Code::DeadlineExceeded, "context deadline exceeded"),
+        (endless, Code::DeadlineExceeded, "did not come in time"),
+    ];
+    check(&served, table).await;
+    assert_eq!(served.kv().await.range(get("refused")).await.unwrap().into_inner().count, 0);
+    served.stop().await;
+
+    let served = alone().await;
+    let of_size = |size: usize| Call::new("Put", &put("a", &"x".repeat(size)));
+    let table = [
+        (of_size(1 << 20), Code::Ok, ""),
+        (of_size(3 << 19), Code::InvalidArgument, "request is too large"),
+        (of_size(MAX_MESSAGE_BYTES), Code::ResourceExhausted, "2097152 bytes"),
+    ];
+    check(&served, table).await;
+    served.stop().await;
+}
+
+#[tokio::test]
+async fn both_paths_authenticate() {
+    let served = alone().await;
+    check(&served, valid().map(|call| (call, Code::Ok, ""))).await;
+    let mut auth = served.auth().await;
+    let root =
+        AuthUserAddRequest { name: "root".into(), password: "pw".into(), ..AuthUserAddRequest::default() };
+    auth.user_add(root).await.unwrap();
+    auth.user_grant_role(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() })
+        .await
+        .unwrap();
+    auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+    check(&served, valid().map(|call| (call, Code::InvalidArgument, "user name is empty"))).await;
+    check(
+        &served,
+        valid().map(|call| (call.with(("token", "x")), Code::Unauthenticated, "invalid auth token")),
+    )
+    .await;
+    served.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_that_require_a_leader_fail_without_one() {
+    let served = alone().await;
+    within(served.node.until_led()).await.unwrap();
+    check(&served, valid().map(|call| (call.with(REQUIRE_LEADER), Code::Ok, ""))).await;
+    served.stop().await;
+
+    let (network, nodes) = start(3).await;
+    leader(&nodes).await;
+    let served = &nodes[&1];
+    // A node serves stale reads once it has served a linearizable one.
+    served.kv().await.range(get("a")).await.unwrap();
+    network.isolate(NodeId(1));
+    within(served.node.until(|progress| progress.leadership.leader.is_none())).await.unwrap();
+    let refused = |call: Call| (call.with(REQUIRE_LEADER), Code::Unavailable, "etcdserver: no leader");
+    // The requests never end, so the answer cannot come from a proposal that timed out.
+    check(served, valid().map(|call| refused(Call { ends: false, ..call }))).await;
+    let [stale_read, ..] = valid();
+    check(served, [refused(stale_read.clone()), (stale_read.with(("hasleader", "false")), Code::Ok, "")])
+        .await;
+
+    let mut status = tonic::Request::new(StatusRequest {});
+    status.metadata_mut().insert(REQUIRE_LEADER.0, REQUIRE_LEADER.1.parse().unwrap());
+    status.set_timeout(Duration::from_secs(10));
+    assert_eq!(
+        served.maintenance().await.status(status).await.unwrap_err().message(),
+        "etcdserver: no leader"
+    );
+}
+
+#[tokio::test]
+async fn gzip_requests_are_served_within_the_size_limit() {
+    let served = alone().await;
+    let mut kv = served.kv().await.send_compressed(Gzip);
+    let value = "x".repeat(1 << 20);
+    kv.put(put("a", &value)).await.unwrap();
+    assert_eq!(kv.range(get("a")).await.unwrap().into_inner().kvs[0].value, value);
+    for (size, code, text) in [
+        (3 << 19, Code::InvalidArgument, "request is too large"),
+        (MAX_MESSAGE_BYTES, Code::ResourceExhausted, "while decompressing"),
+    ] {
+        let refused = kv.put(PutRequest { value: vec![0; size].into(), ..put("a", "") }).await.unwrap_err();
+        assert!(refused.code() == code && refused.message().contains(text), "{refused:?}");
+    }
+    let mut leases = LeaseClient::new(served.channel().await).send_compressed(Gzip);
+    leases.lease_grant(LeaseGrantRequest { ttl: 600, id: 7 }).await.unwrap();
+    let renewals = leases.lease_keep_alive(tokio_stream::once(LeaseKeepAliveRequest { id: 7 })).await;
+    assert_eq!(renewals.unwrap().into_inner().message().await.unwrap().unwrap().ttl, 600);
+    served.stop().await;
+}
