@@ -1,7 +1,7 @@
 //! TLS for clients: what the server shows them, and whom it lets in.
 
 use std::{
-    fmt, fs, io,
+    fmt, io,
     path::{Path, PathBuf},
     sync::{Arc, PoisonError, RwLock},
 };
@@ -138,7 +138,9 @@ fn configure(TlsFiles { cert, key, client_ca }: &TlsFiles) -> Result<ServerConfi
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    fs::read(path).map_err(|error| TlsError::Read { path: path.into(), error })
+    quorate_transport_quic::pki::read_pem(path)
+        .map(String::into_bytes)
+        .map_err(|error| TlsError::Read { path: path.into(), error })
 }
 
 /// All that are in a file; at least one.

@@ -175,8 +175,7 @@ impl Issued {
         };
         files::write_private(&saved.key, &self.key)?;
         files::write_public(&saved.certificate, &self.certificate)?;
-        let known = std::fs::read_to_string(&saved.authorities)
-            .is_ok_and(|all| all.contains(self.authorities.trim()));
+        let known = files::read(&saved.authorities).is_ok_and(|all| all.contains(self.authorities.trim()));
         if !known {
             files::write_public(&saved.authorities, &self.authorities)?;
         }

@@ -73,7 +73,7 @@ impl PkiError {
 }
 
 pub(super) fn read(path: &Path) -> Result<String, PkiError> {
-    fs::read_to_string(path).map_err(|error| PkiError::Read { path: path.into(), error })
+    super::read_pem(path).map_err(|error| PkiError::Read { path: path.into(), error })
 }
 
 /// Writes a file that anyone may read.

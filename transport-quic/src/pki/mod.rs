@@ -7,7 +7,9 @@
 mod ca;
 mod files;
 mod identity;
+mod pem_text;
 
 pub use ca::{Ca, Issued, Saved};
 pub use files::PkiError;
 pub use identity::Identity;
+pub use pem_text::read_pem;

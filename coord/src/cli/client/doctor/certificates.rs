@@ -31,8 +31,11 @@ const PATIENCE: Duration = Duration::from_secs(2);
 pub(super) async fn look(common: &Common, nodes: &[Endpoint]) -> Vec<Certificate> {
     let mut found = Vec::new();
     for (of, file) in [("--cacert", &common.cacert), ("--cert", &common.cert)] {
-        let pem = file.as_ref().and_then(|file| std::fs::read(file).ok()).unwrap_or_default();
-        let all = Pem::iter_from_buffer(&pem).filter_map(Result::ok);
+        let pem = file
+            .as_ref()
+            .and_then(|file| quorate_transport_quic::pki::read_pem(file).ok())
+            .unwrap_or_default();
+        let all = Pem::iter_from_buffer(pem.as_bytes()).filter_map(Result::ok);
         let ends = all.filter_map(|pem| ends(&pem.contents));
         found.extend(ends.min().map(|ends| Certificate { of: of.to_owned(), ends }));
     }
