@@ -9,8 +9,8 @@ use crate::{cli, pb::etcdserverpb::TxnRequest, server};
 /// # Panics
 /// If it is refused without a word, or is none that could be sent.
 pub fn txn(bytes: &[u8]) {
-    let Ok(text) = std::str::from_utf8(bytes) else { return };
-    match cli::transaction(text) {
+    let Ok(text) = crate::input::file::decode(bytes) else { return };
+    match cli::transaction(&text) {
         Ok(txn) => assert_eq!(TxnRequest::decode(&*txn.encode_to_vec()), Ok(txn)),
         Err(why) => assert!(!why.is_empty() && !why.contains('\n'), "{why:?}"),
     }

@@ -22,6 +22,8 @@ pub mod client;
 #[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
+#[cfg(feature = "client")]
+mod input;
 pub mod machine;
 #[cfg(feature = "server")]
 pub mod metrics;

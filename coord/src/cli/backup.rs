@@ -17,6 +17,7 @@ use super::{
     Failure, Result,
     archive::Backup,
     client::{self, Common},
+    escape::escape_path,
     failure::Context as _,
 };
 
@@ -68,7 +69,7 @@ pub(crate) async fn run(args: Args) -> Result {
     if common.json {
         return client::print_json(&backup.json(&file));
     }
-    client::print(format!("written to {}\n{}", file.display(), backup.text()).as_bytes())
+    client::print(format!("written to {}\n{}", escape_path(&file), backup.text()).as_bytes())
 }
 
 fn refuse_existing(file: &Path, force: bool) -> Result {

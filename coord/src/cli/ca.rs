@@ -1,7 +1,6 @@
 //! `quorate ca`: certificates for the nodes of a cluster, and the directory of one that is to join.
 
 use std::{
-    fs,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     path::{Component, Path, PathBuf},
 };
@@ -10,12 +9,14 @@ use clap::Subcommand;
 use quorate_core::NodeId;
 use quorate_transport_quic::{
     ClusterId,
-    pki::{Ca, Identity, PkiError},
+    pki::{Ca, Identity, PkiError, read_pem},
 };
 
 use super::{
     Failure, Result, client,
     config::{self, ClientTls, Member, NodeConfig, Tls, cluster_id},
+    escape::{escape, escape_path},
+    values,
 };
 
 const NEW: &str = "\
@@ -95,7 +96,7 @@ struct Issue {
     #[arg(long, value_name = "FILE", conflicts_with = "cluster", requires = "peer")]
     like: Option<PathBuf>,
     /// Where the others will reach it
-    #[arg(long, value_name = "HOST:PORT", requires = "like", value_parser = peer)]
+    #[arg(long, value_name = "HOST:PORT", requires = "like", value_parser = values::peer)]
     peer: Option<String>,
     /// Where clients will reach it [default: only this machine]
     #[arg(long, value_name = "URL", requires = "like")]
@@ -120,7 +121,7 @@ fn make(New { dir, cluster }: &New) -> Result {
     let cluster = cluster.map_or_else(cluster_id::random, Ok)?;
     Ca::generate(ClusterId(cluster)).and_then(|ca| ca.save(dir)).map_err(|error| failed(&error))?;
     client::print(
-        format!("an authority for cluster {} is in {}\n", cluster_id::show(cluster), dir.display())
+        format!("an authority for cluster {} is in {}\n", cluster_id::show(cluster), escape_path(dir))
             .as_bytes(),
     )
 }
@@ -141,7 +142,7 @@ impl Issue {
         }
         let issued = authority.issue(NodeId(id)).map_err(|error| failed(&error))?;
         issued.save(&dir).map_err(|error| failed(&error))?;
-        let shown = dir.display();
+        let shown = escape_path(&dir);
         let mut text =
             format!("a certificate for node {id} of cluster {} is in {shown}\n", cluster_id::show(cluster));
         if let Some(mut config) = config {
@@ -149,7 +150,7 @@ impl Issue {
             config::write(&dir.join("node.toml"), head, &config)?;
             text.push_str(&format!(
                 "and its configuration. On its machine, once it was added: quorate serve --config {} --join\n",
-                Path::new(&dir).join("node.toml").display()
+                escape_path(&dir.join("node.toml"))
             ));
             let files = config.client_tls.iter_mut().flat_map(ClientTls::files);
             // What is in the directory already goes with it.
@@ -157,7 +158,7 @@ impl Issue {
             let missing = files.filter(|file| file.components().any(outside) || !dir.join(file).exists());
             let missing: Vec<_> = missing.map(|file| file.display().to_string()).collect();
             if !missing.is_empty() {
-                let missing = missing.join(", ");
+                let missing = escape(missing.join(", "));
                 text.push_str(&format!("Put there first what its [client-tls] names: {missing}\n"));
             }
         }
@@ -183,7 +184,7 @@ fn check_free(dir: &Path, id: u64, configures: bool) -> Result {
 /// Does the node of this configuration take certificates of that authority? If it can't be told from here, nothing is said.
 fn check_trusted(authority: &Ca, place: &Path, like: &Path) -> Result {
     let Some(Tls { ca, .. }) = NodeConfig::read(like)?.tls else { return Ok(()) };
-    match fs::read_to_string(&ca) {
+    match read_pem(&ca) {
         Ok(trusted) if !trusted.contains(authority.certificate().trim()) => Err(Failure::new(format!(
             "the authority in {} is not among those that {} names ({}): the others would refuse the new node",
             place.display(),
@@ -196,10 +197,6 @@ fn check_trusted(authority: &Ca, place: &Path, like: &Path) -> Result {
 
 fn failed(error: &PkiError) -> Failure {
     Failure::new(error.to_string())
-}
-
-fn peer(text: &str) -> Result<String, String> {
-    config::check_peer(text).map(|()| text.to_owned())
 }
 
 /// Node `id`, in the cluster of the one that the file `like` is for.

@@ -14,10 +14,12 @@ use quorate_coord::{
     upkeep::{AutoCompaction, MAX_LEARNERS},
 };
 use quorate_runtime_tokio::{SnapshotConfigError, SnapshotLimits, SnapshotPolicy};
-use quorate_transport_quic::PeerAddress;
-use serde::{Deserialize, Serialize};
+use quorate_storage_redb::RedbStore;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tracing::warn;
 
-use super::{Failure, Result, failure::Context as _};
+use super::{Failure, Result, failure::Context as _, values};
+use crate::{client::Endpoint, input};
 
 /// The format of the file that this version reads and writes.
 pub(crate) const FORMAT: u32 = 1;
@@ -50,13 +52,13 @@ pub(crate) struct NodeConfig {
     /// The directory of the node's store.
     pub(crate) data: PathBuf,
     /// Where clients are served (TCP).
-    #[serde(default = "default_client")]
+    #[serde(default = "default_client", deserialize_with = "listen_address")]
     pub(crate) listen_client: SocketAddr,
     /// Where peers are met (UDP).
-    #[serde(default = "default_peer")]
+    #[serde(default = "default_peer", deserialize_with = "listen_address")]
     pub(crate) listen_peer: SocketAddr,
     /// Where Prometheus is told about it (TCP, HTTP), if it is.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "some_listen_address")]
     pub(crate) metrics: Option<SocketAddr>,
     /// How many threads serve clients and peers, if not one for each core. With one the node does more for the same processor time, but no
     /// more than one core can. What waits for the disk, and the state machine, have threads beside them.
@@ -93,10 +95,13 @@ pub(crate) struct NodeConfig {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Tls {
     /// The cluster's certificate authority.
+    #[serde(deserialize_with = "path")]
     pub(crate) ca: PathBuf,
     /// The node's certificate.
+    #[serde(deserialize_with = "path")]
     pub(crate) cert: PathBuf,
     /// Its private key.
+    #[serde(deserialize_with = "path")]
     pub(crate) key: PathBuf,
 }
 
@@ -105,11 +110,13 @@ pub(crate) struct Tls {
 #[serde(deny_unknown_fields)]
 pub(crate) struct ClientTls {
     /// The certificate that clients are shown. As etcd's `cert-file`.
+    #[serde(deserialize_with = "path")]
     pub(crate) cert: PathBuf,
     /// Its private key. As etcd's `key-file`.
+    #[serde(deserialize_with = "path")]
     pub(crate) key: PathBuf,
     /// If there: each client must have a certificate of one of these authorities. As etcd's `trusted-ca-file`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "some_path")]
     pub(crate) ca: Option<PathBuf>,
 }
 
@@ -148,7 +155,7 @@ fn text_or_number<'de, D: serde::Deserializer<'de>>(from: D) -> Result<String, D
 impl Compaction {
     /// The same for the node.
     pub(crate) fn parse(&self) -> Result<Option<AutoCompaction>> {
-        AutoCompaction::parse(&self.mode, &self.retention)
+        AutoCompaction::parse(&input::trim(&self.mode).to_ascii_lowercase(), input::trim(&self.retention))
             .map_err(|error| Failure::new(format!("auto-compaction: {error}")))
     }
 }
@@ -232,7 +239,7 @@ pub(crate) struct Member {
     #[serde(deserialize_with = "host_port")]
     pub(crate) peer: String,
     /// Where clients find it, as a URL; told to clients that ask.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "client_url")]
     pub(crate) client: Option<String>,
 }
 
@@ -242,10 +249,16 @@ impl NodeConfig {
     /// # Errors
     /// If it can't be read or is not a valid configuration: says the file, the line and the field.
     pub(crate) fn read(path: &Path) -> Result<Self> {
-        let text = fs::read_to_string(path).context(format_args!("can't read {}", path.display()))?;
+        let text = input::file::read(path).context(format_args!("can't read {}", path.display()))?;
         let mut config: Self = from_toml(&text, path)?;
         config.validate().map_err(|error| Failure::new(format!("{}: {error}", path.display())))?;
         let folder = path.parent().unwrap_or(Path::new("."));
+        // An empty `data` is a mistake, unless a store already exists where it points.
+        if is_blank(&config.data) && matches!(RedbStore::identity_in(folder.join(&config.data)), Ok(None)) {
+            config.data = from_toml::<RequiredData>(&text, path)?.data;
+        } else if config.data.as_os_str().is_empty() {
+            config.data = ".".into();
+        }
         let Self { data, tls, client_tls, .. } = &mut config;
         let certificates = tls.iter_mut().flat_map(|Tls { ca, cert, key }| [ca, cert, key]);
         let clients = client_tls.iter_mut().flat_map(ClientTls::files);
@@ -277,6 +290,15 @@ impl NodeConfig {
         self.snapshots.validate()
     }
 
+    /// Logs the client URLs that clients can't use. They are only advertised, so the node runs regardless.
+    pub(crate) fn warn_of_invalid_urls(&self) {
+        for Member { id, client, .. } in &self.members {
+            if let Some(Err(error)) = client.as_deref().map(str::parse::<Endpoint>) {
+                warn!(member = id, %error, "clients can't use the `client` URL in [[members]]");
+            }
+        }
+    }
+
     /// How many bytes the state may take.
     pub(crate) fn quota(&self) -> u64 {
         match self.quota_backend_bytes {
@@ -286,17 +308,16 @@ impl NodeConfig {
     }
 }
 
-/// Parses TOML; an error names the file, the line and what stands there.
-pub(crate) fn from_toml<T: for<'de> Deserialize<'de>>(text: &str, path: &Path) -> Result<T> {
-    toml::from_str(text).map_err(|error| {
-        let start = error.span().map_or(0, |span| span.start).min(text.len());
-        let line = text.as_bytes()[..start].iter().filter(|byte| **byte == b'\n').count();
-        let found = text.lines().nth(line).unwrap_or_default().trim();
-        let message = error.message().replace('\n', " ");
-        // A missing field has no line of its own: the table's is shown, if it has one.
-        let found = if found.is_empty() { String::new() } else { format!(" (at `{found}`)") };
-        Failure::new(format!("{}, line {}: {message}{found}", path.display(), line + 1))
-    })
+/// The `data` setting alone, which must not be empty.
+#[derive(Deserialize)]
+struct RequiredData {
+    #[serde(deserialize_with = "path")]
+    data: PathBuf,
+}
+
+/// Parses TOML. An error names the file, the line and the setting.
+pub(crate) fn from_toml<T: DeserializeOwned>(text: &str, path: &Path) -> Result<T> {
+    input::file::from_toml(text).map_err(|error| Failure::new(format!("{}, {error}", path.display())))
 }
 
 /// Writes a TOML file that begins with `head`: all of it or nothing, and durable.
@@ -363,14 +384,33 @@ fn node_id<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u64, D::
 }
 
 fn host_port<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-    let address = String::deserialize(deserializer)?;
-    check_peer(&address).map_err(serde::de::Error::custom)?;
-    Ok(address)
+    values::peer(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
 }
 
-/// Is it something that can be dialled?
-pub(crate) fn check_peer(address: &str) -> Result<(), String> {
-    address.parse::<PeerAddress>().map(drop).map_err(|error| error.to_string())
+/// An empty URL counts as absent.
+fn client_url<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    Ok(Some(input::url(&String::deserialize(deserializer)?)).filter(|url| !url.is_empty()))
+}
+
+fn listen_address<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
+    values::listen_address(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
+}
+
+fn some_listen_address<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<SocketAddr>, D::Error> {
+    listen_address(from).map(Some)
+}
+
+fn path<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<PathBuf, D::Error> {
+    let path = PathBuf::deserialize(deserializer)?;
+    if is_blank(&path) { Err(serde::de::Error::custom("the path is empty")) } else { Ok(path) }
+}
+
+fn some_path<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<PathBuf>, D::Error> {
+    path(deserializer).map(Some)
+}
+
+fn is_blank(path: &Path) -> bool {
+    path.as_os_str().as_encoded_bytes().trim_ascii().is_empty()
 }
 
 /// A cluster id is written as 16 hexadecimal digits, as etcd shows it.
@@ -396,6 +436,7 @@ pub(crate) mod cluster_id {
 
     /// Parses the digits; zero is no cluster.
     pub(crate) fn parse(text: &str) -> Result<u64, String> {
+        let text = crate::input::trim(text);
         let digits = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
         match u64::from_str_radix(text, 16) {
             Ok(id) if digits && id > 0 => Ok(id),

@@ -4,6 +4,8 @@ use std::{fmt, io::Write as _, process::ExitCode};
 
 use quorate_coord::client::Error;
 
+use super::escape::escape;
+
 /// What a command comes to.
 pub(crate) type Result<T = (), E = Failure> = std::result::Result<T, E>;
 
@@ -57,11 +59,11 @@ impl Failure {
         Self { code, ..self }
     }
 
-    /// Says so on stderr.
+    /// Prints the message on stderr as one escaped line, and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
         if !self.what.is_empty() {
             // Nobody may be reading; there is nothing better to do about that than to end with the same code.
-            let _ = writeln!(std::io::stderr(), "error: {self}");
+            let _ = writeln!(std::io::stderr(), "error: {}", escape(&self.what));
         }
         ExitCode::from(self.code)
     }
@@ -108,6 +110,9 @@ fn advice(error: &Error) -> Option<&'static str> {
         "permission denied" => "`quorate user get` and `quorate role get` show who may do what",
         "mvcc: database space exceeded" => {
             "make room with `quorate compact` and `quorate defrag`, then `quorate alarm disarm`"
+        }
+        "given member URLs are invalid" => {
+            "a peer URL is quic://HOST:PORT, http://HOST:PORT or https://HOST:PORT"
         }
         "requested lease not found" => "it has ended, or never was",
         _ => return None,

@@ -12,6 +12,7 @@ use super::{
     archive::{self, Backup, bytes_text, log_id, log_id_json, members, members_json},
     client,
     config::cluster_id,
+    escape::{escape, escape_path},
 };
 
 const EXAMPLES: &str = "\
@@ -46,7 +47,7 @@ pub(crate) fn run(args: &Args) -> Result {
         if *json {
             return client::print_json(&backup.json(path));
         }
-        return client::print(format!("{}: a backup\n{}", path.display(), backup.text()).as_bytes());
+        return client::print(format!("{}: a backup\n{}", escape_path(path), backup.text()).as_bytes());
     }
     let inspector = Inspector::open(path).map_err(|error| {
         let shown = path.display();
@@ -153,7 +154,7 @@ impl<'a> Group<'a> {
             self.store;
         let membership: &Membership = self.store.membership();
         let mut text = format!("\ngroup {group}\n");
-        let mut line = |what: &str, rest: String| text.push_str(&format!("  {what:<10} {rest}\n"));
+        let mut line = |what: &str, rest: String| text.push_str(&format!("  {what:<10} {}\n", escape(rest)));
         let after = if *base == LogId::ZERO { String::new() } else { format!(" after {}", log_id(*base)) };
         line("log", format!("{entries} entries{after}, {}", bytes_text(*log_bytes)));
         line("last", log_id(*last));
@@ -237,6 +238,7 @@ impl<'a> Group<'a> {
 
 fn store_text(found: &Inspection, groups: &[Group<'_>], problem: Option<&str>) -> String {
     let Inspection { file, bytes, format, identity, formerly, newest_commit, .. } = found;
+    let file = escape(file);
     let mut text = format!("node {} of cluster {}", identity.node, cluster_id::show_wide(identity.cluster));
     if let Some(formerly) = formerly {
         text.push_str(&format!(", which was cluster {} before", cluster_id::show_wide(*formerly)));

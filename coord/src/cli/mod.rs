@@ -8,6 +8,7 @@ mod certificates;
 mod client;
 mod config;
 mod dev;
+mod escape;
 mod failure;
 mod help;
 mod inspect;
@@ -20,6 +21,8 @@ mod restore;
 mod serve;
 mod supervise;
 mod upkeep_args;
+mod usage;
+mod values;
 
 use std::{io, pin::Pin, process::ExitCode};
 
@@ -130,7 +133,10 @@ pub fn main() -> ExitCode {
         guard.run();
         return ExitCode::SUCCESS;
     }
-    let cli = Cli::parse();
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(error) => return usage::report(&error, &<Cli as clap::CommandFactory>::command()),
+    };
     let result = match cli.command {
         // How many threads it has is in its configuration.
         Command::Serve(args) => {

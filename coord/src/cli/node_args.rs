@@ -7,6 +7,7 @@ use quorate_coord::upkeep::MAX_LEARNERS;
 use super::{
     Failure, Result,
     config::{self, ClientTls, FORMAT, Member, NodeConfig, Snapshots, Tls},
+    values::{self, List},
 };
 
 /// What a node is, in a file or in flags. Whoever takes these has a flag `cluster` as well.
@@ -25,20 +26,20 @@ pub(crate) struct NodeArgs {
     #[arg(long, value_name = "DIR", required_unless_present = "config")]
     data: Option<PathBuf>,
     /// Where to serve clients
-    #[arg(long, value_name = "IP:PORT", default_value = config::DEFAULT_CLIENT)]
+    #[arg(long, value_name = "IP:PORT", default_value = config::DEFAULT_CLIENT, value_parser = values::listen_address)]
     listen_client: SocketAddr,
     /// Where to meet peers
-    #[arg(long, value_name = "IP:PORT", default_value = config::DEFAULT_PEER)]
+    #[arg(long, value_name = "IP:PORT", default_value = config::DEFAULT_PEER, value_parser = values::listen_address)]
     listen_peer: SocketAddr,
     /// How many threads serve clients and peers [default: one for each core]
     #[arg(long, value_name = "COUNT")]
     threads: Option<u16>,
-    /// Another node, and where it meets its peers; once for each. A name is looked up whenever the node is dialled
-    #[arg(long, value_name = "ID=HOST:PORT", value_parser = peer, requires = "ca")]
-    peer: Vec<(u64, String)>,
-    /// Where a node serves clients, to be told to clients that ask; once for each
-    #[arg(long, value_name = "ID=URL", value_parser = client_url)]
-    client_url: Vec<(u64, String)>,
+    /// Another node, and where it meets its peers; repeat it, or separate several with commas. A name is looked up whenever the node is dialled
+    #[arg(long, value_name = "ID=HOST:PORT", value_parser = values::peers, requires = "ca")]
+    peer: Vec<List<(u64, String)>>,
+    /// Where a node serves clients, to be told to clients that ask; repeat it, or separate several with commas
+    #[arg(long, value_name = "ID=URL", value_parser = values::client_urls)]
+    client_url: Vec<List<(u64, String)>>,
     /// The cluster's certificate authority, PEM
     #[arg(long, value_name = "FILE", requires = "cert")]
     ca: Option<PathBuf>,
@@ -91,12 +92,12 @@ impl NodeArgs {
         let client_tls = self.client_tls_cert.zip(self.client_tls_key);
         let client_tls = client_tls.map(|(cert, key)| ClientTls { cert, key, ca: self.client_tls_ca });
         let mut members: Vec<Member> =
-            self.peer.into_iter().map(|(id, peer)| Member { id, peer, client: None }).collect();
+            self.peer.into_iter().flatten().map(|(id, peer)| Member { id, peer, client: None }).collect();
         if members.iter().all(|member| member.id != id) {
             members.push(Member { id, peer: self.listen_peer.to_string(), client: None });
         }
         members.sort_by_key(|member| member.id);
-        for (id, url) in self.client_url {
+        for (id, url) in self.client_url.concat() {
             let member = members.iter_mut().find(|member| member.id == id);
             let member =
                 member.ok_or_else(|| Failure::new(format!("--client-url {id}=…: no --peer has this id")))?;
@@ -127,26 +128,5 @@ impl NodeArgs {
         };
         config.validate()?;
         Ok(config)
-    }
-}
-
-fn peer(text: &str) -> Result<(u64, String), String> {
-    let (id, address) = id_and(text)?;
-    config::check_peer(address)?;
-    Ok((id, address.to_owned()))
-}
-
-fn client_url(text: &str) -> Result<(u64, String), String> {
-    let (id, url) = id_and(text)?;
-    url.parse::<quorate_coord::client::Endpoint>().map_err(|error| error.to_string())?;
-    Ok((id, url.to_owned()))
-}
-
-/// `ID=…`
-fn id_and(text: &str) -> Result<(u64, &str), String> {
-    let (id, rest) = text.split_once('=').ok_or_else(|| format!("\"{text}\" has no =: ID=… is expected"))?;
-    match id.parse() {
-        Ok(0) | Err(_) => Err(format!("\"{id}\" is not a node's id")),
-        Ok(id) => Ok((id, rest)),
     }
 }

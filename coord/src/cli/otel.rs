@@ -49,7 +49,8 @@ mod export {
         /// # Errors
         /// If that is no URL.
         pub(in crate::cli) fn new(endpoint: &str, id: u64) -> Result<Self> {
-            let exporter = SpanExporter::builder().with_tonic().with_endpoint(endpoint).build();
+            let exporter =
+                SpanExporter::builder().with_tonic().with_endpoint(crate::input::url(endpoint)).build();
             let exporter =
                 exporter.map_err(|error| Failure::new(format!("--otlp \"{endpoint}\": {error}")))?;
             let resource = Resource::builder()

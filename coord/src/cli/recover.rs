@@ -10,7 +10,7 @@ use quorate_core::NodeId;
 use quorate_storage_redb::{Forced, GroupInspection, Inspection, RedbStore};
 use serde_json::json;
 
-use super::{Failure, Result, archive, client, config::cluster_id};
+use super::{Failure, Result, archive, client, config::cluster_id, escape::escape_path};
 
 const EXAMPLES: &str = "\
 When so many nodes are lost for good that no majority is left, this makes one of
@@ -114,7 +114,7 @@ fn warn(dir: &Path, node: NodeId, old: u64, group: &GroupInspection, formerly: O
     let others: Vec<NodeId> = membership.members().into_iter().filter(|id| *id != node).collect();
     let mut text = format!(
         "{}: node {node} of cluster {}, {}\nIts log ends with {}.\n",
-        dir.display(),
+        escape_path(dir),
         cluster_id::show(old),
         archive::members(membership),
         archive::log_id(group.last),
@@ -189,7 +189,7 @@ fn tell(dir: &Path, forced: &Forced, new: u64, json: bool) -> Result {
              quorate serve --id {node} --cluster {cluster} --data {}\n\
              - destroy node {}: none of them may run again with the data it has\n\
              - to have several nodes again: certificates for the new cluster (`quorate ca`), and `quorate member add`\n",
-            dir.display(),
+            escape_path(dir),
             archive::ids(&others),
         )
         .as_bytes(),

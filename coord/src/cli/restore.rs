@@ -17,6 +17,7 @@ use super::{
     archive::{self, Backup},
     client,
     config::{self, NodeConfig, cluster_id},
+    escape::escape_path,
     failure::Context as _,
     node_args::NodeArgs,
     serve::identity,
@@ -210,7 +211,7 @@ fn done(
     let mut text = format!(
         "node {} of cluster {cluster} is restored in {}\n{}{bumped}\nNext:\n",
         config.id,
-        config.data.display(),
+        escape_path(&config.data),
         backup.text(),
     );
     let others: Vec<u64> =
@@ -230,10 +231,10 @@ fn done(
             format!(
                 "quorate serve --id {} --cluster {cluster} --data {}{more}",
                 config.id,
-                config.data.display()
+                escape_path(&config.data)
             )
         },
-        |path| format!("quorate serve --config {}", path.display()),
+        |path| format!("quorate serve --config {}", escape_path(path)),
     );
     text.push_str(&format!("- start it, without --bootstrap: {start}\n"));
     text

@@ -153,7 +153,8 @@ pub(crate) struct Args {
     #[command(flatten)]
     record: RecordArgs,
     /// Serve metrics for Prometheus here [default without IP:PORT: 127.0.0.1:2381]
-    #[arg(long, value_name = "IP:PORT", num_args = 0..=1, default_missing_value = config::DEFAULT_METRICS)]
+    #[arg(long, value_name = "IP:PORT", num_args = 0..=1, default_missing_value = config::DEFAULT_METRICS,
+          value_parser = super::values::listen_address)]
     metrics: Option<SocketAddr>,
     /// Send spans to the OpenTelemetry collector there (OTLP over gRPC, such as http://127.0.0.1:4317); see below
     #[arg(long, value_name = "URL")]
@@ -178,6 +179,7 @@ pub(crate) fn prepare(args: Args) -> Result<(Option<u16>, impl Future<Output = R
     Ok((config.threads, async move {
         let otel = otlp.map(|endpoint| Otel::new(&endpoint, config.id)).transpose()?;
         logs::start(log_format, otel.as_ref())?;
+        config.warn_of_invalid_urls();
         let stop = Stop::watch(supervised)?;
         let served = serve(&config, begin, supervised, &record, stop).await;
         if let Some(otel) = otel {

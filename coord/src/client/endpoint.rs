@@ -5,9 +5,12 @@ use std::{fmt, str::FromStr};
 use tonic::codegen::http::Uri;
 
 use super::Error;
+use crate::input;
 
 /// Where one node serves clients: `http://HOST:PORT`, `https://HOST:PORT`, or `HOST:PORT`, which is one or the other as the
 /// client has [`Tls`](super::Tls) or not.
+///
+/// Parsing ignores surrounding whitespace, trailing slashes and the case of the scheme.
 ///
 /// ```
 /// use quorate_coord::client::Endpoint;
@@ -57,17 +60,17 @@ impl FromStr for Endpoint {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let wrong = |why: &str| Error::Configuration(format!("\"{text}\" {why}"));
-        let (tls, rest) = match text.split_once("://") {
+        let wrong = |why: &str| Error::Configuration(format!("{text:?} {why}"));
+        let url = input::url(text);
+        let (tls, rest) = match url.split_once("://") {
             Some(("http", rest)) => (Some(false), rest),
             Some(("https", rest)) => (Some(true), rest),
             Some((scheme, _)) => {
                 return Err(wrong(&format!("can't be reached: {scheme}:// is neither http:// nor https://")));
             }
-            None => (None, text),
+            None => (None, url.as_str()),
         };
-        let rest = rest.strip_suffix('/').unwrap_or(rest);
-        let form = || wrong("is not HOST:PORT");
+        let form = || wrong(&format!("is not HOST:PORT: {}", fault(rest)));
         let uri: Uri = format!("http://{rest}").parse().map_err(|_| form())?;
         match (uri.host(), uri.port_u16()) {
             (Some(host), Some(port))
@@ -78,6 +81,27 @@ impl FromStr for Endpoint {
             _ => Err(form()),
         }
     }
+}
+
+/// Explains why `address` is not `HOST:PORT`.
+fn fault(address: &str) -> String {
+    let is_foreign = |c: &char| !c.is_ascii_alphanumeric() && !".-_:[]%".contains(*c);
+    let cause = match (address.chars().find(is_foreign), address.rsplit_once(':')) {
+        (Some('/' | '?'), _) => "an endpoint has no path or query",
+        (Some('@'), _) => "an endpoint has no user name",
+        (Some(';'), _) => "separate endpoints with commas",
+        (Some(c), _) => return format!("it contains {c:?}"),
+        _ if address.is_empty() => "it is empty",
+        _ if address.ends_with([']', ':']) => "the port is missing",
+        (_, None) => "the port is missing",
+        (_, Some(("", _))) => "the host is missing",
+        (_, Some((host, _))) if host.contains(':') && !host.starts_with('[') => {
+            "it has several colons; an IPv6 address needs brackets"
+        }
+        (_, Some((_, port))) if !matches!(port.parse::<u16>(), Ok(1..)) => "the port must be from 1 to 65535",
+        _ => "the host is not valid",
+    };
+    cause.to_owned()
 }
 
 /// As it can be parsed again: a URL, unless it didn't say whether there is TLS.
@@ -110,10 +134,22 @@ mod tests {
         assert_eq!(shown("http://localhost:2/"), "http://localhost:2");
         assert_eq!(shown("https://[::1]:3"), "https://[::1]:3");
         assert_eq!("[::1]:3".parse::<Endpoint>().unwrap().host(), "::1");
-        for wrong in
-            ["", "localhost", "a:0", "a:99999", ":1", "http://a", "a:1/b", "a:1,b:2", "u@a:1", "http://a:1?x"]
-        {
-            assert_eq!(shown(wrong), format!("\"{wrong}\" is not HOST:PORT"));
+        assert_eq!(shown("\u{feff} HTTPS://a:1//\r\n"), "https://a:1");
+        for (wrong, cause) in [
+            ("", "it is empty"),
+            ("localhost", "the port is missing"),
+            ("http://[::1]", "the port is missing"),
+            ("a:0", "the port must be from 1 to 65535"),
+            ("a:99999", "the port must be from 1 to 65535"),
+            (":1", "the host is missing"),
+            ("::1:2379", "it has several colons; an IPv6 address needs brackets"),
+            ("a:1/b", "an endpoint has no path or query"),
+            ("http://a:1?x", "an endpoint has no path or query"),
+            ("a:1,b:2", "it contains ','"),
+            ("a:1;b:2", "separate endpoints with commas"),
+            ("u@a:1", "an endpoint has no user name"),
+        ] {
+            assert_eq!(shown(wrong), format!("\"{wrong}\" is not HOST:PORT: {cause}"));
         }
         assert!(shown("unix://a:1").contains("neither http:// nor https://"));
     }

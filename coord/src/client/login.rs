@@ -8,6 +8,8 @@ use tonic::metadata::AsciiMetadataValue;
 use super::{Error, Result, nodes::Nodes, options::User};
 use crate::pb::etcdserverpb::AuthenticateRequest;
 
+const WRONG_PASSWORD: &str = "etcdserver: authentication failed, invalid user ID or password";
+
 #[derive(Debug)]
 pub(super) struct Login {
     user: User,
@@ -45,9 +47,16 @@ impl Nodes {
         let Some(login) = &self.login else { return Ok(None) };
         let mut state = login.state.lock().await;
         if matches!(*state, State::New) {
-            let User { name, password } = login.user.clone();
-            let request = AuthenticateRequest { name, password };
-            *state = match self.ask_without_token(&request, true, deadline, None).await {
+            let User { name, password, fallback } = login.user.clone();
+            let mut request = AuthenticateRequest { name, password };
+            let mut answer = self.ask_without_token(&request, true, deadline, None).await;
+            if let Some(password) = fallback
+                && answer.as_ref().is_err_and(|refused| refused.says(WRONG_PASSWORD))
+            {
+                request.password = password;
+                answer = self.ask_without_token(&request, true, deadline, None).await;
+            }
+            *state = match answer {
                 Ok(answer) => {
                     let strange = |_| Error::Unavailable("a token came that can't be sent back".to_owned());
                     let mut token: AsciiMetadataValue = answer.token.parse().map_err(strange)?;

@@ -5,6 +5,7 @@ use std::{fmt, time::Duration};
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
 use super::{Client, Endpoint, Error, Result};
+use crate::input;
 
 /// How a client behaves. [`Client::connect`] takes it as it is by default.
 ///
@@ -39,6 +40,8 @@ pub struct Options {
 pub(super) struct User {
     pub(super) name: String,
     pub(super) password: String,
+    /// Tried if the cluster rejects `password`.
+    pub(super) fallback: Option<String>,
 }
 
 /// Without the password.
@@ -71,7 +74,16 @@ impl Options {
     /// Who asks, where users are known. The client logs in when it has to, and again when its token is no longer taken.
     #[must_use]
     pub fn user(mut self, name: impl Into<String>, password: impl Into<String>) -> Self {
-        self.user = Some(User { name: name.into(), password: password.into() });
+        self.user = Some(User { name: name.into(), password: password.into(), fallback: None });
+        self
+    }
+
+    /// Sets a second password for the user, which is tried if the cluster rejects the first.
+    #[cfg(feature = "server")]
+    pub(crate) fn fallback_password(mut self, password: &str) -> Self {
+        if let Some(user) = self.user.as_mut().filter(|user| user.password != password) {
+            user.fallback = Some(password.to_owned());
+        }
         self
     }
 
@@ -99,6 +111,8 @@ impl Options {
 
     /// A client that has reached a node, and logged in if it has a user.
     ///
+    /// Each item is one [`Endpoint`] or a list of them, separated by commas or whitespace.
+    ///
     /// # Errors
     /// If an endpoint or a certificate is not valid, none of the nodes can be reached in time, or the password is wrong.
     pub async fn connect<E: ToString>(self, endpoints: impl IntoIterator<Item = E>) -> Result<Client> {
@@ -109,10 +123,13 @@ impl Options {
 
     /// A client that connects when it is first used. It must be made within a tokio runtime.
     ///
+    /// `endpoints` is as in [`connect`](Self::connect).
+    ///
     /// # Errors
     /// If an endpoint or a certificate is not valid.
     pub fn connect_lazy<E: ToString>(self, endpoints: impl IntoIterator<Item = E>) -> Result<Client> {
-        let endpoints = endpoints.into_iter().map(|endpoint| endpoint.to_string().parse::<Endpoint>());
+        let lists: Vec<String> = endpoints.into_iter().map(|list| list.to_string()).collect();
+        let endpoints = lists.iter().flat_map(|list| input::items(list)).map(str::parse::<Endpoint>);
         Client::new(self, endpoints.collect::<Result<_>>()?)
     }
 }

@@ -4,7 +4,7 @@
 //! touch with a majority: which it may not find without this, when members have come since whom its configuration doesn't name.
 
 use std::{
-    fs, io,
+    io,
     path::{Path, PathBuf},
 };
 
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
 use tracing::warn;
 
-use crate::{pb::command::MemberRecord, server::Member};
+use crate::{input, pb::command::MemberRecord, server::Member};
 
 /// The format of the file that this version reads and writes.
 const FORMAT: u32 = 1;
@@ -85,16 +85,16 @@ impl Book {
 }
 
 fn read(path: &Path, cluster: u64) -> Result<Vec<Member>, String> {
-    let text = match fs::read_to_string(path) {
+    let text = match input::file::read(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(error.to_string()),
     };
-    let file: File = toml::from_str(&text).map_err(|error| error.message().to_owned())?;
+    let file: File = input::file::from_toml(&text)?;
     if file.format != FORMAT {
         return Err(format!("it is of format {}; this version knows {FORMAT}", file.format));
     }
-    if file.cluster != ClusterId(cluster).to_string() {
+    if !input::trim(&file.cluster).eq_ignore_ascii_case(&ClusterId(cluster).to_string()) {
         return Ok(Vec::new());
     }
     let member = |Entry { id, name, peer, client }| Member { id, name, peer_urls: peer, client_urls: client };
@@ -105,6 +105,7 @@ fn read(path: &Path, cluster: u64) -> Result<Vec<Member>, String> {
 pub(super) fn addresses<'a>(urls: impl IntoIterator<Item = &'a String>) -> Option<PeerAddress> {
     let mut all: Vec<PeerAddress> = Vec::new();
     for url in urls {
+        let url = input::url(url);
         let place = url.split_once("://").map_or(url.as_str(), |(_, place)| place);
         if let Ok(address) = place.parse()
             && !all.contains(&address)
@@ -120,6 +121,8 @@ pub(super) fn addresses<'a>(urls: impl IntoIterator<Item = &'a String>) -> Optio
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[tokio::test]
@@ -144,6 +147,11 @@ mod tests {
         assert_eq!(addresses(&member.peer_urls).unwrap().to_string(), "c:1 or c:2");
         assert_eq!(Book::open(&path, 8).members(), []);
         let text = fs::read_to_string(&path).unwrap();
+        let edited = format!("\u{feff}{}", text.replace("quic://c:1", "QUIC://c:1/").replace('\n', "\r\n"));
+        fs::write(&path, edited.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
+        assert!(Book::open(&path, 7).addresses().eq(found.addresses()));
+        fs::write(&path, text.replace("id = 3", "id =")).unwrap();
+        assert_eq!(read(&path, 7).unwrap_err(), "line 6: `id` is empty: give it a value");
         for other in ["", "format = 1", &text.replace("format = 1", "format = 2")] {
             fs::write(&path, other).unwrap();
             assert_eq!(Book::open(&path, 7).members(), [], "{other}");

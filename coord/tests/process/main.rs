@@ -7,6 +7,8 @@ mod backup;
 mod certificates;
 mod cli;
 mod dev;
+mod escaping;
+mod input;
 mod lost_state;
 mod members;
 mod metrics;

@@ -251,13 +251,13 @@ pub(super) async fn run(load: Load, work: Work, common: &Common) -> Result {
     let mut details = Map::new();
     details.insert("clients".to_owned(), load.clients.into());
     details.insert("connections".to_owned(), connections.into());
-    details.insert("endpoints".to_owned(), json!(common.endpoints.len().min(connections)));
+    details.insert("endpoints".to_owned(), json!(common.endpoints().count().min(connections)));
     details.extend(shared.work.details().into_iter().map(|(name, value)| (name.to_owned(), value)));
     shared.report().print(common.json, shared.work.name(), took, details)
 }
 
 fn endpoint(common: &Common, n: usize) -> Result<&Endpoint> {
-    common.endpoints.iter().cycle().nth(n).ok_or_else(|| Failure::new("there is no endpoint"))
+    common.endpoints().cycle().nth(n).ok_or_else(|| Failure::new("there is no endpoint"))
 }
 
 /// The `n`th client, with a connection of its own.

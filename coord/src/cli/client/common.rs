@@ -1,10 +1,23 @@
 //! What every client command takes: where the cluster is, and who asks.
 
-use std::{fs, io::IsTerminal as _, path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use quorate_coord::client::{Client, Endpoint, Options, Tls};
+use quorate_transport_quic::pki::read_pem;
 
-use crate::cli::{Failure, Result, failure::Context as _};
+use super::password;
+use crate::{
+    cli::{
+        Failure, Result,
+        escape::escape,
+        failure::Context as _,
+        values::{self, List},
+    },
+    input,
+};
 
 /// What every client command takes.
 #[derive(Debug, Clone, clap::Args)]
@@ -16,18 +29,20 @@ pub(crate) struct Common {
         env = "QUORATE_ENDPOINTS",
         hide_env_values = true,
         value_name = "A,B,C",
-        value_delimiter = ',',
+        value_parser = values::endpoints,
         default_value = "127.0.0.1:2379",
         help_heading = CONNECTION
     )]
-    pub(crate) endpoints: Vec<Endpoint>,
+    endpoints: Vec<List<Endpoint>>,
 
     /// Speak TLS, and trust these authorities (PEM) instead of the machine's
-    #[arg(long, global = true, env = "QUORATE_CACERT", hide_env_values = true, value_name = "FILE", help_heading = CONNECTION)]
+    #[arg(long, global = true, env = "QUORATE_CACERT", hide_env_values = true, value_name = "FILE",
+          value_parser = values::existing_file(), help_heading = CONNECTION)]
     pub(crate) cacert: Option<PathBuf>,
 
     /// Speak TLS, and show this certificate (PEM)
-    #[arg(long, global = true, env = "QUORATE_CERT", hide_env_values = true, value_name = "FILE", requires = "key_file", help_heading = CONNECTION)]
+    #[arg(long, global = true, env = "QUORATE_CERT", hide_env_values = true, value_name = "FILE",
+          value_parser = values::existing_file(), requires = "key_file", help_heading = CONNECTION)]
     pub(crate) cert: Option<PathBuf>,
 
     /// Its private key (PEM)
@@ -38,6 +53,7 @@ pub(crate) struct Common {
         env = "QUORATE_KEY",
         hide_env_values = true,
         value_name = "FILE",
+        value_parser = values::existing_file(),
         requires = "cert",
         help_heading = CONNECTION
     )]
@@ -59,9 +75,14 @@ pub(crate) struct Common {
 const CONNECTION: &str = "Connection";
 
 impl Common {
+    /// Returns the endpoints in the order given.
+    pub(crate) fn endpoints(&self) -> impl Iterator<Item = &Endpoint> + Clone {
+        self.endpoints.iter().flatten()
+    }
+
     /// A client of the cluster, which connects when it is used.
     pub(crate) fn client(&self) -> Result<Client> {
-        Ok(self.options()?.connect_lazy(&self.endpoints)?)
+        Ok(self.options()?.connect_lazy(self.endpoints())?)
     }
 
     /// How clients are to behave, for commands that need several.
@@ -73,9 +94,16 @@ impl Common {
         if let Some(user) = &self.user {
             let (name, password) = match user.split_once(':') {
                 Some((name, password)) => (name, password.to_owned()),
-                None => (user.as_str(), password(&format!("Password of {user}"))?),
+                None => match user.trim_end_matches(['\r', '\n']) {
+                    "" => {
+                        return Err(Failure::new("--user or QUORATE_USER is empty: give a name, or omit it"));
+                    }
+                    name => (name, password::read(&format!("Password of {name}"))?),
+                },
             };
-            options = options.user(name, password);
+            // The exact password comes first, because a stored one may include a byte order mark.
+            options =
+                options.user(name, &password).fallback_password(password::without_file_marks(&password));
         }
         Ok(options)
     }
@@ -87,38 +115,36 @@ impl Common {
 
     /// `None`: only for endpoints that say `https://`.
     fn tls(&self) -> Result<Option<Tls>> {
-        let read = |file: &PathBuf| fs::read(file).context(format_args!("can't read {}", file.display()));
+        let is_used = self.endpoints().any(|endpoint| self.speaks_tls(endpoint));
+        let pem = |flag: &str, file: &Path, kind: &str| {
+            let pem = read_pem(file).context(format_args!("{flag}: can't read {}", file.display()))?;
+            if is_used && !pem.contains(&format!("{}-----", kind.to_ascii_uppercase())) {
+                return Err(Failure::new(format!("{flag}: {} holds no {kind} in PEM form", file.display())));
+            }
+            Ok(pem)
+        };
         let mut tls = None;
         if let Some(file) = &self.cacert {
-            tls = Some(Tls::new().ca(read(file)?));
+            tls = Some(Tls::new().ca(pem("--cacert", file, "certificate")?));
         }
         if let (Some(cert), Some(key)) = (&self.cert, &self.key) {
-            tls = Some(tls.unwrap_or_default().identity(read(cert)?, read(key)?));
+            let (cert, key) = (pem("--cert", cert, "certificate")?, pem("--key", key, "private key")?);
+            tls = Some(tls.unwrap_or_default().identity(cert, key));
         }
         Ok(tls)
     }
 }
 
 fn tell_trouble(why: &str) {
-    eprintln!("no answer yet: {why}; trying on until --timeout is over");
+    eprintln!("no answer yet: {}; trying on until --timeout is over", escape(why));
 }
 
-/// Asks a person for a password, or takes a line from stdin if that is no terminal.
-pub(crate) fn password(prompt: &str) -> Result<String> {
-    if std::io::stdin().is_terminal() {
-        return rpassword::prompt_password(format!("{prompt}: ")).context("can't read the password");
-    }
-    let mut line = String::new();
-    std::io::stdin().read_line(&mut line).context("can't read the password")?;
-    match line.trim_end_matches(['\r', '\n']) {
-        "" => Err(Failure::new("there is no password: neither on the command line nor on stdin")),
-        password => Ok(password.to_owned()),
-    }
-}
-
-/// Parses seconds, as in `5` or `0.5`.
+/// Parses seconds, as in `5` or `0.5`, or a time with a unit, as in `5s` or `500ms`.
 pub(crate) fn seconds(text: &str) -> Result<Duration, String> {
-    let seconds: f64 = text.parse().map_err(|_| format!("\"{text}\" is not a number of seconds"))?;
+    let text = input::trim(text);
+    let seconds = text.parse().or_else(|_| humantime::parse_duration(text).map(|time| time.as_secs_f64()));
+    let seconds: f64 =
+        seconds.map_err(|_| format!("{text:?} is not a number of seconds, such as 5 or 0.5"))?;
     if !(0.001..=86_400.0).contains(&seconds) {
         return Err("from 0.001 to 86400 seconds".to_owned());
     }

@@ -14,7 +14,7 @@ use super::{
     output::{self, kv_json},
     seconds,
 };
-use crate::cli::{Failure, Result, failure::Context as _};
+use crate::cli::{Failure, Result, escape::escape, failure::Context as _};
 
 const LOCK: &str = "\
 Waits for the lock, runs the command while it is held, and ends with the command's
@@ -100,7 +100,7 @@ struct Hold {
 }
 
 fn seconds_or_none(text: &str) -> Result<Duration, String> {
-    if text == "0" { Ok(Duration::ZERO) } else { seconds(text) }
+    if matches!(crate::input::trim(text), "0" | "0s") { Ok(Duration::ZERO) } else { seconds(text) }
 }
 
 impl LockCommand {
@@ -159,7 +159,7 @@ impl Hold {
                 };
                 if let Err(error) = lock.release().await {
                     // What was done is done.
-                    let ttl = self.ttl.as_secs_f64();
+                    let (ttl, error) = (self.ttl.as_secs_f64(), escape(error.to_string()));
                     eprintln!(
                         "warning: it was not given back, and others have to wait {ttl} s for it: {error}"
                     );

@@ -37,7 +37,7 @@ impl Keys {
 
 /// Parses a lease's id: hexadecimal digits, as it is shown everywhere.
 pub(crate) fn lease_id(text: &str) -> Result<i64, String> {
-    match u64::from_str_radix(text.trim_start_matches("0x"), 16) {
+    match u64::from_str_radix(crate::input::trim(text).trim_start_matches("0x"), 16) {
         Ok(id) if id > 0 => Ok(id.cast_signed()),
         _ => Err(format!("{text:?} is not a lease's id: up to 16 hexadecimal digits")),
     }

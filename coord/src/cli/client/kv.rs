@@ -10,7 +10,10 @@ use super::{
     requests::{DelArgs, GetArgs, PutArgs},
     txn,
 };
-use crate::cli::{Failure, Result};
+use crate::{
+    cli::{Failure, Result, failure::Context as _},
+    input,
+};
 
 /// The biggest input that is read from stdin, in bytes; no server takes as much.
 const MAX_INPUT: u64 = 64 << 20;
@@ -184,8 +187,11 @@ impl TxnCommand {
     /// Does the transaction that stdin holds.
     pub(crate) async fn run(self) -> Result {
         let Self { common } = self;
-        let text = String::from_utf8(stdin()?).map_err(|_| Failure::new("the transaction is not UTF-8"))?;
+        let text = input::file::decode(&stdin()?).context("the transaction")?;
         let request = txn::parse(&text).map_err(|error| Failure::new(format!("the transaction, {error}")))?;
+        if request.compare.is_empty() && !request.failure.is_empty() {
+            eprintln!("warning: without comparisons, the operations after the second blank line never run");
+        }
         let answer = common.client()?.run(request).await?;
         if common.json {
             return output::print_json(&output::txn_json(&answer));

@@ -14,7 +14,7 @@ use super::{
     Common, nodes,
     output::{self, header_json},
 };
-use crate::cli::{Failure, Result};
+use crate::cli::{Failure, Result, escape::escape};
 
 const MOVE_LEADER: &str = "\
 Examples:
@@ -146,7 +146,7 @@ impl DefragCommand {
             let error = error.map(|error| nodes::why(&endpoint, &error));
             failed += usize::from(error.is_some());
             let endpoint = endpoint.to_string();
-            let text = || format!("{endpoint}: {}\n", error.as_deref().unwrap_or("OK"));
+            let text = || format!("{endpoint}: {}\n", escape(error.as_deref().unwrap_or("OK")));
             output::either(common.json, || json!({ "endpoint": endpoint, "error": error }), text)?;
             if is_unsure {
                 let what = "may be at it yet, so no other node is asked after it";

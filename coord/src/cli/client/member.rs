@@ -10,7 +10,7 @@ use super::{
     Common, nodes,
     output::{self, header_json},
 };
-use crate::cli::Result;
+use crate::{cli::Result, input};
 
 const EXAMPLES: &str = "\
 A member is named by its id or its name, as `quorate member list` shows them.
@@ -80,7 +80,7 @@ impl MemberCommand {
                 show(common.json, answer.header.as_ref(), None, &answer.members)
             }
             What::Add { peer_urls, learner } => {
-                let request = MemberAddRequest { peer_ur_ls: peer_urls, is_learner: learner };
+                let request = MemberAddRequest { peer_ur_ls: urls(&peer_urls), is_learner: learner };
                 let answer = client.run(request).await?;
                 show(common.json, answer.header.as_ref(), answer.member.as_ref(), &answer.members)
             }
@@ -89,7 +89,7 @@ impl MemberCommand {
                 show(common.json, answer.header.as_ref(), None, &answer.members)
             }
             What::Update { member, peer_urls } => {
-                let request = MemberUpdateRequest { id: find(&member).await?, peer_ur_ls: peer_urls };
+                let request = MemberUpdateRequest { id: find(&member).await?, peer_ur_ls: urls(&peer_urls) };
                 let answer = client.run(request).await?;
                 show(common.json, answer.header.as_ref(), None, &answer.members)
             }
@@ -99,6 +99,11 @@ impl MemberCommand {
             }
         }
     }
+}
+
+/// Splits and normalizes lists of URLs. The server validates them.
+fn urls(lists: &[String]) -> Vec<String> {
+    lists.iter().flat_map(|list| input::items(list)).map(input::url).collect()
 }
 
 fn show(json: bool, header: Option<&ResponseHeader>, new: Option<&Member>, members: &[Member]) -> Result {

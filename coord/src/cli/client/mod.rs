@@ -12,6 +12,7 @@ mod maintenance;
 mod member;
 mod nodes;
 mod output;
+mod password;
 mod requests;
 mod status;
 mod text;

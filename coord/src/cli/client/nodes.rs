@@ -6,17 +6,15 @@ use quorate_coord::{
 };
 
 use super::Common;
-use crate::cli::{Failure, Result};
+use crate::cli::{Failure, Result, escape::escape, failure::Context as _};
 
 /// A client for each endpoint; with `cluster`, for each member of the cluster.
 pub(crate) async fn each(common: &Common, cluster: bool) -> Result<Vec<(Endpoint, Client)>> {
     let client = common.client()?;
     let endpoints = if cluster {
         let list = members(&client).await?;
-        let known = list
-            .members
-            .iter()
-            .filter_map(|member| endpoint(member).inspect_err(|error| eprintln!("warning: {error}")).ok());
+        let warn = |error: &Failure| eprintln!("warning: {}", escape(error.to_string()));
+        let known = list.members.iter().filter_map(|member| endpoint(member).inspect_err(warn).ok());
         known.collect()
     } else {
         client.endpoints()
@@ -34,7 +32,7 @@ pub(crate) fn endpoint(member: &Member) -> Result<Endpoint> {
     let url = member.client_ur_ls.first().ok_or_else(|| {
         Failure::new(format!("member {} has not said where it serves clients: use --endpoints", member.id))
     })?;
-    Ok(url.parse()?)
+    url.parse().context(format_args!("the client URL of member {}", member.id))
 }
 
 /// Asks all of them at once; the answers are in their order.
@@ -70,10 +68,11 @@ pub(crate) fn why(endpoint: &Endpoint, error: &Error) -> String {
 /// The member that is meant: by its id, in decimal as it is shown or in hexadecimal as etcd does, or by its name. etcd's ids are long: a short number
 /// is one in decimal, or whoever removes a member a second time would remove another one.
 pub(crate) fn find<'a>(members: &'a [Member], wanted: &str) -> Result<&'a Member> {
-    let by_id = |member: &&Member| member.id.to_string() == wanted;
+    let id = crate::input::trim(wanted);
+    let by_id = |member: &&Member| member.id.to_string() == id;
     let by_name = |member: &&Member| !member.name.is_empty() && member.name == wanted;
-    let is_hex = wanted.len() > 8 || wanted.contains(|c: char| c.is_ascii_alphabetic());
-    let by_hex = |member: &&Member| is_hex && u64::from_str_radix(wanted, 16) == Ok(member.id);
+    let is_hex = id.len() > 8 || id.contains(|c: char| c.is_ascii_alphabetic());
+    let by_hex = |member: &&Member| is_hex && u64::from_str_radix(id, 16) == Ok(member.id);
     let found = members.iter().find(by_id).or_else(|| members.iter().find(by_name));
     found.or_else(|| members.iter().find(by_hex)).ok_or_else(|| {
         let known: Vec<_> = members.iter().map(|member| format!("{} ({})", member.id, member.name)).collect();

@@ -13,7 +13,7 @@ use quorate_coord::pb::{
 use serde_json::{Map, Value, json};
 
 use super::{
-    super::{Failure, Result},
+    super::{Failure, Result, escape::escape},
     keys::show_lease,
 };
 
@@ -75,8 +75,9 @@ pub(crate) fn done(json: bool, header: Option<&ResponseHeader>) -> Result {
     if json { print_json(&json!({ "header": header_json(header) })) } else { print(b"OK\n") }
 }
 
-/// Columns as wide as their widest cell. The first row is the heading.
+/// Formats rows in aligned columns, with every cell escaped. The first row is the heading.
 pub(crate) fn table<const N: usize>(rows: &[[String; N]]) -> String {
+    let rows: Vec<[String; N]> = rows.iter().map(|row| row.each_ref().map(escape)).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: [usize; N] = std::array::from_fn(width);
     let mut text = String::new();
@@ -219,6 +220,12 @@ mod tests {
     fn a_table_is_aligned_and_has_no_trailing_blanks() {
         let rows = [["id", "state"], ["10", "ok"], ["1", ""]].map(|row| row.map(str::to_owned));
         assert_eq!(table(&rows), "id  state\n10  ok\n1\n");
+    }
+
+    #[test]
+    fn cells_are_escaped_before_they_are_aligned() {
+        let rows = [["name", "id"], ["a\nroot", "1"]].map(|row| row.map(str::to_owned));
+        assert_eq!(table(&rows), "name     id\na\\nroot  1\n");
     }
 
     #[test]

@@ -117,7 +117,8 @@ fn operation(line: &str) -> Result<RequestOp, String> {
     let words = words(line)?.into_iter().map(OsString::from_vec);
     let parsed = Operation::try_parse_from(words).map_err(|error| {
         let text = error.render().to_string();
-        let first = text.lines().next().unwrap_or_default();
+        let first =
+            text.lines().take_while(|line| !line.is_empty()).map(str::trim).collect::<Vec<_>>().join(" ");
         format!("{} (put, get and del are known)", first.trim_start_matches("error: "))
     })?;
     let request = match parsed {

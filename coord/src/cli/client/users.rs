@@ -18,11 +18,11 @@ use serde_json::{Value, json};
 
 use super::{
     Common,
-    common::password,
     keys::Keys,
     output::{self, bytes_json, done, header_json},
+    password,
 };
-use crate::cli::Result;
+use crate::cli::{Result, escape::escape};
 
 const AUTH: &str = "\
 From `enable` on, every request must come from a user who may do it. There must be a
@@ -180,12 +180,13 @@ impl UserCommand {
 }
 
 fn new_password(name: &str) -> Result<String> {
-    password(&format!("New password of {name}"))
+    let typed = password::read(&format!("New password of {name}"))?;
+    Ok(password::without_file_marks(&typed).to_owned())
 }
 
 fn list(json: bool, header: Option<&ResponseHeader>, what: &str, names: &[String]) -> Result {
     let all = || json!({ "header": header_json(header), what: names });
-    output::either(json, all, || names.iter().map(|name| format!("{name}\n")).collect())
+    output::either(json, all, || names.iter().map(|name| escape(name) + "\n").collect())
 }
 
 /// `quorate role`.
@@ -301,9 +302,9 @@ fn may(perm: &Permission) -> &'static str {
 
 /// As they were said when it was granted.
 fn keys(perm: &Permission) -> String {
-    let [key, end] = [&perm.key, &perm.range_end].map(|bytes| String::from_utf8_lossy(bytes));
+    let [key, end] = [&perm.key, &perm.range_end].map(escape);
     match &perm.range_end[..] {
-        [] => key.into_owned(),
+        [] => key,
         [0] if perm.key[..] == [0] => "'' --prefix".to_owned(),
         [0] => format!("{key} --from-key"),
         _ if end_of_prefix(&perm.key) == perm.range_end => format!("{key} --prefix"),

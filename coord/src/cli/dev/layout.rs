@@ -96,7 +96,7 @@ impl Layout {
         }
         let lock = lock(dir)?;
         // Only now: another one may have been making it.
-        let found = match fs::read_to_string(&path) {
+        let found = match crate::input::file::read(&path) {
             Ok(text) => Some(config::from_toml::<ClusterFile>(&text, &path)?),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(Failure::new(format!("can't read {}: {error}", path.display()))),

@@ -21,7 +21,13 @@ use tokio::{
     time::timeout,
 };
 
-use super::{Failure, Result, client, failure::Context as _, recording::How, supervise::Event};
+use super::{
+    Failure, Result, client,
+    escape::{escape, escape_path},
+    failure::Context as _,
+    recording::How,
+    supervise::Event,
+};
 
 const EXAMPLES: &str = "\
 Every node is a process of its own, so it can be killed to see what happens:
@@ -296,12 +302,13 @@ impl Cluster {
              Ctrl-C stops the nodes. Their logs: {}\n",
             self.layout.cluster,
             client::table(&rows),
-            self.layout.dir.join("node-N/log").display(),
+            escape_path(&self.layout.dir.join("node-N/log")),
         ));
     }
 
     /// A line, with the time since the start.
     fn say(&self, line: fmt::Arguments<'_>) {
+        let line = escape(line.to_string());
         self.out(format_args!("[{:8.1} s] {line}", self.since.elapsed().as_secs_f64()));
     }
 

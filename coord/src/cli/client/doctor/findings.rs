@@ -40,7 +40,7 @@ impl Finding {
         };
         let advice =
             if self.advice.is_empty() { String::new() } else { format!("         {}\n", self.advice) };
-        format!("{level} {}\n{advice}", self.what)
+        format!("{level} {}\n{advice}", crate::cli::escape::escape(&self.what))
     }
 
     pub(super) fn json(&self) -> Value {

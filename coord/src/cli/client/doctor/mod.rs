@@ -9,7 +9,7 @@ use quorate_coord::client::Endpoint;
 use serde_json::json;
 
 use super::{Common, output};
-use crate::cli::{Failure, Result};
+use crate::cli::{Failure, Result, values};
 use findings::{Finding, Level};
 
 const EXAMPLES: &str = "\
@@ -30,8 +30,8 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub(crate) struct DoctorCommand {
     /// Where nodes tell their metrics: URLs or HOST:PORT
-    #[arg(long, value_name = "A,B,C", value_delimiter = ',')]
-    metrics: Vec<Endpoint>,
+    #[arg(long, value_name = "A,B,C", value_parser = values::endpoints)]
+    metrics: Vec<values::List<Endpoint>>,
     #[command(flatten)]
     common: Common,
 }
@@ -40,7 +40,7 @@ impl DoctorCommand {
     /// Looks, and says what it has found.
     pub(crate) async fn run(self) -> Result {
         let Self { metrics, common } = self;
-        let facts = facts::gather(&common, &metrics).await?;
+        let facts = facts::gather(&common, &metrics.concat()).await?;
         let findings = findings::of(&facts);
         let count = |level| findings.iter().filter(|finding| finding.level == level).count();
         let problems = count(Level::Problem);

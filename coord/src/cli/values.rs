@@ -1,0 +1,89 @@
+//! Parsers for the values of flags, environment variables and settings.
+
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+};
+
+use clap::builder::{PathBufValueParser, TypedValueParser};
+use quorate_transport_quic::PeerAddress;
+
+use crate::{client::Endpoint, input};
+
+/// The items in one occurrence of a flag. The alias keeps clap from reading `Vec<Vec<T>>` as grouped values.
+pub(crate) type List<T> = Vec<T>;
+
+/// Parses a list of endpoints.
+pub(crate) fn endpoints(text: &str) -> Result<List<Endpoint>, String> {
+    let all: Result<Vec<Endpoint>, _> = input::items(text).map(str::parse).collect();
+    not_empty(all.map_err(|error| error.to_string())?, "HOST:PORT")
+}
+
+/// Parses a list of `ID=HOST:PORT`.
+pub(crate) fn peers(text: &str) -> Result<List<(u64, String)>, String> {
+    by_id(text, peer)
+}
+
+/// Parses a list of `ID=URL`.
+pub(crate) fn client_urls(text: &str) -> Result<List<(u64, String)>, String> {
+    by_id(text, |url| url.parse::<Endpoint>().map(|_| input::url(url)).map_err(|error| error.to_string()))
+}
+
+fn by_id(text: &str, value: fn(&str) -> Result<String, String>) -> Result<List<(u64, String)>, String> {
+    let pair = |item: &str| {
+        let (id, rest) =
+            item.split_once('=').ok_or_else(|| format!("{item:?} has no =: ID=… is expected"))?;
+        match id.parse() {
+            Ok(0) | Err(_) => Err(format!("{id:?} is not a node's id")),
+            Ok(id) => Ok((id, value(rest)?)),
+        }
+    };
+    let text = text.split('=').map(input::trim).collect::<Vec<_>>().join("=");
+    not_empty(input::items(&text).map(pair).collect::<Result<_, _>>()?, "ID=…")
+}
+
+fn not_empty<T>(list: List<T>, form: &str) -> Result<List<T>, String> {
+    if list.is_empty() { Err(format!("the list is empty: give at least one {form}")) } else { Ok(list) }
+}
+
+/// Parses a peer's `HOST:PORT`, or its URL as `quorate member` takes it, and returns `HOST:PORT`.
+pub(crate) fn peer(text: &str) -> Result<String, String> {
+    let url = input::url(text);
+    let address = match url.split_once("://") {
+        Some(("quic" | "http" | "https", address)) => address,
+        _ => &url,
+    };
+    address.parse::<PeerAddress>().map_err(|error| error.to_string())?;
+    Ok(address.to_owned())
+}
+
+/// Parses an address to listen on. A scheme is refused because it would not decide whether TLS is used.
+pub(crate) fn listen_address(text: &str) -> Result<SocketAddr, String> {
+    input::trim(text).parse().map_err(|_| {
+        let cause = if text.contains("://") { "without a scheme" } else { "with a numeric IP address" };
+        format!("invalid socket address: expected IP:PORT or [IPv6]:PORT, {cause}")
+    })
+}
+
+/// Parses the path of a file to read. If no such file exists, whitespace around the path is dropped, such as
+/// the carriage return that an environment file with CRLF line endings leaves.
+pub(crate) fn existing_file() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().map(|path| match path.to_str().map(input::trim).map(Path::new) {
+        Some(trimmed) if !path.exists() && trimmed.exists() => trimmed.to_owned(),
+        _ => path,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_by_id_may_have_spaces_and_urls() {
+        let pairs = |a: &str, b: &str| Ok(vec![(2, a.to_owned()), (3, b.to_owned())]);
+        assert_eq!(peers(" 2 = a:1 , 3=QUIC://[::1]:2/,"), pairs("a:1", "[::1]:2"));
+        assert_eq!(client_urls("2=HTTP://a:1/ 3=b:2"), pairs("http://a:1", "b:2"));
+        assert!(peers(",").unwrap_err().starts_with("the list is empty"));
+        assert!(peers("2=ftp://a:1").unwrap_err().contains("is not the address of a peer"));
+    }
+}
