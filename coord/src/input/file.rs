@@ -45,11 +45,14 @@ pub(crate) fn from_toml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
         // An error about a missing or unknown setting points at the start of a line, not at a value.
         let before = text.get(..start).and_then(|before| before.rsplit('\n').next());
         let is_about_value = before.is_some_and(|before| before.contains('='));
-        match text.lines().nth(line - 1).unwrap_or_default().trim() {
+        match text.lines().nth(line - 1).unwrap_or_default().trim_ascii() {
+            found if start == 0 && message.starts_with("missing field") && !found.starts_with('[') => {
+                format!("top level: {message}")
+            }
             "" => format!("line {line}: {message}"),
             found => match empty_setting(found).filter(|_| is_about_value) {
                 Some(name) => format!("line {line}: `{name}` is empty: give it a value"),
-                None => format!("line {line}: {message} (at `{found}`)"),
+                None => format!("line {line}: {message} (at `{found}`){}", lookalike_hint(found)),
             },
         }
     })
@@ -60,6 +63,12 @@ fn empty_setting(line: &str) -> Option<&str> {
     let (name, value) = line.split_once('=')?;
     let value: String = value.split('#').next()?.split_whitespace().collect();
     matches!(value.as_str(), "" | "\"\"" | "''").then(|| name.trim())
+}
+
+/// Points out a character from pasted text that looks like a plain space or quote.
+fn lookalike_hint(line: &str) -> String {
+    let found = line.chars().find(|c| !c.is_ascii() && (c.is_whitespace() || "‘’“”".contains(*c)));
+    found.map_or_else(String::new, |c| format!("; U+{:04X} is not a plain space or quote", u32::from(c)))
 }
 
 /// Returns the number of the line that contains the byte at `offset`, counting from 1.

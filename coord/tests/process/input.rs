@@ -5,12 +5,15 @@ use std::{
     io::{Seek as _, Write as _},
     path::Path,
     process::{Command, Output},
+    time::Duration,
 };
 
 use quorate_coord::client::Client;
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 
 use crate::common::{Cluster, quorate, until};
+
+const LIMIT: Duration = Duration::from_secs(60);
 
 /// The ways in which editors and shells save `text`.
 fn variants(text: &str) -> [Vec<u8>; 6] {
@@ -77,8 +80,9 @@ async fn lists_and_urls() {
         let library = Client::connect([&list]).await.unwrap();
         assert!(library.endpoints().iter().map(ToString::to_string).eq(expected.clone()), "{list:?}");
     }
-    let repeated = stdout(&mut client(&cluster, &["member", "list", "--endpoints", &at, "--endpoints", &at]));
-    assert!(repeated.contains("node-1"), "{repeated}");
+    let repeated = ["member", "list", "--endpoints", &at, "--endpoints", &at];
+    until("the member is named", LIMIT, async || stdout(&mut client(&cluster, &repeated)).contains("node-1"))
+        .await;
 
     let peers = format!("QUIC://127.0.0.1:{0}/, quic://localhost:{0},", port + 1);
     let updated = stdout(&mut client(&cluster, &["member", "update", "1", &peers]));
@@ -192,8 +196,14 @@ fn node_configurations() {
     let latin = [good.as_bytes(), b"# caf\xe9\n"].concat();
     let message = format!("node.toml: line {} is not UTF-8", good.lines().count() + 1);
     assert_fails(&mut issue_like(&cluster, &latin), 1, &message);
-    let url = good.replace("listen-client = \"", "listen-client = \"https://");
-    assert_fails(&mut issue_like(&cluster, url.as_bytes()), 1, "without a scheme");
+    for (from, to, expected) in [
+        ("listen-client = \"", "listen-client = \"https://", "without a scheme"),
+        ("format = ", "format =\u{a0}", "U+00A0 is not a plain space or quote"),
+        ("\"store\"", "“store”", "U+201C is not a plain space or quote"),
+        ("data = ", "# ", "node.toml, top level: missing field `data`"),
+    ] {
+        assert_fails(&mut issue_like(&cluster, good.replace(from, to).as_bytes()), 1, expected);
+    }
 }
 
 #[tokio::test]
@@ -242,7 +252,7 @@ async fn pem_files() {
     fs::write(cluster.nodes[0].config(), config + tls).unwrap();
     cluster.nodes[0].start();
     let node = &mut cluster.nodes[0];
-    until("the node serves", std::time::Duration::from_secs(60), async || {
+    until("the node serves", LIMIT, async || {
         assert!(node.runs());
         node.log_text().contains("serving clients")
     })
