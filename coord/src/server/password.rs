@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, thread};
 
-use tokio::sync::{Semaphore, oneshot};
+use tokio::{sync::Semaphore, task::spawn_blocking};
 use tonic::{Code, Status};
 
 use super::status::too_many;
@@ -20,7 +20,8 @@ const MAX_WAITING: usize = 256;
 /// Whose password nobody knows: it is compared with where there is none, so that this takes as long.
 const NOBODY: &str = "$2b$10$.vVoxn3UKoTT/4/b4DmHVutHauoGoYZkZUogoSyzNsXckGG0W/gZW";
 
-/// Lets a flood of logins have half of the cores at most.
+/// Limits hashing to half of the cores. It runs at normal priority: at a lower one, logins miss their
+/// deadlines on a busy host.
 #[derive(Debug)]
 pub(super) struct Passwords {
     turns: Arc<Semaphore>,
@@ -63,32 +64,14 @@ impl Passwords {
         let _waiting = self.waiting.try_acquire().map_err(|_full| too_many())?;
         let failed = |what| Status::internal(format!("quorate: a password could not be looked at: {what}"));
         let turn = self.turns.clone().acquire_owned().await.map_err(|closed| failed(closed.to_string()))?;
-        let (answer, done) = oneshot::channel();
-        let thread = thread::Builder::new().name("password".to_owned()).spawn(move || {
-            give_way();
-            let _gone = answer.send(work());
-            // Not before, even if nobody waits for it any more.
-            drop(turn);
+        let done = spawn_blocking(move || {
+            // The permit is held until the work ends, even if the caller has gone.
+            let _turn = turn;
+            work()
         });
-        thread.map_err(|error| failed(error.to_string()))?;
         done.await.map_err(|panicked| failed(panicked.to_string()))
     }
 }
-
-/// By how much, as Unix counts: where all cores are busy it gets about a tenth of what others get.
-#[cfg(target_os = "linux")]
-fn give_way() {
-    use rustix::process::{getpriority_process, setpriority_process};
-    // Here it is the thread's own. The whole process may be small already.
-    let smaller = getpriority_process(None).and_then(|now| setpriority_process(None, now.max(10)));
-    if let Err(error) = smaller {
-        tracing::debug!(%error, "a thread keeps its priority");
-    }
-}
-
-/// Elsewhere it would be the whole process that does.
-#[cfg(not(target_os = "linux"))]
-const fn give_way() {}
 
 #[cfg(test)]
 mod tests {
@@ -118,6 +101,12 @@ mod tests {
         assert!(!is(&(longest.clone() + "y"), Some(hash)).await);
         let status = passwords.hash(longest + "y").await.unwrap_err();
         assert_eq!(status.message(), "bcrypt: password length exceeds 72 bytes");
+    }
+
+    #[tokio::test]
+    async fn hashing_runs_at_the_callers_priority() {
+        let priority = || rustix::process::getpriority_process(None).unwrap();
+        assert_eq!(Passwords::new().take_turn(priority).await.unwrap(), priority());
     }
 
     #[tokio::test]
