@@ -128,6 +128,7 @@
 mod accept;
 mod address;
 mod admission;
+mod advice;
 mod audit;
 mod bulk;
 mod calls;

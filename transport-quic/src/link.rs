@@ -13,7 +13,7 @@ use tokio::{task::JoinSet, time::timeout};
 use tracing::{debug, info};
 
 use crate::{
-    audit, bulk, calls,
+    advice, audit, bulk, calls,
     code::{Cause, Code},
     forward, greeting,
     peer::{Installed, Link, Peer},
@@ -316,7 +316,7 @@ fn explain(peer: &Peer, link: &Link, why: &ConnectionError) {
             peer.warn(from, "the peer refuses this node", &quoted(&close.reason));
         }
         // Its TLS doesn't like this node's certificate: that is learnt only after the own side of the handshake.
-        (Cause::Peer, _) => peer.warn(from, "the peer refuses this node", why),
+        (Cause::Peer, _) => peer.warn(from, "the peer refuses this node", &advice::explain(why)),
         // Whoever closed it has said why.
         (Cause::Nobody, ConnectionError::LocallyClosed) => {}
         (Cause::Nobody, ConnectionError::Reset) => info!(peer = %peer.id, %from, "the peer was restarted"),

@@ -2,7 +2,7 @@
 //!
 //! The provider is `ring`, passed explicitly. Sessions are never resumed: each connection proves both identities anew.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt::Display, sync::Arc, time::Duration};
 
 use quinn::{
     AckFrequencyConfig, ClientConfig, Connection, IdleTimeout, MtuDiscoveryConfig, ServerConfig,
@@ -20,6 +20,7 @@ use rustls::{
 };
 
 use crate::{
+    advice::explain,
     limits::Limits,
     names::{self, ClusterId, NameError},
     peer::Link,
@@ -45,7 +46,7 @@ impl Credentials {
     ) -> Result<(Self, ServerConfig), PkiError> {
         let roots = roots(identity)?;
         let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider());
-        let servers = servers.build().map_err(|err| own(&err))?;
+        let servers = servers.build().map_err(|err| own(identity, &err))?;
         let clients = WebPkiClientVerifier::builder_with_provider(roots, provider());
         let clients = clients.build().map_err(|err| tls(&err))?;
         check(identity, (cluster, id), &servers, &*clients)?;
@@ -79,31 +80,43 @@ fn check(
     clients: &dyn ClientCertVerifier,
 ) -> Result<(), PkiError> {
     if (identity.cluster(), identity.node()) != (cluster, id) {
-        return Err(own(&format!(
-            "it is for node {} of cluster {}, but this is node {id} of cluster {cluster}",
-            identity.node(),
-            identity.cluster()
-        )));
+        return Err(own(
+            identity,
+            &format!(
+                "it is for node {} of cluster {}, but this is node {id} of cluster {cluster}",
+                identity.node(),
+                identity.cluster()
+            ),
+        ));
     }
-    let (end, rest) = identity.chain.split_first().ok_or_else(|| own(&"it is missing"))?;
+    let (end, rest) = identity.chain.split_first().ok_or_else(|| own(identity, &"it is missing"))?;
     let (name, now) = (names::server_name(cluster, id), UnixTime::now());
-    servers.verify_server_cert(end, rest, &name, &[], now).map_err(|err| unfit("serverAuth", &err))?;
-    clients.verify_client_cert(end, rest, now).map_err(|err| unfit("clientAuth", &err))?;
+    servers
+        .verify_server_cert(end, rest, &name, &[], now)
+        .map_err(|err| unfit(identity, "serverAuth", &err))?;
+    clients.verify_client_cert(end, rest, now).map_err(|err| unfit(identity, "clientAuth", &err))?;
     Ok(())
 }
 
 /// Why this node's certificate can't be used by the side that needs this usage.
-fn unfit(usage: &'static str, err: &rustls::Error) -> PkiError {
+fn unfit(identity: &Identity, usage: &'static str, err: &rustls::Error) -> PkiError {
     match err {
         rustls::Error::InvalidCertificate(
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
         ) => PkiError::Usage { missing: usage },
-        other => own(other),
+        other => own(identity, other),
     }
 }
 
-fn own(err: &dyn ToString) -> PkiError {
-    PkiError::Crypto { what: "this node's certificate".into(), why: err.to_string() }
+fn own(identity: &Identity, err: &dyn Display) -> PkiError {
+    PkiError::Crypto {
+        what: format!("this node's certificate in {}", identity.sources.chain),
+        why: explain(err),
+    }
+}
+
+fn own_key(identity: &Identity, err: &dyn Display) -> PkiError {
+    PkiError::Crypto { what: format!("this node's key in {}", identity.sources.key), why: explain(err) }
 }
 
 fn tls(err: &dyn ToString) -> PkiError {
@@ -122,7 +135,7 @@ fn client_config(
         .map_err(|err| tls(&err))?
         .with_webpki_verifier(servers)
         .with_client_auth_cert(identity.chain.clone(), identity.key.clone_key())
-        .map_err(|err| tls(&err))?;
+        .map_err(|err| own_key(identity, &err))?;
     config.alpn_protocols = versions.protocols();
     config.resumption = Resumption::disabled();
     let config = QuicClientConfig::try_from(config).map_err(|err| tls(&err))?;
@@ -144,7 +157,7 @@ fn server_config(
         .map_err(|err| tls(&err))?
         .with_client_cert_verifier(clients)
         .with_single_cert(identity.chain.clone(), identity.key.clone_key())
-        .map_err(|err| tls(&err))?;
+        .map_err(|err| own_key(identity, &err))?;
     config.alpn_protocols = versions.protocols();
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
@@ -176,8 +189,8 @@ fn roots(identity: &Identity) -> Result<Arc<RootCertStore>, PkiError> {
     let mut roots = RootCertStore::empty();
     for root in &identity.roots {
         roots.add(root.clone()).map_err(|err| PkiError::Crypto {
-            what: "an authority's certificate".into(),
-            why: err.to_string(),
+            what: format!("an authority's certificate in {}", identity.sources.roots),
+            why: explain(&err),
         })?;
     }
     Ok(Arc::new(roots))

@@ -7,7 +7,7 @@ use quinn::{Connection, ConnectionError, crypto::rustls::HandshakeData};
 use quorate_core::NodeId;
 use tokio::time::timeout;
 
-use crate::{code::Code, link::quoted, stream::MAGIC};
+use crate::{advice::explain, code::Code, link::quoted, stream::MAGIC};
 
 /// The newest version that is spoken.
 pub const VERSION: u8 = 5;
@@ -71,10 +71,11 @@ impl Versions {
             ConnectionError::ConnectionClosed(close) => close.error_code.into(),
             _ => 0_u64,
         };
+        let err = explain(err);
         if code == NO_PROTOCOL {
             format!("the other side speaks none of the transport versions {self} that this node knows: {err}")
         } else {
-            err.to_string()
+            err
         }
     }
 

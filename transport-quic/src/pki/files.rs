@@ -115,6 +115,10 @@ pub(super) fn private_key(place: &str, pem: &str) -> Result<PrivateKeyDer<'stati
     PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|err| PkiError::Pem {
         place: place.into(),
         what: "private key",
-        detail: if matches!(err, pem::Error::NoItemsFound) { String::new() } else { format!(": {err}") },
+        detail: match err {
+            _ if pem.contains("ENCRYPTED") => ": the key is encrypted; decrypt it with `openssl pkey`".into(),
+            pem::Error::NoItemsFound => String::new(),
+            _ => format!(": {err}"),
+        },
     })
 }

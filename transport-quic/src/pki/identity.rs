@@ -13,8 +13,17 @@ pub struct Identity {
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
     pub(crate) roots: Vec<CertificateDer<'static>>,
+    pub(crate) sources: Sources,
     cluster: ClusterId,
     node: NodeId,
+}
+
+/// The files from which an identity was read, for error messages.
+#[derive(Clone)]
+pub(crate) struct Sources {
+    pub(crate) chain: String,
+    pub(crate) key: String,
+    pub(crate) roots: String,
 }
 
 impl Identity {
@@ -50,6 +59,7 @@ impl Identity {
     }
 
     fn parse(chain: (&str, &str), key: (&str, &str), authorities: (&str, &str)) -> Result<Self, PkiError> {
+        let sources = Sources { chain: chain.0.into(), key: key.0.into(), roots: authorities.0.into() };
         let place = chain.0;
         let chain = files::certificates(place, chain.1)?;
         let key = files::private_key(key.0, key.1)?;
@@ -57,7 +67,7 @@ impl Identity {
         let name =
             chain.first().map_or(Err(names::NameError::NotOneNode { found: Vec::new() }), names::node_of);
         let (cluster, node) = name.map_err(|error| PkiError::Name { place: place.into(), error })?;
-        Ok(Self { chain, key, roots, cluster, node })
+        Ok(Self { chain, key, roots, sources, cluster, node })
     }
 }
 
@@ -67,6 +77,7 @@ impl Clone for Identity {
             chain: self.chain.clone(),
             key: self.key.clone_key(),
             roots: self.roots.clone(),
+            sources: self.sources.clone(),
             cluster: self.cluster,
             node: self.node,
         }

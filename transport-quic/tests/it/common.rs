@@ -21,7 +21,10 @@ use quorate_transport_quic::{
     pki::{Ca, Identity, Issued},
 };
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, SanType};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
+use rustls::{
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
+    sign::{CertifiedKey, SingleCertAndKey},
+};
 use tokio::sync::watch;
 
 /// How long anything may take that must happen. Long, for the machine may be busy.
@@ -376,10 +379,14 @@ pub(crate) fn raw_client_that_speaks(
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .with_root_certificates(roots(ca));
-    let mut tls = match shows {
+    let tls = match shows {
         Some(issued) => tls.with_client_auth_cert(chain(issued), key(issued)).unwrap(),
         None => tls.with_no_client_auth(),
     };
+    client_endpoint(protocols, tls)
+}
+
+fn client_endpoint(protocols: &[&[u8]], mut tls: rustls::ClientConfig) -> quinn::Endpoint {
     tls.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
     let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
     let mut endpoint = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
@@ -426,4 +433,22 @@ fn chain(issued: &Issued) -> Vec<CertificateDer<'static>> {
 
 fn key(issued: &Issued) -> PrivateKeyDer<'static> {
     PrivateKeyDer::from_pem_slice(issued.key().as_bytes()).unwrap()
+}
+
+/// A bare client that presents an issued certificate after `alter` has changed its DER encoding.
+pub(crate) fn raw_client_with_altered(
+    ca: &Ca,
+    issued: &Issued,
+    alter: impl FnOnce(&mut [u8]),
+) -> quinn::Endpoint {
+    let mut der = chain(issued)[0].to_vec();
+    alter(&mut der);
+    let key = provider().key_provider.load_private_key(key(issued)).unwrap();
+    let shows = SingleCertAndKey::from(CertifiedKey::new(vec![der.into()], key));
+    let tls = rustls::ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .unwrap()
+        .with_root_certificates(roots(ca))
+        .with_client_cert_resolver(Arc::new(shows));
+    client_endpoint(&[b"quorate"], tls)
 }

@@ -14,7 +14,8 @@ use quorate_transport_quic::{
 use rcgen::ExtendedKeyUsagePurpose;
 
 use crate::common::{
-    Cluster, Node, eventually, rand, raw_client, raw_connection, raw_server, warned, within,
+    Cluster, Node, eventually, rand, raw_client, raw_client_with_altered, raw_connection, raw_server, warned,
+    within,
 };
 
 /// A node of the same address book, with another cluster or authority.
@@ -60,8 +61,8 @@ async fn a_node_that_trusts_but_is_not_trusted_is_told() {
     let (a, b) = (cluster.start(1), Node::start(&options));
     let (at_a, at_b) = (format!("from={}", a.address()), format!("from={}", b.address()));
     // The one that dials has done its part of the handshake when the other looks at its certificate.
-    warned(&["the peer refuses this node", "peer=1", &at_a, "UnknownIssuer"]).await;
-    warned(&["refusing a connection", &at_b, "address_of=2", "UnknownIssuer"]).await;
+    warned(&["the peer refuses this node", "peer=1", &at_a, "UnknownIssuer", "to the CA file"]).await;
+    warned(&["refusing a connection", &at_b, "address_of=2", "UnknownIssuer", "to the CA file"]).await;
     assert!(a.inbox.all().is_empty() && b.inbox.all().is_empty());
     assert_eq!(a.peer(b.id).connections, 0);
 }
@@ -104,6 +105,31 @@ async fn another_cluster_of_the_same_authority_is_refused_on_both_sides() {
     );
     let from = format!("from={}", client.local_addr().unwrap());
     warned(&["refusing a connection", &from, "node 2 is of cluster", &other.to_string()]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unsupported_certificate_is_logged_with_cause_and_remedy() {
+    const VERSION_3: &[u8] = &[0xa0, 3, 2, 1, 2];
+    const ECDSA_WITH_SHA256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2];
+    let cluster = Cluster::of(1);
+    let a = cluster.start(1);
+    let issued = cluster.ca.issue(NodeId(2)).unwrap();
+    // The last byte turns these into version 1, and into the algorithm of a P-521 authority.
+    for (field, last, cause) in [
+        (VERSION_3, 0, "version 1 certificates are not supported; reissue"),
+        (ECDSA_WITH_SHA256, 4, "unsupported algorithm, such as P-521"),
+    ] {
+        let client = raw_client_with_altered(&cluster.ca, &issued, |der| {
+            for end in field.len()..der.len() {
+                if der[..end].ends_with(field) {
+                    der[end - 1] = last;
+                }
+            }
+        });
+        let connection = raw_connection(&cluster, &client, &a).await;
+        within("it is closed", connection.closed()).await;
+        warned(&["refusing a connection", &format!("from={}", client.local_addr().unwrap()), cause]).await;
+    }
 }
 
 /// A validity that has begun and is not over.
