@@ -33,6 +33,8 @@ pub mod pb;
 pub mod server;
 
 #[cfg(feature = "client")]
+mod tls_advice;
+#[cfg(feature = "client")]
 mod together;
 #[cfg(feature = "server")]
 pub mod upkeep;

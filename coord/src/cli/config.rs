@@ -74,6 +74,9 @@ pub(crate) struct NodeConfig {
     /// `quota-backend-bytes`.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) quota_backend_bytes: i64,
+    /// Seconds for which an unused auth token stays valid; 0 selects the default of 300, as in etcd.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) auth_token_ttl: Option<u64>,
     /// How many members without a vote there may be. As etcd's `max-learners`.
     #[serde(default = "max_learners", skip_serializing_if = "is_max_learners")]
     pub(crate) max_learners: usize,

@@ -115,6 +115,7 @@ impl NodeArgs {
             tls,
             client_tls,
             quota_backend_bytes: 0,
+            auth_token_ttl: None,
             limits: quorate_coord::server::Limits::default(),
             max_learners: MAX_LEARNERS,
             auto_compaction: None,

@@ -7,12 +7,13 @@ use std::{
     net::SocketAddr,
     os::unix::fs::DirBuilderExt as _,
     sync::Arc,
+    time::Duration,
 };
 
 use quorate_coord::{
     machine::Machine,
     metrics::{self, Endpoint},
-    server::{self, Limits},
+    server::{self, Limits, Settings, TOKEN_LIFETIME, expiry::Expiries},
     upkeep::{Book, COMPARE_EVERY, Expelled, Fresh, Network, Upkeep},
 };
 use quorate_core::{GroupId, Membership, NodeId};
@@ -58,6 +59,7 @@ The file of --config is TOML; paths in it are relative to it:
   metrics = \"127.0.0.1:2381\"        # TCP, HTTP, for Prometheus; none without it
   threads = 2                       # that serve clients and peers; without it one for each core
   quota-backend-bytes = 2147483648  # at this size of the state writes are refused
+  auth-token-ttl = 300              # seconds until an unused token expires
   [auto-compaction]                 # without it all revisions are kept
   mode = \"periodic\"               # or \"revision\"
   retention = \"1h\"                # or how many revisions
@@ -88,10 +90,10 @@ The file of --config is TOML; paths in it are relative to it:
 
 A peer's HOST may be a name: it is looked up whenever that node is dialled, so
 its address may change. A certificate of [tls] is for one node of one cluster,
-whatever its address. SIGHUP has the files of [tls] and [client-tls] read again
-(as flags: --ca, --cert, --key, --client-tls-…), for certificates and
-authorities to be replaced without a restart; what can't be used is refused in
-the log, and what was before stays in force.
+whatever its address. The files of [tls] and [client-tls] (as flags: --ca,
+--cert, --key, --client-tls-…) are reloaded within seconds of a change, and at
+once on SIGHUP. If they can't be used, the node logs why and keeps the previous
+certificates.
 
 `quorate dev` writes such a file for each of its nodes, with certificates, and
 `quorate ca issue` for one that is to join. Who is a member after the first start
@@ -145,6 +147,9 @@ pub(crate) struct Args {
     /// The cluster's id: 16 hexadecimal digits
     #[arg(long, value_name = "HEX", required_unless_present = "config", value_parser = config::cluster_id::parse)]
     cluster: Option<u64>,
+    /// Seconds until an unused auth token expires; overrides the file [default, and 0: 300]
+    #[arg(long, value_name = "SECONDS")]
+    auth_token_ttl: Option<u64>,
 
     #[command(flatten)]
     begin: Begin,
@@ -172,9 +177,11 @@ pub(crate) struct Args {
 /// # Errors
 /// If its configuration is not valid.
 pub(crate) fn prepare(args: Args) -> Result<(Option<u16>, impl Future<Output = Result>)> {
-    let Args { node, cluster, begin, upkeep, record, metrics, otlp, log_format, supervised } = args;
+    let Args { node, cluster, auth_token_ttl, begin, upkeep, record, metrics, otlp, log_format, supervised } =
+        args;
     let mut config = node.config(cluster)?;
     config.metrics = metrics.or(config.metrics);
+    config.auth_token_ttl = auth_token_ttl.or(config.auth_token_ttl);
     upkeep.apply(&mut config)?;
     Ok((config.threads, async move {
         let otel = otlp.map(|endpoint| Otel::new(&endpoint, config.id)).transpose()?;
@@ -267,17 +274,17 @@ async fn serve(
     };
     let socket = bind(config.listen_client).map_err(refused)?;
     let book = upkeep_args::book(config);
+    let renewals = Renewals::watch(config)?;
     let transport = transport(config, &book)?.map(Arc::new);
     let tls = config.client_tls.as_ref().map(certificates::load_clients).transpose();
     let tls = tls.map_err(|error| Failure::new(format!("the certificates for clients: {error}")))?;
-    let peers = config.tls.clone().zip(transport.clone());
-    let clients = config.client_tls.clone().zip(tls.clone());
     // Before the store is opened, which may take its time: a signal would end the process meanwhile.
     let requests = record.requests()?;
-    let renewals = tokio::spawn(Renewals::watch()?.serve(peers, clients));
     // Before the node: it is heard from its start on.
     let endpoint = config.metrics.map(Endpoint::open).transpose();
     let endpoint = endpoint.map_err(|error| Failure::new(error.to_string()))?;
+    let expiries = Expiries::default();
+    let renewals = tokio::spawn(renewals.serve(transport.clone(), tls.clone(), &expiries));
     let opened = spawn_blocking({
         let config = config.clone();
         move || {
@@ -329,9 +336,18 @@ async fn serve(
     let watched = endpoint.as_ref().map(|_| metrics::watch(node.clone(), transport));
     let (quit, quitting) = tokio::sync::oneshot::channel::<()>();
     let options = server::Options { tls, metrics: endpoint.as_ref().map(Endpoint::page), limits };
-    let served = tokio::spawn(server::serve_with(node.clone(), cluster, listener, options, async {
-        let _dropped = quitting.await;
-    }));
+    let ttl = config.auth_token_ttl.filter(|seconds| *seconds > 0);
+    let settings = Settings { token_lifetime: ttl.map_or(TOKEN_LIFETIME, Duration::from_secs), expiries };
+    let served = tokio::spawn(server::serve_with_settings(
+        node.clone(),
+        cluster,
+        listener,
+        options,
+        settings,
+        async {
+            let _dropped = quitting.await;
+        },
+    ));
     let stopped = tokio::select! {
         biased;
         why = stop => {

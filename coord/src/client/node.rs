@@ -19,7 +19,7 @@ use tonic::{
 };
 
 use super::{Endpoint, Error, Result, Tls, error::root};
-use crate::together::Together;
+use crate::{tls_advice::explain, together::Together};
 
 /// How long a connection may take to come about.
 const CONNECT: Duration = Duration::from_secs(2);
@@ -71,8 +71,9 @@ pub(super) struct Connection {
 
 impl Node {
     pub(super) fn new(endpoint: Endpoint, tls: Option<&Tls>) -> Result<Self> {
-        let wrong =
-            |error: &dyn std::error::Error| Error::Configuration(format!("{endpoint}: {}", root(error)));
+        let wrong = |error: &dyn std::error::Error| {
+            Error::Configuration(format!("{endpoint}: {}", explain(&root(error))))
+        };
         let mut transport = tonic::transport::Endpoint::from_shared(endpoint.to_string())
             .map_err(|error| wrong(&error))?
             .http2_keep_alive_interval(SILENCE)
@@ -151,7 +152,7 @@ impl Node {
             if why.contains("InvalidContentType") {
                 "it doesn't speak TLS: is it http://?".into()
             } else {
-                why
+                explain(&why)
             }
         })
     }

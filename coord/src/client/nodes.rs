@@ -27,6 +27,7 @@ use super::{
     login::{Login, is_about_token},
     node::{Connection, Lane, Node},
 };
+use crate::tls_advice::{explain, rejection};
 
 /// The pause after all nodes were tried in vain: an election takes about a second.
 pub(super) const PAUSE: Duration = Duration::from_millis(100);
@@ -197,6 +198,7 @@ impl Nodes {
         token: Option<&AsciiMetadataValue>,
     ) -> Result<R::Answer> {
         let mut quiet_until = Some(Instant::now() + TROUBLE);
+        let mut alert = None;
         loop {
             let nodes = self.all();
             // Of one that has said why: that others can't be reached may be the reason.
@@ -228,6 +230,12 @@ impl Nodes {
                 if says || !said {
                     (last, said) = (format!("{}: {why}", node.endpoint), says);
                 }
+            }
+            // A TLS alert from an earlier round says more than a guess.
+            if rejection(&last).is_some() {
+                alert = Some(last.clone());
+            } else if let Some(alert) = alert.as_ref().filter(|_| last.ends_with(REJECTED)) {
+                last.clone_from(alert);
             }
             if Instant::now() + PAUSE >= deadline || self.alone && !said {
                 return Err(self.nobody(&last));
@@ -263,6 +271,10 @@ impl Nodes {
 
 /// How often a request is sent again with a new token. A change of users makes all tokens old, so that twice can happen.
 const LOGINS: u32 = 3;
+
+/// For a TLS connection that ends before its first request. hyper then discards the server's alert.
+const REJECTED: &str =
+    "the server probably requires a client certificate, or rejects this one: its log has the cause";
 
 /// How an attempt failed.
 #[derive(Debug, PartialEq, Eq)]
@@ -300,14 +312,19 @@ async fn attempt<R: Call>(
             return Err(judge(&status));
         }
         node.forget(&connection).await;
+        // In TLS 1.3 a client learns only after its handshake that the server rejects its certificate.
+        let cause = root(&status);
+        if rejection(&cause).is_some() {
+            return Err(Tried::NotTaken(explain(&cause)));
+        }
         let judged = judge(&status);
         // A connection may have ended while nobody looked: that says nothing of the node.
         match judged {
             Tried::NotTaken(why) if fresh => {
                 // It ends new connections, too.
                 let tls = node.endpoint.is_tls();
-                let wants = if tls { "to see a certificate" } else { "https://" };
-                return Err(Tried::NotTaken(format!("{why}; does it want {wants}?")));
+                let hint = if tls { REJECTED } else { "does it want https://?" };
+                return Err(Tried::NotTaken(format!("{why}; {hint}")));
             }
             Tried::NotTaken(_) => fresh = true,
             judged => return Err(judged),

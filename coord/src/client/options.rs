@@ -181,6 +181,18 @@ impl Tls {
         self
     }
 
+    /// Checks that the client's certificate and key are usable, and returns the cause if they are not.
+    #[cfg(feature = "server")]
+    pub(crate) fn check_identity(&self) -> Result<(), String> {
+        let Some((cert, key)) = &self.identity else { return Ok(()) };
+        if String::from_utf8_lossy(key).contains("ENCRYPTED") {
+            return Err(crate::tls_advice::ENCRYPTED_KEY.into());
+        }
+        let config = ClientTlsConfig::new().identity(Identity::from_pem(cert, key));
+        let checked = tonic::transport::Endpoint::from_static("https://localhost").tls_config(config);
+        checked.map(drop).map_err(|error| crate::tls_advice::explain(&super::error::root(&error)))
+    }
+
     pub(super) fn config(&self) -> Result<ClientTlsConfig> {
         let mut config = ClientTlsConfig::new();
         for pem in &self.authorities {

@@ -23,6 +23,9 @@ metrics! {
     BUILD_INFO = "quorate_build_info", Gauge, Count, ["version"],
         "Always 1; its label says which release runs.";
 
+    CERTIFICATE_EXPIRY = "quorate_certificate_expiry_timestamp_seconds", Gauge, Seconds, ["node", "certificate"],
+        "Unix time of the earliest expiry in a loaded certificate file: peer, peer_ca, client or client_ca.";
+
     // The key-value store.
     REVISION = "quorate_kv_revision", Gauge, Count, ["node"],
         "The store's revision: how many changes it has seen.";
@@ -70,6 +73,20 @@ metrics! {
         "Messages to nodes whose address is not known.";
     REFUSED = "quorate_transport_refused_total", Counter, Count, ["node"],
         "Connections from outside that were never used.";
+
+    // Series that exist only under etcd's names.
+    QUOTA_BYTES = "etcd_server_quota_backend_bytes", Gauge, Bytes, ["node"],
+        "The store size at which writes are refused.";
+    KV_BYTES_IN_USE = "etcd_mvcc_db_total_size_in_use_in_bytes", Gauge, Bytes, ["node"],
+        "Equal to the total size, because the store does not fragment.";
+    PEER_ROUND_TRIP = "etcd_network_peer_round_trip_time_seconds", Histogram, Seconds, ["To"],
+        "The smoothed round-trip time to a connected peer, sampled once a second.";
+    PEER_SEND_FAILURES = "etcd_network_peer_sent_failures_total", Counter, Count, ["To"],
+        "Messages to the peer that were dropped or found no connection.";
+    CLIENT_RECEIVED_BYTES = "etcd_network_client_grpc_received_bytes_total", Counter, Bytes, [],
+        "Bytes received on the client port, including HTTP framing and requests other than gRPC.";
+    CLIENT_SENT_BYTES = "etcd_network_client_grpc_sent_bytes_total", Counter, Bytes, [],
+        "Bytes sent on the client port, counted likewise.";
 
     // The process, by the names that Prometheus has for them.
     CPU_SECONDS = "process_cpu_seconds_total", Gauge, Seconds, [],

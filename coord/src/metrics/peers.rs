@@ -1,6 +1,6 @@
 //! What the transport has counted.
 
-use metrics::{Label, counter, gauge};
+use metrics::{Label, counter, gauge, histogram};
 use quorate_core::NodeId;
 use quorate_transport_quic::{ClassStats, PeerStats, Stats};
 
@@ -29,7 +29,7 @@ fn tell_peer(labels: &[Label], stats: &PeerStats) {
         served,
         control,
         append,
-        connection: _,
+        connection,
         disallows: _,
         found_ended: _,
         sent_packets: _,
@@ -50,6 +50,15 @@ fn tell_peer(labels: &[Label], stats: &PeerStats) {
         labels.push(Label::new("class", class));
         tell_class(&labels, stats);
     }
+    // etcd's alerts aggregate these over `To` and expect no other label.
+    let to = vec![Label::new("To", peer.0.to_string())];
+    if let Some(connection) = connection {
+        histogram!(names::PEER_ROUND_TRIP.name, to.clone()).record(connection.rtt);
+    }
+    // Without a connection, messages queue for minutes before any is dropped. `absolute` never lowers a
+    // counter, so it does not matter that the queue empties again.
+    let unsent = if *connected { 0 } else { control.queued + append.queued };
+    counter!(names::PEER_SEND_FAILURES.name, to).absolute(control.dropped + append.dropped + unsent as u64);
 }
 
 fn tell_class(labels: &[Label], stats: &ClassStats) {

@@ -47,7 +47,8 @@ pub fn watch(node: Node<Machine>, transport: Option<Arc<QuicTransport>>) -> Watc
             {
                 let label = node.id().0.to_string();
                 gauge!(names::REVISION.name, "node" => label.clone()).set(revision as f64);
-                gauge!(names::KV_BYTES.name, "node" => label).set(bytes as f64);
+                gauge!(names::KV_BYTES.name, "node" => label.clone()).set(bytes as f64);
+                gauge!(names::KV_BYTES_IN_USE.name, "node" => label).set(bytes as f64);
             }
         }
     });

@@ -59,8 +59,12 @@ pub(super) struct Gate {
 }
 
 impl Gate {
-    pub(super) fn new() -> Self {
-        Self { enabled: AtomicBool::new(false), tokens: Tokens::default(), passwords: Passwords::new() }
+    pub(super) fn new(token_lifetime: std::time::Duration) -> Self {
+        Self {
+            enabled: AtomicBool::new(false),
+            tokens: Tokens::new(token_lifetime),
+            passwords: Passwords::new(),
+        }
     }
 
     /// Who that is in this state; with authentication disabled, nobody.

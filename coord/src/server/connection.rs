@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use metrics::{Counter, counter};
 use rustls::pki_types::CertificateDer;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf},
@@ -27,7 +28,11 @@ use tonic::transport::server::{Connected as _, TcpConnectInfo, TcpIncoming};
 use tracing::{debug, warn};
 use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 
-use super::tls::Tls;
+use super::{
+    handshake::{self, Warnings},
+    tls::Tls,
+};
+use crate::metrics::names;
 
 /// After so much silence a client is asked whether it is still there, so that connections of dead ones don't pile up.
 const KEEPALIVE: Duration = Duration::from_secs(60);
@@ -75,6 +80,8 @@ pub(super) struct Connection {
     again: Bytes,
     /// Becomes true whenever something comes.
     heard: Arc<AtomicBool>,
+    received: Counter,
+    sent: Counter,
     /// Of those that there are.
     _place: OwnedSemaphorePermit,
 }
@@ -87,11 +94,18 @@ enum Io {
 impl Connection {
     fn new(io: Io, name: ClientName, place: OwnedSemaphorePermit) -> Self {
         let greeting = Some((GREETING.len(), Box::pin(sleep(HANDSHAKE))));
-        Self { io, name, greeting, again: Bytes::new(), heard: Arc::default(), _place: place }
+        let (received, sent) =
+            (counter!(names::CLIENT_RECEIVED_BYTES.name), counter!(names::CLIENT_SENT_BYTES.name));
+        Self { io, name, greeting, again: Bytes::new(), heard: Arc::default(), received, sent, _place: place }
     }
 
-    async fn encrypt(tcp: TcpStream, tls: TlsAcceptor, place: OwnedSemaphorePermit) -> io::Result<Self> {
-        let tls = timeout(HANDSHAKE, tls.accept(tcp)).await??;
+    async fn encrypt(
+        tcp: TcpStream,
+        tls: TlsAcceptor,
+        warnings: Arc<Warnings>,
+        place: OwnedSemaphorePermit,
+    ) -> io::Result<Self> {
+        let tls = timeout(HANDSHAKE, handshake::accept(tcp, tls, &warnings)).await??;
         let name = ClientName::of(tls.get_ref().1.peer_certificates().unwrap_or_default());
         Ok(Self::new(Io::Tls(Box::new(tls)), name, place))
     }
@@ -148,6 +162,7 @@ impl AsyncRead for Connection {
         let read = self.as_mut().io().poll_read(cx, into);
         if into.filled().len() > before {
             self.heard.store(true, Relaxed);
+            self.received.increment((into.filled().len() - before) as u64);
         }
         if let Some((missing, late)) = &mut self.greeting {
             match missing.checked_sub(into.filled().len() - before) {
@@ -163,20 +178,25 @@ impl AsyncRead for Connection {
 }
 
 impl AsyncWrite for Connection {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.io().poll_write(cx, bytes)
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let written = ready!(self.as_mut().io().poll_write(cx, bytes))?;
+        self.sent.increment(written as u64);
+        Poll::Ready(Ok(written))
     }
 
     fn poll_write_vectored(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match slices {
+        let io = self.as_mut().io();
+        let written = ready!(match slices {
             // As short answers are. `send` goes straight to the socket, `writev` by way of the file system.
-            [one] => self.io().poll_write(cx, one),
-            _ => self.io().poll_write_vectored(cx, slices),
-        }
+            [one] => io.poll_write(cx, one),
+            _ => io.poll_write_vectored(cx, slices),
+        })?;
+        self.sent.increment(written as u64);
+        Poll::Ready(Ok(written))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -204,6 +224,7 @@ pub(super) struct Incoming {
     /// Was it told that there are too many, since there was room last?
     told: bool,
     handshakes: JoinSet<io::Result<Connection>>,
+    warnings: Arc<Warnings>,
     pause: Option<Pin<Box<Sleep>>>,
 }
 
@@ -211,7 +232,15 @@ impl Incoming {
     pub(super) fn new(listener: TcpListener, tls: Option<Tls>, most: usize) -> Self {
         let listener = TcpIncoming::from(listener).with_nodelay(Some(true)).with_keepalive(Some(KEEPALIVE));
         let free = Arc::new(Semaphore::new(most));
-        Self { listener, tls, free, told: false, handshakes: JoinSet::new(), pause: None }
+        Self {
+            listener,
+            tls,
+            free,
+            told: false,
+            handshakes: JoinSet::new(),
+            warnings: Arc::default(),
+            pause: None,
+        }
     }
 }
 
@@ -253,8 +282,8 @@ impl Stream for Incoming {
                             return Poll::Ready(Some(client));
                         }
                         Some(tls) => {
-                            let tls = tls.acceptor();
-                            self.handshakes.spawn(Connection::encrypt(tcp, tls, place));
+                            let (tls, warnings) = (tls.acceptor(), self.warnings.clone());
+                            self.handshakes.spawn(Connection::encrypt(tcp, tls, warnings, place));
                         }
                     }
                 }

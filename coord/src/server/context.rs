@@ -18,8 +18,8 @@ use tokio::{
 use tonic::{Status, metadata::MetadataMap};
 
 use super::{
-    Cluster, Limits, caller::Gate, keep_alive::Renewals, limits::Answers, require_leader, status,
-    watch::Watches,
+    Cluster, Limits, Settings, caller::Gate, expiry::Expiries, keep_alive::Renewals, limits::Answers,
+    require_leader, status, watch::Watches,
 };
 use crate::{
     machine::{KvError, Machine},
@@ -68,6 +68,7 @@ pub(super) struct Context {
     current: Arc<AtomicBool>,
     /// Who asks.
     pub(super) gate: Arc<Gate>,
+    pub(super) expiries: Expiries,
 }
 
 impl Context {
@@ -75,12 +76,13 @@ impl Context {
         node: Node<Machine>,
         cluster: Cluster,
         limits: Limits,
+        Settings { token_lifetime, expiries }: Settings,
         stopping: watch::Receiver<bool>,
     ) -> Self {
         let [requests, snapshots] =
             [limits.requests, limits.snapshots].map(|most| Arc::new(Semaphore::new(most)));
         let (watches, renewals) = (Watches::start(node.clone(), &limits), Renewals::start(node.clone()));
-        let (cluster, gate) = (Arc::new(cluster), Arc::new(Gate::new()));
+        let (cluster, gate) = (Arc::new(cluster), Arc::new(Gate::new(token_lifetime)));
         Self {
             node,
             cluster,
@@ -92,6 +94,7 @@ impl Context {
             watches,
             renewals,
             gate,
+            expiries,
             stopping,
             current: Arc::default(),
         }
@@ -215,6 +218,6 @@ impl Context {
         let node = Node::builder(NodeId(1)).store(store).start(Machine::new()).await.unwrap();
         let (stops, stopping) = watch::channel(false);
         let cluster = Cluster { id: 1, members: vec![], quota_bytes: u64::MAX };
-        (Self::new(node, cluster, Limits::default(), stopping), stops)
+        (Self::new(node, cluster, Limits::default(), Settings::default(), stopping), stops)
     }
 }

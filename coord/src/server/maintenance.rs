@@ -54,7 +54,7 @@ impl Maintenance for Context {
         let (raft, id) = (self.node.status().await.map_err(|_| stopped())?.raft, self.node.id());
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let no_leader = raft.leader.is_none().then(|| NO_LEADER.to_owned());
-        Ok(Response::new(StatusResponse {
+        let mut response = Response::new(StatusResponse {
             header: Some(self.header(revision)),
             version: ETCD_API_VERSION.to_owned(),
             db_size: bytes,
@@ -66,7 +66,9 @@ impl Maintenance for Context {
             db_size_in_use: bytes,
             is_learner: !raft.membership.is_voter(id),
             db_size_quota: i64::try_from(self.cluster.quota_bytes).unwrap_or(0),
-        }))
+        });
+        self.expiries.write(response.metadata_mut());
+        Ok(response)
     }
 
     /// What is compacted takes no memory any more, so there is nothing to be done for the quota. But the file with the log doesn't get

@@ -42,8 +42,10 @@ mod connection;
 mod context;
 mod deadline;
 mod election;
+pub(crate) mod expiry;
 mod front;
 mod gateway;
+mod handshake;
 mod http2;
 mod intake;
 mod keep_alive;
@@ -67,8 +69,9 @@ mod token;
 mod turns;
 mod watch;
 
-use std::{future::Future, sync::Arc};
+use std::{future::Future, sync::Arc, time::Duration};
 
+use metrics::gauge;
 use quorate_runtime_tokio::Node;
 use tokio::{net::TcpListener, sync};
 use tonic::{codec::CompressionEncoding, service::Routes};
@@ -76,7 +79,7 @@ use tower_layer::Layer as _;
 
 use crate::{
     machine::{MAX_REQUEST_BYTES, Machine},
-    metrics::Page,
+    metrics::{Page, names},
     pb::{
         DESCRIPTORS,
         etcdserverpb::{
@@ -89,6 +92,7 @@ use crate::{
 };
 use connection::Incoming;
 use context::Context;
+use expiry::Expiries;
 use front::Front;
 use gateway::Gateway;
 #[cfg(feature = "fuzz")]
@@ -170,6 +174,19 @@ pub struct Options {
     pub limits: Limits,
 }
 
+/// Settings of the `quorate` program. [`Options`] is exhaustive, so they cannot be added to it.
+#[derive(Debug)]
+pub(crate) struct Settings {
+    pub(crate) token_lifetime: Duration,
+    pub(crate) expiries: Expiries,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self { token_lifetime: TOKEN_LIFETIME, expiries: Expiries::default() }
+    }
+}
+
 /// As [`serve_with`], with no options: without TLS.
 ///
 /// # Errors
@@ -191,13 +208,25 @@ pub async fn serve_with(
     node: Node<Machine>,
     cluster: Cluster,
     listener: TcpListener,
+    options: Options,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), ServeError> {
+    serve_with_settings(node, cluster, listener, options, Settings::default(), shutdown).await
+}
+
+pub(crate) async fn serve_with_settings(
+    node: Node<Machine>,
+    cluster: Cluster,
+    listener: TcpListener,
     Options { tls, metrics, limits }: Options,
+    settings: Settings,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
     limits.check()?;
+    gauge!(names::QUOTA_BYTES.name, "node" => node.id().0.to_string()).set(cluster.quota_bytes as f64);
     let (stopping, stops) = sync::watch::channel(false);
     let clock = tokio::spawn(clock::run(node.clone()));
-    let context = Context::new(node, cluster, limits, stops);
+    let context = Context::new(node, cluster, limits, settings, stops);
     let begins = tokio::spawn({
         let context = context.clone();
         async move { context.until_current().await }

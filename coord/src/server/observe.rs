@@ -145,23 +145,30 @@ impl Method {
             Label::new("grpc_service", service.to_owned()),
             Label::new("grpc_method", method.to_owned()),
         ];
-        Self {
+        let method = Self {
             started: counter!(names::GRPC_STARTED.name, labels.clone()),
             seconds: histogram!(names::GRPC_SECONDS.name, labels.clone()),
             handled: [const { OnceLock::new() }; CODES],
             free,
             labels,
-        }
+        };
+        // Dashboards count open streams as started minus handled, which needs both series from the start.
+        method.handled_with(Code::Ok);
+        method
     }
 
     fn handled(&self, code: Code) {
-        let Some(handled) = self.handled.get(code as usize) else { return };
-        let counter = handled.get_or_init(|| {
+        if let Some(counter) = self.handled_with(code) {
+            counter.increment(1);
+        }
+    }
+
+    fn handled_with(&self, code: Code) -> Option<&Counter> {
+        Some(self.handled.get(code as usize)?.get_or_init(|| {
             let mut labels = self.labels.clone();
             labels.push(Label::new("grpc_code", name(code)));
             counter!(names::GRPC_HANDLED.name, labels)
-        });
-        counter.increment(1);
+        }))
     }
 }
 

@@ -17,6 +17,8 @@ use rustls::{
 };
 use tokio_rustls::TlsAcceptor;
 
+use crate::tls_advice::{ENCRYPTED_KEY, explain};
+
 /// What is spoken, the best first. gRPC is HTTP/2 alone.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
@@ -106,10 +108,9 @@ impl fmt::Debug for Tls {
 
 fn configure(TlsFiles { cert, key, client_ca }: &TlsFiles) -> Result<ServerConfig, TlsError> {
     let unfit =
-        |path: &Path, why: &dyn fmt::Display| TlsError::Unfit { path: path.into(), why: why.to_string() };
+        |path: &Path, why: &dyn fmt::Display| TlsError::Unfit { path: path.into(), why: explain(why) };
     let chain = certificates(cert)?;
-    let private =
-        PrivateKeyDer::from_pem_slice(&read(key)?).map_err(|error| no_pem(key, "private key", &error))?;
+    let private = private_key(key)?;
     #[allow(deprecated, reason = "rustls deprecates ring for lacking post-quantum key exchange")]
     let provider = Arc::new(ring::default_provider());
     let builder = ServerConfig::builder_with_provider(provider.clone());
@@ -151,6 +152,18 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         Ok(_) => Err(no_pem(path, "certificate", &pem::Error::NoItemsFound)),
         Err(error) => Err(no_pem(path, "certificate", &error)),
     }
+}
+
+fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let (pem, what) = (read(path)?, "private key");
+    PrivateKeyDer::from_pem_slice(&pem).map_err(|error| {
+        if String::from_utf8_lossy(&pem).contains("ENCRYPTED") {
+            let detail = format!(": {ENCRYPTED_KEY}");
+            TlsError::Pem { path: path.into(), what, detail }
+        } else {
+            no_pem(path, what, &error)
+        }
+    })
 }
 
 fn no_pem(path: &Path, what: &'static str, error: &pem::Error) -> TlsError {

@@ -1,9 +1,9 @@
 //! Tokens: whoever shows one has shown a password before.
 //!
-//! A token is signed with a key that is in the replicated state, so each node knows it, and none has to be replicated itself. It says
-//! who it is for, under which revision of users the password was right, and when that was. It is good for five minutes, and for five
-//! more whenever it is used, which each node remembers by itself: so it is with etcd's tokens. It ends at once for a user who is
-//! deleted or gets another password, and for all when authentication is disabled.
+//! A token is signed with a key in the replicated state, so every node can verify it and tokens need no
+//! replication. It names the user, the auth revision and the time of the login. As in etcd, it is valid for
+//! the token lifetime after its last use; each node tracks use separately. It becomes invalid at once if
+//! the user is deleted or changes password, or if authentication is disabled.
 //!
 //! Nodes whose clocks are minutes apart take a token for older or younger than it is.
 
@@ -18,10 +18,10 @@ use ring::hmac::{HMAC_SHA256, Key, sign, verify};
 
 use crate::pb::command::Secret;
 
-/// How long a token is good without being used: as long as etcd's by default.
+/// How long an unused token stays valid by default, as in etcd.
 pub const TOKEN_LIFETIME: Duration = Duration::from_secs(300);
 
-/// How many tokens a node remembers to have been used. More are good for their first five minutes only.
+/// How many tokens a node remembers to have been used. Use does not extend the lifetime of further ones.
 const MAX_USED: usize = 1 << 16;
 
 /// How often those that nobody uses any more are forgotten, in seconds.
@@ -55,8 +55,9 @@ impl Claim {
 }
 
 /// Which tokens were used here, and when.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Tokens {
+    lifetime: Duration,
     used: Mutex<Used>,
 }
 
@@ -76,6 +77,10 @@ pub(super) enum Invalid {
 }
 
 impl Tokens {
+    pub(super) fn new(lifetime: Duration) -> Self {
+        Self { lifetime, used: Mutex::default() }
+    }
+
     /// Who this token is for, as a state of this key and revision sees it.
     pub(super) fn open(&self, token: &[u8], key: &Secret, revision: u64) -> Result<Claim, Invalid> {
         self.open_at(now(), token, key, revision)
@@ -89,7 +94,8 @@ impl Tokens {
             return Err(Invalid::Yet);
         }
         verify(&Key::new(HMAC_SHA256, &key.bytes), says, mac).map_err(|_forged| Invalid::Now)?;
-        let lives = |since: u64| now < since.saturating_add(TOKEN_LIFETIME.as_secs());
+        // Times are whole seconds, so `<` would expire a token up to a second early.
+        let lives = |since: u64| now <= since.saturating_add(self.lifetime.as_secs());
         let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
         if !lives(claim.issued) && !used.last.get(mac).is_some_and(|last| lives(*last)) {
             return Err(Invalid::Now);
@@ -134,7 +140,7 @@ mod tests {
 
     #[test]
     fn a_token_says_who_it_is_for_and_nobody_else_can_make_one() {
-        let tokens = Tokens::default();
+        let tokens = Tokens::new(TOKEN_LIFETIME);
         let token = claim().sign(&key(1));
         let open = |token: &str, key, revision| tokens.open_at(ISSUED, token.as_bytes(), &key, revision);
         assert_eq!(open(&token, key(1), 7), Ok(claim()));
@@ -156,21 +162,24 @@ mod tests {
     #[test]
     fn a_token_lives_for_as_long_as_it_is_used() {
         let token = claim().sign(&key(1));
-        let tokens = Tokens::default();
+        let tokens = Tokens::new(TOKEN_LIFETIME);
         let good = |tokens: &Tokens, at| tokens.open_at(ISSUED + at, token.as_bytes(), &key(1), 7).is_ok();
-        assert!(good(&tokens, 299));
+        assert!(good(&tokens, 300));
         // Here nobody has seen it.
-        assert!(!good(&Tokens::default(), 300));
+        assert!(!good(&Tokens::new(TOKEN_LIFETIME), 301));
         for at in [598, 700, 999, 1298] {
             assert!(good(&tokens, at), "{at}");
         }
-        assert!(!good(&tokens, 1598));
-        assert!(!good(&tokens, 1598));
+        assert!(!good(&tokens, 1599));
+        assert!(!good(&tokens, 1599));
+
+        let short = Tokens::new(Duration::from_secs(1));
+        assert_eq!([1, 2, 4].map(|at| good(&short, at)), [true, true, false]);
     }
 
     #[test]
     fn what_a_node_remembers_is_bounded_and_forgotten() {
-        let tokens = Tokens::default();
+        let tokens = Tokens::new(TOKEN_LIFETIME);
         let open = |n: u64, at: u64| {
             let claim = Claim { revision: n, issued: at, ..claim() };
             tokens.open_at(at, claim.sign(&key(1)).as_bytes(), &key(1), u64::MAX).unwrap();

@@ -1,9 +1,10 @@
-//! Certificates and authorities are replaced by SIGHUP while the processes run; peers may be names.
+//! Certificates and authorities are replaced while the processes run; peers may be names.
 
 use crate::common;
 
 use std::{
     fs,
+    os::unix::fs::symlink,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -121,12 +122,7 @@ async fn those_for_clients_are_read_again_too() {
     let issue = |ca: &Ca| ca.issue(NodeId(1)).unwrap().save(&dir).unwrap();
     issue(&old);
     node.start();
-    let served_by = async |ca: &Ca| {
-        let tls = client(ca);
-        until("the port is open", LIMIT, async || TcpStream::connect(node.endpoint()).await.is_ok()).await;
-        let tcp = TcpStream::connect(node.endpoint()).await.unwrap();
-        tls.connect(node_name(ClusterId(CLUSTER), NodeId(1)).try_into().unwrap(), tcp).await.is_ok()
-    };
+    let served_by = async |ca: &Ca| is_served_by(node, ca).await;
     assert!(served_by(&old).await && !served_by(&new).await);
     issue(&new);
     reload(node, TAKEN).await;
@@ -134,6 +130,49 @@ async fn those_for_clients_are_read_again_too() {
     fs::write(dir.join("node.pem"), "no certificate").unwrap();
     reload(node, REFUSED).await;
     assert!(served_by(&new).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replaced_files_are_loaded_without_a_signal() {
+    let mut cluster = Cluster::make(2);
+    let [old, new, newest] = [(); 3].map(|()| Ca::generate(ClusterId(CLUSTER)).unwrap());
+    let [node, peer] = &mut cluster.nodes[..] else { unreachable!() };
+    // The layout of a Kubernetes secret volume: each file is a link through `data`, which is swapped.
+    let dir = node.dir.clone();
+    for (name, ca) in [("old", &old), ("new", &new), ("newest", &newest)] {
+        ca.issue(NodeId(1)).unwrap().save(&dir.join(name)).unwrap();
+    }
+    symlink("old", dir.join("data")).unwrap();
+    for file in ["ca.pem", "node.pem", "node.key"] {
+        fs::remove_file(dir.join(file)).unwrap();
+        symlink(format!("data/{file}"), dir.join(file)).unwrap();
+    }
+    let config = fs::read_to_string(node.config()).unwrap();
+    fs::write(node.config(), config + "[client-tls]\ncert = \"node.pem\"\nkey = \"node.key\"\n").unwrap();
+    write(peer, &new, &[&new]);
+    node.start();
+    peer.start();
+    assert!(is_served_by(node, &old).await);
+
+    symlink("new", dir.join("next")).unwrap();
+    fs::rename(dir.join("next"), dir.join("data")).unwrap();
+    until("clients see the new certificate", LIMIT, async || is_served_by(node, &new).await).await;
+    put(peer, "needs the new certificate and authority on both nodes").await;
+
+    // The key is rewritten in place, and the certificate is late.
+    fs::copy(dir.join("newest/node.key"), dir.join("node.key")).unwrap();
+    until("both ports refuse the pair", LIMIT, async || node.log_text().matches(REFUSED).count() >= 2).await;
+    assert!(is_served_by(node, &new).await);
+    put(peer, "with the previous pair").await;
+    fs::rename(dir.join("newest/node.pem"), dir.join("node.pem")).unwrap();
+    until("the complete pair is loaded", LIMIT, async || is_served_by(node, &newest).await).await;
+}
+
+/// Whether the certificate on the node's client port is from this authority.
+async fn is_served_by(node: &Node, ca: &Ca) -> bool {
+    until("the port is open", LIMIT, async || TcpStream::connect(node.endpoint()).await.is_ok()).await;
+    let tcp = TcpStream::connect(node.endpoint()).await.unwrap();
+    client(ca).connect(node_name(ClusterId(CLUSTER), NodeId(node.id)).try_into().unwrap(), tcp).await.is_ok()
 }
 
 /// A client that trusts this authority.

@@ -19,3 +19,5 @@ mod signals;
 mod snapshots;
 mod space;
 mod survives_kill;
+mod tls_problems;
+mod token_ttl;

@@ -25,7 +25,7 @@ use serde_json::Value;
 use tonic::Code;
 
 /// What the endpoint at this port shows: each series with its value.
-fn scrape(port: u16) -> BTreeMap<String, f64> {
+pub(crate) fn scrape(port: u16) -> BTreeMap<String, f64> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").unwrap();
     let mut text = String::new();
@@ -185,6 +185,60 @@ async fn prometheus_is_told_what_happened() {
     .await;
 }
 
+/// The one series in etcd's stock alerts and dashboard that has no meaning here.
+const NOT_EXPORTED: &str = "etcd_disk_backend_commit_duration_seconds";
+
+#[tokio::test]
+async fn the_series_of_etcds_stock_alerts_and_dashboard_are_exported() {
+    let (mut cluster, leader) = start().await;
+    let follower = leader % 3 + 1;
+    let port = cluster.node(leader).port + 2;
+    let put = PutRequest { key: "a".into(), value: vec![0; 50_000].into(), ..PutRequest::default() };
+    let mut kv = cluster.node(leader).kv();
+    kv.put(put).await.unwrap();
+    kv.range(RangeRequest { key: "a".into(), ..RangeRequest::default() }).await.unwrap();
+
+    let of_node = |name: &str| format!("{name}{{node=\"{leader}\"}}");
+    let to_follower = |name: &str| format!("{name}{{To=\"{follower}\"}}");
+    let failures = to_follower("etcd_network_peer_sent_failures_total");
+    let watch = r#"{grpc_type="bidi_stream",grpc_service="etcdserverpb.Watch",grpc_method="Watch""#;
+    // Alerts divide the sizes and the quota, so their labels must be the same.
+    let least = [
+        (of_node("etcd_server_quota_backend_bytes"), 2_147_483_648.0),
+        (of_node("etcd_mvcc_db_total_size_in_bytes"), 50_000.0),
+        (of_node("etcd_mvcc_db_total_size_in_use_in_bytes"), 50_000.0),
+        (of_node("etcd_server_leader_changes_seen_total"), 1.0),
+        ("etcd_network_client_grpc_received_bytes_total".to_owned(), 50_000.0),
+        ("etcd_network_client_grpc_sent_bytes_total".to_owned(), 50_000.0),
+        (format!("etcd_network_peer_round_trip_time_seconds_bucket{{To=\"{follower}\",le=\"10\"}}"), 1.0),
+        (failures.clone(), 0.0),
+        (format!("grpc_server_started_total{watch}}}"), 0.0),
+        (format!("grpc_server_handled_total{watch},grpc_code=\"OK\"}}"), 0.0),
+    ];
+    let mut seen = BTreeMap::new();
+    for (series, least) in least {
+        until(&format!("{series} is at least {least}"), Duration::from_secs(30), async || {
+            seen = scrape(port);
+            seen.get(&series).is_some_and(|value| *value >= least)
+        })
+        .await;
+    }
+    for name in ["etcd_server_proposals_failed_total", "etcd_network_peer_received_bytes_total"] {
+        assert!(seen.keys().any(|series| series.starts_with(name)), "{name}");
+    }
+
+    // etcdMembersDown needs failures to continue for as long as a member is down.
+    cluster.node(follower).kill();
+    let total = |cluster: &Cluster| -> f64 {
+        let others = cluster.nodes.iter().filter(|node| node.id != follower);
+        others.filter_map(|node| scrape(node.port + 2).get(&failures).copied()).sum()
+    };
+    for _ in 0..2 {
+        let before = total(&cluster);
+        until("send failures are counted", Duration::from_secs(30), async || total(&cluster) > before).await;
+    }
+}
+
 #[tokio::test]
 async fn a_port_in_use_is_refused_in_one_line() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -246,7 +300,7 @@ fn the_page_lists_all_metrics_and_no_others() {
         join(&strange),
     );
     // And so do the alerts, which are no rows.
-    for name in words(&page) {
+    for name in words(&page).into_iter().filter(|name| name != NOT_EXPORTED) {
         assert!(is_known(&name), "docs/metrics.md speaks of {name}, which there is not");
     }
 }

@@ -128,8 +128,13 @@ impl Common {
             tls = Some(Tls::new().ca(pem("--cacert", file, "certificate")?));
         }
         if let (Some(cert), Some(key)) = (&self.cert, &self.key) {
+            let files = format!("--cert {} with --key {}", cert.display(), key.display());
             let (cert, key) = (pem("--cert", cert, "certificate")?, pem("--key", key, "private key")?);
-            tls = Some(tls.unwrap_or_default().identity(cert, key));
+            let identified = tls.unwrap_or_default().identity(cert, key);
+            if is_used {
+                identified.check_identity().context(files)?;
+            }
+            tls = Some(identified);
         }
         Ok(tls)
     }

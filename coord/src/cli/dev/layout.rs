@@ -179,6 +179,7 @@ impl ClusterFile {
             tls: Some(Tls { ca: "ca.pem".into(), cert: "node.pem".into(), key: "node.key".into() }),
             client_tls: None,
             quota_backend_bytes: 0,
+            auth_token_ttl: None,
             limits: Limits::default(),
             max_learners: MAX_LEARNERS,
             auto_compaction: None,

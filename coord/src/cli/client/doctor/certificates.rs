@@ -1,8 +1,13 @@
-//! Certificates, and when they end.
+//! Finds out when certificates expire.
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_coord::client::Endpoint;
+use quorate_coord::{
+    client::{Call, Client, Endpoint},
+    pb::etcdserverpb::StatusRequest,
+    server::expiry::{self, Expiries, Purpose},
+};
+use quorate_transport_quic::pki::read_pem;
 use rustls::{
     ClientConfig, DigitallySignedStruct, Error, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -11,15 +16,15 @@ use rustls::{
 };
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
-use x509_parser::{parse_x509_certificate, pem::Pem};
+use tonic::{Request, Response, Status, transport::Channel};
 
-use crate::cli::client::Common;
+use crate::cli::client::{Common, nodes};
 
 /// One that somebody shows, or trusts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Certificate {
-    /// Whose it is.
-    pub(super) of: String,
+    /// Which certificate it is, as in "peer certificate of http://n1:2379".
+    pub(super) name: String,
     /// When it ends, in seconds since 1970.
     pub(super) ends: i64,
 }
@@ -27,28 +32,51 @@ pub(super) struct Certificate {
 /// Nobody is waited for longer.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Those of the nodes, and those that are used here.
-pub(super) async fn look(common: &Common, nodes: &[Endpoint]) -> Vec<Certificate> {
+/// Returns the certificates of this command and of the nodes. Only the `answering` nodes are asked for theirs.
+pub(super) async fn look(
+    common: &Common,
+    all: &[Endpoint],
+    answering: &[(Endpoint, Client)],
+) -> Vec<Certificate> {
     let mut found = Vec::new();
-    for (of, file) in [("--cacert", &common.cacert), ("--cert", &common.cert)] {
-        let pem = file
-            .as_ref()
-            .and_then(|file| quorate_transport_quic::pki::read_pem(file).ok())
-            .unwrap_or_default();
-        let all = Pem::iter_from_buffer(pem.as_bytes()).filter_map(Result::ok);
-        let ends = all.filter_map(|pem| ends(&pem.contents));
-        found.extend(ends.min().map(|ends| Certificate { of: of.to_owned(), ends }));
+    for (flag, file) in [("--cacert", &common.cacert), ("--cert", &common.cert)] {
+        let pem = file.as_ref().and_then(|file| read_pem(file).ok()).unwrap_or_default();
+        let name = format!("certificate of {flag}");
+        found.extend(expiry::of_pem(&pem).map(|ends| Certificate { name, ends }));
     }
-    for node in nodes.iter().filter(|node| node.is_tls()) {
-        if let Ok(Some(ends)) = timeout(PATIENCE, shown(node)).await {
-            found.push(Certificate { of: node.to_string(), ends });
+    let mut answers = nodes::ask_all(answering, &ExpiryRequest).await;
+    for node in all {
+        let answer = answers.extract_if(.., |(at, _)| at == node).next();
+        let mut expiries = answer.and_then(|(_, answer)| answer.ok()).unwrap_or_default();
+        // A handshake also works with etcd, and with a node whose certificate has already expired.
+        if node.is_tls()
+            && expiries.iter().all(|(purpose, _)| *purpose != Purpose::Client)
+            && let Ok(Some(ends)) = timeout(PATIENCE, shown(node)).await
+        {
+            expiries.push((Purpose::Client, ends));
+        }
+        for (purpose, ends) in expiries {
+            found.push(Certificate { name: format!("{} of {node}", purpose.description()), ends });
         }
     }
     found
 }
 
-fn ends(der: &[u8]) -> Option<i64> {
-    parse_x509_certificate(der).ok().map(|(_, certificate)| certificate.validity().not_after.timestamp())
+/// A `Status` request that returns the expiry times in the response's metadata.
+#[derive(Clone)]
+struct ExpiryRequest;
+
+impl Call for ExpiryRequest {
+    type Answer = Vec<(Purpose, i64)>;
+
+    fn only_reads(&self) -> bool {
+        true
+    }
+
+    async fn send(channel: Channel, request: Request<Self>) -> Result<Response<Self::Answer>, Status> {
+        let response = StatusRequest::send(channel, request.map(|Self| StatusRequest {})).await?;
+        Ok(Response::new(Expiries::read(response.metadata())))
+    }
 }
 
 /// When the certificate ends that a node shows.
@@ -62,7 +90,7 @@ async fn shown(node: &Endpoint) -> Option<i64> {
     let name = ServerName::try_from(node.host().to_owned()).ok()?;
     let stream = TcpStream::connect((node.host(), node.port())).await.ok()?;
     let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await.ok()?;
-    stream.get_ref().1.peer_certificates()?.iter().filter_map(|der| ends(der)).min()
+    stream.get_ref().1.peer_certificates()?.iter().filter_map(|der| expiry::of_der(der)).min()
 }
 
 /// Takes any certificate: it is only looked at, and nothing is said to whom it belongs. Whether it is to be trusted is found out

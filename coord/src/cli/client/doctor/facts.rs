@@ -111,6 +111,6 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
         read,
         alarms,
         told: metrics::ask(&places, wanted).await,
-        certificates: certificates::look(common, &places).await,
+        certificates: certificates::look(common, &places, &answering).await,
     })
 }

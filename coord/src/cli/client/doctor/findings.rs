@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use quorate_coord::pb::etcdserverpb::StatusResponse;
+use quorate_coord::{pb::etcdserverpb::StatusResponse, server::expiry};
 use serde_json::{Value, json};
 
 use super::facts::{Facts, Node};
@@ -359,19 +359,20 @@ fn disks_and_clocks(facts: &Facts, found: &mut Found) {
 
 fn certificates(facts: &Facts, found: &mut Found) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let mut first_to_expire = None;
     for certificate in &facts.certificates {
         let left = certificate.ends.saturating_sub_unsigned(now);
-        let (of, days) = (&certificate.of, left / 86_400);
-        let advice = "Nodes read new files without a restart, on SIGHUP.";
-        if left <= 0 {
-            found.problem("certificate", format!("the certificate of {of} has ended"), advice);
-        } else if left.unsigned_abs() < VERY_SOON.as_secs() {
-            found.problem("certificate", format!("the certificate of {of} ends in {days} days"), advice);
+        let what = format!("the {} {}", certificate.name, expiry::describe(left));
+        let advice = "Renew it, or remove it from its CA file if it is unused. Nodes reload changed files without a restart.";
+        if left <= 0 || left.unsigned_abs() < VERY_SOON.as_secs() {
+            found.problem("certificate", what, advice);
         } else if left.unsigned_abs() < SOON.as_secs() {
-            found.note("certificate", format!("the certificate of {of} ends in {days} days"), advice);
-        } else {
-            found.ok("certificate", format!("the certificate of {of} is good for {days} days"));
+            found.note("certificate", what, advice);
         }
+        first_to_expire = Some(first_to_expire.map_or(left, |first| left.min(first)));
+    }
+    if let Some(left) = first_to_expire.filter(|left| *left > 0 && left.unsigned_abs() >= SOON.as_secs()) {
+        found.ok("certificate", format!("all certificates are valid; the first {}", expiry::describe(left)));
     }
 }
 
@@ -414,7 +415,7 @@ mod tests {
             read: Ok(Duration::from_millis(2)),
             alarms: Ok(vec![]),
             told: ["n1:2381", "n2:2381"].map(told).into(),
-            certificates: vec![Certificate { of: "n1".into(), ends: i64::MAX / 2 }],
+            certificates: vec![Certificate { name: "n1".into(), ends: i64::MAX / 2 }],
         }
     }
 
