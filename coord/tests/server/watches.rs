@@ -158,7 +158,7 @@ async fn a_watch_begins_where_it_wants_to_unless_that_was_compacted() {
     let (id, _) = stream.watch(from(9)).await;
     let ended = stream.next().await;
     assert!(ended.canceled && !ended.created, "{ended:?}");
-    assert_eq!((ended.watch_id, ended.compact_revision), (id, 10));
+    assert_eq!((ended.watch_id, ended.compact_revision, ended.header.unwrap().revision), (id, 10, 0));
     served.stop().await;
 }
 
@@ -342,6 +342,24 @@ async fn an_oversized_request_ends_the_stream_with_an_error() {
     let mut stream = Stream::open(&served).await;
     stream.ask(RequestUnion::CreateRequest(on(&"k".repeat(MAX_MESSAGE_BYTES), ""))).await;
     assert_eq!(within(stream.responses.message()).await.unwrap_err().code(), Code::ResourceExhausted);
+    served.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refusals_and_cancellations_carry_the_current_revision() {
+    let served = alone().await;
+    let mut kv = served.kv().await;
+    let mut stream = Stream::open(&served).await;
+    let (watch_id, _) = stream.watch(on("a", "")).await;
+    for request in [
+        RequestUnion::CreateRequest(on("b", "a")),
+        RequestUnion::CancelRequest(WatchCancelRequest { watch_id }),
+    ] {
+        let revision = kv.put(put("unwatched", "")).await.unwrap().into_inner().header.unwrap().revision;
+        stream.ask(request).await;
+        let response = stream.next().await;
+        assert_eq!((response.canceled, response.header.unwrap().revision), (true, revision));
+    }
     served.stop().await;
 }
 

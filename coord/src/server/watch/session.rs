@@ -77,8 +77,6 @@ pub(super) struct Session {
     /// Why the hub was asked how far it is, oldest first, and how many watches had been behind by then.
     asked: VecDeque<(Why, u64)>,
     behind: u64,
-    /// The newest revision that it has heard of.
-    newest: i64,
     /// For one long answer at a time.
     turn: Arc<Semaphore>,
     _place: OwnedSemaphorePermit,
@@ -131,7 +129,6 @@ impl Session {
             next_id: 0,
             asked: VecDeque::new(),
             behind: 0,
-            newest: 0,
             turn: Arc::new(Semaphore::new(1)),
             _place: place,
         }
@@ -191,11 +188,7 @@ impl Session {
                 let Some(number) = self.ids.get(&watch_id).copied() else { return Ok(()) };
                 self.context.watches.hub.forget(number).await;
                 self.close(number);
-                self.respond(
-                    self.newest,
-                    WatchResponse { watch_id, canceled: true, ..WatchResponse::default() },
-                )
-                .await
+                self.respond_now(WatchResponse { watch_id, canceled: true, ..WatchResponse::default() }).await
             }
             Some(RequestUnion::ProgressRequest(WatchProgressRequest {})) => {
                 if self.watches.is_empty() {
@@ -239,7 +232,7 @@ impl Session {
                     cancel_reason,
                     ..WatchResponse::default()
                 };
-                return self.respond(self.newest, refused).await;
+                return self.respond_now(refused).await;
             }
         };
         let id = if watch_id == 0 { self.free_id() } else { watch_id };
@@ -379,7 +372,8 @@ impl Session {
             compact_revision: compacted,
             ..WatchResponse::default()
         };
-        self.respond(self.newest, ended).await
+        // As in etcd, the header has no revision: the watch has missed events.
+        self.respond(0, ended).await
     }
 
     async fn ask_upto(&mut self, why: Why) -> Result {
@@ -412,8 +406,13 @@ impl Session {
         Ok(())
     }
 
+    /// Responds with the node's current revision, or with none if the node is stopping or overloaded.
+    async fn respond_now(&mut self, response: WatchResponse) -> Result {
+        let revision = self.context.read_here(Machine::revision).await.unwrap_or(0);
+        self.respond(revision, response).await
+    }
+
     async fn respond(&mut self, revision: i64, response: WatchResponse) -> Result {
-        self.newest = self.newest.max(revision);
         let response = WatchResponse { header: Some(self.context.header(revision)), ..response };
         let bytes = response.encoded_len();
         let held = if bytes < LONG { None } else { self.long(bytes).await? };
