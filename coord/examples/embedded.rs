@@ -1,6 +1,6 @@
-//! A replicated service, embedded: three nodes, each with a store on the disk and peers over QUIC with mutual TLS. Here they
-//! share a process. On three machines each listens at an address that the others know, and loads its certificate from files
-//! (`pki::Identity::load`), which `quorate ca issue` makes.
+//! An embedded replicated service: three nodes, each with an on-disk store, connected by QUIC with mutual
+//! TLS. Here they share one process. On separate machines, each would listen on an address known to the
+//! others and use `pki::Identity::load` to load a certificate from `quorate ca issue`.
 //!
 //!     cargo run -p quorate-coord --example embedded
 
@@ -13,15 +13,15 @@ use quorate_storage_redb::{Identity, RedbStore};
 use quorate_transport_quic::{ClusterId, Options, QuicTransport, pki::Ca};
 use serde::{Deserialize, Serialize};
 
-/// A command: so much more for this account.
+/// The command: add an amount to an account.
 #[derive(Serialize, Deserialize)]
 struct Deposit(String, u64);
 
-/// What it answers: what is there now.
+/// The reply: the new balance.
 #[derive(Serialize, Deserialize, Debug)]
 struct Balance(u64);
 
-/// What is replicated.
+/// The replicated state.
 #[derive(Default)]
 struct Bank(BTreeMap<String, u64>);
 
@@ -30,7 +30,7 @@ impl StateMachine for Bank {
     type Reply = Balance;
 
     fn apply(&mut self, entry: &Entry) -> Balance {
-        // On all nodes the same, for bytes that are no command, too.
+        // Every node must behave the same way, even for a malformed command.
         let Ok(Deposit(account, amount)) = serde_json::from_slice(&entry.payload) else { return Balance(0) };
         let balance = self.0.entry(account).or_default();
         *balance = balance.saturating_add(amount);
@@ -73,7 +73,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         for (peer, other) in &transports {
             transport.set_peer(*peer, other.local_addr())?;
         }
-        // At the very first start; ever after it is opened: `RedbStore::open(dir, identity)`.
+        // Create the store on first start only. Later starts use `RedbStore::open(dir, identity)`.
         let (dir, identity) =
             (data.path().join(id.to_string()), Identity { cluster: cluster.0.into(), node: *id });
         let store = RedbStore::create(dir, identity, &[(GroupId(0), Membership::of_voters(ids))])?;

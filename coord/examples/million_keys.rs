@@ -1,4 +1,4 @@
-//! What a snapshot of a million keys costs: the figures in the documentation of `Machine::freeze`.
+//! Measures snapshots of a million keys, for the figures in the documentation of `Machine::freeze`.
 //!
 //! `cargo run --release -p quorate-coord --example million_keys`
 
@@ -20,7 +20,7 @@ fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let began = now();
     let value = "x".repeat(100);
     for n in 0..1_000_000_u64 {
-        // Keys in no order.
+        // Insert keys in pseudorandom order.
         let key = format!("key/{:016x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         put(&mut machine, key, &value);
     }
@@ -28,16 +28,16 @@ fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     for round in 0..3 {
         for _ in 0..5 {
             let began = now();
-            drop(machine.freeze().ok_or("it takes snapshots")?);
-            time("freeze and let go", began);
+            drop(machine.freeze().ok_or("snapshots are unsupported")?);
+            time("freeze and drop", began);
         }
-        let frozen = machine.freeze().ok_or("it takes snapshots")?;
+        let frozen = machine.freeze().ok_or("snapshots are unsupported")?;
         let began = now();
         for n in 0..10_000_u64 {
             let key = format!("key/{:016x}", (n * 97 + round).wrapping_mul(0x9e37_79b9_7f4a_7c15));
             put(&mut machine, key, &value);
         }
-        time("put 10,000 while it is held", began);
+        time("put 10,000 while a snapshot is held", began);
         let began = now();
         let mut bytes = Vec::new();
         frozen.write(&mut bytes)?;
@@ -55,6 +55,6 @@ fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let key = format!("key/{:016x}", (n * 89).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         put(&mut machine, key, &value);
     }
-    time("put 10,000 while none is held", began);
+    time("put 10,000 with no snapshot held", began);
     Ok(())
 }

@@ -1,13 +1,13 @@
-//! What clients send and users write, as a fuzzer would have it (feature `fuzz`).
+//! Fuzzing entry points for client requests and user input (feature `fuzz`).
 
 use prost::Message as _;
 
 use crate::{cli, pb::etcdserverpb::TxnRequest, server};
 
-/// Text as a transaction of `quorate txn`: parsed, or refused with words for people.
+/// Parses the input as a transaction for `quorate txn`.
 ///
 /// # Panics
-/// If it is refused without a word, or is none that could be sent.
+/// If a parse error is not one non-empty line, or the transaction does not survive a protobuf round trip.
 pub fn txn(bytes: &[u8]) {
     let Ok(text) = crate::input::file::decode(bytes) else { return };
     match cli::transaction(&text) {
@@ -16,11 +16,10 @@ pub fn txn(bytes: &[u8]) {
     }
 }
 
-/// The first byte says which method of the gateway, the rest is a body in JSON: it is a request or refused, and a request
-/// that is written is read the same.
+/// Parses a JSON gateway request. The first byte selects the method and the rest is the body.
 ///
 /// # Panics
-/// If not.
+/// If an accepted request does not survive a round trip.
 pub fn json(bytes: &[u8]) {
     if let [method, body @ ..] = bytes {
         server::fuzz_gateway(usize::from(*method), body);

@@ -1,19 +1,19 @@
-//! A coordination engine on quorate: etcd's revisioned key-value store, replicated, and served with etcd's v3 API.
+//! A coordination service built on quorate: a replicated, multi-version key-value store with etcd's v3 API.
 //!
-//! - [`pb`]: the messages, compiled from `proto/`.
-//! - [`machine`]: the replicated store, pure: no I/O, no clock, no randomness. It is all that is built without the
-//!   features `client` and `server`.
-//! - `client`: a client, of etcd as well.
-//! - `server`: the gRPC services over a running node.
-//! - `upkeep`: what a node does by itself, for its cluster.
-//! - `metrics`: what a process tells about itself, and the endpoint where Prometheus asks for it.
+//! - [`pb`]: the protobuf messages, compiled from `proto/`.
+//! - [`machine`]: the store as a pure state machine, without I/O, clock or randomness. Only these two modules
+//!   are built without the features `client` and `server`.
+//! - `client`: a client for quorate and etcd.
+//! - `server`: the gRPC services on top of a running node.
+//! - `upkeep`: background controllers for membership, alarms and automatic compaction.
+//! - `metrics`: process metrics and the Prometheus endpoint.
 
-// The program calls the library by its name, as others do.
+// Lets `cli` refer to the library by its crate name, as external code does.
 #[cfg(feature = "server")]
 extern crate self as quorate_coord;
 
-/// The program, which has no API but its command line. It is in the library because what a program uses of one is compiled once more for it: that was
-/// half of the time that it took to build, and several MiB of it.
+/// The `quorate` binary, whose only API is its command line. It is in the library because a separate binary
+/// crate compiles the library code it uses a second time, which doubles the build time and adds several MiB.
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod cli;
@@ -39,7 +39,8 @@ mod together;
 #[cfg(feature = "server")]
 pub mod upkeep;
 
-/// The pages for users, whose code is compiled with the tests: here, where all the crates are.
+/// Compiles the code in the user docs as doctests. They are here because this crate depends on all the
+/// others.
 #[cfg(all(doctest, feature = "server"))]
 mod pages {
     #[doc = include_str!("../docs/client.md")]

@@ -1,17 +1,17 @@
 //! Messages and services, compiled from `proto/` by the build script; the comments there document them.
 #![allow(missing_docs, missing_debug_implementations, unreachable_pub, clippy::all, clippy::pedantic)]
 
-/// etcd's API, compatible on the wire.
+/// etcd's API, wire compatible.
 pub mod etcdserverpb {
     include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
 }
 
-/// etcd's service for locks.
+/// etcd's lock service.
 pub mod v3lockpb {
     include!(concat!(env!("OUT_DIR"), "/v3lockpb.rs"));
 }
 
-/// etcd's service for elections.
+/// etcd's election service.
 pub mod v3electionpb {
     include!(concat!(env!("OUT_DIR"), "/v3electionpb.rs"));
 }
@@ -21,15 +21,15 @@ pub mod authpb {
     include!(concat!(env!("OUT_DIR"), "/authpb.rs"));
 }
 
-/// What a stored key looks like, and a change of it.
+/// Stored key-value pairs and watch events.
 pub mod mvccpb {
     include!(concat!(env!("OUT_DIR"), "/mvccpb.rs"));
 }
 
-/// quorate's own definitions, in modules as their package is named.
+/// quorate's own definitions, nested according to their protobuf package.
 pub mod quorate {
     pub mod coord {
-        /// What is in a log entry, its answer, and what is in a snapshot.
+        /// Log entry payloads, replies and snapshot parts.
         pub mod v1 {
             include!(concat!(env!("OUT_DIR"), "/quorate.coord.v1.rs"));
 
@@ -44,6 +44,6 @@ pub mod quorate {
 
 pub use quorate::coord::v1 as command;
 
-/// All the definitions, encoded as a `FileDescriptorSet`: what gRPC reflection serves.
+/// All definitions as an encoded `FileDescriptorSet`, served by gRPC reflection.
 #[cfg(feature = "server")]
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

@@ -1,4 +1,4 @@
-//! All of etcd's API: which request goes to which service, and which may be sent again whatever became of it.
+//! Maps each request of etcd's API to its gRPC method, and defines which requests are safe to retry.
 
 use std::future::Future;
 
@@ -29,19 +29,23 @@ use crate::pb::etcdserverpb::{
     maintenance_client::MaintenanceClient, request_op,
 };
 
-/// A request that [`Client::run`](super::Client::run) takes: there is one for each call of etcd's API but Watch, which is
-/// [`Client::watch`](super::Client::watch), and gRPC's question for the health of a server.
+/// A request that [`Client::run`](super::Client::run) can send.
+///
+/// It is implemented for the gRPC health check and for every call in etcd's API except Watch, which is
+/// [`Client::watch`](super::Client::watch).
+#[doc(alias = "rpc")]
 pub trait Call: Clone + Send + Sync + 'static {
-    /// What is answered.
+    /// The response type.
     type Answer: Send;
 
     #[doc(hidden)]
     const LANE: Lane = Lane::Ordinary;
 
-    /// Does it change nothing, so that it may be sent again whatever became of it?
+    /// Returns whether the request is safe to retry when the outcome of an earlier attempt is unknown.
+    #[doc(alias = "idempotent")]
     fn only_reads(&self) -> bool;
 
-    /// Sends it, once.
+    /// Sends the request once, without retries.
     #[doc(hidden)]
     fn send(
         channel: Channel,
@@ -60,7 +64,7 @@ macro_rules! calls {
             }
 
             async fn send(channel: Channel, request: Request<Self>) -> Result<Response<Self::Answer>, Status> {
-                // Answers may be as large as what was asked for.
+                // The request determines the response size, so do not limit it.
                 $client::new(channel).max_decoding_message_size(usize::MAX).$method(request).await
             }
         }
@@ -91,7 +95,8 @@ calls! {
     MaintenanceClient {
         alarm(AlarmRequest) -> AlarmResponse: |alarm| alarm.action() == AlarmAction::Get,
         status(StatusRequest) -> StatusResponse: |_| true,
-        // It changes no key. But a node of etcd serves nobody meanwhile: a second one must not begin while the first may be at it.
+        // Changes no key, but blocks an etcd node: a second one must not start while the first may be
+        // running.
         defragment(DefragmentRequest) -> DefragmentResponse: |_| false,
         hash(HashRequest) -> HashResponse: |_| true,
         hash_kv(HashKvRequest) -> HashKvResponse: |_| true,
@@ -123,13 +128,13 @@ calls! {
     }
 }
 
-/// One renewal of a lease, on a stream of its own.
+/// Renews a lease once, on its own stream.
 impl Call for LeaseKeepAliveRequest {
     type Answer = LeaseKeepAliveResponse;
 
     const LANE: Lane = Lane::Urgent;
 
-    /// To do it twice does no harm.
+    /// Renewing twice is harmless.
     fn only_reads(&self) -> bool {
         true
     }
@@ -139,7 +144,7 @@ impl Call for LeaseKeepAliveRequest {
         let request = Request::from_parts(metadata, extensions, tokio_stream::once(renewal));
         let (metadata, mut answers, extensions) =
             LeaseClient::new(channel).lease_keep_alive(request).await?.into_parts();
-        let ended = || Status::unavailable("the renewal was not answered");
+        let ended = || Status::unavailable("no response to the lease renewal");
         let answer = answers.message().await?.ok_or_else(ended)?;
         Ok(Response::from_parts(metadata, answer, extensions))
     }

@@ -1,8 +1,10 @@
-//! The queue behind locks and elections, which is that of etcd's Go client: clients of both stand in the same one.
+//! The wait queue behind locks and elections. It uses the same keys as etcd's Go client, so the two
+//! interoperate.
 //!
-//! Who wants `name` puts the key `name/LEASE`, the lease's id in hexadecimal, bound to that lease. The key that was created first has
-//! it; the others wait, each for the one before it. Each claim has a lease of its own, so that a request that is carried out late
-//! leaves nothing behind: its key can't outlive the lease.
+//! A contender for `name` puts the key `name/LEASE`, where `LEASE` is the id of the attached lease in
+//! hexadecimal. The key with the lowest create revision is the holder, and each other contender waits for its
+//! predecessor. Every claim has its own lease, so a delayed request leaves nothing behind: its key cannot
+//! outlive the lease.
 
 use std::time::Duration;
 
@@ -11,7 +13,7 @@ use tokio::time::sleep;
 
 use super::{Client, ClusterPin, Compare, Error, Get, Lease, Put, Result, SortBy, Txn, Watch, nodes::PAUSE};
 
-/// What to hold, and how.
+/// The name and options of a lock or election.
 ///
 /// ```
 /// use std::time::Duration;
@@ -27,20 +29,22 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// This lock, or this election, for ten seconds after the holder was last heard of.
+    /// Creates a claim on the lock or election `name`, with a TTL of ten seconds.
     #[must_use]
     pub fn new(name: impl Into<Vec<u8>>) -> Self {
         Self { name: name.into(), value: Bytes::new(), ttl: Duration::from_secs(10) }
     }
 
-    /// How long others wait after the holder was last heard of. The shorter, the sooner they go on after it crashed; and the sooner
-    /// it loses what it holds when it can't reach the cluster. An election in the cluster takes a second or two.
+    /// Sets the lease TTL: how long others wait after the holder's last renewal.
+    ///
+    /// A shorter TTL releases the claim sooner after a crash, but the holder also loses it sooner when the
+    /// cluster is unreachable. A leader election in the cluster takes one to two seconds.
     #[must_use]
     pub fn ttl(self, ttl: Duration) -> Self {
         Self { ttl, ..self }
     }
 
-    /// What the holder says to those who look.
+    /// Sets the value that the holder publishes to observers.
     #[must_use]
     pub fn value(self, value: impl Into<Vec<u8>>) -> Self {
         Self { value: value.into().into(), ..self }
@@ -59,52 +63,53 @@ impl From<String> for Claim {
     }
 }
 
-/// The keys of all who hold or want `name`.
+/// Returns the key prefix of the holder and waiters of `name`.
 pub(super) fn queue(name: &[u8]) -> Vec<u8> {
     [name, b"/"].concat()
 }
 
-/// The key that was created first.
+/// Returns a request for the key with the lowest create revision, which is the holder.
 pub(super) fn first(queue: &[u8]) -> Get {
     Get::prefix(queue).ascending(SortBy::Create).limit(1)
 }
 
-/// Somebody's place in the queue.
+/// A contender's entry in the wait queue.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct QueueEntry {
     pub(super) key: Bytes,
-    /// The revision that created the key. Who comes later has a larger one.
+    /// The key's create revision. Later contenders have higher ones.
     pub(super) created: i64,
     pub(super) lease: Lease,
-    /// The place was certain to exist at this revision.
+    /// A revision at which the key is known to have existed.
     pub(super) seen: i64,
     pub(super) cluster: ClusterPin,
 }
 
-impl Place {
-    /// Waits for its turn, however long that takes. `None` if it is not to wait, and would have to.
+impl QueueEntry {
+    /// Joins the queue and waits without a timeout to reach its head. Returns `None` if `wait` is `false` and
+    /// another contender is ahead.
     pub(super) async fn first(client: &Client, claim: &Claim, wait: bool) -> Result<Option<Self>> {
-        let mut had_place = false;
+        let mut was_queued = false;
         let mut cluster = ClusterPin::default();
         loop {
-            let (mut place, is_first) = match Self::join(client, claim, &mut cluster).await {
+            let (mut entry, is_first) = match Self::join(client, claim, &mut cluster).await {
                 Ok(joined) => joined,
-                // An outage that has cost the place may last for longer than a request.
-                Err(error) if had_place && is_of_an_outage(&error) => {
+                // The outage that cost the previous entry may outlast a request's timeout.
+                Err(error) if was_queued && is_outage(&error) => {
                     sleep(PAUSE).await;
                     continue;
                 }
                 Err(error) => return Err(error),
             };
-            had_place = true;
+            was_queued = true;
             if !is_first && !wait {
-                place.lease.revoke().await?;
+                entry.lease.revoke().await?;
                 return Ok(None);
             }
-            let turn = if is_first { Ok(()) } else { place.turn(client).await };
+            let turn = if is_first { Ok(()) } else { entry.turn(client).await };
             match turn {
-                Ok(()) if !place.lease.remaining().is_zero() => return Ok(Some(place)),
-                // Nothing was held yet, so nothing is lost but the place.
+                Ok(()) if !entry.lease.remaining().is_zero() => return Ok(Some(entry)),
+                // The lock was not held yet, so only the queue position is lost. Join again.
                 Ok(()) | Err(Error::Lost) if wait => {}
                 Ok(()) => return Err(Error::Lost),
                 Err(error) => return Err(error),
@@ -112,7 +117,7 @@ impl Place {
         }
     }
 
-    /// Takes the last place. Is it the first one, too?
+    /// Joins the end of the queue. Also returns whether the new entry is at its head.
     async fn join(client: &Client, claim: &Claim, cluster: &mut ClusterPin) -> Result<(Self, bool)> {
         let lease = client.lease(claim.ttl).await?;
         let queue = queue(&claim.name);
@@ -123,7 +128,7 @@ impl Place {
             .then(first(&queue))
             .otherwise(Get::key(key.clone()))
             .otherwise(first(&queue));
-        // It may be sent again: then the key is there.
+        // Safe to retry: a second attempt finds the key.
         let answer = client.nodes.ask(&put, true, client.nodes.timeout()).await?;
         cluster.check(answer.header)?;
         let seen = answer.revision();
@@ -132,7 +137,7 @@ impl Place {
         Ok((Self { key, created: own, lease, seen, cluster: *cluster }, created(1) == Some(own)))
     }
 
-    /// Waits until nobody is before it.
+    /// Waits until no contender is ahead.
     async fn turn(&mut self, client: &Client) -> Result<()> {
         let lease = self.lease.clone();
         tokio::select! {
@@ -140,7 +145,7 @@ impl Place {
             turn = async {
                 loop {
                     match self.next(client).await {
-                        // As long as the lease lives, the place is kept.
+                        // The entry keeps its position while the lease is alive.
                         Err(Error::Unavailable(_)) => sleep(PAUSE).await,
                         Ok(false) => {}
                         done => return done.map(drop),
@@ -150,7 +155,8 @@ impl Place {
         }
     }
 
-    /// Is it first? If not, waits until the one before it is gone.
+    /// Returns `true` if the entry is at the head. Otherwise waits for its predecessor to be deleted and
+    /// returns `false`.
     async fn next(&mut self, client: &Client) -> Result<bool> {
         let queue = self.key.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
         let before = Get {
@@ -173,12 +179,13 @@ impl Place {
     }
 }
 
-/// Could a claim not be made only because no node answered in time? Its lease may have ended before it was used.
-fn is_of_an_outage(error: &Error) -> bool {
+/// Returns whether a claim failed only because no node responded in time. That includes a lease that expired
+/// before it was used.
+fn is_outage(error: &Error) -> bool {
     matches!(error, Error::Unavailable(_)) || error.is_lease_not_found()
 }
 
-/// Waits until a key that was there at a revision is deleted.
+/// Waits for the deletion of a key that existed at revision `seen`.
 pub(super) async fn gone(
     client: &Client,
     cluster: ClusterPin,
@@ -200,7 +207,7 @@ pub(super) async fn gone(
     }
 }
 
-/// Is the key there that was created at that revision? Then it says as of which revision.
+/// Returns the current revision if the key with create revision `created` still exists.
 pub(super) async fn still_there(
     client: &Client,
     mut cluster: ClusterPin,

@@ -1,4 +1,4 @@
-//! Where one node serves clients.
+//! Client endpoints.
 
 use std::{fmt, str::FromStr};
 
@@ -7,8 +7,8 @@ use tonic::codegen::http::Uri;
 use super::Error;
 use crate::input;
 
-/// Where one node serves clients: `http://HOST:PORT`, `https://HOST:PORT`, or `HOST:PORT`, which is one or the other as the
-/// client has [`Tls`](super::Tls) or not.
+/// The client address of a node: `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`. Without a scheme,
+/// TLS is used if the client has a [`Tls`](super::Tls) configuration.
 ///
 /// Parsing ignores surrounding whitespace, trailing slashes and the case of the scheme.
 ///
@@ -23,27 +23,28 @@ use crate::input;
 /// ```
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Endpoint {
-    /// `None`: not said.
+    /// `None` if no scheme was given.
     tls: Option<bool>,
-    /// IPv6 addresses in brackets.
+    /// IPv6 addresses are in brackets.
     host: String,
     port: u16,
 }
 
 impl Endpoint {
-    /// The same; if it didn't say whether there is TLS, now it says this.
+    /// Sets the scheme according to `tls`, unless the endpoint already has one.
+    #[doc(alias = "with_default_scheme")]
     #[must_use]
     pub fn decided(self, tls: bool) -> Self {
         Self { tls: self.tls.or(Some(tls)), ..self }
     }
 
-    /// Is it `https://`?
+    /// Returns whether the scheme is `https://`.
     #[must_use]
     pub fn is_tls(&self) -> bool {
         self.tls == Some(true)
     }
 
-    /// The name or address.
+    /// The host name or IP address.
     #[must_use]
     pub fn host(&self) -> &str {
         self.host.trim_start_matches('[').trim_end_matches(']')
@@ -66,7 +67,9 @@ impl FromStr for Endpoint {
             Some(("http", rest)) => (Some(false), rest),
             Some(("https", rest)) => (Some(true), rest),
             Some((scheme, _)) => {
-                return Err(wrong(&format!("can't be reached: {scheme}:// is neither http:// nor https://")));
+                return Err(wrong(&format!(
+                    "has an unsupported scheme: {scheme}:// is neither http:// nor https://"
+                )));
             }
             None => (None, url.as_str()),
         };
@@ -104,7 +107,7 @@ fn fault(address: &str) -> String {
     cause.to_owned()
 }
 
-/// As it can be parsed again: a URL, unless it didn't say whether there is TLS.
+/// Formats the endpoint so that it parses back to the same value: a URL, or `HOST:PORT` if it has no scheme.
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.tls {

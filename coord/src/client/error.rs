@@ -1,32 +1,33 @@
-//! How a request fails: whether anything was done is always said.
+//! Client errors. Each one states whether the request may have taken effect.
 
 use std::fmt;
 
 use tonic::{Code, Status};
 
-/// Why there is no answer, or not the one that was hoped for.
+/// The reason why a client operation failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Error {
-    /// No node could take the request: nothing was done. It may be sent again.
+    /// No node accepted the request. It had no effect and can be retried.
     Unavailable(String),
-    /// A node looked at it and said no, as every node would: nothing was done.
+    /// A node rejected the request, as any other node would. It had no effect.
     Refused {
-        /// The kind of refusal.
+        /// The gRPC status code.
         code: Code,
-        /// etcd's words.
+        /// The server's error message, in etcd's wording.
         message: String,
     },
-    /// A write was sent, and what became of it is not known: it was done, or not, or will be yet. Read before you try again.
+    /// A write was sent and its outcome is unknown: it may have been applied, or may be applied later. Read
+    /// the state before retrying.
     OutcomeUnknown(String),
-    /// History from the revision asked for has been compacted away.
+    /// The requested revision has been compacted.
     Compacted {
-        /// The oldest revision that is still there; 0 if it was not said.
+        /// The oldest available revision, or 0 if the server did not report it.
         revision: i64,
     },
-    /// The lease is over, and with it the lock or the leadership.
+    /// The lease has ended, and with it any lock or leadership.
     Lost,
-    /// The client can't be made so: an endpoint, a certificate or a key is not valid.
+    /// An endpoint, certificate or key is invalid.
     Configuration(String),
     /// A watch, lease, lock or election ended because another cluster responded, as after a restore or a
     /// forced recovery. Earlier writes may be gone: discard cached state and revisions, and start again. The
@@ -40,40 +41,40 @@ pub enum Error {
     },
 }
 
-/// What every operation of the client comes to.
+/// The result of a client operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
-    /// Is it certain that nothing was done?
+    /// Returns whether the request definitely had no effect.
     #[must_use]
     pub fn nothing_done(&self) -> bool {
         !matches!(self, Self::OutcomeUnknown(_))
     }
 
-    /// Was it refused because there is no such lease (any more)?
+    /// Returns whether the request was rejected because the lease does not exist.
     #[must_use]
     pub fn is_lease_not_found(&self) -> bool {
         self.says("etcdserver: requested lease not found")
     }
 
-    /// Was it refused because the user may not do that?
+    /// Returns whether the request was rejected because the user lacks permission.
     #[must_use]
     pub fn is_permission_denied(&self) -> bool {
         self.says("etcdserver: permission denied")
     }
 
-    /// Is it a refusal in these words?
+    /// Returns whether this is a rejection with exactly this message.
     pub(super) fn says(&self, words: &str) -> bool {
         matches!(self, Self::Refused { message, .. } if message == words)
     }
 
-    /// What a node said when it refused.
+    /// Converts a node's rejection.
     pub(super) fn refused(status: &Status) -> Self {
         match (status.code(), status.message()) {
             (_, "etcdserver: mvcc: required revision has been compacted") => Self::Compacted { revision: 0 },
             (Code::Unimplemented, "") => Self::Refused {
                 code: Code::Unimplemented,
-                message: "this node does not know that request".into(),
+                message: "this node does not support the request".into(),
             },
             (code, message) => Self::Refused { code, message: message.to_owned() },
         }
@@ -85,24 +86,27 @@ impl fmt::Display for Error {
         match self {
             Self::Unavailable(why) | Self::Configuration(why) => f.write_str(why),
             Self::Refused { message, .. } => f.write_str(message),
-            Self::OutcomeUnknown(why) => write!(f, "{why}; whether it was done is not known"),
+            Self::OutcomeUnknown(why) => write!(f, "{why}; the request may or may not have been applied"),
             Self::Compacted { revision: 0 } => {
                 f.write_str("etcdserver: mvcc: required revision has been compacted")
             }
             Self::Compacted { revision } => {
-                write!(f, "the revision asked for has been compacted; the oldest that is there is {revision}")
+                write!(
+                    f,
+                    "the requested revision has been compacted; the oldest available revision is {revision}"
+                )
             }
             Self::ClusterChanged { old, new } => {
                 write!(f, "the cluster id changed from {old:016x} to {new:016x}: it was restored or replaced")
             }
-            Self::Lost => f.write_str("the lease is over, and what depended on it is lost"),
+            Self::Lost => f.write_str("the lease has ended, and any lock or leadership it held is lost"),
         }
     }
 }
 
 impl std::error::Error for Error {}
 
-/// The first cause: "connection refused" says more than "transport error".
+/// Returns the root cause, because "connection refused" is more useful than "transport error".
 pub(super) fn root(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(deeper) = cause.source() {

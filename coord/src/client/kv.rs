@@ -1,4 +1,4 @@
-//! Keys: what is asked, and what is answered. They are etcd's messages, with methods to fill them in and to look at them.
+//! Builder and accessor methods for etcd's key-value requests and responses.
 
 use bytes::Bytes;
 
@@ -17,7 +17,7 @@ use crate::pb::etcdserverpb::{
 /// ```
 pub type Put = PutRequest;
 
-/// Reads keys: one, or a range.
+/// Reads a key or a range of keys.
 ///
 /// ```
 /// use quorate_coord::client::{Get, SortBy};
@@ -28,19 +28,19 @@ pub type Put = PutRequest;
 /// ```
 pub type Get = RangeRequest;
 
-/// Deletes keys: one, or a range.
+/// Deletes a key or a range of keys.
 pub type Delete = DeleteRangeRequest;
 
-/// Forgets history.
+/// Discards old revisions.
 pub type Compact = CompactionRequest;
 
-/// What keys can be sorted by.
+/// The field to sort keys by.
 pub use crate::pb::etcdserverpb::range_request::SortTarget as SortBy;
 
-/// The first key there can be, and the end beyond all of them.
+/// The smallest key. As a `range_end`, it means no upper bound.
 const FIRST: &[u8] = b"\0";
 
-/// The smallest key beyond all that begin with `prefix`.
+/// Returns the smallest key greater than every key that starts with `prefix`.
 ///
 /// ```
 /// use quorate_coord::client::end_of_prefix;
@@ -63,17 +63,17 @@ pub(super) fn bytes(bytes: impl Into<Vec<u8>>) -> Bytes {
     bytes.into().into()
 }
 
-/// Requests that are about a key, or a range of keys.
+/// Defines constructors for requests that select a key or a key range.
 macro_rules! of_keys {
     ($($request:ident)*) => {$(
         impl $request {
-            /// One key.
+            /// Selects one key.
             #[must_use]
             pub fn key(key: impl Into<Vec<u8>>) -> Self {
                 Self { key: bytes(key), ..Self::default() }
             }
 
-            /// All keys that begin so.
+            /// Selects all keys that start with `prefix`.
             #[must_use]
             pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
                 let prefix = prefix.into();
@@ -81,23 +81,23 @@ macro_rules! of_keys {
                 Self::range(prefix, end)
             }
 
-            /// All keys from `key` on.
+            /// Selects all keys from `key` on.
             #[must_use]
             pub fn from_key(key: impl Into<Vec<u8>>) -> Self {
                 Self::range(key, FIRST)
             }
 
-            /// All keys.
+            /// Selects all keys.
             #[must_use]
             pub fn all() -> Self {
                 Self::from_key(FIRST)
             }
 
-            /// The keys from `start` up to, but not including, `end`.
+            /// Selects the keys from `start` up to, but not including, `end`.
             #[must_use]
             pub fn range(start: impl Into<Vec<u8>>, end: impl Into<Vec<u8>>) -> Self {
                 let (start, end) = (bytes(start), bytes(end));
-                // No key is empty: a range from "" begins with the smallest key there can be.
+                // Keys cannot be empty, so a range from "" starts at the smallest key.
                 let start = if start.is_empty() { Bytes::from_static(FIRST) } else { start };
                 Self { key: start, range_end: end, ..Self::default() }
             }
@@ -114,13 +114,13 @@ impl PutRequest {
         Self { key: bytes(key), value: bytes(value), ..Self::default() }
     }
 
-    /// The key lives as long as this lease.
+    /// Attaches the key to a lease. The key is deleted when the lease ends.
     #[must_use]
     pub fn lease(self, lease: i64) -> Self {
         Self { lease, ..self }
     }
 
-    /// Answers with what was there before.
+    /// Includes the previous value in the response.
     #[must_use]
     pub fn prev_kv(self) -> Self {
         Self { prev_kv: true, ..self }
@@ -128,43 +128,43 @@ impl PutRequest {
 }
 
 impl RangeRequest {
-    /// At most so many keys.
+    /// Returns at most `limit` keys.
     #[must_use]
     pub fn limit(self, limit: u32) -> Self {
         Self { limit: limit.into(), ..self }
     }
 
-    /// As things were at this revision.
+    /// Reads at a past revision.
     #[must_use]
     pub fn revision(self, revision: i64) -> Self {
         Self { revision, ..self }
     }
 
-    /// What the asked node has, without asking the others: faster, and maybe stale.
+    /// Reads the node's local state without contacting the others. This is faster, but may be stale.
     #[must_use]
     pub fn serializable(self) -> Self {
         Self { serializable: true, ..self }
     }
 
-    /// Leaves the values out.
+    /// Omits the values.
     #[must_use]
     pub fn keys_only(self) -> Self {
         Self { keys_only: true, ..self }
     }
 
-    /// Only how many there are.
+    /// Returns only the number of keys.
     #[must_use]
     pub fn count_only(self) -> Self {
         Self { count_only: true, ..self }
     }
 
-    /// Smallest first.
+    /// Sorts in ascending order.
     #[must_use]
     pub fn ascending(self, by: SortTarget) -> Self {
         Self { sort_order: SortOrder::Ascend.into(), sort_target: by.into(), ..self }
     }
 
-    /// Biggest first.
+    /// Sorts in descending order.
     #[must_use]
     pub fn descending(self, by: SortTarget) -> Self {
         Self { sort_order: SortOrder::Descend.into(), sort_target: by.into(), ..self }
@@ -172,7 +172,7 @@ impl RangeRequest {
 }
 
 impl DeleteRangeRequest {
-    /// Answers with what was deleted.
+    /// Includes the deleted keys and values in the response.
     #[must_use]
     pub fn prev_kv(self) -> Self {
         Self { prev_kv: true, ..self }
@@ -180,7 +180,7 @@ impl DeleteRangeRequest {
 }
 
 impl CompactionRequest {
-    /// Forgets what was superseded before `revision`, which is the oldest that can be read afterwards.
+    /// Discards the versions superseded before `revision`, which becomes the oldest readable revision.
     #[must_use]
     pub fn before(revision: i64) -> Self {
         Self { revision, physical: false }
@@ -190,7 +190,7 @@ impl CompactionRequest {
 macro_rules! with_revision {
     ($($answer:ident)*) => {$(
         impl $answer {
-            /// The store's revision when the request was carried out.
+            /// Returns the store's revision when the request was executed.
             #[must_use]
             pub fn revision(&self) -> i64 {
                 self.header.as_ref().map_or(0, |header| header.revision)

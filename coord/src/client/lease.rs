@@ -1,4 +1,4 @@
-//! Leases that are kept alive, and how long they are certain to live.
+//! Leases with automatic renewal and a conservative local expiry time.
 
 use std::{
     hash::{BuildHasher as _, RandomState},
@@ -23,13 +23,13 @@ use crate::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
 };
 
-/// How long it is tried to end a lease that was dropped. After that it is left to end by itself.
-const FAREWELL: Duration = Duration::from_secs(5);
+/// How long to try revoking a dropped lease before leaving it to expire.
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A lease, kept alive until it is dropped, revoked or lost. Keys that are bound to it live as long as it does.
+/// A lease that is renewed until it is dropped, revoked or lost. Attached keys live as long as it does.
 ///
-/// Clones are the same lease. When the last one is dropped, it is revoked in the background, as well as can be;
-/// [`revoke`](Self::revoke) makes sure.
+/// Clones refer to the same lease. Dropping the last one revokes it in the background, on a best-effort
+/// basis. Call [`revoke`](Self::revoke) to wait for the result.
 ///
 /// ```no_run
 /// # async fn example(client: quorate_coord::client::Client) -> Result<(), quorate_coord::client::Error> {
@@ -50,23 +50,23 @@ struct Inner {
     nodes: Arc<Nodes>,
     id: i64,
     ttl: Duration,
-    /// Until when it is certain to live, by [`clock`]; zero once it is over.
+    /// The time on [`clock`] until which the lease is guaranteed to live. Zero once it has ended.
     until: watch::Sender<Duration>,
     /// Why renewals ended. Set before they zero `until`.
     cause: Arc<OnceLock<Error>>,
-    keeper: AbortHandle,
-    /// Where it is revoked when it is dropped, which may be anywhere.
+    renewal_task: AbortHandle,
+    /// Runs the revocation on drop, which may happen outside a runtime.
     runtime: Handle,
 }
 
 impl Lease {
-    /// One that lives for at least `ttl` after each renewal.
+    /// Grants a lease that lives for at least `ttl` after each renewal.
     pub(super) async fn grant(nodes: Arc<Nodes>, ttl: Duration) -> Result<Self> {
         let id = random_id();
         let seconds = i64::try_from(ttl.as_millis().div_ceil(1000)).unwrap_or(i64::MAX);
         let mut cluster = ClusterPin::default();
         let asked = clock::now();
-        // It may be sent again: with an id that nobody else has it is one and the same lease.
+        // Safe to retry: the id is unique, so every attempt names the same lease.
         let seconds = match nodes.ask(&LeaseGrantRequest { ttl: seconds, id }, true, nodes.timeout()).await {
             Ok(answer) => {
                 cluster.check(answer.header)?;
@@ -79,26 +79,26 @@ impl Lease {
         let until = watch::Sender::new(asked + ttl);
         let cause = Arc::new(OnceLock::new());
         let renewals = keep_alive(nodes.clone(), cluster, id, ttl, until.clone(), cause.clone());
-        let keeper = tokio::spawn(renewals).abort_handle();
-        Ok(Self(Arc::new(Inner { nodes, id, ttl, until, cause, keeper, runtime: Handle::current() })))
+        let renewal_task = tokio::spawn(renewals).abort_handle();
+        Ok(Self(Arc::new(Inner { nodes, id, ttl, until, cause, renewal_task, runtime: Handle::current() })))
     }
 
-    /// Its id, which keys are bound to.
+    /// Returns the lease id, used to attach keys.
     #[must_use]
     pub fn id(&self) -> i64 {
         self.0.id
     }
 
-    /// How long it lives after each renewal. The cluster may have given more than was asked for.
+    /// Returns the granted TTL, which may be longer than requested.
     #[must_use]
     pub fn ttl(&self) -> Duration {
         self.0.ttl
     }
 
-    /// How long it is certain to live, should no renewal succeed any more; zero if it is lost.
+    /// Returns how long the lease is guaranteed to live without another renewal, or zero if it is lost.
     ///
-    /// That counts from when the last renewal that succeeded was *sent*, by a clock that goes on while the machine is suspended. So
-    /// it is over here before it is over in the cluster.
+    /// The time counts from when the last successful renewal was *sent*, on a clock that runs during system
+    /// suspend. The lease therefore expires locally before it expires in the cluster.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.0.until.borrow().saturating_sub(clock::now())
@@ -113,17 +113,19 @@ impl Lease {
         if self.remaining().is_zero() { Err(self.cause()) } else { Ok(()) }
     }
 
-    /// Why a lost lease was lost.
+    /// Returns the reason why the lease was lost.
     pub(super) fn cause(&self) -> Error {
         self.0.cause.get().cloned().unwrap_or(Error::Lost)
     }
 
-    /// Waits until the lease is no longer certain to live. It is not renewed any more then: what is lost stays lost.
+    /// Waits until the lease is no longer guaranteed to be alive. Renewals then stop: a lost lease stays
+    /// lost.
     pub async fn lost(&self) {
         self.lost_within(Duration::ZERO).await;
     }
 
-    /// Waits until the lease may be lost in so short a time: as it takes, say, to stop what depends on it. It may be renewed yet.
+    /// Waits until the lease could be lost within `time`, for example the time needed to stop dependent work.
+    /// A renewal may still succeed afterwards.
     pub async fn lost_within(&self, time: Duration) {
         let mut until = self.0.until.subscribe();
         loop {
@@ -131,18 +133,18 @@ impl Lease {
             if left.is_zero() {
                 return;
             }
-            // Timers stand still in suspension, so the clock is looked at now and then.
-            let look = left.min(self.0.ttl / 10).max(Duration::from_millis(1));
-            let _renewed = timeout(look, until.changed()).await;
+            // Timers stop during system suspend, so poll the clock.
+            let interval = left.min(self.0.ttl / 10).max(Duration::from_millis(1));
+            let _renewed = timeout(interval, until.changed()).await;
         }
     }
 
-    /// Ends the lease, and deletes its keys.
+    /// Revokes the lease and deletes its keys.
     ///
     /// # Errors
-    /// If it is not certain that it has ended. It does when its time is up.
+    /// If the revocation was not confirmed. The lease then expires after its TTL.
     pub async fn revoke(self) -> Result<()> {
-        self.0.keeper.abort();
+        self.0.renewal_task.abort();
         self.0.until.send_replace(Duration::ZERO);
         revoke(&self.0.nodes, self.0.id, self.0.nodes.timeout()).await
     }
@@ -150,12 +152,12 @@ impl Lease {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.keeper.abort();
+        self.renewal_task.abort();
         if !self.until.borrow().is_zero() {
             let (nodes, id) = (self.nodes.clone(), self.id);
-            self.nodes.in_passing(&self.runtime, async move {
-                // If it can't be ended, it ends by itself.
-                let _ended = revoke(&nodes, id, FAREWELL).await;
+            self.nodes.spawn_background(&self.runtime, async move {
+                // If this fails, the lease expires after its TTL.
+                let _ended = revoke(&nodes, id, REVOKE_TIMEOUT).await;
             });
         }
     }
@@ -168,7 +170,7 @@ async fn revoke(nodes: &Nodes, id: i64, limit: Duration) -> Result<()> {
     }
 }
 
-/// Renews a lease three times as often as it must be, until it is lost.
+/// Renews a lease every third of its TTL until it is lost.
 async fn keep_alive(
     nodes: Arc<Nodes>,
     mut cluster: ClusterPin,
@@ -184,7 +186,7 @@ async fn keep_alive(
             cause.get_or_init(|| error);
             Duration::ZERO
         });
-        // What came too late is no renewal: whoever asked meanwhile was told that the lease is lost.
+        // A late renewal does not count: callers may already have seen the lease as lost.
         let lost = renewed.is_zero() || until.borrow().saturating_sub(clock::now()).is_zero();
         until.send_replace(if lost { Duration::ZERO } else { renewed });
         if lost {
@@ -201,8 +203,8 @@ async fn renew(
     ttl: Duration,
     until: &watch::Sender<Duration>,
 ) -> Result<Duration> {
-    // Of several nodes each gets an eighth of the lease's time at first: should one hang, the next is asked before anybody has to stop
-    // what depends on the lease. If none has answered by then all may be slow, and get longer.
+    // With several nodes, each first gets an eighth of the TTL, so that if one hangs the next is tried before
+    // dependent work must stop. If none responds, all may be slow, so the share doubles.
     let mut share = ttl / 8;
     loop {
         let left = until.borrow().saturating_sub(clock::now());
@@ -222,18 +224,18 @@ async fn renew(
                 share = share.saturating_mul(2);
                 sleep(PAUSE).await;
             }
-            // Who was refused may be let in again, if there is time left.
+            // The rejection may be temporary, so retry while time remains.
             Err(_) => sleep((left / 2).max(PAUSE)).await,
         }
     }
 }
 
-/// A renewal that knows when it was sent: the lease lives at least from then on.
+/// A renewal that records when it was sent. The lease lives for at least its TTL from then.
 #[derive(Clone)]
 struct Renewal(i64);
 
 impl Call for Renewal {
-    /// When it was sent, and the response.
+    /// The send time and the response.
     type Answer = (Duration, LeaseKeepAliveResponse);
 
     const LANE: Lane = LeaseKeepAliveRequest::LANE;
@@ -254,7 +256,7 @@ fn seconds_of(seconds: i64) -> Duration {
     Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
 }
 
-/// Positive, and such that no two are the same.
+/// Returns a random positive id, unique in practice.
 fn random_id() -> i64 {
     let random = RandomState::new().hash_one(0) >> 1;
     i64::try_from(random).unwrap_or(1).max(1)

@@ -1,4 +1,4 @@
-//! Locks and leadership: to be the only one who does something, as long as that lasts.
+//! Distributed locks and leader election.
 
 use std::{ops::Deref, time::Duration};
 
@@ -7,18 +7,18 @@ use tokio::{sync::watch, task::AbortHandle, time::sleep};
 
 use super::{
     Claim, Client, ClusterPin, Compare, Error, Put, Result, Txn,
-    claim::{self, Place},
+    claim::{self, QueueEntry},
 };
 
-/// How often a lock's key is looked at while it can't be watched.
-const LOOK: Duration = Duration::from_secs(1);
+/// How often a lock's key is polled while it cannot be watched.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A lock that is held, until it is released, dropped or lost.
+/// A distributed lock, held until it is released, dropped or lost.
 ///
-/// It is lost when the cluster has not been reached for its time to live, or when somebody deletes its key. The holder is told
-/// ([`lost`](Self::lost)) before anybody else can have it. But a process can be stopped at any point, and go on later: whatever the lock
-/// protects should refuse those who come with a smaller [`token`](Self::token) than it has seen. Where it is kept in the
-/// cluster itself, [`held`](Self::held) does that.
+/// The lock is lost if the cluster is unreachable for its TTL, or if its key is deleted. [`lost`](Self::lost)
+/// reports an expiry before another client can acquire the lock. A process can still be paused at any point
+/// and resume later, so the protected resource should reject a [`token`](Self::token) lower than one it has
+/// already seen. For data stored in the cluster, [`held`](Self::held) does this.
 ///
 /// It is also lost when the cluster is restored or replaced; [`check`](Self::check) returns the reason.
 ///
@@ -36,35 +36,37 @@ const LOOK: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Lock {
     client: Client,
-    place: Place,
+    entry: QueueEntry,
     /// Set once the key or its cluster is gone.
     gone: watch::Receiver<Option<Error>>,
-    looker: AbortHandle,
+    monitor: AbortHandle,
 }
 
 impl Lock {
     pub(super) async fn take(client: &Client, claim: &Claim, wait: bool) -> Result<Option<Self>> {
-        let Some(place) = Place::first(client, claim, wait).await? else { return Ok(None) };
-        let (tell, gone) = watch::channel(None);
-        let look =
-            look_after(client.clone(), place.cluster, place.key.clone(), place.created, place.seen, tell);
-        let looker = tokio::spawn(look).abort_handle();
-        Ok(Some(Self { client: client.clone(), place, gone, looker }))
+        let Some(entry) = QueueEntry::first(client, claim, wait).await? else { return Ok(None) };
+        let (notify, gone) = watch::channel(None);
+        let task =
+            monitor_key(client.clone(), entry.cluster, entry.key.clone(), entry.created, entry.seen, notify);
+        let monitor = tokio::spawn(task).abort_handle();
+        Ok(Some(Self { client: client.clone(), entry, gone, monitor }))
     }
 
-    /// The fencing token: whoever holds the lock later has a larger one. It is the revision that created [`key`](Self::key).
+    /// Returns the fencing token, which is the create revision of [`key`](Self::key). Every later holder has
+    /// a higher one.
     #[must_use]
     pub fn token(&self) -> i64 {
-        self.place.created
+        self.entry.created
     }
 
-    /// The key that exists as long as the lock is held.
+    /// Returns the key that exists while the lock is held.
     #[must_use]
     pub fn key(&self) -> &[u8] {
-        &self.place.key
+        &self.entry.key
     }
 
-    /// The lock is still held: what a transaction is to compare, so that it does nothing if it comes too late.
+    /// Returns a comparison that is true while the lock is held. Add it to a transaction to prevent writes
+    /// after the lock is lost.
     ///
     /// ```no_run
     /// # use quorate_coord::client::{Error, Lock, Put, Txn};
@@ -76,13 +78,14 @@ impl Lock {
     /// ```
     #[must_use]
     pub fn held(&self) -> Compare {
-        Compare::create_revision(self.place.key.clone()).equals(self.place.created)
+        Compare::create_revision(self.entry.key.clone()).equals(self.entry.created)
     }
 
-    /// How long it is certain to be held yet, should the cluster not be reached any more; zero if it is lost.
+    /// Returns how long the lock is guaranteed to be held without reaching the cluster, or zero if it is
+    /// lost.
     #[must_use]
     pub fn remaining(&self) -> Duration {
-        if self.gone.borrow().is_some() { Duration::ZERO } else { self.place.lease.remaining() }
+        if self.gone.borrow().is_some() { Duration::ZERO } else { self.entry.lease.remaining() }
     }
 
     /// Checks that the lock is still held, without sending a request.
@@ -91,7 +94,7 @@ impl Lock {
     /// [`Error::ClusterChanged`] if the cluster was restored or replaced; [`Error::Lost`] if the lock was
     /// lost for any other reason.
     pub fn check(&self) -> Result<()> {
-        self.gone.borrow().clone().map_or_else(|| self.place.lease.check(), Err)
+        self.gone.borrow().clone().map_or_else(|| self.entry.lease.check(), Err)
     }
 
     /// Waits until the lock is lost.
@@ -99,52 +102,54 @@ impl Lock {
         self.lost_within(Duration::ZERO).await;
     }
 
-    /// Waits until the lock is lost, or may be in so short a time: as it takes, say, to stop what it protects.
+    /// Waits until the lock is lost or could be lost within `time`, for example the time needed to stop the
+    /// protected work.
     pub async fn lost_within(&self, time: Duration) {
         let mut gone = self.gone.clone();
         let gone = async {
             if gone.wait_for(Option::is_some).await.is_err() {
-                // Nobody looks any more: the lease tells.
+                // The monitor task has ended, so rely on the lease.
                 std::future::pending::<()>().await;
             }
         };
         tokio::select! {
             () = gone => {}
-            () = self.place.lease.lost_within(time) => {}
+            () = self.entry.lease.lost_within(time) => {}
         }
     }
 
-    /// Gives it back, for others to have at once. Dropping it does the same in the background, as well as can be.
+    /// Releases the lock so that others can acquire it at once. Dropping it does the same in the background,
+    /// on a best-effort basis.
     ///
     /// # Errors
-    /// If it is not certain that it was given back. Then others have to wait for its time to live.
+    /// If the release was not confirmed. Others may then have to wait for the TTL.
     pub async fn release(self) -> Result<()> {
-        self.looker.abort();
-        self.place.lease.clone().revoke().await
+        self.monitor.abort();
+        self.entry.lease.clone().revoke().await
     }
 }
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        self.looker.abort();
+        self.monitor.abort();
     }
 }
 
 /// Reports when the key is deleted or the cluster is replaced.
-async fn look_after(
+async fn monitor_key(
     client: Client,
     cluster: ClusterPin,
     key: Bytes,
     created: i64,
     seen: i64,
-    tell: watch::Sender<Option<Error>>,
+    notify: watch::Sender<Option<Error>>,
 ) {
     let cause = loop {
         match claim::gone(&client, cluster, &key, created, seen).await {
             Ok(()) => break Error::Lost,
             Err(error @ Error::ClusterChanged { .. }) => break error,
-            // The nodes may have no room for another watch, and permissions come and go; the lock is held all the while.
-            Err(_) => sleep(LOOK).await,
+            // The nodes may be at their watch limit, or permissions may have changed. The lock is still held.
+            Err(_) => sleep(POLL_INTERVAL).await,
         }
         match claim::still_there(&client, cluster, &key, created).await {
             Ok(None) => break Error::Lost,
@@ -152,10 +157,11 @@ async fn look_after(
             Ok(Some(_)) | Err(_) => {}
         }
     };
-    tell.send_replace(Some(cause));
+    notify.send_replace(Some(cause));
 }
 
-/// Leadership among clients, until it is resigned, dropped or lost: a [`Lock`] whose holder has something to say.
+/// Leadership in an election among clients, held until it is resigned, dropped or lost. It is a [`Lock`]
+/// whose holder publishes a value.
 #[derive(Debug)]
 pub struct Leadership(pub(super) Lock);
 
@@ -168,25 +174,26 @@ impl Deref for Leadership {
 }
 
 impl Leadership {
-    /// Says something else to those who look.
+    /// Publishes a new value to observers.
     ///
     /// # Errors
-    /// [`Error::Lost`] if it leads no more, and those of any write.
+    /// [`Error::Lost`] if leadership has been lost, or any error of a write.
     pub async fn proclaim(&self, value: impl Into<Vec<u8>>) -> Result<()> {
         // A restored cluster may still have the key, so the comparison below would succeed.
         if matches!(self.check(), Err(Error::ClusterChanged { .. })) {
             return Err(Error::Lost);
         }
-        let Place { key, lease, .. } = &self.place;
+        let QueueEntry { key, lease, .. } = &self.entry;
         let put = Put::new(key.clone(), value).lease(lease.id());
         let answer = self.client.run(Txn::new().when(self.held()).then(put)).await?;
         if answer.succeeded { Ok(()) } else { Err(Error::Lost) }
     }
 
-    /// Gives leadership up, for others to have at once. Dropping it does the same in the background, as well as can be.
+    /// Resigns so that another candidate can lead at once. Dropping it does the same in the background, on a
+    /// best-effort basis.
     ///
     /// # Errors
-    /// As of [`Lock::release`].
+    /// As [`Lock::release`].
     pub async fn resign(self) -> Result<()> {
         self.0.release().await
     }

@@ -1,4 +1,4 @@
-//! Who the client is, where users are known: a token that is asked for when it is needed, and again when it isn't taken any more.
+//! Authentication. The client requests a token when it first needs one, and again when the token is rejected.
 
 use std::time::Instant;
 
@@ -13,15 +13,15 @@ const WRONG_PASSWORD: &str = "etcdserver: authentication failed, invalid user ID
 #[derive(Debug)]
 pub(super) struct Login {
     user: User,
-    /// All requests that need a token wait for the same one.
+    /// Concurrent requests wait for the same login.
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 enum State {
-    /// To be asked for.
+    /// A token must be requested.
     New,
-    /// The cluster doesn't ask who one is.
+    /// Authentication is disabled in the cluster.
     NotNeeded,
     Token(AsciiMetadataValue),
 }
@@ -42,7 +42,8 @@ impl Login {
 }
 
 impl Nodes {
-    /// What shows that the user is logged in, if there is one, and users are known.
+    /// Returns the auth token, logging in if needed. Returns `None` if no user is configured or
+    /// authentication is disabled.
     pub(super) async fn token(&self, deadline: Instant) -> Result<Option<AsciiMetadataValue>> {
         let Some(login) = &self.login else { return Ok(None) };
         let mut state = login.state.lock().await;
@@ -58,7 +59,8 @@ impl Nodes {
             }
             *state = match answer {
                 Ok(answer) => {
-                    let strange = |_| Error::Unavailable("a token came that can't be sent back".to_owned());
+                    let strange =
+                        |_| Error::Unavailable("the server returned a malformed auth token".to_owned());
                     let mut token: AsciiMetadataValue = answer.token.parse().map_err(strange)?;
                     token.set_sensitive(true);
                     State::Token(token)
@@ -70,7 +72,7 @@ impl Nodes {
         Ok(state.token().cloned())
     }
 
-    /// What was sent with this token, or without one, was refused for that.
+    /// Discards `token` after a rejection, unless it has already been replaced.
     pub(super) async fn forget_token(&self, token: Option<&AsciiMetadataValue>) {
         if let Some(login) = &self.login {
             let mut state = login.state.lock().await;
@@ -81,7 +83,7 @@ impl Nodes {
     }
 }
 
-/// Was it refused for its token, or for having none?
+/// Returns whether a request was rejected for an invalid or missing token.
 pub(super) fn is_about_token(error: &Error) -> bool {
     error.says("etcdserver: invalid auth token")
         || error.says("etcdserver: user name is empty")

@@ -10,7 +10,7 @@
 //! let greeting = client.get("greeting").await?.expect("it was put");
 //! assert_eq!(greeting.value, "hello");
 //!
-//! // Whatever has options, and every other call of etcd's API, is a request to be run.
+//! // Use `run` for requests with options and for the rest of etcd's API.
 //! let users = client.run(Get::prefix("user/").limit(10)).await?;
 //! let first = Txn::new().when(Compare::missing("first")).then(Put::new("first", "me"));
 //! if client.run(first).await?.succeeded {
@@ -27,16 +27,18 @@
 //! # }
 //! ```
 //!
-//! # What is sent again
+//! # Retries
 //!
-//! A client stays with one node until that fails, then it goes on to the next. What only reads is sent again until its time is up. A
-//! write is sent again only if it was certainly not carried out; else it fails with [`Error::OutcomeUnknown`], and it is for the
-//! caller to look. [`Error::nothing_done`] tells the two apart. Leases, locks, elections and watches go through failures by themselves.
+//! A client uses one node until it fails, then moves to the next. Reads are retried until the timeout. A
+//! write is retried only if it definitely had no effect. Otherwise it fails with [`Error::OutcomeUnknown`],
+//! and the caller must check the state. [`Error::nothing_done`] distinguishes the two cases. Leases, locks,
+//! elections and watches recover from failures automatically.
 //!
-//! # What it costs
+//! # Connections
 //!
-//! One connection to each node that is used, for any number of requests at a time, and one more for leases and watches. A [`Client`] is cheap to clone, and its clones share
-//! all that. It must be used in the tokio runtime in which it was made.
+//! The client opens one connection to each node it uses, for any number of concurrent requests, and a second
+//! for lease renewals and watches. A [`Client`] is cheap to clone, and clones share connections. It must be
+//! used in the tokio runtime that created it.
 
 mod call;
 mod claim;
@@ -75,7 +77,7 @@ use cluster_pin::ClusterPin;
 use nodes::Nodes;
 use watch::Hub;
 
-/// A client of a cluster.
+/// A client for a quorate or etcd cluster.
 #[derive(Clone, Debug)]
 pub struct Client {
     nodes: Arc<Nodes>,
@@ -83,10 +85,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client that has reached a node. [`Options`] has TLS, users and more.
+    /// Connects to a cluster. Use [`Options`] to configure TLS, authentication and timeouts.
     ///
     /// # Errors
-    /// If an endpoint is not valid, or none can be reached.
+    /// If an endpoint is invalid or none can be reached.
     pub async fn connect<E: ToString>(endpoints: impl IntoIterator<Item = E>) -> Result<Self> {
         Options::new().connect(endpoints).await
     }
@@ -100,122 +102,124 @@ impl Client {
         Self { watches: Arc::new(Hub::new(nodes.clone())), nodes }
     }
 
-    /// Sends a request, to another node if need be, and returns the answer. There is one for each call of etcd's API.
+    /// Sends any request of etcd's API and returns the response, failing over to another node if needed.
     ///
     /// # Errors
-    /// If it was refused, no node took it, or what became of it is not known.
+    /// If the request was rejected, no node accepted it, or its outcome is unknown.
     pub async fn run<R: Call>(&self, request: R) -> Result<R::Answer> {
         self.nodes.ask(&request, request.only_reads(), self.nodes.timeout()).await
     }
 
-    /// Writes a key; returns the revision that did it.
+    /// Writes a key and returns the revision of the write.
     ///
     /// # Errors
-    /// As of [`run`](Self::run).
+    /// As [`run`](Self::run).
     pub async fn put(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Result<i64> {
         Ok(self.run(Put::new(key, value)).await?.revision())
     }
 
-    /// Reads a key, as it is now.
+    /// Reads a key with a linearizable read.
     ///
     /// # Errors
-    /// As of [`run`](Self::run).
+    /// As [`run`](Self::run).
     pub async fn get(&self, key: impl Into<Vec<u8>>) -> Result<Option<KeyValue>> {
         Ok(self.run(Get::key(key)).await?.kvs.into_iter().next())
     }
 
-    /// Deletes a key; tells whether it was there.
+    /// Deletes a key and returns whether it existed.
     ///
     /// # Errors
-    /// As of [`run`](Self::run).
+    /// As [`run`](Self::run).
     pub async fn delete(&self, key: impl Into<Vec<u8>>) -> Result<bool> {
         Ok(self.run(Delete::key(key)).await?.deleted > 0)
     }
 
-    /// Watches keys. Returns when a node has begun with it, so that nothing is missed that is done after that.
+    /// Watches keys. Returns once a node has created the watch, so no later change is missed.
     ///
     /// # Errors
-    /// If the user may not read these keys, or no node can take it.
+    /// If the user may not read the keys, or no node accepts the watch.
     pub async fn watch(&self, watch: Watch) -> Result<Watcher> {
         self.watches.watch(watch, ClusterPin::default()).await
     }
 
-    /// Makes a lease that lives for at least `ttl` after each renewal, and keeps it alive.
+    /// Grants a lease that lives for at least `ttl` after each renewal, and keeps it alive.
     ///
     /// # Errors
-    /// If it was refused, or no node took it.
+    /// If the request was rejected or no node accepted it.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease> {
         Lease::grant(self.nodes.clone(), ttl).await
     }
 
-    /// Takes a lock: by its name, or by a [`Claim`]. Waits for as long as others have it; giving up waiting leaves the queue.
+    /// Acquires a lock, given its name or a [`Claim`], waiting while others hold it. Dropping the future
+    /// leaves the queue.
     ///
     /// # Errors
-    /// If it was refused, or the cluster can't be reached at the beginning. Whoever waits already outlasts that.
-    /// [`Error::ClusterChanged`] if the cluster is replaced during the wait.
+    /// If the request was rejected, or the cluster is unreachable at the start; a queued waiter survives
+    /// outages. [`Error::ClusterChanged`] if the cluster is replaced during the wait.
     pub async fn lock(&self, claim: impl Into<Claim>) -> Result<Lock> {
         let lock = Lock::take(self, &claim.into(), true).await?;
         lock.ok_or(Error::Lost)
     }
 
-    /// Takes a lock if nobody has it.
+    /// Acquires a lock if it is free, and otherwise returns `None`.
     ///
     /// # Errors
-    /// As of [`lock`](Self::lock); and [`Error::Lost`] if its time to live was over before the cluster had answered.
+    /// As [`lock`](Self::lock), or [`Error::Lost`] if the TTL expired before the cluster responded.
     pub async fn try_lock(&self, claim: impl Into<Claim>) -> Result<Option<Lock>> {
         Lock::take(self, &claim.into(), false).await
     }
 
-    /// Stands for an election; returns when it is won. Giving up waiting withdraws.
+    /// Campaigns in an election and returns once it is won. Dropping the future withdraws the candidate.
     ///
     /// # Errors
-    /// As of [`lock`](Self::lock).
+    /// As [`lock`](Self::lock).
     pub async fn campaign(&self, claim: impl Into<Claim>) -> Result<Leadership> {
         self.lock(claim).await.map(Leadership)
     }
 
-    /// Who leads, if anybody does: the leader's key, with what it says as value.
+    /// Returns the key and published value of an election's leader, if there is one.
     ///
     /// # Errors
-    /// As of [`run`](Self::run).
+    /// As [`run`](Self::run).
     pub async fn leader(&self, name: impl AsRef<[u8]>) -> Result<Option<KeyValue>> {
         let answer = self.run(claim::first(&claim::queue(name.as_ref()))).await?;
         Ok(answer.kvs.into_iter().next())
     }
 
-    /// Tells who leads, now and whenever that changes.
+    /// Returns an observer that reports an election's current leader and later changes.
     #[must_use]
     pub fn observe(&self, name: impl AsRef<[u8]>) -> Observer {
         Observer::new(self.clone(), name.as_ref())
     }
 
-    /// Waits until leases, locks and leaderships that were dropped have been given back, or can't be. A program that ends without
-    /// that leaves others to wait for their time to live.
+    /// Waits until dropped leases, locks and leaderships have been released, or releasing them has failed. If
+    /// a program exits without calling this, other clients may have to wait for the TTL.
     pub async fn settled(&self) {
         self.nodes.settled().await;
     }
 
-    /// The nodes that it knows.
+    /// Returns the client's current endpoints.
     #[must_use]
     pub fn endpoints(&self) -> Vec<Endpoint> {
         self.nodes.all().iter().map(|node| node.endpoint.clone()).collect()
     }
 
-    /// A client of one node alone, for the same user. Connections are shared. If the node can't be reached it is not tried again.
+    /// Returns a client for a single node, with the same user and shared connections. Its requests fail at
+    /// once if the node is unreachable.
     ///
     /// # Errors
-    /// If the endpoint can't be used with the certificates that there are.
+    /// If the endpoint cannot be used with the TLS configuration.
     pub fn only(&self, endpoint: &Endpoint) -> Result<Self> {
         self.nodes.only(endpoint.clone()).map(Self::of)
     }
 
-    /// Asks the cluster where its members serve clients, and knows those from now on.
+    /// Replaces the endpoints with the client URLs of the cluster's voting members.
     ///
     /// # Errors
-    /// As of [`run`](Self::run); or if no member has said where it serves clients.
+    /// As [`run`](Self::run), or if no member has published a client URL.
     pub async fn sync(&self) -> Result<()> {
         let list = self.run(MemberListRequest { linearizable: true }).await?;
-        // A learner answers next to nothing.
+        // Skip learners, which in etcd reject almost every request.
         let members = list.members.iter().filter(|member| !member.is_learner);
         let urls = members.flat_map(|member| &member.client_ur_ls);
         self.nodes.replace(urls.map(|url| url.parse()).collect::<Result<_>>()?)

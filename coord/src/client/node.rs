@@ -1,4 +1,4 @@
-//! One node, and the connections to it that all requests share.
+//! The connections to one node, shared by all requests.
 
 use std::{
     future::{Ready, ready},
@@ -21,18 +21,18 @@ use tonic::{
 use super::{Endpoint, Error, Result, Tls, error::root};
 use crate::{tls_advice::explain, together::Together};
 
-/// How long a connection may take to come about.
+/// Timeout for establishing a connection.
 const CONNECT: Duration = Duration::from_secs(2);
 
-/// A node that says nothing for so long while something is asked of it is asked whether it is still there; etcd takes it ill if
-/// that is done more often than every 5 s.
-const SILENCE: Duration = Duration::from_secs(10);
+/// Send an HTTP/2 ping after this much silence while requests are in flight. etcd does not tolerate pings
+/// more often than every 5 s.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// And then has so long to answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for the response to a ping.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How much of the answers may be on its way, for each stream and for the connection: a watch that has much to tell must not
-/// hold up the others.
+/// Flow-control windows for each stream and for the connection, sized so that a busy watch does not block
+/// other streams.
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
@@ -44,12 +44,13 @@ pub(super) struct Node {
     lanes: [Mutex<State>; 2],
 }
 
-/// Which connection a request takes. A node has only so many requests of a connection under way, and more wait.
+/// Selects the connection for a request. A node limits the concurrent requests on a connection and queues the
+/// rest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lane {
-    /// For whatever may wait for its turn.
+    /// For requests that can be queued.
     Ordinary,
-    /// For what keeps leases alive, and for watches: a program that is busy must not lose its locks by that.
+    /// For lease renewals and watches, so that a busy program does not lose its locks.
     Urgent,
 }
 
@@ -60,8 +61,8 @@ enum State {
     Down { since: Instant, why: String },
 }
 
-/// A connection. Unlike tonic's channels it is not made again when it ends: what was not sent then comes back, and is known not to
-/// have been sent.
+/// A single connection. Unlike a normal tonic channel it never reconnects, so a request on a closed
+/// connection fails and is known not to have been sent.
 #[derive(Clone, Debug)]
 pub(super) struct Connection {
     pub(super) channel: Channel,
@@ -76,8 +77,8 @@ impl Node {
         };
         let mut transport = tonic::transport::Endpoint::from_shared(endpoint.to_string())
             .map_err(|error| wrong(&error))?
-            .http2_keep_alive_interval(SILENCE)
-            .keep_alive_timeout(PATIENCE)
+            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
         if endpoint.is_tls() {
@@ -95,7 +96,7 @@ impl Node {
         }
     }
 
-    /// The connection, made if there is none. All who wait for it share the outcome.
+    /// Returns the connection, connecting if needed. Concurrent callers share one attempt.
     pub(super) async fn connection(&self, lane: Lane) -> Result<Connection, String> {
         let arrived = Instant::now();
         let mut state = self.state(lane).lock().await;
@@ -104,7 +105,7 @@ impl Node {
             State::Down { since, why } if *since >= arrived => return Err(why.clone()),
             State::New | State::Down { .. } => {}
         }
-        match timeout(CONNECT, self.connect()).await.unwrap_or_else(|_| Err("no connection in time".into())) {
+        match timeout(CONNECT, self.connect()).await.unwrap_or_else(|_| Err("connection timed out".into())) {
             Ok(channel) => {
                 let connection = Connection { channel, lane, made: Instant::now() };
                 *state = State::Up(connection.clone());
@@ -117,7 +118,7 @@ impl Node {
         }
     }
 
-    /// This connection is not to be used any more.
+    /// Discards `connection`, unless it has already been replaced.
     pub(super) async fn forget(&self, connection: &Connection) {
         let mut state = self.state(connection.lane).lock().await;
         if matches!(&*state, State::Up(current) if current.made == connection.made) {
@@ -125,11 +126,12 @@ impl Node {
         }
     }
 
-    /// A name may have several addresses, of which the first is that of a machine which says nothing: each has its share of the time.
+    /// Tries each resolved address with an equal share of the timeout, since the first may not respond at
+    /// all.
     async fn reach(&self) -> io::Result<TcpStream> {
         let addresses = lookup_host((self.endpoint.host(), self.endpoint.port())).await?.collect::<Vec<_>>();
         let share = CONNECT / u32::try_from(addresses.len()).unwrap_or(u32::MAX).max(1);
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "its name has no address");
+        let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
         for address in addresses {
             match timeout(share, TcpStream::connect(address)).await {
                 Ok(Ok(stream)) => return Ok(stream),
@@ -148,9 +150,9 @@ impl Node {
         let transport = self.transport.clone().executor(together);
         transport.connect_with_connector(Once(Some(stream))).await.map_err(|error| {
             let why = root(&error);
-            // What rustls says of a server that answers without TLS.
+            // rustls reports this when the server responds in plaintext.
             if why.contains("InvalidContentType") {
-                "it doesn't speak TLS: is it http://?".into()
+                "the server does not use TLS: try http://".into()
             } else {
                 explain(&why)
             }
@@ -158,7 +160,7 @@ impl Node {
     }
 }
 
-/// Gives a channel its connection, once.
+/// A connector that yields an existing TCP stream once.
 struct Once(Option<TcpStream>);
 
 impl Service<Uri> for Once {
@@ -171,7 +173,7 @@ impl Service<Uri> for Once {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        let ended = || io::Error::new(io::ErrorKind::NotConnected, "the connection has ended");
+        let ended = || io::Error::new(io::ErrorKind::NotConnected, "the connection is closed");
         ready(self.0.take().map(TokioIo::new).ok_or_else(ended))
     }
 }

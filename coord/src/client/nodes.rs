@@ -1,8 +1,9 @@
-//! Which node to ask, and which to ask next when one fails.
+//! Node selection, retries and failover.
 //!
-//! A read goes to the next node after any failure that another node may not have. A write goes on only when it was certainly not
-//! taken: no connection came about, the one there was had ended before, or the node said so. After any other failure, what became
-//! of it is not known, and that is what the caller is told: to send it again could do it twice.
+//! A read moves to the next node after any failure that may be specific to one node. A write moves on only if
+//! it definitely was not accepted: connecting failed, the connection had already closed, or the node said so.
+//! After any other failure the caller is told that the outcome is unknown, because a retry could apply the
+//! write twice.
 
 use std::{
     error::Error as StdError,
@@ -29,34 +30,34 @@ use super::{
 };
 use crate::tls_advice::{explain, rejection};
 
-/// The pause after all nodes were tried in vain: an election takes about a second.
+/// Delay after all nodes have failed. An election takes about a second.
 pub(super) const PAUSE: Duration = Duration::from_millis(100);
 
-/// And after so long in vain somebody may want to know why.
-const TROUBLE: Duration = Duration::from_secs(2);
+/// Call the `on_trouble` callback after failing for this long.
+const REPORT_AFTER: Duration = Duration::from_secs(2);
 
-/// What a node says when it has done nothing, and will not. Not among them is "server stopped": etcd says that of writes that it
-/// has taken, too.
+/// Errors that guarantee that a request was not and will not be applied. "server stopped" is not one of them:
+/// etcd also returns it for writes it has accepted.
 const NOT_TAKEN: [&str; 4] = [
     "etcdserver: no leader",
     "etcdserver: too many requests",
     "etcdserver: unhealthy cluster",
-    // One of etcd's; quorate's serve everything.
+    // Only etcd returns this; quorate's learners serve every request.
     "etcdserver: rpc not supported for learner",
 ];
 
-/// Nodes, and what is known of them.
+/// The client's nodes and its failover state.
 #[derive(Debug)]
 pub(super) struct Nodes {
     options: Options,
     all: RwLock<Arc<[Arc<Node>]>>,
-    /// The one that answered last.
+    /// Index of the node that responded last.
     current: AtomicUsize,
-    /// Is only this one wanted? Then it isn't waited for if it can't be reached.
+    /// Whether the client is restricted to one node. If so, requests fail at once when it is unreachable.
     alone: bool,
     pub(super) login: Option<Arc<Login>>,
-    /// What gives back that which was dropped.
-    farewells: TaskTracker,
+    /// Tasks that revoke dropped leases.
+    background: TaskTracker,
 }
 
 impl Nodes {
@@ -68,7 +69,7 @@ impl Nodes {
             current: AtomicUsize::new(0),
             alone: false,
             login,
-            farewells: TaskTracker::new(),
+            background: TaskTracker::new(),
         };
         nodes.replace(endpoints)?;
         if !nodes.options.in_order {
@@ -78,7 +79,7 @@ impl Nodes {
         Ok(nodes)
     }
 
-    /// The same user's, for one of the nodes.
+    /// Returns a single-node set with the same options and login.
     pub(super) fn only(&self, endpoint: Endpoint) -> Result<Self> {
         let endpoint = endpoint.decided(self.options.tls.is_some());
         let known = self.all().iter().find(|node| node.endpoint == endpoint).cloned();
@@ -89,7 +90,7 @@ impl Nodes {
             current: AtomicUsize::new(0),
             alone: true,
             login: self.login.clone(),
-            farewells: TaskTracker::new(),
+            background: TaskTracker::new(),
         })
     }
 
@@ -97,7 +98,7 @@ impl Nodes {
         self.all.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Knows these nodes from now on; keeps the connections to those that it knew.
+    /// Replaces the endpoints, keeping the connections to those that remain.
     pub(super) fn replace(&self, endpoints: Vec<Endpoint>) -> Result<()> {
         let known = self.all();
         let mut nodes: Vec<Arc<Node>> = Vec::new();
@@ -112,7 +113,7 @@ impl Nodes {
             });
         }
         if nodes.is_empty() {
-            return Err(Error::Configuration("there is no endpoint".into()));
+            return Err(Error::Configuration("no endpoints given".into()));
         }
         let current = known.get(self.current.load(Relaxed));
         let current = current.and_then(|current| nodes.iter().position(|node| Arc::ptr_eq(node, current)));
@@ -125,34 +126,34 @@ impl Nodes {
         self.options.timeout
     }
 
-    /// Has something done in the background that nobody waits for, unless by [`settled`](Self::settled).
-    pub(super) fn in_passing(&self, runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
-        self.farewells.spawn_on(work, runtime);
+    /// Spawns a background task that only [`settled`](Self::settled) waits for.
+    pub(super) fn spawn_background(&self, runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
+        self.background.spawn_on(work, runtime);
     }
 
     pub(super) async fn settled(&self) {
-        self.farewells.close();
-        self.farewells.wait().await;
+        self.background.close();
+        self.background.wait().await;
     }
 
-    /// Makes sure that a node can be reached, and that the user is known.
+    /// Waits until a node is reachable, then logs in if a user is configured.
     pub(super) async fn reach(&self) -> Result<()> {
         let deadline = Instant::now() + self.timeout();
-        let mut quiet_until = Some(Instant::now() + TROUBLE);
+        let mut quiet_until = Some(Instant::now() + REPORT_AFTER);
         loop {
             let Err((_, why)) = self.connect(Lane::Ordinary).await else { break };
             if Instant::now() + PAUSE >= deadline {
-                return Err(self.nobody(&why));
+                return Err(self.unavailable_error(&why));
             }
             self.pause(&mut quiet_until, &why).await;
         }
         self.token(deadline).await.map(drop)
     }
 
-    /// A connection to the first node, from the one that answered last, that can be reached.
+    /// Connects to the first reachable node, starting with the one that responded last.
     ///
     /// # Errors
-    /// With the place of the last one tried, and what happened there.
+    /// The index of the last node tried, and its error.
     pub(super) async fn connect(
         &self,
         lane: Lane,
@@ -168,13 +169,13 @@ impl Nodes {
         Err(last)
     }
 
-    /// This one failed: the next is to be tried first.
+    /// Moves on to the next node after node `at` has failed.
     pub(super) fn pass_over(&self, at: usize) {
         let _other = self.current.compare_exchange(at, (at + 1) % self.all().len(), Relaxed, Relaxed);
     }
 
-    /// Sends a request to one node after the other until one answers, for no longer than `limit`. With `again`, also if an
-    /// earlier attempt may have been carried out.
+    /// Tries each node in turn until one responds or `limit` has passed. If `again` is set, retries even when
+    /// an earlier attempt may have been applied.
     pub(super) async fn ask<R: Call>(&self, request: &R, again: bool, limit: Duration) -> Result<R::Answer> {
         let deadline = Instant::now() + limit;
         let mut logins = 0;
@@ -197,15 +198,15 @@ impl Nodes {
         deadline: Instant,
         token: Option<&AsciiMetadataValue>,
     ) -> Result<R::Answer> {
-        let mut quiet_until = Some(Instant::now() + TROUBLE);
+        let mut quiet_until = Some(Instant::now() + REPORT_AFTER);
         let mut alert = None;
         loop {
             let nodes = self.all();
-            // Of one that has said why: that others can't be reached may be the reason.
+            // Prefer an error from a node that was reached: it is more informative than a connection failure.
             let (mut last, mut said) = (String::new(), false);
             for (n, (at, node)) in self.in_turn(&nodes).enumerate() {
                 let left = deadline.saturating_duration_since(Instant::now());
-                // What may be sent again leaves time for the other nodes, should this one hang.
+                // A retryable request leaves time for the remaining nodes in case this one hangs.
                 let limit = if again { left.div_f64((nodes.len() - n) as f64) } else { left };
                 let request = || {
                     let mut request = Request::new(request.clone());
@@ -219,13 +220,13 @@ impl Nodes {
                         self.current.store(at, Relaxed);
                         return Ok(answer.into_inner());
                     }
-                    Err(Tried::Refused(error)) => return Err(error),
-                    Err(Tried::Lost(why)) if !again => {
+                    Err(AttemptError::Refused(error)) => return Err(error),
+                    Err(AttemptError::Lost(why)) if !again => {
                         self.pass_over(at);
                         return Err(Error::OutcomeUnknown(format!("{}: {why}", node.endpoint)));
                     }
-                    Err(Tried::Unreached(why)) => (why, false),
-                    Err(Tried::NotTaken(why) | Tried::Lost(why)) => (why, true),
+                    Err(AttemptError::Unreached(why)) => (why, false),
+                    Err(AttemptError::NotTaken(why) | AttemptError::Lost(why)) => (why, true),
                 };
                 if says || !said {
                     (last, said) = (format!("{}: {why}", node.endpoint), says);
@@ -238,13 +239,14 @@ impl Nodes {
                 last.clone_from(alert);
             }
             if Instant::now() + PAUSE >= deadline || self.alone && !said {
-                return Err(self.nobody(&last));
+                return Err(self.unavailable_error(&last));
             }
             self.pause(&mut quiet_until, &last).await;
         }
     }
 
-    /// Before all of them are tried again. Says why they have to be, once; whoever asks for one node alone tells it himself.
+    /// Sleeps between rounds and reports the failure to `on_trouble` once. A single-node client leaves
+    /// reporting to its caller.
     async fn pause(&self, quiet_until: &mut Option<Instant>, why: &str) {
         if let Some(tell) = self.options.on_trouble
             && !self.alone
@@ -255,13 +257,13 @@ impl Nodes {
         sleep(PAUSE).await;
     }
 
-    /// All nodes, from the one that answered last.
+    /// Iterates over all nodes, starting with the one that responded last.
     fn in_turn<'a>(&self, nodes: &'a [Arc<Node>]) -> impl Iterator<Item = (usize, &'a Arc<Node>)> + use<'a> {
         let first = self.current.load(Relaxed) % nodes.len();
         nodes.iter().enumerate().cycle().skip(first).take(nodes.len())
     }
 
-    fn nobody(&self, last: &str) -> Error {
+    fn unavailable_error(&self, last: &str) -> Error {
         match self.all().len() {
             1 => Error::Unavailable(last.to_owned()),
             more => Error::Unavailable(format!("{last} ({more} endpoints tried)")),
@@ -269,7 +271,8 @@ impl Nodes {
     }
 }
 
-/// How often a request is sent again with a new token. A change of users makes all tokens old, so that twice can happen.
+/// Maximum number of retries with a new token. A change to users can invalidate all tokens, so one retry may
+/// not be enough.
 const LOGINS: u32 = 3;
 
 /// For a TLS connection that ends before its first request. hyper then discards the server's alert.
@@ -278,14 +281,14 @@ const REJECTED: &str =
 
 /// How an attempt failed.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Tried {
-    /// There was no connection to ask by.
+pub(super) enum AttemptError {
+    /// No connection could be established.
     Unreached(String),
-    /// Certainly nothing was done; another node, or this one later, may do it.
+    /// The request had no effect. Another node, or this one later, may accept it.
     NotTaken(String),
-    /// A node looked at it and said no: every node would.
+    /// The node rejected the request, as any other node would.
     Refused(Error),
-    /// What became of it is not known.
+    /// The outcome is unknown.
     Lost(String),
 }
 
@@ -293,56 +296,62 @@ async fn attempt<R: Call>(
     node: &Node,
     request: impl Fn() -> Request<R>,
     limit: Duration,
-) -> Result<Response<R::Answer>, Tried> {
+) -> Result<Response<R::Answer>, AttemptError> {
     let deadline = Instant::now() + limit;
     let mut fresh = false;
     loop {
         let left = || deadline.saturating_duration_since(Instant::now());
-        let late = |_| Tried::Unreached("no connection in time".into());
-        let connection =
-            timeout(left(), node.connection(R::LANE)).await.map_err(late)?.map_err(Tried::Unreached)?;
+        let late = |_| AttemptError::Unreached("connection timed out".into());
+        let connection = timeout(left(), node.connection(R::LANE))
+            .await
+            .map_err(late)?
+            .map_err(AttemptError::Unreached)?;
         let Ok(answer) = timeout(left(), R::send(connection.channel.clone(), request())).await else {
-            return Err(Tried::Lost(format!("no answer within {:.1} s", limit.as_secs_f64())));
+            return Err(AttemptError::Lost(format!("no response within {:.1} s", limit.as_secs_f64())));
         };
         let status = match answer {
             Ok(answer) => return Ok(answer),
             Err(status) => status,
         };
         if status.source().is_none() {
-            return Err(judge(&status));
+            return Err(classify(&status));
         }
         node.forget(&connection).await;
         // In TLS 1.3 a client learns only after its handshake that the server rejects its certificate.
         let cause = root(&status);
         if rejection(&cause).is_some() {
-            return Err(Tried::NotTaken(explain(&cause)));
+            return Err(AttemptError::NotTaken(explain(&cause)));
         }
-        let judged = judge(&status);
-        // A connection may have ended while nobody looked: that says nothing of the node.
-        match judged {
-            Tried::NotTaken(why) if fresh => {
-                // It ends new connections, too.
+        let failure = classify(&status);
+        // An idle connection may have closed unnoticed, so retry once on a new one.
+        match failure {
+            AttemptError::NotTaken(why) if fresh => {
+                // The node closes new connections too.
                 let tls = node.endpoint.is_tls();
-                let hint = if tls { REJECTED } else { "does it want https://?" };
-                return Err(Tried::NotTaken(format!("{why}; {hint}")));
+                let hint = if tls { REJECTED } else { "does the server require https://?" };
+                return Err(AttemptError::NotTaken(format!("{why}; {hint}")));
             }
-            Tried::NotTaken(_) => fresh = true,
-            judged => return Err(judged),
+            AttemptError::NotTaken(_) => fresh = true,
+            failure => return Err(failure),
         }
     }
 }
 
-pub(super) fn judge(status: &Status) -> Tried {
+pub(super) fn classify(status: &Status) -> AttemptError {
     let why = status.message();
     if let Some(cause) = status.source() {
         let root = root(cause);
-        // A greeting in TLS, read as HTTP/2.
-        let hint = if root.ends_with("frame with invalid size") { "; does it want https://?" } else { "" };
-        let broke = format!("the connection broke ({root}{hint})");
-        return if never_sent(cause) { Tried::NotTaken(broke) } else { Tried::Lost(broke) };
+        // A TLS record parsed as an HTTP/2 frame.
+        let hint = if root.ends_with("frame with invalid size") {
+            "; does the server require https://?"
+        } else {
+            ""
+        };
+        let broke = format!("the connection failed ({root}{hint})");
+        return if never_sent(cause) { AttemptError::NotTaken(broke) } else { AttemptError::Lost(broke) };
     }
     if NOT_TAKEN.iter().any(|known| why.starts_with(known)) {
-        return Tried::NotTaken(why.to_owned());
+        return AttemptError::NotTaken(why.to_owned());
     }
     match status.code() {
         Code::Unavailable
@@ -350,12 +359,12 @@ pub(super) fn judge(status: &Status) -> Tried {
         | Code::DeadlineExceeded
         | Code::Cancelled
         | Code::Internal
-        | Code::Aborted => Tried::Lost(why.to_owned()),
-        _ => Tried::Refused(Error::refused(status)),
+        | Code::Aborted => AttemptError::Lost(why.to_owned()),
+        _ => AttemptError::Refused(Error::refused(status)),
     }
 }
 
-/// Is it certain that the node has not begun with the request?
+/// Returns whether the node definitely did not start processing the request.
 fn never_sent(cause: &(dyn StdError + 'static)) -> bool {
     let mut next = Some(cause);
     let mut causes = std::iter::from_fn(|| {
@@ -364,10 +373,10 @@ fn never_sent(cause: &(dyn StdError + 'static)) -> bool {
         Some(this)
     });
     causes.any(|cause| {
-        // There was no connection any more; or it ended while the request waited for its turn.
+        // The connection had already closed, or closed while the request was queued.
         cause.is::<ConnectError>()
             || cause.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled)
-            // The node said that it goes away, and that this request is not one of those that it has begun (RFC 9113, 6.8).
+            // The node sent a GOAWAY that excludes this request (RFC 9113, section 6.8).
             || cause.downcast_ref::<h2::Error>().is_some_and(|error| {
                 error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR)
             })
@@ -388,7 +397,7 @@ mod tests {
         Hangs,
     }
 
-    /// What becomes of the attempts at a request, one after the other.
+    /// The outcomes of successive attempts at a request.
     #[derive(Clone, Debug)]
     struct Script(Arc<Mutex<Vec<Step>>>);
 
@@ -409,7 +418,8 @@ mod tests {
         }
     }
 
-    /// Asks two nodes; returns what came of it, and how many attempts were not needed. A node that takes connections is enough.
+    /// Sends a scripted request to two nodes, which only need to accept connections. Returns the result and
+    /// the number of unused steps.
     async fn ask<const N: usize>(again: bool, steps: [Step; N]) -> (Result<u8>, usize) {
         let mut listeners = Vec::new();
         for _ in 0..2 {
@@ -483,7 +493,7 @@ mod tests {
         let script = Script(Arc::new(Mutex::new(vec![unavailable("etcdserver: no leader"); 100])));
         let error = nodes.ask(&script, false, Duration::from_millis(150)).await.unwrap_err().to_string();
         assert!(error.contains("no leader"), "{error}");
-        // Where nobody else is wanted it isn't waited for.
+        // A single-node client does not wait for an unreachable node.
         let only = nodes.only(gone.to_string().parse().unwrap()).unwrap();
         let asked = timeout(Duration::from_secs(30), only.ask(&script, true, Duration::from_secs(3_600)));
         assert!(asked.await.expect("at once").unwrap_err().to_string().contains("refused"));

@@ -1,4 +1,4 @@
-//! What a client is told at its beginning.
+//! Client configuration.
 
 use std::{fmt, time::Duration};
 
@@ -7,7 +7,7 @@ use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 use super::{Client, Endpoint, Error, Result};
 use crate::input;
 
-/// How a client behaves. [`Client::connect`] takes it as it is by default.
+/// Client configuration. [`Client::connect`] uses the defaults.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -35,7 +35,7 @@ pub struct Options {
     pub(super) on_trouble: Option<fn(&str)>,
 }
 
-/// Who asks.
+/// Login credentials.
 #[derive(Clone)]
 pub(super) struct User {
     pub(super) name: String,
@@ -44,7 +44,7 @@ pub(super) struct User {
     pub(super) fallback: Option<String>,
 }
 
-/// Without the password.
+/// Omits the password.
 impl fmt::Debug for User {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("User").field(&self.name).finish()
@@ -58,20 +58,20 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Neither TLS nor a user; ten seconds for a request.
+    /// Returns the defaults: no TLS, no user and a request timeout of ten seconds.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// How long a request may take, all attempts together. Ten seconds by default, which outlasts an election.
+    /// Sets the timeout for a request, including retries. The default of ten seconds outlasts an election.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Who asks, where users are known. The client logs in when it has to, and again when its token is no longer taken.
+    /// Sets the credentials. The client logs in when needed, and again when its token is rejected.
     #[must_use]
     pub fn user(mut self, name: impl Into<String>, password: impl Into<String>) -> Self {
         self.user = Some(User { name: name.into(), password: password.into(), fallback: None });
@@ -87,46 +87,47 @@ impl Options {
         self
     }
 
-    /// Speaks TLS with endpoints that are not `http://`.
+    /// Enables TLS for all endpoints except those with the scheme `http://`.
     #[must_use]
     pub fn tls(mut self, tls: Tls) -> Self {
         self.tls = Some(tls);
         self
     }
 
-    /// Begins with the first endpoint. By default a client begins with any, so that many clients share the nodes. Either way it
-    /// stays with one until that fails.
+    /// Starts with the first endpoint. By default a client starts with a random one, which spreads clients
+    /// over the nodes. In both cases it uses that node until it fails.
     #[must_use]
     pub fn in_order(mut self) -> Self {
         self.in_order = true;
         self
     }
 
-    /// Tells why no node has taken a request for two seconds: once for each, while the client goes on trying until its time is up.
+    /// Sets a callback that receives the reason when no node has accepted a request for two seconds. It is
+    /// called once per request, and the client keeps retrying until the timeout.
     #[must_use]
     pub fn on_trouble(mut self, tell: fn(why: &str)) -> Self {
         self.on_trouble = Some(tell);
         self
     }
 
-    /// A client that has reached a node, and logged in if it has a user.
+    /// Connects to a node, and logs in if a user is configured.
     ///
     /// Each item is one [`Endpoint`] or a list of them, separated by commas or whitespace.
     ///
     /// # Errors
-    /// If an endpoint or a certificate is not valid, none of the nodes can be reached in time, or the password is wrong.
+    /// If an endpoint or certificate is invalid, no node can be reached in time, or the password is wrong.
     pub async fn connect<E: ToString>(self, endpoints: impl IntoIterator<Item = E>) -> Result<Client> {
         let client = self.connect_lazy(endpoints)?;
         client.nodes.reach().await?;
         Ok(client)
     }
 
-    /// A client that connects when it is first used. It must be made within a tokio runtime.
+    /// Creates a client that connects on first use. Must be called within a tokio runtime.
     ///
     /// `endpoints` is as in [`connect`](Self::connect).
     ///
     /// # Errors
-    /// If an endpoint or a certificate is not valid.
+    /// If an endpoint or certificate is invalid.
     pub fn connect_lazy<E: ToString>(self, endpoints: impl IntoIterator<Item = E>) -> Result<Client> {
         let lists: Vec<String> = endpoints.into_iter().map(|list| list.to_string()).collect();
         let endpoints = lists.iter().flat_map(|list| input::items(list)).map(str::parse::<Endpoint>);
@@ -134,7 +135,7 @@ impl Options {
     }
 }
 
-/// Whom to trust, and who the client is. Files are PEM; they are taken as bytes.
+/// TLS configuration: trusted CAs and the client certificate, each given as the contents of a PEM file.
 #[derive(Clone, Default)]
 pub struct Tls {
     authorities: Vec<Vec<u8>>,
@@ -142,7 +143,7 @@ pub struct Tls {
     server_name: Option<String>,
 }
 
-/// Without the key.
+/// Omits the private key.
 impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tls")
@@ -154,27 +155,27 @@ impl fmt::Debug for Tls {
 }
 
 impl Tls {
-    /// Trusts the authorities that the machine trusts.
+    /// Creates a configuration that trusts the system's root certificates.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Trusts these authorities, and not those of the machine.
+    /// Trusts these CA certificates instead of the system's.
     #[must_use]
     pub fn ca(mut self, pem: impl Into<Vec<u8>>) -> Self {
         self.authorities.push(pem.into());
         self
     }
 
-    /// Shows this certificate, and any that follow in the file, to servers that ask for one; with its private key.
+    /// Sets the client certificate chain and its private key, for servers that request one.
     #[must_use]
     pub fn identity(mut self, cert: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
         self.identity = Some((cert.into(), key.into()));
         self
     }
 
-    /// The name that servers' certificates must have, instead of the one in the endpoint.
+    /// Sets the name to verify in server certificates, instead of the endpoint's host.
     #[must_use]
     pub fn server_name(mut self, name: impl Into<String>) -> Self {
         self.server_name = Some(name.into());
@@ -196,9 +197,9 @@ impl Tls {
     pub(super) fn config(&self) -> Result<ClientTlsConfig> {
         let mut config = ClientTlsConfig::new();
         for pem in &self.authorities {
-            // One without would be taken, and then nobody trusted.
+            // A file without certificates would otherwise be accepted, and no server would be trusted.
             if !pem.windows(CERTIFICATE.len()).any(|part| part == CERTIFICATE) {
-                return Err(Error::Configuration("the file of authorities has no certificate in PEM".into()));
+                return Err(Error::Configuration("the CA file contains no PEM certificate".into()));
             }
             config = config.ca_certificate(Certificate::from_pem(pem));
         }

@@ -1,4 +1,4 @@
-//! Transactions: compare, then do one of two lists of operations, all at one revision.
+//! Transactions: comparisons followed by one of two lists of operations, all in one revision.
 
 use std::marker::PhantomData;
 
@@ -14,12 +14,12 @@ use crate::pb::etcdserverpb::{
     response_op::Response,
 };
 
-/// Compares, then does one of two lists of operations, atomically. No key may be written twice in it.
+/// Evaluates comparisons, then runs one of two lists of operations, atomically. No key may be written twice.
 ///
 /// ```
 /// use quorate_coord::client::{Compare, Delete, Get, Put, Txn};
 ///
-/// // Rename a key, if it is what it was, and nobody has the new name.
+/// // Rename a key if its value is unchanged and the new name is free.
 /// let rename = Txn::new()
 ///     .when(Compare::value("old").equals("text"))
 ///     .when(Compare::missing("new"))
@@ -31,27 +31,27 @@ use crate::pb::etcdserverpb::{
 pub type Txn = TxnRequest;
 
 impl TxnRequest {
-    /// One that does nothing yet.
+    /// Creates an empty transaction.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// This must hold, too.
+    /// Adds a comparison.
     #[must_use]
     pub fn when(mut self, compare: Compare) -> Self {
         self.compare.push(compare);
         self
     }
 
-    /// If all comparisons hold, this is done, too.
+    /// Adds an operation to run if all comparisons hold.
     #[must_use]
     pub fn then(mut self, operation: impl Into<RequestOp>) -> Self {
         self.success.push(operation.into());
         self
     }
 
-    /// If one doesn't, this is done, too.
+    /// Adds an operation to run if any comparison fails.
     #[must_use]
     pub fn otherwise(mut self, operation: impl Into<RequestOp>) -> Self {
         self.failure.push(operation.into());
@@ -60,12 +60,12 @@ impl TxnRequest {
 }
 
 impl Compare {
-    /// The key's value. A key that does not exist has none, and no comparison of it holds.
+    /// The key's value. Every comparison of it fails if the key does not exist.
     pub fn value(key: impl Into<Vec<u8>>) -> Field<Vec<u8>> {
         Field::of(key, CompareTarget::Value)
     }
 
-    /// How often the key was written since it was created; 0 if it does not exist.
+    /// The number of writes since the key was created; 0 if it does not exist.
     pub fn version(key: impl Into<Vec<u8>>) -> Field<i64> {
         Field::of(key, CompareTarget::Version)
     }
@@ -80,31 +80,31 @@ impl Compare {
         Field::of(key, CompareTarget::Mod)
     }
 
-    /// The lease that the key is bound to; 0 for none.
+    /// The id of the key's lease; 0 for none.
     pub fn lease(key: impl Into<Vec<u8>>) -> Field<i64> {
         Field::of(key, CompareTarget::Lease)
     }
 
-    /// The key does not exist.
+    /// Holds if the key does not exist.
     #[must_use]
     pub fn missing(key: impl Into<Vec<u8>>) -> Self {
         Self::create_revision(key).equals(0)
     }
 
-    /// The key exists.
+    /// Holds if the key exists.
     #[must_use]
     pub fn exists(key: impl Into<Vec<u8>>) -> Self {
         Self::create_revision(key).greater(0)
     }
 
-    /// It must hold for every key that begins with the one given.
+    /// Applies the comparison to every key that has the given key as a prefix.
     #[must_use]
     pub fn with_prefix(self) -> Self {
         Self { range_end: end_of_prefix(&self.key), ..self }
     }
 }
 
-/// What of a key is compared; with what comes next.
+/// The left-hand side of a comparison. Its methods add the operator and the operand.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Field<T> {
@@ -118,25 +118,25 @@ impl<T: Operand> Field<T> {
         Self { key: bytes(key), target, operand: PhantomData }
     }
 
-    /// It is the same.
+    /// Holds if the field equals `operand`.
     #[must_use]
     pub fn equals(self, operand: impl Into<T>) -> Compare {
         self.is(CompareResult::Equal, operand)
     }
 
-    /// It is another.
+    /// Holds if the field does not equal `operand`.
     #[must_use]
     pub fn differs(self, operand: impl Into<T>) -> Compare {
         self.is(CompareResult::NotEqual, operand)
     }
 
-    /// It is greater.
+    /// Holds if the field is greater than `operand`.
     #[must_use]
     pub fn greater(self, operand: impl Into<T>) -> Compare {
         self.is(CompareResult::Greater, operand)
     }
 
-    /// It is less.
+    /// Holds if the field is less than `operand`.
     #[must_use]
     pub fn less(self, operand: impl Into<T>) -> Compare {
         self.is(CompareResult::Less, operand)
@@ -153,7 +153,7 @@ impl<T: Operand> Field<T> {
     }
 }
 
-/// What a field can be compared with.
+/// A value that a [`Field`] can be compared with.
 pub trait Operand {
     #[doc(hidden)]
     fn of(self, target: CompareTarget) -> TargetUnion;
@@ -194,9 +194,10 @@ operations! {
     TxnRequest RequestTxn
 }
 
-/// The answer of the `n`th operation that was done, counted from 0; `None` if that was of another kind.
+/// Accessors for the response to the `n`th executed operation, counted from 0. Each returns `None` if that
+/// operation was of another kind.
 impl TxnResponse {
-    /// Of a [`Get`](super::Get).
+    /// Returns the response to a [`Get`](super::Get).
     #[must_use]
     pub fn get(&self, n: usize) -> Option<&RangeResponse> {
         match self.responses.get(n)?.response.as_ref()? {
@@ -205,7 +206,7 @@ impl TxnResponse {
         }
     }
 
-    /// Of a [`Put`](super::Put).
+    /// Returns the response to a [`Put`](super::Put).
     #[must_use]
     pub fn put(&self, n: usize) -> Option<&PutResponse> {
         match self.responses.get(n)?.response.as_ref()? {
@@ -214,7 +215,7 @@ impl TxnResponse {
         }
     }
 
-    /// Of a [`Delete`](super::Delete).
+    /// Returns the response to a [`Delete`](super::Delete).
     #[must_use]
     pub fn deleted(&self, n: usize) -> Option<&DeleteRangeResponse> {
         match self.responses.get(n)?.response.as_ref()? {
@@ -223,7 +224,7 @@ impl TxnResponse {
         }
     }
 
-    /// Of a transaction within.
+    /// Returns the response to a nested transaction.
     #[must_use]
     pub fn txn(&self, n: usize) -> Option<&TxnResponse> {
         match self.responses.get(n)?.response.as_ref()? {

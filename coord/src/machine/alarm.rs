@@ -1,4 +1,4 @@
-//! Alarms, which stay raised until somebody ends them; and what is refused meanwhile.
+//! Alarms, which stay active until they are disarmed, and the commands they block.
 
 use super::error::KvError;
 use crate::pb::{
@@ -11,10 +11,10 @@ use crate::pb::{
 
 use super::{command::Command, read::header};
 
-/// How many can be raised at once.
+/// Maximum number of active alarms.
 const MAX: usize = 1024;
 
-/// The alarms that are raised, by alarm and member.
+/// Active alarms, sorted by type and member.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Alarms(Vec<AlarmMember>);
 
@@ -27,7 +27,7 @@ impl Alarms {
         &self.0
     }
 
-    /// Raises one, ends one, or tells of those that are raised; answers with those that it was about.
+    /// Activates, deactivates or lists alarms. The response contains the alarms that the request matched.
     pub(super) fn change(&mut self, request: &AlarmRequest, revision: i64) -> Result<AlarmResponse, KvError> {
         let of = AlarmMember { member_id: request.member_id, alarm: request.alarm };
         let at = self.0.binary_search_by_key(&place(&of), place);
@@ -51,13 +51,14 @@ impl Alarms {
         Ok(AlarmResponse { header: Some(header(revision)), alarms })
     }
 
-    /// Those of this kind, or all.
+    /// Returns the alarms of this type, or all of them for `None`.
     pub(super) fn of(&self, alarm: AlarmType) -> Vec<AlarmMember> {
         let wanted = |raised: &&AlarmMember| alarm == AlarmType::None || raised.alarm() == alarm;
         self.0.iter().filter(wanted).copied().collect()
     }
 
-    /// May it be carried out? Without space nothing is that takes some, and on corrupt replicas nothing that clients ask for.
+    /// Checks whether the active alarms allow `command`. NOSPACE blocks commands that use more space. CORRUPT
+    /// also blocks deletes, compactions and lease revocations.
     pub(super) fn admit(&self, command: &Command) -> Result<(), KvError> {
         let (no_space, corrupt) = (self.is_raised(AlarmType::Nospace), self.is_raised(AlarmType::Corrupt));
         if !no_space && !corrupt {
@@ -67,7 +68,8 @@ impl Alarms {
             Command::Put(_) | Command::LeaseGrant(_) => true,
             Command::Txn(txn) => puts(txn),
             Command::DeleteRange(_) | Command::Compact(_) | Command::LeaseRevoke(_) => false,
-            // What the cluster does by itself goes on, and what mends it; renewals, too, never asked etcd's log.
+            // Internal commands and those needed for repair are always allowed. So are renewals, which bypass
+            // the log in etcd.
             Command::Recovered(_)
             | Command::Tick(_)
             | Command::LeaseRenew(_)
@@ -90,7 +92,7 @@ impl Alarms {
         AlarmsState { alarms: self.0.clone() }
     }
 
-    /// `None` if no state can be so.
+    /// Restores from a snapshot. Returns `None` if the state is invalid.
     pub(super) fn of_state(AlarmsState { alarms }: &AlarmsState) -> Option<Self> {
         let known = |raised: &AlarmMember| {
             AlarmType::try_from(raised.alarm).is_ok_and(|alarm| alarm != AlarmType::None)
@@ -106,7 +108,7 @@ const fn place(alarm: &AlarmMember) -> (i32, u64) {
     (alarm.alarm, alarm.member_id)
 }
 
-/// Might it write a key, whichever way it goes? As in etcd, that is enough.
+/// Returns whether either branch contains a put. As in etcd, it does not matter which branch would run.
 fn puts(txn: &TxnRequest) -> bool {
     let puts = |op: &RequestOp| match &op.request {
         Some(Request::RequestPut(_)) => true,

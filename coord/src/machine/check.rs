@@ -1,8 +1,8 @@
-//! What is looked at before a request is replicated: all that depends on the request alone.
+//! Request validation that does not depend on the state and runs before replication.
 //!
-//! As in etcd, whoever takes a request from a client checks it with [`check_put`] and its like, and the machine looks
-//! only at what depends on the state. A command that was replicated without a check is still applied the same way
-//! everywhere.
+//! As in etcd, the server validates a client's request with [`check_put`] and the related functions, and the
+//! state machine checks only what depends on the state. A command that was replicated without validation is
+//! still applied deterministically.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,34 +16,42 @@ use crate::pb::etcdserverpb::{
     request_op::Request,
 };
 
-/// How many comparisons and operations a transaction may have together with all of those nested in it; a list counts as
-/// the longest of its three. etcd's default of `--max-txn-ops`; etcd lets each nested transaction have as many again, which
-/// multiplies: one request could then keep every replica busy for minutes, and again at each start.
+/// Maximum number of operations in a transaction, including nested transactions.
+///
+/// Each transaction counts as the longest of its three lists: comparisons, success and failure. The value is
+/// etcd's default for `--max-txn-ops`. etcd gives each nested transaction its own allowance, so the total
+/// multiplies: one request could keep every replica busy for minutes, and again on every restart.
 pub const MAX_TXN_OPS: usize = 128;
 
-/// How deep transactions may be nested. etcd has no bound but [`MAX_TXN_OPS`]; here an answer must stay within what
-/// protobuf decoders take, which is a depth of 100 messages.
+/// Maximum nesting depth of transactions.
+///
+/// etcd is bounded only by [`MAX_TXN_OPS`]. This limit keeps a response within the depth of 100 messages that
+/// protobuf decoders accept.
 pub const MAX_TXN_DEPTH: usize = 32;
 
-/// How many bytes a request may have: etcd's default of `--max-request-bytes`, 1.5 MiB.
+/// Maximum request size: 1.5 MiB, etcd's default for `--max-request-bytes`.
 pub const MAX_REQUEST_BYTES: usize = 3 << 19;
 
-/// About how many bytes of memory the reads of a transaction may return together, but for the longest of them, which may be as long as
-/// it is when it is asked for alone. etcd has no such bound. But a transaction may read the same keys again and again, and so a small one
-/// could have an answer that no memory holds.
+/// Approximate limit on the memory used by the results of a transaction's reads.
+///
+/// The largest read is not counted, because it could also be requested alone. etcd has no such limit, but
+/// without one a small transaction that reads the same keys repeatedly could exhaust memory.
+#[doc(alias = "response budget")]
 pub const MAX_ANSWER_BYTES: usize = 256 << 20;
 
-/// About how many keys the ranges of a transaction may have together, but for the longest of them. etcd has no such bound: a request of a few
-/// KiB, that compares all keys again and again, would keep every replica busy for many seconds.
+/// Approximate limit on the total number of keys in a transaction's ranges, not counting the largest range.
+///
+/// etcd has no such limit, but without one a request of a few KiB that compares all keys repeatedly would
+/// keep every replica busy for many seconds.
 pub const MAX_TXN_KEYS: usize = 1 << 20;
 
-/// More comparisons and operations than these can take a while, though each has one key.
-const BRIEF_TXN: usize = 8;
+/// Maximum number of single-key comparisons and operations in a transaction that runs inline.
+const MAX_INLINE_OPS: usize = 8;
 
-/// Looks at a read.
+/// Validates a range request.
 ///
 /// # Errors
-/// If it has no key, or an order that isn't one.
+/// If the key is empty or a sort option is invalid.
 pub fn check_range(range: &RangeRequest) -> Result<(), KvError> {
     has_key(&range.key)?;
     if SortOrder::try_from(range.sort_order).is_err() || SortTarget::try_from(range.sort_target).is_err() {
@@ -52,48 +60,49 @@ pub fn check_range(range: &RangeRequest) -> Result<(), KvError> {
     Ok(())
 }
 
-/// How large a request may be.
+/// Size limits for a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RequestLimits {
-    /// How many bytes it may have.
+    /// Maximum encoded size in bytes.
     pub bytes: usize,
-    /// How many comparisons and operations a transaction may have, as [`MAX_TXN_OPS`] says.
+    /// Maximum number of operations in a transaction, counted as for [`MAX_TXN_OPS`].
     pub txn_ops: usize,
 }
 
 impl Default for RequestLimits {
-    /// etcd's.
+    /// Returns etcd's default limits.
     fn default() -> Self {
         Self { bytes: MAX_REQUEST_BYTES, txn_ops: MAX_TXN_OPS }
     }
 }
 
 impl RequestLimits {
-    /// Looks at a put.
+    /// Validates a put.
     ///
     /// # Errors
-    /// If it has no key, contradicts itself, or is too large.
+    /// If the key is empty, the options conflict, or the request is too large.
     pub fn check_put(&self, put: &PutRequest) -> Result<(), KvError> {
         check_put_op(put)?;
         self.check_size(put)
     }
 
-    /// Looks at a deletion.
+    /// Validates a delete.
     ///
     /// # Errors
-    /// If it has no key, or is too large.
+    /// If the key is empty or the request is too large.
     pub fn check_delete_range(&self, delete: &DeleteRangeRequest) -> Result<(), KvError> {
         has_key(&delete.key)?;
         self.check_size(delete)
     }
 
-    /// Looks at a transaction and all that is nested in it.
+    /// Validates a transaction, including nested transactions.
     ///
     /// # Errors
-    /// If an operation is not valid, there are too many, a key would be written twice, or it is too large.
+    /// If an operation is invalid, there are too many, a key would be written twice, or the request is too
+    /// large.
     pub fn check_txn(&self, txn: &TxnRequest) -> Result<(), KvError> {
         check_txn_ops(txn, &mut { self.txn_ops }, MAX_TXN_DEPTH)?;
-        // After the count, so that its cost is bounded.
+        // The operation count was checked first, which bounds the cost of this check.
         for list in [&txn.success, &txn.failure] {
             Written::by(list)?;
         }
@@ -108,7 +117,7 @@ impl RequestLimits {
 /// [`RequestLimits::check_put`] with etcd's limits.
 ///
 /// # Errors
-/// As it says.
+/// As [`RequestLimits::check_put`].
 pub fn check_put(put: &PutRequest) -> Result<(), KvError> {
     RequestLimits::default().check_put(put)
 }
@@ -116,7 +125,7 @@ pub fn check_put(put: &PutRequest) -> Result<(), KvError> {
 /// [`RequestLimits::check_delete_range`] with etcd's limits.
 ///
 /// # Errors
-/// As it says.
+/// As [`RequestLimits::check_delete_range`].
 pub fn check_delete_range(delete: &DeleteRangeRequest) -> Result<(), KvError> {
     RequestLimits::default().check_delete_range(delete)
 }
@@ -124,12 +133,12 @@ pub fn check_delete_range(delete: &DeleteRangeRequest) -> Result<(), KvError> {
 /// [`RequestLimits::check_txn`] with etcd's limits.
 ///
 /// # Errors
-/// As it says.
+/// As [`RequestLimits::check_txn`].
 pub fn check_txn(txn: &TxnRequest) -> Result<(), KvError> {
     RequestLimits::default().check_txn(txn)
 }
 
-/// Does it change nothing, whichever way its comparisons turn out?
+/// Returns whether both branches of a transaction contain only reads.
 #[must_use]
 pub fn is_read_only(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
@@ -139,11 +148,15 @@ pub fn is_read_only(txn: &TxnRequest) -> bool {
     })
 }
 
-/// A few operations, each on one key, and those are `free` that it may change. One in another has as many as it likes.
+/// Returns whether a transaction is cheap enough to run inline.
+///
+/// It must have only a few operations, each on a single key, and `free` must return `true` for every key it
+/// may change. Nested transactions do not qualify, because they can hold any number of operations.
+#[doc(alias = "can_apply_inline")]
 #[must_use]
 pub fn is_brief(txn: &TxnRequest, free: impl Fn(&Bytes) -> bool) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure);
-    txn.compare.len() + txn.success.len() + txn.failure.len() <= BRIEF_TXN
+    txn.compare.len() + txn.success.len() + txn.failure.len() <= MAX_INLINE_OPS
         && txn.compare.iter().all(|compare| compare.range_end.is_empty())
         && ops.all(|op| match &op.request {
             Some(Request::RequestRange(range)) => range.range_end.is_empty(),
@@ -154,14 +167,14 @@ pub fn is_brief(txn: &TxnRequest, free: impl Fn(&Bytes) -> bool) -> bool {
         })
 }
 
-/// How many ranges of keys it compares, reads and deletes. One alone may be as long as it is, but several together can be
-/// [too much](super::Machine::check_ranges).
+/// Counts the key ranges that a transaction compares, reads and deletes. A single range may be of any size,
+/// but several together can exceed the [limit](super::Machine::check_ranges).
 #[must_use]
 pub fn count_ranges(txn: &TxnRequest) -> usize {
     weigh(txn, &|_, _| 1).all
 }
 
-/// What the ranges of a transaction weigh together, and the heaviest of them.
+/// The total cost of a transaction's ranges, and the cost of the largest.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Weight {
     pub(super) all: usize,
@@ -174,7 +187,7 @@ impl Weight {
     }
 }
 
-/// Weighs them, on the heavier of the ways that it can go.
+/// Sums the cost `of` each range, following the more expensive branch.
 pub(super) fn weigh(txn: &TxnRequest, of: &impl Fn(&Bytes, &Bytes) -> usize) -> Weight {
     let one = |key: &Bytes, range_end: &Bytes| {
         let weight = if range_end.is_empty() { 0 } else { of(key, range_end) };
@@ -194,11 +207,13 @@ pub(super) fn weigh(txn: &TxnRequest, of: &impl Fn(&Bytes, &Bytes) -> usize) -> 
     compared.fold(if success.all > failure.all { success } else { failure }, Weight::and)
 }
 
-/// Is it content with what one node has? Only if all of its reads say so; one that does nothing but compare never has.
+/// Returns whether a transaction may be served from local, possibly stale state. That requires at least one
+/// operation, and only reads that are marked serializable.
 #[must_use]
 pub fn is_serializable(txn: &TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure).peekable();
-    // Differs from etcd, which reads one without operations from a node that may lag behind, though nobody said it may.
+    // etcd serves a transaction without operations from a possibly stale node, although the client did not
+    // ask for that.
     ops.peek().is_some()
         && ops.all(|op| match &op.request {
             Some(Request::RequestRange(range)) => range.serializable,
@@ -222,7 +237,7 @@ fn check_put_op(put: &PutRequest) -> Result<(), KvError> {
     Ok(())
 }
 
-/// `budget`: how many operations are left for this level, those below it and those beside it.
+/// `budget` is the number of operations left for this transaction, its children and its siblings.
 fn check_txn_ops(txn: &TxnRequest, budget: &mut usize, depth: usize) -> Result<(), KvError> {
     let count = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     *budget = budget.checked_sub(count).ok_or(KvError::TooManyOps)?;
@@ -236,19 +251,19 @@ fn check_txn_ops(txn: &TxnRequest, budget: &mut usize, depth: usize) -> Result<(
             Some(Request::RequestPut(put)) => check_put_op(put)?,
             Some(Request::RequestDeleteRange(delete)) => has_key(&delete.key)?,
             Some(Request::RequestTxn(nested)) => check_txn_ops(nested, budget, below)?,
-            // These words are what etcd says to it.
+            // etcd returns this error for an empty operation.
             None => return Err(KvError::KeyNotFound),
         }
     }
     Ok(())
 }
 
-/// What a list of operations may write: no key of it may be put twice, or both put and deleted.
+/// The write set of a list of operations. No key may be put twice, or both put and deleted.
 ///
-/// etcd's rules, with what they let through: deletions may overlap each other, and the two lists of a nested
-/// transaction may write the same key, for only one is done. A deletion in a nested transaction doesn't clash with a
-/// put in one before it, and one to the end of the key space (`range_end` a zero byte) with nothing. What then happens
-/// is well defined: operations are done in order.
+/// These are etcd's rules, including their gaps. Deletes may overlap, and both branches of a nested
+/// transaction may write the same key, since only one runs. A delete in a nested transaction does not
+/// conflict with a put in an earlier one. A delete to the end of the key space (`range_end` is a zero byte)
+/// conflicts with nothing. The result is still well defined, because operations run in order.
 #[derive(Default)]
 struct Written<'a> {
     puts: BTreeSet<&'a [u8]>,
@@ -290,11 +305,11 @@ impl<'a> Written<'a> {
     }
 }
 
-/// Ranges of keys.
+/// A set of keys and key ranges.
 #[derive(Default)]
 struct Intervals<'a> {
     keys: BTreeSet<&'a [u8]>,
-    /// Begin to end; disjoint.
+    /// Disjoint ranges, as a map from start to end.
     ranges: BTreeMap<&'a [u8], &'a [u8]>,
 }
 
@@ -308,7 +323,7 @@ impl<'a> Intervals<'a> {
         if begin >= end {
             return;
         }
-        // Take in all that touch it: each that begins before its end, as long as it ends after its begin.
+        // Absorb every range that overlaps or touches the new one.
         while let Some((&other, &other_end)) = self.ranges.range(..=end).next_back() {
             if other_end < begin {
                 break;

@@ -1,4 +1,4 @@
-//! What is replicated, and the answer: the payload of a log entry and its reply, each with a format version.
+//! Commands and replies: the versioned payload of a log entry and the result of applying it.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -17,45 +17,46 @@ use crate::pb::{
     },
 };
 
-/// The newest format of commands and replies that this version knows. It reads all from 1 on.
+/// The newest command and reply format that this release supports. It reads every format from 1.
 ///
-/// What comes with a format is applied only once all members know it ([`Machine::version`](super::Machine::version)). So a new kind
-/// of command, or another meaning of one that there is, takes the next format.
+/// A command is applied only once all members support its format
+/// ([`Machine::version`](super::Machine::version)). A new kind of command, or a change to the meaning of an
+/// existing one, therefore needs the next format.
 pub const FORMAT: u32 = 2;
 
-/// A change of the state.
+/// A replicated change to the state.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Command {
     /// Writes a key.
     Put(PutRequest),
     /// Deletes keys.
     DeleteRange(DeleteRangeRequest),
-    /// Compares, and does one of two lists of operations.
+    /// Evaluates comparisons, then runs one of two lists of operations.
     Txn(TxnRequest),
-    /// Forgets history.
+    /// Discards history.
     Compact(CompactionRequest),
-    /// Takes down that a node went on alone, without a quorum. No client asks for it: `quorate recover --force-single`
-    /// puts it into the log.
+    /// Records a forced recovery, in which one node continued without a quorum. Only
+    /// `quorate recover --force-single` appends it, never a client.
     Recovered(ForcedRecovery),
-    /// Lets the cluster's time go on, and ends the leases whose time is up.
+    /// Advances the cluster clock and revokes expired leases.
     Tick(Tick),
-    /// Makes a lease. Its id must be chosen.
+    /// Grants a lease. The proposer must choose its id.
     LeaseGrant(LeaseGrantRequest),
-    /// Ends one, and deletes its keys.
+    /// Revokes a lease and deletes its keys.
     LeaseRevoke(LeaseRevokeRequest),
-    /// Lets leases live for their whole time again.
+    /// Resets leases to their full TTL.
     LeaseRenew(LeaseRenewal),
-    /// Raises an alarm, or ends it.
+    /// Activates, deactivates or lists alarms.
     Alarm(AlarmRequest),
-    /// Changes what is known of members.
+    /// Updates member records or requests a membership change.
     Members(MembersChange),
     /// Changes users, roles or permissions.
     Auth(AuthChange),
 }
 
 impl Command {
-    /// The first format that has this command, and so the one that it is written in: what earlier releases know as well, they can
-    /// go on to read.
+    /// Returns the oldest format that has this command. The command is encoded in that format, so that older
+    /// releases can still read the commands they know.
     #[must_use]
     pub const fn format(&self) -> u32 {
         match self {
@@ -70,13 +71,15 @@ impl Command {
         }
     }
 
-    /// Does this begin as an encoded put does: with its format, and the put after that? Reads nothing else, so it may be none after all.
+    /// Returns whether `payload` starts like an encoded put: the format field, then the put field. The rest
+    /// is not examined and may be malformed.
     pub(super) const fn looks_like_put(payload: &[u8]) -> bool {
-        // Each field begins with its number, and how it is written.
+        // Each protobuf field starts with its number and wire type.
         matches!(payload, [0x08, 1..=0x7f, 0x12, ..])
     }
 
-    /// Has it to do with a few keys at most, each named by itself, and are those `free` that it may change?
+    /// Returns whether the command touches at most a few individual keys, and `free` holds for each one it
+    /// may change.
     pub(super) fn is_brief(&self, free: impl Fn(&Bytes) -> bool) -> bool {
         match self {
             Self::Put(put) => free(&put.key),
@@ -94,8 +97,8 @@ impl Command {
         }
     }
 
-    /// Does the cluster do such a thing by itself as well, and not only for clients?
-    pub(super) const fn is_the_clusters_too(&self) -> bool {
+    /// Returns whether the cluster also issues this kind of command itself, without a client.
+    pub(super) const fn can_be_internal(&self) -> bool {
         match self {
             Self::Compact(_)
             | Self::Recovered(_)
@@ -112,7 +115,7 @@ impl Command {
         }
     }
 
-    /// A leader's word counts only in the term in which it leads.
+    /// Rejects a leader's members change that was appended in a term other than that leader's.
     pub(super) fn in_term(self, term: Term) -> Result<Self, KvError> {
         match &self {
             Self::Members(change) if change.term != 0 && change.term != term.0 => {
@@ -123,17 +126,17 @@ impl Command {
         }
     }
 
-    /// As the payload of a log entry, of what the cluster does by itself.
+    /// Encodes an internal command, which has no author, as the payload of a log entry.
     #[must_use]
     pub fn encode(self) -> Bytes {
         self.encode_with(None)
     }
 
-    /// As the payload of a log entry, of what a client asks for.
+    /// Encodes a client's command as the payload of a log entry.
     #[must_use]
     pub fn encode_as(self, author: Author) -> Bytes {
-        // Where it goes without saying that it is a client, one who is unknown needs no bytes.
-        let says = author != Author::default() || self.is_the_clusters_too();
+        // An anonymous author can be omitted from commands that only clients send.
+        let says = author != Author::default() || self.can_be_internal();
         self.encode_with(says.then_some(author))
     }
 
@@ -156,15 +159,15 @@ impl Command {
         command::Command { version, op: Some(op), author }.encode_to_vec().into()
     }
 
-    /// Reads a log entry's payload. Keys and values in the result point into it.
+    /// Decodes the payload of a log entry. Keys and values in the result share its buffer.
     ///
     /// # Errors
-    /// [`KvError::BadCommand`] if it is of another format, or no command.
+    /// [`KvError::BadCommand`] if the payload is malformed or its format is unsupported.
     pub fn decode(payload: Bytes) -> Result<Self, KvError> {
         Self::decode_with_author(payload).map(|(command, _)| command)
     }
 
-    /// The same, and who asks for it.
+    /// Decodes the payload of a log entry into the command and its author.
     ///
     /// # Errors
     /// As [`Command::decode`].
@@ -172,13 +175,13 @@ impl Command {
         Self::decode_upto(payload, FORMAT)
     }
 
-    /// The same, and who asks for it, where `newest` is the newest format that counts.
+    /// Decodes the command and its author, accepting formats up to `newest`.
     pub(super) fn decode_upto(payload: Bytes, newest: u32) -> Result<(Self, Option<Author>), KvError> {
         let command = command::Command::decode(payload)
             .map_err(|why| KvError::BadCommand(format!("a log entry is no command: {why}")))?;
         let found = command.version;
         if !(1..=newest).contains(&found) {
-            // The same words on all replicas, whatever their releases know.
+            // This text is part of the reply, so it must be identical on replicas of every release.
             let what =
                 format!("a command of format {found} can't be applied: all members know 1 to {newest}");
             return Err(KvError::BadCommand(what));
@@ -205,44 +208,43 @@ impl Command {
     }
 }
 
-/// What a command that was carried out answers. Headers have only the revision; whoever answers the client fills in
-/// the rest.
+/// The result of a successful command. Headers contain only the revision; the server fills in the rest.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Response {
-    /// To a put.
+    /// The result of a put.
     Put(PutResponse),
-    /// To a deletion.
+    /// The result of a delete.
     DeleteRange(DeleteRangeResponse),
-    /// To a transaction.
+    /// The result of a transaction.
     Txn(TxnResponse),
-    /// To one that was done, but whose reads return more than [`MAX_ANSWER_BYTES`](super::MAX_ANSWER_BYTES) together.
+    /// The transaction was applied, but its reads exceeded [`MAX_ANSWER_BYTES`](super::MAX_ANSWER_BYTES).
     TooLong,
-    /// To a compaction.
+    /// The result of a compaction.
     Compact(CompactionResponse),
-    /// To the record of a recovery.
+    /// A forced recovery was recorded.
     Recovered,
-    /// To a tick.
+    /// A tick was applied.
     Ticked,
-    /// To a new lease.
+    /// The result of a lease grant.
     LeaseGrant(LeaseGrantResponse),
-    /// To the end of one.
+    /// The result of a lease revocation.
     LeaseRevoke(LeaseRevokeResponse),
-    /// To a renewal.
+    /// The result of a lease renewal.
     LeaseRenew(LeaseRenewed),
-    /// To an alarm.
+    /// The result of an alarm request.
     Alarm(AlarmResponse),
-    /// To a change of what is known of members.
+    /// The result of a members change.
     Members(MembersReply),
-    /// To a change of users, roles or permissions.
+    /// The result of a change to users, roles or permissions.
     Auth(AuthReply),
 }
 
-/// The machine's answer to a command.
+/// The state machine's reply to a command.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Reply {
-    /// The store's revision after it.
+    /// The store's revision after the command.
     pub revision: i64,
-    /// What it did, or why it did nothing.
+    /// The response, or the reason why the command was rejected.
     pub result: Result<Response, KvError>,
 }
 
@@ -264,24 +266,25 @@ impl From<Reply> for Bytes {
             Ok(Response::Auth(reply)) => Wire::Auth(reply),
             Err(error) => Wire::Error(error.to_wire()),
         };
-        // Every release reads these. An answer that comes with a later format is of that format: who asks for it knows it.
+        // Every release can read these replies. A reply to a command of a later format uses that format,
+        // which its proposer supports.
         let version = FIRST_VERSION;
         let reply = command::CommandReply { version, result: Some(result), revision: reply.revision };
         reply.encode_to_vec().into()
     }
 }
 
-/// Bytes that are no reply.
+/// An error decoding a [`Reply`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReplyError {
-    /// Not even a message.
-    #[error("the reply can't be decoded: {0}")]
+    /// The bytes are not a valid protobuf message.
+    #[error("cannot decode the reply: {0}")]
     Decode(#[from] prost::DecodeError),
-    /// From a newer version.
-    #[error("the reply is of format {0}; this version knows 1 to {FORMAT}")]
+    /// The reply's format is unsupported, as from a newer release.
+    #[error("unsupported reply format {0}: this release supports 1 to {FORMAT}")]
     Format(u32),
-    /// Without a result that is known here.
-    #[error("the reply has no result of a kind that this version knows")]
+    /// The result is missing or of an unknown kind.
+    #[error("the reply's result is missing or of an unknown kind")]
     Empty,
 }
 

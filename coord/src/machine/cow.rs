@@ -1,4 +1,4 @@
-//! An ordered map whose copy is cheap.
+//! A copy-on-write ordered map.
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
@@ -6,72 +6,73 @@ use bytes::Bytes;
 
 use super::range::Bounds;
 
-/// A map in the order of its keys, cut into pieces of up to `N` keys. A clone shares the pieces, and each of the two copies
-/// a piece when it first changes something there: so a clone costs as much as there are pieces, not keys, and what it
-/// costs later is spread over the changes that follow.
+/// An ordered map split into chunks of up to `N` keys.
+///
+/// Clones share chunks, and each side copies a chunk when it first modifies it. Cloning is therefore linear
+/// in the number of chunks rather than keys, and the copying is spread over later writes.
 #[derive(Clone, Debug)]
 pub(super) struct CowMap<V, const N: usize = 128> {
-    /// By where each begins, which is not above its first key. The first begins with the empty key. None is empty, but
-    /// for the first.
-    pieces: BTreeMap<Bytes, Piece<V>>,
-    /// A clone has the same: while there is none, no piece is shared, and none has to be looked at for that.
+    /// Chunks by lower bound, which is at most the chunk's first key. The first chunk's bound is the empty
+    /// key. Only the first chunk may be empty.
+    chunks: BTreeMap<Bytes, Chunk<V>>,
+    /// Shared with every clone. While there is no clone, no chunk needs to be checked for sharing.
     clones: Arc<()>,
 }
 
-/// Keys that lie side by side.
-type Piece<V> = Arc<Vec<(Bytes, V)>>;
+/// A sorted run of adjacent keys.
+type Chunk<V> = Arc<Vec<(Bytes, V)>>;
 
 impl<V: Clone, const N: usize> CowMap<V, N> {
-    /// With nothing in it.
+    /// Creates an empty map.
     pub(super) fn new() -> Self {
-        Self { pieces: BTreeMap::new(), clones: Arc::default() }
+        Self { chunks: BTreeMap::new(), clones: Arc::default() }
     }
 
-    /// How many keys.
+    /// Returns the number of keys.
     pub(super) fn len(&self) -> usize {
-        self.pieces.values().map(|piece| piece.len()).sum()
+        self.chunks.values().map(|chunk| chunk.len()).sum()
     }
 
-    /// Is there nothing?
+    /// Returns whether the map has no keys.
     pub(super) fn is_empty(&self) -> bool {
-        self.pieces.values().all(|piece| piece.is_empty())
+        self.chunks.values().all(|chunk| chunk.is_empty())
     }
 
-    /// All of it, in order.
+    /// Iterates over all entries in key order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &(Bytes, V)> {
-        self.pieces.values().flat_map(|piece| piece.iter())
+        self.chunks.values().flat_map(|chunk| chunk.iter())
     }
 
-    /// What is at `key`.
+    /// Returns the entry for `key`.
     pub(super) fn get(&self, key: &[u8]) -> Option<&(Bytes, V)> {
-        let (_, piece) = self.pieces.range::<[u8], _>(upto(key)).next_back()?;
-        piece.get(find(piece, key).ok()?)
+        let (_, chunk) = self.chunks.range::<[u8], _>(upto(key)).next_back()?;
+        chunk.get(find(chunk, key).ok()?)
     }
 
-    /// Is there a clone?
+    /// Returns whether a clone of this map exists.
     pub(super) fn is_cloned(&self) -> bool {
         Arc::strong_count(&self.clones) > 1
     }
 
-    /// Would a change at `key` copy its neighbours, because a clone has them as well?
+    /// Returns whether writing `key` would copy its chunk because a clone shares it.
     pub(super) fn is_shared(&self, key: &[u8]) -> bool {
         if !self.is_cloned() {
             return false;
         }
-        let piece = self.pieces.range::<[u8], _>(upto(key)).next_back();
-        piece.is_some_and(|(_, piece)| Arc::strong_count(piece) > 1)
+        let chunk = self.chunks.range::<[u8], _>(upto(key)).next_back();
+        chunk.is_some_and(|(_, chunk)| Arc::strong_count(chunk) > 1)
     }
 
-    /// What is within these bounds, in order.
+    /// Iterates over the entries within the bounds, in key order.
     pub(super) fn range<'a, 'b>(
         &'a self,
         (begin, end): Bounds<'b>,
     ) -> impl Iterator<Item = &'a (Bytes, V)> + use<'a, 'b, V, N> {
-        let first = self.pieces.range::<[u8], _>(upto(begin)).next_back();
+        let first = self.chunks.range::<[u8], _>(upto(begin)).next_back();
         let first = first.map_or(begin, |(first, _)| &first[..]);
-        let pieces = self.pieces.range::<[u8], _>((Bound::Included(first), Bound::Unbounded));
-        let from_begin = move |piece: &'a Piece<V>| piece.get(find(piece, begin).unwrap_or_else(|at| at)..);
-        pieces.flat_map(move |(_, piece)| from_begin(piece).into_iter().flatten()).take_while(
+        let chunks = self.chunks.range::<[u8], _>((Bound::Included(first), Bound::Unbounded));
+        let from_begin = move |chunk: &'a Chunk<V>| chunk.get(find(chunk, begin).unwrap_or_else(|at| at)..);
+        chunks.flat_map(move |(_, chunk)| from_begin(chunk).into_iter().flatten()).take_while(
             move |(key, _)| match end {
                 Bound::Included(end) => key <= end,
                 Bound::Excluded(end) => key < end,
@@ -80,15 +81,15 @@ impl<V: Clone, const N: usize> CowMap<V, N> {
         )
     }
 
-    /// About how many keys there are within these bounds, at most: whole pieces count.
+    /// Returns an upper bound on the number of keys within the bounds, counting whole chunks.
     pub(super) fn span(&self, (begin, end): Bounds<'_>) -> usize {
-        let first = self.pieces.range::<[u8], _>(upto(begin)).next_back();
+        let first = self.chunks.range::<[u8], _>(upto(begin)).next_back();
         let first = first.map_or(begin, |(first, _)| &first[..]);
-        self.pieces.range::<[u8], _>((Bound::Included(first), end)).map(|(_, piece)| piece.len()).sum()
+        self.chunks.range::<[u8], _>((Bound::Included(first), end)).map(|(_, chunk)| chunk.len()).sum()
     }
 
-    /// Takes `item` into what is at `key`, as it is there, or puts there what `new` makes of it: a key and a value. Returns the key as it
-    /// is there.
+    /// Passes `item` to `change` if `key` exists, and otherwise inserts the entry that `new` builds from it.
+    /// Returns the stored key.
     pub(super) fn update<T>(
         &mut self,
         key: &[u8],
@@ -96,61 +97,61 @@ impl<V: Clone, const N: usize> CowMap<V, N> {
         change: impl FnOnce(&Bytes, &mut V, T),
         new: impl FnOnce(T) -> (Bytes, V),
     ) -> Bytes {
-        if self.pieces.is_empty() {
-            self.pieces.insert(Bytes::new(), Arc::default());
+        if self.chunks.is_empty() {
+            self.chunks.insert(Bytes::new(), Arc::default());
         }
-        let Some((_, shared)) = self.pieces.range_mut::<[u8], _>(upto(key)).next_back() else {
-            // The first piece begins with the empty key: there is always one.
+        let Some((_, shared)) = self.chunks.range_mut::<[u8], _>(upto(key)).next_back() else {
+            // Unreachable: the first chunk's bound is the empty key.
             return Bytes::new();
         };
-        let piece = Arc::make_mut(shared);
-        match find(piece, key) {
+        let chunk = Arc::make_mut(shared);
+        match find(chunk, key) {
             Ok(at) => {
-                let Some((key, value)) = piece.get_mut(at) else { return Bytes::new() };
+                let Some((key, value)) = chunk.get_mut(at) else { return Bytes::new() };
                 change(key, value, item);
                 key.clone()
             }
             Err(at) => {
                 let item = new(item);
                 let key = item.0.clone();
-                if piece.len() < N {
-                    if piece.len() == piece.capacity() {
-                        // As a vector grows, but never beyond what it may hold.
-                        piece.reserve_exact(piece.len().clamp(1, N - piece.len()));
+                if chunk.len() < N {
+                    if chunk.len() == chunk.capacity() {
+                        // Double the capacity, but never beyond `N`.
+                        chunk.reserve_exact(chunk.len().clamp(1, N - chunk.len()));
                     }
-                    piece.insert(at, item);
+                    chunk.insert(at, item);
                     return key;
                 }
-                // Before it would grow. Keys that come in order leave full pieces behind.
+                // Split before inserting, to avoid growing. Ascending inserts leave full chunks behind.
                 let cut = if at == N { N } else { N / 2 };
-                let mut rest = piece.split_off(cut);
+                let mut rest = chunk.split_off(cut);
                 match at.checked_sub(cut) {
                     Some(at) => rest.insert(at, item),
-                    None => piece.insert(at, item),
+                    None => chunk.insert(at, item),
                 }
                 if let Some((first, _)) = rest.first() {
-                    self.pieces.insert(first.clone(), Arc::new(rest));
+                    self.chunks.insert(first.clone(), Arc::new(rest));
                 }
                 key
             }
         }
     }
 
-    /// Takes out what is at `key`.
+    /// Removes `key` and returns its value.
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<V> {
-        let (begin, shared) = self.pieces.range_mut::<[u8], _>(upto(key)).next_back()?;
+        let (begin, shared) = self.chunks.range_mut::<[u8], _>(upto(key)).next_back()?;
         let at = find(shared, key).ok()?;
-        let piece = Arc::make_mut(shared);
-        let (_, value) = piece.remove(at);
-        if piece.is_empty() && !begin.is_empty() {
+        let chunk = Arc::make_mut(shared);
+        let (_, value) = chunk.remove(at);
+        if chunk.is_empty() && !begin.is_empty() {
             let begin = begin.clone();
-            self.pieces.remove(&begin);
+            self.chunks.remove(&begin);
         }
         Some(value)
     }
 
-    /// Lets `change` change every value, and drops those of which it says so. `wanted` says whether it would do either; only
-    /// then is anything copied. Looks at every key.
+    /// Scans all values, lets `change` modify them, and removes those for which it returns `false`. `wanted`
+    /// must return whether `change` would modify or remove a value; other chunks are not copied.
     pub(super) fn retain(
         &mut self,
         wanted: impl Fn(&V) -> bool,
@@ -162,21 +163,22 @@ impl<V: Clone, const N: usize> CowMap<V, N> {
         }
     }
 
-    /// The same for one piece: that which `key` belongs to. Returns the key to go on with, whatever is changed until then; `None` at the end.
+    /// Like `retain`, but only for the chunk that contains `key`. Returns the key to resume from, which stays
+    /// valid across modifications, or `None` after the last chunk.
     pub(super) fn retain_around(
         &mut self,
         key: &[u8],
         wanted: impl Fn(&V) -> bool,
         mut change: impl FnMut(&Bytes, &mut V) -> bool,
     ) -> Option<Bytes> {
-        let mut backwards = self.pieces.range_mut::<[u8], _>(upto(key)).rev();
+        let mut backwards = self.chunks.range_mut::<[u8], _>(upto(key)).rev();
         let (begin, shared) = backwards.next()?;
         if shared.iter().any(|(_, value)| wanted(value)) {
             Arc::make_mut(shared).retain_mut(|(key, value)| change(key, value));
         }
         let goes = match backwards.next() {
             Some(_) if shared.is_empty() => true,
-            // Small ones that lie side by side become one.
+            // Merge small adjacent chunks.
             Some((_, before)) if before.len() + shared.len() <= N / 2 => {
                 Arc::make_mut(before).extend(shared.iter().cloned());
                 true
@@ -185,15 +187,15 @@ impl<V: Clone, const N: usize> CowMap<V, N> {
         };
         if goes {
             let begin = begin.clone();
-            self.pieces.remove(&begin);
+            self.chunks.remove(&begin);
         }
-        let mut later = self.pieces.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded));
+        let mut later = self.chunks.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded));
         later.next().map(|(begin, _)| begin.clone())
     }
 }
 
 impl<V: Clone + PartialEq, const N: usize> PartialEq for CowMap<V, N> {
-    /// However they are cut.
+    /// Compares the contents, ignoring chunk boundaries.
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
@@ -205,8 +207,8 @@ fn upto(key: &[u8]) -> (Bound<&[u8]>, Bound<&[u8]>) {
     (Bound::Unbounded, Bound::Included(key))
 }
 
-fn find<V>(piece: &[(Bytes, V)], key: &[u8]) -> Result<usize, usize> {
-    piece.binary_search_by(|(other, _)| other.as_ref().cmp(key))
+fn find<V>(chunk: &[(Bytes, V)], key: &[u8]) -> Result<usize, usize> {
+    chunk.binary_search_by(|(other, _)| other.as_ref().cmp(key))
 }
 
 #[cfg(test)]
@@ -217,25 +219,25 @@ mod tests {
 
     type Small = CowMap<u32, 4>;
 
-    /// What is between the keys `a` and `b`.
+    /// Returns the entries from `a` up to, but excluding, `b`.
     fn range(map: &Small, a: &[u8], b: &[u8]) -> Vec<(Bytes, u32)> {
         map.range((a, Bound::Excluded(b))).cloned().collect()
     }
 
     impl Small {
         fn check(&self) {
-            for (n, (begin, piece)) in self.pieces.iter().enumerate() {
+            for (n, (begin, chunk)) in self.chunks.iter().enumerate() {
                 assert_eq!(n == 0, begin.is_empty());
-                assert!(piece.len() <= 4 && (n == 0 || !piece.is_empty()));
-                assert!(piece.capacity() <= 4, "room for {} keys", piece.capacity());
-                assert!(piece.first().is_none_or(|(first, _)| begin <= first));
+                assert!(chunk.len() <= 4 && (n == 0 || !chunk.is_empty()));
+                assert!(chunk.capacity() <= 4, "room for {} keys", chunk.capacity());
+                assert!(chunk.first().is_none_or(|(first, _)| begin <= first));
             }
             assert!(self.iter().is_sorted_by(|a, b| a.0 < b.0));
         }
     }
 
     proptest! {
-        /// It is an ordered map, and a clone of it stays as it was.
+        /// Behaves as an ordered map, and clones are unaffected by later writes.
         #[test]
         fn behaves_as_a_map_does(
             steps in vec((vec(0_u8..4, 0..4), 0_u32..24), 0..120),
@@ -245,7 +247,7 @@ mod tests {
             let mut kept = Vec::new();
             for (key, number) in steps {
                 if number == 0 {
-                    // Odd ones go, even ones are halved but for 0.
+                    // Remove odd values and halve even ones. Zero is unchanged.
                     let wanted = |value: &u32| *value > 0;
                     let change = |value: &mut u32| {
                         let stays = value.is_multiple_of(2);
@@ -286,19 +288,19 @@ mod tests {
         for key in 0..40_u8 {
             map.update(&[key], 0, |_, _, _| (), |zero| (vec![key].into(), zero));
         }
-        assert_eq!(map.pieces.len(), 10);
+        assert_eq!(map.chunks.len(), 10);
         assert!(!map.is_shared(&[17]));
         let clone = map.clone();
         assert!(map.is_shared(&[17]));
         map.update(&[17], 1, |_, value, one| *value += one, |_| unreachable!("it is there"));
         assert!(!map.is_shared(&[17]) && map.is_shared(&[20]));
-        let shared = map.pieces.values().zip(clone.pieces.values()).filter(|(a, b)| Arc::ptr_eq(a, b));
+        let shared = map.chunks.values().zip(clone.chunks.values()).filter(|(a, b)| Arc::ptr_eq(a, b));
         assert_eq!(shared.count(), 9);
         assert_ne!(map, clone);
-        // What changes nothing copies nothing.
+        // An operation that changes nothing copies nothing.
         let mut other = clone.clone();
         other.retain(|_| false, |_, _| false);
-        assert!(other.pieces.values().zip(clone.pieces.values()).all(|(a, b)| Arc::ptr_eq(a, b)));
+        assert!(other.chunks.values().zip(clone.chunks.values()).all(|(a, b)| Arc::ptr_eq(a, b)));
         other.update(&[17], 1, |_, value, one| *value += one, |_| unreachable!("it is there"));
         assert_eq!(map, other);
         drop((clone, other));

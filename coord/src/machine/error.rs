@@ -1,107 +1,111 @@
-//! What a request to the store can be refused with.
+//! Errors returned by the key-value store.
 
 use super::auth::AuthError;
 use crate::pb::command::{AuthRefusal, CommandError, command_error::Code};
 
-/// Why a request was refused. Nothing has changed.
+/// The reason why a request was rejected. The request changed nothing.
 ///
-/// Written out it is what etcd says to its clients, which look for these very words.
+/// The messages are etcd's where it has one, because clients match on them.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum KvError {
-    /// A key is never empty.
+    /// The key is empty.
     #[error("etcdserver: key is not provided")]
     EmptyKey,
-    /// A put keeps value or lease of a key that does not exist; or an operation in a transaction is none.
+    /// A put with `ignore_value` or `ignore_lease` names a missing key, or a transaction has an empty
+    /// operation.
     #[error("etcdserver: key not found")]
     KeyNotFound,
-    /// A put comes with a value and is to keep the one that is there.
+    /// A put has both a value and `ignore_value`.
     #[error("etcdserver: value is provided")]
     ValueProvided,
-    /// A put comes with a lease and is to keep the one that is there.
+    /// A put has both a lease and `ignore_lease`.
     #[error("etcdserver: lease is provided")]
     LeaseProvided,
     /// A request names a lease that does not exist.
     #[error("etcdserver: requested lease not found")]
     LeaseNotFound,
-    /// The id that a new lease is to have is taken.
+    /// A lease with this id already exists.
     #[error("etcdserver: lease already exists")]
     LeaseExists,
-    /// A new lease is to live for longer than [`MAX_TTL`](super::MAX_TTL).
+    /// The requested TTL exceeds [`MAX_TTL`](super::MAX_TTL).
     #[error("etcdserver: too large lease TTL")]
     LeaseTtlTooLarge,
-    /// No such order, or nothing to sort by.
+    /// The sort order or sort target is unknown.
     #[error("etcdserver: invalid sort option")]
     InvalidSort,
-    /// More than [`MAX_TXN_OPS`](super::MAX_TXN_OPS).
+    /// The transaction exceeds [`MAX_TXN_OPS`](super::MAX_TXN_OPS).
     #[error("etcdserver: too many operations in txn request")]
     TooManyOps,
     /// A transaction would write a key twice.
     #[error("etcdserver: duplicate key given in txn request")]
     DuplicateKey,
-    /// More than [`MAX_REQUEST_BYTES`](super::MAX_REQUEST_BYTES).
+    /// The request exceeds [`MAX_REQUEST_BYTES`](super::MAX_REQUEST_BYTES).
     #[error("etcdserver: request is too large")]
     TooLarge,
-    /// The reads of a transaction would return more together than an answer [may have](super::MAX_ANSWER_BYTES).
+    /// The transaction's reads would exceed [`MAX_ANSWER_BYTES`](super::MAX_ANSWER_BYTES).
     #[error("quorate: the reads of this transaction return too much together")]
     AnswerTooLarge,
-    /// The revision asked for has been forgotten.
+    /// The requested revision has been compacted.
     #[error("etcdserver: mvcc: required revision has been compacted")]
     Compacted,
-    /// The revision asked for does not exist yet.
+    /// The requested revision does not exist yet.
     #[error("etcdserver: mvcc: required revision is a future revision")]
     FutureRevision,
-    /// Users, roles or permissions have to do with it.
+    /// Authentication or authorization failed.
     #[error(transparent)]
     Auth(#[from] AuthError),
-    /// The state has grown over a member's quota: what would take more space is refused until that alarm is ended.
+    /// The state has exceeded a member's quota. Requests that use more space fail until the NOSPACE alarm is
+    /// disarmed.
     #[error("etcdserver: mvcc: database space exceeded")]
     NoSpace,
-    /// Replicas have been found to differ: nothing is written until that alarm is ended.
+    /// Replicas have diverged. Writes fail until the CORRUPT alarm is disarmed.
     #[error("etcdserver: corrupt cluster")]
     Corrupt,
-    /// Not all members run a release that knows it: the [cluster's version](super::Machine::version) is below what it needs.
+    /// The command needs a higher [cluster version](super::Machine::version): some member runs an older
+    /// release.
     #[error("etcdserver: not capable")]
     NotCapable,
-    /// There is no member of that id (any more).
+    /// No current member has this id.
     #[error("etcdserver: member not found")]
     MemberNotFound,
-    /// Another node has told of itself under this id before.
+    /// Another node has already registered under this id.
     #[error("etcdserver: member ID already exist")]
     MemberExists,
-    /// A member is to be where another one is.
+    /// Another member already uses one of the peer URLs.
     #[error("etcdserver: Peer URLs already exists")]
     PeerUrlExists,
-    /// No URLs, or some that lead nowhere.
+    /// The member's URLs are missing or invalid.
     #[error("etcdserver: given member URLs are invalid")]
     BadMemberUrls,
-    /// Who has a vote can't be given one.
+    /// The member to promote is already a voter.
     #[error("etcdserver: can only promote a learner member")]
     NotLearner,
-    /// It lacks too much of the log to be given a vote.
+    /// The learner is too far behind the leader to be promoted.
     #[error("etcdserver: can only promote a learner member which is in sync with leader")]
     LearnerNotReady,
-    /// No more members without a vote are wanted.
+    /// The cluster already has the maximum number of learners.
     #[error("etcdserver: too many learner members in cluster")]
     TooManyLearners,
-    /// Nobody with a vote would be left.
+    /// The change would leave no voters.
     #[error("etcdserver: re-configuration failed due to not enough started members")]
     NotEnoughStarted,
-    /// Of those with a vote too few would be left that answer.
+    /// The change would leave too few reachable voters for a quorum.
     #[error("etcdserver: unhealthy cluster")]
     Unhealthy,
-    /// Another change of the membership is under way, or nobody has said yet who there is. To be tried again.
+    /// Another membership change is pending, or the member list is not initialized yet. Retry the request.
     #[error("quorate: another change of the membership is under way")]
     MembersBusy,
-    /// The membership can't be changed so, for a reason that etcd has no words for.
+    /// The membership change was rejected for a reason that has no etcd error.
     #[error("quorate: {0}")]
     MembersRefused(String),
-    /// What was replicated is no command of a format that this version knows.
+    /// The log entry is not a valid command in a supported format.
     #[error("quorate: {0}")]
     BadCommand(String),
 }
 
 impl KvError {
-    /// As it travels in an answer. Those that are found before anything is replicated never do.
+    /// Converts to the form used in a command's reply. Errors detected before replication never appear in
+    /// one.
     #[must_use]
     pub fn to_wire(&self) -> CommandError {
         let code = match self {
@@ -145,7 +149,7 @@ impl KvError {
         CommandError { code: code.into(), detail, auth: auth.into() }
     }
 
-    /// As it was written.
+    /// The inverse of [`KvError::to_wire`].
     #[must_use]
     pub fn from_wire(error: CommandError) -> Self {
         if let Some(error) = AuthError::from_wire(error.auth()) {

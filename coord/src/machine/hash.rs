@@ -1,8 +1,8 @@
-//! A hash that is the same on every platform and in every release: replicas are compared by it.
+//! The hash used to compare replicas. It must be the same on every platform and in every release.
 
 const PRIME: u64 = 0x0100_0000_01b3;
 
-/// Of [`PRIME`].
+/// Powers of [`PRIME`].
 const POWERS: [u64; 9] = {
     let (mut powers, mut n) = ([1; 9], 0);
     while n < powers.len() {
@@ -12,7 +12,7 @@ const POWERS: [u64; 9] = {
     powers
 };
 
-/// FNV-1a, of 64 bits. It finds replicas that differ by accident; it is no defence against one who makes them differ.
+/// 64-bit FNV-1a. It detects accidental divergence and offers no protection against an attacker.
 #[derive(Debug)]
 pub(super) struct Hasher(u64);
 
@@ -21,13 +21,14 @@ impl Hasher {
         Self(0xcbf2_9ce4_8422_2325)
     }
 
-    /// Bytes with their length, so that what lies side by side is told apart.
+    /// Hashes `bytes` with a length prefix, so that field boundaries affect the result.
     pub(super) fn bytes(&mut self, bytes: &[u8]) {
         self.number(bytes.len() as i64);
         self.raw(bytes);
     }
 
-    /// Its eight bytes, little-endian. Most of them are zeros at the end, each of which only multiplies: that is done at once.
+    /// Hashes the eight little-endian bytes of `number`. Trailing zero bytes are common and only multiply the
+    /// state, so they are handled with a single multiplication.
     pub(super) fn number(&mut self, number: i64) {
         let zeros = number.leading_zeros() as usize / 8;
         self.raw(&number.to_le_bytes()[..8 - zeros]);
@@ -44,7 +45,7 @@ impl Hasher {
         self.0
     }
 
-    /// Half as wide.
+    /// Folds the hash to 32 bits.
     pub(super) const fn finish_32(&self) -> u32 {
         (self.0 ^ (self.0 >> 32)) as u32
     }

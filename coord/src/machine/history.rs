@@ -1,16 +1,17 @@
-//! The versions of a key, whose copy is cheap however many they are: see `docs/decisions/0032-copy-on-write-history.md`.
+//! A copy-on-write list of a key's versions, cheap to clone at any length (decision 32).
 
 use std::{collections::VecDeque, mem, sync::Arc};
 
-/// So many versions are a block: a size that the newest come to by themselves, growing by half from one.
+/// Versions per block. `newest` reaches exactly this capacity by growing 50% at a time from one.
 const BLOCK: usize = 11;
 
-/// A list that grows at its end, oldest first. A clone copies the newest, a block of them at most, and shares all others.
+/// An append-only list, oldest first. A clone copies at most one block of the newest items and shares the
+/// rest.
 #[derive(Clone, Debug)]
 pub(super) struct History<T> {
-    /// Full ones, but for what is forgotten of the first. Most keys have none.
+    /// Full blocks, except that compaction may have shortened the first. Most keys have none.
     blocks: Option<Arc<VecDeque<Block<T>>>>,
-    /// Empty only if there is nothing at all.
+    /// Empty only if the whole list is empty.
     newest: Vec<T>,
 }
 
@@ -42,7 +43,7 @@ impl<T: Clone> History<T> {
         self.blocks.as_deref().into_iter().flatten().flat_map(|block| block.iter()).chain(&self.newest)
     }
 
-    /// As that of a slice: how many there are at the beginning of which this is true.
+    /// Returns the length of the prefix for which `before` holds, like the slice method.
     pub(super) fn partition_point(&self, before: impl Fn(&T) -> bool) -> usize {
         let all_before = |block: &Block<T>| block.last().is_some_and(&before);
         let whole = self.blocks.as_ref().map_or(0, |blocks| blocks.partition_point(all_before));
@@ -55,25 +56,25 @@ impl<T: Clone> History<T> {
             Arc::make_mut(self.blocks.get_or_insert_default())
                 .push_back(Arc::new(mem::take(&mut self.newest)));
         }
-        // Most keys have few: room for three more with the second, as a vector has it, would be most of what is in memory.
+        // Most keys have few versions. With `Vec`'s default growth, spare capacity would dominate memory use.
         if self.newest.len() == self.newest.capacity() {
             self.newest.reserve_exact((self.len() / 2 + 1).min(BLOCK - self.newest.len()));
         }
         self.newest.push(item);
     }
 
-    /// Drops the oldest `count`, and gives their room back. It takes no longer however many stay.
+    /// Drops the oldest `count` items and frees their memory. The cost does not depend on how many remain.
     pub(super) fn forget(&mut self, mut count: usize) {
         if count == 0 {
             return;
         }
         if let Some(more) = count.checked_sub(self.in_blocks()) {
             self.blocks = None;
-            behead(&mut self.newest, more);
+            drop_front(&mut self.newest, more);
         } else if let Some(blocks) = self.blocks.as_mut().map(Arc::make_mut) {
             while let Some(first) = blocks.front_mut().filter(|_| count > 0) {
                 if count < first.len() {
-                    behead(Arc::make_mut(first), count);
+                    drop_front(Arc::make_mut(first), count);
                     break;
                 }
                 count -= first.len();
@@ -89,7 +90,7 @@ impl<T: Clone> History<T> {
         self.blocks.as_ref()?.get(at)
     }
 
-    /// How many are gone of the first block.
+    /// Returns how many items have been dropped from the first block.
     fn missing(&self) -> usize {
         self.block(0).map_or(0, |first| BLOCK - first.len())
     }
@@ -99,13 +100,13 @@ impl<T: Clone> History<T> {
     }
 }
 
-fn behead<T>(items: &mut Vec<T>, count: usize) {
+fn drop_front<T>(items: &mut Vec<T>, count: usize) {
     items.drain(..count.min(items.len()));
     items.shrink_to_fit();
 }
 
 impl<T: Clone + PartialEq> PartialEq for History<T> {
-    /// However they are cut.
+    /// Compares the contents, ignoring block boundaries.
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
@@ -113,7 +114,7 @@ impl<T: Clone + PartialEq> PartialEq for History<T> {
 
 impl<T: Clone + Eq> Eq for History<T> {}
 
-/// Without room to spare.
+/// Leaves no spare capacity.
 impl<T: Clone> From<Vec<T>> for History<T> {
     fn from(items: Vec<T>) -> Self {
         let mut history = Self { blocks: None, newest: items };
@@ -152,7 +153,7 @@ mod tests {
                 let mut rest = history.clone();
                 rest.forget(count);
                 agree(&rest, &model[count..]);
-                // And on from there.
+                // The shortened list keeps working.
                 (item + 1..=item + BLOCK).for_each(|more| rest.push(more));
                 rest.forget(BLOCK / 2);
                 agree(&rest, &Vec::from_iter(count + BLOCK / 2..=item + BLOCK));

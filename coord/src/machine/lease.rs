@@ -1,13 +1,15 @@
-//! Leases, and the time by which they end.
+//! Leases and the replicated clock that expires them (decision 17).
 //!
-//! No replica looks at a clock: time is a number in the state that goes up when a [`Tick`] is applied. Whoever sends ticks measures
-//! how much has passed since the one before, and says from where it has counted; of two that count from the same moment only
-//! the first is taken. So the state's time is never ahead of the real one, whoever sends them and whatever is lost.
+//! No replica reads a clock. Time is a number in the state that advances when a [`Tick`] is applied. The
+//! sender of a tick measures the time since the previous one and names the value it counted from. Of two
+//! ticks that count from the same value, only the first takes effect. The replicated clock therefore never
+//! runs ahead of real time, whichever nodes send ticks and whichever ticks are lost.
 //!
-//! It may be behind, by what has passed since the last tick. A lease that was granted or renewed meanwhile must not lose that. So
-//! its time begins to run with the second tick after it: the first may have been measured before the lease was renewed, the
-//! second can't have been, for it is measured by somebody who has applied the first. A lease lives for at least its
-//! time, and for about two ticks more at most, as long as there is a leader to send them. Without one it lives on.
+//! The clock can lag by the time since the last tick, and a lease granted or renewed in that interval must
+//! not lose that time. Its TTL therefore starts at the second tick after the renewal. The first tick may have
+//! been measured before the renewal, but the second cannot have been, because its sender has applied the
+//! first. A lease lives for at least its TTL and, while a leader sends ticks, for at most about two ticks
+//! more. Without a leader, leases do not expire.
 
 use std::{collections::BTreeSet, ops::Bound};
 
@@ -16,21 +18,21 @@ use bytes::Bytes;
 use super::{cow::CowMap, error::KvError};
 use crate::pb::command::{LeaseState, LeasesState, Tick};
 
-/// The shortest time that a lease can have, in seconds: one that asks for less gets this. etcd's by default.
+/// Minimum lease TTL in seconds, as in etcd by default. Shorter requests are raised to it.
 pub const MIN_TTL: i64 = 2;
 
-/// The longest, in seconds; etcd's.
+/// Maximum lease TTL in seconds, as in etcd.
 pub const MAX_TTL: i64 = 9_000_000_000;
 
-/// All leases, and which keys are bound to them.
+/// All leases and their attached keys.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Leases {
-    /// The cluster's time: milliseconds that ticks have counted.
+    /// The replicated clock: milliseconds counted by ticks.
     now: u64,
     leases: CowMap<Lease>,
-    /// By lease and key.
+    /// Attached keys, indexed by lease id and key.
     keys: CowMap<()>,
-    /// By deadline and lease.
+    /// Expiry queue, indexed by deadline and lease id.
     due: CowMap<()>,
     /// Renewed since the last tick.
     renewed: BTreeSet<i64>,
@@ -40,20 +42,20 @@ pub(super) struct Leases {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Lease {
-    /// Seconds.
+    /// In seconds.
     ttl: i64,
-    /// When it ends; not known as long as its time doesn't run.
+    /// The expiry time, or `None` until the TTL starts to run.
     deadline: Option<u64>,
 }
 
-/// What there is to say of a lease.
+/// A lease's TTL and attached keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeaseInfo {
-    /// Seconds that it has to live, rounded down.
+    /// Remaining TTL in seconds, rounded down.
     pub remaining: i64,
-    /// Seconds that it lives after each renewal.
+    /// Granted TTL in seconds, which each renewal restores.
     pub granted: i64,
-    /// The keys that are bound to it, in order.
+    /// The attached keys, sorted.
     pub keys: Vec<Bytes>,
 }
 
@@ -85,7 +87,7 @@ impl Leases {
         self.leases.get(&number(id)).is_some()
     }
 
-    /// All of them, in ascending order.
+    /// Returns all lease ids, ascending as unsigned numbers.
     pub(super) fn ids(&self) -> Vec<i64> {
         self.leases.iter().filter_map(|(id, _)| parse(id)).collect()
     }
@@ -98,7 +100,7 @@ impl Leases {
         Some(LeaseInfo { remaining, granted: lease.ttl, keys: self.bound(id).collect() })
     }
 
-    /// Makes a lease; says how many seconds it has.
+    /// Grants a lease and returns its TTL in seconds.
     pub(super) fn grant(&mut self, id: i64, ttl: i64) -> Result<i64, KvError> {
         if id == 0 {
             return Err(KvError::LeaseNotFound);
@@ -115,7 +117,7 @@ impl Leases {
         Ok(ttl)
     }
 
-    /// Lets a lease live for its whole time again; says how many seconds that is, or 0 if there is no such lease.
+    /// Renews a lease and returns its TTL in seconds, or 0 if it does not exist.
     pub(super) fn renew(&mut self, id: i64) -> i64 {
         let Some((_, lease)) = self.leases.get(&number(id)) else { return 0 };
         let ttl = lease.ttl;
@@ -128,7 +130,7 @@ impl Leases {
         ttl
     }
 
-    /// Forgets a lease; says which keys were bound to it, in order.
+    /// Removes a lease and returns its attached keys, sorted.
     pub(super) fn end(&mut self, id: i64) -> Option<Vec<Bytes>> {
         let lease = self.leases.remove(&number(id))?;
         if let Some(deadline) = lease.deadline {
@@ -143,7 +145,7 @@ impl Leases {
         Some(keys)
     }
 
-    /// Counts on; says which leases are over.
+    /// Advances the clock and returns the expired leases.
     pub(super) fn tick(&mut self, tick: Tick) -> Vec<i64> {
         if tick.from != self.now || tick.to <= self.now {
             return Vec::new();
@@ -162,7 +164,7 @@ impl Leases {
         over.filter_map(|(due, ())| parse(due.get(8..)?)).collect()
     }
 
-    /// `key` lives as long as lease `id`; 0 is none.
+    /// Attaches `key` to lease `id`. Id 0 means no lease.
     pub(super) fn bind(&mut self, id: i64, key: &[u8]) {
         if id != 0 {
             mark(&mut self.keys, &of_lease(id, key));
@@ -175,7 +177,7 @@ impl Leases {
         }
     }
 
-    /// As it is in a snapshot; what is bound is known from the keys.
+    /// Converts to the snapshot form. Attachments are omitted because each key records its lease.
     pub(super) fn to_state(&self) -> LeasesState {
         let state = |(id, lease): &(Bytes, Lease)| {
             let id = parse(id)?;
@@ -185,7 +187,7 @@ impl Leases {
         LeasesState { now: self.now, leases: self.leases.iter().filter_map(state).collect() }
     }
 
-    /// Without keys, which are to be bound then; `None` if no state can be so.
+    /// Restores from a snapshot; the caller then attaches the keys. Returns `None` if the state is invalid.
     pub(super) fn of_state(state: &LeasesState) -> Option<Self> {
         let mut leases = Self { now: state.now, ..Self::new() };
         for &LeaseState { id, ttl, waits, deadline } in &state.leases {
@@ -220,7 +222,7 @@ impl Leases {
     }
 }
 
-/// A lease's id, such that bytes are in the order of numbers, negative ones last.
+/// Encodes a lease id so that byte order matches numeric order, with negative ids last.
 const fn number(id: i64) -> [u8; 8] {
     id.to_be_bytes()
 }

@@ -1,12 +1,13 @@
-//! Who is a member, where it is, and what release it runs.
+//! The replicated member list: addresses, supported formats and the pending membership change.
 //!
-//! Raft's membership decides who there is and who has a vote. This follows it: each that is committed is told to
-//! [`Members::follow`]. To have another one, any node puts a *wish* into the log; whoever leads then changes raft's membership
-//! (`upkeep` does that), and the membership that fulfils the wish ends it here, in the very entry that makes it true. So a leader
-//! that dies in between leaves nothing half done: the next one finds the wish, and sees from raft's membership how far it has come.
+//! Raft's membership decides which nodes are members and which vote. This list follows it: every committed
+//! membership is passed to [`Members::follow`]. To request a change, any node appends a [`MembershipWish`].
+//! The leader then changes Raft's membership (see `upkeep`), and the entry that commits the new membership
+//! also completes the request. A leader failure therefore leaves nothing half done: the next leader finds the
+//! pending request and reads its progress from Raft's membership.
 //!
-//! From the formats that the members' releases know comes the cluster's version: the newest that all of them know. A command of a
-//! newer one is refused, by those too who would know it, so that replicas of two releases never differ.
+//! The cluster version is the newest command format that all members support. Every replica rejects a command
+//! in a newer format, even one that could apply it, so replicas of different releases never diverge.
 
 use std::{collections::BTreeSet, mem};
 
@@ -18,13 +19,13 @@ use crate::pb::command::{
     members_change::Change, membership_wish::Kind,
 };
 
-/// Where a cluster's version begins: every release knows the formats of commands up to this one.
+/// The initial cluster version. Every release supports command formats up to this one.
 pub const FIRST_VERSION: u32 = 2;
 
-/// So many wishes that have ended are remembered, for those who have asked for them.
+/// Number of completed membership requests whose outcome is kept for their callers.
 const ENDED: usize = 16;
 
-/// What is known of the members: as it is in a snapshot, where its fields are explained.
+/// The member list, held in its snapshot form. `state.proto` documents the fields.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Members(MembersState);
 
@@ -42,12 +43,12 @@ impl Members {
         })
     }
 
-    /// The cluster's version.
+    /// Returns the cluster version.
     pub(super) const fn version(&self) -> u32 {
         if self.0.format > FIRST_VERSION { self.0.format } else { FIRST_VERSION }
     }
 
-    /// Raft's membership is this one from now on.
+    /// Updates the list to match a committed Raft membership.
     pub(super) fn follow(&mut self, raft: &RaftMembers) {
         let state = &mut self.0;
         if raft.index < state.index {
@@ -64,7 +65,7 @@ impl Members {
             let new = || MemberRecord { id, peer_urls: peer_urls(), ..MemberRecord::default() };
             state.members.push(known.unwrap_or_else(new));
         }
-        if let Some(wish) = state.wish.as_ref().filter(|wish| is_true(wish, raft)) {
+        if let Some(wish) = state.wish.as_ref().filter(|wish| is_satisfied(wish, raft)) {
             let number = wish.number;
             self.end(WishEnded { number, ..WishEnded::default() });
         }
@@ -77,14 +78,14 @@ impl Members {
         match change {
             Some(Change::Raft(raft)) => self.begin(*cluster, raft),
             _ if !known => return Err(KvError::MembersBusy),
-            Some(Change::Record(record)) => self.tell(record)?,
+            Some(Change::Record(record)) => self.register(record)?,
             Some(Change::First(record)) => {
                 if self.member(record.id)?.format > 0 {
                     return Err(KvError::MemberExists);
                 }
-                self.tell(record)?;
+                self.register(record)?;
             }
-            Some(Change::Hearsay(record)) => self.hear(record)?,
+            Some(Change::Hearsay(record)) => self.register_on_behalf(record)?,
             Some(Change::Moved(record)) => self.relocate(record)?,
             Some(Change::Wish(wish)) => return self.wish(wish),
             Some(Change::Refused(ended)) => {
@@ -101,7 +102,7 @@ impl Members {
         &self.0
     }
 
-    /// `None` if no state can be so.
+    /// Restores from a snapshot. Returns `None` if the state is invalid.
     pub(super) fn of_state(state: &MembersState) -> Option<Self> {
         let MembersState { cluster: _, format, index: _, next_id, members, wishes, wish, ended } = state;
         let known = |member: &MemberRecord| {
@@ -130,11 +131,12 @@ impl Members {
         good.then(|| Self(state.clone()))
     }
 
-    /// The members are those of this cluster: the log is new, or comes from a backup, or from a release that didn't ask.
+    /// Initializes the list for `cluster`. This is needed when the log is new, was restored from a backup, or
+    /// was written by a release that kept no list.
     fn begin(&mut self, cluster: u64, raft: &RaftMembers) {
         if self.0.cluster != cluster {
             if self.0.cluster != 0 {
-                // What was known is of another one. The version stays: the state may have what is of it.
+                // Discard the other cluster's members. Keep the version, since the state may already use it.
                 let wishes = self.0.wishes;
                 *self = Self(MembersState { wishes, format: self.0.format, ..Self::new().0 });
             }
@@ -143,11 +145,11 @@ impl Members {
         self.follow(raft);
     }
 
-    /// A member tells of itself.
-    fn tell(&mut self, record: &MemberRecord) -> Result<(), KvError> {
+    /// Stores the record that a member published about itself.
+    fn register(&mut self, record: &MemberRecord) -> Result<(), KvError> {
         let known = self.member(record.id)?;
-        let mut record = tidy(record.clone());
-        // Another spelling of the same place is nothing new.
+        let mut record = normalize(record.clone());
+        // Keep the stored URLs if the new ones are absent or differ only in scheme.
         if record.peer_urls.is_empty() || places(&record.peer_urls) == places(&known.peer_urls) {
             record.peer_urls = mem::take(&mut known.peer_urls);
         }
@@ -156,17 +158,17 @@ impl Members {
         Ok(())
     }
 
-    fn hear(&mut self, record: &MemberRecord) -> Result<(), KvError> {
+    fn register_on_behalf(&mut self, record: &MemberRecord) -> Result<(), KvError> {
         let known = self.member(record.id)?;
         if known.format == 0 && known.peer_urls.is_empty() {
-            let MemberRecord { peer_urls, client_urls, .. } = tidy(record.clone());
+            let MemberRecord { peer_urls, client_urls, .. } = normalize(record.clone());
             (known.peer_urls, known.client_urls) = (peer_urls, client_urls);
         }
         Ok(())
     }
 
     fn relocate(&mut self, record: &MemberRecord) -> Result<(), KvError> {
-        let MemberRecord { id, peer_urls, .. } = tidy(record.clone());
+        let MemberRecord { id, peer_urls, .. } = normalize(record.clone());
         self.member(id)?;
         self.check_free(id, &peer_urls)?;
         self.member(id)?.peer_urls = peer_urls;
@@ -191,7 +193,7 @@ impl Members {
         }
         let state = &mut self.0;
         if matches!(wish.kind(), Kind::Add | Kind::AddLearner) {
-            // Whatever becomes of it, nobody else gets this id.
+            // The id is never reused, even if the request fails.
             wish.id = state.next_id;
             state.next_id = state.next_id.saturating_add(1);
         }
@@ -213,7 +215,7 @@ impl Members {
         self.0.members.iter_mut().find(|member| member.id == id).ok_or(KvError::MemberNotFound)
     }
 
-    /// Are these URLs some, and of nobody but `id`?
+    /// Checks that `peer_urls` is not empty and that no member other than `id` uses any of them.
     fn check_free(&self, id: u64, peer_urls: &[String]) -> Result<(), KvError> {
         if peer_urls.is_empty() {
             return Err(KvError::BadMemberUrls);
@@ -224,7 +226,7 @@ impl Members {
         if taken.any(|place| wanted.contains(place)) { Err(KvError::PeerUrlExists) } else { Ok(()) }
     }
 
-    /// It is the newest that all know, once all have said what they know, and never goes down.
+    /// Raises the version to the newest format that all members have reported. It never decreases.
     fn raise_version(&mut self) {
         let all = self.0.members.iter().map(|member| member.format).min();
         if let Some(format) = all.filter(|format| *format > self.version()) {
@@ -234,7 +236,7 @@ impl Members {
 }
 
 impl RaftMembers {
-    /// The same, of a membership that was committed at `index`.
+    /// Converts a membership that was committed at `index`.
     #[must_use]
     pub fn of(index: Index, membership: &Membership) -> Self {
         let numbers = |ids: Vec<NodeId>| ids.into_iter().map(|id| id.0).collect();
@@ -248,8 +250,8 @@ impl RaftMembers {
     }
 }
 
-/// Is raft's membership as it is wished for?
-fn is_true(wish: &MembershipWish, raft: &RaftMembers) -> bool {
+/// Returns whether Raft's membership satisfies the request.
+fn is_satisfied(wish: &MembershipWish, raft: &RaftMembers) -> bool {
     let (voter, learner) = (raft.voters.contains(&wish.id), raft.learners.contains(&wish.id));
     match wish.kind() {
         Kind::None => false,
@@ -259,7 +261,7 @@ fn is_true(wish: &MembershipWish, raft: &RaftMembers) -> bool {
     }
 }
 
-fn tidy(record: MemberRecord) -> MemberRecord {
+fn normalize(record: MemberRecord) -> MemberRecord {
     let MemberRecord { peer_urls, client_urls, .. } = record;
     MemberRecord { peer_urls: sorted(peer_urls), client_urls: sorted(client_urls), ..record }
 }
@@ -272,7 +274,8 @@ fn is_ascending(urls: &[String]) -> bool {
     urls.is_sorted_by(|a, b| a < b)
 }
 
-/// Where URLs lead, whatever they say is spoken there.
+/// Returns the `host:port` parts of `urls`, without their schemes.
+#[doc(alias = "addresses")]
 #[must_use]
 pub fn places(urls: &[String]) -> BTreeSet<&str> {
     urls.iter().map(|url| url.split_once("://").map_or(url.as_str(), |(_, place)| place)).collect()

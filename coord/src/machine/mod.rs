@@ -1,12 +1,13 @@
 //! The replicated store: etcd's data model as a pure state machine, without I/O, clock or randomness.
 //!
-//! The store is a map of keys to values with a history. Its *revision* begins at 1 and goes up by one with each
-//! command that changes anything; each key knows the revision in which it came into being, the one in which it was
-//! last written, and how often it was since. Older revisions can be read until they are compacted away.
+//! The store is a multi-version map from keys to values. Its *revision* starts at 1 and increases by one with
+//! each command that changes a key. Each key records the revision that created it, the revision that last
+//! modified it, and the number of writes since its creation. Old revisions can be read until they are
+//! compacted.
 //!
-//! A change is a [`Command`] in a log entry; [`Machine`] applies it and answers with a [`Reply`]. Reads go to
-//! [`Machine::range`] and [`Machine::txn`] directly. Whoever takes requests from clients checks them first with
-//! [`check_put`] and its like.
+//! A write is a [`Command`] in a log entry, which [`Machine`] applies to produce a [`Reply`]. Reads call
+//! [`Machine::range`] and [`Machine::txn`] directly. A server first validates client requests with
+//! [`check_put`] and the related functions.
 //!
 //! ```
 //! use quorate_coord::machine::{Command, Machine};
@@ -22,13 +23,13 @@
 //! # Ok::<(), quorate_coord::machine::KvError>(())
 //! ```
 //!
-//! # Its parts
+//! # Structure
 //!
-//! Each part of the state is a module that knows nothing of the others: keys with their history (`store`), leases and the time
-//! by which they end (`lease`), members (`members`), alarms (`alarm`), users and what they may do (`auth`). What a transaction can
-//! change is brought together by `txn::Change`, which makes one revision of it. A new part (a queue, say) is a module with a
-//! state message of its own in `proto/quorate/coord/v1/state.proto`, commands in `command.proto` that belong to the next
-//! [`FORMAT`], and a place in `Change` if transactions are to reach it.
+//! Each part of the state is an independent module: keys and their history (`store`), leases and their clock
+//! (`lease`), members (`members`), alarms (`alarm`), and users and permissions (`auth`). `txn::Change`
+//! combines the parts that a transaction can modify and commits them as one revision. A new part, such as a
+//! queue, needs a module, a state message in `proto/quorate/coord/v1/state.proto`, commands in
+//! `command.proto` under the next [`FORMAT`], and a field in `Change` if transactions can modify it.
 
 mod alarm;
 mod auth;
@@ -84,16 +85,16 @@ use read::header;
 use store::Store;
 use txn::{Change, Path};
 
-/// What [`Machine::recent`] tells.
+/// A batch of events returned by [`Machine::recent`].
 #[derive(Clone, PartialEq, Debug)]
 pub struct Recent {
-    /// In the order in which it was changed.
+    /// The events, in the order they occurred.
     pub events: Vec<Event>,
-    /// That is all up to and with this revision.
+    /// The batch is complete up to and including this revision.
     pub upto: i64,
 }
 
-/// The store, as one replica has it. A clone costs little: it shares what neither has changed since.
+/// One replica of the key-value store. Cloning is cheap because the state is copy-on-write.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Machine {
     store: Store,
@@ -108,7 +109,7 @@ pub struct Machine {
 
 impl Eq for Machine {}
 
-/// The newest format of commands that this replica's release knows. It is no part of the state.
+/// The newest command format that this replica's release supports. Not part of the replicated state.
 #[derive(Clone, Copy, Debug)]
 struct Release(u32);
 
@@ -125,13 +126,14 @@ impl Default for Machine {
 }
 
 impl Machine {
-    /// An empty store, at revision 1.
+    /// Creates an empty store at revision 1.
     #[must_use]
     pub fn new() -> Self {
         Self::of_release(FORMAT)
     }
 
-    /// The same, as a release whose newest format of commands is `format`: to see how replicas of several releases get along.
+    /// Creates an empty store that acts as a release whose newest command format is `format`, for testing
+    /// mixed-version clusters.
     #[must_use]
     pub fn of_release(format: u32) -> Self {
         Self {
@@ -145,13 +147,14 @@ impl Machine {
         }
     }
 
-    /// The newest revision.
+    /// Returns the current revision.
     #[must_use]
     pub const fn revision(&self) -> i64 {
         self.store.revision()
     }
 
-    /// The revision of the last compaction, which is the oldest that can be read; -1 before the first.
+    /// Returns the revision of the last compaction, which is the oldest readable one, or -1 if there was
+    /// none.
     #[must_use]
     pub const fn compacted(&self) -> i64 {
         self.store.compacted()
@@ -172,98 +175,103 @@ impl Machine {
         Some(revision)
     }
 
-    /// About how many bytes of memory keys and history take. After a compaction it goes down as the machine is [tidied](StateMachine::tidy).
+    /// Returns the approximate memory used by keys and history, in bytes. After a compaction it decreases as
+    /// [`StateMachine::tidy`] frees the old versions.
     #[must_use]
     pub const fn bytes(&self) -> u64 {
         self.store.bytes()
     }
 
-    /// Each time that a node went on alone without a quorum, oldest first.
+    /// Returns the forced recoveries, in which one node continued without a quorum, oldest first.
     #[must_use]
     pub fn recoveries(&self) -> &[ForcedRecovery] {
         &self.recoveries
     }
 
-    /// The cluster's version: the newest format of commands that all of its members know. It begins at [`FIRST_VERSION`] and
-    /// never goes down. A command of a newer format is refused, on all replicas alike.
+    /// Returns the cluster version: the newest command format that all members support. It starts at
+    /// [`FIRST_VERSION`] and never decreases. Every replica rejects commands in a newer format.
     #[must_use]
     pub const fn version(&self) -> u32 {
         self.members.version()
     }
 
-    /// Would a command of this format be carried out? Ask before it is proposed: else all replicas refuse it.
+    /// Checks that the cluster accepts commands of this format. Call it before proposing one.
     ///
     /// # Errors
-    /// If there are members that don't know it.
+    /// [`KvError::NotCapable`] if some member does not support the format.
     pub const fn admits(&self, format: u32) -> Result<(), KvError> {
         if format <= self.version() { Ok(()) } else { Err(KvError::NotCapable) }
     }
 
-    /// What is known of the members.
+    /// Returns the member list.
     #[must_use]
     pub const fn members(&self) -> &MembersState {
         self.members.to_state()
     }
 
-    /// The alarms that are raised.
+    /// Returns the active alarms.
     #[must_use]
     pub fn alarms(&self) -> &[AlarmMember] {
         self.alarms.raised()
     }
 
-    /// Those of this kind, or all if that is `NONE`, as an answer.
+    /// Returns a response with the active alarms of this type, or all of them for `NONE`.
     #[must_use]
     pub fn alarms_of(&self, alarm: AlarmType) -> AlarmResponse {
         AlarmResponse { header: Some(header(self.revision())), alarms: self.alarms.of(alarm) }
     }
 
-    /// Answers a read.
+    /// Executes a range request.
     ///
     /// # Errors
-    /// If its revision has been compacted away or does not exist yet.
+    /// If the requested revision has been compacted or does not exist yet.
     pub fn range(&self, range: &RangeRequest) -> Result<RangeResponse, KvError> {
         read::check(&self.store, range, false)?;
         Ok(read::range(&self.store, range, self.revision()))
     }
 
-    /// Answers a transaction that only reads ([`is_read_only`]); what it would write is left out.
+    /// Executes a read-only transaction ([`is_read_only`]). Any writes in it are skipped.
     ///
     /// # Errors
-    /// If one of its reads is of a revision that has been compacted away or does not exist yet; or if they return more than `most` bytes
-    /// together, the longest of them left out.
+    /// If a read's revision has been compacted or does not exist yet, or if the reads return more than `most`
+    /// bytes in total, not counting the largest.
     pub fn txn(&self, txn: &TxnRequest, most: usize) -> Result<TxnResponse, KvError> {
         let path = Path::find(&self.store, &self.leases, txn)?;
-        let response = txn::read_only(&self.store, txn, &path, most, &mut txn::Told::default())?;
+        let response = txn::read_only(&self.store, txn, &path, most, &mut txn::ResponseBudget::default())?;
         Ok(TxnResponse { header: Some(header(self.revision())), ..response })
     }
 
-    /// Would it take too long to look through the ranges of this transaction? Whoever takes one from a client asks that first, with
-    /// [`MAX_TXN_KEYS`] or so: every replica carries it out, and does nothing else meanwhile.
+    /// Checks that a transaction's ranges are small enough to scan. A server calls this before proposing,
+    /// typically with [`MAX_TXN_KEYS`], because the scan blocks every replica.
     ///
     /// # Errors
-    /// [`KvError::TooManyOps`] if they have more than about `most` keys together, the longest of them left out.
+    /// [`KvError::TooManyOps`] if the ranges hold more than about `most` keys in total, not counting the
+    /// largest range.
     pub fn check_ranges(&self, txn: &TxnRequest, most: usize) -> Result<(), KvError> {
         let Weight { all, heaviest } = weigh(txn, &|key, end| self.store.span(&Keys::of(key, end)));
         if all - heaviest <= most { Ok(()) } else { Err(KvError::TooManyOps) }
     }
 
-    /// Would the reads of this transaction return more than `most` bytes together, but for the longest of them? Whoever takes one from a
-    /// client asks that first, with [`MAX_ANSWER_BYTES`] or less: afterwards it is done, though there is no answer.
+    /// Checks that a transaction's reads return at most `most` bytes in total, not counting the largest. A
+    /// server calls this before proposing, with at most [`MAX_ANSWER_BYTES`]: once proposed, an oversized
+    /// transaction is applied but returns no results.
     ///
     /// # Errors
-    /// [`KvError::AnswerTooLarge`] if so.
+    /// [`KvError::AnswerTooLarge`] if the limit is exceeded.
     pub fn check_answer(&self, txn: &TxnRequest, most: usize) -> Result<(), KvError> {
         match Path::find(&self.store, &self.leases, txn) {
             Ok(path) => path.check_answer(&self.store, txn, most),
-            // That it can't be done at all is said by whoever is to do it.
+            // Other errors are reported when the transaction is executed.
             Err(_) => Ok(()),
         }
     }
 
-    /// What was changed from revision `from` on, in the order in which it was, with what each key was before: for whoever keeps up.
-    /// Of about `most` changes and more it tells the first ones, in whole revisions. `None` if `from` is before
-    /// [`Machine::recent_from`]: then only [`Machine::history`] knows, or nobody any more. A compaction takes nothing from whoever
-    /// is but a little behind.
+    /// Returns events from revision `from` on, in order and with previous values, for watchers that are
+    /// nearly up to date.
+    ///
+    /// The batch ends at the first revision boundary after `most` events. Returns `None` if `from` is before
+    /// [`Machine::recent_from`]; use [`Machine::history`] then, unless the revision has been compacted. The
+    /// newest events survive a compaction, so a watcher that is only slightly behind misses nothing.
     #[must_use]
     pub fn recent(&self, from: i64, most: usize) -> Option<Recent> {
         let mut recent = Recent { events: Vec::new(), upto: from.saturating_sub(1) };
@@ -279,14 +287,14 @@ impl Machine {
         Some(recent)
     }
 
-    /// The first revision that [`Machine::recent`] can begin with. Replicas may differ in it.
+    /// Returns the oldest revision that [`Machine::recent`] can start from. It may differ between replicas.
     #[must_use]
     pub const fn recent_from(&self) -> i64 {
         self.store.recent_from()
     }
 
-    /// What was changed of these keys (as in a [`RangeRequest`]) from revision `from` on, in the order in which it was. It looks
-    /// at each key there is between them, so do that with a clone, which costs little.
+    /// Returns the events for a key range (as in a [`RangeRequest`]) from revision `from` on, in order. This
+    /// scans every key in the range, so call it on a clone, which is cheap.
     ///
     /// # Errors
     /// If `from` is before the last compaction.
@@ -302,63 +310,63 @@ impl Machine {
         Ok(self.store.history(&Keys::of(key, range_end), from))
     }
 
-    /// The cluster's time in milliseconds: what [`Tick`](crate::pb::command::Tick)s have counted.
+    /// Returns the replicated clock: the milliseconds counted by [`Tick`](crate::pb::command::Tick)s.
     #[must_use]
     pub const fn now(&self) -> u64 {
         self.leases.now()
     }
 
-    /// Must time go on? Only leases need it.
+    /// Returns whether the leader needs to send ticks, which is the case while any lease exists.
     #[must_use]
     pub fn needs_ticks(&self) -> bool {
         !self.leases.is_empty()
     }
 
-    /// What there is to say of a lease.
+    /// Returns a lease's TTL and attached keys, or `None` if it does not exist.
     #[must_use]
     pub fn lease(&self, id: i64) -> Option<LeaseInfo> {
         self.leases.info(id)
     }
 
-    /// How many leases there are.
+    /// Returns the number of leases.
     #[must_use]
     pub fn lease_count(&self) -> usize {
         self.leases.len()
     }
 
-    /// The ids of all leases.
+    /// Returns the ids of all leases.
     #[must_use]
     pub fn leases(&self) -> Vec<i64> {
         self.leases.ids()
     }
 
-    /// Applies one command, as [`Machine::apply_as`] does, of what the cluster does by itself.
+    /// Applies an internal command: [`Machine::apply_as`] without an author.
     pub fn apply_command(&mut self, command: Command) -> Reply {
         self.apply_as(None, command)
     }
 
-    /// Applies one command, if whoever asks for it may. The same commands in the same order give the same state, digest and
-    /// replies, whatever the commands are.
+    /// Authorizes and applies a command. Any sequence of commands, valid or not, produces the same state,
+    /// digest and replies on every replica.
     pub fn apply_as(&mut self, author: Option<&Author>, command: Command) -> Reply {
         self.apply_for(author, command, true)
     }
 
-    /// `heard`: somebody waits for the reply. The state becomes the same if not.
-    fn apply_for(&mut self, author: Option<&Author>, command: Command, heard: bool) -> Reply {
+    /// `needs_reply` is whether a caller waits for the reply. It does not affect the resulting state.
+    fn apply_for(&mut self, author: Option<&Author>, command: Command, needs_reply: bool) -> Reply {
         let may = if self.auth_enabled() { self.may(author, &command) } else { Ok(()) };
-        let result = may.and_then(|()| self.carry_out(command, heard));
+        let result = may.and_then(|()| self.execute(command, needs_reply));
         Reply { revision: self.revision(), result }
     }
 
-    fn apply_entry(&mut self, entry: &Entry, heard: bool) -> Reply {
+    fn apply_entry(&mut self, entry: &Entry, needs_reply: bool) -> Reply {
         let command = Command::decode_upto(entry.payload.clone(), self.version());
         match command.and_then(|(command, author)| Ok((command.in_term(entry.id.term)?, author))) {
-            Ok((command, author)) => self.apply_for(author.as_ref(), command, heard),
+            Ok((command, author)) => self.apply_for(author.as_ref(), command, needs_reply),
             Err(error) => Reply { revision: self.revision(), result: Err(error) },
         }
     }
 
-    /// A hash of everything there is: equal on replicas that have applied the same commands.
+    /// Returns a hash of the whole state. It is equal on replicas that have applied the same commands.
     #[must_use]
     pub fn digest(&self) -> u64 {
         let mut hasher = self.begin_digest();
@@ -377,12 +385,13 @@ impl Machine {
         hasher
     }
 
-    /// A hash of all keys with their history since the last compaction up to `revision`, and the revision that was
-    /// meant: 0 is the newest. Comparable between replicas whose last compaction was the same. It is not the hash that
-    /// etcd would give.
+    /// Hashes all keys and their history from the last compaction up to `revision`, where 0 means the current
+    /// revision. Returns the hash and the revision used.
+    ///
+    /// Hashes are comparable between replicas with the same last compaction, but not with etcd's.
     ///
     /// # Errors
-    /// If that revision has been compacted away or does not exist yet.
+    /// If the revision has been compacted or does not exist yet.
     pub fn hash_kv(&self, revision: i64) -> Result<(u32, i64), KvError> {
         let revision = if revision > 0 { revision } else { self.revision() };
         self.store.readable(revision)?;
@@ -391,25 +400,25 @@ impl Machine {
         Ok((hasher.finish_32(), revision))
     }
 
-    fn carry_out(&mut self, command: Command, heard: bool) -> Result<Response, KvError> {
+    fn execute(&mut self, command: Command, needs_reply: bool) -> Result<Response, KvError> {
         self.alarms.admit(&command)?;
         match command {
             Command::Put(put) => {
                 txn::check_put(&self.store, &self.leases, &put, false)?;
-                let mut change = self.change(heard);
+                let mut change = self.change(needs_reply);
                 let response = change.put(&put);
                 change.commit();
                 Ok(Response::Put(response))
             }
             Command::DeleteRange(delete) => {
-                let mut change = self.change(heard);
+                let mut change = self.change(needs_reply);
                 let response = change.delete_range(&delete);
                 change.commit();
                 Ok(Response::DeleteRange(response))
             }
             Command::Txn(txn) => {
                 let path = Path::find(&self.store, &self.leases, &txn)?;
-                let mut change = self.change(heard);
+                let mut change = self.change(needs_reply);
                 let response = change.txn(&txn, &path);
                 let too_long = change.is_too_long();
                 let revision = change.commit();
@@ -429,7 +438,7 @@ impl Machine {
                 self.recoveries.push(recovery);
                 Ok(Response::Recovered)
             }
-            // Nothing may be written on corrupt replicas, so no lease ends: time stands still.
+            // Expiry deletes keys and CORRUPT blocks all writes, so the clock stops.
             Command::Tick(_) if self.alarms.is_raised(AlarmType::Corrupt) => Ok(Response::Ticked),
             Command::Tick(tick) => {
                 for id in self.leases.tick(tick) {
@@ -458,7 +467,8 @@ impl Machine {
                 Ok(Response::LeaseRenew(LeaseRenewed { ttls }))
             }
             Command::Alarm(alarm) => {
-                // Who compacts and then ends NOSPACE must not have it back for what is about to go.
+                // Free compacted versions now. Otherwise they could raise NOSPACE again just after an
+                // operator has compacted and disarmed it.
                 self.store.sweep_all();
                 self.alarms.change(&alarm, self.revision()).map(Response::Alarm)
             }
@@ -467,24 +477,24 @@ impl Machine {
         }
     }
 
-    /// A release that was put in the place of a newer one may find that the cluster has gone on.
+    /// Fails if the cluster version is newer than this release supports, as can happen after a downgrade.
     fn check_release(&self) -> Result<(), StateError> {
         let (version, Release(known)) = (self.version(), self.release);
         if version <= known {
             return Ok(());
         }
         Err(format!(
-            "the cluster is at version {version}, and this release knows versions up to {known}: run one that is as new as the \
-             others"
+            "the cluster is at version {version}, but this release supports versions up to {known}: \
+             upgrade this node to the release that the other members run"
         )
         .into())
     }
 
-    const fn change(&mut self, heard: bool) -> Change<'_> {
-        Change::new(&mut self.store, &mut self.leases, heard)
+    const fn change(&mut self, needs_reply: bool) -> Change<'_> {
+        Change::new(&mut self.store, &mut self.leases, needs_reply)
     }
 
-    /// Its keys go in one revision.
+    /// Revokes a lease and deletes its keys in one revision. Returns whether it existed.
     fn end_lease(&mut self, id: i64) -> bool {
         let mut change = self.change(false);
         let there = change.end_lease(id);
@@ -501,18 +511,19 @@ impl StateMachine for Machine {
         self.apply_entry(entry, true)
     }
 
-    /// Without what it would read.
+    /// Skips the reads that only the reply needs.
     fn apply_unheard(&mut self, entry: &Entry) {
         self.apply_entry(entry, false);
     }
 
-    /// What changes a key or a few is done in some µs, and a deletion of a million isn't; nor a change of what a snapshot under way holds. Where
-    /// there are users it may take long to find out who may do it.
+    /// A write to a few keys takes microseconds and can run inline. A range delete cannot, nor can a write
+    /// that must copy data shared with a snapshot in progress. Nothing runs inline while authentication is
+    /// enabled, because permission checks can be slow.
     fn is_brief(&self, entry: &Entry) -> bool {
         if self.auth_enabled() {
             return false;
         }
-        // Nearly always it is so, and then it needn't be read twice.
+        // Fast path for the common case, which avoids decoding the command twice.
         if !self.store.is_held() && Command::looks_like_put(&entry.payload) {
             return true;
         }
@@ -524,7 +535,7 @@ impl StateMachine for Machine {
         self.members.follow(&RaftMembers::of(id.index, membership));
     }
 
-    /// Its state is in memory. But it must not go on where it can't follow.
+    /// The state is in memory, so this only stops a replica that does not support the cluster version.
     fn flush(&mut self) -> Result<(), StateError> {
         self.check_release()
     }
@@ -533,12 +544,13 @@ impl StateMachine for Machine {
         self.store.is_swept()
     }
 
-    /// Frees some of what a compaction has forgotten.
+    /// Frees a bounded number of compacted versions.
     fn tidy(&mut self) {
         self.store.sweep();
     }
 
-    /// All but what values are, which leases there are, and who may do what: it is asked for while clients wait. None until it is tidy.
+    /// Omits the contents of values, the leases and the auth state, because it is computed while clients
+    /// wait. Returns `None` until compacted versions have been freed.
     fn state_hash(&self) -> Option<u64> {
         let mut hasher = self.begin_digest();
         hasher.bytes(&self.store.sum()?.to_le_bytes());
@@ -548,16 +560,20 @@ impl StateMachine for Machine {
         Some(hasher.finish())
     }
 
-    /// Costs about as much as there are keys in hundreds, and no value is copied, then or later: with 1,000,000 keys of 20 bytes
-    /// and values of 100 it took about 0.6 ms, and 1 to 4 ms (once 45) when many keys had changed since the last time. While
-    /// it is held, the first change among each hundred or so neighbouring keys copies the handles of those and of their
-    /// history: changes of keys that lie far apart then took 50 to 110 µs instead of 12. (AMD EPYC, 2 shared cores;
-    /// `cargo run --release -p quorate-coord --example million_keys`)
+    /// Takes a copy-on-write snapshot. The cost is one step per hundred or so keys, and no value is ever
+    /// copied.
+    ///
+    /// With 1,000,000 keys of 20 bytes and values of 100 bytes it took about 0.6 ms, or 1 to 4 ms (45 ms at
+    /// worst) if many keys had changed since the previous snapshot. While the snapshot is held, the first
+    /// write among each hundred or so adjacent keys copies their handles and those of their history, so
+    /// scattered writes took 50 to 110 µs instead of 12 µs. Measured on two shared AMD EPYC cores with
+    /// `cargo run --release -p quorate-coord --example million_keys`.
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
         Some(Box::new(self.clone()))
     }
 
-    /// As [`Machine::read_snapshot`], whose error it gives; the machine is as it was then.
+    /// Restores with [`Machine::read_snapshot`]. If that fails, returns its error and leaves the state
+    /// unchanged.
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
         *self = Self { release: self.release, ..Self::read_snapshot(state)? };
         self.check_release()

@@ -1,21 +1,21 @@
-//! Which keys a request means.
+//! Key ranges.
 
 use std::ops::Bound;
 
 use bytes::Bytes;
 
-/// Keys, as `key` and `range_end` of a request say.
+/// The keys selected by a request's `key` and `range_end`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Keys {
     /// `range_end` is empty: one key.
     One(Bytes),
-    /// From the first on, the second left out. May hold nothing.
+    /// A half-open range, possibly empty.
     Between(Bytes, Bytes),
-    /// `range_end` is a single zero byte: from this one on.
+    /// `range_end` is a single zero byte: all keys from this one on.
     From(Bytes),
 }
 
-/// The key to begin with, and where to end.
+/// An inclusive start key and an end bound.
 pub(super) type Bounds<'a> = (&'a [u8], Bound<&'a [u8]>);
 
 impl Keys {
@@ -27,7 +27,7 @@ impl Keys {
         }
     }
 
-    /// Begin and end for a search in order; `None` if there is nothing between them.
+    /// Returns the bounds for an ordered scan, or `None` if the range is empty.
     pub(super) fn bounds(&self) -> Option<Bounds<'_>> {
         match self {
             Self::One(key) => Some((key, Bound::Included(key))),

@@ -1,4 +1,4 @@
-//! Reading.
+//! Range requests.
 
 use std::cmp::Ordering;
 
@@ -8,10 +8,10 @@ use crate::pb::etcdserverpb::{
     range_request::{SortOrder, SortTarget},
 };
 
-/// Can it be answered?
+/// Checks that the requested revision is readable.
 ///
-/// Outside of a transaction any negative revision means the newest; within one, one that is below the last compaction
-/// is an error even then: so etcd has it.
+/// As in etcd, a negative revision means the current one, except that inside a transaction it is an error if
+/// it is below the last compaction.
 pub(super) fn check(store: &Store, range: &RangeRequest, in_txn: bool) -> Result<(), KvError> {
     if range.revision == 0 || (range.revision < 0 && !in_txn) {
         return Ok(());
@@ -19,8 +19,8 @@ pub(super) fn check(store: &Store, range: &RangeRequest, in_txn: bool) -> Result
     store.readable(range.revision)
 }
 
-/// Answers a read that was checked. `newest`: the revision that is the newest for it; within a transaction that has
-/// changed something, the one that it makes.
+/// Executes a request that has passed `check`. `newest` is the current revision, or the pending one inside a
+/// transaction that has already written.
 pub(super) fn range(store: &Store, range: &RangeRequest, newest: i64) -> RangeResponse {
     let keys = Keys::of(&range.key, &range.range_end);
     let at = if range.revision > 0 { range.revision } else { newest };
@@ -28,8 +28,9 @@ pub(super) fn range(store: &Store, range: &RangeRequest, newest: i64) -> RangeRe
     let order = Order::of(range);
     let mut count = 0_usize;
     let mut found = Vec::new();
-    // One more than the limit, to know that there are more; and all, where only sorting tells which come first. As in
-    // etcd, that is where an order was asked for by name: with only a target, those that come first by key are sorted.
+    // Collect one key beyond the limit to compute `more`, or all keys if sorting decides which come first. As
+    // in etcd, that requires an explicit sort order: with only a sort target, the limit applies before
+    // sorting.
     let takes_all = range.sort_order() != SortOrder::None || has_bounds(range);
     let enough = if takes_all { usize::MAX } else { limit.saturating_add(1) };
     for item in store.at(&keys, at) {
@@ -39,7 +40,7 @@ pub(super) fn range(store: &Store, range: &RangeRequest, newest: i64) -> RangeRe
         }
     }
     if let Some(order) = order {
-        // Equal ones stay in the order of keys, upwards, in both directions.
+        // The sort is stable, so ties stay in ascending key order in both directions.
         found.sort_by(|a, b| order.compare(a, b));
     }
     let more = found.len() > limit;
@@ -59,7 +60,7 @@ pub(super) fn range(store: &Store, range: &RangeRequest, newest: i64) -> RangeRe
     }
 }
 
-/// A header with what the store knows of it.
+/// Returns a header containing only the revision.
 pub(super) fn header(revision: i64) -> ResponseHeader {
     ResponseHeader { revision, ..ResponseHeader::default() }
 }
@@ -75,7 +76,7 @@ fn is_wanted(range: &RangeRequest, item: &Found<'_>) -> bool {
         && within(item.create_revision(), range.min_create_revision, range.max_create_revision)
 }
 
-/// An order other than the store's own.
+/// A sort order other than ascending by key.
 struct Order {
     target: SortTarget,
     descend: bool,

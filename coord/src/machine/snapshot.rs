@@ -1,39 +1,40 @@
-//! The whole state as bytes, and back.
+//! Snapshot encoding and decoding.
 //!
-//! # The format
+//! # Format
 //!
-//! Numbers are little-endian; a `string` is its length, `u32`, and that many bytes.
+//! Numbers are little-endian. A `string` is a `u32` length followed by that many bytes.
 //!
 //! ```text
 //! magic       8 bytes   "QRTCOORD"
 //! version     u32       2
-//! revision    i64       the newest one, from 1
-//! compacted   i64       that of the last compaction; -1: there was none
-//! keys        u64       how many there are
-//! recoveries  u32       how many follow, oldest first
-//!   recovery  string    a `ForcedRecovery` of `proto/quorate/coord/v1/command.proto`, as this release encodes it
-//! as many as there are keys, in ascending order, none twice:
+//! revision    i64       current revision, at least 1
+//! compacted   i64       revision of the last compaction, or -1
+//! keys        u64       number of keys
+//! recoveries  u32       number of recoveries that follow, oldest first
+//!   recovery  string    a `ForcedRecovery` from `proto/quorate/coord/v1/command.proto`
+//! for each key, in strictly ascending order:
 //!   key       string
-//!   versions  u32       how many follow, from 1, oldest first
-//!     modified  i64     the revision that made it, from 2 to the newest
-//!     order     u32     how many changes there were in that revision before it; together they are above those before
-//!     is        u8      0: deleted; 1: stored, and then
+//!   versions  u32       number of versions that follow, at least 1, oldest first
+//!     modified  i64     revision that created this version, from 2 to `revision`
+//!     order     u32     number of earlier changes in that revision; (modified, order) strictly increases
+//!     is        u8      0: deleted; 1: stored, followed by:
 //!       created i64     from 2 to `modified`
-//!       version i64     from 1
+//!       version i64     at least 1
 //!       lease   i64
 //!       value   string
-//! leases      string    each of these parts is a message of `proto/quorate/coord/v1/state.proto`, as this release encodes it
+//! leases      string    these four parts are messages from `proto/quorate/coord/v1/state.proto`
 //! members     string
 //! alarms      string
 //! auth        string
-//! digest      u64       `Machine::digest` of all that
+//! digest      u64       `Machine::digest` of the state
 //! ```
 //!
-//! Version 1 is read as well: it has no `order`, none of the parts, and a digest without them.
+//! Protobuf messages must be encoded exactly as this release encodes them. Version 1 can also be read. It
+//! lacks `order` and the four parts, and its digest omits them.
 //!
-//! Nothing may follow. The bytes are canonical: equal states have equal bytes, however they came about, so replicas can
-//! be compared by them. The digest makes a changed byte show wherever it is, for one byte always changes an FNV-1a hash;
-//! against more than that it is a weak one, and the files that snapshots are kept in have stronger checksums around this.
+//! Nothing may follow the digest. The encoding is canonical: equal states produce equal bytes, so replicas
+//! can be compared by their snapshots. The digest detects any single changed byte, since that always changes
+//! an FNV-1a hash. It is weak against larger damage, so snapshot files add stronger checksums.
 
 use bytes::Bytes;
 use prost::Message;
@@ -52,57 +53,57 @@ use crate::pb::command::ForcedRecovery;
 
 const MAGIC: &[u8; 8] = b"QRTCOORD";
 
-/// The format of snapshots that this version writes. It reads all from 1 on.
+/// The snapshot format that this release writes. It reads every format from 1.
 pub const SNAPSHOT_FORMAT: u32 = 2;
 
-/// Chunks that are handed on are about this big: at least, but for the last one, and at most that and one value more
-/// than half of it.
+/// Target size of the chunks passed to the sink. Small fields are buffered up to this size, and large values
+/// are split at it.
 const CHUNK: usize = 64 << 10;
 
-/// Why bytes are not taken for a state. The machine is as it was.
+/// An error reading a snapshot. The state machine is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// They begin otherwise.
-    #[error("this is no snapshot of a key-value store: it does not begin with \"QRTCOORD\"")]
+    /// The data does not start with the snapshot magic.
+    #[error("not a key-value store snapshot: it does not start with \"QRTCOORD\"")]
     Magic,
-    /// Of another release.
-    #[error("the snapshot is of format {0}; this version knows 1 to {SNAPSHOT_FORMAT}")]
+    /// The snapshot's format is unsupported.
+    #[error("unsupported snapshot format {0}: this release supports 1 to {SNAPSHOT_FORMAT}")]
     Version(u32),
-    /// They end too early.
-    #[error("the snapshot ends within it, after {at} bytes")]
+    /// The data ends early.
+    #[error("the snapshot is truncated after {at} bytes")]
     Truncated {
-        /// After so many.
+        /// The number of bytes read.
         at: u64,
     },
-    /// There is more than the state.
-    #[error("the snapshot is complete after {at} bytes, and more follows")]
+    /// Extra data follows the snapshot.
+    #[error("unexpected data after the end of the snapshot at byte {at}")]
     Trailing {
-        /// After so many.
+        /// The length of the snapshot in bytes.
         at: u64,
     },
-    /// They say what no store can come to.
-    #[error("the snapshot is not consistent: {what}, at byte {at}")]
+    /// The snapshot describes an impossible state.
+    #[error("the snapshot is inconsistent: {what}, at byte {at}")]
     Inconsistent {
-        /// What they say.
+        /// The inconsistency.
         what: &'static str,
-        /// Before this byte.
+        /// The number of bytes read when it was detected.
         at: u64,
     },
-    /// They say something else than was written.
-    #[error("the snapshot is damaged: its digest is {written:016x}, and its content's {found:016x}")]
+    /// The contents do not match the stored digest.
+    #[error("the snapshot is damaged: its digest is {written:016x}, but its contents hash to {found:016x}")]
     Digest {
-        /// As is written.
+        /// The digest stored in the snapshot.
         written: u64,
-        /// As it should be.
+        /// The digest computed from the contents.
         found: u64,
     },
-    /// They can't be read.
-    #[error("the snapshot can't be read: {0}")]
+    /// Reading from the source failed.
+    #[error("cannot read the snapshot: {0}")]
     Read(#[source] StateError),
 }
 
 impl Frozen for Machine {
-    /// Writes it out, as the module's documentation says.
+    /// Writes the state in format [`SNAPSHOT_FORMAT`].
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
         let mut out = Writer { out, chunk: Vec::with_capacity(2 * CHUNK) };
         out.bytes(MAGIC)?;
@@ -143,24 +144,25 @@ impl Frozen for Machine {
     }
 }
 
-/// What a snapshot says of its state at its beginning.
+/// The fixed-size header of a snapshot.
+#[doc(alias = "header")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotHead {
-    /// The format that it has.
+    /// The snapshot format.
     pub format: u32,
-    /// The newest revision.
+    /// The current revision.
     pub revision: i64,
     /// The revision of the last compaction; -1 if there was none.
     pub compacted: i64,
-    /// How many keys there are, those included that were deleted and of which the history is left.
+    /// The number of keys, including deleted keys that still have history.
     pub keys: u64,
 }
 
 impl SnapshotHead {
-    /// How many bytes it has: [`SnapshotHead::read`] reads no more.
+    /// The size of the header. [`SnapshotHead::read`] reads no more than this.
     pub const BYTES: usize = 36;
 
-    /// Reads the beginning of a snapshot.
+    /// Reads the header of a snapshot.
     ///
     /// # Errors
     /// As [`Machine::read_snapshot`].
@@ -170,7 +172,7 @@ impl SnapshotHead {
 
     fn take(input: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let mut magic = [0; MAGIC.len()];
-        // A short one is no snapshot of ours either.
+        // Input shorter than the magic is reported as a wrong magic.
         if input.fill(&mut magic).map_or_else(cut_short, |()| Ok(false))? || magic != *MAGIC {
             return Err(RestoreError::Magic);
         }
@@ -185,7 +187,7 @@ impl SnapshotHead {
         Ok(Self { format, revision, compacted, keys })
     }
 
-    /// Reads the beginning of a snapshot, and the forced recoveries that come next, oldest first.
+    /// Reads the header and the forced recoveries that follow it, oldest first.
     ///
     /// # Errors
     /// As [`Machine::read_snapshot`].
@@ -200,11 +202,11 @@ impl SnapshotHead {
 }
 
 impl Machine {
-    /// Reads a state that was written by [`Frozen::write`]. No more memory is taken than what is really there to be read
-    /// asks for, whatever the lengths in it claim.
+    /// Reads a snapshot written by [`Frozen::write`]. Memory use is bounded by the actual input, whatever its
+    /// length fields claim.
     ///
     /// # Errors
-    /// If it is no such thing, of another format, damaged, or can't be read.
+    /// If the input is not a snapshot, has an unsupported format, is damaged, or cannot be read.
     pub fn read_snapshot(source: &mut dyn Source) -> Result<Self, RestoreError> {
         let mut input = Reader::new(source, CHUNK);
         let head = SnapshotHead::take(&mut input)?;
@@ -212,7 +214,7 @@ impl Machine {
         let recoveries = input.recoveries()?;
         let mut machine = Self { store: Store::at_revision(revision, compacted), ..Self::new() };
         let mut hasher = machine.begin_digest();
-        // Which keys are bound to leases: those come later.
+        // Leases come later in the snapshot, so keys are attached afterwards.
         let mut bound = Vec::new();
         let mut before: Option<Bytes> = None;
         for _ in 0..keys {
@@ -230,13 +232,13 @@ impl Machine {
         recoveries.iter().for_each(|(bytes, _)| hasher.bytes(bytes));
         machine.recoveries = recoveries.into_iter().map(|(_, recovery)| recovery).collect();
         if head.format >= 2 {
-            machine.leases = input.part(&mut hasher, Leases::of_state, "a lease is none")?;
-            machine.members = input.part(&mut hasher, Members::of_state, "a member is none")?;
-            machine.alarms = input.part(&mut hasher, Alarms::of_state, "an alarm is none")?;
-            machine.auth = input.part(&mut hasher, Auth::of_state, "a user or role is none")?;
+            machine.leases = input.part(&mut hasher, Leases::of_state, "invalid lease")?;
+            machine.members = input.part(&mut hasher, Members::of_state, "invalid member")?;
+            machine.alarms = input.part(&mut hasher, Alarms::of_state, "invalid alarm")?;
+            machine.auth = input.part(&mut hasher, Auth::of_state, "invalid user or role")?;
         }
         for (lease, key) in bound {
-            input.check(machine.leases.has(lease), "a key is bound to a lease that there isn't")?;
+            input.check(machine.leases.has(lease), "a key is attached to a missing lease")?;
             machine.leases.bind(lease, &key);
         }
         let (written, found) = (u64::from_le_bytes(input.array()?), hasher.finish());
@@ -247,7 +249,7 @@ impl Machine {
         Ok(machine)
     }
 
-    /// What there is beside keys and recoveries, as it is written.
+    /// Encodes the leases, members, alarms and auth state.
     pub(super) fn parts(&self) -> [Vec<u8>; 4] {
         [
             self.leases.to_state().encode_to_vec(),
@@ -265,7 +267,7 @@ fn cut_short(error: RestoreError) -> Result<bool, RestoreError> {
     }
 }
 
-/// Gathers what is written into chunks.
+/// Buffers output into chunks.
 struct Writer<'a> {
     out: &'a mut dyn Sink,
     chunk: Vec<u8>,
@@ -273,7 +275,7 @@ struct Writer<'a> {
 
 impl Writer<'_> {
     fn bytes(&mut self, mut bytes: &[u8]) -> Result<(), StateError> {
-        // What is large is handed on as it is, in pieces, and not copied.
+        // Pass large values through in pieces without copying them.
         while self.chunk.len() + bytes.len() >= 2 * CHUNK {
             let (piece, rest) = bytes.split_at(CHUNK.min(bytes.len()));
             self.flush()?;
@@ -289,7 +291,7 @@ impl Writer<'_> {
     }
 
     fn count(&mut self, count: usize) -> Result<(), StateError> {
-        let count = u32::try_from(count).map_err(|_| "more than 4 GiB in one piece can't be written")?;
+        let count = u32::try_from(count).map_err(|_| "cannot write a snapshot field of 4 GiB or more")?;
         self.number(count.to_le_bytes())
     }
 
@@ -311,24 +313,24 @@ impl Writer<'_> {
     }
 }
 
-/// Takes apart what is read in chunks.
+/// A buffered reader that decodes snapshot fields.
 struct Reader<'a> {
     source: &'a mut dyn Source,
     chunk: Vec<u8>,
-    /// What is left of the chunk.
+    /// The unread part of `chunk`.
     begin: usize,
     end: usize,
-    /// How many bytes were taken.
+    /// Number of bytes consumed.
     at: u64,
 }
 
 impl<'a> Reader<'a> {
-    /// Reads `source` in chunks of so many bytes.
+    /// Creates a reader with a buffer of `chunk` bytes.
     fn new(source: &'a mut dyn Source, chunk: usize) -> Self {
         Self { source, chunk: vec![0; chunk], begin: 0, end: 0, at: 0 }
     }
 
-    /// Forced recoveries, each with its bytes.
+    /// Reads the forced recoveries, each with its encoded form.
     fn recoveries(&mut self) -> Result<Vec<(Bytes, ForcedRecovery)>, RestoreError> {
         let mut recoveries = Vec::new();
         for _ in 0..self.count()? {
@@ -336,13 +338,14 @@ impl<'a> Reader<'a> {
             let recovery = ForcedRecovery::decode(bytes.clone()).ok();
             let recovery = recovery.filter(|recovery| recovery.encode_to_vec() == bytes);
             let at = self.at;
-            let recovery = recovery.ok_or(RestoreError::Inconsistent { what: "a recovery is none", at })?;
+            let recovery =
+                recovery.ok_or(RestoreError::Inconsistent { what: "invalid recovery record", at })?;
             recoveries.push((bytes, recovery));
         }
         Ok(recoveries)
     }
 
-    /// Some of what comes next, up to `max` bytes; nothing only at the end.
+    /// Reads up to `max` bytes. Returns an empty slice only at the end of the input.
     fn some(&mut self, max: usize) -> Result<&[u8], RestoreError> {
         if self.begin == self.end && max > 0 {
             self.begin = 0;
@@ -385,7 +388,7 @@ impl<'a> Reader<'a> {
 
     fn string(&mut self) -> Result<Bytes, RestoreError> {
         let len = self.count()? as usize;
-        // It may claim anything: what is not there takes no memory, beyond a chunk.
+        // The length is untrusted: preallocate at most one chunk.
         let mut out = Vec::with_capacity(len.min(CHUNK));
         while out.len() < len {
             let some = self.some(len - out.len())?;
@@ -405,7 +408,7 @@ impl<'a> Reader<'a> {
     ) -> Result<Vec<Version>, RestoreError> {
         let count = self.count()? as usize;
         self.check(count > 0, "a key has no versions")?;
-        // As above.
+        // The count is untrusted, so limit the preallocation.
         let mut versions = Vec::with_capacity(count.min(64));
         let mut before: Option<(i64, u32)> = None;
         for _ in 0..count {
@@ -416,7 +419,7 @@ impl<'a> Reader<'a> {
                 _ => self.count()?,
             };
             let within = (2..=head.revision).contains(&modified) && before < Some((modified, order));
-            self.check(within, "a version is of a revision that is not between its neighbours'")?;
+            self.check(within, "a version's revision is out of order or out of range")?;
             before = Some((modified, order));
             let [is] = self.array()?;
             self.check(is <= 1, "a version is neither stored nor deleted")?;
@@ -439,7 +442,7 @@ impl<'a> Reader<'a> {
         Ok(versions)
     }
 
-    /// A part of the state, which must be encoded as it would be here.
+    /// Reads one part of the state, which must be canonically encoded.
     fn part<M: Message + Default, P>(
         &mut self,
         hasher: &mut Hasher,
@@ -457,7 +460,7 @@ impl<'a> Reader<'a> {
         if holds { Ok(()) } else { Err(RestoreError::Inconsistent { what, at: self.at }) }
     }
 
-    /// Nothing may follow.
+    /// Checks that no data follows.
     fn finish(mut self) -> Result<(), RestoreError> {
         let at = self.at;
         if self.some(1)?.is_empty() { Ok(()) } else { Err(RestoreError::Trailing { at }) }

@@ -1,27 +1,27 @@
-//! What a leader measures, so that time goes on in the state.
+//! The leader's side of the replicated lease clock.
 
 use quorate_core::Term;
 
 use crate::pb::command::Tick;
 
-/// Measures time for the [`Tick`]s that one node sends while it leads.
+/// Measures elapsed time and produces the [`Tick`]s that a node proposes while it is the leader.
 ///
-/// There is one for each process. Whoever has it asks for a tick now and then ([`Ticker::next`]), has it replicated, and asks for
-/// the next one when it knows what became of that, or has given up. Whether ticks are lost, are late or meet those of another
-/// leader is all the same: the state's time never counts anything twice (the essay in `lease.rs` says what follows from that).
+/// Use one per process. Call [`Ticker::next`] periodically, propose the tick it returns, and call it again
+/// once the outcome is known or the proposal is abandoned. Ticks may be lost, be delayed or race with another
+/// leader's: the replicated clock never counts an interval twice, so no lease expires early.
 ///
-/// Time between leaders is not counted: a lease that nobody could renew then doesn't end of it.
+/// Time without a leader is not counted, because no lease can be renewed during it.
 ///
 /// ```
 /// use quorate_coord::machine::Ticker;
 /// use quorate_core::Term;
 ///
 /// let mut ticker = Ticker::new();
-/// // The state's time is 7000 ms; the own clock is at 1 s.
+/// // The replicated clock is at 7000 ms and the local clock at 1 s.
 /// assert_eq!(ticker.next(Term(3), 7000, 1_000_000), None);
 /// let tick = ticker.next(Term(3), 7000, 1_600_000).unwrap();
 /// assert_eq!((tick.from, tick.to), (7000, 7600));
-/// // It was applied; what that took is in the next one.
+/// // The tick was applied. The time that took is counted by the next one.
 /// assert_eq!(ticker.next(Term(3), 7600, 1_900_000), None);
 /// let tick = ticker.next(Term(3), 7600, 2_200_000).unwrap();
 /// assert_eq!((tick.from, tick.to), (7600, 8200));
@@ -33,46 +33,47 @@ pub struct Ticker {
 
 #[derive(Clone, Debug)]
 struct Counting {
-    /// In which this node leads.
+    /// The term in which this node is the leader.
     term: Term,
-    /// The state's time from which is counted.
+    /// The replicated clock value that is counted from.
     from: u64,
-    /// What the own clock was then, in µs.
+    /// The local clock at that point, in µs.
     since: u64,
-    /// The newest tick from there: the state's time after it, and what the own clock was.
+    /// The latest tick sent from there: its target value and the local clock when it was measured.
     sent: Option<(u64, u64)>,
 }
 
 impl Ticker {
-    /// How much time there is between two ticks at least, in milliseconds.
+    /// Minimum interval between ticks, in milliseconds.
     pub const EVERY_MS: u64 = 500;
 
-    /// The most that one tick counts, in milliseconds. A leader that stood still for longer (its process was stopped, its disk
-    /// was slow) could take no renewals meanwhile, and so no lease ends of it.
+    /// Maximum time that one tick counts, in milliseconds. A leader that stalls for longer, because its
+    /// process was paused or its disk was slow, accepts no renewals meanwhile, so the stall must not expire
+    /// leases.
     pub const MOST_MS: u64 = 1000;
 
-    /// One that has measured nothing yet.
+    /// Creates a ticker that has measured nothing yet.
     #[must_use]
     pub const fn new() -> Self {
         Self { counting: None }
     }
 
-    /// The next tick, if it is time for one. To be asked only while this node leads.
+    /// Returns the next tick if one is due. Call it only while this node is the leader.
     ///
-    /// `term` is the one that it leads in. `applied_ms` is the state's time as this node has applied it
-    /// ([`Machine::now`](super::Machine::now)), `clock_us` the node's own clock, which may begin anywhere. **The state is
-    /// to be looked at first, then the clock**: else it would count what was before.
+    /// `term` is the leader's term. `applied_ms` is the replicated clock as applied on this node
+    /// ([`Machine::now`](super::Machine::now)), and `clock_us` is the local clock, with any origin. **Read
+    /// the state before the local clock**, or the tick may include time that was already counted.
     pub fn next(&mut self, term: Term, applied_ms: u64, clock_us: u64) -> Option<Tick> {
         let begin = |since| Counting { term, from: applied_ms, since, sent: None };
         let now = match self.counting.take() {
-            // The time of the own tick is known: it was measured when that was sent, not when it was applied.
+            // After this node's own tick, count from when it was measured rather than when it was applied.
             Some(Counting { term: of, sent: Some((to, at)), .. }) if of == term && to == applied_ms => {
                 begin(at)
             }
             Some(counting) if counting.term == term && counting.from == applied_ms => counting,
             Some(_) | None => begin(clock_us),
         };
-        // A clock that was set back says nothing of the time before.
+        // Restart the measurement if the clock went backwards.
         let now = if now.since > clock_us { begin(clock_us) } else { now };
         let now = self.counting.insert(now);
         now.since = now.since.max(clock_us.saturating_sub(Self::MOST_MS * 1000));
@@ -82,7 +83,7 @@ impl Ticker {
         }
         let passed = (clock_us - now.since) / 1000;
         let to = now.from.saturating_add(passed);
-        // What is less than a millisecond is left to the next one.
+        // Carry any fraction of a millisecond over to the next tick.
         now.sent = Some((to, now.since + passed * 1000));
         Some(Tick { from: now.from, to })
     }
@@ -94,12 +95,12 @@ mod tests {
 
     const TERM: Term = Term(1);
 
-    /// Asks at so many ms.
+    /// Calls `next` with the local clock in milliseconds.
     fn next(ticker: &mut Ticker, term: Term, applied: u64, clock_ms: u64) -> Option<(u64, u64)> {
         ticker.next(term, applied, clock_ms * 1000).map(|tick| (tick.from, tick.to))
     }
 
-    /// One that counts from 100 since its clock was at 5000 ms.
+    /// Returns a ticker that started counting from 100 at local time 5000 ms.
     fn counting() -> Ticker {
         let mut ticker = Ticker::new();
         assert_eq!(next(&mut ticker, TERM, 100, 5000), None);
@@ -114,7 +115,7 @@ mod tests {
         for _ in 0..1000 {
             clock += 500_999;
             applied = ticker.next(TERM, applied, clock).unwrap().to;
-            // It takes a while until it is applied.
+            // Applying the tick takes time.
             clock += 100_000;
             assert_eq!(ticker.next(TERM, applied, clock), None);
         }
@@ -136,7 +137,7 @@ mod tests {
         let mut ticker = counting();
         assert_eq!(next(&mut ticker, TERM, 100, 5500), Some((100, 600)));
         assert_eq!(next(&mut ticker, TERM, 100, 6000), Some((100, 1100)));
-        // The first of them after all; or another leader's.
+        // The first tick was applied after all, or another leader's was.
         assert_eq!(next(&mut ticker, TERM, 600, 6300), None);
         assert_eq!(next(&mut ticker, TERM, 600, 6800), Some((600, 1100)));
     }

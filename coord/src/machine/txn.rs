@@ -1,4 +1,4 @@
-//! Transactions, and the single operations that they consist of.
+//! Execution of transactions and their operations.
 
 use std::{cell::Cell, cmp::Ordering};
 
@@ -21,19 +21,19 @@ use crate::pb::etcdserverpb::{
 };
 use crate::pb::mvccpb::KeyValue;
 
-/// Which way each transaction goes, found out before anything is done: those nested in it compare with what there was
-/// before it.
+/// The branch that a transaction and each nested transaction takes. It is determined before any operation
+/// runs, so nested comparisons see the state before the outer transaction.
 pub(super) struct Path {
     succeeded: bool,
-    /// Of the transactions in the list that is to be done, in order.
+    /// The paths of the transactions nested in the chosen branch, in order.
     nested: Vec<Path>,
 }
 
 impl Path {
-    /// Compares, and looks whether all that is to be done can be. Then it is done as a whole.
+    /// Evaluates the comparisons and validates the chosen operations, so that execution cannot fail halfway.
     pub(super) fn find(store: &Store, leases: &Leases, txn: &TxnRequest) -> Result<Self, KvError> {
         let path = Self::compare(store, txn);
-        // If there is something to say of both, etcd 3.5 speaks of the put.
+        // If both a put and a read are invalid, etcd 3.5 reports the put.
         path.check(txn, &|op| match op {
             Request::RequestPut(put) => check_put(store, leases, put, true),
             _ => Ok(()),
@@ -45,13 +45,13 @@ impl Path {
         Ok(path)
     }
 
-    /// Carries out the reads, as far as it takes to know whether they return more than `most` bytes together.
+    /// Runs the reads until it is known whether they exceed `most` bytes in total.
     pub(super) fn check_answer(&self, store: &Store, txn: &TxnRequest, most: usize) -> Result<(), KvError> {
-        let told = Cell::new(Told::default());
+        let budget = Cell::new(ResponseBudget::default());
         self.check(txn, &|op| match op {
             Request::RequestRange(range) => {
-                let now = told.get().and(&read::range(store, range, store.revision()));
-                told.set(now);
+                let now = budget.get().and(&read::range(store, range, store.revision()));
+                budget.set(now);
                 if now.fits(most) { Ok(()) } else { Err(KvError::AnswerTooLarge) }
             }
             _ => Ok(()),
@@ -67,7 +67,7 @@ impl Path {
         Self { succeeded, nested: nested.collect() }
     }
 
-    /// Looks at each operation that is to be done.
+    /// Calls `look` on each operation that will run.
     fn check(
         &self,
         txn: &TxnRequest,
@@ -90,9 +90,9 @@ fn chosen(txn: &TxnRequest, succeeded: bool) -> &[RequestOp] {
     if succeeded { &txn.success } else { &txn.failure }
 }
 
-/// Can it be done? Only [`Change::put`] of one that was found so makes sense.
+/// Validates a put against the state. [`Change::put`] requires that this has succeeded.
 ///
-/// If neither key nor lease exist, etcd speaks of the lease, but within a transaction of the key.
+/// If both the key and the lease are missing, etcd reports the lease, or the key inside a transaction.
 pub(super) fn check_put(
     store: &Store,
     leases: &Leases,
@@ -109,46 +109,53 @@ pub(super) fn check_put(
     }
 }
 
-/// How much memory the reads of a transaction take that were carried out so far.
+/// The memory used by a transaction's reads so far.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Told {
+pub(super) struct ResponseBudget {
     all: usize,
     longest: usize,
 }
 
-impl Told {
-    /// With one more.
+impl ResponseBudget {
+    /// Adds the result of one read.
     fn and(self, found: &RangeResponse) -> Self {
         let weigh = |kv: &KeyValue| size_of::<KeyValue>() + kv.key.len() + kv.value.len();
         let bytes: usize = found.kvs.iter().map(weigh).sum();
         Self { all: self.all.saturating_add(bytes), longest: self.longest.max(bytes) }
     }
 
-    /// The longest may be as long as it is: alone it could be asked for, too.
+    /// The largest read is exempt, because it could also be requested alone.
     const fn fits(self, most: usize) -> bool {
         self.all - self.longest <= most
     }
 }
 
-/// A change under way, which becomes one revision. It has all the parts of the state that a transaction can change.
+/// A pending revision. It borrows every part of the state that a transaction can change.
 pub(super) struct Change<'a> {
     store: &'a mut Store,
     leases: &'a mut Leases,
-    /// The revision that it makes, if it changes anything.
+    /// The revision that is created if anything changes.
     next: i64,
     changed: bool,
-    /// Does anybody wait for the answer? Else nothing is read for it.
-    heard: bool,
-    told: Told,
+    /// Whether a caller waits for the reply. If not, reads are skipped.
+    needs_reply: bool,
+    budget: ResponseBudget,
 }
 
 impl<'a> Change<'a> {
-    pub(super) const fn new(store: &'a mut Store, leases: &'a mut Leases, heard: bool) -> Self {
+    pub(super) const fn new(store: &'a mut Store, leases: &'a mut Leases, needs_reply: bool) -> Self {
         let next = store.revision().saturating_add(1);
-        Self { store, leases, next, changed: false, heard, told: Told { all: 0, longest: 0 } }
+        Self {
+            store,
+            leases,
+            next,
+            changed: false,
+            needs_reply,
+            budget: ResponseBudget { all: 0, longest: 0 },
+        }
     }
 
-    /// The end of it; says what revision there is now.
+    /// Completes the change and returns the current revision.
     pub(super) fn commit(self) -> i64 {
         let revision = self.newest();
         self.store.commit(revision);
@@ -158,7 +165,7 @@ impl<'a> Change<'a> {
     pub(super) fn put(&mut self, put: &PutRequest) -> PutResponse {
         let (mut prev_kv, mut before, mut lease) = (None, 0, put.lease);
         self.store.put(&put.key, self.next, |was| {
-            // Only if it is asked for: to share a value takes memory, as long as that version is there.
+            // Only on request: sharing a value allocates memory that lives as long as the version.
             prev_kv = was.filter(|_| put.prev_kv).map(Found::to_key_value);
             before = was.map_or(0, |was| was.lease());
             if put.ignore_lease {
@@ -166,7 +173,7 @@ impl<'a> Change<'a> {
             }
             let value =
                 if put.ignore_value { was.as_ref().map_or(&[][..], |was| was.value()) } else { &put.value };
-            // Copies: a small value must not keep the whole log entry, and its batch, in memory.
+            // Copy, so that a small value does not keep its log entry and the whole batch in memory.
             (Bytes::copy_from_slice(value), lease)
         });
         if before != lease {
@@ -179,12 +186,12 @@ impl<'a> Change<'a> {
 
     pub(super) fn delete_range(&mut self, delete: &DeleteRangeRequest) -> DeleteRangeResponse {
         let keys = Keys::of(&delete.key, &delete.range_end);
-        let prev_kvs = if delete.prev_kv && self.heard {
+        let prev_kvs = if delete.prev_kv && self.needs_reply {
             self.store.at(&keys, i64::MAX).map(Found::to_key_value).collect()
         } else {
             Vec::new()
         };
-        // Copies of handles, not of bytes.
+        // This clones reference-counted handles, not the key bytes.
         let there: Vec<(Bytes, i64)> =
             self.store.at(&keys, i64::MAX).map(|was| (was.key().clone(), was.lease())).collect();
         for (key, lease) in &there {
@@ -194,7 +201,7 @@ impl<'a> Change<'a> {
         DeleteRangeResponse { header: Some(header(self.newest())), deleted, prev_kvs }
     }
 
-    /// Ends a lease, and deletes its keys in their order; `false` if there is none.
+    /// Revokes a lease and deletes its keys in order. Returns `false` if it does not exist.
     pub(super) fn end_lease(&mut self, id: i64) -> bool {
         let Some(keys) = self.leases.end(id) else { return false };
         keys.iter().for_each(|key| self.delete(key, id));
@@ -224,52 +231,52 @@ impl<'a> Change<'a> {
             };
             responses.push(ResponseOp { response });
         }
-        // As etcd's: only the outermost one is given its revision, by whoever commits it.
+        // As in etcd, only the outermost header has a revision. The caller sets it after the commit.
         TxnResponse { header: Some(header(0)), succeeded: path.succeeded, responses }
     }
 
-    /// It changes nothing, so it can be left out: if nobody waits for it, or it is too much already.
+    /// Reads do not affect the state, so they are skipped if no reply is needed or the budget is spent.
     fn read(&mut self, range: &RangeRequest) -> Option<RangeResponse> {
-        if !self.heard || self.is_too_long() {
+        if !self.needs_reply || self.is_too_long() {
             return None;
         }
         let found = read::range(self.store, range, self.newest());
-        self.told = self.told.and(&found);
+        self.budget = self.budget.and(&found);
         Some(found)
     }
 
-    /// Have its reads returned more than an answer may have?
+    /// Returns whether the reads have exceeded the response size limit.
     pub(super) const fn is_too_long(&self) -> bool {
-        !self.told.fits(MAX_ANSWER_BYTES)
+        !self.budget.fits(MAX_ANSWER_BYTES)
     }
 
-    /// What counts as the newest revision within it.
+    /// Returns the current revision as seen from inside the change.
     const fn newest(&self) -> i64 {
         if self.changed { self.next } else { self.store.revision() }
     }
 }
 
-/// Answers a transaction that only reads, with `most` bytes.
+/// Executes a read-only transaction with a response budget of `most` bytes.
 pub(super) fn read_only(
     store: &Store,
     txn: &TxnRequest,
     path: &Path,
     most: usize,
-    told: &mut Told,
+    budget: &mut ResponseBudget,
 ) -> Result<TxnResponse, KvError> {
     let mut nested = path.nested.iter();
     let responses = chosen(txn, path.succeeded).iter().map(|op| {
         let response = match &op.request {
             Some(Request::RequestRange(range)) => {
                 let found = read::range(store, range, store.revision());
-                *told = told.and(&found);
-                if !told.fits(most) {
+                *budget = budget.and(&found);
+                if !budget.fits(most) {
                     return Err(KvError::AnswerTooLarge);
                 }
                 Some(Response::ResponseRange(found))
             }
             Some(Request::RequestTxn(txn)) => {
-                let answer = nested.next().map(|path| read_only(store, txn, path, most, told));
+                let answer = nested.next().map(|path| read_only(store, txn, path, most, budget));
                 answer.transpose()?.map(Response::ResponseTxn)
             }
             Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)) | None => None,
@@ -280,20 +287,20 @@ pub(super) fn read_only(
     Ok(TxnResponse { header: Some(header(0)), succeeded: path.succeeded, responses })
 }
 
-/// Does the condition hold, for every key that it is about?
+/// Returns whether the comparison holds for every key in its range.
 fn holds(store: &Store, compare: &Compare) -> bool {
     let keys = Keys::of(&compare.key, &compare.range_end);
     let mut found = store.at(&keys, store.revision()).peekable();
     if found.peek().is_some() {
         return found.all(|found| holds_for(&found.to_key_value(), compare));
     }
-    // A key that isn't has zeros; but no value, not even an empty one.
+    // A missing key compares as all zeros, but every comparison of its value fails.
     compare.target() != CompareTarget::Value && holds_for(&KeyValue::default(), compare)
 }
 
 fn holds_for(found: &KeyValue, compare: &Compare) -> bool {
     let with = compare.target_union.as_ref();
-    // A condition whose value is of another kind than its target compares with zero, or with an empty value.
+    // An operand whose type does not match the target is treated as zero or empty.
     let number = match (compare.target(), with) {
         (CompareTarget::Version, Some(TargetUnion::Version(number)))
         | (CompareTarget::Create, Some(TargetUnion::CreateRevision(number)))
@@ -334,7 +341,8 @@ mod tests {
         RequestOp { request: Some(Request::RequestPut(put)) }
     }
 
-    /// What becomes of a store with a value of 1 MiB, which operations were answered, and whether that was too much.
+    /// Runs `ops` on a store with a 1 MiB value. Returns the store, which operations have a response, and
+    /// whether the response limit was exceeded.
     fn done(heard: bool, ops: Vec<RequestOp>) -> (Store, Vec<bool>, bool) {
         let (mut store, mut leases) = (Store::new(), Leases::new());
         let mut change = Change::new(&mut store, &mut leases, heard);

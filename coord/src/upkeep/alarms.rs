@@ -1,4 +1,4 @@
-//! Raises the alarms that etcd has: NOSPACE when the state has grown over this node's quota, CORRUPT when replicas differ.
+//! Raises etcd's alarms: NOSPACE when the state exceeds this node's quota, and CORRUPT when replicas diverge.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{error, warn};
 
 use super::{
-    Duty, RETRY,
+    Context, RETRY,
     view::{View, Views, newest},
 };
 use crate::{
@@ -15,32 +15,33 @@ use crate::{
     pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
 };
 
-/// The leader notices first, so that one alarm says it for all. Others are there for the case that it has a larger quota.
-const PRECEDENCE: Duration = Duration::from_secs(2);
+/// Followers wait this long so that the leader normally raises the only alarm. They act if the leader has a
+/// larger quota.
+const FOLLOWER_DELAY: Duration = Duration::from_secs(2);
 
-/// How long to wait for what is compacted to be freed. Not for ever: one compaction may follow the other.
-const TIDYING: Duration = Duration::from_secs(10);
+/// Maximum wait for compacted versions to be freed. It is bounded because compactions can follow each other.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long to wait for it to be known which of two replicas is wrong.
-const VERDICT: Duration = Duration::from_secs(5);
+/// How long to wait for enough reports to tell which of two replicas is wrong.
+const TIE_BREAK_DELAY: Duration = Duration::from_secs(5);
 
-/// Looks at how much the state takes. As long as it is over the quota, an alarm that is ended is raised again.
-pub(super) async fn watch_space(duty: Duty, quota: u64, mut views: Views) {
+/// Raises NOSPACE while the state exceeds the quota, and raises it again if it is disarmed too early.
+pub(super) async fn watch_space(ctx: Context, quota: u64, mut views: Views) {
     let is_due = |view: &View| {
         let raised = view.alarms.iter().any(|raised| raised.alarm() == AlarmType::Nospace);
         view.current && view.bytes > quota && !raised
     };
     while let Some(view) = newest(&mut views).await {
         if is_due(&view) {
-            if !duty.leads() {
-                sleep(PRECEDENCE).await;
+            if !ctx.leads() {
+                sleep(FOLLOWER_DELAY).await;
             }
             let tidy = views.wait_for(|view| view.as_ref().is_some_and(|view| view.tidy));
-            drop(timeout(TIDYING, tidy).await);
+            drop(timeout(SWEEP_TIMEOUT, tidy).await);
             if newest(&mut views).await.is_some_and(|view| is_due(&view)) {
-                warn!(node = %duty.node.id(), bytes = view.bytes, quota, "the state is over the quota: raising NOSPACE");
-                duty.raise(AlarmType::Nospace, duty.node.id()).await;
-                // Until it is seen.
+                warn!(node = %ctx.node.id(), bytes = view.bytes, quota, "the state exceeds the quota: raising NOSPACE");
+                ctx.raise(AlarmType::Nospace, ctx.node.id()).await;
+                // Give the alarm time to appear in the view.
                 sleep(RETRY).await;
             }
             continue;
@@ -51,15 +52,16 @@ pub(super) async fn watch_space(duty: Duty, quota: u64, mut views: Views) {
     }
 }
 
-/// Waits for replicas that are found to differ ([`Node::divergences`](quorate_runtime_tokio::Node::divergences)).
-pub(super) async fn watch_replicas(duty: Duty) {
-    let mut divergences = duty.node.divergences();
+/// Raises CORRUPT for replicas that diverge
+/// ([`Node::divergences`](quorate_runtime_tokio::Node::divergences)).
+pub(super) async fn watch_replicas(ctx: Context) {
+    let mut divergences = ctx.node.divergences();
     let mut raised = BTreeSet::new();
     loop {
         let mut found = divergences.borrow_and_update().clone();
         if found.iter().any(|found| found.minority.is_empty()) {
-            // What a third one says may come yet.
-            sleep(VERDICT).await;
+            // A third replica's report may still break the tie.
+            sleep(TIE_BREAK_DELAY).await;
             found = divergences.borrow_and_update().clone();
         }
         for divergence in found {
@@ -69,8 +71,8 @@ pub(super) async fn watch_replicas(duty: Duty) {
             };
             for id in wrong {
                 if !raised.contains(&(id, divergence.first_different)) {
-                    error!(node = %duty.node.id(), %divergence, "replicas differ: raising CORRUPT for node {id}");
-                    while !duty.raise(AlarmType::Corrupt, id).await {
+                    error!(node = %ctx.node.id(), %divergence, "replicas have diverged: raising CORRUPT for node {id}");
+                    while !ctx.raise(AlarmType::Corrupt, id).await {
                         sleep(RETRY).await;
                     }
                     raised.insert((id, divergence.first_different));
@@ -83,7 +85,7 @@ pub(super) async fn watch_replicas(duty: Duty) {
     }
 }
 
-impl Duty {
+impl Context {
     async fn raise(&self, alarm: AlarmType, member: NodeId) -> bool {
         let action = AlarmAction::Activate.into();
         self.propose(Command::Alarm(AlarmRequest { action, member_id: member.0, alarm: alarm.into() })).await

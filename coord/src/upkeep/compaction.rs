@@ -1,6 +1,6 @@
-//! Forgets old revisions, as etcd's `--auto-compaction-mode` says: those that were superseded some time ago, or some revisions.
+//! Automatic compaction by age or by revision count, as with etcd's `--auto-compaction-mode`.
 //!
-//! Every node writes down which revisions there were when, so that a new leader can go on; only the leader compacts.
+//! Only the leader compacts, but every node samples revisions over time so that a new leader can continue.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -8,62 +8,65 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::info;
 
 use super::{
-    Duty,
+    Context,
     view::{Views, newest},
 };
 use crate::{machine::Command, pb::etcdserverpb::CompactionRequest};
 
-/// What of the history is kept.
+/// How much history automatic compaction retains.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AutoCompaction {
-    /// What is not older than this. Compacted is every hour, or as often as this if it is less.
+    /// Retains history for this long. Compacts every hour, or at this interval if it is shorter.
     Periodic(Duration),
-    /// So many revisions. Compacted is every five minutes.
+    /// Retains this many revisions. Compacts every five minutes.
     Revision(i64),
 }
 
-/// What is neither.
+/// An invalid auto-compaction mode or retention.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct AutoCompactionError(String);
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// How often revisions are counted.
-const COUNT: Duration = Duration::from_secs(300);
+/// Interval between compactions in revision mode.
+const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 
-/// How many times the newest revision is written down between two compactions.
-const NOTES: u32 = 10;
+/// Number of revision samples between two periodic compactions.
+const SAMPLES: u32 = 10;
 
 impl AutoCompaction {
-    /// As etcd's flags `--auto-compaction-mode` and `--auto-compaction-retention` say it; `None` for a retention of 0: it is off.
+    /// Parses the values of etcd's `--auto-compaction-mode` and `--auto-compaction-retention` flags. Returns
+    /// `None` for a retention of 0, which disables automatic compaction.
     ///
     /// # Errors
-    /// If the mode is neither "periodic" nor "revision", or the retention is no time or number.
+    /// If the mode is neither "periodic" nor "revision", or the retention is not a valid duration or count.
     pub fn parse(mode: &str, retention: &str) -> Result<Option<Self>, AutoCompactionError> {
         let number = retention.parse::<u32>();
         match (mode, number) {
             ("periodic" | "revision", Ok(0)) => Ok(None),
-            // As etcd's: a number alone is hours.
+            // As in etcd, a number without a unit means hours.
             ("periodic", Ok(hours)) => Ok(Some(Self::Periodic(HOUR * hours))),
             ("periodic", Err(_)) => match humantime::parse_duration(retention) {
                 Ok(time) if time >= Duration::from_secs(1) => Ok(Some(Self::Periodic(time))),
-                Ok(_) => Err(AutoCompactionError("the history of less than a second can't be kept".into())),
+                Ok(_) => Err(AutoCompactionError("the retention must be at least one second".into())),
                 Err(why) => Err(AutoCompactionError(format!(
-                    "{retention:?} is no time to keep, such as \"30m\", \"1h\" or hours without a unit: {why}"
+                    "{retention:?} is not a duration such as \"30m\", \"1h\" or a number of hours: {why}"
                 ))),
             },
             ("revision", Ok(count)) => Ok(Some(Self::Revision(count.into()))),
             ("revision", Err(_)) => {
-                Err(AutoCompactionError(format!("{retention:?} is no number of revisions to keep")))
+                Err(AutoCompactionError(format!("{retention:?} is not a number of revisions")))
             }
-            _ => Err(AutoCompactionError(format!("the mode is \"periodic\" or \"revision\", not {mode:?}"))),
+            _ => Err(AutoCompactionError(format!(
+                "the mode must be \"periodic\" or \"revision\", not {mode:?}"
+            ))),
         }
     }
 }
 
-/// Compacts now and then.
-pub(super) async fn keep(duty: Duty, mode: AutoCompaction, mut views: Views) {
+/// Compacts periodically while this node is the leader.
+pub(super) async fn run(ctx: Context, mode: AutoCompaction, mut views: Views) {
     let begun = Instant::now();
     let mut plan = Plan::new(mode);
     let mut ticks = interval(plan.every());
@@ -73,27 +76,27 @@ pub(super) async fn keep(duty: Duty, mode: AutoCompaction, mut views: Views) {
         let Some(view) = newest(&mut views).await else { return };
         let now = begun.elapsed();
         plan.note(view.revision);
-        if !duty.leads() {
+        if !ctx.leads() {
             continue;
         }
         if let Some(revision) = plan.due(now, view.revision) {
             let compacted = Command::Compact(CompactionRequest { revision, physical: false });
-            if duty.propose(compacted).await {
-                info!(node = %duty.node.id(), revision, "compacted by itself");
+            if ctx.propose(compacted).await {
+                info!(node = %ctx.node.id(), revision, "compacted history automatically");
             }
-            // One that was refused had been done by somebody else.
+            // A rejection means that the revision was already compacted.
             plan.done(now, revision);
         }
     }
 }
 
-/// When to compact, and up to where.
+/// Decides when to compact and up to which revision.
 #[derive(Debug)]
 struct Plan {
     mode: AutoCompaction,
-    /// The revisions that there were, oldest first. Once it is full, the first is from as long ago as is to be kept.
+    /// Sampled revisions, oldest first. Once the queue is full, the first is one retention period old.
     noted: VecDeque<i64>,
-    /// When it was done last, and up to where.
+    /// The time and revision of the last compaction.
     last: Option<(Duration, i64)>,
 }
 
@@ -102,15 +105,15 @@ impl Plan {
         Self { mode, noted: VecDeque::new(), last: None }
     }
 
-    /// How often to look.
+    /// Returns the sampling interval.
     fn every(&self) -> Duration {
         match self.mode {
-            AutoCompaction::Periodic(kept) => kept.min(HOUR) / NOTES,
-            AutoCompaction::Revision(_) => COUNT,
+            AutoCompaction::Periodic(kept) => kept.min(HOUR) / SAMPLES,
+            AutoCompaction::Revision(_) => REVISION_INTERVAL,
         }
     }
 
-    /// This is the newest revision now.
+    /// Records the current revision.
     fn note(&mut self, revision: i64) {
         if let AutoCompaction::Periodic(kept) = self.mode {
             let most = kept.as_millis() / self.every().as_millis().max(1);
@@ -121,7 +124,7 @@ impl Plan {
         }
     }
 
-    /// Up to where to compact, if that is due.
+    /// Returns the revision to compact at, if a compaction is due.
     fn due(&self, now: Duration, newest: i64) -> Option<i64> {
         let (at, done) = self.last.unwrap_or_default();
         let revision = match self.mode {
@@ -144,7 +147,7 @@ impl Plan {
 mod tests {
     use super::*;
 
-    /// When it compacts, in minutes, and up to where; a revision is made each minute.
+    /// Returns the minute and revision of each compaction, given one new revision per minute.
     fn compactions(mode: AutoCompaction, minutes: u64) -> Vec<(u64, i64)> {
         let mut plan = Plan::new(mode);
         let every = plan.every().as_secs() / 60;

@@ -1,27 +1,28 @@
-//! What a node does by itself, beside answering clients: it tells the cluster of itself, watches over the quota and over replicas
-//! that differ, and keeps its book of peers. And what whoever leads does for all: carrying out changes of the membership, and
-//! compacting old revisions.
+//! Background controllers that run alongside the client API.
 //!
-//! All of it goes through the log: what one node has begun, another one finishes.
+//! Every node publishes its member record, monitors the quota and replica divergence, and maintains its peer
+//! addresses. The leader also carries out membership changes and compacts old revisions.
 //!
-//! | file | what it does | who |
+//! All cluster changes go through the log, so one node can finish what another started.
+//!
+//! | Module | Job | Runs on |
 //! | --- | --- | --- |
-//! | `view` | looks at the state when it has changed, for all the others | every node |
-//! | `record` | has the members' list say what this node is | every node |
-//! | `lead` | tells the state of raft's membership; carries out wishes for another | the leader |
-//! | `judge` | what to do about such a wish | |
-//! | `peers` | carries the members' list over to the transport, and notices that this node is no member any more | every node |
-//! | `book` | where the members were last, in a file | |
-//! | `alarms` | raises NOSPACE and CORRUPT | whoever notices |
-//! | `compaction` | forgets old revisions | the leader |
+//! | `view` | Samples the state for the other controllers when it changes | Every node |
+//! | `register` | Publishes this node's member record | Every node |
+//! | `reconcile` | Initializes the member list and carries out membership changes | The leader |
+//! | `policy` | Decides how to handle a membership change | |
+//! | `peers` | Syncs the transport with the member list, and detects this node's removal | Every node |
+//! | `address_cache` | Stores the last known member addresses in a file | |
+//! | `alarms` | Raises NOSPACE and CORRUPT | Any node |
+//! | `compaction` | Compacts old revisions | The leader |
 
+mod address_cache;
 mod alarms;
-mod book;
 mod compaction;
-mod judge;
-mod lead;
 mod peers;
-mod record;
+mod policy;
+mod reconcile;
+mod register;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -40,99 +41,101 @@ use crate::{
     server::{Cluster, Member},
 };
 
-pub use book::Book;
+pub use address_cache::Book;
 pub use compaction::{AutoCompaction, AutoCompactionError};
 
-/// How many members without a vote there may be, unless told otherwise, beside those that are to be given one: etcd's default.
+/// Default maximum number of learners, as in etcd. New voters that are still catching up are not counted.
 pub const MAX_LEARNERS: usize = 1;
 
-/// After so many log entries replicas should be compared ([`Builder::compare_state_every`]), on all nodes the same: with 10,000
-/// writes a second, once a second.
+/// Recommended number of log entries between replica comparisons ([`Builder::compare_state_every`]). It must
+/// be the same on all nodes. At 10,000 writes per second, that is one comparison per second.
 ///
 /// [`Builder::compare_state_every`]: quorate_runtime_tokio::Builder::compare_state_every
 pub const COMPARE_EVERY: NonZeroU64 = NonZeroU64::new(10_000).unwrap();
 
-/// How long to wait before what has failed is tried again.
+/// Delay before retrying after a failure.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// What a node is told for it.
+/// Configuration for [`Upkeep`].
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The cluster, and who is in it by this node's configuration. This node among them is what the others are told.
+    /// The cluster and its members according to this node's configuration. The node publishes its own entry.
     pub cluster: Cluster,
-    /// How the others are reached.
+    /// How this node reaches its peers.
     pub network: Network,
-    /// Says that the node's store was made just now, or that nobody has heard of it yet. The node has never been a member then, or something is
-    /// wrong.
+    /// Set if the store is new or not yet registered with the cluster. The node must then never have run as a
+    /// member before.
     pub fresh: Option<Fresh>,
-    /// How many members without a vote there may be.
+    /// Maximum number of learners.
     pub max_learners: usize,
-    /// Which revisions are forgotten by themselves; `None`: none.
+    /// The automatic compaction policy, or `None` to disable it.
     pub auto_compaction: Option<AutoCompaction>,
 }
 
 impl Options {
-    /// The defaults, for a node that has run before.
+    /// Returns the defaults for a node that has run before.
     #[must_use]
     pub const fn new(cluster: Cluster, network: Network) -> Self {
         Self { cluster, network, fresh: None, max_learners: MAX_LEARNERS, auto_compaction: None }
     }
 }
 
-/// A store that the cluster hasn't heard of, as far as its node knows.
+/// Marks a store that, as far as its node knows, is not yet registered with the cluster.
 #[derive(Clone, Default, Debug)]
 pub struct Fresh {
-    /// An earlier life may have told of it.
+    /// An earlier run of the process may already have registered this store.
     pub again: bool,
-    /// A file for as long as the cluster may not know: something is written into it before the cluster is told, and it is removed after that.
+    /// A marker file that exists until registration is confirmed. The node writes to it before registering
+    /// and removes it afterwards.
     pub mark: Option<PathBuf>,
 }
 
-/// How a node reaches the others.
+/// How a node reaches its peers.
 #[derive(Clone, Debug)]
 pub enum Network {
-    /// It can't: it is alone, and nobody can be added.
+    /// There is no peer transport, so no member can be added.
     None,
-    /// By a transport whose book is kept by somebody else.
+    /// The caller manages the transport's peer addresses.
     Kept,
-    /// By this one: its book, and the list of those that it lets in, follow the members' list. What was in that is
-    /// remembered in the file.
+    /// The transport's peer addresses and allow list follow the member list, which is also saved to the
+    /// address cache if one is given.
     Quic(Arc<QuicTransport>, Option<Book>),
 }
 
-/// Why a node can't go on: it is no member.
+/// The reason why a node must stop: it is not a valid member of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Expelled {
-    /// It was one.
+    /// The node was removed from the cluster.
     #[error(
-        "node {id} was removed from the cluster: what is in its data directory is of no use any more, and its id is never used again. \
-         To come back it needs a new id (`quorate member add`) and an empty directory"
+        "node {id} was removed from the cluster: its data directory is obsolete and its id cannot be reused. \
+         To rejoin, it needs a new id (`quorate member add`) and an empty directory"
     )]
     Removed {
-        /// Which.
+        /// The node's id.
         id: NodeId,
     },
-    /// The others don't know it.
+    /// The other members do not know the node.
     #[error(
-        "node {id} is no member of the cluster, and refused by the others: add it first (`quorate member add`), and start it with the \
-         id that it is given. An id that was removed is never used again"
+        "node {id} is not a member of the cluster, and its peers reject it: add it first \
+         (`quorate member add`) and start it with the assigned id. A removed id cannot be reused"
     )]
     Unknown {
-        /// Which.
+        /// The node's id.
         id: NodeId,
     },
-    /// It has an empty store, and was a member before.
+    /// The node has run as a member before, but its store is now empty.
     #[error(
-        "node {id} has run before, with other data than it has now: it would have forgotten what it has acknowledged, and whom it \
-         voted for. Remove it (`quorate member remove {id}`), and add it again under a new id"
+        "node {id} has run before with different data, so it has lost its votes and acknowledged entries. \
+         Remove it (`quorate member remove {id}`) and add it again under a new id"
     )]
     Reborn {
-        /// Which.
+        /// The node's id.
         id: NodeId,
     },
 }
 
-/// The duties of a node, for as long as this lives.
+/// A handle to a node's background controllers. Dropping it stops them.
+#[doc(alias = "controllers")]
 #[derive(Debug)]
 pub struct Upkeep {
     _tasks: JoinSet<()>,
@@ -140,61 +143,61 @@ pub struct Upkeep {
 }
 
 impl Upkeep {
-    /// Takes them up.
+    /// Starts the controllers.
     #[must_use]
     pub fn start(node: &Node<Machine>, options: Options) -> Self {
         let Options { cluster, network, fresh, max_learners, auto_compaction } = options;
         let (tell, expelled) = watch::channel(None);
-        let duty = Duty { node: node.clone(), cluster: cluster.id, expelled: tell.into() };
+        let ctx = Context { node: node.clone(), cluster: cluster.id, expelled: tell.into() };
         let (me, quota) = (node.id().0, cluster.quota_bytes);
         let mut members = cluster.members;
         let own = members.iter().position(|member| member.id == me).map(|own| members.remove(own));
         let mut tasks = JoinSet::new();
         let (views, view) = watch::channel(None);
-        tasks.spawn(view::observe(duty.clone(), views));
+        tasks.spawn(view::observe(ctx.clone(), views));
         if fresh.is_some() {
-            tasks.spawn(record::watch_fence(duty.clone()));
+            tasks.spawn(register::watch_fence(ctx.clone()));
         }
         if let Some(own) = own {
-            tasks.spawn(record::keep(duty.clone(), own.record(), fresh, view.clone()));
+            tasks.spawn(register::run(ctx.clone(), own.record(), fresh, view.clone()));
         }
-        let rules = judge::Rules { max_learners, alone: matches!(network, Network::None) };
+        let policy = policy::Policy { max_learners, alone: matches!(network, Network::None) };
         let known = members.iter().map(Member::record).collect();
-        tasks.spawn(lead::keep(duty.clone(), rules, known, view.clone()));
+        tasks.spawn(reconcile::run(ctx.clone(), policy, known, view.clone()));
         if let Network::Quic(transport, book) = network {
-            tasks.spawn(peers::keep(duty.clone(), transport, book, members, view.clone()));
+            tasks.spawn(peers::run(ctx.clone(), transport, book, members, view.clone()));
         }
-        tasks.spawn(alarms::watch_space(duty.clone(), quota, view.clone()));
-        tasks.spawn(alarms::watch_replicas(duty.clone()));
+        tasks.spawn(alarms::watch_space(ctx.clone(), quota, view.clone()));
+        tasks.spawn(alarms::watch_replicas(ctx.clone()));
         if let Some(compaction) = auto_compaction {
-            tasks.spawn(compaction::keep(duty, compaction, view));
+            tasks.spawn(compaction::run(ctx, compaction, view));
         }
         Self { _tasks: tasks, expelled }
     }
 
-    /// Waits until this node can't go on, for it is no member, and says why.
+    /// Waits until this node is found not to be a valid member, and returns the reason.
     pub async fn expelled(&self) -> Expelled {
         let mut expelled = self.expelled.clone();
         let why = expelled.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
         match why {
             Some(why) => why,
-            // The tasks have ended with the node, which has its own reason.
+            // The tasks ended because the node stopped, and the node reports that reason itself.
             None => std::future::pending().await,
         }
     }
 }
 
-/// What all duties need.
+/// State shared by all controllers.
 #[derive(Clone, Debug)]
-struct Duty {
+struct Context {
     node: Node<Machine>,
     cluster: u64,
     expelled: Arc<watch::Sender<Option<Expelled>>>,
 }
 
-impl Duty {
-    /// Has a change of members replicated; says whether it was carried out. What was not will be tried again by whoever
-    /// finds that it is still needed.
+impl Context {
+    /// Proposes a members change and returns whether it was applied. After a failure, any controller that
+    /// still finds it necessary retries it.
     async fn change(&self, term: u64, change: Change) -> bool {
         let change = MembersChange { cluster: self.cluster, term, change: Some(change) };
         self.propose(Command::Members(change)).await
@@ -208,11 +211,11 @@ impl Duty {
             Ok(Err(refused)) => refused.to_string(),
             Err(error) => error.to_string(),
         };
-        debug!(node = %self.node.id(), why, "a duty of the cluster has to wait");
+        debug!(node = %self.node.id(), why, "background proposal failed");
         false
     }
 
-    /// Waits until the state has all that was committed when this node started, or the node has stopped.
+    /// Waits until the state includes everything committed before this node started, or the node stops.
     async fn until_current(&self) {
         while self.node.read(|_machine| ()).await.is_err() {
             tokio::select! {
@@ -233,7 +236,7 @@ impl Duty {
 }
 
 impl Member {
-    /// As the state has it, of a node of this release.
+    /// Converts to the replicated record, with this release's command format.
     fn record(&self) -> MemberRecord {
         let Self { id, name, peer_urls, client_urls } = self.clone();
         MemberRecord { id, name, peer_urls, client_urls, format: FORMAT }

@@ -1,4 +1,5 @@
-//! The transport follows the members' list: where they are, and who is let in. And whoever is let in by nobody any more is no member.
+//! Keeps the transport's addresses and allow list in sync with the member list, and detects when peers reject
+//! this node as a non-member.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,24 +13,25 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
 use super::{
-    Duty, Expelled,
-    book::{Book, addresses},
+    Context, Expelled,
+    address_cache::{Book, addresses},
     view::{View, Views},
 };
 use crate::{pb::command::MemberRecord, server::Member};
 
-/// How often to look whether the others let this node in.
-const LOOK: Duration = Duration::from_secs(1);
+/// How often to check whether peers reject this node.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// So many may have been added while a node was away.
+/// Number of members that may have been added while this node was offline.
 const NEWCOMERS: u64 = 1000;
 
-/// So long they must refuse it: one that has just been added is not known to all of them yet.
-const PATIENCE: Duration = Duration::from_secs(4);
+/// How long peers must reject this node before it stops. A newly added member is not known to all at once.
+const GRACE_PERIOD: Duration = Duration::from_secs(4);
 
-/// Keeps the transport as the list says. `configured`: the others, by this node's configuration.
-pub(super) async fn keep(
-    duty: Duty,
+/// Syncs the transport with the member list. `configured` lists the other members in this node's
+/// configuration.
+pub(super) async fn run(
+    ctx: Context,
     transport: Arc<QuicTransport>,
     book: Option<Book>,
     configured: Vec<Member>,
@@ -37,52 +39,59 @@ pub(super) async fn keep(
 ) {
     let before = book.iter().flat_map(|book| book.members().to_vec());
     let known = before.chain(configured.iter().cloned()).map(|member| member.id).collect();
-    let mut list =
-        List { duty, transport, book, configured, known, said: BTreeMap::new(), saved: Vec::new() };
-    let mut looks = interval(LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut peers = PeerSync {
+        ctx,
+        transport,
+        book,
+        configured,
+        known,
+        addresses_set: BTreeMap::new(),
+        saved: Vec::new(),
+    };
+    let mut checks = interval(CHECK_INTERVAL);
+    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut refused: Option<Instant> = None;
     loop {
         tokio::select! {
             seen = views.changed() => if seen.is_err() { return },
-            _ = looks.tick() => {}
+            _ = checks.tick() => {}
         }
         let Some(view) = views.borrow_and_update().clone() else { continue };
-        list.follow(&view).await;
-        let Some(why) = list.refusal(&view) else {
+        peers.follow(&view).await;
+        let Some(why) = peers.refusal(&view) else {
             refused = None;
             continue;
         };
         let now = Instant::now();
-        if now.duration_since(*refused.get_or_insert(now)) >= PATIENCE {
-            return list.duty.expel(why);
+        if now.duration_since(*refused.get_or_insert(now)) >= GRACE_PERIOD {
+            return peers.ctx.expel(why);
         }
     }
 }
 
-/// What the transport was told.
-struct List {
-    duty: Duty,
+/// Tracks what has been passed to the transport.
+struct PeerSync {
+    ctx: Context,
     transport: Arc<QuicTransport>,
     book: Option<Book>,
     configured: Vec<Member>,
-    /// Who is in its address book.
+    /// The peers that the transport has an address for.
     known: BTreeSet<u64>,
-    said: BTreeMap<u64, PeerAddress>,
-    /// What the file says.
+    addresses_set: BTreeMap<u64, PeerAddress>,
+    /// The current contents of the address cache.
     saved: Vec<MemberRecord>,
 }
 
-impl List {
-    /// Carries over what is new.
+impl PeerSync {
+    /// Applies changes in the member list to the transport.
     async fn follow(&mut self, view: &View) {
-        let (members, me) = (&view.members, self.duty.node.id());
-        if members.cluster != self.duty.cluster {
+        let (members, me) = (&view.members, self.ctx.node.id());
+        if members.cluster != self.ctx.cluster {
             return;
         }
         let mut there: BTreeSet<u64> = view.raft.members().into_iter().map(|id| id.0).collect();
         there.extend(members.members.iter().map(|member| member.id));
-        // An old state knows less than the file, and without the others no newer one comes.
+        // A stale state knows less than the address cache, and cannot catch up without reaching the peers.
         if view.current || self.book.as_ref().is_none_or(|book| book.members().is_empty()) {
             for member in members.members.iter().filter(|member| member.id != me.0) {
                 self.find(member);
@@ -90,16 +99,17 @@ impl List {
         }
         if view.current {
             for gone in self.known.iter().filter(|id| !there.contains(id)) {
-                info!(node = %me, peer = gone, "this peer is no member any more");
+                info!(node = %me, peer = gone, "removing a peer that is no longer a member");
                 self.transport.remove_peer(NodeId(*gone));
-                self.said.remove(gone);
+                self.addresses_set.remove(gone);
             }
             self.known.retain(|id| there.contains(id));
             self.save(&members.members).await;
         }
-        // One that is to join knows only whom it was told of: until it is a member, any may be right. One that hears of no leader may have been
-        // away while all were replaced that it knows: only those who came after can tell it. Ids go up, so whoever was removed stays out.
-        let leader = self.duty.node.leadership().borrow().leader;
+        // A joining node knows only its configured peers, so it allows any peer until it is a member. A node
+        // without a leader may have been offline while every member it knows was replaced, so it also allows
+        // ids not yet assigned. Ids only increase, so removed members stay out.
+        let leader = self.ctx.node.leadership().borrow().leader;
         let next = view.raft.next_id().0;
         let unknown = if leader.is_none() { next..next.saturating_add(NEWCOMERS) } else { 0..0 };
         let allowed = view.raft.contains(me).then(|| {
@@ -109,20 +119,20 @@ impl List {
         self.transport.set_allowed(allowed);
     }
 
-    /// Where a member says that it is, or was known to be.
+    /// Sets a member's address from its published and configured URLs.
     fn find(&mut self, member: &MemberRecord) {
         let configured = self.configured.iter().filter(|known| known.id == member.id);
         let urls = member.peer_urls.iter().chain(configured.flat_map(|known| &known.peer_urls));
         let Some(address) = addresses(urls) else { return };
-        if self.said.get(&member.id) == Some(&address) {
+        if self.addresses_set.get(&member.id) == Some(&address) {
             return;
         }
         match self.transport.set_peer(NodeId(member.id), address.clone()) {
             Ok(()) => {
                 self.known.insert(member.id);
-                self.said.insert(member.id, address);
+                self.addresses_set.insert(member.id, address);
             }
-            Err(error) => warn!(peer = member.id, %error, "this peer can't be reached"),
+            Err(error) => warn!(peer = member.id, %error, "cannot set the peer's address"),
         }
     }
 
@@ -130,20 +140,21 @@ impl List {
         let Some(book) = self.book.as_ref().filter(|_| self.saved != members) else { return };
         match book.save(members).await {
             Ok(()) => members.clone_into(&mut self.saved),
-            Err(error) => warn!(%error, "where the members are can't be written down"),
+            Err(error) => warn!(%error, "cannot write the peer address cache"),
         }
     }
 
-    /// Do the others refuse this node? What has removed it may never have reached it.
+    /// Detects that peers reject this node. The entry that removed it may never have reached it.
     ///
-    /// A member may be refused by one that lags and doesn't know yet that it was added, but not by a majority. If its own log says that it
-    /// was removed, one is enough. One that is to join knows perhaps a few of them, of whom some may be gone: all that it reaches.
+    /// A lagging peer may reject a member it does not know yet, so a majority must reject it. One rejection
+    /// is enough if this node's own log shows the removal. A joining node may know only a few peers, some of
+    /// them gone, so every peer it reaches must reject it.
     fn refusal(&self, view: &View) -> Option<Expelled> {
-        let id = self.duty.node.id();
+        let id = self.ctx.node.id();
         let stats = self.transport.stats();
         let refusing = stats.peers.iter().filter(|peer| peer.disallows);
         let in_touch = stats.peers.iter().any(|peer| peer.connected && !peer.disallows);
-        let was_member = view.member(self.duty.cluster, id.0).is_some();
+        let was_member = view.member(self.ctx.cluster, id.0).is_some();
         if !was_member && !view.raft.contains(id) {
             return (refusing.count() > 0 && !in_touch).then_some(Expelled::Unknown { id });
         }

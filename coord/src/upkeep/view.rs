@@ -1,47 +1,48 @@
-//! What the duties look at: taken from the state when it has changed, a few times a second at most.
+//! A rate-limited sample of the replicated state, shared by the controllers.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use quorate_core::{Membership, StateMachine as _};
 use tokio::{sync::watch, time::sleep};
 
-use super::{Duty, RETRY};
+use super::{Context, RETRY};
 use crate::pb::{
     command::{MemberRecord, MembersState},
     etcdserverpb::AlarmMember,
 };
 
-/// So long the state is left alone after a look at it.
+/// Minimum interval between samples.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// What there was a moment ago on this node, which may lag behind.
+/// A recent sample of this node's state, which may lag behind the cluster.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct View {
-    /// Does it have all that was committed when this node started? Until then it may be as old as the last snapshot, whatever has happened since.
+    /// Whether the state includes everything committed before this node started. Until then it may be as old
+    /// as the last snapshot.
     pub(super) current: bool,
     pub(super) members: MembersState,
     pub(super) alarms: Vec<AlarmMember>,
     /// [`Machine::bytes`](crate::machine::Machine::bytes)
     pub(super) bytes: u64,
-    /// Else some of those are compacted away, and about to be freed.
+    /// `false` while `bytes` includes compacted versions that have yet to be freed.
     pub(super) tidy: bool,
     pub(super) revision: i64,
     /// Raft's membership: the latest in this node's log, committed or not.
     pub(super) raft: Membership,
 }
 
-/// The newest one, once there is one.
+/// The latest view, or `None` before the first sample.
 pub(super) type Views = watch::Receiver<Option<Arc<View>>>;
 
-/// Looks whenever something was applied, until the node has stopped.
-pub(super) async fn observe(duty: Duty, views: watch::Sender<Option<Arc<View>>>) {
-    let mut progress = duty.node.progress();
-    let (mut current, mut until_current) = (false, pin!(duty.until_current()));
+/// Samples the state whenever entries are applied, until the node stops.
+pub(super) async fn observe(ctx: Context, views: watch::Sender<Option<Arc<View>>>) {
+    let mut progress = ctx.node.progress();
+    let (mut current, mut until_current) = (false, pin!(ctx.until_current()));
     loop {
         progress.mark_unchanged();
-        let Ok(status) = duty.node.status().await else { return };
+        let Ok(status) = ctx.node.status().await else { return };
         let raft = status.raft.membership;
-        let view = duty.node.read_stale(move |machine| View {
+        let view = ctx.node.read_stale(move |machine| View {
             current,
             members: machine.members().clone(),
             alarms: machine.alarms().to_vec(),
@@ -52,7 +53,7 @@ pub(super) async fn observe(duty: Duty, views: watch::Sender<Option<Arc<View>>>)
         });
         if let Ok(view) = view.await {
             if !view.tidy {
-                // Its bytes go down, though nothing may be applied.
+                // `bytes` keeps falling even if nothing is applied, so sample again.
                 progress.mark_changed();
             }
             views.send_if_modified(|seen| {
@@ -74,19 +75,19 @@ pub(super) async fn observe(duty: Duty, views: watch::Sender<Option<Arc<View>>>)
     }
 }
 
-/// The newest view, from now on; `None` when there will be none any more.
+/// Returns the latest view, waiting for the first if needed. Returns `None` if sampling stopped before that.
 pub(super) async fn newest(views: &mut Views) -> Option<Arc<View>> {
     views.wait_for(Option::is_some).await.ok()?.clone()
 }
 
 impl View {
-    /// What is known of a member of this cluster.
+    /// Returns the record of member `id`, if the list belongs to `cluster`.
     pub(super) fn member(&self, cluster: u64, id: u64) -> Option<&MemberRecord> {
         let ours = self.members.cluster == cluster;
         self.members.members.iter().find(|member| ours && member.id == id)
     }
 
-    /// Was it a member, and isn't any more? One that is yet to come has an id that was not used, or is just being added.
+    /// Returns whether `id` was removed. A future member either has an unused id or is being added.
     pub(super) fn was_removed(&self, cluster: u64, id: u64) -> bool {
         let used = self.members.cluster == cluster && id < self.members.next_id;
         let awaited = self.members.wish.as_ref().is_some_and(|wish| wish.id == id);

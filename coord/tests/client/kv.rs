@@ -137,7 +137,7 @@ async fn a_write_that_may_have_been_done_is_not_sent_again(cluster: &Cluster) {
     proxies[0].set(Way::Silent);
     let error = client.put("a", "2").await.unwrap_err();
     assert!(matches!(error, Error::OutcomeUnknown(_)) && !error.nothing_done(), "{error:?}");
-    assert!(error.to_string().ends_with("whether it was done is not known"), "{error}");
+    assert!(error.to_string().ends_with("the request may or may not have been applied"), "{error}");
     assert_eq!(client.get("a").await.unwrap().unwrap().value, "1");
 }
 

@@ -563,6 +563,6 @@ fn users_that_can_not_be_are_refused() {
         ("no key", AuthState { token_key: secret(""), ..fine.clone() }),
     ] {
         let error = read(&state);
-        assert!(error.to_string().contains("a user or role is none"), "{what}: {error}");
+        assert!(error.to_string().contains("invalid user or role"), "{what}: {error}");
     }
 }

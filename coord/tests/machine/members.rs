@@ -317,7 +317,10 @@ fn an_older_release_stops_where_it_can_not_follow() {
     let mut log = Log::told(1);
     log.change(Change::Record(record(1, "", 9))).unwrap();
     let why = log.machine.flush().unwrap_err().to_string();
-    assert!(why.starts_with("the cluster is at version 9, and this release knows versions up to 2"), "{why}");
+    assert!(
+        why.starts_with("the cluster is at version 9, but this release supports versions up to 2"),
+        "{why}"
+    );
     let mut state = Vec::new();
     log.machine.freeze().unwrap().write(&mut state).unwrap();
     assert!(Machine::new().restore(&mut &state[..]).is_err());

@@ -206,7 +206,7 @@ fn another_format_is_named_with_the_one_that_is_known() {
     assert!(matches!(error, RestoreError::Version(3)));
     assert_eq!(
         error.to_string(),
-        format!("the snapshot is of format 3; this version knows 1 to {SNAPSHOT_FORMAT}")
+        format!("unsupported snapshot format 3: this release supports 1 to {SNAPSHOT_FORMAT}")
     );
 }
 
@@ -250,7 +250,7 @@ fn a_refused_snapshot_leaves_the_machine_as_it_was_and_its_error_keeps_its_type(
     }
     assert_eq!(
         machine.restore(&mut Broken).unwrap_err().to_string(),
-        "the snapshot can't be read: no such disk"
+        "cannot read the snapshot: no such disk"
     );
 }
 
@@ -348,9 +348,9 @@ fn what_no_store_can_come_to_is_named() {
         (&[&b"b"[..], b"a"][..], &[fine][..], "a key is out of order"),
         (&[b"a", b"a"], &[fine], "a key is out of order"),
         (&[b"a"], &[], "a key has no versions"),
-        (&[b"a"], &[(6, 0, [0; 3])], "not between its neighbours"),
-        (&[b"a"], &[(1, 0, [0; 3])], "not between its neighbours"),
-        (&[b"a"], &[(4, 0, [0; 3]), (3, 0, [0; 3])], "not between its neighbours"),
+        (&[b"a"], &[(6, 0, [0; 3])], "out of order or out of range"),
+        (&[b"a"], &[(1, 0, [0; 3])], "out of order or out of range"),
+        (&[b"a"], &[(4, 0, [0; 3]), (3, 0, [0; 3])], "out of order or out of range"),
         (&[b"a"], &[(2, 2, [2, 1, 0])], "neither stored nor deleted"),
         (&[b"a"], &[(2, 1, [3, 1, 0])], "created after it was written"),
         (&[b"a"], &[(2, 1, [2, 0, 0])], "a version's number is below 1"),

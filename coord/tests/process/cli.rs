@@ -121,7 +121,11 @@ async fn a_dead_endpoint_is_passed_over_and_a_dead_cluster_is_reported() {
     let (code, message) =
         failed(&quorate_with("", &["put", "a", "2", "--timeout", "2", "--endpoints", &all]));
     assert!(matches!(code, Some(1 | 3)), "{code:?}: {message}");
-    assert_eq!(code == Some(3), message.contains("whether it was done is not known"), "{message}");
+    assert_eq!(
+        code == Some(3),
+        message.contains("the request may or may not have been applied"),
+        "{message}"
+    );
     cluster.nodes[2].kill();
     let (code, message) = failed(&quorate_with("", &["get", "a", "--timeout", "0.5", "--endpoints", &all]));
     assert_eq!(code, Some(1));
@@ -219,7 +223,7 @@ async fn a_node_with_a_certificate_of_another_cluster_is_refused_and_harms_nobod
     // It has learnt nothing, and nobody takes it for a leader.
     let (code, message) = failed(&quorate_with("", &["get", "a", "--serializable", "--endpoints", &three]));
     assert_eq!(code, Some(1));
-    assert!(message.contains("no leader") || message.contains("no answer"), "{message}");
+    assert!(message.contains("no leader") || message.contains("no response"), "{message}");
     assert!(cluster.nodes[0].status().await.unwrap().leader != 3);
     assert!((0..3).all(|n| cluster.nodes[n].runs()));
 }

@@ -121,7 +121,7 @@ async fn nothing_is_lost_while_nodes_come_and_go() {
     cluster.node(next).start_with(&["--join"]);
     assert_eq!(cluster.node(next).ended().await, Some(1));
     let log = cluster.node(next).log_text();
-    assert!(log.trim_end().ends_with("An id that was removed is never used again"), "{log}");
+    assert!(log.trim_end().ends_with("A removed id cannot be reused"), "{log}");
 
     let written = writer.stop().await;
     assert!(written > 0);

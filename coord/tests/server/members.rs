@@ -349,7 +349,7 @@ async fn a_newer_release_does_not_run_ahead_of_the_others() {
     for id in [2, 3] {
         let why = within(nodes[&id].node.stopped()).await.to_string();
         assert!(
-            why.contains("the cluster is at version 3, and this release knows versions up to 2"),
+            why.contains("the cluster is at version 3, but this release supports versions up to 2"),
             "{why}"
         );
     }

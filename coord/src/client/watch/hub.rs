@@ -1,8 +1,9 @@
-//! All watches of a client, on one stream to one node.
+//! Multiplexes all of a client's watches over one stream to one node.
 //!
-//! Each watch knows the next revision that it is to tell of. When the stream fails, all are begun again from there on the next one.
-//! Answers are handed to the watchers without waiting: for one whose queue is full, the watch is ended at the node, and begun again
-//! from where it was when there is room. So one that is slow costs neither memory nor the others' time.
+//! Each watch tracks the next revision to deliver. When the stream fails, all watches resume from there on a
+//! new stream. Delivery never blocks: if a watcher's queue is full, its watch is canceled on the node and
+//! resumed once the queue has room. A slow watcher therefore uses bounded memory and does not delay the
+//! others.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -27,7 +28,7 @@ use crate::{
         ClusterPin, Error, Result,
         login::is_about_token,
         node::Lane,
-        nodes::{Nodes, PAUSE, Tried, judge},
+        nodes::{AttemptError, Nodes, PAUSE, classify},
     },
     pb::etcdserverpb::{
         WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse, watch_client::WatchClient,
@@ -35,45 +36,45 @@ use crate::{
     },
 };
 
-/// How many answers wait for one watcher.
+/// Number of responses buffered for each watcher.
 const QUEUE: usize = 64;
 
-/// How many must fit in again before a watch that was too fast for its watcher goes on.
+/// Free queue slots needed before a paused watch resumes.
 const ROOM: usize = 32;
 
-/// How long a node may take to begin with a stream.
+/// Timeout for opening a stream.
 const BEGIN: Duration = Duration::from_secs(5);
 
-/// The longest pause between two attempts to find a node.
+/// Maximum delay between attempts to find a node.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// Where watches are asked for.
+/// A handle to the task that runs the watches.
 #[derive(Debug)]
 pub(in crate::client) struct Hub {
     nodes: Arc<Nodes>,
     next: AtomicU32,
-    /// To the task, which begins with the first watch and ends when nobody can ask any more.
+    /// Sends to the task, which starts with the first watch and ends when all senders are dropped.
     commands: OnceLock<mpsc::UnboundedSender<Command>>,
-    trouble: Arc<Trouble>,
+    last_error: Arc<LastError>,
 }
 
-/// Why there is no stream now.
-type Trouble = Mutex<String>;
+/// The reason why the last stream failed.
+type LastError = Mutex<String>;
 
 #[derive(Debug)]
 enum Command {
-    Begin(u32, Watching),
+    Begin(u32, WatchEntry),
     End(u32),
 }
 
-/// As long as this exists, somebody waits for the answers.
+/// Cancels the watch when dropped.
 #[derive(Debug)]
-pub(super) struct Interest {
+pub(super) struct CancelGuard {
     key: u32,
     commands: mpsc::UnboundedSender<Command>,
 }
 
-impl Drop for Interest {
+impl Drop for CancelGuard {
     fn drop(&mut self) {
         let _ended = self.commands.send(Command::End(self.key));
     }
@@ -81,10 +82,10 @@ impl Drop for Interest {
 
 impl Hub {
     pub(in crate::client) fn new(nodes: Arc<Nodes>) -> Self {
-        Self { nodes, next: AtomicU32::new(1), commands: OnceLock::new(), trouble: Arc::default() }
+        Self { nodes, next: AtomicU32::new(1), commands: OnceLock::new(), last_error: Arc::default() }
     }
 
-    /// Begins a watch; returns when a node has it.
+    /// Starts a watch and returns once a node has created it.
     pub(in crate::client) async fn watch(
         &self,
         request: WatchCreateRequest,
@@ -99,7 +100,7 @@ impl Hub {
                 asked: 0,
                 waiting: JoinSet::new(),
                 full: 0,
-                trouble: self.trouble.clone(),
+                last_error: self.last_error.clone(),
             };
             tokio::spawn(task.run());
             commands
@@ -107,70 +108,72 @@ impl Hub {
         let key = self.next.fetch_add(1, Relaxed);
         let (begun, begins) = oneshot::channel();
         let (to, answers) = mpsc::channel(QUEUE);
-        let interest = Interest { key, commands: commands.clone() };
-        let _taken = commands.send(Command::Begin(key, Watching::new(request, cluster, to, begun)));
+        let guard = CancelGuard { key, commands: commands.clone() };
+        let _taken = commands.send(Command::Begin(key, WatchEntry::new(request, cluster, to, begun)));
         match timeout(self.nodes.timeout(), begins).await {
             Ok(Ok(begun)) => {
-                Ok(Watcher { revision: begun?, told: VecDeque::new(), answers, _interest: interest })
+                Ok(Watcher { revision: begun?, buffered: VecDeque::new(), answers, _guard: guard })
             }
-            Ok(Err(_)) => {
-                Err(Error::Unavailable("the runtime in which the client was made has ended".into()))
-            }
+            Ok(Err(_)) => Err(Error::Unavailable("the runtime that created the client has shut down".into())),
             Err(_) => {
-                let trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner).clone();
-                let none = if trouble.is_empty() { "no answer in time".to_owned() } else { trouble };
+                let last_error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                let none = if last_error.is_empty() {
+                    "timed out waiting for a response".to_owned()
+                } else {
+                    last_error
+                };
                 Err(Error::Unavailable(none))
             }
         }
     }
 }
 
-/// One watch.
+/// The task's state for one watch.
 #[derive(Debug)]
-struct Watching {
-    /// With the next revision to tell of, once it is known.
+struct WatchEntry {
+    /// Its start revision is the next revision to deliver, once that is known.
     request: WatchCreateRequest,
     /// The cluster whose revisions `request` refers to.
     cluster: ClusterPin,
-    /// Is the watcher told how far it is?
-    tells_progress: bool,
+    /// Whether the watcher asked for progress notifications.
+    wants_progress: bool,
     answers: mpsc::Sender<Result<VecDeque<Changes>>>,
-    /// Told when it has begun for the first time, and from which revision.
+    /// Receives the start revision when the watch is first created.
     begun: Option<oneshot::Sender<Result<i64>>>,
     state: State,
-    /// Counts how often it was asked for, so that late answers to an earlier time are known as such.
+    /// Number of times the watch was requested. Identifies late responses to an earlier request.
     times: u32,
-    /// Refused for what may be an old token.
+    /// The last request was rejected, possibly because of a stale token.
     refused: bool,
-    /// Refused because the node had no room.
+    /// The last request was rejected because the node was at its watch limit.
     crowded_out: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// No node knows of it.
+    /// Not yet requested on the current stream.
     New,
-    /// In this order, as nodes answer.
+    /// Requested, with a sequence number. Nodes respond in that order.
     Asked(u64),
     Live,
-    /// It must wait: its watcher has to catch up first, or no node has room.
+    /// Waiting for the watcher to catch up, or for a node to have capacity.
     Paused,
 }
 
-impl Watching {
+impl WatchEntry {
     fn new(
         request: WatchCreateRequest,
         cluster: ClusterPin,
         answers: mpsc::Sender<Result<VecDeque<Changes>>>,
         begun: oneshot::Sender<Result<i64>>,
     ) -> Self {
-        let tells_progress = request.progress_notify;
-        // Progress is always asked for: a quiet watch must not be begun again from a revision that is long compacted.
+        let wants_progress = request.progress_notify;
+        // Always request progress, so that an idle watch does not resume from a compacted revision.
         let request = WatchCreateRequest { progress_notify: true, fragment: false, ..request };
         Self {
             request,
             cluster,
-            tells_progress,
+            wants_progress,
             answers,
             begun: Some(begun),
             state: State::New,
@@ -180,7 +183,7 @@ impl Watching {
         }
     }
 
-    /// Ends it; the watcher is told why, after all that waits for it.
+    /// Ends the watch. The watcher receives `error` after its buffered responses.
     fn end(self, error: Error) {
         match self.begun {
             Some(begun) => _ = begun.send(Err(error)),
@@ -194,20 +197,20 @@ type Requests = mpsc::UnboundedSender<WatchRequest>;
 struct Task {
     nodes: Arc<Nodes>,
     commands: mpsc::UnboundedReceiver<Command>,
-    watches: BTreeMap<u32, Watching>,
+    watches: BTreeMap<u32, WatchEntry>,
     asked: u64,
-    /// Ready, with the key, when a watch that was paused is to go on.
+    /// Each task yields the key of a paused watch when it should resume.
     waiting: JoinSet<u32>,
-    /// How many nodes had no room for a watch, one after the other.
+    /// Number of consecutive nodes that were at their watch limit.
     full: usize,
-    trouble: Arc<Trouble>,
+    last_error: Arc<LastError>,
 }
 
-/// Why a stream is left.
-enum Left {
-    /// Nobody can ask for a watch any more.
-    ForGood,
-    /// Nothing is watched.
+/// The reason why a stream ended.
+enum StreamEnd {
+    /// The client and all its watchers were dropped.
+    Closed,
+    /// No watches remain.
     Idle,
     Failed(String),
 }
@@ -216,7 +219,7 @@ impl Task {
     async fn run(mut self) {
         let mut failures = 0;
         loop {
-            // What was asked for while no node could be reached may be over by now.
+            // Watches requested while no node was reachable may have been canceled since.
             loop {
                 match self.commands.try_recv() {
                     Ok(command) => self.take(command, None),
@@ -224,7 +227,7 @@ impl Task {
                     Err(mpsc::error::TryRecvError::Disconnected) => return,
                 }
             }
-            // Without a watch there is no stream.
+            // Do not open a stream until a watch needs one.
             while self.watches.values().all(|watching| watching.state == State::Paused) {
                 tokio::select! {
                     command = self.commands.recv() => match command {
@@ -236,11 +239,11 @@ impl Task {
             }
             let mut began = false;
             match self.stream(&mut began).await {
-                Left::ForGood => return,
-                Left::Idle => failures = 0,
-                Left::Failed(why) => {
+                StreamEnd::Closed => return,
+                StreamEnd::Idle => failures = 0,
+                StreamEnd::Failed(why) => {
                     failures = if began { 1 } else { failures + 1 };
-                    *self.trouble.lock().unwrap_or_else(PoisonError::into_inner) = why;
+                    *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = why;
                     sleep((PAUSE * failures).min(LONGEST_PAUSE)).await;
                 }
             }
@@ -250,19 +253,20 @@ impl Task {
         }
     }
 
-    /// Has all watches on a stream to one node, until that fails. `began` tells whether the node had begun with all of them.
-    async fn stream(&mut self, began: &mut bool) -> Left {
+    /// Runs all watches on a stream to one node until it ends. Sets `began` once the node has responded to
+    /// every create request.
+    async fn stream(&mut self, began: &mut bool) -> StreamEnd {
         let (at, node, connection) = match self.nodes.connect(Lane::Urgent).await {
             Ok(connected) => connected,
             Err((at, why)) => {
                 self.nodes.pass_over(at);
-                return Left::Failed(why);
+                return StreamEnd::Failed(why);
             }
         };
         let token = match self.nodes.token(Instant::now() + self.nodes.timeout()).await {
             Ok(token) => token,
-            Err(Error::Unavailable(why)) => return Left::Failed(why),
-            // The user is not known any more, or has another password.
+            Err(Error::Unavailable(why)) => return StreamEnd::Failed(why),
+            // The user was deleted or the password changed.
             Err(error) => return self.refused(&error),
         };
         let (requests, sent) = mpsc::unbounded_channel();
@@ -275,26 +279,28 @@ impl Task {
                 Err(status) => status,
             },
             Ok(Err(status)) => status,
-            Err(_) => Status::unavailable("no answer in time"),
+            Err(_) => Status::unavailable("timed out waiting for a response"),
         };
         if std::error::Error::source(&why).is_some() {
             node.forget(&connection).await;
         }
-        match judge(&why) {
-            Tried::Refused(error) if self.nodes.login.is_some() && is_about_token(&error) => {
+        match classify(&why) {
+            AttemptError::Refused(error) if self.nodes.login.is_some() && is_about_token(&error) => {
                 self.nodes.forget_token(token.as_ref()).await;
             }
-            Tried::Refused(error) => return self.refused(&error),
-            Tried::Unreached(_) | Tried::NotTaken(_) | Tried::Lost(_) => self.nodes.pass_over(at),
+            AttemptError::Refused(error) => return self.refused(&error),
+            AttemptError::Unreached(_) | AttemptError::NotTaken(_) | AttemptError::Lost(_) => {
+                self.nodes.pass_over(at)
+            }
         }
-        Left::Failed(format!("{}: {}", node.endpoint, why.message()))
+        StreamEnd::Failed(format!("{}: {}", node.endpoint, why.message()))
     }
 
-    /// What is refused to one is refused to all.
-    fn refused(&mut self, error: &Error) -> Left {
+    /// Ends all watches, because a rejection of the stream applies to each of them.
+    fn refused(&mut self, error: &Error) -> StreamEnd {
         let all = std::mem::take(&mut self.watches);
         all.into_values().for_each(|watching| watching.end(error.clone()));
-        Left::Idle
+        StreamEnd::Idle
     }
 
     async fn answers(
@@ -302,26 +308,26 @@ impl Task {
         mut answers: Streaming<WatchResponse>,
         requests: &Requests,
         began: &mut bool,
-    ) -> Result<Left, Status> {
+    ) -> Result<StreamEnd, Status> {
         while !self.watches.is_empty() {
             tokio::select! {
                 command = self.commands.recv() => match command {
                     Some(command) => self.take(command, Some(requests)),
-                    None => return Ok(Left::ForGood),
+                    None => return Ok(StreamEnd::Closed),
                 },
                 Some(Ok(key)) = self.waiting.join_next() => self.caught_up(key, Some(requests)),
                 answer = answers.message() => {
-                    let ended = || Status::unavailable("the node ended the stream");
+                    let ended = || Status::unavailable("the node closed the watch stream");
                     self.answer(answer?.ok_or_else(ended)?, requests)?;
                     if !*began {
-                        // Those that were asked for last are answered last.
+                        // The newest requests are answered last, so check them first.
                         let mut last = self.watches.values().rev();
                         *began = !last.any(|watching| matches!(watching.state, State::Asked(_)));
                     }
                 }
             }
         }
-        Ok(Left::Idle)
+        Ok(StreamEnd::Idle)
     }
 
     fn take(&mut self, command: Command, requests: Option<&Requests>) {
@@ -342,7 +348,7 @@ impl Task {
         }
     }
 
-    /// Asks the node for a watch, from where it is.
+    /// Asks the node to create a watch, starting at its next revision.
     fn ask(&mut self, key: u32, requests: &Requests) {
         let Some(watching) = self.watches.get_mut(&key) else { return };
         if watching.state == State::Paused {
@@ -365,11 +371,10 @@ impl Task {
         }
     }
 
-    /// # Errors
-    /// If the stream is to be given up.
+    /// Handles one response. An error means that the stream must be abandoned.
     fn answer(&mut self, answer: WatchResponse, requests: &Requests) -> Result<(), Status> {
         let revision = answer.header.map_or(0, |header| header.revision);
-        // Of one that ended meanwhile, or about the stream as a whole.
+        // Ignore responses for a watch that has ended, or for the stream as a whole.
         let Some(key) = self.find(answer.watch_id, answer.created) else { return Ok(()) };
         let Some(watching) = self.watches.get_mut(&key) else { return Ok(()) };
         if let Err(error) = watching.cluster.check(answer.header) {
@@ -396,7 +401,7 @@ impl Task {
         if answer.canceled {
             return self.canceled(key, compacted, &answer.cancel_reason);
         }
-        // How far a watch is that hasn't begun says nothing of what it missed.
+        // Progress of a watch that is not live yet says nothing about the events it missed.
         if answer.created || watching.state != State::Live {
             return Ok(());
         }
@@ -413,9 +418,9 @@ impl Task {
         }
         let after = match changes.back() {
             Some(last) => last.revision + 1,
-            // The answer's own revision is how far the watch is only if nothing is told.
+            // The header's revision is the watch's progress only if the response has no events.
             None if quiet && revision >= next => {
-                if watching.tells_progress {
+                if watching.wants_progress {
                     changes.push_back(Changes { revision, events: Vec::new() });
                 }
                 revision + 1
@@ -438,23 +443,24 @@ impl Task {
                     key
                 });
             }
-            // The command to end it is on its way.
+            // The watcher was dropped, and its `End` command is on the way.
             Err(mpsc::error::TrySendError::Closed(_)) => {}
         }
         Ok(())
     }
 
-    /// The node has ended a watch, or did not begin it.
+    /// Handles a watch that the node canceled or refused to create.
     fn canceled(&mut self, key: u32, compacted: i64, reason: &str) -> Result<(), Status> {
         let Some(watching) = self.watches.get_mut(&key) else { return Ok(()) };
         if compacted == 0 && reason.is_empty() {
-            return Err(Status::unavailable("the node ended a watch"));
+            return Err(Status::unavailable("the node canceled a watch"));
         }
-        let (code, words) = written_out(reason);
+        let (code, words) = parse_cancel_reason(reason);
         let error = match (compacted, code) {
-            // It can't say now whether this user may watch. Another node may.
+            // This node cannot check the user's permissions now. Another node may be able to.
             (0, "Unavailable") => return Err(Status::unavailable(words)),
-            // It has no room, and another node may have. But for a new watch, those that have begun here don't give up theirs.
+            // This node is at its watch limit, so try another. Live watches are not moved for the sake of a
+            // new one.
             (0, "ResourceExhausted") => {
                 if watching.begun.is_some() {
                     if self.watches.values().all(|other| other.state != State::Live) {
@@ -467,7 +473,7 @@ impl Task {
                     if self.full <= self.nodes.all().len() {
                         return Err(Status::unavailable(words));
                     }
-                    // Nor has any other. So the rest stays here, and this one waits for room.
+                    // All nodes are full. Keep the other watches here and retry this one later.
                     watching.state = State::Paused;
                     self.waiting.spawn(async move {
                         sleep(LONGEST_PAUSE).await;
@@ -476,7 +482,7 @@ impl Task {
                     return Ok(());
                 }
             }
-            // etcd says that permission is denied also of a token that it doesn't know any more.
+            // etcd also reports "permission denied" for a token that it no longer knows.
             (0, _) if self.nodes.login.is_some() && !watching.refused => {
                 watching.refused = true;
                 return Err(Status::unauthenticated("etcdserver: invalid auth token"));
@@ -493,13 +499,13 @@ impl Task {
         Ok(())
     }
 
-    /// Which watch an answer is for.
+    /// Returns the key of the watch that a response belongs to.
     fn find(&self, wanted: i64, created: bool) -> Option<u32> {
         let key = u32::try_from(wanted & i64::from(u32::MAX)).ok()?;
         if self.watches.get(&key).is_some_and(|watching| id(key, watching) == wanted) {
             return Some(key);
         }
-        // One that was refused may come without its id. Nodes answer in order.
+        // A rejection may carry no watch id. Nodes respond in order, so it is for the oldest request.
         let asked = self.watches.iter().filter_map(|(key, watching)| match watching.state {
             State::Asked(order) => Some((order, *key)),
             State::New | State::Live | State::Paused => None,
@@ -517,23 +523,23 @@ async fn begin(
     if let Some(token) = token {
         request.metadata_mut().insert("token", token.clone());
     }
-    // A node that is cut off from the others is to end the stream, rather than to tell nothing.
+    // Make a node that has lost its leader end the stream instead of going silent.
     request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
     Ok(client.watch(request).await?.into_inner())
 }
 
-/// What a watch is called at the node: never the same twice on a stream.
-fn id(key: u32, watching: &Watching) -> i64 {
+/// Returns the watch id sent to the node, which is never reused on a stream.
+fn id(key: u32, watching: &WatchEntry) -> i64 {
     i64::from(watching.times & (u32::MAX >> 1)) << 32 | i64::from(key)
 }
 
-/// The code and the words of an error as gRPC for Go writes it out, which is how nodes say why there is no watch.
-fn written_out(reason: &str) -> (&str, &str) {
+/// Splits a cancel reason, which nodes format as a grpc-go error, into its code and message.
+fn parse_cancel_reason(reason: &str) -> (&str, &str) {
     let (before, words) = reason.rsplit_once(" desc = ").unwrap_or(("", reason));
     (before.rsplit_once("code = ").map_or("", |(_, code)| code), words)
 }
 
-fn cancel(key: u32, watching: &Watching, requests: &Requests) {
+fn cancel(key: u32, watching: &WatchEntry, requests: &Requests) {
     if matches!(watching.state, State::Asked(_) | State::Live) {
         let request = WatchCancelRequest { watch_id: id(key, watching) };
         let _failed =
@@ -546,15 +552,15 @@ mod tests {
     use super::*;
     use crate::client::Options;
 
-    /// Watches 1 and 2: how far each is, and whether it is a new one.
+    /// For watches 1 and 2: the state, and whether the watch is new.
     type Two = [(State, bool); 2];
 
     fn task(watches: Two) -> Task {
         let watching = |(state, is_new)| {
             let ((begun, _), (answers, _)) = (oneshot::channel(), mpsc::channel(1));
             let watching =
-                Watching::new(WatchCreateRequest::default(), ClusterPin::default(), answers, begun);
-            Watching { state, begun: watching.begun.filter(|_| is_new), ..watching }
+                WatchEntry::new(WatchCreateRequest::default(), ClusterPin::default(), answers, begun);
+            WatchEntry { state, begun: watching.begun.filter(|_| is_new), ..watching }
         };
         Task {
             nodes: Arc::new(Nodes::new(Options::new(), vec!["a:1".parse().unwrap()]).unwrap()),
@@ -563,7 +569,7 @@ mod tests {
             asked: 2,
             waiting: JoinSet::new(),
             full: 0,
-            trouble: Arc::default(),
+            last_error: Arc::default(),
         }
     }
 
@@ -588,7 +594,7 @@ mod tests {
             ([live, new], "Unavailable", true),
             ([live, again], "ResourceExhausted", true),
             ([new, new], "ResourceExhausted", true),
-            // The other one has its place.
+            // The other watch stays on this node.
             ([live, new], "ResourceExhausted", false),
             ([live, again], "PermissionDenied", false),
         ] {

@@ -1,4 +1,4 @@
-//! Watches: what happens to keys, without a gap and without a duplicate, whatever happens to nodes and connections.
+//! Watches, which deliver changes without gaps or duplicates across node and connection failures.
 
 mod hub;
 
@@ -19,7 +19,7 @@ use crate::pb::{
 };
 pub(super) use hub::Hub;
 
-/// What to watch: a key, or a range of keys.
+/// A request to watch a key or a range of keys.
 ///
 /// ```
 /// use quorate_coord::client::Watch;
@@ -30,33 +30,33 @@ pub(super) use hub::Hub;
 pub type Watch = WatchCreateRequest;
 
 impl WatchCreateRequest {
-    /// Begins with what happened at this revision. By default with what happens after the watch was begun.
+    /// Starts at this revision, inclusive. By default a watch reports changes made after it was created.
     #[must_use]
     pub fn from_revision(self, revision: i64) -> Self {
         Self { start_revision: revision, ..self }
     }
 
-    /// Tells with each event what the key was before.
+    /// Includes the previous value in each event.
     #[must_use]
     pub fn prev_kv(self) -> Self {
         Self { prev_kv: true, ..self }
     }
 
-    /// Leaves puts out.
+    /// Omits put events.
     #[must_use]
     pub fn no_puts(mut self) -> Self {
         self.filters.push(FilterType::Noput.into());
         self
     }
 
-    /// Leaves deletions out.
+    /// Omits delete events.
     #[must_use]
     pub fn no_deletes(mut self) -> Self {
         self.filters.push(FilterType::Nodelete.into());
         self
     }
 
-    /// Tells now and then how far the watch is while nothing happens: [`Changes`] without events.
+    /// Requests periodic progress notifications while idle, delivered as [`Changes`] without events.
     #[must_use]
     pub fn progress(self) -> Self {
         Self { progress_notify: true, ..self }
@@ -64,7 +64,7 @@ impl WatchCreateRequest {
 }
 
 impl Event {
-    /// Was the key deleted, or did its lease end? Else it was put.
+    /// Returns `true` if the key was deleted or its lease ended, and `false` for a put.
     #[must_use]
     pub fn is_delete(&self) -> bool {
         self.r#type() == EventType::Delete
@@ -76,48 +76,49 @@ impl Event {
         self.kv.as_ref().map_or(&[], |kv| &kv.key)
     }
 
-    /// What it was put to; empty if it was deleted.
+    /// The new value, which is empty for a delete.
     #[must_use]
     pub fn value(&self) -> &[u8] {
         self.kv.as_ref().map_or(&[], |kv| &kv.value)
     }
 }
 
-/// All that happened at one revision to the keys that are watched.
+/// All events for the watched keys in one revision.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Changes {
-    /// The revision. To begin a watch with what comes next, say the one after it.
+    /// The revision. To resume after these events, start a watch at the next revision.
     pub revision: i64,
-    /// What happened, in the order in which it was done. Empty if nothing did, and it is only told how far the watch is.
+    /// The events, in the order they occurred. Empty in a progress notification.
     pub events: Vec<Event>,
 }
 
-/// A watch that goes on: a stream of [`Changes`], revision by revision.
+/// An active watch: a stream of [`Changes`], one revision at a time.
 ///
-/// When the connection or the node fails, it goes on where it was, at another node if need be: each change comes once, in order.
-/// Who doesn't keep up holds up nobody. It ends after an error: [`Error::Compacted`](super::Error::Compacted) if changes that
-/// were not told yet have been compacted away, [`Error::Refused`](super::Error::Refused) if the user may not read these keys,
+/// After a connection or node failure the watch resumes where it was, on another node if needed. Each change
+/// is delivered once, in order, and a slow watcher does not delay others. The stream ends after an error:
+/// [`Error::Compacted`](super::Error::Compacted) if undelivered changes were compacted,
+/// [`Error::Refused`](super::Error::Refused) if the user may not read the keys, or
 /// [`Error::ClusterChanged`](super::Error::ClusterChanged) if the cluster was restored or replaced.
 ///
-/// Dropping it ends it.
+/// Dropping the watcher cancels the watch.
 #[derive(Debug)]
 pub struct Watcher {
     revision: i64,
-    /// What came in one answer, and isn't told yet.
-    told: VecDeque<Changes>,
+    /// Changes from the last response that have not been returned yet.
+    buffered: VecDeque<Changes>,
     answers: mpsc::Receiver<Result<VecDeque<Changes>>>,
-    /// Tells the hub when this is dropped.
-    _interest: hub::Interest,
+    /// Notifies the hub when the watcher is dropped.
+    _guard: hub::CancelGuard,
 }
 
 impl Watcher {
-    /// The first revision that it tells of.
+    /// Returns the revision at which the watch started.
     #[must_use]
     pub fn from_revision(&self) -> i64 {
         self.revision
     }
 
-    /// What happens next; `None` after an error. It may be given up at any point, and nothing is lost.
+    /// Returns the next changes, or `None` after an error. This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<Changes>> {
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
@@ -128,11 +129,11 @@ impl Stream for Watcher {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some(changes) = self.told.pop_front() {
+            if let Some(changes) = self.buffered.pop_front() {
                 return Poll::Ready(Some(Ok(changes)));
             }
             match ready!(self.answers.poll_recv(cx)) {
-                Some(Ok(changes)) => self.told = changes,
+                Some(Ok(changes)) => self.buffered = changes,
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => return Poll::Ready(None),
             }

@@ -1,67 +1,67 @@
-//! What etcd says where users, roles and permissions have to do with it.
+//! etcd's authentication and authorization errors.
 
 use crate::pb::command::AuthRefusal as Wire;
 
-/// Why a request was refused. Nothing has changed.
+/// An authentication or authorization error. The request changed nothing.
 ///
-/// Written out it is what etcd says to its clients, which look for these very words.
+/// The messages are etcd's, because clients match on them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AuthError {
-    /// Authentication can't be enabled without the user `root`.
+    /// Authentication cannot be enabled without the user `root`.
     #[error("etcdserver: root user does not exist")]
     RootUserNotExist,
-    /// Nor if it has not the role `root`.
+    /// Authentication cannot be enabled unless the user `root` has the role `root`.
     #[error("etcdserver: root user does not have root role")]
     RootRoleNotExist,
-    /// A new user has the name of another.
+    /// A user with this name already exists.
     #[error("etcdserver: user name already exists")]
     UserAlreadyExist,
-    /// A user is to have no name; or whoever asks for something has none.
+    /// The new user's name is empty, or the caller is not authenticated.
     #[error("etcdserver: user name is empty")]
     UserEmpty,
     /// No such user.
     #[error("etcdserver: user name not found")]
     UserNotFound,
-    /// A new role has the name of another.
+    /// A role with this name already exists.
     #[error("etcdserver: role name already exists")]
     RoleAlreadyExist,
     /// No such role.
     #[error("etcdserver: role name not found")]
     RoleNotFound,
-    /// A role is to have no name.
+    /// The new role's name is empty.
     #[error("etcdserver: role name is empty")]
     RoleEmpty,
-    /// No such user, or another password: nobody learns which.
+    /// The user does not exist or the password is wrong. The error deliberately does not say which.
     #[error("etcdserver: authentication failed, invalid user ID or password")]
     AuthFailed,
-    /// A grant of nothing.
+    /// The grant request contains no permission.
     #[error("etcdserver: permission not given")]
     PermissionNotGiven,
-    /// Whoever asks may not have that.
+    /// The caller lacks the required permission.
     #[error("etcdserver: permission denied")]
     PermissionDenied,
-    /// A role is to be taken from a user who has not got it.
+    /// The user does not have the role to revoke.
     #[error("etcdserver: role is not granted to the user")]
     RoleNotGranted,
-    /// A permission is to be taken from a role that has not got it.
+    /// The role does not have the permission to revoke.
     #[error("etcdserver: permission is not granted to the role")]
     PermissionNotGranted,
-    /// There are no tokens, since nobody asks for them.
+    /// No token can be issued because authentication is disabled.
     #[error("etcdserver: authentication is not enabled")]
     AuthNotEnabled,
-    /// A token that is none, or not any more. Clients get themselves another one then.
+    /// The token is malformed or no longer valid. Clients respond by authenticating again.
     #[error("etcdserver: invalid auth token")]
     InvalidAuthToken,
-    /// It would leave nobody in charge, or is a permission for no key at all.
+    /// The change would remove root access, or the permission is invalid, such as one for an empty range.
     #[error("etcdserver: invalid auth management")]
     InvalidAuthMgmt,
-    /// Whoever asks was found out before that user was added, or got another password.
+    /// The caller authenticated before the user was added again or its password was changed.
     #[error("etcdserver: revision of auth store is old")]
     AuthOldRevision,
 }
 
 impl AuthError {
-    /// As it travels in an answer.
+    /// Converts to the form used in a command's reply.
     pub(in crate::machine) const fn to_wire(self) -> Wire {
         match self {
             Self::RootUserNotExist => Wire::RootUserNotExist,
@@ -84,7 +84,7 @@ impl AuthError {
         }
     }
 
-    /// `None`: it was for another reason.
+    /// Returns `None` if the reply is not an authentication or authorization error.
     pub(in crate::machine) const fn from_wire(refusal: Wire) -> Option<Self> {
         Some(match refusal {
             Wire::None => return None,

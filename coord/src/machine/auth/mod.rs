@@ -1,11 +1,14 @@
-//! Users, roles and permissions, as etcd has them.
+//! etcd's role-based access control: users, roles and permissions.
 //!
-//! A user has roles, and each role permissions to read or write keys. Who has the role `root` may do everything, whether there
-//! is such a role or not. As long as authentication is not enabled all that can be changed by anybody, and nobody is asked who they are.
+//! A user has roles, and a role has permissions to read or write keys. A user granted the role `root` may do
+//! everything, even if no such role has been created. While authentication is disabled, callers are not
+//! identified and anyone can change users and roles.
 //!
-//! The *revision* of all this goes up with each change, but for enabling. Whoever asks for something is found out first, in some node's
-//! state, and the revision then goes with the command ([`Author`](crate::pb::command::Author)). What they may is looked at when the
-//! command is applied ([`permit`]); and if there is another user of that name by then, or another password, they have to be found out again.
+//! The *auth revision* increases with every change except enabling authentication. A node authenticates the
+//! caller against its own state and puts the revision into the command
+//! ([`Author`](crate::pb::command::Author)). Permissions are checked when the command is applied
+//! ([`permit`]). If the user has been recreated or its password changed by then, the caller must authenticate
+//! again.
 
 mod error;
 mod permit;
@@ -22,28 +25,28 @@ use crate::pb::{
 pub use error::AuthError;
 use role::{Access, Grant, Role};
 
-/// The user, and the role, that may do everything.
+/// The name of the superuser and of its role.
 const ROOT: &str = "root";
 
-/// Who may do what.
+/// Users, roles and the token signing key.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Auth {
-    /// How many there were.
+    /// Number of changes so far.
     changes: u64,
     users: CowMap<User>,
     roles: CowMap<Role>,
-    /// What tokens are signed with; there if authentication is enabled.
+    /// The key that signs tokens. Present exactly when authentication is enabled.
     token_key: Option<Secret>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct User {
-    /// A hash.
+    /// The password hash.
     password: Option<Secret>,
     no_password: bool,
     /// In ascending order.
     roles: Vec<String>,
-    /// The revision that the user is from, or the password.
+    /// The auth revision at which the user was created or the password last changed.
     since: u64,
 }
 
@@ -74,7 +77,7 @@ impl Auth {
         self.roles.get(name.as_bytes()).map(|(_, role)| role)
     }
 
-    /// Whoever asks for it may do so.
+    /// Applies a change that has already been authorized.
     pub(super) fn change(&mut self, change: &AuthChange) -> Result<AuthReply, KvError> {
         match &change.change {
             Some(Change::Enable(enable)) => self.enable(enable.token_key.as_ref())?,
@@ -195,7 +198,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Users lose it.
+    /// Deletes a role and revokes it from every user.
     fn delete_role(&mut self, name: &str) -> Result<(), AuthError> {
         if self.is_enabled() && name == ROOT {
             return Err(AuthError::InvalidAuthMgmt);
@@ -234,7 +237,7 @@ impl Auth {
         Ok(())
     }
 
-    /// As it is in a snapshot.
+    /// Converts to the snapshot form.
     pub(super) fn to_state(&self) -> AuthState {
         let user = |(name, user): &(Bytes, User)| UserState {
             name: text(name),
@@ -255,7 +258,7 @@ impl Auth {
         }
     }
 
-    /// `None` if no state can be so.
+    /// Restores from a snapshot. Returns `None` if the state is invalid.
     pub(super) fn of_state(state: &AuthState) -> Option<Self> {
         let mut auth = Self { changes: state.changes, token_key: state.token_key.clone(), ..Self::new() };
         for authpb::Role { name, key_permission } in &state.roles {
@@ -274,7 +277,7 @@ impl Auth {
         let named = auth.users.get(&[]).is_none() && auth.roles.get(&[]).is_none();
         let in_charge = auth.user(ROOT).is_some_and(|root| root.has(ROOT));
         let enabled = auth.token_key.as_ref().is_none_or(|key| in_charge && !key.bytes.is_empty());
-        // What was out of order, or there twice, is not what it was any more.
+        // Unsorted or duplicate entries do not survive the round trip.
         let whole = auth.to_state() == *state;
         (whole && named && enabled && auth.users.iter().all(|(_, user)| sound(user))).then_some(auth)
     }
@@ -285,7 +288,7 @@ fn set<V: Clone>(map: &mut CowMap<V>, name: &str, value: V) {
     map.update(name.as_bytes(), value, |_, was, value| *was = value, new);
 }
 
-/// A name, which was text when it came.
+/// Converts a stored name, which is always UTF-8, back to a string.
 fn text(name: &Bytes) -> String {
     String::from_utf8_lossy(name).into_owned()
 }

@@ -1,15 +1,15 @@
-//! Who may ask for what.
+//! Authorization checks.
 //!
-//! | what | who may |
+//! | Operation | Requires |
 //! | --- | --- |
-//! | read keys: a range, a watch, a comparison, what a put or a deletion replaces | who may read each of them |
-//! | write keys | who may write each of them |
-//! | let a key live as long as a lease, renew or end a lease | who may write each key that is bound to it |
-//! | see which keys are bound to a lease | who may read each of them |
-//! | make a lease, list alarms | any user |
-//! | forget history; change alarms, members, users, roles or permissions | who has the role `root` |
+//! | Read keys: range, watch, comparison, `prev_kv` of a put or delete | Read permission on each key |
+//! | Write keys | Write permission on each key |
+//! | Attach a key to a lease, renew or revoke a lease | Write permission on each attached key |
+//! | List the keys attached to a lease | Read permission on each attached key |
+//! | Grant a lease, list alarms | Any user |
+//! | Compact; change alarms, members, users, roles or permissions | The role `root` |
 //!
-//! It is etcd's table, of 3.5.32. All of it may be done by anybody as long as authentication is not enabled.
+//! These are the rules of etcd 3.5.32. Everything is allowed while authentication is disabled.
 
 use super::{
     super::{Command, KvError, Machine},
@@ -22,7 +22,7 @@ use crate::pb::{
 };
 
 impl Auth {
-    /// May this be done with all of these keys?
+    /// Checks that `author` has `access` to every key in the range.
     fn may(&self, author: &Author, access: Access, key: &[u8], range_end: &[u8]) -> Result<(), AuthError> {
         if !self.is_enabled() {
             return Ok(());
@@ -35,12 +35,12 @@ impl Auth {
             return Ok(());
         }
         let spans = user.roles.iter().filter_map(|role| self.role(role)).map(|role| role.spans(access));
-        // No key is before this one: a watch of all may begin with none.
+        // A watch on all keys may start at the empty key. Substitute the smallest valid key.
         let key = if key.is_empty() { &[0] } else { key };
         if cover(&spans, key, range_end) { Ok(()) } else { Err(AuthError::PermissionDenied) }
     }
 
-    /// Did whoever asks say who that is?
+    /// Checks that the caller is authenticated.
     const fn is_user(&self, author: &Author) -> Result<(), AuthError> {
         if self.is_enabled() && author.revision == 0 { Err(AuthError::UserEmpty) } else { Ok(()) }
     }
@@ -53,10 +53,11 @@ impl Auth {
         }
     }
 
-    /// Who that is now, if it is still who was found out.
+    /// Looks up the caller's user and checks that it is still the one that authenticated.
     ///
-    /// Differs from etcd, which refuses whoever was found out before the last change of any user, role or permission, and has them
-    /// ask again. It comes to the same, for what they may is looked up here; but while many users are added, some would ask in vain.
+    /// etcd instead rejects every caller that authenticated before the last change to any user, role or
+    /// permission, and makes it retry. The result is the same, because permissions are looked up at this
+    /// point, but etcd's retries can keep failing while many users are being added.
     fn identify(&self, author: &Author) -> Result<&User, AuthError> {
         if author.revision == 0 {
             return Err(AuthError::UserEmpty);
@@ -66,47 +67,47 @@ impl Auth {
     }
 }
 
-/// What may be asked for, and by whom. `author` is who asks, as this very state knows it: all these say yes if
-/// authentication is not enabled.
+/// Authorization checks. `author` is the caller, and is looked up in this state. Every check succeeds while
+/// authentication is disabled.
 impl Machine {
-    /// Is it looked at who asks for what?
+    /// Returns whether authentication is enabled.
     #[must_use]
     pub const fn auth_enabled(&self) -> bool {
         self.auth.is_enabled()
     }
 
-    /// The revision of users, roles and permissions, from 1.
+    /// Returns the revision of users, roles and permissions, which starts at 1.
     #[must_use]
     pub const fn auth_revision(&self) -> u64 {
         self.auth.revision()
     }
 
-    /// Is it a user who asks?
+    /// Checks that the caller is authenticated.
     ///
     /// # Errors
-    /// If they didn't say who they are.
+    /// If the caller is anonymous.
     pub fn is_user(&self, author: &Author) -> Result<(), KvError> {
         Ok(self.auth.is_user(author)?)
     }
 
-    /// Has whoever asks the role `root`?
+    /// Checks that the caller has the role `root`.
     ///
     /// # Errors
-    /// If not.
+    /// If the caller does not have it.
     pub fn is_root(&self, author: &Author) -> Result<(), KvError> {
         Ok(self.auth.is_root(author)?)
     }
 
-    /// May these keys be read, or watched? They are as in a [`RangeRequest`](crate::pb::etcdserverpb::RangeRequest); one without a
-    /// key means the first that there can be.
+    /// Checks that the caller may read or watch these keys. `key` and `range_end` are as in a
+    /// [`RangeRequest`](crate::pb::etcdserverpb::RangeRequest), and an empty `key` means the smallest key.
     ///
     /// # Errors
-    /// If one of them may not, or if whoever asks is somebody else by now.
+    /// If permission is missing for any key, or the user has changed since the caller authenticated.
     pub fn may_read(&self, author: &Author, key: &[u8], range_end: &[u8]) -> Result<(), KvError> {
         Ok(self.auth.may(author, Access::Read, key, range_end)?)
     }
 
-    /// May these keys be written, or deleted?
+    /// Checks that the caller may write or delete these keys.
     ///
     /// # Errors
     /// As [`Machine::may_read`].
@@ -114,7 +115,7 @@ impl Machine {
         Ok(self.auth.may(author, Access::Write, key, range_end)?)
     }
 
-    /// May all be done that there is in this transaction, whichever way its comparisons turn out?
+    /// Checks that the caller may run every comparison and operation in both branches of a transaction.
     ///
     /// # Errors
     /// As [`Machine::may_read`].
@@ -136,26 +137,26 @@ impl Machine {
         })
     }
 
-    /// May this lease be renewed, or ended? There may be none.
+    /// Checks that the caller may renew or revoke a lease. The lease need not exist.
     ///
     /// # Errors
-    /// If a key is bound to it that may not be written; or as [`Machine::may_read`].
+    /// If the caller may not write one of the attached keys, or as [`Machine::may_read`].
     pub fn may_hold_lease(&self, author: &Author, id: i64) -> Result<(), KvError> {
         self.is_user(author)?;
         self.may_with_keys(author, id, Access::Write)
     }
 
-    /// May it be told which keys are bound to this lease? There may be none.
+    /// Checks that the caller may list the keys attached to a lease. The lease need not exist.
     ///
     /// # Errors
-    /// If a key is bound to it that may not be read; or as [`Machine::may_read`].
+    /// If the caller may not read one of the attached keys, or as [`Machine::may_read`].
     pub fn may_see_lease(&self, author: &Author, id: i64) -> Result<(), KvError> {
         self.is_user(author)?;
         self.may_with_keys(author, id, Access::Read)
     }
 
     fn may_with_keys(&self, author: &Author, lease: i64, access: Access) -> Result<(), KvError> {
-        // There may be many.
+        // Skip the scan where possible: a lease can have many keys.
         if lease == 0 || self.auth.is_root(author).is_ok() {
             return Ok(());
         }
@@ -165,7 +166,7 @@ impl Machine {
 
     fn may_put(&self, author: &Author, put: &PutRequest) -> Result<(), KvError> {
         self.may_write(author, &put.key, &[])?;
-        // Who ends the lease deletes the key: so only who may do both binds one to the other.
+        // Revoking the lease deletes all its keys, so attaching one requires write access to the others.
         self.may_with_keys(author, put.lease, Access::Write)?;
         if put.prev_kv { self.may_read(author, &put.key, &[]) } else { Ok(()) }
     }
@@ -181,11 +182,11 @@ impl Machine {
         if prev_kv { self.may_read(author, key, range_end) } else { Ok(()) }
     }
 
-    /// May it be carried out? Without an author it is the cluster that does it by itself; but not if it is a thing that only clients
-    /// ask for: whoever forgets to say who does gets nothing.
+    /// Authorizes a command. One without an author is internal and is allowed, unless it is of a kind that
+    /// only clients send. That is treated as anonymous, so that a forgotten author grants no access.
     pub(in crate::machine) fn may(&self, author: Option<&Author>, command: &Command) -> Result<(), KvError> {
         let nobody = Author::default();
-        let Some(author) = author.or_else(|| (!command.is_the_clusters_too()).then_some(&nobody)) else {
+        let Some(author) = author.or_else(|| (!command.can_be_internal()).then_some(&nobody)) else {
             return Ok(());
         };
         match command {

@@ -1,4 +1,4 @@
-//! What there is to say of users and roles.
+//! Queries for users and roles.
 
 use super::{
     super::{KvError, Machine},
@@ -9,18 +9,18 @@ use crate::pb::{
     command::Author,
 };
 
-/// What is known of users and roles, for those who may know it.
+/// Queries for users and roles. Each checks the caller's permissions.
 impl Machine {
-    /// The names of all users, in order.
+    /// Returns the names of all users, sorted.
     ///
     /// # Errors
-    /// If whoever asks has not the role `root`.
+    /// If the caller does not have the role `root`.
     pub fn users(&self, author: &Author) -> Result<Vec<String>, KvError> {
         self.is_root(author)?;
         Ok(self.auth.users.iter().map(|(name, _)| text(name)).collect())
     }
 
-    /// The names of all roles, in order.
+    /// Returns the names of all roles, sorted.
     ///
     /// # Errors
     /// As [`Machine::users`].
@@ -29,19 +29,19 @@ impl Machine {
         Ok(self.auth.roles.iter().map(|(name, _)| text(name)).collect())
     }
 
-    /// The names of a user's roles, in order.
+    /// Returns the names of a user's roles, sorted.
     ///
     /// # Errors
-    /// If there is no such user; or if whoever asks is neither that one nor has the role `root`.
+    /// If the user does not exist, or the caller is another user and does not have the role `root`.
     pub fn roles_of(&self, author: &Author, user: &str) -> Result<Vec<String>, KvError> {
         self.is_root(author).or_else(|error| if author.user == user { Ok(()) } else { Err(error) })?;
         Ok(self.auth.user(user).ok_or(AuthError::UserNotFound)?.roles.clone())
     }
 
-    /// A role's permissions, by key and `range_end`.
+    /// Returns a role's permissions, sorted by key and `range_end`.
     ///
     /// # Errors
-    /// If there is no such role; or if whoever asks has neither that one nor `root`.
+    /// If the role does not exist, or the caller has neither that role nor `root`.
     pub fn permissions_of(&self, author: &Author, role: &str) -> Result<Vec<Permission>, KvError> {
         let has = || self.auth.user(&author.user).is_some_and(|user| user.has(role));
         self.is_root(author).or_else(|error| if has() { Ok(()) } else { Err(error) })?;
@@ -54,23 +54,23 @@ impl Machine {
     }
 }
 
-/// What a server needs that checks passwords and signs tokens. No answer may have any of it.
+/// Secrets that the server needs to check passwords and sign tokens. They must never appear in a response.
 #[cfg(feature = "server")]
 mod secrets {
     use crate::{machine::Machine, pb::command::Secret};
 
     impl Machine {
-        /// What tokens are signed with, if authentication is enabled.
+        /// Returns the token signing key if authentication is enabled.
         pub(crate) const fn token_key(&self) -> Option<&Secret> {
             self.auth.token_key.as_ref()
         }
 
-        /// The hash of a user's password, if there is such a user, who has one.
+        /// Returns the user's password hash, if the user exists and has a password.
         pub(crate) fn password_of(&self, user: &str) -> Option<&Secret> {
             self.auth.user(user)?.password.as_ref()
         }
 
-        /// Is who showed this user's password under that revision still this user?
+        /// Returns whether a login by `user` at auth revision `revision` is still valid.
         pub(crate) fn still_knows(&self, user: &str, revision: u64) -> bool {
             self.auth.user(user).is_some_and(|user| user.since <= revision)
         }

@@ -1,4 +1,4 @@
-//! What a role may do with which keys.
+//! Roles and their permissions on key ranges.
 
 use std::collections::BTreeMap;
 
@@ -6,31 +6,31 @@ use bytes::Bytes;
 
 use crate::pb::authpb::{Permission, permission::Type};
 
-/// What is to be done with keys.
+/// The kind of access that a request needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Access {
     Read,
     Write,
 }
 
-/// Permissions, each for a key or a range of them.
+/// A set of permissions, each for a key or a key range.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Role {
     /// By key and `range_end`.
     permissions: BTreeMap<(Bytes, Bytes), Type>,
-    /// What they come to.
+    /// The permissions merged into disjoint ranges, for each kind of access.
     read: Spans,
     write: Spans,
 }
 
-/// A permission that makes sense.
+/// A validated permission.
 pub(super) struct Grant {
     place: (Bytes, Bytes),
     kind: Type,
 }
 
 impl Grant {
-    /// `None` if it is for no key at all, or of no kind that there is.
+    /// Returns `None` if the key or the range is empty, or the permission type is unknown.
     pub(super) fn parse(permission: &Permission) -> Option<Self> {
         let Permission { key, range_end, perm_type } = permission;
         let some = range_end.is_empty() || key < range_end || range_end.as_ref() == [0];
@@ -40,7 +40,7 @@ impl Grant {
 }
 
 impl Role {
-    /// `None` if one of these makes no sense.
+    /// Returns `None` if any permission is invalid.
     pub(super) fn of(permissions: &[Permission]) -> Option<Self> {
         let grant = |permission| Grant::parse(permission).map(|Grant { place, kind }| (place, kind));
         let permissions = permissions.iter().map(grant).collect::<Option<_>>()?;
@@ -58,13 +58,13 @@ impl Role {
         self.permissions.iter().map(permission).collect()
     }
 
-    /// In place of the one that there may be for the same key and `range_end`.
+    /// Adds a permission, replacing any with the same key and `range_end`.
     pub(super) fn grant(&mut self, Grant { place, kind }: Grant) {
         self.permissions.insert(place, kind);
         self.merge();
     }
 
-    /// `false`: there is none.
+    /// Removes a permission. Returns `false` if the role did not have it.
     pub(super) fn revoke(&mut self, key: &Bytes, range_end: &Bytes) -> bool {
         let there = self.permissions.remove(&(key.clone(), range_end.clone())).is_some();
         self.merge();
@@ -87,26 +87,26 @@ impl Role {
     }
 }
 
-/// Where a range of keys ends.
+/// The end of a key range.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum End {
-    /// Before this key.
+    /// Exclusive upper bound.
     Before(Bytes),
-    /// Nowhere: all that come are in it.
+    /// No upper bound.
     Never,
 }
 
-/// Ranges of keys that don't touch, by where each begins.
+/// Key ranges that neither overlap nor touch, sorted by start.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Spans(Vec<(Bytes, End)>);
 
 impl Spans {
-    /// What these keys and range ends come to, which are in order.
+    /// Merges sorted `(key, range_end)` pairs.
     fn of<'a>(places: impl Iterator<Item = &'a (Bytes, Bytes)>) -> Self {
         let mut spans: Vec<(Bytes, End)> = Vec::new();
         for (key, range_end) in places {
             let end = match range_end.as_ref() {
-                // The next key that there can be.
+                // The smallest key after `key`.
                 [] => End::Before([key, &[0][..]].concat().into()),
                 [0] => End::Never,
                 _ => End::Before(range_end.clone()),
@@ -119,7 +119,7 @@ impl Spans {
         Self(spans)
     }
 
-    /// Where the range ends that has this key.
+    /// Returns the end of the range that contains `key`.
     fn end(&self, key: &[u8]) -> Option<&End> {
         let after = self.0.partition_point(|(begin, _)| begin.as_ref() <= key);
         let (_, end) = self.0.get(after.checked_sub(1)?)?;
@@ -130,15 +130,15 @@ impl Spans {
     }
 }
 
-/// Do these together have all the keys that `key` and `range_end` of a request mean? Of a range without any it is asked
-/// whether they have `key`.
+/// Returns whether `spans` together cover every key of a request's `key` and `range_end`. For an empty range,
+/// checks `key` alone.
 pub(super) fn cover<'a>(
     spans: &(impl Iterator<Item = &'a Spans> + Clone),
     key: &'a [u8],
     range_end: &[u8],
 ) -> bool {
     let mut at = key;
-    // Each turn gets past the end of a range: there are no more turns than ranges.
+    // Each iteration moves past the end of one range, so the number of ranges bounds the loop.
     while let Some(reached) = spans.clone().filter_map(|spans| spans.end(at)).max() {
         match reached {
             End::Before(end) if range_end == [0] || (!range_end.is_empty() && end.as_ref() < range_end) => {

@@ -1,22 +1,23 @@
-//! A compaction forgets at once, and frees memory by and by: see `docs/decisions/0033-incremental-compaction.md`.
+//! Incremental compaction (decision 33). Old revisions become unreadable at once, and their memory is freed
+//! in bounded steps.
 
 use bytes::Bytes;
 
 use super::{Store, Version, changed, cost};
 use crate::machine::{error::KvError, history::History, recent::Recent};
 
-/// About so many versions are dropped at a time.
+/// Approximate number of versions freed per step.
 const SWEEP: usize = 2_048;
 
-/// To look through a piece of the keys counts as dropping so many.
-const LOOK: usize = 32;
+/// Cost of scanning one chunk of keys, measured in versions freed.
+const SCAN_COST: usize = 32;
 
 impl Store {
-    /// Forgets all that was superseded before `revision`, so that what there is then can be read, and watched from. If that is little, it is
-    /// swept, too.
+    /// Discards the versions superseded before `revision`, which stays readable and watchable. Also runs one
+    /// sweep step, which completes a small compaction.
     ///
     /// # Errors
-    /// If that was done already, or `revision` does not exist yet.
+    /// If `revision` has already been compacted or does not exist yet.
     pub(in crate::machine) fn compact(&mut self, revision: i64) -> Result<(), KvError> {
         if revision <= self.compacted {
             return Err(KvError::Compacted);
@@ -24,11 +25,12 @@ impl Store {
         if revision > self.revision {
             return Err(KvError::FutureRevision);
         }
-        // However fast compactions come, and if nobody sweeps: no more stays than one of them leaves.
+        // Finish the previous sweep. This limits garbage to one compaction's worth, even if compactions come
+        // quickly or `sweep` is never called.
         self.sweep_all();
         self.compacted = revision;
         let keys = &self.keys;
-        self.recent.keep(revision, |made| changed(keys, made));
+        self.recent.keep(revision, |change| changed(keys, change));
         self.unswept = Some(Bytes::new());
         self.sweep();
         Ok(())
@@ -42,19 +44,19 @@ impl Store {
         self.sweep_all();
     }
 
-    /// Is nothing in memory any more that is forgotten?
+    /// Returns whether all compacted versions have been freed.
     pub(in crate::machine) const fn is_swept(&self) -> bool {
         self.unswept.is_none()
     }
 
-    /// Frees all that is forgotten.
+    /// Frees all compacted versions.
     pub(in crate::machine) fn sweep_all(&mut self) {
         while !self.is_swept() {
             self.sweep();
         }
     }
 
-    /// Frees some of it.
+    /// Frees a bounded number of compacted versions.
     pub(in crate::machine) fn sweep(&mut self) {
         let mut left = SWEEP;
         while left > 0
@@ -63,14 +65,14 @@ impl Store {
             let wanted = |versions: &History<Version>| superseded(versions, self.compacted) > 0;
             let mut unfinished = false;
             let next = self.keys.retain_around(from, wanted, |key, versions| {
-                // One key may have millions.
+                // A single key can have millions of versions.
                 let all = superseded(versions, self.compacted);
                 let gone = all.min(left);
                 left -= gone;
                 unfinished |= gone < all;
                 for version in versions.iter().take(gone) {
                     self.bytes = self.bytes.saturating_sub(cost(key, version));
-                    self.sum = self.sum.wrapping_sub(version.mark(key));
+                    self.sum = self.sum.wrapping_sub(version.fingerprint(key));
                 }
                 versions.forget(gone);
                 !versions.is_empty()
@@ -78,16 +80,18 @@ impl Store {
             if !unfinished {
                 self.unswept = next;
             }
-            left = left.saturating_sub(LOOK);
+            left = left.saturating_sub(SCAN_COST);
         }
     }
 }
 
-/// How many of the oldest are of no use from `revision` on. Later versions change nothing about that.
+/// Returns how many of the oldest versions a compaction at `revision` discards. Later writes do not change
+/// the result.
 pub(super) fn superseded(versions: &History<Version>, revision: i64) -> usize {
     let before = versions.partition_point(|version| version.modified < revision);
     let changed = versions.get(before).is_some_and(|version| version.modified == revision);
-    // The last one before it is what the key is at `revision`, if that didn't change it: it stays, unless it's that the key isn't.
+    // If `revision` did not modify the key, the last earlier version is its value at `revision`. Keep that
+    // version unless it is a tombstone.
     let last = before.saturating_sub(1);
     let lives = versions.get(last).is_some_and(|version| version.stored.is_some());
     if lives && !changed { last } else { before }

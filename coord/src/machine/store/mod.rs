@@ -1,4 +1,4 @@
-//! Keys and their history.
+//! The multi-version (MVCC) key store.
 
 mod compaction;
 
@@ -10,35 +10,35 @@ use super::{
     hash::Hasher,
     history::History,
     range::Keys,
-    recent::{Made, Recent},
+    recent::{ChangeRef, Recent},
 };
 use crate::pb::mvccpb::{Event, KeyValue, event::EventType};
 use compaction::superseded;
 
-/// What a version of a key costs in memory beside key and value, roughly: for [`Store::bytes`].
+/// Approximate memory overhead per version, in addition to the key and value. Used by [`Store::bytes`].
 const VERSION_BYTES: u64 = 64;
 
-/// Every key that ever was, with all its versions since the last compaction.
+/// All keys, with their versions since the last compaction.
 ///
-/// A revision is a state of the whole store. A transaction makes one, whatever it changes; within it a key can have
-/// several versions, of which the last one counts.
+/// A revision is a state of the whole store. A transaction creates one revision however much it changes. A
+/// key can have several versions within a revision, of which the last is visible.
 #[derive(Clone, Debug)]
 pub(super) struct Store {
     keys: CowMap<History<Version>>,
     revision: i64,
     compacted: i64,
-    /// From this key on, what that compaction has forgotten may still be in memory.
+    /// The sweep cursor: from this key on, compacted versions may still be in memory.
     unswept: Option<Bytes>,
     bytes: u64,
-    /// The marks of all versions, added up: see [`Store::sum`].
+    /// The sum of the fingerprints of all versions. See [`Store::sum`].
     sum: u64,
-    /// How many changes the revision under way has so far.
-    made: u32,
+    /// Number of changes so far in the pending revision.
+    next_order: u32,
     recent: Recent,
 }
 
 impl PartialEq for Store {
-    /// Between two commands: what only helps to find things quickly doesn't count, nor how far they are swept.
+    /// Compares the logical state between commands, ignoring the log of recent changes and sweep progress.
     fn eq(&self, other: &Self) -> bool {
         let state = |store: &Self| {
             let mut store = store.clone();
@@ -51,14 +51,14 @@ impl PartialEq for Store {
 
 impl Eq for Store {}
 
-/// A key between two changes of it; oldest first in the store.
+/// One version of a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Version {
-    /// The revision that made it.
+    /// The revision that created this version.
     pub(super) modified: i64,
-    /// How many changes there were in that revision before this one.
+    /// Number of earlier changes in that revision.
     pub(super) order: u32,
-    /// What was stored; `None`: deleted.
+    /// The contents, or `None` for a tombstone.
     pub(super) stored: Option<Stored>,
 }
 
@@ -71,22 +71,31 @@ pub(super) struct Stored {
 }
 
 impl Store {
-    /// An empty store, at revision 1 as etcd's.
+    /// Creates an empty store at revision 1, as in etcd.
     pub(super) fn new() -> Self {
         Self::at_revision(1, -1)
     }
 
-    /// Without keys, at this revision and with the last compaction at that one: to be filled with [`Store::append`].
+    /// Creates an empty store with the given revisions, to be filled with [`Store::append`].
     pub(super) fn at_revision(revision: i64, compacted: i64) -> Self {
         let recent = Recent::after(revision);
-        Self { keys: CowMap::new(), revision, compacted, unswept: None, bytes: 0, sum: 0, made: 0, recent }
+        Self {
+            keys: CowMap::new(),
+            revision,
+            compacted,
+            unswept: None,
+            bytes: 0,
+            sum: 0,
+            next_order: 0,
+            recent,
+        }
     }
 
-    /// Puts a key there with its versions; it is to come after all others.
+    /// Adds a key and its versions. The key must sort after all existing keys.
     pub(super) fn append(&mut self, key: Bytes, versions: Vec<Version>) {
         for version in &versions {
             self.bytes = self.bytes.saturating_add(cost(&key, version));
-            self.sum = self.sum.wrapping_add(version.mark(&key));
+            self.sum = self.sum.wrapping_add(version.fingerprint(&key));
         }
         let at = key.clone();
         self.keys.update(
@@ -97,22 +106,23 @@ impl Store {
         );
     }
 
-    /// Does somebody hold a copy of all this?
+    /// Returns whether a clone of the store exists.
     pub(super) fn is_held(&self) -> bool {
         self.keys.is_cloned()
     }
 
-    /// Does somebody hold a copy, such that a change of this key has to copy it and its neighbours, with their newest versions?
+    /// Returns whether writing `key` would copy its chunk, with the newest versions of every key in it,
+    /// because a clone shares it.
     pub(super) fn is_shared(&self, key: &[u8]) -> bool {
         self.keys.is_shared(key)
     }
 
-    /// How many keys there are, those included that only have a history.
+    /// Returns the number of keys, including deleted keys that still have history.
     pub(super) fn len(&self) -> usize {
         if self.is_swept() { self.keys.len() } else { self.iter().count() }
     }
 
-    /// All keys in order, with how many versions each has, and those.
+    /// Iterates over all keys in order, with the number of versions and the versions of each.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Bytes, usize, impl Iterator<Item = &Version>)> {
         self.keys.iter().filter_map(|(key, versions)| {
             let gone = if self.is_swept() { 0 } else { superseded(versions, self.compacted) };
@@ -120,34 +130,35 @@ impl Store {
         })
     }
 
-    /// The newest revision.
+    /// Returns the current revision.
     pub(super) const fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// The revision of the last compaction, the oldest that can be read; -1 before the first.
+    /// Returns the revision of the last compaction, which is the oldest readable one, or -1 if there was
+    /// none.
     pub(super) const fn compacted(&self) -> i64 {
         self.compacted
     }
 
-    /// About how much memory is used.
+    /// Returns the approximate memory use in bytes.
     pub(super) const fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// A hash of all keys and their versions, kept up to date and so at hand whenever the store is swept. Of a value only the length is in it: what was
-    /// written is in the log, and the same for all.
+    /// Returns an incrementally maintained hash of all versions, or `None` during a sweep. It covers only the
+    /// length of each value: the contents come from the log, which is the same on all replicas.
     pub(super) fn sum(&self) -> Option<u64> {
         self.is_swept().then_some(self.sum)
     }
 
-    /// The newest revision has this number from now on.
+    /// Completes the pending revision and makes `revision` current.
     pub(super) fn commit(&mut self, revision: i64) {
         self.revision = self.revision.max(revision);
-        self.made = 0;
+        self.next_order = 0;
     }
 
-    /// Can `revision` still, or already, be read?
+    /// Checks that `revision` is neither compacted nor in the future.
     pub(super) const fn readable(&self, revision: i64) -> Result<(), KvError> {
         if revision > self.revision {
             Err(KvError::FutureRevision)
@@ -158,9 +169,9 @@ impl Store {
         }
     }
 
-    /// What exists at `revision`, in the order of keys.
+    /// Iterates over the keys that exist at `revision`, in order.
     pub(super) fn at<'a>(&'a self, keys: &'a Keys, revision: i64) -> impl Iterator<Item = Found<'a>> {
-        // Most reads are of one key, as it is now: that takes one search among the keys, and none in its history.
+        // Most reads are for the current value of one key, which takes one lookup and no history search.
         let (one, many) = match keys {
             Keys::One(key) => (self.keys.get(key), None),
             Keys::Between(..) | Keys::From(_) => (None, keys.bounds().map(|bounds| self.keys.range(bounds))),
@@ -176,18 +187,18 @@ impl Store {
         })
     }
 
-    /// About how many keys are looked at for [`Store::at`], at most: also those that are yet to be swept.
+    /// Returns an upper bound on the keys that [`Store::at`] scans, including those not yet swept.
     pub(super) fn span(&self, keys: &Keys) -> usize {
         keys.bounds().map_or(0, |bounds| self.keys.span(bounds))
     }
 
-    /// What `key` is now.
+    /// Returns the current version of `key`.
     pub(super) fn get(&self, key: &[u8]) -> Option<Found<'_>> {
         let (key, versions) = self.keys.get(key)?;
         newest(key, versions)
     }
 
-    /// Writes a key, in the revision that is to be `revision`. Its value and its lease are what `what` makes of what it is now.
+    /// Writes a key in the pending `revision`. `what` computes the value and lease from the current version.
     pub(super) fn put(
         &mut self,
         key: &Bytes,
@@ -202,20 +213,20 @@ impl Store {
         });
     }
 
-    /// Deletes a key that there is, in the revision that is to be `revision`.
+    /// Deletes an existing key in the pending `revision`.
     pub(super) fn delete(&mut self, key: &Bytes, revision: i64) {
         self.push(key, revision, |_| None);
     }
 
-    /// Adds a version of `key`: what `stored` makes of what the key is now.
+    /// Appends a version of `key`, which `stored` computes from the current one.
     fn push(&mut self, key: &Bytes, revision: i64, stored: impl FnOnce(Option<Found<'_>>) -> Option<Stored>) {
-        let order = self.made;
-        self.made = self.made.saturating_add(1);
+        let order = self.next_order;
+        self.next_order = self.next_order.saturating_add(1);
         let (bytes, sum) = (&mut self.bytes, &mut self.sum);
         let make = |was: Option<Found<'_>>| {
             let version = Version { modified: revision, order, stored: stored(was) };
             *bytes = bytes.saturating_add(cost(key, &version));
-            *sum = sum.wrapping_add(version.mark(key));
+            *sum = sum.wrapping_add(version.fingerprint(key));
             version
         };
         let key = self.keys.update(
@@ -227,24 +238,24 @@ impl Store {
             },
             |make| (Bytes::copy_from_slice(key), vec![make(None)].into()),
         );
-        self.recent.push(Made { revision, order, key, kept: None });
+        self.recent.push(ChangeRef { revision, order, key, kept: None });
     }
 
-    /// The first revision from which on [`Store::recent`] knows.
+    /// Returns the oldest revision that [`Store::recent`] accepts.
     pub(super) const fn recent_from(&self) -> i64 {
         self.recent.first()
     }
 
-    /// What was changed from `revision` on, in order, with the revision of each change; `None` if only all keys tell.
+    /// Returns all events from `revision` on, in order, or `None` if that would need a scan of the keys.
     pub(super) fn recent(&self, revision: i64) -> Option<impl Iterator<Item = Event>> {
-        let made = self.recent.since(revision)?;
-        Some(made.filter_map(|made| match &made.kept {
+        let change = self.recent.since(revision)?;
+        Some(change.filter_map(|change| match &change.kept {
             Some(event) => Some(Event::clone(event)),
-            None => changed(&self.keys, made),
+            None => changed(&self.keys, change),
         }))
     }
 
-    /// What was changed of `keys` from `revision` on, in order. Looks at each of them first.
+    /// Returns the events for `keys` from `revision` on, in order. Scans the whole range first.
     pub(super) fn history<'a>(&'a self, keys: &Keys, revision: i64) -> impl Iterator<Item = Event> + use<'a> {
         let in_range = keys.bounds().map(|bounds| self.keys.range(bounds)).into_iter().flatten();
         let mut places = Vec::new();
@@ -256,13 +267,13 @@ impl Store {
         places.sort_unstable_by_key(|(place, ..)| *place);
         places.into_iter().filter_map(|((modified, _), key, versions, at)| {
             let mut event = event(key, versions, at)?;
-            // What was before a compaction is forgotten, swept or not.
+            // A value from before the compaction is hidden even if it has not been swept yet.
             event.prev_kv.take_if(|_| modified == self.compacted);
             Some(event)
         })
     }
 
-    /// All versions up to `revision`.
+    /// Hashes all versions up to `revision`.
     pub(super) fn hash(&self, revision: i64, hasher: &mut Hasher) {
         for (key, _, versions) in self.iter() {
             for version in versions.filter(|version| version.modified <= revision) {
@@ -273,22 +284,22 @@ impl Store {
     }
 }
 
-/// What a key with these versions is now.
+/// Returns the current version of a key, unless it is deleted.
 fn newest<'a>(key: &'a Bytes, versions: &'a History<Version>) -> Option<Found<'a>> {
     let version = versions.last()?;
     Some(Found { key, modified: version.modified, stored: version.stored.as_ref()? })
 }
 
-/// What this change was, as its key's versions say.
-fn changed(keys: &CowMap<History<Version>>, made: &Made) -> Option<Event> {
-    let (key, versions) = keys.get(&made.key)?;
-    let place = (made.revision, made.order);
+/// Reconstructs the event for a change from the key's history.
+fn changed(keys: &CowMap<History<Version>>, change: &ChangeRef) -> Option<Event> {
+    let (key, versions) = keys.get(&change.key)?;
+    let place = (change.revision, change.order);
     let at = versions.partition_point(|version| version.place() < place);
     versions.get(at).filter(|version| version.place() == place)?;
     event(key, versions, at)
 }
 
-/// What the version at `at` changed.
+/// Builds the event for the version at index `at`.
 fn event(key: &Bytes, versions: &History<Version>, at: usize) -> Option<Event> {
     let version = versions.get(at)?;
     let whole = |version: &Version| {
@@ -298,7 +309,7 @@ fn event(key: &Bytes, versions: &History<Version>, at: usize) -> Option<Event> {
     let kv = whole(version);
     let r#type = if kv.is_some() { EventType::Put } else { EventType::Delete };
     let deletion = || KeyValue { key: key.clone(), mod_revision: version.modified, ..KeyValue::default() };
-    // As it was before the transaction, whatever that did to it first.
+    // The previous value is the one before the transaction, ignoring its earlier writes to the key.
     let before = (0..at).filter_map(|at| versions.get(at)).rfind(|before| before.modified < version.modified);
     // A key that the transaction deleted and put again is new, as in etcd.
     let created = version.stored.as_ref().is_some_and(|stored| stored.created == version.modified);
@@ -310,13 +321,13 @@ fn event(key: &Bytes, versions: &History<Version>, at: usize) -> Option<Event> {
 }
 
 impl Version {
-    /// Where it comes among all changes.
+    /// Returns this version's position in the global order of changes.
     pub(super) const fn place(&self) -> (i64, u32) {
         (self.modified, self.order)
     }
 
-    /// A hash of this version of `key`, but for what its value is.
-    fn mark(&self, key: &[u8]) -> u64 {
+    /// Hashes this version of `key`, omitting the contents of the value.
+    fn fingerprint(&self, key: &[u8]) -> u64 {
         let mut hasher = Hasher::new();
         hasher.bytes(key);
         hasher.number(self.modified);
@@ -329,7 +340,7 @@ impl Version {
         hasher.finish()
     }
 
-    /// This version of `key`, but for its place among others of the same revision.
+    /// Hashes this version of `key`, omitting its order within the revision.
     pub(super) fn hash(&self, key: &[u8], hasher: &mut Hasher) {
         hasher.bytes(key);
         hasher.number(self.modified);
@@ -350,7 +361,7 @@ fn cost(key: &[u8], version: &Version) -> u64 {
     VERSION_BYTES.saturating_add((key.len() as u64).saturating_add(value as u64))
 }
 
-/// A key that exists.
+/// A view of a key that exists.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Found<'a> {
     key: &'a Bytes,
@@ -383,7 +394,7 @@ impl Found<'_> {
         &self.stored.value
     }
 
-    /// As it is answered; key and value are shared, not copied.
+    /// Converts to the response form. The key and value are shared, not copied.
     pub(super) fn to_key_value(self) -> KeyValue {
         KeyValue {
             key: self.key.clone(),

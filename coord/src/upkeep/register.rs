@@ -1,4 +1,4 @@
-//! A node tells the cluster of itself: when it starts, for its configuration or its release may be another one.
+//! Publishes this node's member record at startup, since its configuration or release may have changed.
 
 use std::{
     fs::{self, File},
@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::{
-    Duty, Expelled, Fresh, RETRY,
+    Context, Expelled, Fresh, RETRY,
     view::{Views, newest},
 };
 use crate::{
@@ -20,30 +20,32 @@ use crate::{
     pb::command::{MemberRecord, MembersChange, members_change::Change},
 };
 
-/// Has the state know this node as it is. Once it does, others may correct it (a member can be moved) until the next start.
-pub(super) async fn keep(duty: Duty, own: MemberRecord, fresh: Option<Fresh>, mut views: Views) {
+/// Publishes this node's record. After that, changes by others, such as new peer URLs, stand until the next
+/// start.
+pub(super) async fn run(ctx: Context, own: MemberRecord, fresh: Option<Fresh>, mut views: Views) {
     let id = NodeId(own.id);
-    let mut told = false;
+    let mut published = false;
     if let Some(fresh) = fresh {
-        if let Err(why) = duty.introduce(&own, &fresh).await {
-            return duty.expel(why);
+        if let Err(why) = ctx.introduce(&own, &fresh).await {
+            return ctx.expel(why);
         }
         if let Some(error) = fresh.mark.and_then(|mark| fs::remove_file(mark).err()) {
-            warn!(%error, "that the cluster knows of this node's store can't be written down");
+            warn!(%error, "cannot remove the new-store marker file");
         }
     }
     while let Some(view) = newest(&mut views).await {
-        if let Some(known) = view.member(duty.cluster, own.id) {
-            // Another cluster's members may have been forgotten, and with them this one. What an old state says of it may have been changed since.
-            if known.format == 0 || !told && view.current && !is_known(&own, known) {
-                told |= duty.change(0, Change::Record(own.clone())).await;
-                // Until it is seen in the state.
+        if let Some(known) = view.member(ctx.cluster, own.id) {
+            // The record is lost when another cluster's member list is discarded. Compare only against a
+            // current view, because a stale one may hide a later change.
+            if known.format == 0 || !published && view.current && !is_known(&own, known) {
+                published |= ctx.change(0, Change::Record(own.clone())).await;
+                // Give the record time to appear in the view.
                 sleep(RETRY).await;
                 continue;
             }
-            told |= view.current;
-        } else if view.was_removed(duty.cluster, own.id) {
-            return duty.expel(Expelled::Removed { id });
+            published |= view.current;
+        } else if view.was_removed(ctx.cluster, own.id) {
+            return ctx.expel(Expelled::Removed { id });
         }
         if views.changed().await.is_err() {
             return;
@@ -52,20 +54,20 @@ pub(super) async fn keep(duty: Duty, own: MemberRecord, fresh: Option<Fresh>, mu
 }
 
 /// Reports a new store that the runtime has fenced because its node had another store before.
-pub(super) async fn watch_fence(duty: Duty) {
-    duty.node.stopped().await;
-    if let Some(StateMismatch::Lost { node, .. }) = duty.node.state_mismatch() {
-        duty.expel(Expelled::Reborn { id: node });
+pub(super) async fn watch_fence(ctx: Context) {
+    ctx.node.stopped().await;
+    if let Some(StateMismatch::Lost { node, .. }) = ctx.node.state_mismatch() {
+        ctx.expel(Expelled::Reborn { id: node });
     }
 }
 
-impl Duty {
-    /// The first word of a node whose store was made just now. The answer is the leader's, for one that has lost its store may not be sent the
-    /// log any more.
+impl Context {
+    /// Registers a new store. It relies on the leader's reply, because a node that has lost its store may no
+    /// longer receive the log.
     async fn introduce(&self, own: &MemberRecord, fresh: &Fresh) -> Result<(), Expelled> {
         let (mut unsure, mut noted) = (fresh.again, fresh.again);
         loop {
-            // Whoever ends this process now: the next one knows that somebody may have heard.
+            // Write the marker first, so that after a crash the next run knows it may have registered.
             let leader = self.node.leadership().borrow().leader;
             if leader.is_some() && !noted {
                 noted = note(fresh.mark.as_deref());
@@ -78,15 +80,15 @@ impl Duty {
             let change = Command::Members(MembersChange { cluster: self.cluster, term: 0, change: first });
             match self.node.propose(change.encode()).await.map(|reply| reply.result) {
                 Ok(Ok(_)) => break,
-                // It may have been this very node, a moment ago.
+                // An earlier attempt by this node may have succeeded.
                 Ok(Err(KvError::MemberExists)) if unsure => break,
                 Ok(Err(KvError::MemberExists)) => {
-                    // Nobody has heard of this very store: should it be started all the same, it is to ask again.
+                    // This store is not registered. Empty the marker so that a restart checks again.
                     let _asked = fresh.mark.as_deref().map(File::create);
                     return Err(Expelled::Reborn { id: self.node.id() });
                 }
                 Err(ProposeError::Unknown { .. } | ProposeError::Reply { .. }) => unsure = true,
-                // Not added yet, or nobody leads.
+                // The node has not been added yet, or there is no leader.
                 Ok(Err(_)) | Err(_) => {}
             }
             sleep(RETRY).await;
@@ -95,7 +97,7 @@ impl Duty {
     }
 }
 
-/// Writes into the mark that the cluster may have been told of this store; says whether that is on disk.
+/// Records in the marker file that this store may have been registered. Returns whether that is durable.
 fn note(mark: Option<&Path>) -> bool {
     let Some(mark) = mark else { return true };
     let written = File::create(mark).and_then(|mut file| {
@@ -103,12 +105,12 @@ fn note(mark: Option<&Path>) -> bool {
         file.sync_all()
     });
     if let Err(error) = &written {
-        warn!(%error, mark = %mark.display(), "the cluster isn't told of this node yet: that can't be written down");
+        warn!(%error, mark = %mark.display(), "cannot write the new-store marker file; delaying registration");
     }
     written.is_ok()
 }
 
-/// Does the state say what the node does?
+/// Returns whether the replicated record matches this node's own.
 fn is_known(own: &MemberRecord, known: &MemberRecord) -> bool {
     let mut client_urls = own.client_urls.clone();
     client_urls.sort();

@@ -1,4 +1,5 @@
-//! What to do about a wish for another membership: a matter of what it is, how raft's membership is now, and who answers.
+//! Decides how to handle a pending membership change, given Raft's membership and which members are
+//! reachable.
 
 use quorate_core::{ChangeError, ChangeOp, NodeId};
 use quorate_runtime_tokio::NodeStatus;
@@ -8,86 +9,87 @@ use crate::{
     pb::command::{MembershipWish, membership_wish::Kind},
 };
 
-/// What a leader goes by.
+/// The leader's rules for membership changes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Rules {
-    /// How many members without a vote there may be, beside those that are to be given one.
+pub(super) struct Policy {
+    /// Maximum number of learners, excluding new voters that are still catching up.
     pub(super) max_learners: usize,
-    /// It can't reach anybody.
+    /// The node has no peer transport.
     pub(super) alone: bool,
 }
 
-/// What comes next.
+/// The leader's next step.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Next {
+pub(super) enum Decision {
     /// Change raft's membership.
     Change(ChangeOp),
-    /// It is as it should be, or about to be: nothing, until that is committed and applied.
+    /// Wait: the change has been or is being made, and has yet to be committed and applied.
     Nothing,
-    /// It won't be done.
+    /// Reject the request.
     Refuse(KvError),
 }
 
-/// So many entries a member may lack to be given a vote by request: what a cluster that works has under way, to somebody far away.
-const BEHIND: u64 = 10_000;
+/// Maximum lag, in entries, of a learner that is promoted on request. It allows for the entries in flight to
+/// a distant member of a healthy cluster.
+const MAX_PROMOTION_LAG: u64 = 10_000;
 
-impl Rules {
-    /// What is to be done by the leader whose status this is.
-    pub(super) fn judge(self, wish: &MembershipWish, leader: &NodeStatus) -> Next {
+impl Policy {
+    /// Returns the next step for the leader with this status.
+    pub(super) fn decide(self, wish: &MembershipWish, leader: &NodeStatus) -> Decision {
         let (id, raft) = (NodeId(wish.id), &leader.raft.membership);
         let member = raft.contains(id);
         match wish.kind() {
-            Kind::Add | Kind::AddLearner if member => Next::Nothing,
-            Kind::Add | Kind::AddLearner if self.alone => Next::Refuse(KvError::MembersRefused(
+            Kind::Add | Kind::AddLearner if member => Decision::Nothing,
+            Kind::Add | Kind::AddLearner if self.alone => Decision::Refuse(KvError::MembersRefused(
                 "the leader runs without certificates for peers, and so can't have any: restart it with [tls] first".into(),
             )),
-            Kind::Add => Next::Change(ChangeOp::Join(id)),
+            Kind::Add => Decision::Change(ChangeOp::Join(id)),
             Kind::AddLearner => {
                 let learners = raft.learners().len().saturating_sub(raft.joining().len());
                 if learners < self.max_learners {
-                    Next::Change(ChangeOp::AddLearner(id))
+                    Decision::Change(ChangeOp::AddLearner(id))
                 } else {
-                    Next::Refuse(KvError::TooManyLearners)
+                    Decision::Refuse(KvError::TooManyLearners)
                 }
             }
             Kind::Promote if raft.voters().contains(&id) => {
-                // Committed but not applied yet is not what was asked for again.
-                if leader.raft.membership_index > leader.raft.applied { Next::Nothing } else { Next::Refuse(KvError::NotLearner) }
+                // If the membership is not applied yet, this request may be what promoted the member.
+                if leader.raft.membership_index > leader.raft.applied { Decision::Nothing } else { Decision::Refuse(KvError::NotLearner) }
             }
-            Kind::Promote if is_in_sync(leader, id) => Next::Change(ChangeOp::Promote(id)),
-            Kind::Promote => Next::Refuse(KvError::LearnerNotReady),
-            Kind::Remove if !member => Next::Nothing,
-            Kind::Remove if !raft.is_voter(id) => Next::Change(ChangeOp::Remove(id)),
-            Kind::Remove => match without(leader, id) {
-                Ok(()) => Next::Change(ChangeOp::Remove(id)),
-                Err(why) => Next::Refuse(why),
+            Kind::Promote if is_in_sync(leader, id) => Decision::Change(ChangeOp::Promote(id)),
+            Kind::Promote => Decision::Refuse(KvError::LearnerNotReady),
+            Kind::Remove if !member => Decision::Nothing,
+            Kind::Remove if !raft.is_voter(id) => Decision::Change(ChangeOp::Remove(id)),
+            Kind::Remove => match check_removal(leader, id) {
+                Ok(()) => Decision::Change(ChangeOp::Remove(id)),
+                Err(why) => Decision::Refuse(why),
             },
-            Kind::None => Next::Refuse(KvError::BadCommand("no wish that this version knows".into())),
+            Kind::None => Decision::Refuse(KvError::BadCommand("no wish that this version knows".into())),
         }
     }
 }
 
-/// What a change that raft refuses means for the wish.
-pub(super) fn of_refusal(error: &ChangeError) -> Next {
+/// Returns the next step after Raft has rejected a change.
+pub(super) fn of_refusal(error: &ChangeError) -> Decision {
     match error {
-        // Somebody has just done it, or does something else: the next look will show.
+        // The change was just made, or another is in progress. The next iteration will tell.
         ChangeError::AlreadyMember(_)
         | ChangeError::NotMember(_)
         | ChangeError::NotLearner(_)
         | ChangeError::Pending { .. }
         | ChangeError::Joint
-        | ChangeError::Early { .. } => Next::Nothing,
-        ChangeError::NoVoters => Next::Refuse(KvError::NotEnoughStarted),
+        | ChangeError::Early { .. } => Decision::Nothing,
+        ChangeError::NoVoters => Decision::Refuse(KvError::NotEnoughStarted),
         ChangeError::Nothing
         | ChangeError::Twice(_)
         | ChangeError::NoId(_)
         | ChangeError::NotVoter(_)
-        | ChangeError::IdUsed { .. } => Next::Refuse(KvError::MembersRefused(error.to_string())),
+        | ChangeError::IdUsed { .. } => Decision::Refuse(KvError::MembersRefused(error.to_string())),
     }
 }
 
-/// Can the cluster do without this voter? Those that answer must be a majority then, too.
-fn without(leader: &NodeStatus, id: NodeId) -> Result<(), KvError> {
+/// Checks that a majority of the remaining voters is reachable if voter `id` is removed.
+fn check_removal(leader: &NodeStatus, id: NodeId) -> Result<(), KvError> {
     let left = || leader.raft.membership.voters().iter().filter(|voter| **voter != id);
     let answers =
         left().filter(|voter| **voter == leader.raft.id || leader.answering.contains(voter)).count();
@@ -99,8 +101,8 @@ fn without(leader: &NodeStatus, id: NodeId) -> Result<(), KvError> {
 }
 
 fn is_in_sync(leader: &NodeStatus, id: NodeId) -> bool {
-    // Who lacks what the log doesn't have any more needs a snapshot, however few entries there are.
-    let enough = leader.raft.last.index.0.saturating_sub(BEHIND).max(leader.raft.base.index.0);
+    // A learner that is behind the start of the log needs a snapshot, however small its lag.
+    let enough = leader.raft.last.index.0.saturating_sub(MAX_PROMOTION_LAG).max(leader.raft.base.index.0);
     let has_enough = leader.raft.peers.iter().any(|peer| peer.id == id && peer.match_index.0 >= enough);
     has_enough && leader.answering.contains(&id)
 }
@@ -115,7 +117,8 @@ mod tests {
 
     use super::*;
 
-    /// Node 1 leads; these others answer, and have as much of a log of 50,000 entries.
+    /// Returns the status of leader 1 with a log of 50,000 entries. `others` lists the reachable peers and
+    /// their match indexes.
     fn leader(membership: Membership, others: &[(u64, u64)]) -> NodeStatus {
         let at = |index| LogId::new(Term(3), Index(index));
         let peer = |(id, match_index): &(u64, u64)| PeerStatus {
@@ -168,44 +171,44 @@ mod tests {
         }
     }
 
-    fn judge(kind: Kind, id: u64, leader: &NodeStatus) -> Next {
+    fn decide(kind: Kind, id: u64, leader: &NodeStatus) -> Decision {
         let wish = MembershipWish { number: 1, kind: kind.into(), id, peer_urls: vec![] };
-        Rules { max_learners: 1, alone: false }.judge(&wish, leader)
+        Policy { max_learners: 1, alone: false }.decide(&wish, leader)
     }
 
     #[test]
     fn what_is_done_already_is_not_done_again() {
         let four = NodeId(4);
         let grown = leader(of(3, &[ChangeOp::AddVoter(four)]), &[]);
-        assert_eq!(judge(Kind::Add, 4, &grown), Next::Nothing);
-        assert_eq!(judge(Kind::Remove, 5, &grown), Next::Nothing);
-        assert_eq!(judge(Kind::Promote, 4, &grown), Next::Refuse(KvError::NotLearner));
-        // In the log, and the state has yet to hear of it.
+        assert_eq!(decide(Kind::Add, 4, &grown), Decision::Nothing);
+        assert_eq!(decide(Kind::Remove, 5, &grown), Decision::Nothing);
+        assert_eq!(decide(Kind::Promote, 4, &grown), Decision::Refuse(KvError::NotLearner));
+        // The change is in the log but not applied yet.
         let just_now = NodeStatus { raft: Status { applied: Index(6), ..grown.raft }, ..grown };
-        assert_eq!(judge(Kind::Promote, 4, &just_now), Next::Nothing);
+        assert_eq!(decide(Kind::Promote, 4, &just_now), Decision::Nothing);
     }
 
     #[test]
     fn one_that_is_to_be_given_a_vote_is_no_learner_too_many() {
         let join = ChangeOp::Join(NodeId(4));
         let (five, learner) = (NodeId(5), |op| leader(of(3, &[op]), &[]));
-        assert_eq!(judge(Kind::AddLearner, 5, &learner(join)), Next::Change(ChangeOp::AddLearner(five)));
+        assert_eq!(decide(Kind::AddLearner, 5, &learner(join)), Decision::Change(ChangeOp::AddLearner(five)));
         let another = learner(ChangeOp::AddLearner(NodeId(4)));
-        assert_eq!(judge(Kind::AddLearner, 5, &another), Next::Refuse(KvError::TooManyLearners));
-        assert_eq!(judge(Kind::Add, 5, &another), Next::Change(ChangeOp::Join(five)));
-        let alone = Rules { max_learners: 1, alone: true };
+        assert_eq!(decide(Kind::AddLearner, 5, &another), Decision::Refuse(KvError::TooManyLearners));
+        assert_eq!(decide(Kind::Add, 5, &another), Decision::Change(ChangeOp::Join(five)));
+        let alone = Policy { max_learners: 1, alone: true };
         let wish = MembershipWish { kind: Kind::Add.into(), id: 5, ..MembershipWish::default() };
-        assert!(matches!(alone.judge(&wish, &another), Next::Refuse(KvError::MembersRefused(_))));
+        assert!(matches!(alone.decide(&wish, &another), Decision::Refuse(KvError::MembersRefused(_))));
     }
 
     #[test]
     fn a_learner_must_have_nearly_all_of_the_log() {
         let raft = || of(3, &[ChangeOp::AddLearner(NodeId(4))]);
         for (has, next) in [
-            (40_000, Next::Change(ChangeOp::Promote(NodeId(4)))),
-            (39_999, Next::Refuse(KvError::LearnerNotReady)),
+            (40_000, Decision::Change(ChangeOp::Promote(NodeId(4)))),
+            (39_999, Decision::Refuse(KvError::LearnerNotReady)),
         ] {
-            assert_eq!(judge(Kind::Promote, 4, &leader(raft(), &[(4, has)])), next);
+            assert_eq!(decide(Kind::Promote, 4, &leader(raft(), &[(4, has)])), next);
         }
     }
 
@@ -213,15 +216,15 @@ mod tests {
     fn a_voter_goes_only_if_enough_of_the_others_answer() {
         let remove = |id, voters, answering: &[u64]| {
             let others: Vec<(u64, u64)> = answering.iter().map(|id| (*id, 50_000)).collect();
-            judge(Kind::Remove, id, &leader(of(voters, &[]), &others))
+            decide(Kind::Remove, id, &leader(of(voters, &[]), &others))
         };
-        let gone = |id| Next::Change(ChangeOp::Remove(NodeId(id)));
+        let gone = |id| Decision::Change(ChangeOp::Remove(NodeId(id)));
         assert_eq!(remove(3, 3, &[2, 3]), gone(3));
         assert_eq!(remove(3, 3, &[2]), gone(3), "it is the one that is missing");
-        assert_eq!(remove(2, 3, &[2]), Next::Refuse(KvError::Unhealthy));
+        assert_eq!(remove(2, 3, &[2]), Decision::Refuse(KvError::Unhealthy));
         assert_eq!(remove(1, 3, &[2, 3]), gone(1), "the leader itself");
         assert_eq!(remove(2, 5, &[2, 3, 4]), gone(2));
-        assert_eq!(remove(2, 5, &[2, 3]), Next::Refuse(KvError::Unhealthy));
-        assert_eq!(remove(1, 1, &[]), Next::Refuse(KvError::NotEnoughStarted));
+        assert_eq!(remove(2, 5, &[2, 3]), Decision::Refuse(KvError::Unhealthy));
+        assert_eq!(remove(1, 1, &[]), Decision::Refuse(KvError::NotEnoughStarted));
     }
 }

@@ -1,7 +1,8 @@
-//! Where the members were last, in a file of the node's own.
+//! The peer address cache: a local file with the members' last known addresses.
 //!
-//! The state says it too. But a node that starts knows only what its last snapshot says, and the rest of the log not before it is in
-//! touch with a majority: which it may not find without this, when members have come since whom its configuration doesn't name.
+//! The replicated state has the addresses too, but a restarted node knows only its last snapshot until it
+//! reaches a majority. Without this file it might never reach one, if members have joined that its
+//! configuration does not list.
 
 use std::{
     io,
@@ -15,10 +16,11 @@ use tracing::warn;
 
 use crate::{input, pb::command::MemberRecord, server::Member};
 
-/// The format of the file that this version reads and writes.
+/// The file format that this release reads and writes.
 const FORMAT: u32 = 1;
 
-/// The file, and what it held when it was opened.
+/// The peer address cache: a file of last known member addresses, and its contents when it was opened.
+#[doc(alias = "address cache")]
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Book {
     path: PathBuf,
@@ -45,28 +47,29 @@ struct Entry {
 }
 
 impl Book {
-    /// Reads it, if it is there. One that can't be read, or is of another cluster, counts as empty: it only helps.
+    /// Reads the file if it exists. It is only a cache, so a file that is unreadable or belongs to another
+    /// cluster is treated as empty.
     #[must_use]
     pub fn open(path: &Path, cluster: u64) -> Self {
         let members = read(path, cluster).unwrap_or_else(|why| {
-            warn!(file = %path.display(), why, "where the members were last is not known");
+            warn!(file = %path.display(), why, "ignoring the unreadable peer address cache");
             Vec::new()
         });
         Self { path: path.to_owned(), cluster, members }
     }
 
-    /// Who was in it.
+    /// Returns the members that the file listed when it was opened.
     #[must_use]
     pub fn members(&self) -> &[Member] {
         &self.members
     }
 
-    /// Where each of them was.
+    /// Returns the id and peer address of each of those members.
     pub fn addresses(&self) -> impl Iterator<Item = (u64, PeerAddress)> + '_ {
         self.members.iter().filter_map(|member| Some((member.id, addresses(&member.peer_urls)?)))
     }
 
-    /// Writes down where they are now: all of it, or nothing.
+    /// Atomically replaces the file.
     pub(super) async fn save(&self, members: &[MemberRecord]) -> io::Result<()> {
         let entry = |member: &MemberRecord| {
             let MemberRecord { id, name, peer_urls, client_urls, .. } = member.clone();
@@ -92,7 +95,7 @@ fn read(path: &Path, cluster: u64) -> Result<Vec<Member>, String> {
     };
     let file: File = input::file::from_toml(&text)?;
     if file.format != FORMAT {
-        return Err(format!("it is of format {}; this version knows {FORMAT}", file.format));
+        return Err(format!("unsupported format {}: this release supports {FORMAT}", file.format));
     }
     if !input::trim(&file.cluster).eq_ignore_ascii_case(&ClusterId(cluster).to_string()) {
         return Ok(Vec::new());
@@ -101,7 +104,7 @@ fn read(path: &Path, cluster: u64) -> Result<Vec<Member>, String> {
     Ok(file.members.into_iter().map(member).collect())
 }
 
-/// Where these URLs of a peer lead; those that lead nowhere are left out.
+/// Parses a peer's URLs into an address, skipping invalid ones.
 pub(super) fn addresses<'a>(urls: impl IntoIterator<Item = &'a String>) -> Option<PeerAddress> {
     let mut all: Vec<PeerAddress> = Vec::new();
     for url in urls {
