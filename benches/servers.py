@@ -24,7 +24,7 @@ TICKS = os.sysconf("SC_CLK_TCK")
 
 def free_ports(nodes):
     """The first of the nodes' ports, which are ten apart; for each, two more behind it are free: for peers, by TCP and UDP, and metrics."""
-    for base in range(21000 + os.getpid() % 500 * 10, 32000, 10 * nodes):
+    for base in range(21000 + os.getpid() * 7 % 500 * 10, 32000, 10 * nodes):
         try:
             for port in (base + 10 * node + more for node in range(nodes) for more in range(3)):
                 for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
