@@ -37,12 +37,33 @@ apt_get() {
     DEBIAN_FRONTEND=noninteractive apt-get -y -qq -o Acquire::Retries=3 -o DPkg::Lock::Timeout=120 "$@" >/dev/null
 }
 
+# try_install PACKAGE: as root, installs the Debian package. The caller checks the outcome.
+try_install() {
+    ((EUID == 0)) || return 0
+    # An update that fails for one source may still have fetched the one that matters.
+    apt_get update || true
+    apt_get install --no-install-recommends "$1" || true
+}
+
 # need PROGRAM PACKAGE: as root, installs the Debian package if the program is missing.
 need() {
-    if ! command -v "$1" >/dev/null && ((EUID == 0)); then
-        # An update that fails for one source may still have fetched the one that matters.
-        apt_get update || true
-        apt_get install --no-install-recommends "$2" || true
-    fi
+    command -v "$1" >/dev/null || try_install "$2"
     command -v "$1" >/dev/null || skip "$1 is not on PATH; install it (Debian's $2)"
+}
+
+# Sets QUORATE to a debug build, unless it already names a binary.
+need_quorate() {
+    [[ -z ${QUORATE:-} ]] || return 0
+    cargo build --quiet --locked --bin quorate
+    QUORATE=$(target_dir debug)/quorate
+}
+
+# Puts a Python with grpcio first on PATH.
+need_grpcio() {
+    local venv
+    venv=$(target_dir grpcio)
+    [[ -x $venv/bin/pip ]] || python3 -m venv "$venv" || skip "cannot create a Python virtual environment"
+    "$venv/bin/pip" install --quiet --disable-pip-version-check grpcio==1.85.1 grpcio-tools==1.85.1 ||
+        skip "cannot install the Python package grpcio"
+    PATH=$venv/bin:$PATH
 }

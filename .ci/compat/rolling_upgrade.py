@@ -13,28 +13,18 @@ import subprocess
 import sys
 import tempfile
 import threading
-import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from harness import TIMEOUT_SECONDS, wait_until
 from servers import Quorate, ask
 
 NODES = range(3)
 SNAPSHOT_ENTRIES = 100
-TIMEOUT_SECONDS = 300
 
 
 def encode(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
-
-
-def wait_until(what: str, condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not condition():
-        if time.monotonic() > deadline:
-            sys.exit(f"FAILED: timed out waiting until {what}")
-        time.sleep(0.05)
 
 
 class MixedCluster(Quorate):
