@@ -1,26 +1,13 @@
 //! The command line: what each command takes, and how the program ends.
 
-mod archive;
-mod backup;
+mod admin;
 mod bench;
-mod ca;
-mod certificates;
 mod client;
-mod config;
 mod dev;
 mod escape;
 mod failure;
 mod help;
-mod inspect;
-mod logs;
-mod node_args;
-mod otel;
-mod recording;
-mod recover;
-mod restore;
-mod serve;
-mod supervise;
-mod upkeep_args;
+mod node;
 mod usage;
 mod values;
 
@@ -29,10 +16,12 @@ use std::{io, pin::Pin, process::ExitCode};
 use clap::{Parser, Subcommand};
 use tokio::runtime::{Builder, Runtime};
 
+use admin::{backup, ca, inspect, recover, restore};
 #[cfg(feature = "fuzz")]
 pub(crate) use client::transaction;
 use failure::Context as _;
 pub(crate) use failure::{Failure, Result};
+use node::serve;
 
 const ABOUT: &str = "A coordination engine that speaks etcd's API, replicated by Raft";
 

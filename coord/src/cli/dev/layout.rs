@@ -29,9 +29,11 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::cli::{
     Failure, Result,
-    config::{self, MOST_THREADS, Member, NodeConfig, Tls, cluster_id},
     failure::Context as _,
-    serve,
+    node::{
+        config::{self, MOST_THREADS, Member, NodeConfig, Tls, cluster_id},
+        serve,
+    },
 };
 
 /// The format of `cluster.toml` that this version reads and writes.
@@ -183,7 +185,7 @@ impl ClusterFile {
             limits: Limits::default(),
             max_learners: MAX_LEARNERS,
             auto_compaction: None,
-            snapshots: crate::cli::config::Snapshots::default(),
+            snapshots: config::Snapshots::default(),
             members: all.clone(),
         };
         Ok(members.into_iter().map(config).collect())

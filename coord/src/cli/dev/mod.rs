@@ -1,8 +1,8 @@
 //! `quorate dev`: a whole cluster on this machine.
 
-mod keeper;
 mod layout;
 mod log;
+mod supervisor;
 
 use std::{
     collections::BTreeMap,
@@ -12,8 +12,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use keeper::{Keeper, News, Order};
 use layout::Layout;
+use supervisor::{Keeper, News, Order};
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{mpsc, watch},
@@ -25,8 +25,7 @@ use super::{
     Failure, Result, client,
     escape::{escape, escape_path},
     failure::Context as _,
-    recording::How,
-    supervise::Event,
+    node::{recording::How, supervise::Event},
 };
 
 const EXAMPLES: &str = "\

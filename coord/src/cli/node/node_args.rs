@@ -4,9 +4,9 @@ use std::{net::SocketAddr, path::PathBuf};
 
 use quorate_coord::upkeep::MAX_LEARNERS;
 
-use super::{
+use super::config::{self, ClientTls, FORMAT, Member, NodeConfig, Snapshots, Tls};
+use crate::cli::{
     Failure, Result,
-    config::{self, ClientTls, FORMAT, Member, NodeConfig, Snapshots, Tls},
     values::{self, List},
 };
 

@@ -11,7 +11,7 @@ use quorate_runtime_tokio::SnapshotSource;
 use quorate_storage_redb::{ArchiveHeader, ArchiveReader};
 use serde_json::{Value, json};
 
-use super::{Failure, Result, client::size, config::cluster_id, failure::Context as _};
+use crate::cli::{Failure, Result, client::size, failure::Context as _, node::config::cluster_id};
 
 /// A backup whose every checksum was right.
 #[derive(Debug)]

@@ -10,7 +10,8 @@ use quorate_core::NodeId;
 use quorate_storage_redb::{Forced, GroupInspection, Inspection, RedbStore};
 use serde_json::json;
 
-use super::{Failure, Result, archive, client, config::cluster_id, escape::escape_path};
+use super::archive;
+use crate::cli::{Failure, Result, client, escape::escape_path, node::config::cluster_id};
 
 const EXAMPLES: &str = "\
 When so many nodes are lost for good that no majority is left, this makes one of

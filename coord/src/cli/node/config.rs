@@ -18,8 +18,11 @@ use quorate_storage_redb::RedbStore;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tracing::warn;
 
-use super::{Failure, Result, failure::Context as _, values};
-use crate::{client::Endpoint, input};
+use crate::{
+    cli::{Failure, Result, failure::Context as _, values},
+    client::Endpoint,
+    input,
+};
 
 /// The format of the file that this version reads and writes.
 pub(crate) const FORMAT: u32 = 1;

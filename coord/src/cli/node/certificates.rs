@@ -28,11 +28,8 @@ use tokio::{
 };
 use tracing::{error, info, warn};
 
-use super::{
-    Result,
-    config::{ClientTls, NodeConfig, Tls},
-    failure::Context as _,
-};
+use super::config::{ClientTls, NodeConfig, Tls};
+use crate::cli::{Result, failure::Context as _};
 
 /// The time between two reads of the files.
 const POLL: Duration = Duration::from_secs(1);

@@ -12,15 +12,16 @@ use quorate_core::{Frozen as _, GroupId, Membership, NodeId, Sink, StateError};
 use quorate_storage_redb::{self as storage, ArchiveHeader, ArchiveReader, ArchiveWriter, RedbStore};
 use serde_json::json;
 
-use super::{
-    Failure, Result,
-    archive::{self, Backup},
-    client,
-    config::{self, NodeConfig, cluster_id},
+use super::archive::{self, Backup};
+use crate::cli::{
+    Failure, Result, client,
     escape::escape_path,
     failure::Context as _,
-    node_args::NodeArgs,
-    serve::identity,
+    node::{
+        config::{self, NodeConfig, cluster_id},
+        node_args::NodeArgs,
+        serve::identity,
+    },
 };
 
 const EXAMPLES: &str = "\

@@ -7,7 +7,7 @@ use quorate_runtime_tokio::{Node, Payloads, Recording};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::{error, info};
 
-use super::{Result, failure::Context as _};
+use crate::cli::{Result, failure::Context as _};
 
 /// How a node is recorded.
 #[derive(Debug, Clone, clap::Args)]

@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::{layout::Plan, log::Log};
-use crate::cli::supervise::Event;
+use crate::cli::node::supervise::Event;
 
 /// The pause before a node is started again; doubled each time that it doesn't hold for long.
 pub(crate) const PAUSE: Duration = Duration::from_secs(1);

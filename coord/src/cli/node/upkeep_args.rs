@@ -5,10 +5,8 @@ use quorate_coord::{
     upkeep::{Book, Fresh, Network, Options},
 };
 
-use super::{
-    Failure, Result,
-    config::{self, Compaction, NodeConfig},
-};
+use super::config::{self, Compaction, NodeConfig};
+use crate::cli::{Failure, Result};
 
 /// What a node does by itself.
 #[derive(Debug, clap::Args)]

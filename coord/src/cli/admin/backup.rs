@@ -13,9 +13,9 @@ use quorate_coord::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use ring::digest;
 use tonic::Streaming;
 
-use super::{
+use super::archive::Backup;
+use crate::cli::{
     Failure, Result,
-    archive::Backup,
     client::{self, Common},
     escape::escape_path,
     failure::Context as _,

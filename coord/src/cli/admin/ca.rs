@@ -12,10 +12,10 @@ use quorate_transport_quic::{
     pki::{Ca, Identity, PkiError, read_pem},
 };
 
-use super::{
+use crate::cli::{
     Failure, Result, client,
-    config::{self, ClientTls, Member, NodeConfig, Tls, cluster_id},
     escape::{escape, escape_path},
+    node::config::{self, ClientTls, Member, NodeConfig, Tls, cluster_id},
     values,
 };
 

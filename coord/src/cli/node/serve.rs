@@ -29,10 +29,8 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{
-    Failure, Result,
     certificates::{self, Renewals},
     config::{self, Member, NodeConfig},
-    failure::Context as _,
     logs::{self, LogFormat},
     node_args::NodeArgs,
     otel::Otel,
@@ -40,6 +38,7 @@ use super::{
     supervise::{self, Event},
     upkeep_args::{self, Begin, UpkeepArgs},
 };
+use crate::cli::{Failure, Result, failure::Context as _, values};
 
 /// Connections that may wait to be accepted.
 const BACKLOG: u32 = 1024;
@@ -159,7 +158,7 @@ pub(crate) struct Args {
     record: RecordArgs,
     /// Serve metrics for Prometheus here [default without IP:PORT: 127.0.0.1:2381]
     #[arg(long, value_name = "IP:PORT", num_args = 0..=1, default_missing_value = config::DEFAULT_METRICS,
-          value_parser = super::values::listen_address)]
+          value_parser = values::listen_address)]
     metrics: Option<SocketAddr>,
     /// Send spans to the OpenTelemetry collector there (OTLP over gRPC, such as http://127.0.0.1:4317); see below
     #[arg(long, value_name = "URL")]

@@ -7,12 +7,11 @@ use quorate_core::{EntryKind, Index, Load, LoadId, Loaded, LogId, LogReader as _
 use quorate_storage_redb::{Error, GroupInspection, Inspection, Inspector, SnapshotInspection};
 use serde_json::{Value, json};
 
-use super::{
-    Failure, Result,
-    archive::{self, Backup, bytes_text, log_id, log_id_json, members, members_json},
-    client,
-    config::cluster_id,
+use super::archive::{self, Backup, bytes_text, log_id, log_id_json, members, members_json};
+use crate::cli::{
+    Failure, Result, client,
     escape::{escape, escape_path},
+    node::config::cluster_id,
 };
 
 const EXAMPLES: &str = "\

@@ -15,8 +15,11 @@ use tracing_subscriber::{
     util::SubscriberInitExt as _,
 };
 
-use super::{Failure, Result, escape::escape, otel::Otel};
-use crate::input;
+use super::otel::Otel;
+use crate::{
+    cli::{Failure, Result, escape::escape},
+    input,
+};
 
 /// How log lines look.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
