@@ -19,6 +19,8 @@ extern crate self as quorate_coord;
 pub mod cli;
 #[cfg(feature = "client")]
 pub mod client;
+#[cfg(feature = "client")]
+mod executor;
 #[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
@@ -34,8 +36,6 @@ pub mod server;
 
 #[cfg(feature = "client")]
 mod tls_advice;
-#[cfg(feature = "client")]
-mod together;
 #[cfg(feature = "server")]
 pub mod upkeep;
 

@@ -19,7 +19,7 @@ use tonic::{
 };
 
 use super::{Endpoint, Error, Result, Tls, error::root};
-use crate::{tls_advice::explain, together::Together};
+use crate::{executor::Together, tls_advice::explain};
 
 /// How long a connection may take to come about.
 const CONNECT: Duration = Duration::from_secs(2);

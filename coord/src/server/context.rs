@@ -18,8 +18,12 @@ use tokio::{
 use tonic::{Status, metadata::MetadataMap};
 
 use super::{
-    Cluster, Limits, Settings, caller::Gate, expiry::Expiries, keep_alive::Renewals, limits::Answers,
-    require_leader, status, watch::Watches,
+    Cluster, Limits, Settings,
+    auth::caller::Gate,
+    expiry::Expiries,
+    middleware::{require_leader, response_budget::Answers},
+    services::{keep_alive::Renewals, watch::Watches},
+    status,
 };
 use crate::{
     machine::{KvError, Machine},

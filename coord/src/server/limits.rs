@@ -1,15 +1,9 @@
 //! How much clients may take of a node.
 
-use std::sync::Arc;
-
 use serde::{Deserialize, Serialize};
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    time::{Duration, timeout},
-};
-use tonic::{Response, Status};
+use tokio::sync::Semaphore;
 
-use super::status::{timed_out, too_many};
+use super::middleware::response_budget::LONG;
 use crate::machine::{MAX_REQUEST_BYTES, MAX_TXN_KEYS, MAX_TXN_OPS, RequestLimits};
 
 /// What all clients of one node may have of it at a time. Whoever asks for more is told so at once, with RESOURCE_EXHAUSTED and etcd's
@@ -114,70 +108,8 @@ impl Limits {
     }
 }
 
-/// Shorter answers are not counted.
-pub(super) const COUNTED: usize = 4 << 10;
-
-/// Shorter ones don't wait for longer ones, which can take all there is for long.
-pub(super) const LONG: usize = 64 << 10;
-
-/// How long an answer waits for others to be sent.
-const PATIENCE: Duration = Duration::from_secs(2);
-
-/// The bytes of long answers.
-#[derive(Clone, Debug)]
-pub(super) struct Answers {
-    free: Arc<Semaphore>,
-    /// For those that are not long.
-    free_short: Arc<Semaphore>,
-    most: usize,
-}
-
-/// Belongs to an answer until it is sent: an extension, which whatever sends the answer keeps as well.
-#[derive(Clone, Debug)]
-pub(super) struct Held {
-    _bytes: Arc<OwnedSemaphorePermit>,
-}
-
-impl Answers {
-    pub(super) fn new(most: usize) -> Self {
-        let [free, free_short] = [(); 2].map(|()| Arc::new(Semaphore::new(most)));
-        Self { free, free_short, most }
-    }
-
-    /// An answer that may be sent now.
-    pub(super) async fn admit<M: prost::Message>(&self, answer: M) -> Result<Response<M>, Status> {
-        let held = self.hold(answer.encoded_len(), PATIENCE).await?;
-        let mut response = Response::new(answer);
-        if let Some(held) = held {
-            response.extensions_mut().insert(held);
-        }
-        Ok(response)
-    }
-
-    /// The same of something that was done. Without room for the answer the client can't know that; to be told that there are too many
-    /// requests it would take for "nothing was done", and do it again.
-    pub(super) async fn admit_done<M: prost::Message>(&self, answer: M) -> Result<Response<M>, Status> {
-        self.admit(answer).await.map_err(|_full| timed_out())
-    }
-
-    /// What a message of so many bytes takes, as soon as there is room; nothing if it is a short one.
-    pub(super) async fn hold(&self, bytes: usize, patience: Duration) -> Result<Option<Held>, Status> {
-        if bytes < COUNTED {
-            return Ok(None);
-        }
-        let free = if bytes < LONG { &self.free_short } else { &self.free };
-        let bytes = u32::try_from(bytes.min(self.most)).unwrap_or(u32::MAX);
-        match timeout(patience, free.clone().acquire_many_owned(bytes)).await {
-            Ok(Ok(held)) => Ok(Some(Held { _bytes: Arc::new(held) })),
-            Ok(Err(_)) | Err(_) => Err(too_many()),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
 
     #[test]
@@ -192,24 +124,5 @@ mod tests {
         assert_eq!(error.to_string(), "request-bytes is 4194304, and must be from 1024 to 3145728");
         assert_eq!(wrong(|limits| limits.connections = 0).name, "connections");
         assert_eq!(wrong(|limits| limits.answer_bytes = 0).name, "answer-bytes");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn long_answers_wait_for_each_other_and_short_ones_for_none() {
-        let answers = Answers::new(1 << 20);
-        let answer = |len: usize| Bytes::from(vec![7; len]);
-        // Longer than all together: alone it may be sent.
-        let first = answers.admit(answer(3 << 20)).await.unwrap();
-        assert_eq!(answers.admit(answer(LONG)).await.unwrap_err().code(), tonic::Code::ResourceExhausted);
-        assert_eq!(answers.admit_done(answer(LONG)).await.unwrap_err().code(), tonic::Code::Unavailable);
-        // Shorter ones only wait for each other, and the shortest for none.
-        let mut short = Vec::new();
-        for _ in 0..(1 << 20) / LONG {
-            short.push(answers.admit(answer(LONG - 10)).await.unwrap());
-        }
-        assert!(answers.admit(answer(LONG - 10)).await.is_err());
-        assert!(answers.admit(answer(COUNTED - 10)).await.is_ok());
-        let (next, ()) = tokio::join!(answers.admit(answer(LONG)), async { drop(first) });
-        assert!(next.is_ok());
     }
 }

@@ -32,42 +32,15 @@
 //!
 //! Where it differs from etcd is listed in `docs/etcd-compatibility.md`.
 
-mod accept;
 mod auth;
-mod caller;
-mod clock;
-mod cluster;
-mod commit_monitor;
-mod connection;
 mod context;
-mod deadline;
-mod election;
 pub(crate) mod expiry;
-mod front;
-mod gateway;
-mod handshake;
-mod http2;
-mod intake;
-mod keep_alive;
-mod keys;
-mod kv;
-mod lease;
+mod http;
 mod limits;
-mod lock;
-mod maintenance;
-mod observe;
-mod on_demand;
-mod pages;
-mod password;
-mod require_leader;
-mod room;
-mod sending;
-mod snapshot;
+mod middleware;
+mod net;
+mod services;
 mod status;
-mod tls;
-mod token;
-mod turns;
-mod watch;
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -90,24 +63,21 @@ use crate::{
         v3lockpb::lock_server::LockServer,
     },
 };
-use connection::Incoming;
-use context::Context;
-use expiry::Expiries;
-use front::Front;
-use gateway::Gateway;
-#[cfg(feature = "fuzz")]
-pub(crate) use gateway::fuzz as fuzz_gateway;
-use http2::Serving;
-use intake::Intake;
-use keys::Keys;
-use on_demand::OnDemand;
-use pages::Pages;
-use require_leader::RequireLeader;
 
-pub use connection::ClientName;
+#[cfg(feature = "fuzz")]
+pub(crate) use self::http::gateway::fuzz as fuzz_gateway;
+use self::{
+    context::Context,
+    expiry::Expiries,
+    http::{gateway::Gateway, pages::Pages},
+    middleware::{intake::Intake, observe::Observe, on_demand::OnDemand, require_leader::RequireLeader},
+    net::{accept, connection::Incoming, http2::Serving, kv_fast_path::Keys, router::Front},
+    services::{clock, lease},
+};
+
+pub use auth::{ClientName, TOKEN_LIFETIME};
 pub use limits::{Limits, LimitsError};
-pub use tls::{Tls, TlsError, TlsFiles};
-pub use token::TOKEN_LIFETIME;
+pub use net::tls::{Tls, TlsError, TlsFiles};
 
 /// The release of etcd whose API is spoken, as far as it is: what `Status` answers as version. Clients decide by it
 /// what they may ask for; it says nothing of quorate's own version.
@@ -241,7 +211,7 @@ pub(crate) async fn serve_with_settings(
         tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
         tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
     ];
-    let observe = observe::Observe::new(&definitions, limits.streams)?;
+    let observe = Observe::new(&definitions, limits.streams)?;
     let intake = Intake::new(&limits);
     let front = Front::new(Gateway::new(&intake), Pages::new(context.clone(), metrics));
     let max = limits.message_bytes();

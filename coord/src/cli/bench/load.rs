@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     cli::{Failure, Result, client::Common},
-    together::Together,
+    executor::Together,
 };
 
 /// A client gives up after so many failures in a row.

@@ -19,7 +19,7 @@ use tokio::{
 use tonic::Status;
 use tonic_health::pb::HealthCheckRequest;
 
-use crate::together::Together;
+use crate::executor::Together;
 
 /// As a client has them: much may be answered at a time.
 const STREAM_WINDOW: u32 = 1 << 20;

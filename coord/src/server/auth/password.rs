@@ -1,0 +1,128 @@
+//! Hashes of passwords: made and compared off the runtime, a few at a time.
+
+use std::{sync::Arc, thread};
+
+use tokio::{sync::Semaphore, task::spawn_blocking};
+use tonic::{Code, Status};
+
+use crate::{pb::command::Secret, server::status::too_many};
+
+/// Two to this many rounds: etcd's default of `--bcrypt-cost`, 50 to 100 ms of a core.
+const COST: u32 = 10;
+
+/// What bcrypt looks at.
+const MAX_BYTES: usize = 72;
+
+/// How many may wait for their turn.
+const MAX_WAITING: usize = 256;
+
+/// Whose password nobody knows: it is compared with where there is none, so that this takes as long.
+const NOBODY: &str = "$2b$10$.vVoxn3UKoTT/4/b4DmHVutHauoGoYZkZUogoSyzNsXckGG0W/gZW";
+
+/// Limits hashing to half of the cores. It runs at normal priority: at a lower one, logins miss their
+/// deadlines on a busy host.
+#[derive(Debug)]
+pub(in crate::server) struct Passwords {
+    turns: Arc<Semaphore>,
+    waiting: Semaphore,
+}
+
+impl Passwords {
+    pub(in crate::server) fn new() -> Self {
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let turns = Arc::new(Semaphore::new((cores / 2).max(1)));
+        Self { turns, waiting: Semaphore::new(MAX_WAITING) }
+    }
+
+    /// A hash to be kept.
+    pub(in crate::server) async fn hash(&self, password: String) -> Result<Secret, Status> {
+        if password.len() > MAX_BYTES {
+            // As etcd says it.
+            return Err(Status::new(Code::Unknown, "bcrypt: password length exceeds 72 bytes"));
+        }
+        let hash = self.take_turn(move || bcrypt::hash(password, COST)).await?;
+        let hash =
+            hash.map_err(|error| Status::internal(format!("quorate: no hash of a password: {error}")))?;
+        Ok(Secret { bytes: hash.into() })
+    }
+
+    /// Is it this password? It takes as long to say no where there is none.
+    pub(in crate::server) async fn is(&self, password: String, hash: Option<Secret>) -> Result<bool, Status> {
+        self.take_turn(move || {
+            let hash = hash.as_ref().and_then(|hash| std::str::from_utf8(&hash.bytes).ok());
+            let same = bcrypt::verify(&password, hash.unwrap_or(NOBODY)).unwrap_or(false);
+            same && hash.is_some() && password.len() <= MAX_BYTES
+        })
+        .await
+    }
+
+    async fn take_turn<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let _waiting = self.waiting.try_acquire().map_err(|_full| too_many())?;
+        let failed = |what| Status::internal(format!("quorate: a password could not be looked at: {what}"));
+        let turn = self.turns.clone().acquire_owned().await.map_err(|closed| failed(closed.to_string()))?;
+        let done = spawn_blocking(move || {
+            // The permit is held until the work ends, even if the caller has gone.
+            let _turn = turn;
+            work()
+        });
+        done.await.map_err(|panicked| failed(panicked.to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{future::Future as _, pin::pin, task::Waker};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_hash_is_of_one_password_and_etcds_are_known() {
+        let passwords = Passwords::new();
+        let hash = passwords.hash("secret".into()).await.unwrap();
+        assert_ne!(passwords.hash("secret".into()).await.unwrap(), hash, "each has a salt of its own");
+        let is = async |password: &str, hash| passwords.is(password.into(), hash).await.unwrap();
+        assert!(is("secret", Some(hash.clone())).await);
+        assert!(!is("Secret", Some(hash.clone())).await);
+        assert!(!is("secret", None).await);
+        let other = Secret { bytes: "no hash".into() };
+        assert!(!is("secret", Some(other)).await);
+        // "pw", as etcd 3.4.23 keeps it.
+        let etcds = "$2a$10$fJmpqWxQSaYMEYKHuNLW2eLhBLlqGU82cU4ks80wyo1F8.1tq2o.y";
+        let etcds = Secret { bytes: etcds.into() };
+        assert!(is("pw", Some(etcds)).await);
+
+        let longest = "x".repeat(MAX_BYTES);
+        let hash = passwords.hash(longest.clone()).await.unwrap();
+        assert!(is(&longest, Some(hash.clone())).await);
+        assert!(!is(&(longest.clone() + "y"), Some(hash)).await);
+        let status = passwords.hash(longest + "y").await.unwrap_err();
+        assert_eq!(status.message(), "bcrypt: password length exceeds 72 bytes");
+    }
+
+    #[tokio::test]
+    async fn hashing_runs_at_the_callers_priority() {
+        let priority = || rustix::process::getpriority_process(None).unwrap();
+        assert_eq!(Passwords::new().take_turn(priority).await.unwrap(), priority());
+    }
+
+    #[tokio::test]
+    async fn a_flood_waits_in_line_and_then_is_refused() {
+        let passwords = Passwords::new();
+        let mut context = std::task::Context::from_waker(Waker::noop());
+        let mut waiting = Vec::new();
+        for _ in 0..MAX_WAITING {
+            let mut one = Box::pin(passwords.is("x".into(), None));
+            assert!(one.as_mut().poll(&mut context).is_pending());
+            waiting.push(one);
+        }
+        let refused = pin!(passwords.is("x".into(), None)).await.unwrap_err();
+        assert_eq!(refused.message(), "etcdserver: too many requests");
+        assert_eq!(passwords.turns.available_permits(), 0);
+        // Who goes away leaves the line.
+        drop(waiting);
+        assert!(!passwords.is("x".into(), None).await.unwrap());
+    }
+}

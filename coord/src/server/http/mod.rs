@@ -1,0 +1,5 @@
+//! Plain HTTP on the client port: the JSON gateway, and the health, version and metrics pages.
+
+mod commit_monitor;
+pub(super) mod gateway;
+pub(super) mod pages;

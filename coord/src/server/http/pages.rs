@@ -1,0 +1,197 @@
+//! The other pages that etcd has on its port for clients: its version, how it is, and its metrics.
+
+use bytes::Bytes;
+use http::{HeaderValue, Method, Response, StatusCode, Uri, header};
+use http_body_util::Full;
+use tokio::task::spawn_blocking;
+use tonic::{Status, body::Body};
+
+use super::commit_monitor::CommitMonitor;
+use crate::{
+    metrics::Page,
+    pb::etcdserverpb::{AlarmMember, AlarmType},
+    server::{ETCD_API_VERSION, ETCD_CLUSTER_VERSION, context::Context},
+};
+
+/// What they tell of.
+#[derive(Clone, Debug)]
+pub(in crate::server) struct Pages {
+    context: Context,
+    metrics: Option<Page>,
+    commits: CommitMonitor,
+}
+
+impl Pages {
+    pub(in crate::server) fn new(context: Context, metrics: Option<Page>) -> Self {
+        let commits = CommitMonitor::start(context.node.progress());
+        Self { context, metrics, commits }
+    }
+
+    /// Answers whatever is neither gRPC nor for the gateway.
+    pub(in crate::server) async fn answer(&self, method: &Method, uri: &Uri) -> Response<Body> {
+        let path = uri.path();
+        let checks = Check::at(path);
+        let is_page = matches!(path, "/version" | "/health") || path == "/metrics" && self.metrics.is_some();
+        if !is_page && checks.is_none() {
+            return text(StatusCode::NOT_FOUND, "404 page not found\n");
+        }
+        if method != Method::GET {
+            let mut refused = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+            refused.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
+            return refused;
+        }
+        match path {
+            "/version" => version(),
+            "/health" => self.health(uri).await,
+            "/metrics" => {
+                let page = self.metrics.clone();
+                // Many series take their time, and clients wait for this thread.
+                let rendered = spawn_blocking(move || page.as_ref().map(Page::render).unwrap_or_default());
+                text(StatusCode::OK, rendered.await.unwrap_or_default())
+            }
+            _ => self.checked(checks.unwrap_or_default(), uri).await,
+        }
+    }
+
+    /// One word on it all, for load balancers and for `etcdctl`'s older relatives.
+    async fn health(&self, uri: &Uri) -> Response<Body> {
+        let local = asked(uri, "serializable").next() == Some("true");
+        match self.illness(uri, local).await {
+            None => text(StatusCode::OK, r#"{"health":"true","reason":""}"#),
+            Some(reason) => {
+                let health = serde_json::json!({ "health": "false", "reason": reason });
+                text(StatusCode::SERVICE_UNAVAILABLE, format!("{health}\n"))
+            }
+        }
+    }
+
+    /// What is wrong with this node; or with the cluster, unless it is asked for the node alone.
+    async fn illness(&self, uri: &Uri, local: bool) -> Option<String> {
+        let raised = self.alarms().await.into_iter().map(|alarm| alarm.alarm());
+        let raised =
+            raised.filter(|alarm| asked(uri, "exclude").all(|left_out| left_out != alarm.as_str_name()));
+        if let Some(alarm) = raised.into_iter().next() {
+            return Some(format!("ALARM {}", alarm.as_str_name()));
+        }
+        if !local && self.context.node.leadership().borrow().leader.is_none() {
+            return Some("RAFT NO LEADER".to_owned());
+        }
+        if !local && let Some(reason) = self.stuck_commits() {
+            return Some(reason);
+        }
+        let read = if local {
+            self.context.read_here(|_machine| ()).await
+        } else {
+            self.context.read(false, |_machine| Ok(())).await
+        };
+        read.err().map(|status| format!("RANGE ERROR:{}", status.message()))
+    }
+
+    /// The reason to report if commits are stuck although there is a leader.
+    fn stuck_commits(&self) -> Option<String> {
+        self.context.node.leadership().borrow().leader?;
+        self.commits.stuck_at().map(|index| format!("RAFT COMMITS STUCK at index {index}"))
+    }
+
+    /// Those that this node knows of: whoever asks for these pages needs no user.
+    async fn alarms(&self) -> Vec<AlarmMember> {
+        self.context.read_here(|machine| machine.alarms().to_vec()).await.unwrap_or_default()
+    }
+
+    /// Does these checks, but for those that are excluded, and tells of each if it is asked to, or if one fails.
+    async fn checked(&self, checks: &[Check], uri: &Uri) -> Response<Body> {
+        let (mut report, mut well) = (String::new(), true);
+        for check in checks {
+            if asked(uri, "exclude").any(|left_out| left_out == check.name()) {
+                continue;
+            }
+            match self.check(*check).await {
+                Ok(()) => report += &format!("[+]{} ok\n", check.name()),
+                Err(status) => {
+                    well = false;
+                    report += &format!("[-]{} failed: {}\n", check.name(), status.message());
+                }
+            }
+        }
+        if !well {
+            return text(StatusCode::SERVICE_UNAVAILABLE, report + "\n");
+        }
+        let verbose = asked(uri, "verbose").next().is_some();
+        text(StatusCode::OK, if verbose { report + "ok\n" } else { "ok\n".to_owned() })
+    }
+
+    async fn check(&self, check: Check) -> Result<(), Status> {
+        match check {
+            Check::DataCorruption => {
+                let corrupt = self.alarms().await.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt);
+                if corrupt { Err(Status::data_loss("alarm activated: CORRUPT")) } else { Ok(()) }
+            }
+            Check::SerializableRead => self.context.read_here(|_machine| ()).await,
+            // Stuck commits have no check of their own: probes exclude this one to be independent of a quorum.
+            Check::LinearizableRead => match self.stuck_commits() {
+                Some(reason) => Err(Status::unavailable(reason)),
+                None => self.context.read(false, |_machine| Ok(())).await,
+            },
+        }
+    }
+}
+
+/// One of what `/livez` and `/readyz` look at; each has a page of its own below them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Check {
+    DataCorruption,
+    SerializableRead,
+    LinearizableRead,
+}
+
+impl Check {
+    /// Is the process of any use, or should it be started anew?
+    const OF_LIFE: [Self; 1] = [Self::SerializableRead];
+    /// Should it get requests?
+    const ALL: [Self; 3] = [Self::DataCorruption, Self::SerializableRead, Self::LinearizableRead];
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::DataCorruption => "data_corruption",
+            Self::SerializableRead => "serializable_read",
+            Self::LinearizableRead => "linearizable_read",
+        }
+    }
+
+    /// What this page tells of, if it is one of them.
+    fn at(path: &str) -> Option<&'static [Self]> {
+        let (checks, rest): (&'static [Self], _) = match path.strip_prefix("/livez") {
+            Some(rest) => (&Self::OF_LIFE, rest),
+            None => (&Self::ALL, path.strip_prefix("/readyz")?),
+        };
+        if rest.is_empty() {
+            return Some(checks);
+        }
+        let name = rest.strip_prefix('/')?;
+        checks.chunks(1).find(|check| check.iter().any(|check| check.name() == name))
+    }
+}
+
+fn version() -> Response<Body> {
+    let version = format!(r#"{{"etcdserver":"{ETCD_API_VERSION}","etcdcluster":"{ETCD_CLUSTER_VERSION}"}}"#);
+    let mut response = text(StatusCode::OK, version);
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+}
+
+/// What a query says for a name, each time that it does. Nothing that is asked for here needs an escape.
+fn asked<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
+    let parts = uri.query().unwrap_or_default().split('&');
+    let parts = parts.map(|part| part.split_once('=').unwrap_or((part, "")));
+    parts.filter(move |(found, _)| *found == name).map(|(_, value)| value)
+}
+
+/// A page without markup.
+pub(in crate::server) fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(Body::new(Full::new(text.into())));
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}

@@ -1,0 +1,397 @@
+//! Requests while they come in. They take memory before anybody can tell who sends them. So a message is handed on once it is whole, which it must
+//! be in good time, and all that are not have only so much [`Room`] together.
+
+use std::{
+    cmp::Ordering,
+    mem,
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use bytes::{Bytes, BytesMut};
+use http::Request;
+use http_body::Frame;
+use tokio::time::{Duration, Sleep, sleep};
+use tonic::{Status, body::Body};
+use tower_layer::Layer;
+use tower_service::Service;
+
+use super::memory_budget::{Place, Room};
+use crate::server::{Limits, status::too_many};
+
+/// How many bytes there may be of messages whose rest is waited for.
+const ROOM: usize = 128 << 20;
+
+/// So many are counted for each beside its own: there is a stream with its headers, and a task.
+const EACH: usize = 16 << 10;
+
+const LATE: &str = "quorate: the request did not come in time";
+
+/// What a message of gRPC begins with: whether it is compressed, and its length in 4 bytes.
+pub(in crate::server) const HEAD: usize = 5;
+
+/// Methods whose requests are streams of messages. Of all others there is one, and then the body ends.
+const OF_MANY: [&str; 4] = [
+    "/etcdserverpb.Watch/Watch",
+    "/etcdserverpb.Lease/LeaseKeepAlive",
+    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+];
+
+/// What all requests share that come in. A layer around the services.
+#[derive(Clone, Debug)]
+pub(in crate::server) struct Intake {
+    room: Room,
+    patience: Duration,
+    /// How many bytes a message may have.
+    most: usize,
+}
+
+impl Intake {
+    pub(in crate::server) fn new(limits: &Limits) -> Self {
+        let patience = Duration::from_secs(limits.request_seconds as u64);
+        Self { room: Room::new(ROOM), patience, most: limits.message_bytes() }
+    }
+
+    /// For the same messages in JSON: what they hold is base64 there, which is a third longer.
+    pub(in crate::server) fn of_json(&self) -> Self {
+        Self { most: self.most / 3 * 4, ..self.clone() }
+    }
+
+    /// A body that is handed on when it has come as a whole.
+    pub(in crate::server) fn whole<B>(&self, body: B) -> Arriving<B> {
+        self.arriving(body, Framing::Opaque)
+    }
+
+    /// Buffers the body of a unary gRPC request, and fails unless it holds exactly one message.
+    pub(in crate::server) fn unary<B>(&self, body: B) -> Arriving<B> {
+        self.arriving(body, Framing::Unary)
+    }
+
+    fn arriving<B>(&self, body: B, framing: Framing) -> Arriving<B> {
+        let (first, more) = (Bytes::new(), BytesMut::new());
+        Arriving { body, framing, first, more, ended: false, unfinished: self.unfinished() }
+    }
+
+    /// For a message that is about to come.
+    pub(in crate::server) fn unfinished(&self) -> Unfinished {
+        Unfinished { intake: self.clone(), waits: None }
+    }
+}
+
+/// How a request body is divided into messages.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Framing {
+    /// The whole body is one message with no length prefix, as in JSON.
+    Opaque,
+    /// One gRPC message.
+    Unary,
+    /// Any number of gRPC messages.
+    Stream,
+}
+
+/// A message that isn't whole, or not begun.
+#[derive(Debug)]
+pub(in crate::server) struct Unfinished {
+    intake: Intake,
+    /// Once its rest had to be waited for: until when that is done, and what it takes meanwhile.
+    waits: Option<(Pin<Box<Sleep>>, Place)>,
+}
+
+impl Unfinished {
+    /// May it have so many bytes?
+    pub(in crate::server) fn check(&self, bytes: usize) -> Result<(), Status> {
+        let most = self.intake.most;
+        if bytes <= most {
+            return Ok(());
+        }
+        Err(Status::resource_exhausted(format!("quorate: a request may have {most} bytes at most")))
+    }
+
+    /// To be asked whenever the rest is not there yet: so many bytes are. Says why it isn't waited for any longer.
+    pub(in crate::server) fn poll_refused(
+        &mut self,
+        bytes: usize,
+        context: &mut Context<'_>,
+    ) -> Poll<Status> {
+        let Intake { room, patience, .. } = &self.intake;
+        let (late, place) = self.waits.get_or_insert_with(|| (Box::pin(sleep(*patience)), room.place()));
+        if !place.hold(EACH + bytes, context.waker()) {
+            return Poll::Ready(too_many());
+        }
+        late.as_mut().poll(context).map(|()| Status::deadline_exceeded(LATE))
+    }
+
+    /// It is whole, or given up: the next one has as much time.
+    pub(in crate::server) fn end(&mut self) {
+        self.waits = None;
+    }
+}
+
+/// A request's body, in whole messages. Where there is only one it is handed on when the body has ended: whoever reads it waits for that, and would
+/// hold it meanwhile as it is when it is decoded, which can be many times as much.
+#[derive(Debug)]
+pub(in crate::server) struct Arriving<B = Body> {
+    body: B,
+    framing: Framing,
+    /// What has come and isn't handed on: as it was, or if it came in pieces, put together. One of the two is empty.
+    first: Bytes,
+    more: BytesMut,
+    ended: bool,
+    unfinished: Unfinished,
+}
+
+impl<B> Arriving<B> {
+    fn held(&self) -> &[u8] {
+        if self.first.is_empty() { &self.more } else { &self.first }
+    }
+
+    fn hold(&mut self, data: Bytes) {
+        if data.is_empty() {
+            return;
+        }
+        if self.held().is_empty() {
+            self.first = data;
+            return;
+        }
+        let first = mem::take(&mut self.first);
+        self.more.extend_from_slice(&first);
+        self.more.extend_from_slice(&data);
+    }
+
+    /// What can be handed on.
+    fn take(&mut self) -> Option<Bytes> {
+        let len = match (self.ended, self.framing == Framing::Stream) {
+            // Whoever reads it says what is wrong with it, if it is cut off.
+            (true, _) => self.held().len(),
+            (false, true) => messages(self.held()),
+            (false, false) => 0,
+        };
+        if len == 0 {
+            return None;
+        }
+        self.unfinished.end();
+        Some(if self.first.is_empty() { self.more.split_to(len).freeze() } else { self.first.split_to(len) })
+    }
+}
+
+impl<B: http_body::Body<Data = Bytes, Error = Status> + Unpin> http_body::Body for Arriving<B> {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = self.get_mut();
+        loop {
+            if let Err(too_long) = this.unfinished.check(this.held().len().saturating_sub(HEAD)) {
+                return Poll::Ready(Some(Err(too_long)));
+            }
+            if let Some(data) = this.take() {
+                let checked = if this.framing == Framing::Unary { check_single(&data) } else { Ok(()) };
+                return Poll::Ready(Some(checked.map(|()| Frame::data(data))));
+            }
+            if this.ended {
+                return Poll::Ready(None);
+            }
+            match Pin::new(&mut this.body).poll_frame(context) {
+                // A request has no trailers: with them it ends.
+                Poll::Ready(Some(Ok(frame))) => match frame.into_data() {
+                    Ok(data) => {
+                        this.hold(data);
+                        this.ended = this.body.is_end_stream();
+                    }
+                    Err(_trailers) => this.ended = true,
+                },
+                Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error))),
+                Poll::Ready(None) => this.ended = true,
+                // Between two messages a client may take its time.
+                Poll::Pending if this.framing == Framing::Stream && this.held().is_empty() => {
+                    return Poll::Pending;
+                }
+                Poll::Pending => {
+                    let held = this.held().len();
+                    return this.unfinished.poll_refused(held, context).map(|refused| Some(Err(refused)));
+                }
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.held().is_empty() && (self.ended || self.body.is_end_stream())
+    }
+}
+
+/// Checks that `body` is exactly one length-prefixed message.
+fn check_single(body: &[u8]) -> Result<(), Status> {
+    let Some(([_, len @ ..], message)) = body.split_first_chunk::<HEAD>() else {
+        return Err(Status::internal("quorate: the request has an incomplete message prefix"));
+    };
+    match message.len().cmp(&(u32::from_be_bytes(*len) as usize)) {
+        Ordering::Equal => Ok(()),
+        Ordering::Less => Err(Status::out_of_range("quorate: the request ends before its message does")),
+        Ordering::Greater => Err(Status::internal("quorate: the request has more than one message")),
+    }
+}
+
+/// How long the whole messages are together that these bytes begin with.
+fn messages(bytes: &[u8]) -> usize {
+    let mut end = 0;
+    loop {
+        let rest = bytes.get(end..).unwrap_or_default();
+        let Some([_, len @ ..]) = rest.first_chunk::<HEAD>() else { return end };
+        let len = HEAD.saturating_add(u32::from_be_bytes(*len) as usize);
+        if len > rest.len() {
+            return end;
+        }
+        end += len;
+    }
+}
+
+impl<S> Layer<S> for Intake {
+    type Service = TakingIn<S>;
+
+    fn layer(&self, services: S) -> TakingIn<S> {
+        TakingIn { services, intake: self.clone() }
+    }
+}
+
+/// Services that are given whole messages.
+#[derive(Clone, Debug)]
+pub(in crate::server) struct TakingIn<S> {
+    services: S,
+    intake: Intake,
+}
+
+impl<S: Service<Request<Arriving>>> Service<Request<Body>> for TakingIn<S> {
+    type Response = S::Response;
+    type Error = S::Error;
+    type Future = S::Future;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.services.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> S::Future {
+        let framing = if OF_MANY.contains(&request.uri().path()) { Framing::Stream } else { Framing::Unary };
+        let request = request.map(|body| self.intake.arriving(body, framing));
+        self.services.call(request)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use http_body_util::{BodyExt as _, StreamBody};
+    use prost::Message as _;
+    use prost_types::FileDescriptorSet;
+    use tokio::{sync::mpsc, time::timeout};
+    use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
+    use tonic::Code;
+
+    use super::*;
+    use crate::pb::DESCRIPTORS;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn intake(room: usize) -> Intake {
+        Intake { room: Room::new(room), ..Intake::new(&Limits::default()) }
+    }
+
+    fn body() -> (mpsc::Sender<Vec<u8>>, Body) {
+        let (send, parts) = mpsc::channel(8);
+        let parts = ReceiverStream::new(parts).map(|part| Ok::<_, Status>(Frame::data(Bytes::from(part))));
+        (send, Body::new(StreamBody::new(parts)))
+    }
+
+    async fn next(body: &mut Arriving) -> Result<Bytes, Code> {
+        let frame = body.frame().await.expect("it goes on");
+        frame.map(|frame| frame.into_data().expect("no trailers")).map_err(|refused| refused.code())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_single_message_is_handed_on_when_its_body_has_ended() {
+        let intake = intake(ROOM);
+        let (send, body) = body();
+        let mut body = intake.whole(body);
+        send.send(vec![0, 0, 0, 0, 2, 7]).await.unwrap();
+        send.send(vec![8]).await.unwrap();
+        // It is there, but that may not be all.
+        assert!(timeout(intake.patience / 2, next(&mut body)).await.is_err());
+        assert_eq!(intake.room.taken(), EACH + 7);
+        drop(send);
+        assert_eq!(next(&mut body).await.unwrap(), [0, 0, 0, 0, 2, 7, 8][..]);
+        assert!(body.frame().await.is_none());
+        assert_eq!(intake.room.taken(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_does_not_come_in_time_is_refused_and_sooner_if_others_need_its_room() {
+        let intake = intake(2 * EACH);
+        let (_first, first) = body();
+        let (_second, second) = body();
+        let (last, third) = body();
+        let mut bodies = [first, second, third].map(|body| intake.whole(body));
+        let [first, second, third] = &mut bodies;
+        let half = intake.patience / 2;
+        let waits = async {
+            sleep(half).await;
+            next(third).await
+        };
+        let sends = async {
+            sleep(half + Duration::from_millis(1)).await;
+            last.send(vec![0; HEAD]).await.unwrap();
+            drop(last);
+        };
+        // For the third the first must go, long before its time is over.
+        let first = timeout(half + Duration::from_millis(1), next(first));
+        let (first, second, third, ()) = tokio::join!(first, next(second), waits, sends);
+        assert_eq!((first.unwrap(), second), (Err(Code::ResourceExhausted), Err(Code::DeadlineExceeded)));
+        assert_eq!(third.unwrap(), [0; HEAD][..]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn messages_of_a_stream_are_handed_on_as_each_is_whole() {
+        let all = [0, 0, 0, 0, 1, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 8, 9];
+        for cut in 1..all.len() {
+            let intake = intake(ROOM);
+            let (send, body) = body();
+            let mut body = intake.arriving(body, Framing::Stream);
+            let mut come = Vec::new();
+            for part in [&all[..cut], &all[cut..]] {
+                send.send(part.to_vec()).await.unwrap();
+            }
+            while come.len() < all.len() {
+                let some = next(&mut body).await.unwrap();
+                assert_eq!(messages(&some), some.len(), "cut at {cut}");
+                come.extend_from_slice(&some);
+            }
+            assert_eq!(come, all);
+            assert!(timeout(HOUR, next(&mut body)).await.is_err(), "nothing is missing");
+            send.send(vec![0, 0]).await.unwrap();
+            assert_eq!(timeout(HOUR, next(&mut body)).await.unwrap(), Err(Code::DeadlineExceeded));
+        }
+    }
+
+    #[test]
+    fn it_is_known_which_methods_take_several_messages() {
+        let mut found = BTreeSet::new();
+        for definitions in [
+            DESCRIPTORS,
+            tonic_health::pb::FILE_DESCRIPTOR_SET,
+            tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+            tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
+        ] {
+            for file in FileDescriptorSet::decode(definitions).unwrap().file {
+                for service in &file.service {
+                    let of_many = service.method.iter().filter(|method| method.client_streaming());
+                    let path = |name| format!("/{}.{}/{name}", file.package(), service.name());
+                    found.extend(of_many.map(|method| path(method.name())));
+                }
+            }
+        }
+        assert_eq!(found, BTreeSet::from(OF_MANY.map(str::to_owned)));
+    }
+}

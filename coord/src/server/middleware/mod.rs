@@ -1,0 +1,12 @@
+//! Layers and resource budgets that apply to every service.
+//!
+//! A gRPC request passes through [`observe`], [`intake`] and [`require_leader`], in that order.
+
+pub(super) mod deadline;
+pub(super) mod intake;
+mod memory_budget;
+pub(super) mod observe;
+pub(super) mod on_demand;
+pub(super) mod require_leader;
+pub(super) mod response_budget;
+pub(super) mod sending;

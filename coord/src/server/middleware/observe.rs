@@ -1,0 +1,423 @@
+//! Every request, counted and timed, and in the trace that its client says it belongs to.
+
+use std::{
+    collections::HashMap,
+    pin::{Pin, pin},
+    sync::{Arc, OnceLock},
+    task::{Context, Poll},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, Request, Response};
+use http_body::{Body, Frame, SizeHint};
+use metrics::{Counter, Histogram, Label, counter, histogram};
+use prost::Message as _;
+use quorate_runtime_tokio::trace::{self, TraceContext};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::timeout,
+};
+use tonic::{Code, Status};
+use tower_layer::Layer;
+use tower_service::Service;
+use tracing::{Instrument as _, Level, Span, field::Empty, span};
+
+use super::{deadline, response_budget::Held};
+use crate::{metrics::names, server::status::too_many};
+
+/// Where W3C Trace Context has it, and gRPC as well.
+static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+
+/// How a request ended, as gRPC says it.
+const STATUS: &str = "grpc-status";
+
+/// There are 17 codes.
+const CODES: usize = 17;
+
+/// These are answered once, but may take for ever until then.
+const WAIT: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
+
+/// Wraps all services.
+#[derive(Clone, Debug)]
+pub(in crate::server) struct Observe {
+    methods: Arc<Methods>,
+}
+
+impl Observe {
+    /// For the services that these `FileDescriptorSet`s define. What else is asked for is counted as `other`. Of requests that may go on for
+    /// ever there may be so many for each method.
+    pub(in crate::server) fn new(definitions: &[&[u8]], streams: usize) -> Result<Self, prost::DecodeError> {
+        let mut known = HashMap::new();
+        for definition in definitions {
+            for file in Definitions::decode(*definition)?.file {
+                for service in &file.service {
+                    let service_name = format!("{}.{}", file.package, service.name);
+                    for method in &service.method {
+                        let kind = match (method.client_streaming, method.server_streaming) {
+                            (false, false) => "unary",
+                            (false, true) => "server_stream",
+                            (true, false) => "client_stream",
+                            (true, true) => "bidi_stream",
+                        };
+                        let path = format!("/{service_name}/{}", method.name);
+                        let lasts = kind != "unary" || WAIT.contains(&path.as_str());
+                        let free = lasts.then(|| Arc::new(Semaphore::new(streams)));
+                        known.insert(path, Arc::new(Method::new(kind, &service_name, &method.name, free)));
+                    }
+                }
+            }
+        }
+        let other = Arc::new(Method::new("unary", "other", "other", None));
+        Ok(Self { methods: Arc::new(Methods { known, other }) })
+    }
+}
+
+impl Observe {
+    /// Counts a request that needs no place among those that last; and how it is to be done.
+    pub(in crate::server) fn begin(&self, path: &str, headers: &HeaderMap) -> (Call, Option<Box<Wish>>) {
+        (Call::begin(self.methods.of(path).clone()), Wish::new(path, headers))
+    }
+}
+
+/// A `FileDescriptorSet`, but only what is asked of it here: whole, it would take more than all else that a node has in memory when it starts.
+#[derive(prost::Message)]
+struct Definitions {
+    #[prost(message, repeated, tag = "1")]
+    file: Vec<File>,
+}
+
+#[derive(prost::Message)]
+struct File {
+    #[prost(string, tag = "2")]
+    package: String,
+    #[prost(message, repeated, tag = "6")]
+    service: Vec<DefinedService>,
+}
+
+#[derive(prost::Message)]
+struct DefinedService {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(message, repeated, tag = "2")]
+    method: Vec<DefinedMethod>,
+}
+
+#[derive(prost::Message)]
+struct DefinedMethod {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(bool, tag = "5")]
+    client_streaming: bool,
+    #[prost(bool, tag = "6")]
+    server_streaming: bool,
+}
+
+#[derive(Debug)]
+struct Methods {
+    known: HashMap<String, Arc<Method>>,
+    /// A client may ask for anything: it must not be able to make series without end.
+    other: Arc<Method>,
+}
+
+impl Methods {
+    fn of(&self, path: &str) -> &Arc<Method> {
+        self.known.get(path).unwrap_or(&self.other)
+    }
+}
+
+/// The series of one method.
+#[derive(Debug)]
+struct Method {
+    labels: Vec<Label>,
+    started: Counter,
+    seconds: Histogram,
+    /// By code; most never occur.
+    handled: [OnceLock<Counter>; CODES],
+    /// How many more requests there may be, if they may go on for ever. Each method has its own: watches must not keep leases from being renewed.
+    free: Option<Arc<Semaphore>>,
+}
+
+impl Method {
+    fn new(kind: &'static str, service: &str, method: &str, free: Option<Arc<Semaphore>>) -> Self {
+        let labels = vec![
+            Label::new("grpc_type", kind),
+            Label::new("grpc_service", service.to_owned()),
+            Label::new("grpc_method", method.to_owned()),
+        ];
+        let method = Self {
+            started: counter!(names::GRPC_STARTED.name, labels.clone()),
+            seconds: histogram!(names::GRPC_SECONDS.name, labels.clone()),
+            handled: [const { OnceLock::new() }; CODES],
+            free,
+            labels,
+        };
+        // Dashboards count open streams as started minus handled, which needs both series from the start.
+        method.handled_with(Code::Ok);
+        method
+    }
+
+    fn handled(&self, code: Code) {
+        if let Some(counter) = self.handled_with(code) {
+            counter.increment(1);
+        }
+    }
+
+    fn handled_with(&self, code: Code) -> Option<&Counter> {
+        Some(self.handled.get(code as usize)?.get_or_init(|| {
+            let mut labels = self.labels.clone();
+            labels.push(Label::new("grpc_code", name(code)));
+            counter!(names::GRPC_HANDLED.name, labels)
+        }))
+    }
+}
+
+/// The code as the metrics of gRPC's server for Go have it, by which others' dashboards go.
+fn name(code: Code) -> String {
+    match code {
+        Code::Ok => "OK".to_owned(),
+        Code::Cancelled => "Canceled".to_owned(),
+        other => format!("{other:?}"),
+    }
+}
+
+/// A request under way. One that is dropped before it has a code was cancelled.
+pub(in crate::server) struct Call {
+    method: Arc<Method>,
+    begun: Instant,
+    code: Option<Code>,
+    /// Among those that last, if it is one.
+    place: Option<OwnedSemaphorePermit>,
+}
+
+impl Call {
+    fn begin(method: Arc<Method>) -> Self {
+        method.started.increment(1);
+        Self { method, begun: Instant::now(), code: None, place: None }
+    }
+
+    /// Takes a place, if it needs one; `false` if there is none.
+    fn enter(&mut self) -> bool {
+        let Some(free) = &self.method.free else { return true };
+        self.place = free.clone().try_acquire_owned().ok();
+        self.place.is_some()
+    }
+
+    /// Takes in how it ended, if these say so.
+    fn read(&mut self, headers: &HeaderMap) {
+        if let Some(status) = headers.get(STATUS) {
+            self.code = Some(Code::from_bytes(status.as_bytes()));
+        }
+    }
+
+    pub(in crate::server) const fn ends(&mut self, code: Code) {
+        self.code = Some(code);
+    }
+
+    /// It goes on until its answer is sent.
+    fn answer<R>(mut self, response: Response<R>) -> Response<Counted<R>> {
+        self.read(response.headers());
+        // It stays there, too: the gateway makes another answer of this one.
+        let held = response.extensions().get::<Held>().cloned();
+        response.map(|body| Counted { body, call: self, rest: Bytes::new(), _held: held })
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        self.method.seconds.record(self.begun.elapsed());
+        self.method.handled(self.code.unwrap_or(Code::Cancelled));
+    }
+}
+
+impl<S> Layer<S> for Observe {
+    type Service = Observed<S>;
+
+    fn layer(&self, inner: S) -> Observed<S> {
+        Observed { inner, methods: self.methods.clone() }
+    }
+}
+
+/// A service that is observed.
+#[derive(Clone, Debug)]
+pub(in crate::server) struct Observed<S> {
+    inner: S,
+    methods: Arc<Methods>,
+}
+
+impl<S, B, R> Service<Request<B>> for Observed<S>
+where
+    S: Service<Request<B>, Response = Response<R>>,
+    S::Future: Send + 'static,
+    R: Default,
+{
+    type Response = Response<Counted<R>>;
+    type Error = S::Error;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, S::Error>> + Send>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        let path = request.uri().path();
+        let mut call = Call::begin(self.methods.of(path).clone());
+        if !call.enter() {
+            return Box::pin(async move { Ok(call.answer(too_many().into_http())) });
+        }
+        let wish = Wish::new(path, request.headers());
+        let answer = self.inner.call(request);
+        Box::pin(async move {
+            let response = match Wish::follow(wish, pin!(answer)).await {
+                Ok(response) => response?,
+                Err(late) => late.into_http(),
+            };
+            Ok(call.answer(response))
+        })
+    }
+}
+
+/// What a client wants of how its request is done.
+pub(in crate::server) struct Wish {
+    /// Where it belongs to.
+    parent: Option<TraceContext>,
+    span: Span,
+    /// How long it may take.
+    limit: Option<Duration>,
+}
+
+impl Wish {
+    /// Nothing, if it doesn't matter: most requests are such.
+    fn new(path: &str, headers: &HeaderMap) -> Option<Box<Self>> {
+        let span = span!(target: trace::TARGET, Level::DEBUG, "request", method = path, trace_id = Empty);
+        let parent = traceparent(headers);
+        if let Some(parent) = parent {
+            trace::adopt(&span, parent);
+            span.record("trace_id", tracing::field::display(parent.trace_id()));
+        }
+        let limit = deadline::of(headers);
+        let matters = parent.is_some() || limit.is_some() || !span.is_disabled();
+        matters.then(|| Box::new(Self { parent, span, limit }))
+    }
+
+    /// The answer, unless it takes too long.
+    pub(in crate::server) async fn follow<A: Future>(
+        wish: Option<Box<Self>>,
+        answer: Pin<&mut A>,
+    ) -> Result<A::Output, Status> {
+        match wish {
+            None => Ok(answer.await),
+            Some(wish) => Box::pin(wish.keep(answer)).await,
+        }
+    }
+
+    async fn keep<A: Future>(self, answer: Pin<&mut A>) -> Result<A::Output, Status> {
+        let Self { parent, span, limit } = self;
+        let answer = answer.instrument(span);
+        let answer = async {
+            match parent {
+                Some(parent) => parent.scope(answer).await,
+                None => answer.await,
+            }
+        };
+        match limit {
+            None => Ok(answer.await),
+            Some(limit) => timeout(limit, answer).await.map_err(|_elapsed| deadline::exceeded()),
+        }
+    }
+}
+
+/// What the client says. What is no such header is nothing: it must not fail a request.
+fn traceparent(headers: &HeaderMap) -> Option<TraceContext> {
+    headers.get(&TRACEPARENT)?.to_str().ok()?.parse().ok()
+}
+
+/// An answer's body, with which the request ends.
+pub(in crate::server) struct Counted<R> {
+    body: R,
+    call: Call,
+    /// What it takes of the bytes of long answers, until it is sent.
+    _held: Option<Held>,
+    /// What there is yet of a long message.
+    rest: Bytes,
+}
+
+/// A long message is handed over in pieces of so many bytes: HTTP/2 takes each only when there is room for it, and so the answer ends, or the next one
+/// of a stream is asked for, when it has nearly been sent, not when it has been made.
+const PIECE: usize = 64 << 10;
+
+/// The next one.
+pub(in crate::server) fn piece(rest: &mut Bytes) -> Bytes {
+    rest.split_to(rest.len().min(PIECE))
+}
+
+impl<R: Body<Data = Bytes> + Unpin> Body for Counted<R> {
+    type Data = Bytes;
+    type Error = R::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<R::Data>, R::Error>>> {
+        if self.rest.is_empty() {
+            let frame = Pin::new(&mut self.body).poll_frame(context);
+            let Poll::Ready(Some(Ok(frame))) = frame else { return frame };
+            if let Some(trailers) = frame.trailers_ref() {
+                self.call.read(trailers);
+            }
+            match frame.into_data() {
+                Ok(data) if data.len() > PIECE => self.rest = data,
+                Ok(data) => return Poll::Ready(Some(Ok(Frame::data(data)))),
+                Err(frame) => return Poll::Ready(Some(Ok(frame))),
+            }
+        }
+        Poll::Ready(Some(Ok(Frame::data(piece(&mut self.rest)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.rest.is_empty() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        convert::Infallible,
+        future::{Pending, pending},
+    };
+
+    use tonic::{Status, body};
+
+    use super::*;
+
+    /// Services that take for ever.
+    #[derive(Clone)]
+    struct Never;
+
+    impl Service<Request<()>> for Never {
+        type Response = Response<body::Body>;
+        type Error = Infallible;
+        type Future = Pending<Result<Response<body::Body>, Infallible>>;
+
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn call(&mut self, _: Request<()>) -> Self::Future {
+            pending()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_ends_when_its_client_gives_it_no_more_time() {
+        let mut services = Observe::new(&[], 1).unwrap().layer(Never);
+        let request = Request::post("/v3lockpb.Lock/Lock").header("grpc-timeout", "5m").body(()).unwrap();
+        let answer = services.call(request).await.unwrap();
+        assert_eq!(Status::from_header_map(answer.headers()).unwrap().code(), Code::DeadlineExceeded);
+        assert_eq!(answer.body().call.code, Some(Code::DeadlineExceeded), "so it is counted");
+    }
+}

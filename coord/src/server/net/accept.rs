@@ -1,0 +1,119 @@
+//! Lets clients in, and serves each connection in a task of its own, with all that is asked over it.
+
+use std::{future::Future, pin::pin, time::Duration};
+
+use bytes::Bytes;
+use http::{Request, Response};
+use hyper::{body::Incoming as Received, rt::Executor as _, server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::{sync::watch, time::timeout};
+use tokio_stream::StreamExt as _;
+use tonic::body::Body;
+use tower_service::Service;
+use tracing::debug;
+
+use super::{
+    connection::{Connection, Incoming, Peer},
+    http2::{self, Serving},
+};
+use crate::executor::Together;
+
+/// How long requests under way have to end once the server is to stop.
+const GRACE: Duration = Duration::from_secs(2);
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// What answers clients. It is asked without being asked first whether it is ready.
+pub(in crate::server) trait Services:
+    Service<
+        Request<Body>,
+        Response = Response<Self::Answer>,
+        Error: Into<BoxError> + Send + Sync,
+        Future: Send + 'static,
+    > + Clone
+    + Send
+    + 'static
+{
+    type Answer: http_body::Body<Data = Bytes, Error: Into<BoxError> + Send + Sync> + Send + 'static;
+}
+
+impl<S, B> Services for S
+where
+    S: Service<Request<Body>, Response = Response<B>> + Clone + Send + 'static,
+    S::Error: Into<BoxError> + Send + Sync,
+    S::Future: Send + 'static,
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<BoxError> + Send + Sync,
+{
+    type Answer = B;
+}
+
+/// Serves whoever comes until `shutdown` is ready, then lets requests under way end, for a while.
+pub(in crate::server) async fn serve(
+    mut incoming: Incoming,
+    serving: Serving<impl Services>,
+    shutdown: impl Future<Output = ()>,
+) {
+    let (stopping, stops) = watch::channel(false);
+    let mut shutdown = pin!(shutdown);
+    loop {
+        tokio::select! {
+            () = &mut shutdown => break,
+            Some(client) = incoming.next() => begin(client, serving.clone(), stops.clone()),
+        }
+    }
+    // Nobody else is let in.
+    drop((incoming, stops));
+    stopping.send_replace(true);
+    // Each connection has a receiver until it ends.
+    if timeout(GRACE, stopping.closed()).await.is_err() {
+        debug!("clients did not end their requests in time, and are left");
+    }
+}
+
+fn begin(client: Connection, serving: Serving<impl Services>, stops: watch::Receiver<bool>) {
+    let (together, run) = Together::new();
+    together.clone().execute(async move {
+        if let Err(error) = converse(client, serving, &together, stops).await {
+            debug!(%error, "a connection of a client has failed");
+        }
+    });
+    tokio::spawn(run);
+}
+
+/// By HTTP/1.1 or HTTP/2, as the client begins.
+async fn converse(
+    mut client: Connection,
+    serving: Serving<impl Services>,
+    together: &Together,
+    mut stops: watch::Receiver<bool>,
+) -> Result<(), BoxError> {
+    let stop = async {
+        // Without its sender the server has stopped as well.
+        let _gone = stops.wait_for(|stopping| *stopping).await;
+    };
+    let mut stop = pin!(stop);
+    let is_http2 = tokio::select! {
+        is = client.is_http2() => is?,
+        () = &mut stop => return Ok(()),
+    };
+    if is_http2 {
+        let about = (client.peer(), client.heard());
+        return Ok(http2::serve(client, about, serving, together, stop).await?);
+    }
+    let Peer { address, name } = client.peer();
+    let service = service_fn(move |request: Request<Received>| {
+        let mut request = request.map(Body::new);
+        request.extensions_mut().insert(address.clone());
+        request.extensions_mut().insert(name.clone());
+        serving.services.clone().call(request)
+    });
+    let connection =
+        http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(client), service);
+    let mut connection = pin!(connection);
+    tokio::select! {
+        ended = &mut connection => return Ok(ended?),
+        () = &mut stop => connection.as_mut().graceful_shutdown(),
+    }
+    Ok(connection.await?)
+}

@@ -1,0 +1,364 @@
+//! Connections of clients, with TLS or without.
+
+use std::{
+    future::Future as _,
+    io::{self, IoSlice},
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use metrics::{Counter, counter};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf},
+    net::{TcpListener, TcpStream},
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task::JoinSet,
+    time::{Sleep, sleep, timeout},
+};
+use tokio_rustls::TlsAcceptor;
+use tokio_stream::Stream;
+use tonic::transport::server::{Connected as _, TcpConnectInfo, TcpIncoming};
+use tracing::{debug, warn};
+
+use super::{
+    handshake::{self, Warnings},
+    tls::Tls,
+};
+use crate::{metrics::names, server::auth::ClientName};
+
+/// After so much silence a client is asked whether it is still there, so that connections of dead ones don't pile up.
+const KEEPALIVE: Duration = Duration::from_secs(60);
+
+/// How long a client has to agree on TLS, and then to say as many bytes as there are in [`GREETING`].
+const HANDSHAKE: Duration = Duration::from_secs(10);
+
+/// What HTTP/2 begins with. A request of HTTP/1 has a time limit of its own once it has begun.
+const GREETING: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// When no connection can be taken, for the process has no files left, it is tried again after so long.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// What is known of a client by its connection: extensions of every request.
+#[derive(Clone)]
+pub(in crate::server) struct Peer {
+    pub(in crate::server) address: TcpConnectInfo,
+    pub(in crate::server) name: ClientName,
+}
+
+/// A client that can be talked to.
+pub(in crate::server) struct Connection {
+    io: Io,
+    name: ClientName,
+    /// Until it has greeted: how many bytes of that are missing, and by when they must have come.
+    greeting: Option<(usize, Pin<Box<Sleep>>)>,
+    /// What was read to tell how it speaks, and is read again.
+    again: Bytes,
+    /// Becomes true whenever something comes.
+    heard: Arc<AtomicBool>,
+    received: Counter,
+    sent: Counter,
+    /// Of those that there are.
+    _place: OwnedSemaphorePermit,
+}
+
+enum Io {
+    Plain(TcpStream),
+    Tls(Box<tokio_rustls::server::TlsStream<TcpStream>>),
+}
+
+impl Connection {
+    fn new(io: Io, name: ClientName, place: OwnedSemaphorePermit) -> Self {
+        let greeting = Some((GREETING.len(), Box::pin(sleep(HANDSHAKE))));
+        let (received, sent) =
+            (counter!(names::CLIENT_RECEIVED_BYTES.name), counter!(names::CLIENT_SENT_BYTES.name));
+        Self { io, name, greeting, again: Bytes::new(), heard: Arc::default(), received, sent, _place: place }
+    }
+
+    async fn encrypt(
+        tcp: TcpStream,
+        tls: TlsAcceptor,
+        warnings: Arc<Warnings>,
+        place: OwnedSemaphorePermit,
+    ) -> io::Result<Self> {
+        let tls = timeout(HANDSHAKE, handshake::accept(tcp, tls, &warnings)).await??;
+        let name = ClientName::of(tls.get_ref().1.peer_certificates().unwrap_or_default());
+        Ok(Self::new(Io::Tls(Box::new(tls)), name, place))
+    }
+
+    pub(in crate::server) fn peer(&self) -> Peer {
+        let tcp = match &self.io {
+            Io::Plain(tcp) => tcp,
+            Io::Tls(tls) => tls.get_ref().0,
+        };
+        Peer { address: tcp.connect_info(), name: self.name.clone() }
+    }
+
+    /// Does it begin as HTTP/2 does?
+    pub(in crate::server) async fn is_http2(&mut self) -> io::Result<bool> {
+        let mut begun = BytesMut::with_capacity(GREETING.len());
+        while begun.len() < GREETING.len() && GREETING.starts_with(&begun) {
+            let missing = GREETING.len() - begun.len();
+            if self.read_buf(&mut (&mut begun).limit(missing)).await? == 0 {
+                break;
+            }
+        }
+        self.again = begun.freeze();
+        Ok(self.again == GREETING[..])
+    }
+
+    /// What says whether anything has come since somebody made it false.
+    pub(in crate::server) fn heard(&self) -> Arc<AtomicBool> {
+        self.heard.clone()
+    }
+
+    fn io(self: Pin<&mut Self>) -> Pin<&mut dyn ReadWrite> {
+        match &mut self.get_mut().io {
+            Io::Plain(tcp) => Pin::new(tcp),
+            Io::Tls(tls) => Pin::new(&mut **tls),
+        }
+    }
+}
+
+trait ReadWrite: AsyncRead + AsyncWrite + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Unpin> ReadWrite for T {}
+
+impl AsyncRead for Connection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if !self.again.is_empty() {
+            let len = self.again.len().min(into.remaining());
+            into.put_slice(&self.again.split_to(len));
+            return Poll::Ready(Ok(()));
+        }
+        let before = into.filled().len();
+        let read = self.as_mut().io().poll_read(cx, into);
+        if into.filled().len() > before {
+            self.heard.store(true, Relaxed);
+            self.received.increment((into.filled().len() - before) as u64);
+        }
+        if let Some((missing, late)) = &mut self.greeting {
+            match missing.checked_sub(into.filled().len() - before) {
+                None | Some(0) => self.greeting = None,
+                Some(_) if late.as_mut().poll(cx).is_ready() => {
+                    return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+                }
+                Some(left) => *missing = left,
+            }
+        }
+        read
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let written = ready!(self.as_mut().io().poll_write(cx, bytes))?;
+        self.sent.increment(written as u64);
+        Poll::Ready(Ok(written))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let io = self.as_mut().io();
+        let written = ready!(match slices {
+            // As short answers are. `send` goes straight to the socket, `writev` by way of the file system.
+            [one] => io.poll_write(cx, one),
+            _ => io.poll_write_vectored(cx, slices),
+        })?;
+        self.sent.increment(written as u64);
+        Poll::Ready(Ok(written))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        match &self.io {
+            Io::Plain(tcp) => tcp.is_write_vectored(),
+            Io::Tls(tls) => tls.is_write_vectored(),
+        }
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.io().poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.io().poll_shutdown(cx)
+    }
+}
+
+/// Clients as they come. One that is slow to agree on TLS holds nobody up.
+pub(in crate::server) struct Incoming {
+    listener: TcpIncoming,
+    tls: Option<Tls>,
+    /// How many more there may be.
+    free: Arc<Semaphore>,
+    /// Was it told that there are too many, since there was room last?
+    told: bool,
+    handshakes: JoinSet<io::Result<Connection>>,
+    warnings: Arc<Warnings>,
+    pause: Option<Pin<Box<Sleep>>>,
+}
+
+impl Incoming {
+    pub(in crate::server) fn new(listener: TcpListener, tls: Option<Tls>, most: usize) -> Self {
+        let listener = TcpIncoming::from(listener).with_nodelay(Some(true)).with_keepalive(Some(KEEPALIVE));
+        let free = Arc::new(Semaphore::new(most));
+        Self {
+            listener,
+            tls,
+            free,
+            told: false,
+            handshakes: JoinSet::new(),
+            warnings: Arc::default(),
+            pause: None,
+        }
+    }
+}
+
+impl Stream for Incoming {
+    type Item = Connection;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Connection>> {
+        loop {
+            match self.handshakes.poll_join_next(cx) {
+                Poll::Ready(Some(Ok(Ok(client)))) => return Poll::Ready(Some(client)),
+                Poll::Ready(Some(Ok(Err(error)))) => {
+                    debug!(%error, "a client did not agree on TLS");
+                    continue;
+                }
+                Poll::Ready(Some(Err(error))) => {
+                    warn!(%error, "a handshake has failed");
+                    continue;
+                }
+                Poll::Ready(None) | Poll::Pending => {}
+            }
+            if let Some(pause) = &mut self.pause {
+                ready!(pause.as_mut().poll(cx));
+                self.pause = None;
+            }
+            match ready!(Pin::new(&mut self.listener).poll_next(cx)) {
+                Some(Ok(tcp)) => {
+                    let Ok(place) = self.free.clone().try_acquire_owned() else {
+                        if !std::mem::replace(&mut self.told, true) {
+                            warn!(
+                                "there are as many connections of clients as there may be: further ones are closed"
+                            );
+                        }
+                        continue;
+                    };
+                    self.told = false;
+                    match &self.tls {
+                        None => {
+                            let client = Connection::new(Io::Plain(tcp), ClientName::default(), place);
+                            return Poll::Ready(Some(client));
+                        }
+                        Some(tls) => {
+                            let (tls, warnings) = (tls.acceptor(), self.warnings.clone());
+                            self.handshakes.spawn(Connection::encrypt(tcp, tls, warnings, place));
+                        }
+                    }
+                }
+                // Gone before it was taken.
+                Some(Err(error)) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+                Some(Err(error)) => {
+                    warn!(%error, "no connection can be taken");
+                    self.pause = Some(Box::pin(sleep(PAUSE)));
+                }
+                None => return Poll::Ready(None),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+    use rustls::{ClientConfig, RootCertStore, crypto::ring, pki_types::PrivateKeyDer};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio_rustls::TlsConnector;
+    use tokio_stream::StreamExt as _;
+
+    use super::*;
+    use crate::server::TlsFiles;
+
+    #[tokio::test(start_paused = true)]
+    async fn whoever_connects_has_to_greet_soon() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut incoming = Incoming::new(listener, None, 10);
+        for (said, patience) in
+            [(&b""[..], true), (b"PRI * HTTP/2.0", true), (&[b'x'; GREETING.len()], false)]
+        {
+            let mut client = TcpStream::connect(address).await.unwrap();
+            client.write_all(said).await.unwrap();
+            let mut served = incoming.next().await.unwrap();
+            let all = async {
+                let mut buffer = Vec::new();
+                served.read_to_end(&mut buffer).await.map(|_| buffer)
+            };
+            let read = timeout(HANDSHAKE * 3, all).await;
+            if patience {
+                assert_eq!(read.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
+            } else {
+                assert!(read.is_err(), "it may be silent now: {read:?}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_client_is_who_its_certificate_names() {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        let issue = |name: Option<&str>| {
+            let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
+            params.distinguished_name.remove(DnType::CommonName);
+            if let Some(name) = name {
+                params.distinguished_name.push(DnType::CommonName, name);
+            }
+            let key = KeyPair::generate().unwrap();
+            (params.signed_by(&key, &authority).unwrap(), key)
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let [cert, key, ca] = ["cert.pem", "key.pem", "ca.pem"].map(|name| dir.path().join(name));
+        let own = issue(None);
+        fs::write(&cert, own.0.pem()).unwrap();
+        fs::write(&key, own.1.serialize_pem()).unwrap();
+        fs::write(&ca, authority.pem()).unwrap();
+        let tls = Tls::load(&TlsFiles { cert, key, client_ca: Some(ca) }).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut incoming = Incoming::new(listener, Some(tls), 10);
+
+        let mut roots = RootCertStore::empty();
+        roots.add(authority.der().clone()).unwrap();
+        for name in [Some("ann"), None] {
+            let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+            let config = config.with_safe_default_protocol_versions().unwrap();
+            let (shown, key) = issue(name);
+            let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
+            let config = config.with_root_certificates(roots.clone());
+            let config = config.with_client_auth_cert(vec![shown.der().clone()], key).unwrap();
+            let client = TcpStream::connect(address).await.unwrap();
+            let own = client.local_addr().unwrap();
+            let client =
+                TlsConnector::from(Arc::new(config)).connect("localhost".try_into().unwrap(), client);
+            let (client, served) = tokio::join!(client, incoming.next());
+            let Peer { address, name: found } = served.unwrap().peer();
+            assert_eq!((found.0.as_deref(), address.remote_addr), (name, Some(own)));
+            drop(client.unwrap());
+        }
+    }
+}

@@ -1,0 +1,417 @@
+//! A connection that speaks HTTP/2, and the requests on it.
+
+use std::{
+    future::{Future, poll_fn},
+    pin::{Pin, pin},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
+use h2::{
+    Ping, PingPong, Reason, RecvStream, SendStream,
+    server::{Builder, SendResponse},
+};
+use http::{Request, Response, header};
+use http_body::{Body, Frame};
+use hyper::rt::Executor as _;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::{sleep, timeout},
+};
+use tonic::Status;
+use tracing::debug;
+
+use super::{accept::Services, connection::Peer, kv_fast_path::Keys};
+use crate::{
+    executor::Together,
+    server::{MAX_STREAMS, middleware::intake::HEAD},
+};
+
+/// After so much silence at most a client is asked whether it is there, which it has so long to answer. What waits for a client that is gone takes room
+/// from others.
+const PING_AFTER: Duration = Duration::from_secs(30);
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How much of a request may be on its way before it is read, for each stream and for a connection as a whole.
+const STREAM_WINDOW: u32 = 256 << 10;
+const CONNECTION_WINDOW: u32 = 4 << 20;
+
+/// Bytes of a request's headers.
+const HEADERS: u32 = 16 << 10;
+
+/// Bytes that h2 may hold for a stream until they are sent.
+const SENDING: usize = 400 << 10;
+
+/// The limit for each of h2's reset counters. Their defaults (20, 50 and 1,024) are too low for a client that
+/// cancels, or is refused, all of its [`MAX_STREAMS`] streams. Beyond the limit, a flood of resets closes the
+/// connection.
+const MAX_RESETS: usize = 4 * MAX_STREAMS as usize;
+
+/// h2 charges up to 256 bytes for each unread DATA frame and closes the connection when this budget is spent.
+/// clientv3 sends a frame per keepalive, so a stream must be able to fill its window with the smallest messages.
+const DATA_FRAME_BUDGET: usize = STREAM_WINDOW as usize / HEAD * 256;
+
+/// What answers requests: those for keys, and all others.
+#[derive(Clone)]
+pub(in crate::server) struct Serving<S> {
+    pub(in crate::server) keys: Arc<Keys>,
+    pub(in crate::server) services: S,
+}
+
+/// Serves a client until it leaves, or is silent for long: `heard` becomes true whenever something comes. Once `stops` is ready, only what is under way.
+pub(in crate::server) async fn serve(
+    client: impl AsyncRead + AsyncWrite + Unpin,
+    (peer, heard): (Peer, Arc<AtomicBool>),
+    serving: Serving<impl Services>,
+    together: &Together,
+    stops: impl Future<Output = ()> + Send,
+) -> Result<(), h2::Error> {
+    let mut connection = Builder::new()
+        .initial_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_concurrent_streams(MAX_STREAMS)
+        .max_header_list_size(HEADERS)
+        .max_send_buffer_size(SENDING)
+        .max_pending_accept_reset_streams(MAX_RESETS)
+        .max_concurrent_reset_streams(MAX_RESETS)
+        .max_local_error_reset_streams(Some(MAX_RESETS))
+        .data_frame_budget(DATA_FRAME_BUDGET)
+        .handshake(client)
+        .await?;
+    let pings = connection.ping_pong();
+    // These are looked at only when they are woken, not at each request.
+    let mut ends = FuturesUnordered::from_iter([
+        stops.map(|()| End::Stop).boxed(),
+        silence(pings, &heard).map(|()| End::Silence).boxed(),
+    ]);
+    while let Some(request) = poll_fn(|context| {
+        while let Poll::Ready(Some(end)) = ends.poll_next_unpin(context) {
+            match end {
+                End::Stop => connection.graceful_shutdown(),
+                End::Silence => {
+                    debug!("a client is silent, and its connection is closed");
+                    return Poll::Ready(None);
+                }
+            }
+        }
+        connection.poll_accept(context)
+    })
+    .await
+    {
+        let (request, respond) = request?;
+        match Keys::method(&request) {
+            Some(method) => {
+                let answer = serving.keys.clone().answer(method, &peer.name, request, respond);
+                together.execute(answer.map(tell));
+            }
+            None => {
+                let answer = of_services(serving.services.clone(), peer.clone(), request, respond);
+                together.execute(answer.map(tell));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Why a connection ends from this side.
+enum End {
+    /// The server is to stop.
+    Stop,
+    /// Nobody seems to be there.
+    Silence,
+}
+
+/// Ends when the client doesn't say any more that it is there.
+async fn silence(pings: Option<PingPong>, heard: &AtomicBool) {
+    let Some(mut pings) = pings else { return };
+    loop {
+        // If nothing came since the last time, nothing did for up to twice as long.
+        sleep(PING_AFTER / 2).await;
+        if !heard.swap(false, Relaxed)
+            && !matches!(timeout(PING_TIMEOUT, pings.ping(Ping::opaque())).await, Ok(Ok(_)))
+        {
+            return;
+        }
+    }
+}
+
+fn tell(answered: Result<(), h2::Error>) {
+    if let Err(error) = answered {
+        debug!(%error, "a request could not be answered");
+    }
+}
+
+async fn of_services(
+    mut services: impl Services,
+    peer: Peer,
+    request: Request<RecvStream>,
+    mut respond: SendResponse<Bytes>,
+) -> Result<(), h2::Error> {
+    let mut request = request.map(|body| tonic::body::Body::new(Received(body)));
+    request.extensions_mut().insert(peer.address);
+    request.extensions_mut().insert(peer.name);
+    let answer = match wanted(pin!(services.call(request)), |context| respond.poll_reset(context)).await? {
+        Ok(answer) => answer,
+        Err(error) => {
+            debug!(error = %error.into(), "a service has failed");
+            respond.send_reset(Reason::INTERNAL_ERROR);
+            return Ok(());
+        }
+    };
+    let (mut head, body) = answer.into_parts();
+    if let Some(len) = body.size_hint().exact().filter(|len| *len > 0) {
+        head.headers.entry(header::CONTENT_LENGTH).or_insert(len.into());
+    }
+    let mut body = pin!(body);
+    let ended = body.is_end_stream();
+    let mut sends = respond.send_response(Response::from_parts(head, ()), ended)?;
+    if ended {
+        return Ok(());
+    }
+    loop {
+        let frame = pin!(poll_fn(|context| body.as_mut().poll_frame(context)));
+        let Some(frame) = wanted(frame, |context| sends.poll_reset(context)).await? else {
+            return sends.send_data(Bytes::new(), true);
+        };
+        let frame = match frame {
+            Ok(frame) => frame,
+            Err(error) => {
+                debug!(error = %error.into(), "an answer has failed");
+                sends.send_reset(Reason::INTERNAL_ERROR);
+                return Ok(());
+            }
+        };
+        match frame.into_data() {
+            Ok(data) => {
+                let ends = body.is_end_stream();
+                send(&mut sends, data, ends).await?;
+                if ends {
+                    return Ok(());
+                }
+            }
+            Err(frame) => {
+                if let Ok(trailers) = frame.into_trailers() {
+                    return sends.send_trailers(trailers);
+                }
+            }
+        }
+    }
+}
+
+/// What comes of this, unless the client takes its request back first.
+pub(in crate::server) async fn wanted<A: Future>(
+    mut answer: Pin<&mut A>,
+    mut poll_reset: impl FnMut(&mut Context<'_>) -> Poll<Result<Reason, h2::Error>>,
+) -> Result<A::Output, h2::Error> {
+    poll_fn(|context| match answer.as_mut().poll(context) {
+        Poll::Ready(answer) => Poll::Ready(Ok(answer)),
+        Poll::Pending => poll_reset(context).map(|reason| Err(reason?.into())),
+    })
+    .await
+}
+
+/// Hands this over as soon as there is room for some of it.
+pub(in crate::server) async fn send(
+    to: &mut SendStream<Bytes>,
+    data: Bytes,
+    ends: bool,
+) -> Result<(), h2::Error> {
+    if !data.is_empty() {
+        to.reserve_capacity(1);
+        while to.capacity() == 0 {
+            // It ends when the client resets the stream.
+            poll_fn(|context| to.poll_capacity(context))
+                .await
+                .unwrap_or_else(|| Err(Reason::CANCEL.into()))?;
+        }
+    }
+    to.send_data(data, ends)
+}
+
+/// What comes of a request's body. The client may send as much again.
+pub(in crate::server) struct Received(pub(in crate::server) RecvStream);
+
+impl Body for Received {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if let Some(data) = ready!(self.0.poll_data(context)) {
+            let data = data?;
+            self.0.flow_control().release_capacity(data.len())?;
+            return Poll::Ready(Some(Ok(Frame::data(data))));
+        }
+        let trailers = ready!(self.0.poll_trailers(context))?;
+        Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_end_stream()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use h2::client::handshake;
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex},
+        sync::oneshot,
+        task::JoinHandle,
+    };
+    use tonic::{service::Routes, transport::server::TcpConnectInfo};
+
+    use super::*;
+    use crate::server::{
+        ClientName, Limits,
+        context::Context as Served,
+        middleware::{intake::Intake, observe::Observe},
+    };
+
+    /// Serves one in-memory connection, and returns the client's end.
+    fn connect(context: Served) -> (DuplexStream, JoinHandle<Result<(), h2::Error>>) {
+        let (intake, observe) = (Intake::new(&Limits::default()), Observe::new(&[], 1).unwrap());
+        let keys = Arc::new(Keys::new(context, intake, observe));
+        let serving = Serving { keys, services: Routes::default().prepare() };
+        let address = TcpConnectInfo { local_addr: None, remote_addr: None };
+        let about = (Peer { address, name: ClientName::default() }, Arc::default());
+        let (near, far) = duplex(4 << 20);
+        let (together, run) = Together::new();
+        tokio::spawn(run);
+        (
+            far,
+            tokio::spawn(async move { serve(near, about, serving, &together, std::future::pending()).await }),
+        )
+    }
+
+    const DATA: u8 = 0;
+    const HEADERS_FRAME: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const PING: u8 = 6;
+    const GOAWAY: u8 = 7;
+
+    /// A client that writes frames itself, so that the server finds all of a burst in its buffer.
+    struct RawClient {
+        io: DuplexStream,
+        burst: Vec<u8>,
+    }
+
+    impl RawClient {
+        async fn new(context: Served) -> Self {
+            let mut client =
+                Self { io: connect(context).0, burst: b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".into() };
+            client.frame(SETTINGS, 0, 0, &[]);
+            client.flush().await.unwrap();
+            // The acknowledgement puts the server's windows into effect.
+            client.frame(SETTINGS, 1, 0, &[]);
+            client.flush().await.unwrap();
+            client
+        }
+
+        fn frame(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
+            let len = (payload.len() as u32).to_be_bytes();
+            self.burst.extend([&len[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat());
+        }
+
+        /// Opens the `n`th stream with `POST /`, and returns its id.
+        fn open(&mut self, n: u32) -> u32 {
+            self.frame(HEADERS_FRAME, 4, 2 * n + 1, &[0x83, 0x86, 0x84]);
+            2 * n + 1
+        }
+
+        fn open_and_cancel(&mut self, streams: std::ops::Range<u32>) {
+            for n in streams {
+                let id = self.open(n);
+                self.frame(RST_STREAM, 0, id, &u32::from(Reason::CANCEL).to_be_bytes());
+            }
+        }
+
+        /// Sends the burst and waits until the server has read it, or returns the debug text of its GOAWAY.
+        async fn flush(&mut self) -> Result<(), String> {
+            self.frame(PING, 0, 0, &[0; 8]);
+            self.io.write_all(&std::mem::take(&mut self.burst)).await.unwrap();
+            loop {
+                let mut head = [0; 9];
+                self.io.read_exact(&mut head).await.unwrap();
+                let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
+                self.io.read_exact(&mut payload).await.unwrap();
+                match (head[3], head[4]) {
+                    (PING, 1) => return Ok(()),
+                    (GOAWAY, _) => return Err(String::from_utf8_lossy(&payload[8..]).into()),
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn cancelling_every_stream_is_allowed_but_a_reset_flood_is_not() {
+        let (context, _stops) = Served::alone().await;
+        let mut client = RawClient::new(context.clone()).await;
+        for round in 0..10 {
+            client.open_and_cancel(round * MAX_STREAMS..(round + 1) * MAX_STREAMS);
+            assert_eq!(client.flush().await, Ok(()), "round {round}");
+        }
+        client.open_and_cancel(10 * MAX_STREAMS..20 * MAX_STREAMS);
+        assert_eq!(client.flush().await, Err("too_many_resets".into()));
+        context.node.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn a_stream_can_fill_its_window_with_small_messages() {
+        let (context, _stops) = Served::alone().await;
+        let mut client = RawClient::new(context.clone()).await;
+        let (id, keep_alive) = (client.open(0), [0, 0, 0, 0, 2, 8, 1]);
+        for _ in 0..STREAM_WINDOW as usize / keep_alive.len() {
+            client.frame(DATA, 0, id, &keep_alive);
+        }
+        assert_eq!(client.flush().await, Ok(()));
+        context.node.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn data_in_flight_for_refused_requests_is_ignored() {
+        let (context, _stops) = Served::alone().await;
+        let mut client = RawClient::new(context.clone()).await;
+        let ids: Vec<u32> = (0..MAX_STREAMS).map(|n| client.open(n)).collect();
+        client.flush().await.unwrap();
+        client.flush().await.unwrap();
+        for id in ids.repeat(3) {
+            client.frame(DATA, 0, id, &[0; 256]);
+        }
+        assert_eq!(client.flush().await, Ok(()));
+        context.node.shutdown().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_may_be_silent_as_long_as_it_says_that_it_is_there() {
+        let (context, _stops) = Served::alone().await;
+        let node = context.node.clone();
+        let (far, served) = connect(context);
+        let (client, mut connection) = handshake(far).await.unwrap();
+        let (leaves, left) = oneshot::channel();
+        let there = tokio::spawn(async move {
+            tokio::select! {
+                ended = &mut connection => panic!("{ended:?}"),
+                _ = left => Some(connection),
+            }
+        });
+        sleep(PING_AFTER * 100).await;
+        assert!(!served.is_finished());
+        // Its connection is open, but nobody looks after it any more.
+        leaves.send(()).unwrap();
+        let connection = there.await.unwrap();
+        timeout(PING_AFTER + PING_TIMEOUT, served).await.unwrap().unwrap().unwrap();
+        drop((client, connection));
+        node.shutdown().await;
+    }
+}

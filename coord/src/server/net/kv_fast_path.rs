@@ -1,0 +1,232 @@
+//! Requests for keys by gRPC: most of all that clients ask for. They are answered without what is around all other services, and which takes longer than they
+//! do: see `docs/decisions/0029-kv-fast-path.md`.
+
+use std::{
+    future::{Future, poll_fn},
+    pin::{Pin, pin},
+    sync::Arc,
+};
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use h2::{RecvStream, server::SendResponse};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
+use http_body::Body;
+use prost::Message;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tonic::{Code, Status};
+
+use super::http2::{Received, send, wanted};
+use crate::server::{
+    auth::{ClientName, caller::Caller},
+    context::Context,
+    http::gateway::LONG,
+    middleware::{
+        intake::{HEAD, Intake},
+        observe::{Observe, Wish, piece},
+        require_leader,
+        response_budget::{COUNTED, Held},
+    },
+};
+
+/// Answers them.
+#[derive(Debug)]
+pub(in crate::server) struct Keys {
+    context: Context,
+    intake: Intake,
+    observe: Observe,
+}
+
+/// Says how the message is compressed.
+static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+
+/// What is asked for.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::server) enum Method {
+    Range,
+    Put,
+    DeleteRange,
+    Txn,
+}
+
+/// A message of gRPC, and what a long one takes until it is sent.
+struct Reply {
+    message: Bytes,
+    _held: Option<Held>,
+}
+
+impl Reply {
+    async fn send(mut self, respond: &mut SendResponse<Bytes>) -> Result<(), h2::Error> {
+        let mut head = Response::new(());
+        *head.headers_mut() = HeaderMap::with_capacity(1);
+        head.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        let mut sends = respond.send_response(head, false)?;
+        if self.message.len() < COUNTED {
+            // So little is held as well there as here.
+            sends.send_data(self.message, false)?;
+        } else {
+            while !self.message.is_empty() {
+                send(&mut sends, piece(&mut self.message), false).await?;
+            }
+        }
+        let mut trailers = HeaderMap::with_capacity(1);
+        trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
+        sends.send_trailers(trailers)
+    }
+}
+
+impl Keys {
+    pub(in crate::server) const fn new(context: Context, intake: Intake, observe: Observe) -> Self {
+        Self { context, intake, observe }
+    }
+
+    /// What is asked for, if it is for keys, and by a message as it is.
+    pub(in crate::server) fn method<B>(request: &Request<B>) -> Option<Method> {
+        let method = match request.uri().path() {
+            "/etcdserverpb.KV/Range" => Method::Range,
+            "/etcdserverpb.KV/Put" => Method::Put,
+            "/etcdserverpb.KV/DeleteRange" => Method::DeleteRange,
+            "/etcdserverpb.KV/Txn" => Method::Txn,
+            _ => return None,
+        };
+        let headers = request.headers();
+        let kind = headers.get(header::CONTENT_TYPE)?.as_bytes();
+        let plain = matches!(kind, b"application/grpc" | b"application/grpc+proto");
+        (plain && request.method() == http::Method::POST && !headers.contains_key(&ENCODING))
+            .then_some(method)
+    }
+
+    /// Answers a request. What is around it is one future, for each that has another one within has room for it twice.
+    pub(in crate::server) fn answer(
+        self: Arc<Self>,
+        method: Method,
+        client: &ClientName,
+        request: Request<RecvStream>,
+        mut respond: SendResponse<Bytes>,
+    ) -> impl Future<Output = Result<(), h2::Error>> + Send + use<> {
+        let caller = Caller::new(request.headers(), Some(client));
+        let (mut call, wish) = self.observe.begin(request.uri().path(), request.headers());
+        let needs_leader = require_leader::is_set(request.headers());
+        let body = request.into_body();
+        async move {
+            let answer = async {
+                if needs_leader {
+                    require_leader::check(&self.context.node)?;
+                }
+                let (body, context, caller) = (self.read(body).await?, &self.context, &caller);
+                // In boxes, as they are large, and each of another size. Those for `Range` and `Put` are just small enough for glibc to have such pieces
+                // at hand: 1,000 bytes.
+                let reply = match method {
+                    Method::Range => reply(Box::pin(context.range_for(caller, decode(body)?)).await?),
+                    Method::Put => reply(Box::pin(context.put_for(caller, decode(body)?)).await?),
+                    Method::DeleteRange => {
+                        reply(Box::pin(context.delete_range_for(caller, decode(body)?)).await?)
+                    }
+                    Method::Txn => reply(Box::pin(context.txn_for(caller, decode(body)?)).await?),
+                };
+                match reply {
+                    Writing::Done(reply) => Ok(reply),
+                    Writing::Apart(reply) => {
+                        reply.await.map_err(|error| Status::internal(format!("quorate: {error}")))
+                    }
+                }
+            };
+            let answer = pin!(answer);
+            let answer = pin!(Wish::follow(wish, answer));
+            let answer = wanted(answer, |context| respond.poll_reset(context)).await?.flatten();
+            let code = match answer {
+                Ok(reply) => {
+                    reply.send(&mut respond).await?;
+                    Code::Ok
+                }
+                Err(status) => {
+                    let code = status.code();
+                    respond.send_response(status.into_http(), true)?;
+                    code
+                }
+            };
+            // Until here it may yet be cancelled.
+            call.ends(code);
+            Ok(())
+        }
+    }
+
+    /// The one message of a request.
+    async fn read(&self, body: RecvStream) -> Result<Bytes, Status> {
+        let mut body = self.intake.unary(Received(body));
+        let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await else {
+            return Err(Status::internal("quorate: the request has no message"));
+        };
+        let mut message = frame?.into_data().unwrap_or_default();
+        if message.first() != Some(&0) {
+            return Err(Status::internal("quorate: the message is compressed, but grpc-encoding is not set"));
+        }
+        message.advance(HEAD);
+        Ok(message)
+    }
+}
+
+fn decode<M: Message + Default>(request: Bytes) -> Result<M, Status> {
+    M::decode(request).map_err(|error| Status::internal(error.to_string()))
+}
+
+/// An answer, as it is written down.
+enum Writing {
+    Done(Reply),
+    /// By a thread of its own.
+    Apart(JoinHandle<Reply>),
+}
+
+/// Writes an answer as it is sent. A long one would hold up all else that this thread does: heartbeats, if there is no other.
+fn reply(answer: tonic::Response<impl Message + 'static>) -> Writing {
+    let len = answer.get_ref().encoded_len();
+    if len < LONG {
+        Writing::Done(write(answer, len))
+    } else {
+        Writing::Apart(spawn_blocking(move || write(answer, len)))
+    }
+}
+
+fn write(answer: tonic::Response<impl Message>, len: usize) -> Reply {
+    let (_metadata, answer, mut extensions) = answer.into_parts();
+    let mut message = BytesMut::with_capacity(HEAD + len);
+    message.put_u8(0);
+    message.put_u32(len as u32);
+    answer.encode_raw(&mut message);
+    Reply { message: message.freeze(), _held: extensions.remove() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pb::{
+        etcdserverpb::{PutRequest, RangeRequest, RangeResponse},
+        mvccpb::KeyValue,
+    };
+
+    /// The longest piece that glibc calls small. Before it hands out a longer one, it merges all the smallest that are free.
+    const AT_HAND: usize = 1_000;
+
+    #[tokio::test]
+    async fn a_long_answer_is_written_by_another_thread() {
+        let of = |bytes: usize| {
+            let value = KeyValue { value: vec![7; bytes].into(), ..KeyValue::default() };
+            tonic::Response::new(RangeResponse { kvs: vec![value], ..RangeResponse::default() })
+        };
+        assert!(matches!(reply(of(LONG / 2)), Writing::Done(_)));
+        let Writing::Apart(written) = reply(of(LONG)) else { panic!("it was written here") };
+        let written = written.await.unwrap().message;
+        assert_eq!(written.len(), HEAD + of(LONG).get_ref().encoded_len());
+    }
+
+    #[tokio::test]
+    async fn a_request_takes_no_more_than_a_small_piece_of_memory() {
+        let (context, _stops) = Context::alone().await;
+        let caller = Caller::new(&HeaderMap::new(), None);
+        let sizes = [
+            size_of_val(&context.range_for(&caller, RangeRequest::default())),
+            size_of_val(&context.put_for(&caller, PutRequest::default())),
+        ];
+        assert!(sizes.iter().all(|size| *size <= AT_HAND), "{sizes:?}");
+        context.node.shutdown().await;
+    }
+}

@@ -1,0 +1,136 @@
+//! What stands before the services: tells gRPC from what else comes to the port.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::SystemTime,
+};
+
+use http::{Request, Response, header};
+use http_body_util::Either;
+use tonic::{body::Body, client::GrpcService};
+use tower_layer::Layer;
+use tower_service::Service;
+
+use crate::server::http::{
+    gateway::{self, Answer, Gateway},
+    pages::Pages,
+};
+
+/// Wraps all services.
+#[derive(Clone, Debug)]
+pub(in crate::server) struct Front(Arc<(Gateway, Pages)>);
+
+impl Front {
+    pub(in crate::server) fn new(gateway: Gateway, pages: Pages) -> Self {
+        Self(Arc::new((gateway, pages)))
+    }
+}
+
+impl<S> Layer<S> for Front {
+    type Service = Fronted<S>;
+
+    fn layer(&self, services: S) -> Fronted<S> {
+        Fronted { services, front: self.clone() }
+    }
+}
+
+/// The services with all that etcd has beside them.
+#[derive(Clone, Debug)]
+pub(in crate::server) struct Fronted<S> {
+    services: S,
+    front: Front,
+}
+
+impl<S> Service<Request<Body>> for Fronted<S>
+where
+    S: GrpcService<Body, Future: Send, ResponseBody: Answer> + Clone + Send + 'static,
+{
+    type Response = Response<Either<S::ResponseBody, Body>>;
+    type Error = S::Error;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, S::Error>> + Send>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.services.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        if is_grpc(&request) {
+            let answer = self.services.call(request);
+            return Box::pin(async { Ok(answer.await?.map(Either::Left)) });
+        }
+        let (front, services) = (self.front.0.clone(), self.services.clone());
+        Box::pin(async move {
+            let (gateway, pages) = &*front;
+            let answer = if gateway::is_gateways(request.uri().path()) {
+                gateway.answer(request, services).await
+            } else {
+                let (parts, _unread) = request.into_parts();
+                pages.answer(&parts.method, &parts.uri).await
+            };
+            let mut answer = answer.map(Either::Right);
+            if let Ok(now) = httpdate::fmt_http_date(SystemTime::now()).parse() {
+                answer.headers_mut().insert(header::DATE, now);
+            }
+            Ok(answer)
+        })
+    }
+}
+
+fn is_grpc(request: &Request<Body>) -> bool {
+    let kind = request.headers().get(header::CONTENT_TYPE);
+    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{convert::Infallible, future::Ready, sync::Mutex};
+
+    use tonic::transport::server::TcpConnectInfo;
+
+    use super::*;
+    use crate::server::{ClientName, Limits, context::Context as Served, middleware::intake::Intake};
+
+    /// Services that only keep what a request says of its client.
+    #[derive(Clone, Default)]
+    struct Spy(Arc<Mutex<Option<(ClientName, TcpConnectInfo)>>>);
+
+    impl Service<Request<Body>> for Spy {
+        type Response = Response<Body>;
+        type Error = Infallible;
+        type Future = Ready<Result<Response<Body>, Infallible>>;
+
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn call(&mut self, request: Request<Body>) -> Self::Future {
+            let said = request.extensions();
+            *self.0.lock().unwrap() = said.get().cloned().zip(said.get().cloned());
+            std::future::ready(Ok(Response::new(Body::empty())))
+        }
+    }
+
+    #[tokio::test]
+    async fn services_are_told_who_asks_by_grpc_and_by_json() {
+        let (context, _stops) = Served::alone().await;
+        let node = context.node.clone();
+        let gateway = Gateway::new(&Intake::new(&Limits::default()));
+        let front = Front::new(gateway, Pages::new(context, None));
+        let address = TcpConnectInfo { local_addr: None, remote_addr: Some(([127, 0, 0, 1], 7).into()) };
+        let name = ClientName(Some("ann".into()));
+        for (path, kind) in
+            [("/etcdserverpb.KV/Range", "application/grpc+proto"), ("/v3/kv/range", "application/json")]
+        {
+            let spy = Spy::default();
+            let request = Request::post(path).header(header::CONTENT_TYPE, kind);
+            let request = request.extension(address.clone()).extension(name.clone());
+            let request = request.body(Body::empty()).unwrap();
+            Service::call(&mut front.layer(spy.clone()), request).await.unwrap();
+            let (seen, from) = spy.0.lock().unwrap().clone().expect(path);
+            assert_eq!((seen, from.remote_addr), (name.clone(), address.remote_addr), "{path}");
+        }
+        node.shutdown().await;
+    }
+}

@@ -1,0 +1,172 @@
+//! TLS for clients: what the server shows them, and whom it lets in.
+
+use std::{
+    fmt, io,
+    path::{Path, PathBuf},
+    sync::{Arc, PoisonError, RwLock},
+};
+
+use rustls::{
+    InconsistentKeys, RootCertStore, ServerConfig,
+    crypto::ring,
+    pki_types::{
+        CertificateDer, PrivateKeyDer,
+        pem::{self, PemObject as _},
+    },
+    server::WebPkiClientVerifier,
+};
+use tokio_rustls::TlsAcceptor;
+
+use crate::tls_advice::{ENCRYPTED_KEY, explain};
+
+/// What is spoken, the best first. gRPC is HTTP/2 alone.
+const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+
+/// Where the certificates are, in PEM.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TlsFiles {
+    /// The server's certificate, then those between it and its authority. As etcd's `--cert-file`.
+    pub cert: PathBuf,
+    /// Its private key: PKCS#8, SEC1 or PKCS#1. As etcd's `--key-file`.
+    pub key: PathBuf,
+    /// If there: each client must show a certificate that one of these authorities vouches for. As etcd's `--trusted-ca-file`.
+    pub client_ca: Option<PathBuf>,
+}
+
+/// Why they can't be used.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    /// A file can't be read.
+    #[error("can't read {}: {error}", path.display())]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// Why.
+        error: io::Error,
+    },
+    /// A file holds something else.
+    #[error("{}: no {what} in PEM{detail}", path.display())]
+    Pem {
+        /// The file.
+        path: PathBuf,
+        /// What should be in it.
+        what: &'static str,
+        /// What is wrong, if more is known.
+        detail: String,
+    },
+    /// Certificate and key are not a pair.
+    #[error("{} is not the private key of the certificate in {}", key.display(), cert.display())]
+    NoPair {
+        /// The certificate's file.
+        cert: PathBuf,
+        /// The key's.
+        key: PathBuf,
+    },
+    /// What a file holds can't be used.
+    #[error("{}: {why}", path.display())]
+    Unfit {
+        /// The file.
+        path: PathBuf,
+        /// Why.
+        why: String,
+    },
+}
+
+/// TLS 1.2 and 1.3 with certificates that may be renewed while the server runs. All clones are renewed together.
+#[derive(Clone)]
+pub struct Tls(Arc<RwLock<Arc<ServerConfig>>>);
+
+impl Tls {
+    /// From what the files hold now.
+    ///
+    /// # Errors
+    /// If a file is missing or damaged, or if they don't belong together.
+    pub fn load(files: &TlsFiles) -> Result<Self, TlsError> {
+        Ok(Self(Arc::new(RwLock::new(Arc::new(configure(files)?)))))
+    }
+
+    /// Reads the files again. It counts for connections that are made from then on; the others stay.
+    ///
+    /// # Errors
+    /// As [`Tls::load`]; then all is as it was.
+    pub fn renew(&self, files: &TlsFiles) -> Result<(), TlsError> {
+        let config = Arc::new(configure(files)?);
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = config;
+        Ok(())
+    }
+
+    pub(in crate::server) fn acceptor(&self) -> TlsAcceptor {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).clone().into()
+    }
+}
+
+impl fmt::Debug for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tls").finish_non_exhaustive()
+    }
+}
+
+fn configure(TlsFiles { cert, key, client_ca }: &TlsFiles) -> Result<ServerConfig, TlsError> {
+    let unfit =
+        |path: &Path, why: &dyn fmt::Display| TlsError::Unfit { path: path.into(), why: explain(why) };
+    let chain = certificates(cert)?;
+    let private = private_key(key)?;
+    #[allow(deprecated, reason = "rustls deprecates ring for lacking post-quantum key exchange")]
+    let provider = Arc::new(ring::default_provider());
+    let builder = ServerConfig::builder_with_provider(provider.clone());
+    let builder = builder.with_safe_default_protocol_versions().map_err(|error| unfit(cert, &error))?;
+    let builder = match client_ca {
+        None => builder.with_no_client_auth(),
+        Some(path) => {
+            let mut authorities = RootCertStore::empty();
+            for authority in certificates(path)? {
+                authorities.add(authority).map_err(|error| unfit(path, &error))?;
+            }
+            let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(authorities), provider);
+            builder.with_client_cert_verifier(clients.build().map_err(|error| unfit(path, &error))?)
+        }
+    };
+    let config = builder.with_single_cert(chain, private);
+    let mut config = config.map_err(|error| match error {
+        rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
+            TlsError::NoPair { cert: cert.clone(), key: key.clone() }
+        }
+        rustls::Error::InvalidCertificate(_) => unfit(cert, &error),
+        _ => unfit(key, &error),
+    })?;
+    config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
+    Ok(config)
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
+    quorate_transport_quic::pki::read_pem(path)
+        .map(String::into_bytes)
+        .map_err(|error| TlsError::Read { path: path.into(), error })
+}
+
+/// All that are in a file; at least one.
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
+    match found {
+        Ok(found) if !found.is_empty() => Ok(found),
+        Ok(_) => Err(no_pem(path, "certificate", &pem::Error::NoItemsFound)),
+        Err(error) => Err(no_pem(path, "certificate", &error)),
+    }
+}
+
+fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let (pem, what) = (read(path)?, "private key");
+    PrivateKeyDer::from_pem_slice(&pem).map_err(|error| {
+        if String::from_utf8_lossy(&pem).contains("ENCRYPTED") {
+            let detail = format!(": {ENCRYPTED_KEY}");
+            TlsError::Pem { path: path.into(), what, detail }
+        } else {
+            no_pem(path, what, &error)
+        }
+    })
+}
+
+fn no_pem(path: &Path, what: &'static str, error: &pem::Error) -> TlsError {
+    let detail = if matches!(error, pem::Error::NoItemsFound) { String::new() } else { format!(": {error}") };
+    TlsError::Pem { path: path.into(), what, detail }
+}

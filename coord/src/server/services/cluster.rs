@@ -1,0 +1,223 @@
+//! Who the cluster consists of, and changing that: on any node, for a wish goes into the log and whoever leads carries it out.
+
+use std::time::Duration;
+
+use quorate_core::NodeId;
+use quorate_transport_quic::PeerAddress;
+use tokio::time::{sleep, timeout};
+use tonic::{Request, Response, Status, async_trait};
+
+use crate::{
+    machine::{Command, KvError, Response as Applied},
+    pb::{
+        command::{
+            CommandError, MemberRecord, MembersChange, MembersReply, MembershipWish, members_change::Change,
+            membership_wish::Kind,
+        },
+        etcdserverpb::{
+            Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+            MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
+            MemberUpdateRequest, MemberUpdateResponse, cluster_server::Cluster,
+        },
+    },
+    server::{
+        auth::caller::Caller,
+        context::Context,
+        status::{mismatch, of_request, stopped, timed_out},
+    },
+};
+
+/// How long a change may take before the client is told that it is not known what became of it: it is carried out all the same,
+/// as soon as it can be.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// How long to wait while another change is under way.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// How many URLs a member may have, and how long each may be.
+const MAX_URLS: usize = 16;
+const MAX_URL_BYTES: usize = 1024;
+
+#[async_trait]
+impl Cluster for Context {
+    async fn member_list(
+        &self,
+        request: Request<MemberListRequest>,
+    ) -> Result<Response<MemberListResponse>, Status> {
+        self.only_users(&request).await?;
+        let members = self.members(!request.into_inner().linearizable).await?;
+        Ok(Response::new(MemberListResponse { header: Some(self.header(0)), members }))
+    }
+
+    async fn member_add(
+        &self,
+        request: Request<MemberAddRequest>,
+    ) -> Result<Response<MemberAddResponse>, Status> {
+        self.only_root(&request).await?;
+        let caller = self.caller(&request);
+        let MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
+        check_urls(&peer_ur_ls)?;
+        let kind = if is_learner { Kind::AddLearner } else { Kind::Add };
+        let id = self.wish(&caller, kind, 0, peer_ur_ls).await?;
+        let members = self.members_after(true).await?;
+        let member = members.iter().find(|member| member.id == id).cloned();
+        Ok(Response::new(MemberAddResponse { header: Some(self.header(0)), member, members }))
+    }
+
+    async fn member_remove(
+        &self,
+        request: Request<MemberRemoveRequest>,
+    ) -> Result<Response<MemberRemoveResponse>, Status> {
+        self.only_root(&request).await?;
+        let caller = self.caller(&request);
+        self.wish(&caller, Kind::Remove, request.into_inner().id, Vec::new()).await?;
+        let members = self.members_after(true).await?;
+        Ok(Response::new(MemberRemoveResponse { header: Some(self.header(0)), members }))
+    }
+
+    async fn member_update(
+        &self,
+        request: Request<MemberUpdateRequest>,
+    ) -> Result<Response<MemberUpdateResponse>, Status> {
+        self.only_root(&request).await?;
+        let caller = self.caller(&request);
+        let MemberUpdateRequest { id, peer_ur_ls: peer_urls } = request.into_inner();
+        check_urls(&peer_urls)?;
+        let moved = Change::Moved(MemberRecord { id, peer_urls, ..MemberRecord::default() });
+        timeout(PATIENCE, self.change_members(&caller, &moved)).await.map_err(|_| timed_out())??;
+        // Whoever leads has done it; this node may not have heard of it yet.
+        let members = self.members_after(false).await?;
+        Ok(Response::new(MemberUpdateResponse { header: Some(self.header(0)), members }))
+    }
+
+    async fn member_promote(
+        &self,
+        request: Request<MemberPromoteRequest>,
+    ) -> Result<Response<MemberPromoteResponse>, Status> {
+        self.only_root(&request).await?;
+        let caller = self.caller(&request);
+        self.wish(&caller, Kind::Promote, request.into_inner().id, Vec::new()).await?;
+        let members = self.members_after(true).await?;
+        Ok(Response::new(MemberPromoteResponse { header: Some(self.header(0)), members }))
+    }
+}
+
+impl Context {
+    /// The members: as the state says, or as this node was told if that says nothing yet. Who has a vote is raft's to say.
+    async fn members(&self, stale: bool) -> Result<Vec<Member>, Status> {
+        let state = self.read(stale, |machine| Ok(machine.members().clone())).await?;
+        let raft = self.node.status().await.map_err(|_| stopped())?.raft.membership;
+        let is_learner = |id| raft.contains(NodeId(id)) && !raft.is_voter(NodeId(id));
+        if state.cluster == self.cluster.id {
+            let member = |MemberRecord { id, name, peer_urls, client_urls, .. }| Member {
+                id,
+                name,
+                peer_ur_ls: peer_urls,
+                client_ur_ls: client_urls,
+                is_learner: is_learner(id),
+            };
+            return Ok(state.members.into_iter().map(member).collect());
+        }
+        let member = |member: &crate::server::Member| Member {
+            id: member.id,
+            name: member.name.clone(),
+            peer_ur_ls: member.peer_urls.clone(),
+            client_ur_ls: member.client_urls.clone(),
+            is_learner: is_learner(member.id),
+        };
+        Ok(self.cluster.members.iter().map(member).collect())
+    }
+
+    /// The members after a change. That was made, whatever keeps this node from telling who they are.
+    async fn members_after(&self, stale: bool) -> Result<Vec<Member>, Status> {
+        self.members(stale).await.map_err(|_| timed_out())
+    }
+
+    /// Asks for another membership, and waits until it is so; returns whom it was about.
+    async fn wish(
+        &self,
+        caller: &Caller,
+        kind: Kind,
+        id: u64,
+        peer_urls: Vec<String>,
+    ) -> Result<u64, Status> {
+        let wish = Change::Wish(MembershipWish { number: 0, kind: kind.into(), id, peer_urls });
+        let done = async {
+            let MembersReply { number, id } = self.change_members(caller, &wish).await?;
+            self.until_ended(number).await?;
+            Ok(id)
+        };
+        timeout(PATIENCE, done).await.unwrap_or_else(|_| Err(timed_out()))
+    }
+
+    /// Has it replicated; as long as another one is under way nothing happens, and it is tried again.
+    async fn change_members(&self, caller: &Caller, change: &Change) -> Result<MembersReply, Status> {
+        loop {
+            let change = MembersChange { cluster: self.cluster.id, term: 0, change: Some(change.clone()) };
+            match self.reply_as(caller, Command::Members(change)).await?.result {
+                Ok(Applied::Members(reply)) => return Ok(reply),
+                Ok(_) => return Err(mismatch()),
+                Err(KvError::MembersBusy) => sleep(PAUSE).await,
+                Err(error) => return Err(of_request(&error)),
+            }
+        }
+    }
+
+    /// Waits until this node knows what has become of a wish.
+    async fn until_ended(&self, number: u64) -> Result<(), Status> {
+        let mut progress = self.node.progress();
+        loop {
+            progress.mark_unchanged();
+            // It is in the log: whatever keeps this node from telling, it may come true.
+            let state = self.read(true, |machine| Ok(machine.members().clone())).await;
+            let state = state.map_err(|_| timed_out())?;
+            if let Some(ended) = state.ended.into_iter().find(|ended| ended.number == number) {
+                return match ended.code {
+                    0 => Ok(()),
+                    code => Err(of_request(&KvError::from_wire(CommandError {
+                        code,
+                        detail: ended.detail,
+                        auth: 0,
+                    }))),
+                };
+            }
+            let is_under_way = state.wish.is_some_and(|wish| wish.number == number);
+            if state.wishes >= number && !is_under_way {
+                // So many have ended since that this one is forgotten.
+                return Err(timed_out());
+            }
+            progress.changed().await.map_err(|_| timed_out())?;
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+/// Do these lead somewhere? As etcd's: `http://HOST:PORT`, without a path.
+fn check_urls(urls: &[String]) -> Result<(), Status> {
+    let good = |url: &String| {
+        let (scheme, place) = url.split_once("://").unwrap_or_default();
+        url.len() <= MAX_URL_BYTES
+            && matches!(scheme, "http" | "https" | "quic")
+            && place.parse::<PeerAddress>().is_ok()
+    };
+    let all = (1..=MAX_URLS).contains(&urls.len()) && urls.iter().all(good);
+    if all { Ok(()) } else { Err(of_request(&KvError::BadMemberUrls)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::check_urls;
+
+    #[test]
+    fn only_urls_that_lead_somewhere_are_taken() {
+        let check = |urls: &[&str]| check_urls(&urls.iter().map(ToString::to_string).collect::<Vec<_>>());
+        for good in ["http://127.0.0.1:2380", "https://[::1]:1", "quic://node-4.example:2380"] {
+            assert!(check(&[good]).is_ok(), "{good}");
+        }
+        check(&[]).unwrap_err();
+        for bad in ["", "127.0.0.1:2380", "http://a", "http://a:1/path", "ftp://a:1", "http://a:0"] {
+            let error = check(&["http://a:1", bad]).unwrap_err();
+            assert_eq!(error.message(), "etcdserver: given member URLs are invalid", "{bad}");
+        }
+    }
+}

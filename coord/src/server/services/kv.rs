@@ -1,0 +1,163 @@
+//! The key-value service.
+
+use tonic::{Request, Response, Status, async_trait};
+
+use crate::{
+    machine::{
+        Command, MAX_ANSWER_BYTES, Machine, Response as Applied, check_range, count_ranges, is_brief,
+        is_read_only, is_serializable,
+    },
+    pb::{
+        command::Author,
+        etcdserverpb::{
+            CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
+            PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse, kv_server::Kv,
+        },
+    },
+    server::{
+        auth::caller::Caller,
+        context::{Context, Look},
+        status::{mismatch, of_request, unanswered},
+    },
+};
+
+#[async_trait]
+impl Kv for Context {
+    async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
+        self.range_for(&self.caller(&request), request.into_inner()).await
+    }
+
+    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        self.put_for(&self.caller(&request), request.into_inner()).await
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<DeleteRangeRequest>,
+    ) -> Result<Response<DeleteRangeResponse>, Status> {
+        self.delete_range_for(&self.caller(&request), request.into_inner()).await
+    }
+
+    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+        self.txn_for(&self.caller(&request), request.into_inner()).await
+    }
+
+    async fn compact(
+        &self,
+        request: Request<CompactionRequest>,
+    ) -> Result<Response<CompactionResponse>, Status> {
+        let caller = self.caller(&request);
+        let compact = Command::Compact(request.into_inner());
+        let Applied::Compact(mut response) = self.propose_as(&caller, compact).await? else {
+            return Err(mismatch());
+        };
+        response.header = self.fill(response.header);
+        Ok(Response::new(response))
+    }
+}
+
+/// What is asked for most, for whoever asks.
+impl Context {
+    pub(in crate::server) async fn range_for(
+        &self,
+        caller: &Caller,
+        range: RangeRequest,
+    ) -> Result<Response<RangeResponse>, Status> {
+        let _admitted = self.admit()?;
+        check_range(&range).map_err(|error| of_request(&error))?;
+        let look = Look { stale: range.serializable, brief: range.range_end.is_empty() };
+        // It goes through many hands.
+        let range = Box::new(range);
+        let read = move |machine: &Machine, author: &Author| {
+            machine.may_read(author, &range.key, &range.range_end)?;
+            machine.range(&range)
+        };
+        let mut response = self.read_as(caller, look, read).await?;
+        response.header = self.fill(response.header);
+        self.answers.admit(response).await
+    }
+
+    pub(in crate::server) async fn put_for(
+        &self,
+        caller: &Caller,
+        put: PutRequest,
+    ) -> Result<Response<PutResponse>, Status> {
+        let _admitted = self.admit()?;
+        self.limits.of_requests().check_put(&put).map_err(|error| of_request(&error))?;
+        let Applied::Put(mut response) = self.propose_as(caller, Command::Put(put)).await? else {
+            return Err(mismatch());
+        };
+        response.header = self.fill(response.header);
+        self.answers.admit_done(response).await
+    }
+
+    pub(in crate::server) async fn delete_range_for(
+        &self,
+        caller: &Caller,
+        delete: DeleteRangeRequest,
+    ) -> Result<Response<DeleteRangeResponse>, Status> {
+        let _admitted = self.admit()?;
+        self.limits.of_requests().check_delete_range(&delete).map_err(|error| of_request(&error))?;
+        let Applied::DeleteRange(mut response) =
+            self.propose_as(caller, Command::DeleteRange(delete)).await?
+        else {
+            return Err(mismatch());
+        };
+        response.header = self.fill(response.header);
+        self.answers.admit_done(response).await
+    }
+
+    pub(in crate::server) async fn txn_for(
+        &self,
+        caller: &Caller,
+        txn: TxnRequest,
+    ) -> Result<Response<TxnResponse>, Status> {
+        let _admitted = self.admit()?;
+        self.limits.of_requests().check_txn(&txn).map_err(|error| of_request(&error))?;
+        if is_read_only(&txn) {
+            // What only reads needs no place in the log.
+            let look = Look { stale: is_serializable(&txn), brief: is_brief(&txn, |_| true) };
+            let (most, keys) = (self.most_read(), self.limits.txn_keys);
+            let read = move |machine: &Machine, author: &Author| {
+                machine.may_txn(author, &txn)?;
+                machine.check_ranges(&txn, keys)?;
+                machine.txn(&txn, most)
+            };
+            let mut response = self.read_as(caller, look, read).await?;
+            response.header = self.fill(response.header);
+            return self.answers.admit(response).await;
+        }
+        let txn = self.look_ahead(caller, txn).await?;
+        match self.propose_as(caller, Command::Txn(txn)).await? {
+            Applied::Txn(mut response) => {
+                response.header = self.fill(response.header);
+                self.answers.admit_done(response).await
+            }
+            Applied::TooLong => Err(unanswered()),
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// How many bytes the reads of a transaction may return together.
+    fn most_read(&self) -> usize {
+        self.limits.answer_bytes.min(MAX_ANSWER_BYTES)
+    }
+
+    /// Refuses a transaction that would take too long or return too much, as far as this node can tell: once it is in the log it is too late. Only
+    /// one with several ranges can be so, and only then it costs a look at the state.
+    async fn look_ahead(&self, caller: &Caller, txn: TxnRequest) -> Result<TxnRequest, Status> {
+        if count_ranges(&txn) < 2 {
+            return Ok(txn);
+        }
+        let (most, keys) = (self.most_read(), self.limits.txn_keys);
+        let look = move |machine: &Machine, author: &Author| {
+            // Who may not do it is told so when it is applied, and until then nothing of how much there is.
+            if machine.may_txn(author, &txn).is_ok() {
+                machine.check_ranges(&txn, keys)?;
+                machine.check_answer(&txn, most)?;
+            }
+            Ok(txn)
+        };
+        self.read_as(caller, true, look).await
+    }
+}

@@ -1,0 +1,43 @@
+//! The lock service.
+
+use bytes::Bytes;
+use tonic::{Request, Response, Status, async_trait};
+
+use super::wait_queue::line;
+use crate::{
+    machine::{Command, Response as Applied},
+    pb::{
+        etcdserverpb::DeleteRangeRequest,
+        v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse, lock_server::Lock},
+    },
+    server::{
+        context::Context,
+        status::{mismatch, of_request},
+    },
+};
+
+/// As etcd says it.
+const EXPIRED: &str = "mutex: session is expired";
+
+#[async_trait]
+impl Lock for Context {
+    async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
+        let caller = self.caller(&request);
+        let LockRequest { name, lease } = request.into_inner();
+        let line = line(&name);
+        let mut place = self.enter(&caller, &line, lease, Bytes::new()).await?;
+        let header = self.turn(&line, &mut place).await?.ok_or_else(|| Status::unknown(EXPIRED))?;
+        Ok(Response::new(LockResponse { header: Some(header), key: place.key.clone() }))
+    }
+
+    async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
+        let caller = self.caller(&request);
+        let delete = DeleteRangeRequest { key: request.into_inner().key, ..DeleteRangeRequest::default() };
+        self.limits.of_requests().check_delete_range(&delete).map_err(|error| of_request(&error))?;
+        let Applied::DeleteRange(response) = self.propose_as(&caller, Command::DeleteRange(delete)).await?
+        else {
+            return Err(mismatch());
+        };
+        Ok(Response::new(UnlockResponse { header: self.fill(response.header) }))
+    }
+}

@@ -1,0 +1,205 @@
+//! For operators.
+
+use quorate_core::{NodeId, RoleKind};
+use quorate_runtime_tokio::{ControlError, FreezeError, GroupError};
+use quorate_storage_redb::{ArchiveHeader, Identity};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Request, Response, Status, async_trait};
+use tracing::{info, warn};
+
+use super::snapshot;
+use crate::{
+    machine::{Command, Machine, Response as Applied},
+    pb::etcdserverpb::{
+        AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
+        DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse,
+        MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
+        StatusResponse, alarm_request::AlarmAction, downgrade_request::DowngradeAction,
+        maintenance_server::Maintenance,
+    },
+    server::{
+        ETCD_API_VERSION,
+        context::Context,
+        status::{NO_LEADER, mismatch, of_read, stopped},
+    },
+};
+
+#[async_trait]
+impl Maintenance for Context {
+    async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
+        let caller = self.caller(&request);
+        self.only_users(&request).await?;
+        let request = request.into_inner();
+        let mut response = if request.action() == AlarmAction::Get {
+            // What only reads needs no place in the log.
+            self.read(false, move |machine| Ok(machine.alarms_of(request.alarm()))).await?
+        } else {
+            let Applied::Alarm(response) = self.propose_as(&caller, Command::Alarm(request)).await? else {
+                return Err(mismatch());
+            };
+            response
+        };
+        response.header = self.fill(response.header);
+        Ok(Response::new(response))
+    }
+
+    /// About the node that is asked: it answers without a leader too.
+    async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
+        // A node that has just started knows no users yet. It tells how far it is all the same: that is what it is asked for.
+        if self.is_current() {
+            self.only_users(&request).await?;
+        }
+        let look = |machine: &Machine| (machine.revision(), machine.bytes(), machine.alarms().to_vec());
+        let (revision, bytes, alarms) = self.read_here(look).await?;
+        let (raft, id) = (self.node.status().await.map_err(|_| stopped())?.raft, self.node.id());
+        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+        let no_leader = raft.leader.is_none().then(|| NO_LEADER.to_owned());
+        let mut response = Response::new(StatusResponse {
+            header: Some(self.header(revision)),
+            version: ETCD_API_VERSION.to_owned(),
+            db_size: bytes,
+            leader: raft.leader.map_or(0, |leader| leader.0),
+            raft_index: raft.commit.0,
+            raft_term: raft.term.0,
+            raft_applied_index: raft.applied.0,
+            errors: no_leader.into_iter().chain(alarms.iter().map(text)).collect(),
+            db_size_in_use: bytes,
+            is_learner: !raft.membership.is_voter(id),
+            db_size_quota: i64::try_from(self.cluster.quota_bytes).unwrap_or(0),
+        });
+        self.expiries.write(response.metadata_mut());
+        Ok(response)
+    }
+
+    /// What is compacted takes no memory any more, so there is nothing to be done for the quota. But the file with the log doesn't get
+    /// shorter by itself. Writes of this node wait meanwhile; if it leads and that takes too long, another one will.
+    async fn defragment(
+        &self,
+        request: Request<DefragmentRequest>,
+    ) -> Result<Response<DefragmentResponse>, Status> {
+        self.only_root_here(&request).await?;
+        match self.node.reclaim().await {
+            Ok(Some(done)) => {
+                info!(node = %self.node.id(), before = done.before, after = done.after, "the store's file was defragmented");
+            }
+            Ok(None) => {}
+            Err(GroupError::Closed) => return Err(stopped()),
+            Err(error) => {
+                warn!(node = %self.node.id(), %error, "the store's file can't be defragmented");
+                return Err(Status::failed_precondition(format!("quorate: {error}")));
+            }
+        }
+        Ok(Response::new(DefragmentResponse { header: None }))
+    }
+
+    async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
+        self.only_root_here(&request).await?;
+        let (revision, digest) =
+            self.look_through(|machine| Ok((machine.revision(), machine.digest()))).await?;
+        // Its lower half: it is as good as any other.
+        let hash = (digest & u64::from(u32::MAX)) as u32;
+        Ok(Response::new(HashResponse { header: Some(self.header(revision)), hash }))
+    }
+
+    async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
+        self.only_root_here(&request).await?;
+        let upto = request.into_inner().revision;
+        let (revision, compacted, (hash, hashed)) = self
+            .look_through(move |machine| {
+                Ok((machine.revision(), machine.compacted(), machine.hash_kv(upto)?))
+            })
+            .await?;
+        Ok(Response::new(HashKvResponse {
+            header: Some(self.header(revision)),
+            hash,
+            compact_revision: compacted,
+            hash_revision: hashed,
+        }))
+    }
+
+    type SnapshotStream = ReceiverStream<Result<SnapshotResponse, Status>>;
+
+    /// From any node, with everything that was acknowledged before.
+    async fn snapshot(
+        &self,
+        request: Request<SnapshotRequest>,
+    ) -> Result<Response<Self::SnapshotStream>, Status> {
+        self.only_root(&request).await?;
+        let permit = self.snapshots.clone().try_acquire_owned().map_err(|_| {
+            Status::resource_exhausted("etcdserver: too many requests: this node sends snapshots already")
+        })?;
+        let (snapshot, frozen) = self.node.freeze().await.map_err(|error| match error {
+            FreezeError::Read(error) => of_read(&error),
+            FreezeError::Unsupported => Status::internal(format!("quorate: {error}")),
+        })?;
+        let identity = Identity { cluster: self.cluster.id.into(), node: self.node.id() };
+        let archive = ArchiveHeader { identity, group: self.node.group(), snapshot };
+        Ok(Response::new(snapshot::send(frozen, archive, self.header(0), permit)))
+    }
+
+    /// As in etcd, only the leader does it: a client has to find that one.
+    async fn move_leader(
+        &self,
+        request: Request<MoveLeaderRequest>,
+    ) -> Result<Response<MoveLeaderResponse>, Status> {
+        self.only_root(&request).await?;
+        let to = NodeId(request.into_inner().target_id);
+        let not_leader = || Status::failed_precondition("etcdserver: not leader");
+        if self.node.leadership().borrow().role != RoleKind::Leader {
+            return Err(not_leader());
+        }
+        if to != self.node.id() {
+            self.node.transfer_leadership(Some(to)).await.map_err(|error| match error {
+                ControlError::NotLeader { .. } => not_leader(),
+                ControlError::NoSuchVoter => Status::failed_precondition("etcdserver: bad leader transferee"),
+                ControlError::Stopped(_) => stopped(),
+                error => {
+                    warn!(node = %self.node.id(), %to, %error, "leadership was not handed over");
+                    Status::new(Code::Unknown, "etcdserver: request timed out, leader transfer took too long")
+                }
+            })?;
+        }
+        Ok(Response::new(MoveLeaderResponse { header: Some(self.header(0)) }))
+    }
+
+    /// There is no way back from a version of the cluster: so no version is one to go back to, and none is on its way there.
+    async fn downgrade(
+        &self,
+        request: Request<DowngradeRequest>,
+    ) -> Result<Response<DowngradeResponse>, Status> {
+        self.only_root_here(&request).await?;
+        let request = request.into_inner();
+        match DowngradeAction::try_from(request.action) {
+            Ok(DowngradeAction::Cancel) => {
+                Err(Status::failed_precondition("etcdserver: no inflight downgrade job"))
+            }
+            Ok(DowngradeAction::Validate | DowngradeAction::Enable) if is_version(&request.version) => {
+                Err(Status::invalid_argument("etcdserver: invalid downgrade target version"))
+            }
+            Ok(DowngradeAction::Validate | DowngradeAction::Enable) => {
+                Err(Status::invalid_argument("etcdserver: wrong downgrade target version format"))
+            }
+            Err(_) => Err(Status::unknown("etcdserver: unknown method")),
+        }
+    }
+}
+
+/// `3.4` or `3.4.0`
+fn is_version(text: &str) -> bool {
+    let parts: Vec<&str> = text.split('.').collect();
+    (2..=3).contains(&parts.len()) && parts.iter().all(|part| part.parse::<u32>().is_ok())
+}
+
+/// As etcd writes it, down to the space at its end.
+fn text(raised: &AlarmMember) -> String {
+    let member = match raised.member_id {
+        0 => String::new(),
+        id => format!("memberID:{id} "),
+    };
+    let alarm = match raised.alarm() {
+        AlarmType::None => "",
+        AlarmType::Nospace => "alarm:NOSPACE ",
+        AlarmType::Corrupt => "alarm:CORRUPT ",
+    };
+    member + alarm
+}

@@ -1,0 +1,393 @@
+//! One task that asks the state machine what has changed, for all watches of the node.
+//!
+//! It asks whenever the node has applied something, for the newest changes alone, and in rounds of a few thousand: while it asks,
+//! nothing is applied. It waits for no client. A watch that begins further back than the machine remembers, or whose client takes
+//! too little, is given back to its stream, which reads the history of its keys by itself ([`super::history`]) and then puts it in
+//! again.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    mem,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use quorate_runtime_tokio::{Node, ReadError};
+use tokio::{sync::mpsc, time::sleep};
+
+use super::{
+    index::{Index, Scope},
+    queue::{BYTES, Line, Told, Which},
+};
+use crate::{
+    machine::{Machine, Recent},
+    pb::mvccpb::Event,
+};
+
+/// About how many changes are asked for at once: a few milliseconds' worth.
+const ROUND: usize = 4096;
+
+/// About what it takes to say of some events in a row that they are for a watch.
+const RUN: usize = 32;
+
+/// How many requests may wait for the hub; more wait at their streams.
+const ASKS: usize = 1024;
+
+/// How long it waits before it asks again, if the machine has too much to do.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// The way to the hub. It ends with the last of them.
+#[derive(Clone, Debug)]
+pub(in crate::server) struct Hub {
+    asks: mpsc::Sender<Ask>,
+    watches: Arc<AtomicU64>,
+}
+
+/// A watch for the hub.
+#[derive(Clone, Debug)]
+pub(super) struct Watch {
+    /// As [`Hub::number`] gave it.
+    pub(super) number: u64,
+    pub(super) scope: Scope,
+    /// The first revision to be told; 0: the next one.
+    pub(super) next: i64,
+    /// Is it put in for the first time?
+    pub(super) new: bool,
+}
+
+#[derive(Debug)]
+enum Ask {
+    Watch(Watch, Line),
+    Forget(u64),
+    Upto(Line),
+}
+
+impl Hub {
+    /// Starts it.
+    pub(in crate::server) fn start(node: Node<Machine>) -> Self {
+        let (asks, asked) = mpsc::channel(ASKS);
+        tokio::spawn(Task::new(node, asked).run());
+        Self { asks, watches: Arc::default() }
+    }
+
+    /// A number for a watch, which no other has.
+    pub(super) fn number(&self) -> u64 {
+        self.watches.fetch_add(1, Relaxed)
+    }
+
+    /// Puts a watch in, to be told through `line`. If the hub has ended, and with it the node, nothing comes.
+    pub(super) async fn watch(&self, watch: Watch, line: &Line) {
+        let _ended = self.asks.send(Ask::Watch(watch, line.clone())).await;
+    }
+
+    /// Takes one out, if it is in.
+    pub(super) async fn forget(&self, number: u64) {
+        let _ended = self.asks.send(Ask::Forget(number)).await;
+    }
+
+    /// The same for whoever can't wait.
+    pub(super) fn forget_soon(&self, numbers: Vec<u64>) {
+        let asks = self.asks.clone();
+        // At the end of the runtime there is no hub either.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(async move {
+                for number in numbers {
+                    let _ended = asks.send(Ask::Forget(number)).await;
+                }
+            });
+        }
+    }
+
+    /// Has [`Told::Upto`] put into `line`, once everything up to then is.
+    pub(super) async fn upto(&self, line: &Line) {
+        let _ended = self.asks.send(Ask::Upto(line.clone())).await;
+    }
+}
+
+struct Task {
+    node: Node<Machine>,
+    asked: mpsc::Receiver<Ask>,
+    watches: HashMap<u64, In>,
+    index: Index,
+    /// The newest revision that all watches have been told but for those that are `joining`.
+    told: i64,
+    /// Who may have to hear of earlier ones first.
+    joining: BTreeSet<u64>,
+    /// Who wants to know how far it is.
+    upto: Vec<Line>,
+}
+
+/// A watch that is in.
+struct In {
+    scope: Scope,
+    line: Line,
+    next: i64,
+    new: bool,
+}
+
+/// What the machine says of itself.
+struct State {
+    revision: i64,
+    compacted: i64,
+    recent_from: i64,
+    recent: Option<Recent>,
+}
+
+impl Task {
+    fn new(node: Node<Machine>, asked: mpsc::Receiver<Ask>) -> Self {
+        Self {
+            node,
+            asked,
+            watches: HashMap::new(),
+            index: Index::default(),
+            told: 0,
+            joining: BTreeSet::new(),
+            upto: Vec::new(),
+        }
+    }
+
+    async fn run(mut self) {
+        let mut progress = self.node.progress();
+        loop {
+            tokio::select! {
+                ask = self.asked.recv() => match ask {
+                    Some(ask) => self.take(ask),
+                    None => return,
+                },
+                // Nothing changes any more, but a stream may want to end.
+                changed = progress.changed(), if !self.watches.is_empty() => if changed.is_err() { return },
+            }
+            while let Ok(ask) = self.asked.try_recv() {
+                self.take(ask);
+            }
+            while !self.round().await {}
+        }
+    }
+
+    fn take(&mut self, ask: Ask) {
+        match ask {
+            Ask::Watch(Watch { number, scope, next, new }, line) => {
+                self.index.insert(&scope, number);
+                self.watches.insert(number, In { scope, line, next, new });
+                self.joining.insert(number);
+            }
+            Ask::Forget(number) => self.forget(number),
+            Ask::Upto(line) => self.upto.push(line),
+        }
+    }
+
+    fn forget(&mut self, number: u64) {
+        if let Some(watch) = self.watches.remove(&number) {
+            self.index.remove(&watch.scope, number);
+            self.joining.remove(&number);
+        }
+    }
+
+    /// Asks once, and tells; `true` if that was all there is.
+    async fn round(&mut self) -> bool {
+        if self.watches.is_empty() && self.upto.is_empty() {
+            return true;
+        }
+        // Nobody but those who join may need to hear of what was long ago.
+        let joining = self.joining.iter().filter_map(|number| Some(self.watches.get(number)?.next));
+        let others = (self.watches.len() > self.joining.len()).then_some(self.told.saturating_add(1));
+        let from = joining.filter(|next| *next > 0).chain(others).min().unwrap_or(i64::MAX);
+        let state = self.node.read_stale(move |machine| {
+            let newest = machine.revision().saturating_add(1);
+            State {
+                revision: machine.revision(),
+                compacted: machine.compacted(),
+                recent_from: machine.recent_from(),
+                recent: machine.recent(from.max(machine.recent_from()).min(newest), ROUND),
+            }
+        });
+        let state = match state.await {
+            Ok(state) => state,
+            // Streams hear it from the server.
+            Err(ReadError::Stopped(_)) => return true,
+            Err(_) => {
+                sleep(PAUSE).await;
+                return false;
+            }
+        };
+        if others.is_some_and(|next| next < state.recent_from) {
+            self.lose(state.recent_from);
+        }
+        self.admit(&state);
+        let Some(recent) = state.recent else { return true };
+        let upto = self.tell(recent);
+        self.told = self.told.max(upto);
+        if upto < state.revision {
+            return false;
+        }
+        self.joining.clear();
+        for line in self.upto.drain(..) {
+            line.tell(Told::Upto { revision: self.told });
+        }
+        true
+    }
+
+    /// So much has changed at once, or a leader has sent a state, that it isn't known here what: everybody joins anew.
+    fn lose(&mut self, recent_from: i64) {
+        let next = self.told.saturating_add(1);
+        for (number, watch) in &mut self.watches {
+            if self.joining.insert(*number) {
+                watch.next = watch.next.max(next);
+            }
+        }
+        self.told = recent_from.saturating_sub(1);
+    }
+
+    /// Begins new watches, and gives back those that want to hear what is not known here any more.
+    fn admit(&mut self, state: &State) {
+        for number in mem::take(&mut self.joining) {
+            let Some(watch) = self.watches.get_mut(&number) else { continue };
+            let new = mem::take(&mut watch.new);
+            if new {
+                watch.line.tell(Told::Began {
+                    watch: number,
+                    revision: state.revision,
+                    compacted: state.compacted,
+                });
+            }
+            if watch.next == 0 {
+                watch.next = state.revision.saturating_add(1);
+            }
+            // Whoever was told all until now misses nothing by a compaction.
+            let told = if watch.next >= state.recent_from && (!new || watch.next >= state.compacted) {
+                self.joining.insert(number);
+                continue;
+            } else if watch.next < state.compacted {
+                Told::Compacted { watch: number, compacted: state.compacted }
+            } else {
+                Told::Behind { watch: number, next: watch.next }
+            };
+            watch.line.tell(told);
+            self.forget(number);
+        }
+    }
+
+    /// Tells each stream what is for its watches, and says up to which revision that was. If it is much for all of them together, the
+    /// round ends there, between two revisions.
+    fn tell(&mut self, mut recent: Recent) -> i64 {
+        let mut lines: BTreeMap<u64, Vec<Range<u32>>> = BTreeMap::new();
+        let after = self.told;
+        // Of the events, and of whom they are for.
+        let (mut bytes, mut runs) = (0, 0);
+        let (mut count, mut last) = (0, 0);
+        for (at, event) in (0..).zip(&recent.events) {
+            let Some(kv) = &event.kv else { continue };
+            if kv.mod_revision > last && bytes + runs * RUN > BYTES {
+                recent.upto = last;
+                break;
+            }
+            last = kv.mod_revision;
+            count = at + 1;
+            bytes += weigh(event);
+            for number in self.index.at(&kv.key) {
+                let Some(watch) = self.watches.get(&number) else { continue };
+                let told = kv.mod_revision <= after && !self.joining.contains(&number);
+                if kv.mod_revision < watch.next || told {
+                    continue;
+                }
+                let which = lines.entry(number).or_default();
+                match which.last_mut() {
+                    Some(run) if run.end == at => run.end = count,
+                    _ => {
+                        which.push(at..count);
+                        runs += 1;
+                    }
+                }
+            }
+        }
+        recent.events.truncate(count as usize);
+        let upto = recent.upto;
+        for number in &self.joining {
+            if let Some(watch) = self.watches.get_mut(number) {
+                watch.next = watch.next.max(upto.saturating_add(1));
+            }
+        }
+        self.send(&Arc::new(recent), bytes, lines, after);
+        upto
+    }
+
+    /// One message for each stream, with what all its watches are told. The events take so many `bytes`.
+    fn send(
+        &mut self,
+        recent: &Arc<Recent>,
+        bytes: usize,
+        watches: BTreeMap<u64, Vec<Range<u32>>>,
+        after: i64,
+    ) {
+        let mut streams: HashMap<usize, (Line, Which)> = HashMap::new();
+        for (number, which) in watches {
+            let Some(watch) = self.watches.get(&number) else { continue };
+            let (_, all) = streams.entry(watch.line.id()).or_insert_with(|| (watch.line.clone(), Vec::new()));
+            all.push((number, which));
+        }
+        for (line, which) in streams.into_values() {
+            let runs: usize = which.iter().map(|(_, runs)| runs.len()).sum();
+            let bytes = bytes + runs * RUN;
+            if line.has_room(bytes) {
+                line.tell(Told::Changed { recent: recent.clone(), which, bytes });
+                continue;
+            }
+            for (number, which) in which {
+                let first = which.first().and_then(|run| recent.events.get(run.start as usize));
+                let next = first.and_then(|event| event.kv.as_ref()).map_or(after, |kv| kv.mod_revision);
+                line.tell(Told::Behind { watch: number, next });
+                self.forget(number);
+            }
+        }
+    }
+}
+
+/// About how much memory an event holds.
+fn weigh(event: &Event) -> usize {
+    let kvs = event.kv.iter().chain(&event.prev_kv);
+    size_of::<Event>() + kvs.map(|kv| kv.key.len() + kv.value.len()).sum::<usize>()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::{Membership, NodeId};
+    use quorate_runtime_tokio::MemoryStore;
+
+    use super::*;
+    use crate::pb::mvccpb::KeyValue;
+
+    /// Every other revision changes a key that all watches of a stream look at, and nobody takes anything.
+    #[tokio::test]
+    async fn what_waits_for_a_stream_is_bounded_in_bytes_however_many_watches_it_has() {
+        let store = MemoryStore::new(Membership::of_voters([NodeId(1)]));
+        let node = Node::builder(NodeId(1)).store(store).start(Machine::new()).await.unwrap();
+        let (mut task, line) = (Task::new(node.clone(), mpsc::channel(1).1), Line::default());
+        let watches = 10_000;
+        for number in 0..watches {
+            let watch = Watch { number, scope: Scope::Key("a".into()), next: 1, new: false };
+            task.take(Ask::Watch(watch, line.clone()));
+        }
+        let event = |mod_revision: i64| {
+            let key = if mod_revision % 2 == 0 { "a" } else { "b" };
+            let kv = KeyValue { key: key.into(), mod_revision, ..KeyValue::default() };
+            Event { kv: Some(kv), ..Event::default() }
+        };
+        while !task.watches.is_empty() {
+            let (from, upto) = (task.told + 1, task.told + ROUND as i64);
+            task.told = task.tell(Recent { events: (from..=upto).map(event).collect(), upto });
+            assert!((from..upto).contains(&task.told), "it is told in parts");
+            assert!(line.bytes() < BYTES + BYTES / 4, "{} bytes wait", line.bytes());
+        }
+        // What there was no room for is left to the stream, from where it was told all.
+        let Told::Changed { recent, .. } = line.next().await else { panic!("there was room for one round") };
+        for _ in 0..watches {
+            let Told::Behind { next, .. } = line.next().await else { panic!("there was room for another") };
+            assert!((recent.upto + 1..=recent.upto + 2).contains(&next), "{next} after {}", recent.upto);
+        }
+        node.shutdown().await;
+    }
+}
