@@ -20,12 +20,14 @@ use tokio::{
 };
 
 use crate::{
-    code::Code,
-    link,
     peer::{Link, Peer},
-    shared::Shared,
-    stream::{GROUP, Kind, Violation, hello},
-    version::BULK_SINCE,
+    protocol::{
+        code::Code,
+        framing::{GROUP, Kind, Violation, hello},
+        stream_io,
+        version::BULK_SINCE,
+    },
+    state::Shared,
 };
 
 /// What the side that is asked says first, if it takes the stream.
@@ -88,7 +90,7 @@ pub(crate) async fn serve(
         return Ok(());
     };
     let mut stream = Bulk::new(peer, send, recv, slot);
-    let _closed_already = stream.send.set_priority(link::priority(Kind::Bulk));
+    let _closed_already = stream.send.set_priority(stream_io::priority(Kind::Bulk));
     // One byte, and nothing before it: it always fits.
     if stream.send.write_all(&[ACCEPTED]).await.is_ok() {
         peer.bulk.accepted.add(1);
@@ -107,7 +109,7 @@ async fn begin(
     let (send, recv) = link.connection.open_bi().await.map_err(|err| io_error(&err))?;
     // From here on, giving up resets the stream.
     let mut stream = Bulk::new(peer, send, recv, slot);
-    let _closed_already = stream.send.set_priority(link::priority(Kind::Bulk));
+    let _closed_already = stream.send.set_priority(stream_io::priority(Kind::Bulk));
     let head = [&hello(link.version, Kind::Bulk)[..], &group.0.to_le_bytes()].concat();
     // A peer that refuses both ways may be heard first where the bytes go: what it says on the way back is the reason.
     let written = stream.send.write_all(&head).await.map_err(write_error);

@@ -2,9 +2,9 @@
 
 use quorate_core::{GroupId, wire};
 
-use crate::{
+use crate::protocol::{
     code::Code,
-    stream::{Kind, Packer, Parser},
+    framing::{HELLO, Kind, Packer, Parser},
     version::KNOWN_VERSIONS,
 };
 
@@ -30,7 +30,7 @@ pub fn stream(bytes: &[u8]) {
     for (group, body) in &frames {
         assert!(packer.frame(*group, &[], &body.clone().into()));
     }
-    assert!(rest[crate::stream::HELLO..].starts_with(&packer.pieces().concat()), "packed again");
+    assert!(rest[HELLO..].starts_with(&packer.pieces().concat()), "packed again");
 }
 
 fn parse(version: u8, bytes: &[u8], size: usize) -> Found {

@@ -125,42 +125,28 @@
 //! in the place of closed ports needs [`Limits::probe`] off. A bulk stream that nobody reads or writes is left alone as long as
 //! its connection lasts.
 
-mod accept;
-mod address;
-mod admission;
-mod advice;
-mod audit;
+// Modules depend downwards in this order: transport; connection; rpc and bulk; state; peer and tls; config;
+// protocol; pki, stats and throttle.
 mod bulk;
-mod calls;
-mod code;
-mod dial;
-mod forward;
+mod config;
+mod connection;
 #[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
-mod greeting;
-mod limits;
-mod link;
-mod names;
-mod options;
 mod peer;
 pub mod pki;
-mod probe;
-mod queue;
-mod quiet;
-mod shared;
-mod socket;
+mod protocol;
+mod rpc;
+mod state;
 mod stats;
-mod stream;
+mod throttle;
 mod tls;
 mod transport;
-mod turns;
-mod version;
 
-pub use address::{PeerAddress, PeerAddressError, Resolver};
-pub use limits::{Limits, LimitsError, QueueLimit};
-pub use names::{ClusterId, NameError, node_name, node_of};
-pub use options::Options;
+pub use config::address::{PeerAddress, PeerAddressError, Resolver};
+pub use config::limits::{Limits, LimitsError, QueueLimit};
+pub use config::options::Options;
+pub use pki::names::{ClusterId, NameError, node_name, node_of};
+pub use protocol::version::{KNOWN_VERSIONS as KNOWN_TRANSPORT_VERSIONS, VERSION as TRANSPORT_VERSION};
 pub use stats::{BulkStats, ClassStats, ConnectionStats, PeerStats, RefusalStats, Stats};
 pub use transport::{BindError, QuicTransport, TooManyPeers};
-pub use version::{KNOWN_VERSIONS as KNOWN_TRANSPORT_VERSIONS, VERSION as TRANSPORT_VERSION};

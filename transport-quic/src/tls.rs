@@ -20,13 +20,13 @@ use rustls::{
 };
 
 use crate::{
-    advice::explain,
-    limits::Limits,
-    names::{self, ClusterId, NameError},
-    peer::Link,
-    pki::{Identity, PkiError},
-    shared::Shared,
-    version::Versions,
+    config::limits::Limits,
+    pki::{
+        Identity, PkiError,
+        advice::explain,
+        names::{self, ClusterId, NameError},
+    },
+    protocol::version::Versions,
 };
 
 /// What this node shows when it dials, and what it takes from others. What it shows when it is dialled is the endpoint's.
@@ -57,11 +57,11 @@ impl Credentials {
     }
 
     /// Would the certificate that the peer has shown on this connection be taken now, too?
-    pub(crate) fn still_accept(&self, link: &Link, shared: &Shared) -> Result<(), rustls::Error> {
-        let chain = shown(&link.connection).unwrap_or_default();
+    pub(crate) fn still_accept(&self, connection: &Connection, dialled: bool) -> Result<(), rustls::Error> {
+        let chain = shown(connection).unwrap_or_default();
         let (end, rest) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
         let now = UnixTime::now();
-        if link.dialled_by == shared.id {
+        if dialled {
             let (cluster, node) = names::node_of(end)
                 .map_err(|_| rustls::Error::InvalidCertificate(CertificateError::BadEncoding))?;
             let name = names::server_name(cluster, node);

@@ -17,22 +17,20 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::info;
 
 use crate::{
-    accept,
-    address::PeerAddress,
-    admission::Admission,
-    audit, bulk,
-    code::Code,
-    dial, forward,
-    limits::LimitsError,
-    options::Options,
+    bulk,
+    config::{address::PeerAddress, limits::LimitsError, options::Options},
+    connection::{accept, dial, revalidate, socket},
     peer::Peer,
     pki::{Identity, PkiError},
-    quiet::Quiet,
-    shared::Shared,
-    socket,
+    protocol::{
+        code::Code,
+        version::{KNOWN_VERSIONS, Versions},
+    },
+    rpc::forward,
+    state::Shared,
     stats::{Counter, Refusals, Stats},
+    throttle::{admission::Admission, rate::Quiet},
     tls::Credentials,
-    version::{KNOWN_VERSIONS, Versions},
 };
 
 /// Messages between the nodes of a cluster over QUIC, with mutual TLS. See the crate's documentation.
@@ -169,7 +167,7 @@ impl QuicTransport {
             }
         }
         info!(node = %shared.id, "this node's certificate and authorities are replaced");
-        audit::all(shared);
+        revalidate::all(shared);
         Ok(())
     }
 
@@ -184,7 +182,7 @@ impl QuicTransport {
             }
             *now = allowed;
         }
-        audit::all(&self.shared);
+        revalidate::all(&self.shared);
     }
 
     /// Adds a peer to the address book, or moves one that is in it. If there is no connection with it, it is dialled at once.
@@ -260,7 +258,7 @@ impl Transport for QuicTransport {
         info!(node = %shared.id, cluster = %shared.cluster, address = %shared.local, "listening for peers");
         let _within = self.runtime.enter();
         shared.tasks.spawn(accept::accept(shared.clone(), endpoint.clone()));
-        shared.tasks.spawn(audit::keep(shared.clone()));
+        shared.tasks.spawn(revalidate::keep(shared.clone()));
         for peer in shared.all_peers() {
             dial::start(shared, endpoint, &peer);
         }

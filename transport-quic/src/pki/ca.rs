@@ -14,7 +14,7 @@ use rcgen::{
 };
 
 use super::{Identity, PkiError, files};
-use crate::names::{ClusterId, node_name};
+use crate::pki::names::{ClusterId, node_name};
 
 /// Signs certificates for the nodes of a cluster. Whoever holds its key can pretend to be any of them: in production,
 /// let an authority that you guard issue them instead.
@@ -229,7 +229,7 @@ fn params(name: &str, valid: &Range<SystemTime>) -> CertificateParams {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::names::NameError;
+    use crate::pki::names::NameError;
 
     const CLUSTER: ClusterId = ClusterId(0xabc);
 

@@ -8,7 +8,7 @@ use std::{
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem, pem::PemObject as _};
 
-use crate::names::NameError;
+use crate::pki::names::NameError;
 
 /// What is wrong with certificates or keys, and in which file.
 #[derive(Debug, thiserror::Error)]

@@ -6,7 +6,7 @@ use quorate_core::NodeId;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::{PkiError, files};
-use crate::names::{self, ClusterId};
+use crate::pki::names::{self, ClusterId};
 
 /// A node's certificate chain, its private key, and the authorities that sign for its cluster.
 pub struct Identity {

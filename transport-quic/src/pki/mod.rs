@@ -4,9 +4,11 @@
 //! only DNS name, good for both sides of a connection (`serverAuth` and `clientAuth`). Any authority can issue such
 //! certificates; [`Ca`] is one for development and tests.
 
+pub(crate) mod advice;
 mod ca;
 mod files;
 mod identity;
+pub(crate) mod names;
 mod pem_text;
 
 pub use ca::{Ca, Issued, Saved};

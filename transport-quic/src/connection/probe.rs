@@ -15,8 +15,8 @@ use tokio::{
 use tracing::{debug, info};
 
 use crate::{
-    code::Code,
     peer::{Link, Peer},
+    protocol::code::Code,
 };
 
 /// For how many looks in a row the peer must have owed an answer.

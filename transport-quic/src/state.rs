@@ -12,15 +12,16 @@ use tokio::sync::Semaphore;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    address::{PeerAddress, Resolver},
-    admission::Admission,
-    limits::Limits,
-    names::ClusterId,
+    config::{
+        address::{PeerAddress, Resolver},
+        limits::Limits,
+    },
     peer::Peer,
-    quiet::Quiet,
+    pki::names::ClusterId,
+    protocol::version::Versions,
     stats::{Counter, Refusals},
+    throttle::{admission::Admission, rate::Quiet},
     tls::Credentials,
-    version::Versions,
 };
 
 pub(crate) struct Shared {

@@ -12,13 +12,15 @@ use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use crate::{
-    address::{Lookups, PeerAddress, reachable},
-    code::{Cause, Code},
-    limits::Limits,
-    link,
-    names::node_name,
+    config::{
+        address::{Lookups, PeerAddress, reachable},
+        limits::Limits,
+    },
+    connection::link,
     peer::{Link, Peer},
-    shared::Shared,
+    pki::names::node_name,
+    protocol::code::{Cause, Code},
+    state::Shared,
     tls,
 };
 

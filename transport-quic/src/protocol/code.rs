@@ -120,6 +120,12 @@ impl Cause {
     }
 }
 
+/// What a peer has written, fit for a log: short, on one line, without control characters.
+pub(crate) fn quoted(text: &[u8]) -> String {
+    const LONGEST: usize = 300;
+    format!("\"{}\"", text[..text.len().min(LONGEST)].escape_ascii())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,5 +1,8 @@
 //! One other node: what waits for it, the connection to it, and its account.
 
+pub(crate) mod pending;
+mod queue;
+
 use std::{
     fmt::Display,
     net::SocketAddr,
@@ -17,14 +20,17 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::{
-    address::{PeerAddress, canonical},
-    calls::Calls,
-    code::Code,
-    limits::Limits,
-    queue::{Overflow, Queue},
-    quiet::Quiet,
+    config::{
+        address::{PeerAddress, canonical},
+        limits::Limits,
+    },
+    peer::{
+        pending::Calls,
+        queue::{Overflow, Queue},
+    },
+    protocol::code::Code,
     stats::{BulkCounters, ConnectionStats, Counter, Counters, PeerStats},
-    turns::Turns,
+    throttle::{concurrency::Turns, rate::Quiet},
 };
 
 /// One other node. Its connections come and go.

@@ -5,11 +5,12 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use quorate_core::NodeId;
 
 use crate::{
-    address::{PeerAddress, Resolver},
-    limits::Limits,
-    names::ClusterId,
-    pki::Identity,
-    version::KNOWN_VERSIONS,
+    config::{
+        address::{PeerAddress, Resolver},
+        limits::Limits,
+    },
+    pki::{Identity, names::ClusterId},
+    protocol::version::KNOWN_VERSIONS,
 };
 
 /// What [`QuicTransport::bind`](crate::QuicTransport::bind) needs.

@@ -7,7 +7,13 @@ use quinn::{Connection, ConnectionError, crypto::rustls::HandshakeData};
 use quorate_core::NodeId;
 use tokio::time::timeout;
 
-use crate::{advice::explain, code::Code, link::quoted, stream::MAGIC};
+use crate::{
+    pki::advice::explain,
+    protocol::{
+        code::{Code, quoted},
+        framing::MAGIC,
+    },
+};
 
 /// The newest version that is spoken.
 pub const VERSION: u8 = 5;

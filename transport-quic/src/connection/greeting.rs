@@ -9,11 +9,13 @@ use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use crate::{
-    code::Code,
     peer::{Link, Peer},
-    shared::Shared,
-    stream::{HELLO, Kind, hello},
-    version::GREETING_SINCE,
+    protocol::{
+        code::Code,
+        framing::{HELLO, Kind, hello},
+        version::GREETING_SINCE,
+    },
+    state::Shared,
 };
 
 /// The size limit of a greeting, as [`Handshake::greeting`] states it.

@@ -8,9 +8,9 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::info;
 
 use crate::{
-    code::Code,
     peer::{Link, Peer},
-    shared::Shared,
+    protocol::code::Code,
+    state::Shared,
 };
 
 /// Runs until the transport stops.
@@ -39,7 +39,8 @@ pub(crate) fn all(shared: &Shared) {
 pub(crate) fn check(shared: &Shared, peer: &Peer, link: &Link) -> bool {
     let (code, why, counter) = if !shared.allows(peer.id) {
         (Code::NotAllowed, not_allowed(peer.id), &shared.disallowed)
-    } else if let Err(err) = shared.credentials().still_accept(link, shared) {
+    } else if let Err(err) = shared.credentials().still_accept(&link.connection, link.dialled_by == shared.id)
+    {
         let why = format!("the certificate shown on this connection would not be taken any more: {err}");
         (Code::Certificate, why, &shared.outdated)
     } else {

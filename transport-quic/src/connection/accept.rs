@@ -8,13 +8,12 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use crate::{
-    admission::{Admitted, Verdict},
-    audit,
-    code::{Cause, Code},
-    link,
+    connection::{link, revalidate},
     peer::{Link, Peer},
-    shared::Shared,
+    protocol::code::{Cause, Code},
+    state::Shared,
     stats::Counter,
+    throttle::admission::{Admitted, Verdict},
     tls,
 };
 
@@ -107,7 +106,7 @@ fn identify<'a>(shared: &'a Shared, connection: &Connection) -> Result<NodeId, R
         return Err(refusal(format!("it says that it is node {node}, which is this node")));
     }
     if !shared.allows(node) {
-        let (counter, why) = (&shared.refusals.not_allowed, audit::not_allowed(node));
+        let (counter, why) = (&shared.refusals.not_allowed, revalidate::not_allowed(node));
         return Err(Refusal { counter, code: Code::NotAllowed, why });
     }
     Ok(node)

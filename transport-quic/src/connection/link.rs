@@ -13,22 +13,19 @@ use tokio::{task::JoinSet, time::timeout};
 use tracing::{debug, info};
 
 use crate::{
-    advice, audit, bulk, calls,
-    code::{Cause, Code},
-    forward, greeting,
+    bulk,
+    connection::{greeting, probe, revalidate},
     peer::{Installed, Link, Peer},
-    probe,
-    shared::Shared,
-    stream::{ENVELOPE, HELLO, Kind, Packer, Parser, Violation, hello},
-    version::CALLS_SINCE,
+    pki::advice,
+    protocol::{
+        code::{Cause, Code, quoted},
+        framing::{ENVELOPE, HELLO, Kind, Packer, Parser, Violation, hello},
+        stream_io::{BATCH, PIECES, priority, take_in},
+        version::CALLS_SINCE,
+    },
+    rpc::{calls, forward},
+    state::Shared,
 };
-
-/// How many bytes of messages are handed to a stream at a time: enough for few writes, little enough that what is
-/// queued behind can still be dropped. One message may be longer.
-pub(crate) const BATCH: usize = 256 << 10;
-
-/// How many pieces of a stream are taken at a time; a piece is at most a packet's worth.
-pub(crate) const PIECES: usize = 32;
 
 /// Uses a new connection to `peer`, unless there is a better one, or it would not be made any more; says whether it does.
 pub(crate) fn adopt(shared: &Arc<Shared>, peer: &Arc<Peer>, link: Link) -> bool {
@@ -45,7 +42,7 @@ pub(crate) fn adopt(shared: &Arc<Shared>, peer: &Arc<Peer>, link: Link) -> bool 
     }
     // What is asked for may have changed since its handshake. Then nothing is read from it: closed as it is, it would
     // still hand out what has arrived already.
-    if !audit::check(shared, peer, &link) {
+    if !revalidate::check(shared, peer, &link) {
         peer.settle(&link);
         peer.uninstall(&link);
         return false;
@@ -62,16 +59,6 @@ pub(crate) fn adopt(shared: &Arc<Shared>, peer: &Arc<Peer>, link: Link) -> bool 
     }
     shared.tasks.spawn(run(shared.clone(), peer.clone(), link, inbound));
     true
-}
-
-/// Higher goes first, when both have something to say.
-pub(crate) const fn priority(kind: Kind) -> i32 {
-    match kind {
-        Kind::Messages(Class::Control) | Kind::Greeting => 3,
-        Kind::Forward | Kind::Calls => 2,
-        Kind::Messages(Class::Append) | Kind::Answer => 1,
-        Kind::Bulk => 0,
-    }
 }
 
 /// The peer has broken the rules: closes the connection and says why, to the peer and in the log.
@@ -228,24 +215,6 @@ async fn read(
     Ok(())
 }
 
-/// Hands the parser what has come on a stream; false when no more will. Given up, it has taken nothing.
-pub(crate) async fn take_in(
-    stream: &mut RecvStream,
-    pieces: &mut [Bytes; PIECES],
-    parser: &mut Parser,
-) -> Result<bool, Violation> {
-    let count = match stream.read_chunks(pieces).await {
-        Ok(Some(count)) => count,
-        Ok(None) => return parser.end().map(|()| false),
-        // Reset, or the connection is gone: no fault of what was on the stream.
-        Err(_) => return Ok(false),
-    };
-    for piece in pieces.iter_mut().take(count) {
-        parser.push(&std::mem::take(piece));
-    }
-    Ok(true)
-}
-
 /// Takes in two-way streams, as many at a time as the connection's configuration allows: requests, and what is long.
 async fn accept_streams(shared: Arc<Shared>, peer: Arc<Peer>, link: Arc<Link>, inbound: Arc<dyn Inbound>) {
     let mut serving = JoinSet::new();
@@ -340,12 +309,6 @@ fn is_closed_with(why: &ConnectionError, code: Code) -> bool {
     matches!(why, ConnectionError::ApplicationClosed(close) if close.error_code == code.number())
 }
 
-/// What a peer has written, fit for a log: short, on one line, without control characters.
-pub(crate) fn quoted(text: &[u8]) -> String {
-    const LONGEST: usize = 300;
-    format!("\"{}\"", text[..text.len().min(LONGEST)].escape_ascii())
-}
-
 #[cfg(test)]
 mod tests {
     use std::{collections::BTreeSet, net::Ipv4Addr, sync::Mutex, time::Duration};
@@ -356,12 +319,11 @@ mod tests {
 
     use super::*;
     use crate::{
-        ClusterId, Limits, Options, QuicTransport,
-        calls::Lost,
-        node_name,
+        ClusterId, Limits, Options, QuicTransport, node_name,
+        peer::pending::Lost,
         pki::{Ca, Identity},
+        protocol::version::{KNOWN_VERSIONS, Versions},
         tls::Credentials,
-        version::{KNOWN_VERSIONS, Versions},
     };
 
     const CLUSTER: ClusterId = ClusterId(0xabc);

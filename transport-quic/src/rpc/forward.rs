@@ -1,4 +1,4 @@
-//! Requests handed on to another node, and their answers. Short ones share a stream ([`calls`](crate::calls)), if the peer knows
+//! Requests handed on to another node, and their answers. Short ones share a stream ([`calls`](super::calls)), if the peer knows
 //! how; others have one of their own.
 //!
 //! Whether a request may have been acted upon is known: a node looks only at a whole request, so one of which some bytes
@@ -16,13 +16,18 @@ use tokio::{
 };
 
 use crate::{
-    calls::{self, Lost},
-    code::Code,
-    link::{self, PIECES},
-    peer::{Link, Peer},
-    shared::Shared,
-    stream::{ENVELOPE, Kind, Parser, Violation, envelope, hello},
-    version::CALLS_SINCE,
+    peer::{
+        Link, Peer,
+        pending::{LONGEST, Lost},
+    },
+    protocol::{
+        code::Code,
+        framing::{ENVELOPE, Kind, Parser, Violation, envelope, hello},
+        stream_io::{self, PIECES},
+        version::CALLS_SINCE,
+    },
+    rpc::calls,
+    state::Shared,
 };
 
 /// How an answer begins.
@@ -63,7 +68,7 @@ pub(crate) async fn ask(
     let longest = shared.limits.answer_bytes;
     let too_long = || unknown(format!("the answer is longer than {longest} bytes"));
     let too_late = || unknown(format!("nothing has come within {:?}", shared.limits.forward_timeout));
-    if link.version >= CALLS_SINCE && request.len() <= calls::LONGEST {
+    if link.version >= CALLS_SINCE && request.len() <= LONGEST {
         match link.calls.ask(group, request.clone(), until).await {
             Ok(answer) => return read_answer(to, answer),
             Err(Lost::TooLong) => return Err(too_long()),
@@ -114,7 +119,7 @@ async fn write(link: &Link, group: GroupId, request: Bytes) -> Result<(SendStrea
     let (send, recv) = link.connection.open_bi().await?;
     let mut send = Unfinished(Some(send));
     let Some(stream) = &mut send.0 else { return Err(WriteError::ClosedStream) };
-    stream.set_priority(link::priority(Kind::Forward))?;
+    stream.set_priority(stream_io::priority(Kind::Forward))?;
     // Its length is within the limit, which is far below 4 GiB.
     let envelope = envelope(group, request.len()).ok_or(WriteError::ClosedStream)?;
     let head = [&hello(link.version, Kind::Forward)[..], &envelope[..]].concat();
@@ -165,7 +170,7 @@ pub(crate) fn hold(
     if len > longest {
         return unknown(format!("the answer has {len} bytes, more than {longest}"));
     }
-    if len <= calls::LONGEST {
+    if len <= LONGEST {
         return (answer, None);
     }
     // Within the limit, and so within 32 bits.
@@ -222,7 +227,7 @@ pub(crate) async fn serve(
         let _already_closed = send.reset(Code::Busy.number());
         return Ok(());
     }
-    let _best_effort = send.set_priority(link::priority(Kind::Forward));
+    let _best_effort = send.set_priority(stream_io::priority(Kind::Forward));
     let bytes = 1 + body.len() as u64;
     let mut answer = [Bytes::copy_from_slice(&[status]), body];
     match timeout(limits.forward_timeout, send.write_all_chunks(&mut answer)).await {

@@ -3,7 +3,7 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_core::{Class, GroupId, Message, wire};
 
-use crate::{
+use crate::protocol::{
     code::Code,
     version::{ANSWERS_SINCE, BULK_SINCE, CALLS_SINCE},
 };

@@ -1,0 +1,4 @@
+//! Forwarded requests. [`forward`] is the entry point; it multiplexes short requests through [`calls`].
+
+pub(crate) mod calls;
+pub(crate) mod forward;
