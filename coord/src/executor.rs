@@ -20,42 +20,42 @@ use hyper::rt::Executor;
 use tokio::task::coop::has_budget_remaining;
 
 /// After so long other tasks are let in: one of them may be the node's own, which must say in time that it lives. One future may take longer.
-const TURN: Duration = Duration::from_millis(1);
+const TIME_SLICE: Duration = Duration::from_millis(1);
 
 /// The clock is not looked at again after the first so many futures of a turn. Most turns have no more: the connection, a request, and the connection again.
-const UNTIMED: usize = 3;
+const UNTIMED_POLLS: usize = 3;
 
 /// Runs futures in one task, in the order in which they are woken. What several of them have to say over their connection, which is another one
 /// of them, is there when its turn comes, and leaves in one write.
 ///
 /// They mostly wake each other. Unlike `FuturesUnordered`, this doesn't have the task scheduled once more for that.
 #[derive(Clone)]
-pub(crate) struct Together(Arc<Entrance>);
+pub(crate) struct ConnectionExecutor(Arc<Handle>);
 
-impl Together {
+impl ConnectionExecutor {
     /// And what is to be the task. It ends when all that it was given have ended, and nobody is left who could give it more.
     pub(crate) fn new() -> (Self, impl Future<Output = ()> + Send) {
         let queue = Arc::new(Queue::default());
-        (Self(Arc::new(Entrance(queue.clone()))), Run { queue, slots: Vec::new(), free: Vec::new() })
+        (Self(Arc::new(Handle(queue.clone()))), Run { queue, slots: Vec::new(), free: Vec::new() })
     }
 }
 
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Together {
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionExecutor {
     fn execute(&self, future: F) {
-        self.0.0.push(Next::Fresh(Box::pin(future)));
+        self.0.0.push(Next::New(Box::pin(future)));
     }
 }
 
-impl fmt::Debug for Together {
+impl fmt::Debug for ConnectionExecutor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Together").finish_non_exhaustive()
+        f.debug_struct("ConnectionExecutor").finish_non_exhaustive()
     }
 }
 
 /// Closes the queue when the last one is gone who could give it a future.
-struct Entrance(Arc<Queue>);
+struct Handle(Arc<Queue>);
 
-impl Drop for Entrance {
+impl Drop for Handle {
     fn drop(&mut self) {
         let mut state = self.0.lock();
         state.closed = true;
@@ -71,13 +71,13 @@ struct Queue(Mutex<State>);
 struct State {
     ready: VecDeque<Next>,
     /// The task, while it sleeps.
-    sleeper: Option<Waker>,
+    task_waker: Option<Waker>,
     /// No future is added any more.
     closed: bool,
 }
 
 enum Next {
-    Fresh(BoxFuture<'static, ()>),
+    New(BoxFuture<'static, ()>),
     /// The one in this slot.
     Woken(usize),
 }
@@ -85,7 +85,7 @@ enum Next {
 impl Queue {
     fn push(&self, next: Next) {
         let mut state = self.lock();
-        if !(state.closed && matches!(next, Next::Fresh(_))) {
+        if !(state.closed && matches!(next, Next::New(_))) {
             state.ready.push_back(next);
             wake(state);
         }
@@ -98,34 +98,34 @@ impl Queue {
 
 /// Lets go of the lock, and wakes the task if it sleeps.
 fn wake(mut state: MutexGuard<'_, State>) {
-    let sleeper = state.sleeper.take();
+    let task_waker = state.task_waker.take();
     drop(state);
-    if let Some(sleeper) = sleeper {
-        sleeper.wake();
+    if let Some(task_waker) = task_waker {
+        task_waker.wake();
     }
 }
 
 /// The place of one future after another. A waker that outlives its future has the next one polled once in vain.
 struct Slot {
     future: Option<BoxFuture<'static, ()>>,
-    bell: Arc<Bell>,
+    slot_waker: Arc<SlotWaker>,
     waker: Waker,
 }
 
 /// Puts a slot into the queue, unless it is there.
-struct Bell {
+struct SlotWaker {
     queue: Arc<Queue>,
     slot: usize,
-    rung: AtomicBool,
+    queued: AtomicBool,
 }
 
-impl Wake for Bell {
+impl Wake for SlotWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if !self.rung.swap(true, AcqRel) {
+        if !self.queued.swap(true, AcqRel) {
             self.queue.push(Next::Woken(self.slot));
         }
     }
@@ -149,14 +149,14 @@ impl Future for Run {
                 if state.closed && self.free.len() == self.slots.len() {
                     return Poll::Ready(());
                 }
-                state.sleeper = Some(context.waker().clone());
+                state.task_waker = Some(context.waker().clone());
                 return Poll::Pending;
             };
             drop(state);
             self.run(next);
             run += 1;
             // What tokio allows a task at a time is shared, too: whoever is polled without it does nothing, and loses its place.
-            if !has_budget_remaining() || run > UNTIMED && began.elapsed() > TURN {
+            if !has_budget_remaining() || run > UNTIMED_POLLS && began.elapsed() > TIME_SLICE {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
@@ -167,28 +167,29 @@ impl Future for Run {
 impl Run {
     fn run(&mut self, next: Next) {
         let at = match next {
-            Next::Fresh(future) => self.seat(future),
+            Next::New(future) => self.insert(future),
             Next::Woken(at) => {
                 // A swap, not a store: it must see all that was done by those who found it rung.
-                self.slots[at].bell.rung.swap(false, AcqRel);
+                self.slots[at].slot_waker.queued.swap(false, AcqRel);
                 at
             }
         };
-        let Slot { future: seat, waker, .. } = &mut self.slots[at];
-        let Some(mut future) = seat.take() else { return };
+        let Slot { future: stored, waker, .. } = &mut self.slots[at];
+        let Some(mut future) = stored.take() else { return };
         let poll = || future.as_mut().poll(&mut Context::from_waker(waker)).is_pending().then_some(future);
         // One that panics ends alone, as a task of its own would.
-        *seat = catch_unwind(AssertUnwindSafe(poll)).unwrap_or_default();
-        if seat.is_none() {
+        *stored = catch_unwind(AssertUnwindSafe(poll)).unwrap_or_default();
+        if stored.is_none() {
             self.free.push(at);
         }
     }
 
-    fn seat(&mut self, future: BoxFuture<'static, ()>) -> usize {
+    fn insert(&mut self, future: BoxFuture<'static, ()>) -> usize {
         let slot = self.free.pop().unwrap_or(self.slots.len());
         if slot == self.slots.len() {
-            let bell = Arc::new(Bell { queue: self.queue.clone(), slot, rung: AtomicBool::new(false) });
-            self.slots.push(Slot { future: None, waker: bell.clone().into(), bell });
+            let slot_waker =
+                Arc::new(SlotWaker { queue: self.queue.clone(), slot, queued: AtomicBool::new(false) });
+            self.slots.push(Slot { future: None, waker: slot_waker.clone().into(), slot_waker });
         }
         self.slots[slot].future = Some(future);
         slot
@@ -220,13 +221,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn all_that_are_ready_go_before_what_they_wake() {
-        let (together, run) = Together::new();
+    async fn ready_futures_run_before_those_they_wake() {
+        let (executor, run) = ConnectionExecutor::new();
         let said = Arc::new(Mutex::new(Vec::new()));
         let [asked, answered] = [(); 2].map(|()| Arc::new(Notify::new()));
         for n in 0..3 {
             let (said, asked, answered) = (said.clone(), asked.clone(), answered.clone());
-            together.execute(async move {
+            executor.execute(async move {
                 asked.notified().await;
                 said.lock().unwrap().push(n);
                 answered.notify_one();
@@ -234,7 +235,7 @@ mod tests {
         }
         // The connection: it sends what there is whenever there is something.
         let (sent, all) = (Arc::new(Mutex::new(Vec::new())), said.clone());
-        together.execute({
+        executor.execute({
             let sent = sent.clone();
             async move {
                 while all.lock().unwrap().len() < 3 {
@@ -243,7 +244,7 @@ mod tests {
                 }
             }
         });
-        drop(together);
+        drop(executor);
         let task = tokio::spawn(run);
         yield_now().await;
         asked.notify_waiters();
@@ -260,25 +261,25 @@ mod tests {
             }
         }
         let woken = Arc::new(Count(AtomicU64::new(0)));
-        let (waker, (together, run)) = (Waker::from(woken.clone()), Together::new());
+        let (waker, (executor, run)) = (Waker::from(woken.clone()), ConnectionExecutor::new());
         let mut run = pin!(run);
         let mut poll = || (run.as_mut().poll(&mut Context::from_waker(&waker)), woken.0.load(Relaxed));
         let [(ask, asked), (answer, answered)] = [(); 2].map(|()| oneshot::channel());
-        together.execute(async { answered.await.unwrap() });
-        together.execute(async { asked.await.map(|()| answer.send(())).unwrap().unwrap() });
+        executor.execute(async { answered.await.unwrap() });
+        executor.execute(async { asked.await.map(|()| answer.send(())).unwrap().unwrap() });
         assert_eq!(poll(), (Poll::Pending, 0));
         ask.send(()).unwrap();
         assert_eq!(poll(), (Poll::Pending, 1), "both have ended, but more may come");
-        drop(together);
+        drop(executor);
         assert_eq!(poll(), (Poll::Ready(()), 2));
     }
 
     #[test]
-    fn nothing_is_kept_for_a_task_that_is_gone() {
-        let ((together, run), held) = (Together::new(), Arc::new(()));
+    fn dropping_the_task_drops_its_futures() {
+        let ((executor, run), held) = (ConnectionExecutor::new(), Arc::new(()));
         let give = || {
-            let holds = (together.clone(), held.clone());
-            together.execute(async move { drop(holds) });
+            let holds = (executor.clone(), held.clone());
+            executor.execute(async move { drop(holds) });
         };
         give();
         drop(run);
@@ -287,33 +288,33 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_that_panics_ends_alone_and_one_may_bring_others() {
-        let (together, run) = Together::new();
+    async fn panics_are_isolated_and_futures_can_add_futures() {
+        let (executor, run) = ConnectionExecutor::new();
         let done = Arc::new(Mutex::new(false));
-        together.execute(async { panic!("on purpose") });
-        let (more, did) = (together.clone(), done.clone());
-        together.execute(async move {
+        executor.execute(async { panic!("on purpose") });
+        let (more, did) = (executor.clone(), done.clone());
+        executor.execute(async move {
             yield_now().await;
             more.execute(async move { *did.lock().unwrap() = true });
         });
-        drop(together);
+        drop(executor);
         tokio::spawn(run).await.unwrap();
         assert!(*done.lock().unwrap());
     }
 
     #[tokio::test]
-    async fn others_are_let_in_after_a_while_though_each_is_done_at_once() {
+    async fn the_task_yields_after_its_time_slice() {
         const MANY: usize = 200;
-        let (together, run) = Together::new();
+        let (executor, run) = ConnectionExecutor::new();
         let done = Arc::new(AtomicU64::new(0));
         for _ in 0..MANY {
             let done = done.clone();
-            together.execute(async move {
-                std::thread::sleep(TURN / 4);
+            executor.execute(async move {
+                std::thread::sleep(TIME_SLICE / 4);
                 done.fetch_add(1, Relaxed);
             });
         }
-        drop(together);
+        drop(executor);
         let (mut run, mut turns) = (pin!(run), 0);
         poll_fn(|context| {
             turns += 1;
@@ -325,14 +326,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn many_take_turns_and_each_has_its_own() {
+    async fn scheduling_is_fair() {
         const MANY: usize = 1_000;
         const EACH: usize = 20;
-        let (together, run) = Together::new();
+        let (executor, run) = ConnectionExecutor::new();
         let turns = Arc::new(Mutex::new(Vec::new()));
         for n in 0..MANY {
             let turns = turns.clone();
-            together.execute(async move {
+            executor.execute(async move {
                 for _ in 0..EACH {
                     // Takes of the budget, and lets the next one go first.
                     tokio::task::coop::consume_budget().await;
@@ -341,7 +342,7 @@ mod tests {
                 }
             });
         }
-        drop(together);
+        drop(executor);
         tokio::spawn(run).await.unwrap();
         let (mut had, mut ahead) = (vec![0; MANY], 0);
         for n in turns.lock().unwrap().iter() {

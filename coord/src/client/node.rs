@@ -19,7 +19,7 @@ use tonic::{
 };
 
 use super::{Endpoint, Error, Result, Tls, error::root};
-use crate::{executor::Together, tls_advice::explain};
+use crate::{executor::ConnectionExecutor, tls_advice::explain};
 
 /// How long a connection may take to come about.
 const CONNECT: Duration = Duration::from_secs(2);
@@ -143,9 +143,9 @@ impl Node {
     async fn connect(&self) -> Result<Channel, String> {
         let stream = self.reach().await.map_err(|error| error.to_string())?;
         stream.set_nodelay(true).map_err(|error| error.to_string())?;
-        let (together, run) = Together::new();
+        let (executor, run) = ConnectionExecutor::new();
         tokio::spawn(run);
-        let transport = self.transport.clone().executor(together);
+        let transport = self.transport.clone().executor(executor);
         transport.connect_with_connector(Once(Some(stream))).await.map_err(|error| {
             let why = root(&error);
             // What rustls says of a server that answers without TLS.

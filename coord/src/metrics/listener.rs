@@ -20,38 +20,38 @@ use super::Page;
 const CONNECTIONS: usize = 16;
 
 /// So long one may take to say what it wants.
-const SILENCE: Duration = Duration::from_secs(1);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// So long one may take for its question and the answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait after nobody could be let in, for want of files perhaps.
-const PAUSE: Duration = Duration::from_millis(200);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Answers whoever comes, for as long as it is polled.
 pub(super) async fn serve(listener: TcpListener, page: Page) {
     let free = Arc::new(Semaphore::new(CONNECTIONS));
     let mut served = JoinSet::new();
-    while let Ok(place) = free.clone().acquire_owned().await {
+    while let Ok(permit) = free.clone().acquire_owned().await {
         while served.try_join_next().is_some() {}
         match listener.accept().await {
             Ok((client, _)) => {
                 let page = page.clone();
                 served.spawn(async move {
-                    answer(client, page).await;
-                    drop(place);
+                    respond(client, page).await;
+                    drop(permit);
                 });
             }
             Err(error) => {
                 warn!(%error, "nobody can be let in who asks for metrics");
-                sleep(PAUSE).await;
+                sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
 /// One question a connection: they come seconds apart.
-async fn answer(client: TcpStream, page: Page) {
+async fn respond(client: TcpStream, page: Page) {
     let service = service_fn(async |request: Request<Incoming>| {
         let text = if request.uri().path() == "/health" {
             "OK".to_owned()
@@ -65,9 +65,9 @@ async fn answer(client: TcpStream, page: Page) {
         Ok::<_, JoinError>(response)
     });
     let mut builder = http1::Builder::new();
-    builder.keep_alive(false).timer(TokioTimer::new()).header_read_timeout(SILENCE);
+    builder.keep_alive(false).timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     let served = builder.serve_connection(TokioIo::new(client), service);
-    match timeout(PATIENCE, served).await {
+    match timeout(REQUEST_TIMEOUT, served).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => debug!(%error, "somebody who asked for metrics has left"),
         Err(_elapsed) => debug!("somebody who asked for metrics took too long"),

@@ -7,7 +7,7 @@ use quorate_transport_quic::{ClassStats, PeerStats, Stats};
 use super::names;
 
 /// Tells it.
-pub(super) fn tell(node: NodeId, stats: &Stats) {
+pub(super) fn record(node: NodeId, stats: &Stats) {
     let Stats { peers, open_connections, unroutable, refused, handshakes: _, outdated: _, disallowed: _ } =
         stats;
     let labels = vec![Label::new("node", node.0.to_string())];
@@ -15,11 +15,11 @@ pub(super) fn tell(node: NodeId, stats: &Stats) {
     counter!(names::UNROUTABLE.name, labels.clone()).absolute(*unroutable);
     counter!(names::REFUSED.name, labels.clone()).absolute(refused.total());
     for peer in peers {
-        tell_peer(&labels, peer);
+        record_peer(&labels, peer);
     }
 }
 
-fn tell_peer(labels: &[Label], stats: &PeerStats) {
+fn record_peer(labels: &[Label], stats: &PeerStats) {
     let PeerStats {
         peer,
         connected,
@@ -48,7 +48,7 @@ fn tell_peer(labels: &[Label], stats: &PeerStats) {
     for (class, stats) in [("control", control), ("append", append)] {
         let mut labels = labels.clone();
         labels.push(Label::new("class", class));
-        tell_class(&labels, stats);
+        record_class(&labels, stats);
     }
     // etcd's alerts aggregate these over `To` and expect no other label.
     let to = vec![Label::new("To", peer.0.to_string())];
@@ -61,7 +61,7 @@ fn tell_peer(labels: &[Label], stats: &PeerStats) {
     counter!(names::PEER_SEND_FAILURES.name, to).absolute(control.dropped + append.dropped + unsent as u64);
 }
 
-fn tell_class(labels: &[Label], stats: &ClassStats) {
+fn record_class(labels: &[Label], stats: &ClassStats) {
     let ClassStats { sent, sent_bytes, received, received_bytes, dropped, queued, queued_bytes } = *stats;
     counter!(names::PEER_SENT.name, labels.to_vec()).absolute(sent);
     counter!(names::PEER_SENT_BYTES.name, labels.to_vec()).absolute(sent_bytes);

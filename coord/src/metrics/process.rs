@@ -6,7 +6,7 @@ use procfs::{WithCurrentSystemInfo as _, process::Process};
 use super::names;
 
 /// Tells it. What can't be found out is left out.
-pub(super) fn tell() {
+pub(super) fn record() {
     let Ok(process) = Process::myself() else { return };
     if let Ok(stat) = process.stat() {
         let ticks = procfs::ticks_per_second() as f64;

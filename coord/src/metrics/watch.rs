@@ -37,9 +37,9 @@ pub fn watch(node: Node<Machine>, transport: Option<Arc<QuicTransport>>) -> Watc
         loop {
             ticks.tick().await;
             #[cfg(target_os = "linux")]
-            super::process::tell();
+            super::process::record();
             if let Some(transport) = &transport {
-                peers::tell(node.id(), &transport.stats());
+                peers::record(node.id(), &transport.stats());
             }
             // A node that has stopped has nothing new to tell.
             if let Ok((revision, bytes)) =

@@ -19,9 +19,9 @@ use tonic::{Status, metadata::MetadataMap};
 
 use super::{
     Cluster, Limits, Settings,
-    auth::caller::Gate,
+    auth::caller::Authenticator,
     expiry::Expiries,
-    middleware::{require_leader, response_budget::Answers},
+    middleware::{require_leader, response_budget::ResponseBudget},
     services::{keep_alive::Renewals, watch::Watches},
     status,
 };
@@ -34,20 +34,20 @@ use crate::{
 const LEADERLESS: Duration = Duration::from_secs(3);
 
 /// Before it is asked again whether this node has everything.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How the machine is asked.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Look {
+pub(super) struct ReadOptions {
     /// As it is on this node; else with everything that was acknowledged before.
     pub(super) stale: bool,
     /// For a moment: see [`Node::glance`].
-    pub(super) brief: bool,
+    pub(super) inline: bool,
 }
 
-impl From<bool> for Look {
+impl From<bool> for ReadOptions {
     fn from(stale: bool) -> Self {
-        Self { stale, brief: false }
+        Self { stale, inline: false }
     }
 }
 
@@ -61,8 +61,8 @@ pub(super) struct Context {
     /// How many snapshots may be sent yet.
     pub(super) snapshots: Arc<Semaphore>,
     /// Whose turn it is to look at all of the state.
-    looks: Arc<Semaphore>,
-    pub(super) answers: Answers,
+    scans: Arc<Semaphore>,
+    pub(super) response_budget: ResponseBudget,
     pub(super) limits: Limits,
     pub(super) watches: Watches,
     pub(super) renewals: Renewals,
@@ -71,7 +71,7 @@ pub(super) struct Context {
     /// Has this node had, since it started, everything that was acknowledged before?
     current: Arc<AtomicBool>,
     /// Who asks.
-    pub(super) gate: Arc<Gate>,
+    pub(super) authenticator: Arc<Authenticator>,
     pub(super) expiries: Expiries,
 }
 
@@ -86,18 +86,18 @@ impl Context {
         let [requests, snapshots] =
             [limits.requests, limits.snapshots].map(|most| Arc::new(Semaphore::new(most)));
         let (watches, renewals) = (Watches::start(node.clone(), &limits), Renewals::start(node.clone()));
-        let (cluster, gate) = (Arc::new(cluster), Arc::new(Gate::new(token_lifetime)));
+        let (cluster, authenticator) = (Arc::new(cluster), Arc::new(Authenticator::new(token_lifetime)));
         Self {
             node,
             cluster,
             requests,
             snapshots,
-            looks: Arc::new(Semaphore::new(1)),
-            answers: Answers::new(limits.answer_bytes),
+            scans: Arc::new(Semaphore::new(1)),
+            response_budget: ResponseBudget::new(limits.answer_bytes),
             limits,
             watches,
             renewals,
-            gate,
+            authenticator,
             expiries,
             stopping,
             current: Arc::default(),
@@ -129,13 +129,13 @@ impl Context {
     /// years. So no answer is stale before one has not been, which the server sees to as soon as there is a leader.
     pub(super) async fn read<R: Send + 'static>(
         &self,
-        look: impl Into<Look>,
+        options: impl Into<ReadOptions>,
         read: impl FnOnce(&Machine) -> Result<R, KvError> + Send + 'static,
     ) -> Result<R, Status> {
-        let Look { stale, brief } = look.into();
+        let ReadOptions { stale, inline } = options.into();
         let stale = stale && self.is_current();
         let consistency = if stale { Consistency::Stale } else { Consistency::Linearizable };
-        let answer = if brief {
+        let answer = if inline {
             self.node.glance(consistency, read).await
         } else {
             self.node.read_with(consistency, read).await
@@ -148,7 +148,7 @@ impl Context {
     }
 
     /// Asks the machine as it is on this node, whatever that may be: for what is about the node itself.
-    pub(super) async fn read_here<R: Send + 'static>(
+    pub(super) async fn read_local<R: Send + 'static>(
         &self,
         read: impl FnOnce(&Machine) -> R + Send + 'static,
     ) -> Result<R, Status> {
@@ -156,18 +156,18 @@ impl Context {
     }
 
     /// Looks at all of the state, as it is on this node: beside all else, which would have to wait for seconds, and one after the other.
-    pub(super) async fn look_through<R: Send + 'static>(
+    pub(super) async fn scan<R: Send + 'static>(
         &self,
-        look: impl FnOnce(&Machine) -> Result<R, KvError> + Send + 'static,
+        read: impl FnOnce(&Machine) -> Result<R, KvError> + Send + 'static,
     ) -> Result<R, Status> {
-        let turn = self.looks.clone().acquire_owned().await.map_err(|_never_closed| status::stopped())?;
+        let permit = self.scans.clone().acquire_owned().await.map_err(|_never_closed| status::stopped())?;
         let machine = self.read(true, |machine| Ok(machine.clone())).await?;
-        let looked = spawn_blocking(move || {
-            let found = look(&machine);
-            drop((machine, turn));
+        let scanned = spawn_blocking(move || {
+            let found = read(&machine);
+            drop((machine, permit));
             found
         });
-        looked.await.map_err(|_panicked| status::stopped())?.map_err(|error| status::of_request(&error))
+        scanned.await.map_err(|_panicked| status::stopped())?.map_err(|error| status::of_request(&error))
     }
 
     pub(super) fn is_current(&self) -> bool {
@@ -179,7 +179,7 @@ impl Context {
         while !self.is_current() && self.read(false, |_machine| Ok(())).await.is_err() {
             tokio::select! {
                 _why = self.node.stopped() => return,
-                () = sleep(PAUSE) => {}
+                () = sleep(RETRY_INTERVAL) => {}
             }
         }
     }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use super::middleware::response_budget::LONG;
+use super::middleware::response_budget::LARGE_BYTES;
 use crate::machine::{MAX_REQUEST_BYTES, MAX_TXN_KEYS, MAX_TXN_OPS, RequestLimits};
 
 /// What all clients of one node may have of it at a time. Whoever asks for more is told so at once, with RESOURCE_EXHAUSTED and etcd's
@@ -84,7 +84,7 @@ impl Limits {
             ("streams", self.streams, 1, most),
             ("watches", self.watches, 0, most),
             ("snapshots", self.snapshots, 0, most),
-            ("answer-bytes", self.answer_bytes, LONG, u32::MAX as usize),
+            ("answer-bytes", self.answer_bytes, LARGE_BYTES, u32::MAX as usize),
             // What is forwarded to a leader may have 4 MiB.
             ("request-bytes", self.request_bytes, 1 << 10, 3 << 20),
             ("request-seconds", self.request_seconds, 1, 3600),
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_that_can_not_be_kept_are_told_by_name() {
+    fn an_invalid_limit_is_reported_by_name() {
         assert_eq!(Limits::default().check(), Ok(()));
         let wrong = |change: fn(&mut Limits)| {
             let mut limits = Limits::default();

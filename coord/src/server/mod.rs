@@ -70,8 +70,10 @@ use self::{
     context::Context,
     expiry::Expiries,
     http::{gateway::Gateway, pages::Pages},
-    middleware::{intake::Intake, observe::Observe, on_demand::OnDemand, require_leader::RequireLeader},
-    net::{accept, connection::Incoming, http2::Serving, kv_fast_path::Keys, router::Front},
+    middleware::{
+        intake::Intake, observe::ObserveLayer, on_demand::LazyService, require_leader::RequireLeader,
+    },
+    net::{accept, connection::Incoming, http2::Handlers, kv_fast_path::KvFastPath, router::RouterLayer},
     services::{clock, lease},
 };
 
@@ -211,9 +213,9 @@ pub(crate) async fn serve_with_settings(
         tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
         tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
     ];
-    let observe = Observe::new(&definitions, limits.streams)?;
+    let observe = ObserveLayer::new(&definitions, limits.streams)?;
     let intake = Intake::new(&limits);
-    let front = Front::new(Gateway::new(&intake), Pages::new(context.clone(), metrics));
+    let router = RouterLayer::new(Gateway::new(&intake), Pages::new(context.clone(), metrics));
     let max = limits.message_bytes();
     // tonic applies the size limit to a message both as it is sent and while it is decompressed.
     macro_rules! configured {
@@ -230,17 +232,19 @@ pub(crate) async fn serve_with_settings(
         .add_service(configured!(ClusterServer::new(context.clone()), max))
         .add_service(configured!(MaintenanceServer::new(context.clone()), max))
         .add_service(configured!(health_server, max))
-        .add_service(OnDemand::new(move || reflection().build_v1().map(|v1| configured!(v1, max))))
-        .add_service(OnDemand::new(move || reflection().build_v1alpha().map(|alpha| configured!(alpha, max))))
+        .add_service(LazyService::new(move || reflection().build_v1().map(|v1| configured!(v1, max))))
+        .add_service(LazyService::new(move || {
+            reflection().build_v1alpha().map(|alpha| configured!(alpha, max))
+        }))
         .prepare();
-    let keys = Arc::new(Keys::new(context.clone(), intake.clone(), observe.clone()));
-    let services = front.layer(observe.layer(intake.layer(RequireLeader::new(context.node, routes))));
-    let serving = Serving { keys, services };
+    let fast_path = Arc::new(KvFastPath::new(context.clone(), intake.clone(), observe.clone()));
+    let services = router.layer(observe.layer(intake.layer(RequireLeader::new(context.node, routes))));
+    let handlers = Handlers { fast_path, services };
     let shutdown = async {
         shutdown.await;
         stopping.send_replace(true);
     };
-    accept::serve(Incoming::new(listener, tls, limits.connections), serving, shutdown).await;
+    accept::serve(Incoming::new(listener, tls, limits.connections), handlers, shutdown).await;
     clock.abort();
     begins.abort();
     Ok(())

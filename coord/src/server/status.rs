@@ -89,7 +89,7 @@ pub(super) fn timed_out() -> Status {
 }
 
 /// A transaction that was done, but whose answer would be too long: a client must not take it for undone.
-pub(super) fn unanswered() -> Status {
+pub(super) fn response_too_large() -> Status {
     Status::unknown("quorate: the transaction was done, but its reads return too much together")
 }
 
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_can_not_do_has_etcds_words() {
+    fn node_errors_use_etcds_messages() {
         let (why, what, last) = (String::new(), String::new(), String::new());
         let (waited, stopped) = (Duration::ZERO, Stopped { why: StopReason::Shutdown });
         let unavailable = Code::Unavailable;

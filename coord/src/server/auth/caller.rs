@@ -15,14 +15,14 @@ use tonic::{Request, Status};
 
 use super::{
     ClientName,
-    password::Passwords,
-    token::{Invalid, Tokens},
+    password::PasswordHasher,
+    token::{InvalidToken, Tokens},
 };
 use crate::{
     machine::{AuthError, Command, FIRST_VERSION, KvError, Machine, Reply, Response},
     pb::command::Author,
     server::{
-        context::{Context, Look},
+        context::{Context, ReadOptions},
         status::{of_proposal, of_request},
     },
 };
@@ -34,7 +34,7 @@ static TOKEN: [HeaderName; 2] = [HeaderName::from_static("token"), AUTHORIZATION
 const BEARER: &[u8] = b"Bearer ";
 
 /// How often a command is proposed at most, because whoever asks was not known, or changed meanwhile.
-const TRIES: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 
 /// What a request says of who asks.
 #[derive(Clone)]
@@ -52,25 +52,25 @@ impl Caller {
 
 /// What a node needs to look that up.
 #[derive(Debug)]
-pub(in crate::server) struct Gate {
+pub(in crate::server) struct Authenticator {
     /// When it was last looked, authentication was enabled: else nobody is looked up before a command is proposed. If that
     /// has changed, the command is refused when it is applied, and then they are.
     enabled: AtomicBool,
     tokens: Tokens,
-    pub(in crate::server) passwords: Passwords,
+    pub(in crate::server) passwords: PasswordHasher,
 }
 
-impl Gate {
+impl Authenticator {
     pub(in crate::server) fn new(token_lifetime: std::time::Duration) -> Self {
         Self {
             enabled: AtomicBool::new(false),
             tokens: Tokens::new(token_lifetime),
-            passwords: Passwords::new(),
+            passwords: PasswordHasher::new(),
         }
     }
 
     /// Who that is in this state; with authentication disabled, nobody.
-    fn author(&self, caller: &Caller, machine: &Machine) -> Result<Author, Invalid> {
+    fn author(&self, caller: &Caller, machine: &Machine) -> Result<Author, InvalidToken> {
         let key = machine.token_key();
         if self.enabled.load(Relaxed) != key.is_some() {
             self.enabled.store(key.is_some(), Relaxed);
@@ -82,7 +82,7 @@ impl Gate {
                 let token = token.as_bytes();
                 let claim = self.tokens.open(token.strip_prefix(BEARER).unwrap_or(token), key, revision)?;
                 if !machine.still_knows(&claim.user, claim.revision) {
-                    return Err(Invalid::Now);
+                    return Err(InvalidToken::Rejected);
                 }
                 claim.user
             }
@@ -104,16 +104,16 @@ impl Context {
     pub(in crate::server) async fn read_as<R: Send + 'static>(
         &self,
         caller: &Caller,
-        look: impl Into<Look>,
+        options: impl Into<ReadOptions>,
         read: impl FnOnce(&Machine, &Author) -> Result<R, KvError> + Send + 'static,
     ) -> Result<R, Status> {
-        let look = look.into();
+        let options = options.into();
         // In a box: it goes through many hands, each of which has room for it.
-        let looked_up = |read| Box::new(look_up(&self.gate, caller, read));
-        let answer = match self.read(look, looked_up(read)).await? {
+        let looked_up = |read| Box::new(look_up(&self.authenticator, caller, read));
+        let answer = match self.read(options, looked_up(read)).await? {
             // The token is newer than this node's state.
-            Err((Invalid::Yet, read)) if look.stale => {
-                Box::pin(self.read(Look { stale: false, ..look }, looked_up(read))).await?
+            Err((InvalidToken::FutureRevision, read)) if options.stale => {
+                Box::pin(self.read(ReadOptions { stale: false, ..options }, looked_up(read))).await?
             }
             answer => answer,
         };
@@ -121,17 +121,20 @@ impl Context {
     }
 
     /// Lets only those go on who have the role `root`.
-    pub(in crate::server) async fn only_root<T>(&self, request: &Request<T>) -> Result<(), Status> {
+    pub(in crate::server) async fn require_root<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.read_as(&self.caller(request), false, Machine::is_root).await
     }
 
     /// The same as this node has it, for what is done to it alone: it may have lost touch with the others.
-    pub(in crate::server) async fn only_root_here<T>(&self, request: &Request<T>) -> Result<(), Status> {
+    pub(in crate::server) async fn require_root_locally<T>(
+        &self,
+        request: &Request<T>,
+    ) -> Result<(), Status> {
         self.read_as(&self.caller(request), true, Machine::is_root).await
     }
 
     /// Lets only users go on, whoever they are.
-    pub(in crate::server) async fn only_users<T>(&self, request: &Request<T>) -> Result<(), Status> {
+    pub(in crate::server) async fn require_user<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.read_as(&self.caller(request), true, Machine::is_user).await
     }
 
@@ -162,7 +165,7 @@ impl Context {
         caller: &Caller,
         command: Command,
     ) -> impl Future<Output = Result<Reply, Status>> + Send {
-        let plain = command.format() <= FIRST_VERSION && !self.gate.enabled.load(Relaxed);
+        let plain = command.format() <= FIRST_VERSION && !self.authenticator.enabled.load(Relaxed);
         let (mut payload, signed) = if plain {
             (command.encode_as(Author::default()), None)
         } else {
@@ -180,7 +183,7 @@ impl Context {
                     reply.result,
                     Err(KvError::Auth(AuthError::UserEmpty | AuthError::AuthOldRevision))
                 );
-                if !unknown || tries == TRIES {
+                if !unknown || tries == MAX_ATTEMPTS {
                     return Ok(reply);
                 }
                 tries += 1;
@@ -195,7 +198,7 @@ impl Context {
         if format > FIRST_VERSION {
             self.read(true, move |machine| machine.admits(format)).await?;
         }
-        let unknown = !self.gate.enabled.load(Relaxed);
+        let unknown = !self.authenticator.enabled.load(Relaxed);
         let author = if unknown { Author::default() } else { self.author(caller, true).await? };
         Ok(command.encode_as(author))
     }
@@ -216,15 +219,15 @@ impl Context {
 
 /// Runs `read` for who asks, or gives it back if they have a token that is not valid.
 fn look_up<R, F>(
-    gate: &Arc<Gate>,
+    authenticator: &Arc<Authenticator>,
     caller: &Caller,
     read: F,
-) -> impl FnOnce(&Machine) -> Result<Result<R, (Invalid, F)>, KvError> + use<R, F>
+) -> impl FnOnce(&Machine) -> Result<Result<R, (InvalidToken, F)>, KvError> + use<R, F>
 where
     F: FnOnce(&Machine, &Author) -> Result<R, KvError>,
 {
-    let (gate, caller) = (gate.clone(), caller.clone());
-    move |machine| match gate.author(&caller, machine) {
+    let (authenticator, caller) = (authenticator.clone(), caller.clone());
+    move |machine| match authenticator.author(&caller, machine) {
         Ok(author) => read(machine, &author).map(Ok),
         Err(invalid) => Ok(Err((invalid, read))),
     }
@@ -250,7 +253,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_certificate_says_who_it_is_unless_a_token_does() {
+    async fn a_token_takes_precedence_over_a_certificate() {
         let (context, _stops) = Context::alone().await;
         let put = || PutRequest { key: "a".into(), ..PutRequest::default() };
         let get = || RangeRequest { key: "a".into(), ..RangeRequest::default() };

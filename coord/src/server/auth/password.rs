@@ -17,21 +17,21 @@ const MAX_BYTES: usize = 72;
 const MAX_WAITING: usize = 256;
 
 /// Whose password nobody knows: it is compared with where there is none, so that this takes as long.
-const NOBODY: &str = "$2b$10$.vVoxn3UKoTT/4/b4DmHVutHauoGoYZkZUogoSyzNsXckGG0W/gZW";
+const DUMMY_HASH: &str = "$2b$10$.vVoxn3UKoTT/4/b4DmHVutHauoGoYZkZUogoSyzNsXckGG0W/gZW";
 
 /// Limits hashing to half of the cores. It runs at normal priority: at a lower one, logins miss their
 /// deadlines on a busy host.
 #[derive(Debug)]
-pub(in crate::server) struct Passwords {
-    turns: Arc<Semaphore>,
+pub(in crate::server) struct PasswordHasher {
+    permits: Arc<Semaphore>,
     waiting: Semaphore,
 }
 
-impl Passwords {
+impl PasswordHasher {
     pub(in crate::server) fn new() -> Self {
         let cores = thread::available_parallelism().map_or(1, usize::from);
-        let turns = Arc::new(Semaphore::new((cores / 2).max(1)));
-        Self { turns, waiting: Semaphore::new(MAX_WAITING) }
+        let permits = Arc::new(Semaphore::new((cores / 2).max(1)));
+        Self { permits, waiting: Semaphore::new(MAX_WAITING) }
     }
 
     /// A hash to be kept.
@@ -40,32 +40,37 @@ impl Passwords {
             // As etcd says it.
             return Err(Status::new(Code::Unknown, "bcrypt: password length exceeds 72 bytes"));
         }
-        let hash = self.take_turn(move || bcrypt::hash(password, COST)).await?;
+        let hash = self.run_limited(move || bcrypt::hash(password, COST)).await?;
         let hash =
             hash.map_err(|error| Status::internal(format!("quorate: no hash of a password: {error}")))?;
         Ok(Secret { bytes: hash.into() })
     }
 
     /// Is it this password? It takes as long to say no where there is none.
-    pub(in crate::server) async fn is(&self, password: String, hash: Option<Secret>) -> Result<bool, Status> {
-        self.take_turn(move || {
+    pub(in crate::server) async fn verify(
+        &self,
+        password: String,
+        hash: Option<Secret>,
+    ) -> Result<bool, Status> {
+        self.run_limited(move || {
             let hash = hash.as_ref().and_then(|hash| std::str::from_utf8(&hash.bytes).ok());
-            let same = bcrypt::verify(&password, hash.unwrap_or(NOBODY)).unwrap_or(false);
+            let same = bcrypt::verify(&password, hash.unwrap_or(DUMMY_HASH)).unwrap_or(false);
             same && hash.is_some() && password.len() <= MAX_BYTES
         })
         .await
     }
 
-    async fn take_turn<T: Send + 'static>(
+    async fn run_limited<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         let _waiting = self.waiting.try_acquire().map_err(|_full| too_many())?;
         let failed = |what| Status::internal(format!("quorate: a password could not be looked at: {what}"));
-        let turn = self.turns.clone().acquire_owned().await.map_err(|closed| failed(closed.to_string()))?;
+        let permit =
+            self.permits.clone().acquire_owned().await.map_err(|closed| failed(closed.to_string()))?;
         let done = spawn_blocking(move || {
             // The permit is held until the work ends, even if the caller has gone.
-            let _turn = turn;
+            let _permit = permit;
             work()
         });
         done.await.map_err(|panicked| failed(panicked.to_string()))
@@ -79,11 +84,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_hash_is_of_one_password_and_etcds_are_known() {
-        let passwords = Passwords::new();
+    async fn hashes_verify_including_etcds() {
+        let passwords = PasswordHasher::new();
         let hash = passwords.hash("secret".into()).await.unwrap();
         assert_ne!(passwords.hash("secret".into()).await.unwrap(), hash, "each has a salt of its own");
-        let is = async |password: &str, hash| passwords.is(password.into(), hash).await.unwrap();
+        let is = async |password: &str, hash| passwords.verify(password.into(), hash).await.unwrap();
         assert!(is("secret", Some(hash.clone())).await);
         assert!(!is("Secret", Some(hash.clone())).await);
         assert!(!is("secret", None).await);
@@ -105,24 +110,24 @@ mod tests {
     #[tokio::test]
     async fn hashing_runs_at_the_callers_priority() {
         let priority = || rustix::process::getpriority_process(None).unwrap();
-        assert_eq!(Passwords::new().take_turn(priority).await.unwrap(), priority());
+        assert_eq!(PasswordHasher::new().run_limited(priority).await.unwrap(), priority());
     }
 
     #[tokio::test]
-    async fn a_flood_waits_in_line_and_then_is_refused() {
-        let passwords = Passwords::new();
+    async fn a_flood_is_queued_and_then_refused() {
+        let passwords = PasswordHasher::new();
         let mut context = std::task::Context::from_waker(Waker::noop());
         let mut waiting = Vec::new();
         for _ in 0..MAX_WAITING {
-            let mut one = Box::pin(passwords.is("x".into(), None));
+            let mut one = Box::pin(passwords.verify("x".into(), None));
             assert!(one.as_mut().poll(&mut context).is_pending());
             waiting.push(one);
         }
-        let refused = pin!(passwords.is("x".into(), None)).await.unwrap_err();
+        let refused = pin!(passwords.verify("x".into(), None)).await.unwrap_err();
         assert_eq!(refused.message(), "etcdserver: too many requests");
-        assert_eq!(passwords.turns.available_permits(), 0);
+        assert_eq!(passwords.permits.available_permits(), 0);
         // Who goes away leaves the line.
         drop(waiting);
-        assert!(!passwords.is("x".into(), None).await.unwrap());
+        assert!(!passwords.verify("x".into(), None).await.unwrap());
     }
 }

@@ -69,11 +69,11 @@ struct Used {
 
 /// Why a token is refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::server) enum Invalid {
+pub(in crate::server) enum InvalidToken {
     /// It is none, or not any more.
-    Now,
+    Rejected,
     /// It says it is from a revision later than this one: whoever knows that may find it good.
-    Yet,
+    FutureRevision,
 }
 
 impl Tokens {
@@ -87,23 +87,23 @@ impl Tokens {
         token: &[u8],
         key: &Secret,
         revision: u64,
-    ) -> Result<Claim, Invalid> {
+    ) -> Result<Claim, InvalidToken> {
         self.open_at(now(), token, key, revision)
     }
 
-    fn open_at(&self, now: u64, token: &[u8], key: &Secret, revision: u64) -> Result<Claim, Invalid> {
-        let bytes = BASE64_URL_SAFE_NO_PAD.decode(token).map_err(|_none| Invalid::Now)?;
-        let (says, mac) = bytes.split_last_chunk::<MAC>().ok_or(Invalid::Now)?;
-        let claim = Claim::parse(says).ok_or(Invalid::Now)?;
+    fn open_at(&self, now: u64, token: &[u8], key: &Secret, revision: u64) -> Result<Claim, InvalidToken> {
+        let bytes = BASE64_URL_SAFE_NO_PAD.decode(token).map_err(|_none| InvalidToken::Rejected)?;
+        let (payload, mac) = bytes.split_last_chunk::<MAC>().ok_or(InvalidToken::Rejected)?;
+        let claim = Claim::parse(payload).ok_or(InvalidToken::Rejected)?;
         if claim.revision > revision {
-            return Err(Invalid::Yet);
+            return Err(InvalidToken::FutureRevision);
         }
-        verify(&Key::new(HMAC_SHA256, &key.bytes), says, mac).map_err(|_forged| Invalid::Now)?;
+        verify(&Key::new(HMAC_SHA256, &key.bytes), payload, mac).map_err(|_forged| InvalidToken::Rejected)?;
         // Times are whole seconds, so `<` would expire a token up to a second early.
         let lives = |since: u64| now <= since.saturating_add(self.lifetime.as_secs());
         let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
         if !lives(claim.issued) && !used.last.get(mac).is_some_and(|last| lives(*last)) {
-            return Err(Invalid::Now);
+            return Err(InvalidToken::Rejected);
         }
         if now >= used.swept.saturating_add(SWEEP) {
             used.swept = now;
@@ -117,8 +117,8 @@ impl Tokens {
 }
 
 impl Claim {
-    fn parse(says: &[u8]) -> Option<Self> {
-        let (revision, rest) = says.split_first_chunk()?;
+    fn parse(payload: &[u8]) -> Option<Self> {
+        let (revision, rest) = payload.split_first_chunk()?;
         let (issued, user) = rest.split_first_chunk()?;
         let user = std::str::from_utf8(user).ok()?.to_owned();
         Some(Self { user, revision: u64::from_le_bytes(*revision), issued: u64::from_le_bytes(*issued) })
@@ -144,23 +144,23 @@ mod tests {
     }
 
     #[test]
-    fn a_token_says_who_it_is_for_and_nobody_else_can_make_one() {
+    fn a_token_names_its_user_and_cannot_be_forged() {
         let tokens = Tokens::new(TOKEN_LIFETIME);
         let token = claim().sign(&key(1));
         let open = |token: &str, key, revision| tokens.open_at(ISSUED, token.as_bytes(), &key, revision);
         assert_eq!(open(&token, key(1), 7), Ok(claim()));
         assert_eq!(open(&token, key(1), 9), Ok(claim()));
-        assert_eq!(open(&token, key(2), 7), Err(Invalid::Now));
-        assert_eq!(open(&token, key(1), 6), Err(Invalid::Yet));
+        assert_eq!(open(&token, key(2), 7), Err(InvalidToken::Rejected));
+        assert_eq!(open(&token, key(1), 6), Err(InvalidToken::FutureRevision));
         let bytes = BASE64_URL_SAFE_NO_PAD.decode(&token).unwrap();
         for at in 0..bytes.len() {
             let mut forged = bytes.clone();
             forged[at] ^= 1;
             let refused = open(&BASE64_URL_SAFE_NO_PAD.encode(forged), key(1), u64::MAX);
-            assert_eq!(refused, Err(Invalid::Now), "byte {at}");
+            assert_eq!(refused, Err(InvalidToken::Rejected), "byte {at}");
         }
         for none in ["", "x", "abcdefghijklmnop.12", "é", &token[..60]] {
-            assert_eq!(open(none, key(1), 7), Err(Invalid::Now), "{none}");
+            assert_eq!(open(none, key(1), 7), Err(InvalidToken::Rejected), "{none}");
         }
     }
 
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_remembers_is_bounded_and_forgotten() {
+    fn usage_records_are_bounded_and_expire() {
         let tokens = Tokens::new(TOKEN_LIFETIME);
         let open = |n: u64, at: u64| {
             let claim = Claim { revision: n, issued: at, ..claim() };

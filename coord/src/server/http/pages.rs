@@ -49,14 +49,14 @@ impl Pages {
                 let rendered = spawn_blocking(move || page.as_ref().map(Page::render).unwrap_or_default());
                 text(StatusCode::OK, rendered.await.unwrap_or_default())
             }
-            _ => self.checked(checks.unwrap_or_default(), uri).await,
+            _ => self.run_checks(checks.unwrap_or_default(), uri).await,
         }
     }
 
     /// One word on it all, for load balancers and for `etcdctl`'s older relatives.
     async fn health(&self, uri: &Uri) -> Response<Body> {
-        let local = asked(uri, "serializable").next() == Some("true");
-        match self.illness(uri, local).await {
+        let local = query_values(uri, "serializable").next() == Some("true");
+        match self.health_problem(uri, local).await {
             None => text(StatusCode::OK, r#"{"health":"true","reason":""}"#),
             Some(reason) => {
                 let health = serde_json::json!({ "health": "false", "reason": reason });
@@ -66,10 +66,10 @@ impl Pages {
     }
 
     /// What is wrong with this node; or with the cluster, unless it is asked for the node alone.
-    async fn illness(&self, uri: &Uri, local: bool) -> Option<String> {
+    async fn health_problem(&self, uri: &Uri, local: bool) -> Option<String> {
         let raised = self.alarms().await.into_iter().map(|alarm| alarm.alarm());
-        let raised =
-            raised.filter(|alarm| asked(uri, "exclude").all(|left_out| left_out != alarm.as_str_name()));
+        let raised = raised
+            .filter(|alarm| query_values(uri, "exclude").all(|excluded| excluded != alarm.as_str_name()));
         if let Some(alarm) = raised.into_iter().next() {
             return Some(format!("ALARM {}", alarm.as_str_name()));
         }
@@ -80,7 +80,7 @@ impl Pages {
             return Some(reason);
         }
         let read = if local {
-            self.context.read_here(|_machine| ()).await
+            self.context.read_local(|_machine| ()).await
         } else {
             self.context.read(false, |_machine| Ok(())).await
         };
@@ -95,28 +95,28 @@ impl Pages {
 
     /// Those that this node knows of: whoever asks for these pages needs no user.
     async fn alarms(&self) -> Vec<AlarmMember> {
-        self.context.read_here(|machine| machine.alarms().to_vec()).await.unwrap_or_default()
+        self.context.read_local(|machine| machine.alarms().to_vec()).await.unwrap_or_default()
     }
 
     /// Does these checks, but for those that are excluded, and tells of each if it is asked to, or if one fails.
-    async fn checked(&self, checks: &[Check], uri: &Uri) -> Response<Body> {
-        let (mut report, mut well) = (String::new(), true);
+    async fn run_checks(&self, checks: &[Check], uri: &Uri) -> Response<Body> {
+        let (mut report, mut healthy) = (String::new(), true);
         for check in checks {
-            if asked(uri, "exclude").any(|left_out| left_out == check.name()) {
+            if query_values(uri, "exclude").any(|excluded| excluded == check.name()) {
                 continue;
             }
             match self.check(*check).await {
                 Ok(()) => report += &format!("[+]{} ok\n", check.name()),
                 Err(status) => {
-                    well = false;
+                    healthy = false;
                     report += &format!("[-]{} failed: {}\n", check.name(), status.message());
                 }
             }
         }
-        if !well {
+        if !healthy {
             return text(StatusCode::SERVICE_UNAVAILABLE, report + "\n");
         }
-        let verbose = asked(uri, "verbose").next().is_some();
+        let verbose = query_values(uri, "verbose").next().is_some();
         text(StatusCode::OK, if verbose { report + "ok\n" } else { "ok\n".to_owned() })
     }
 
@@ -126,7 +126,7 @@ impl Pages {
                 let corrupt = self.alarms().await.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt);
                 if corrupt { Err(Status::data_loss("alarm activated: CORRUPT")) } else { Ok(()) }
             }
-            Check::SerializableRead => self.context.read_here(|_machine| ()).await,
+            Check::SerializableRead => self.context.read_local(|_machine| ()).await,
             // Stuck commits have no check of their own: probes exclude this one to be independent of a quorum.
             Check::LinearizableRead => match self.stuck_commits() {
                 Some(reason) => Err(Status::unavailable(reason)),
@@ -146,7 +146,7 @@ enum Check {
 
 impl Check {
     /// Is the process of any use, or should it be started anew?
-    const OF_LIFE: [Self; 1] = [Self::SerializableRead];
+    const LIVENESS: [Self; 1] = [Self::SerializableRead];
     /// Should it get requests?
     const ALL: [Self; 3] = [Self::DataCorruption, Self::SerializableRead, Self::LinearizableRead];
 
@@ -161,7 +161,7 @@ impl Check {
     /// What this page tells of, if it is one of them.
     fn at(path: &str) -> Option<&'static [Self]> {
         let (checks, rest): (&'static [Self], _) = match path.strip_prefix("/livez") {
-            Some(rest) => (&Self::OF_LIFE, rest),
+            Some(rest) => (&Self::LIVENESS, rest),
             None => (&Self::ALL, path.strip_prefix("/readyz")?),
         };
         if rest.is_empty() {
@@ -180,7 +180,7 @@ fn version() -> Response<Body> {
 }
 
 /// What a query says for a name, each time that it does. Nothing that is asked for here needs an escape.
-fn asked<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
+fn query_values<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
     let parts = uri.query().unwrap_or_default().split('&');
     let parts = parts.map(|part| part.split_once('=').unwrap_or((part, "")));
     parts.filter(move |(found, _)| *found == name).map(|(_, value)| value)

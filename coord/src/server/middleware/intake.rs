@@ -16,14 +16,14 @@ use tonic::{Status, body::Body};
 use tower_layer::Layer;
 use tower_service::Service;
 
-use super::memory_budget::{Place, Room};
+use super::memory_budget::{MemoryBudget, Reservation};
 use crate::server::{Limits, status::too_many};
 
 /// How many bytes there may be of messages whose rest is waited for.
-const ROOM: usize = 128 << 20;
+const BUDGET_BYTES: usize = 128 << 20;
 
 /// So many are counted for each beside its own: there is a stream with its headers, and a task.
-const EACH: usize = 16 << 10;
+const REQUEST_OVERHEAD: usize = 16 << 10;
 
 const LATE: &str = "quorate: the request did not come in time";
 
@@ -31,7 +31,7 @@ const LATE: &str = "quorate: the request did not come in time";
 pub(in crate::server) const HEAD: usize = 5;
 
 /// Methods whose requests are streams of messages. Of all others there is one, and then the body ends.
-const OF_MANY: [&str; 4] = [
+const CLIENT_STREAMING: [&str; 4] = [
     "/etcdserverpb.Watch/Watch",
     "/etcdserverpb.Lease/LeaseKeepAlive",
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
@@ -41,16 +41,16 @@ const OF_MANY: [&str; 4] = [
 /// What all requests share that come in. A layer around the services.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct Intake {
-    room: Room,
-    patience: Duration,
+    budget: MemoryBudget,
+    time_limit: Duration,
     /// How many bytes a message may have.
     most: usize,
 }
 
 impl Intake {
     pub(in crate::server) fn new(limits: &Limits) -> Self {
-        let patience = Duration::from_secs(limits.request_seconds as u64);
-        Self { room: Room::new(ROOM), patience, most: limits.message_bytes() }
+        let time_limit = Duration::from_secs(limits.request_seconds as u64);
+        Self { budget: MemoryBudget::new(BUDGET_BYTES), time_limit, most: limits.message_bytes() }
     }
 
     /// For the same messages in JSON: what they hold is base64 there, which is a third longer.
@@ -59,23 +59,23 @@ impl Intake {
     }
 
     /// A body that is handed on when it has come as a whole.
-    pub(in crate::server) fn whole<B>(&self, body: B) -> Arriving<B> {
-        self.arriving(body, Framing::Opaque)
+    pub(in crate::server) fn whole<B>(&self, body: B) -> BufferedBody<B> {
+        self.buffer(body, Framing::Opaque)
     }
 
     /// Buffers the body of a unary gRPC request, and fails unless it holds exactly one message.
-    pub(in crate::server) fn unary<B>(&self, body: B) -> Arriving<B> {
-        self.arriving(body, Framing::Unary)
+    pub(in crate::server) fn unary<B>(&self, body: B) -> BufferedBody<B> {
+        self.buffer(body, Framing::Unary)
     }
 
-    fn arriving<B>(&self, body: B, framing: Framing) -> Arriving<B> {
+    fn buffer<B>(&self, body: B, framing: Framing) -> BufferedBody<B> {
         let (first, more) = (Bytes::new(), BytesMut::new());
-        Arriving { body, framing, first, more, ended: false, unfinished: self.unfinished() }
+        BufferedBody { body, framing, first, more, ended: false, pending: self.pending() }
     }
 
     /// For a message that is about to come.
-    pub(in crate::server) fn unfinished(&self) -> Unfinished {
-        Unfinished { intake: self.clone(), waits: None }
+    pub(in crate::server) fn pending(&self) -> PendingMessage {
+        PendingMessage { intake: self.clone(), waits: None }
     }
 }
 
@@ -92,13 +92,13 @@ enum Framing {
 
 /// A message that isn't whole, or not begun.
 #[derive(Debug)]
-pub(in crate::server) struct Unfinished {
+pub(in crate::server) struct PendingMessage {
     intake: Intake,
     /// Once its rest had to be waited for: until when that is done, and what it takes meanwhile.
-    waits: Option<(Pin<Box<Sleep>>, Place)>,
+    waits: Option<(Pin<Box<Sleep>>, Reservation)>,
 }
 
-impl Unfinished {
+impl PendingMessage {
     /// May it have so many bytes?
     pub(in crate::server) fn check(&self, bytes: usize) -> Result<(), Status> {
         let most = self.intake.most;
@@ -114,9 +114,10 @@ impl Unfinished {
         bytes: usize,
         context: &mut Context<'_>,
     ) -> Poll<Status> {
-        let Intake { room, patience, .. } = &self.intake;
-        let (late, place) = self.waits.get_or_insert_with(|| (Box::pin(sleep(*patience)), room.place()));
-        if !place.hold(EACH + bytes, context.waker()) {
+        let Intake { budget, time_limit, .. } = &self.intake;
+        let (late, reservation) =
+            self.waits.get_or_insert_with(|| (Box::pin(sleep(*time_limit)), budget.reserve()));
+        if !reservation.hold(REQUEST_OVERHEAD + bytes, context.waker()) {
             return Poll::Ready(too_many());
         }
         late.as_mut().poll(context).map(|()| Status::deadline_exceeded(LATE))
@@ -131,17 +132,17 @@ impl Unfinished {
 /// A request's body, in whole messages. Where there is only one it is handed on when the body has ended: whoever reads it waits for that, and would
 /// hold it meanwhile as it is when it is decoded, which can be many times as much.
 #[derive(Debug)]
-pub(in crate::server) struct Arriving<B = Body> {
+pub(in crate::server) struct BufferedBody<B = Body> {
     body: B,
     framing: Framing,
     /// What has come and isn't handed on: as it was, or if it came in pieces, put together. One of the two is empty.
     first: Bytes,
     more: BytesMut,
     ended: bool,
-    unfinished: Unfinished,
+    pending: PendingMessage,
 }
 
-impl<B> Arriving<B> {
+impl<B> BufferedBody<B> {
     fn held(&self) -> &[u8] {
         if self.first.is_empty() { &self.more } else { &self.first }
     }
@@ -170,12 +171,12 @@ impl<B> Arriving<B> {
         if len == 0 {
             return None;
         }
-        self.unfinished.end();
+        self.pending.end();
         Some(if self.first.is_empty() { self.more.split_to(len).freeze() } else { self.first.split_to(len) })
     }
 }
 
-impl<B: http_body::Body<Data = Bytes, Error = Status> + Unpin> http_body::Body for Arriving<B> {
+impl<B: http_body::Body<Data = Bytes, Error = Status> + Unpin> http_body::Body for BufferedBody<B> {
     type Data = Bytes;
     type Error = Status;
 
@@ -185,7 +186,7 @@ impl<B: http_body::Body<Data = Bytes, Error = Status> + Unpin> http_body::Body f
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         loop {
-            if let Err(too_long) = this.unfinished.check(this.held().len().saturating_sub(HEAD)) {
+            if let Err(too_long) = this.pending.check(this.held().len().saturating_sub(HEAD)) {
                 return Poll::Ready(Some(Err(too_long)));
             }
             if let Some(data) = this.take() {
@@ -212,7 +213,7 @@ impl<B: http_body::Body<Data = Bytes, Error = Status> + Unpin> http_body::Body f
                 }
                 Poll::Pending => {
                     let held = this.held().len();
-                    return this.unfinished.poll_refused(held, context).map(|refused| Some(Err(refused)));
+                    return this.pending.poll_refused(held, context).map(|refused| Some(Err(refused)));
                 }
             }
         }
@@ -250,21 +251,21 @@ fn messages(bytes: &[u8]) -> usize {
 }
 
 impl<S> Layer<S> for Intake {
-    type Service = TakingIn<S>;
+    type Service = IntakeService<S>;
 
-    fn layer(&self, services: S) -> TakingIn<S> {
-        TakingIn { services, intake: self.clone() }
+    fn layer(&self, services: S) -> IntakeService<S> {
+        IntakeService { services, intake: self.clone() }
     }
 }
 
 /// Services that are given whole messages.
 #[derive(Clone, Debug)]
-pub(in crate::server) struct TakingIn<S> {
+pub(in crate::server) struct IntakeService<S> {
     services: S,
     intake: Intake,
 }
 
-impl<S: Service<Request<Arriving>>> Service<Request<Body>> for TakingIn<S> {
+impl<S: Service<Request<BufferedBody>>> Service<Request<Body>> for IntakeService<S> {
     type Response = S::Response;
     type Error = S::Error;
     type Future = S::Future;
@@ -274,8 +275,9 @@ impl<S: Service<Request<Arriving>>> Service<Request<Body>> for TakingIn<S> {
     }
 
     fn call(&mut self, request: Request<Body>) -> S::Future {
-        let framing = if OF_MANY.contains(&request.uri().path()) { Framing::Stream } else { Framing::Unary };
-        let request = request.map(|body| self.intake.arriving(body, framing));
+        let framing =
+            if CLIENT_STREAMING.contains(&request.uri().path()) { Framing::Stream } else { Framing::Unary };
+        let request = request.map(|body| self.intake.buffer(body, framing));
         self.services.call(request)
     }
 }
@@ -296,8 +298,8 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3600);
 
-    fn intake(room: usize) -> Intake {
-        Intake { room: Room::new(room), ..Intake::new(&Limits::default()) }
+    fn intake(budget: usize) -> Intake {
+        Intake { budget: MemoryBudget::new(budget), ..Intake::new(&Limits::default()) }
     }
 
     fn body() -> (mpsc::Sender<Vec<u8>>, Body) {
@@ -306,36 +308,36 @@ mod tests {
         (send, Body::new(StreamBody::new(parts)))
     }
 
-    async fn next(body: &mut Arriving) -> Result<Bytes, Code> {
+    async fn next(body: &mut BufferedBody) -> Result<Bytes, Code> {
         let frame = body.frame().await.expect("it goes on");
         frame.map(|frame| frame.into_data().expect("no trailers")).map_err(|refused| refused.code())
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_single_message_is_handed_on_when_its_body_has_ended() {
-        let intake = intake(ROOM);
+        let intake = intake(BUDGET_BYTES);
         let (send, body) = body();
         let mut body = intake.whole(body);
         send.send(vec![0, 0, 0, 0, 2, 7]).await.unwrap();
         send.send(vec![8]).await.unwrap();
         // It is there, but that may not be all.
-        assert!(timeout(intake.patience / 2, next(&mut body)).await.is_err());
-        assert_eq!(intake.room.taken(), EACH + 7);
+        assert!(timeout(intake.time_limit / 2, next(&mut body)).await.is_err());
+        assert_eq!(intake.budget.taken(), REQUEST_OVERHEAD + 7);
         drop(send);
         assert_eq!(next(&mut body).await.unwrap(), [0, 0, 0, 0, 2, 7, 8][..]);
         assert!(body.frame().await.is_none());
-        assert_eq!(intake.room.taken(), 0);
+        assert_eq!(intake.budget.taken(), 0);
     }
 
     #[tokio::test(start_paused = true)]
     async fn what_does_not_come_in_time_is_refused_and_sooner_if_others_need_its_room() {
-        let intake = intake(2 * EACH);
+        let intake = intake(2 * REQUEST_OVERHEAD);
         let (_first, first) = body();
         let (_second, second) = body();
         let (last, third) = body();
         let mut bodies = [first, second, third].map(|body| intake.whole(body));
         let [first, second, third] = &mut bodies;
-        let half = intake.patience / 2;
+        let half = intake.time_limit / 2;
         let waits = async {
             sleep(half).await;
             next(third).await
@@ -356,9 +358,9 @@ mod tests {
     async fn messages_of_a_stream_are_handed_on_as_each_is_whole() {
         let all = [0, 0, 0, 0, 1, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 8, 9];
         for cut in 1..all.len() {
-            let intake = intake(ROOM);
+            let intake = intake(BUDGET_BYTES);
             let (send, body) = body();
-            let mut body = intake.arriving(body, Framing::Stream);
+            let mut body = intake.buffer(body, Framing::Stream);
             let mut come = Vec::new();
             for part in [&all[..cut], &all[cut..]] {
                 send.send(part.to_vec()).await.unwrap();
@@ -392,6 +394,6 @@ mod tests {
                 }
             }
         }
-        assert_eq!(found, BTreeSet::from(OF_MANY.map(str::to_owned)));
+        assert_eq!(found, BTreeSet::from(CLIENT_STREAMING.map(str::to_owned)));
     }
 }

@@ -10,42 +10,42 @@ use std::{
 
 /// Shared by all that come in.
 #[derive(Clone, Debug)]
-pub(super) struct Room {
+pub(super) struct MemoryBudget {
     bytes: usize,
-    places: Arc<Mutex<Places>>,
+    state: Arc<Mutex<State>>,
 }
 
 #[derive(Debug, Default)]
-struct Places {
+struct State {
     /// The first has waited longest.
-    held: BTreeMap<u64, Held>,
+    entries: BTreeMap<u64, Entry>,
     taken: usize,
     newest: u64,
 }
 
 #[derive(Debug)]
-struct Held {
+struct Entry {
     bytes: usize,
     waker: Waker,
 }
 
-impl Room {
+impl MemoryBudget {
     pub(super) fn new(bytes: usize) -> Self {
-        Self { bytes, places: Arc::default() }
+        Self { bytes, state: Arc::default() }
     }
 
     /// Behind all others. It takes nothing yet.
-    pub(super) fn place(&self) -> Place {
-        let mut places = self.lock();
-        places.newest += 1;
-        let number = places.newest;
-        places.held.insert(number, Held { bytes: 0, waker: Waker::noop().clone() });
-        drop(places);
-        Place { room: self.clone(), number }
+    pub(super) fn reserve(&self) -> Reservation {
+        let mut state = self.lock();
+        state.newest += 1;
+        let number = state.newest;
+        state.entries.insert(number, Entry { bytes: 0, waker: Waker::noop().clone() });
+        drop(state);
+        Reservation { budget: self.clone(), number }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Places> {
-        self.places.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     #[cfg(test)]
@@ -54,47 +54,47 @@ impl Room {
     }
 }
 
-impl Places {
-    fn leave(&mut self, number: u64) -> Option<Waker> {
-        let held = self.held.remove(&number)?;
-        self.taken -= held.bytes;
-        Some(held.waker)
+impl State {
+    fn release(&mut self, number: u64) -> Option<Waker> {
+        let entry = self.entries.remove(&number)?;
+        self.taken -= entry.bytes;
+        Some(entry.waker)
     }
 }
 
 /// A request's, until it is dropped.
 #[derive(Debug)]
-pub(super) struct Place {
-    room: Room,
+pub(super) struct Reservation {
+    budget: MemoryBudget,
     number: u64,
 }
 
-impl Place {
+impl Reservation {
     /// It needs so many bytes now, and no fewer than before. False if it has lost its place; if it does later, the waker tells.
     pub(super) fn hold(&self, bytes: usize, waker: &Waker) -> bool {
-        let mut places = self.room.lock();
-        let Some(held) = places.held.get_mut(&self.number) else { return false };
-        held.waker.clone_from(waker);
-        let before = mem::replace(&mut held.bytes, bytes);
-        places.taken = places.taken - before + bytes;
-        let mut gone = Vec::new();
-        while places.taken > self.room.bytes
-            && let Some((_, oldest)) = places.held.pop_first()
+        let mut state = self.budget.lock();
+        let Some(entry) = state.entries.get_mut(&self.number) else { return false };
+        entry.waker.clone_from(waker);
+        let before = mem::replace(&mut entry.bytes, bytes);
+        state.taken = state.taken - before + bytes;
+        let mut evicted = Vec::new();
+        while state.taken > self.budget.bytes
+            && let Some((_, oldest)) = state.entries.pop_first()
         {
-            places.taken -= oldest.bytes;
-            gone.push(oldest.waker);
+            state.taken -= oldest.bytes;
+            evicted.push(oldest.waker);
         }
-        let stays = places.held.contains_key(&self.number);
-        drop(places);
+        let stays = state.entries.contains_key(&self.number);
+        drop(state);
         // Not under the lock: what is woken may be dropped at once, with its place.
-        gone.into_iter().for_each(Waker::wake);
+        evicted.into_iter().for_each(Waker::wake);
         stays
     }
 }
 
-impl Drop for Place {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        let left = self.room.lock().leave(self.number);
+        let left = self.budget.lock().release(self.number);
         // Not under the lock either.
         drop(left);
     }
@@ -119,20 +119,20 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_waited_longest_makes_room() {
-        let room = Room::new(10);
+    fn the_oldest_reservation_is_evicted() {
+        let budget = MemoryBudget::new(10);
         let woken = Arc::new(Woken::default());
         let (waker, none) = (Waker::from(woken.clone()), Waker::noop());
-        let (first, second, third) = (room.place(), room.place(), room.place());
+        let (first, second, third) = (budget.reserve(), budget.reserve(), budget.reserve());
         assert!(second.hold(4, none) && first.hold(2, &waker) && first.hold(5, &waker));
-        assert_eq!((room.taken(), woken.0.load(Ordering::Relaxed)), (9, 0));
+        assert_eq!((budget.taken(), woken.0.load(Ordering::Relaxed)), (9, 0));
         // The first was there before the second, whoever took more or asked last.
         assert!(third.hold(6, none));
-        assert_eq!((room.taken(), woken.0.load(Ordering::Relaxed)), (10, 1));
+        assert_eq!((budget.taken(), woken.0.load(Ordering::Relaxed)), (10, 1));
         assert!(!first.hold(5, &waker), "it is not let in again");
         drop((first, third));
-        assert_eq!(room.taken(), 4);
+        assert_eq!(budget.taken(), 4);
         assert!(!second.hold(11, none), "more than there is room for");
-        assert_eq!(room.taken(), 0);
+        assert_eq!(budget.taken(), 0);
     }
 }

@@ -23,7 +23,7 @@ use tower_layer::Layer;
 use tower_service::Service;
 use tracing::{Instrument as _, Level, Span, field::Empty, span};
 
-use super::{deadline, response_budget::Held};
+use super::{deadline, response_budget::ResponsePermit};
 use crate::{metrics::names, server::status::too_many};
 
 /// Where W3C Trace Context has it, and gRPC as well.
@@ -36,15 +36,15 @@ const STATUS: &str = "grpc-status";
 const CODES: usize = 17;
 
 /// These are answered once, but may take for ever until then.
-const WAIT: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
+const BLOCKING_METHODS: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
 
 /// Wraps all services.
 #[derive(Clone, Debug)]
-pub(in crate::server) struct Observe {
+pub(in crate::server) struct ObserveLayer {
     methods: Arc<Methods>,
 }
 
-impl Observe {
+impl ObserveLayer {
     /// For the services that these `FileDescriptorSet`s define. What else is asked for is counted as `other`. Of requests that may go on for
     /// ever there may be so many for each method.
     pub(in crate::server) fn new(definitions: &[&[u8]], streams: usize) -> Result<Self, prost::DecodeError> {
@@ -61,8 +61,8 @@ impl Observe {
                             (true, true) => "bidi_stream",
                         };
                         let path = format!("/{service_name}/{}", method.name);
-                        let lasts = kind != "unary" || WAIT.contains(&path.as_str());
-                        let free = lasts.then(|| Arc::new(Semaphore::new(streams)));
+                        let long_lived = kind != "unary" || BLOCKING_METHODS.contains(&path.as_str());
+                        let free = long_lived.then(|| Arc::new(Semaphore::new(streams)));
                         known.insert(path, Arc::new(Method::new(kind, &service_name, &method.name, free)));
                     }
                 }
@@ -73,10 +73,14 @@ impl Observe {
     }
 }
 
-impl Observe {
+impl ObserveLayer {
     /// Counts a request that needs no place among those that last; and how it is to be done.
-    pub(in crate::server) fn begin(&self, path: &str, headers: &HeaderMap) -> (Call, Option<Box<Wish>>) {
-        (Call::begin(self.methods.of(path).clone()), Wish::new(path, headers))
+    pub(in crate::server) fn begin(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> (Call, Option<Box<RequestContext>>) {
+        (Call::begin(self.methods.of(path).clone()), RequestContext::new(path, headers))
     }
 }
 
@@ -187,20 +191,20 @@ pub(in crate::server) struct Call {
     begun: Instant,
     code: Option<Code>,
     /// Among those that last, if it is one.
-    place: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Call {
     fn begin(method: Arc<Method>) -> Self {
         method.started.increment(1);
-        Self { method, begun: Instant::now(), code: None, place: None }
+        Self { method, begun: Instant::now(), code: None, permit: None }
     }
 
     /// Takes a place, if it needs one; `false` if there is none.
     fn enter(&mut self) -> bool {
         let Some(free) = &self.method.free else { return true };
-        self.place = free.clone().try_acquire_owned().ok();
-        self.place.is_some()
+        self.permit = free.clone().try_acquire_owned().ok();
+        self.permit.is_some()
     }
 
     /// Takes in how it ended, if these say so.
@@ -215,11 +219,11 @@ impl Call {
     }
 
     /// It goes on until its answer is sent.
-    fn answer<R>(mut self, response: Response<R>) -> Response<Counted<R>> {
+    fn answer<R>(mut self, response: Response<R>) -> Response<ObservedBody<R>> {
         self.read(response.headers());
         // It stays there, too: the gateway makes another answer of this one.
-        let held = response.extensions().get::<Held>().cloned();
-        response.map(|body| Counted { body, call: self, rest: Bytes::new(), _held: held })
+        let held = response.extensions().get::<ResponsePermit>().cloned();
+        response.map(|body| ObservedBody { body, call: self, rest: Bytes::new(), _held: held })
     }
 }
 
@@ -230,28 +234,28 @@ impl Drop for Call {
     }
 }
 
-impl<S> Layer<S> for Observe {
-    type Service = Observed<S>;
+impl<S> Layer<S> for ObserveLayer {
+    type Service = Observe<S>;
 
-    fn layer(&self, inner: S) -> Observed<S> {
-        Observed { inner, methods: self.methods.clone() }
+    fn layer(&self, inner: S) -> Observe<S> {
+        Observe { inner, methods: self.methods.clone() }
     }
 }
 
 /// A service that is observed.
 #[derive(Clone, Debug)]
-pub(in crate::server) struct Observed<S> {
+pub(in crate::server) struct Observe<S> {
     inner: S,
     methods: Arc<Methods>,
 }
 
-impl<S, B, R> Service<Request<B>> for Observed<S>
+impl<S, B, R> Service<Request<B>> for Observe<S>
 where
     S: Service<Request<B>, Response = Response<R>>,
     S::Future: Send + 'static,
     R: Default,
 {
-    type Response = Response<Counted<R>>;
+    type Response = Response<ObservedBody<R>>;
     type Error = S::Error;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, S::Error>> + Send>>;
 
@@ -265,10 +269,10 @@ where
         if !call.enter() {
             return Box::pin(async move { Ok(call.answer(too_many().into_http())) });
         }
-        let wish = Wish::new(path, request.headers());
+        let request_context = RequestContext::new(path, request.headers());
         let answer = self.inner.call(request);
         Box::pin(async move {
-            let response = match Wish::follow(wish, pin!(answer)).await {
+            let response = match RequestContext::run(request_context, pin!(answer)).await {
                 Ok(response) => response?,
                 Err(late) => late.into_http(),
             };
@@ -278,7 +282,7 @@ where
 }
 
 /// What a client wants of how its request is done.
-pub(in crate::server) struct Wish {
+pub(in crate::server) struct RequestContext {
     /// Where it belongs to.
     parent: Option<TraceContext>,
     span: Span,
@@ -286,7 +290,7 @@ pub(in crate::server) struct Wish {
     limit: Option<Duration>,
 }
 
-impl Wish {
+impl RequestContext {
     /// Nothing, if it doesn't matter: most requests are such.
     fn new(path: &str, headers: &HeaderMap) -> Option<Box<Self>> {
         let span = span!(target: trace::TARGET, Level::DEBUG, "request", method = path, trace_id = Empty);
@@ -301,17 +305,17 @@ impl Wish {
     }
 
     /// The answer, unless it takes too long.
-    pub(in crate::server) async fn follow<A: Future>(
-        wish: Option<Box<Self>>,
+    pub(in crate::server) async fn run<A: Future>(
+        request_context: Option<Box<Self>>,
         answer: Pin<&mut A>,
     ) -> Result<A::Output, Status> {
-        match wish {
+        match request_context {
             None => Ok(answer.await),
-            Some(wish) => Box::pin(wish.keep(answer)).await,
+            Some(request_context) => Box::pin(request_context.scope(answer)).await,
         }
     }
 
-    async fn keep<A: Future>(self, answer: Pin<&mut A>) -> Result<A::Output, Status> {
+    async fn scope<A: Future>(self, answer: Pin<&mut A>) -> Result<A::Output, Status> {
         let Self { parent, span, limit } = self;
         let answer = answer.instrument(span);
         let answer = async {
@@ -333,25 +337,25 @@ fn traceparent(headers: &HeaderMap) -> Option<TraceContext> {
 }
 
 /// An answer's body, with which the request ends.
-pub(in crate::server) struct Counted<R> {
+pub(in crate::server) struct ObservedBody<R> {
     body: R,
     call: Call,
     /// What it takes of the bytes of long answers, until it is sent.
-    _held: Option<Held>,
+    _held: Option<ResponsePermit>,
     /// What there is yet of a long message.
     rest: Bytes,
 }
 
 /// A long message is handed over in pieces of so many bytes: HTTP/2 takes each only when there is room for it, and so the answer ends, or the next one
 /// of a stream is asked for, when it has nearly been sent, not when it has been made.
-const PIECE: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// The next one.
-pub(in crate::server) fn piece(rest: &mut Bytes) -> Bytes {
-    rest.split_to(rest.len().min(PIECE))
+pub(in crate::server) fn next_chunk(rest: &mut Bytes) -> Bytes {
+    rest.split_to(rest.len().min(CHUNK_BYTES))
 }
 
-impl<R: Body<Data = Bytes> + Unpin> Body for Counted<R> {
+impl<R: Body<Data = Bytes> + Unpin> Body for ObservedBody<R> {
     type Data = Bytes;
     type Error = R::Error;
 
@@ -366,12 +370,12 @@ impl<R: Body<Data = Bytes> + Unpin> Body for Counted<R> {
                 self.call.read(trailers);
             }
             match frame.into_data() {
-                Ok(data) if data.len() > PIECE => self.rest = data,
+                Ok(data) if data.len() > CHUNK_BYTES => self.rest = data,
                 Ok(data) => return Poll::Ready(Some(Ok(Frame::data(data)))),
                 Err(frame) => return Poll::Ready(Some(Ok(frame))),
             }
         }
-        Poll::Ready(Some(Ok(Frame::data(piece(&mut self.rest)))))
+        Poll::Ready(Some(Ok(Frame::data(next_chunk(&mut self.rest)))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -414,7 +418,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_ends_when_its_client_gives_it_no_more_time() {
-        let mut services = Observe::new(&[], 1).unwrap().layer(Never);
+        let mut services = ObserveLayer::new(&[], 1).unwrap().layer(Never);
         let request = Request::post("/v3lockpb.Lock/Lock").header("grpc-timeout", "5m").body(()).unwrap();
         let answer = services.call(request).await.unwrap();
         assert_eq!(Status::from_header_map(answer.headers()).unwrap().code(), Code::DeadlineExceeded);

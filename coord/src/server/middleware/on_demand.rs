@@ -13,25 +13,25 @@ use tonic::{Status, body::Body, server::NamedService};
 use tower_service::Service;
 
 /// What makes it may fail; then whoever asks is told why.
-pub(in crate::server) struct OnDemand<S, E, M>(Arc<LazyLock<Result<S, E>, M>>);
+pub(in crate::server) struct LazyService<S, E, M>(Arc<LazyLock<Result<S, E>, M>>);
 
-impl<S, E, M: FnOnce() -> Result<S, E>> OnDemand<S, E, M> {
+impl<S, E, M: FnOnce() -> Result<S, E>> LazyService<S, E, M> {
     pub(in crate::server) fn new(make: M) -> Self {
         Self(Arc::new(LazyLock::new(make)))
     }
 }
 
-impl<S, E, M> Clone for OnDemand<S, E, M> {
+impl<S, E, M> Clone for LazyService<S, E, M> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 }
 
-impl<S: NamedService, E, M> NamedService for OnDemand<S, E, M> {
+impl<S: NamedService, E, M> NamedService for LazyService<S, E, M> {
     const NAME: &str = S::NAME;
 }
 
-impl<S, E, M> Service<Request<Body>> for OnDemand<S, E, M>
+impl<S, E, M> Service<Request<Body>> for LazyService<S, E, M>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static> + Clone,
     E: Display,

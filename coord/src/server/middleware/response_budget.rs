@@ -11,17 +11,17 @@ use tonic::{Response, Status};
 use crate::server::status::{timed_out, too_many};
 
 /// Shorter answers are not counted.
-pub(in crate::server) const COUNTED: usize = 4 << 10;
+pub(in crate::server) const MIN_COUNTED_BYTES: usize = 4 << 10;
 
 /// Shorter ones don't wait for longer ones, which can take all there is for long.
-pub(in crate::server) const LONG: usize = 64 << 10;
+pub(in crate::server) const LARGE_BYTES: usize = 64 << 10;
 
 /// How long an answer waits for others to be sent.
-const PATIENCE: Duration = Duration::from_secs(2);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The bytes of long answers.
 #[derive(Clone, Debug)]
-pub(in crate::server) struct Answers {
+pub(in crate::server) struct ResponseBudget {
     free: Arc<Semaphore>,
     /// For those that are not long.
     free_short: Arc<Semaphore>,
@@ -30,20 +30,23 @@ pub(in crate::server) struct Answers {
 
 /// Belongs to an answer until it is sent: an extension, which whatever sends the answer keeps as well.
 #[derive(Clone, Debug)]
-pub(in crate::server) struct Held {
+pub(in crate::server) struct ResponsePermit {
     _bytes: Arc<OwnedSemaphorePermit>,
 }
 
-impl Answers {
+impl ResponseBudget {
     pub(in crate::server) fn new(most: usize) -> Self {
         let [free, free_short] = [(); 2].map(|()| Arc::new(Semaphore::new(most)));
         Self { free, free_short, most }
     }
 
     /// An answer that may be sent now.
-    pub(in crate::server) async fn admit<M: prost::Message>(&self, answer: M) -> Result<Response<M>, Status> {
-        let held = self.hold(answer.encoded_len(), PATIENCE).await?;
-        let mut response = Response::new(answer);
+    pub(in crate::server) async fn admit<M: prost::Message>(
+        &self,
+        message: M,
+    ) -> Result<Response<M>, Status> {
+        let held = self.hold(message.encoded_len(), WAIT_TIMEOUT).await?;
+        let mut response = Response::new(message);
         if let Some(held) = held {
             response.extensions_mut().insert(held);
         }
@@ -52,26 +55,26 @@ impl Answers {
 
     /// The same of something that was done. Without room for the answer the client can't know that; to be told that there are too many
     /// requests it would take for "nothing was done", and do it again.
-    pub(in crate::server) async fn admit_done<M: prost::Message>(
+    pub(in crate::server) async fn admit_applied<M: prost::Message>(
         &self,
-        answer: M,
+        message: M,
     ) -> Result<Response<M>, Status> {
-        self.admit(answer).await.map_err(|_full| timed_out())
+        self.admit(message).await.map_err(|_full| timed_out())
     }
 
     /// What a message of so many bytes takes, as soon as there is room; nothing if it is a short one.
     pub(in crate::server) async fn hold(
         &self,
         bytes: usize,
-        patience: Duration,
-    ) -> Result<Option<Held>, Status> {
-        if bytes < COUNTED {
+        wait: Duration,
+    ) -> Result<Option<ResponsePermit>, Status> {
+        if bytes < MIN_COUNTED_BYTES {
             return Ok(None);
         }
-        let free = if bytes < LONG { &self.free_short } else { &self.free };
+        let free = if bytes < LARGE_BYTES { &self.free_short } else { &self.free };
         let bytes = u32::try_from(bytes.min(self.most)).unwrap_or(u32::MAX);
-        match timeout(patience, free.clone().acquire_many_owned(bytes)).await {
-            Ok(Ok(held)) => Ok(Some(Held { _bytes: Arc::new(held) })),
+        match timeout(wait, free.clone().acquire_many_owned(bytes)).await {
+            Ok(Ok(held)) => Ok(Some(ResponsePermit { _bytes: Arc::new(held) })),
             Ok(Err(_)) | Err(_) => Err(too_many()),
         }
     }
@@ -84,21 +87,27 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn long_answers_wait_for_each_other_and_short_ones_for_none() {
-        let answers = Answers::new(1 << 20);
-        let answer = |len: usize| Bytes::from(vec![7; len]);
+    async fn large_responses_do_not_delay_small_ones() {
+        let budget = ResponseBudget::new(1 << 20);
+        let message = |len: usize| Bytes::from(vec![7; len]);
         // Longer than all together: alone it may be sent.
-        let first = answers.admit(answer(3 << 20)).await.unwrap();
-        assert_eq!(answers.admit(answer(LONG)).await.unwrap_err().code(), tonic::Code::ResourceExhausted);
-        assert_eq!(answers.admit_done(answer(LONG)).await.unwrap_err().code(), tonic::Code::Unavailable);
+        let first = budget.admit(message(3 << 20)).await.unwrap();
+        assert_eq!(
+            budget.admit(message(LARGE_BYTES)).await.unwrap_err().code(),
+            tonic::Code::ResourceExhausted
+        );
+        assert_eq!(
+            budget.admit_applied(message(LARGE_BYTES)).await.unwrap_err().code(),
+            tonic::Code::Unavailable
+        );
         // Shorter ones only wait for each other, and the shortest for none.
         let mut short = Vec::new();
-        for _ in 0..(1 << 20) / LONG {
-            short.push(answers.admit(answer(LONG - 10)).await.unwrap());
+        for _ in 0..(1 << 20) / LARGE_BYTES {
+            short.push(budget.admit(message(LARGE_BYTES - 10)).await.unwrap());
         }
-        assert!(answers.admit(answer(LONG - 10)).await.is_err());
-        assert!(answers.admit(answer(COUNTED - 10)).await.is_ok());
-        let (next, ()) = tokio::join!(answers.admit(answer(LONG)), async { drop(first) });
+        assert!(budget.admit(message(LARGE_BYTES - 10)).await.is_err());
+        assert!(budget.admit(message(MIN_COUNTED_BYTES - 10)).await.is_ok());
+        let (next, ()) = tokio::join!(budget.admit(message(LARGE_BYTES)), async { drop(first) });
         assert!(next.is_ok());
     }
 }

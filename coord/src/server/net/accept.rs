@@ -14,9 +14,9 @@ use tracing::debug;
 
 use super::{
     connection::{Connection, Incoming, Peer},
-    http2::{self, Serving},
+    http2::{self, Handlers},
 };
-use crate::executor::Together;
+use crate::executor::ConnectionExecutor;
 
 /// How long requests under way have to end once the server is to stop.
 const GRACE: Duration = Duration::from_secs(2);
@@ -27,14 +27,14 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub(in crate::server) trait Services:
     Service<
         Request<Body>,
-        Response = Response<Self::Answer>,
+        Response = Response<Self::ResponseBody>,
         Error: Into<BoxError> + Send + Sync,
         Future: Send + 'static,
     > + Clone
     + Send
     + 'static
 {
-    type Answer: http_body::Body<Data = Bytes, Error: Into<BoxError> + Send + Sync> + Send + 'static;
+    type ResponseBody: http_body::Body<Data = Bytes, Error: Into<BoxError> + Send + Sync> + Send + 'static;
 }
 
 impl<S, B> Services for S
@@ -45,13 +45,13 @@ where
     B: http_body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<BoxError> + Send + Sync,
 {
-    type Answer = B;
+    type ResponseBody = B;
 }
 
 /// Serves whoever comes until `shutdown` is ready, then lets requests under way end, for a while.
 pub(in crate::server) async fn serve(
     mut incoming: Incoming,
-    serving: Serving<impl Services>,
+    handlers: Handlers<impl Services>,
     shutdown: impl Future<Output = ()>,
 ) {
     let (stopping, stops) = watch::channel(false);
@@ -59,7 +59,7 @@ pub(in crate::server) async fn serve(
     loop {
         tokio::select! {
             () = &mut shutdown => break,
-            Some(client) = incoming.next() => begin(client, serving.clone(), stops.clone()),
+            Some(client) = incoming.next() => spawn_connection(client, handlers.clone(), stops.clone()),
         }
     }
     // Nobody else is let in.
@@ -71,10 +71,10 @@ pub(in crate::server) async fn serve(
     }
 }
 
-fn begin(client: Connection, serving: Serving<impl Services>, stops: watch::Receiver<bool>) {
-    let (together, run) = Together::new();
-    together.clone().execute(async move {
-        if let Err(error) = converse(client, serving, &together, stops).await {
+fn spawn_connection(client: Connection, handlers: Handlers<impl Services>, stops: watch::Receiver<bool>) {
+    let (executor, run) = ConnectionExecutor::new();
+    executor.clone().execute(async move {
+        if let Err(error) = handle_connection(client, handlers, &executor, stops).await {
             debug!(%error, "a connection of a client has failed");
         }
     });
@@ -82,10 +82,10 @@ fn begin(client: Connection, serving: Serving<impl Services>, stops: watch::Rece
 }
 
 /// By HTTP/1.1 or HTTP/2, as the client begins.
-async fn converse(
+async fn handle_connection(
     mut client: Connection,
-    serving: Serving<impl Services>,
-    together: &Together,
+    handlers: Handlers<impl Services>,
+    executor: &ConnectionExecutor,
     mut stops: watch::Receiver<bool>,
 ) -> Result<(), BoxError> {
     let stop = async {
@@ -98,15 +98,15 @@ async fn converse(
         () = &mut stop => return Ok(()),
     };
     if is_http2 {
-        let about = (client.peer(), client.heard());
-        return Ok(http2::serve(client, about, serving, together, stop).await?);
+        let about = (client.peer(), client.activity());
+        return Ok(http2::serve(client, about, handlers, executor, stop).await?);
     }
     let Peer { address, name } = client.peer();
     let service = service_fn(move |request: Request<Received>| {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(address.clone());
         request.extensions_mut().insert(name.clone());
-        serving.services.clone().call(request)
+        handlers.services.clone().call(request)
     });
     let connection =
         http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(client), service);

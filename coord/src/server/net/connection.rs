@@ -39,10 +39,10 @@ const KEEPALIVE: Duration = Duration::from_secs(60);
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
 /// What HTTP/2 begins with. A request of HTTP/1 has a time limit of its own once it has begun.
-const GREETING: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// When no connection can be taken, for the process has no files left, it is tried again after so long.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// What is known of a client by its connection: extensions of every request.
 #[derive(Clone)]
@@ -56,15 +56,15 @@ pub(in crate::server) struct Connection {
     io: Io,
     name: ClientName,
     /// Until it has greeted: how many bytes of that are missing, and by when they must have come.
-    greeting: Option<(usize, Pin<Box<Sleep>>)>,
+    preface: Option<(usize, Pin<Box<Sleep>>)>,
     /// What was read to tell how it speaks, and is read again.
-    again: Bytes,
+    replay: Bytes,
     /// Becomes true whenever something comes.
-    heard: Arc<AtomicBool>,
+    activity: Arc<AtomicBool>,
     received: Counter,
     sent: Counter,
     /// Of those that there are.
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 enum Io {
@@ -73,22 +73,31 @@ enum Io {
 }
 
 impl Connection {
-    fn new(io: Io, name: ClientName, place: OwnedSemaphorePermit) -> Self {
-        let greeting = Some((GREETING.len(), Box::pin(sleep(HANDSHAKE))));
+    fn new(io: Io, name: ClientName, permit: OwnedSemaphorePermit) -> Self {
+        let preface = Some((PREFACE.len(), Box::pin(sleep(HANDSHAKE))));
         let (received, sent) =
             (counter!(names::CLIENT_RECEIVED_BYTES.name), counter!(names::CLIENT_SENT_BYTES.name));
-        Self { io, name, greeting, again: Bytes::new(), heard: Arc::default(), received, sent, _place: place }
+        Self {
+            io,
+            name,
+            preface,
+            replay: Bytes::new(),
+            activity: Arc::default(),
+            received,
+            sent,
+            _permit: permit,
+        }
     }
 
     async fn encrypt(
         tcp: TcpStream,
         tls: TlsAcceptor,
         warnings: Arc<Warnings>,
-        place: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
     ) -> io::Result<Self> {
         let tls = timeout(HANDSHAKE, handshake::accept(tcp, tls, &warnings)).await??;
         let name = ClientName::of(tls.get_ref().1.peer_certificates().unwrap_or_default());
-        Ok(Self::new(Io::Tls(Box::new(tls)), name, place))
+        Ok(Self::new(Io::Tls(Box::new(tls)), name, permit))
     }
 
     pub(in crate::server) fn peer(&self) -> Peer {
@@ -101,20 +110,20 @@ impl Connection {
 
     /// Does it begin as HTTP/2 does?
     pub(in crate::server) async fn is_http2(&mut self) -> io::Result<bool> {
-        let mut begun = BytesMut::with_capacity(GREETING.len());
-        while begun.len() < GREETING.len() && GREETING.starts_with(&begun) {
-            let missing = GREETING.len() - begun.len();
+        let mut begun = BytesMut::with_capacity(PREFACE.len());
+        while begun.len() < PREFACE.len() && PREFACE.starts_with(&begun) {
+            let missing = PREFACE.len() - begun.len();
             if self.read_buf(&mut (&mut begun).limit(missing)).await? == 0 {
                 break;
             }
         }
-        self.again = begun.freeze();
-        Ok(self.again == GREETING[..])
+        self.replay = begun.freeze();
+        Ok(self.replay == PREFACE[..])
     }
 
     /// What says whether anything has come since somebody made it false.
-    pub(in crate::server) fn heard(&self) -> Arc<AtomicBool> {
-        self.heard.clone()
+    pub(in crate::server) fn activity(&self) -> Arc<AtomicBool> {
+        self.activity.clone()
     }
 
     fn io(self: Pin<&mut Self>) -> Pin<&mut dyn ReadWrite> {
@@ -134,20 +143,20 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if !self.again.is_empty() {
-            let len = self.again.len().min(into.remaining());
-            into.put_slice(&self.again.split_to(len));
+        if !self.replay.is_empty() {
+            let len = self.replay.len().min(into.remaining());
+            into.put_slice(&self.replay.split_to(len));
             return Poll::Ready(Ok(()));
         }
         let before = into.filled().len();
         let read = self.as_mut().io().poll_read(cx, into);
         if into.filled().len() > before {
-            self.heard.store(true, Relaxed);
+            self.activity.store(true, Relaxed);
             self.received.increment((into.filled().len() - before) as u64);
         }
-        if let Some((missing, late)) = &mut self.greeting {
+        if let Some((missing, late)) = &mut self.preface {
             match missing.checked_sub(into.filled().len() - before) {
-                None | Some(0) => self.greeting = None,
+                None | Some(0) => self.preface = None,
                 Some(_) if late.as_mut().poll(cx).is_ready() => {
                     return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
                 }
@@ -203,7 +212,7 @@ pub(in crate::server) struct Incoming {
     /// How many more there may be.
     free: Arc<Semaphore>,
     /// Was it told that there are too many, since there was room last?
-    told: bool,
+    warned: bool,
     handshakes: JoinSet<io::Result<Connection>>,
     warnings: Arc<Warnings>,
     pause: Option<Pin<Box<Sleep>>>,
@@ -217,7 +226,7 @@ impl Incoming {
             listener,
             tls,
             free,
-            told: false,
+            warned: false,
             handshakes: JoinSet::new(),
             warnings: Arc::default(),
             pause: None,
@@ -248,23 +257,23 @@ impl Stream for Incoming {
             }
             match ready!(Pin::new(&mut self.listener).poll_next(cx)) {
                 Some(Ok(tcp)) => {
-                    let Ok(place) = self.free.clone().try_acquire_owned() else {
-                        if !std::mem::replace(&mut self.told, true) {
+                    let Ok(permit) = self.free.clone().try_acquire_owned() else {
+                        if !std::mem::replace(&mut self.warned, true) {
                             warn!(
                                 "there are as many connections of clients as there may be: further ones are closed"
                             );
                         }
                         continue;
                     };
-                    self.told = false;
+                    self.warned = false;
                     match &self.tls {
                         None => {
-                            let client = Connection::new(Io::Plain(tcp), ClientName::default(), place);
+                            let client = Connection::new(Io::Plain(tcp), ClientName::default(), permit);
                             return Poll::Ready(Some(client));
                         }
                         Some(tls) => {
                             let (tls, warnings) = (tls.acceptor(), self.warnings.clone());
-                            self.handshakes.spawn(Connection::encrypt(tcp, tls, warnings, place));
+                            self.handshakes.spawn(Connection::encrypt(tcp, tls, warnings, permit));
                         }
                     }
                 }
@@ -272,7 +281,7 @@ impl Stream for Incoming {
                 Some(Err(error)) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Some(Err(error)) => {
                     warn!(%error, "no connection can be taken");
-                    self.pause = Some(Box::pin(sleep(PAUSE)));
+                    self.pause = Some(Box::pin(sleep(ACCEPT_BACKOFF)));
                 }
                 None => return Poll::Ready(None),
             }
@@ -294,12 +303,12 @@ mod tests {
     use crate::server::TlsFiles;
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_connects_has_to_greet_soon() {
+    async fn a_client_that_sends_no_preface_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut incoming = Incoming::new(listener, None, 10);
-        for (said, patience) in
-            [(&b""[..], true), (b"PRI * HTTP/2.0", true), (&[b'x'; GREETING.len()], false)]
+        for (said, times_out) in
+            [(&b""[..], true), (b"PRI * HTTP/2.0", true), (&[b'x'; PREFACE.len()], false)]
         {
             let mut client = TcpStream::connect(address).await.unwrap();
             client.write_all(said).await.unwrap();
@@ -309,7 +318,7 @@ mod tests {
                 served.read_to_end(&mut buffer).await.map(|_| buffer)
             };
             let read = timeout(HANDSHAKE * 3, all).await;
-            if patience {
+            if times_out {
                 assert_eq!(read.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
             } else {
                 assert!(read.is_err(), "it may be silent now: {read:?}");

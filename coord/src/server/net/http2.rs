@@ -27,9 +27,9 @@ use tokio::{
 use tonic::Status;
 use tracing::debug;
 
-use super::{accept::Services, connection::Peer, kv_fast_path::Keys};
+use super::{accept::Services, connection::Peer, kv_fast_path::KvFastPath};
 use crate::{
-    executor::Together,
+    executor::ConnectionExecutor,
     server::{MAX_STREAMS, middleware::intake::HEAD},
 };
 
@@ -46,7 +46,7 @@ const CONNECTION_WINDOW: u32 = 4 << 20;
 const HEADERS: u32 = 16 << 10;
 
 /// Bytes that h2 may hold for a stream until they are sent.
-const SENDING: usize = 400 << 10;
+const SEND_BUFFER_BYTES: usize = 400 << 10;
 
 /// The limit for each of h2's reset counters. Their defaults (20, 50 and 1,024) are too low for a client that
 /// cancels, or is refused, all of its [`MAX_STREAMS`] streams. Beyond the limit, a flood of resets closes the
@@ -59,17 +59,17 @@ const DATA_FRAME_BUDGET: usize = STREAM_WINDOW as usize / HEAD * 256;
 
 /// What answers requests: those for keys, and all others.
 #[derive(Clone)]
-pub(in crate::server) struct Serving<S> {
-    pub(in crate::server) keys: Arc<Keys>,
+pub(in crate::server) struct Handlers<S> {
+    pub(in crate::server) fast_path: Arc<KvFastPath>,
     pub(in crate::server) services: S,
 }
 
 /// Serves a client until it leaves, or is silent for long: `heard` becomes true whenever something comes. Once `stops` is ready, only what is under way.
 pub(in crate::server) async fn serve(
     client: impl AsyncRead + AsyncWrite + Unpin,
-    (peer, heard): (Peer, Arc<AtomicBool>),
-    serving: Serving<impl Services>,
-    together: &Together,
+    (peer, activity): (Peer, Arc<AtomicBool>),
+    handlers: Handlers<impl Services>,
+    executor: &ConnectionExecutor,
     stops: impl Future<Output = ()> + Send,
 ) -> Result<(), h2::Error> {
     let mut connection = Builder::new()
@@ -77,7 +77,7 @@ pub(in crate::server) async fn serve(
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_concurrent_streams(MAX_STREAMS)
         .max_header_list_size(HEADERS)
-        .max_send_buffer_size(SENDING)
+        .max_send_buffer_size(SEND_BUFFER_BYTES)
         .max_pending_accept_reset_streams(MAX_RESETS)
         .max_concurrent_reset_streams(MAX_RESETS)
         .max_local_error_reset_streams(Some(MAX_RESETS))
@@ -88,13 +88,13 @@ pub(in crate::server) async fn serve(
     // These are looked at only when they are woken, not at each request.
     let mut ends = FuturesUnordered::from_iter([
         stops.map(|()| End::Stop).boxed(),
-        silence(pings, &heard).map(|()| End::Silence).boxed(),
+        keepalive(pings, &activity).map(|()| End::KeepaliveTimeout).boxed(),
     ]);
     while let Some(request) = poll_fn(|context| {
         while let Poll::Ready(Some(end)) = ends.poll_next_unpin(context) {
             match end {
                 End::Stop => connection.graceful_shutdown(),
-                End::Silence => {
+                End::KeepaliveTimeout => {
                     debug!("a client is silent, and its connection is closed");
                     return Poll::Ready(None);
                 }
@@ -105,14 +105,14 @@ pub(in crate::server) async fn serve(
     .await
     {
         let (request, respond) = request?;
-        match Keys::method(&request) {
+        match KvFastPath::method(&request) {
             Some(method) => {
-                let answer = serving.keys.clone().answer(method, &peer.name, request, respond);
-                together.execute(answer.map(tell));
+                let answer = handlers.fast_path.clone().answer(method, &peer.name, request, respond);
+                executor.execute(answer.map(log_failure));
             }
             None => {
-                let answer = of_services(serving.services.clone(), peer.clone(), request, respond);
-                together.execute(answer.map(tell));
+                let answer = call_services(handlers.services.clone(), peer.clone(), request, respond);
+                executor.execute(answer.map(log_failure));
             }
         }
     }
@@ -124,16 +124,16 @@ enum End {
     /// The server is to stop.
     Stop,
     /// Nobody seems to be there.
-    Silence,
+    KeepaliveTimeout,
 }
 
 /// Ends when the client doesn't say any more that it is there.
-async fn silence(pings: Option<PingPong>, heard: &AtomicBool) {
+async fn keepalive(pings: Option<PingPong>, activity: &AtomicBool) {
     let Some(mut pings) = pings else { return };
     loop {
         // If nothing came since the last time, nothing did for up to twice as long.
         sleep(PING_AFTER / 2).await;
-        if !heard.swap(false, Relaxed)
+        if !activity.swap(false, Relaxed)
             && !matches!(timeout(PING_TIMEOUT, pings.ping(Ping::opaque())).await, Ok(Ok(_)))
         {
             return;
@@ -141,29 +141,30 @@ async fn silence(pings: Option<PingPong>, heard: &AtomicBool) {
     }
 }
 
-fn tell(answered: Result<(), h2::Error>) {
+fn log_failure(answered: Result<(), h2::Error>) {
     if let Err(error) = answered {
         debug!(%error, "a request could not be answered");
     }
 }
 
-async fn of_services(
+async fn call_services(
     mut services: impl Services,
     peer: Peer,
     request: Request<RecvStream>,
     mut respond: SendResponse<Bytes>,
 ) -> Result<(), h2::Error> {
-    let mut request = request.map(|body| tonic::body::Body::new(Received(body)));
+    let mut request = request.map(|body| tonic::body::Body::new(RequestBody(body)));
     request.extensions_mut().insert(peer.address);
     request.extensions_mut().insert(peer.name);
-    let answer = match wanted(pin!(services.call(request)), |context| respond.poll_reset(context)).await? {
-        Ok(answer) => answer,
-        Err(error) => {
-            debug!(error = %error.into(), "a service has failed");
-            respond.send_reset(Reason::INTERNAL_ERROR);
-            return Ok(());
-        }
-    };
+    let answer =
+        match unless_reset(pin!(services.call(request)), |context| respond.poll_reset(context)).await? {
+            Ok(answer) => answer,
+            Err(error) => {
+                debug!(error = %error.into(), "a service has failed");
+                respond.send_reset(Reason::INTERNAL_ERROR);
+                return Ok(());
+            }
+        };
     let (mut head, body) = answer.into_parts();
     if let Some(len) = body.size_hint().exact().filter(|len| *len > 0) {
         head.headers.entry(header::CONTENT_LENGTH).or_insert(len.into());
@@ -176,7 +177,7 @@ async fn of_services(
     }
     loop {
         let frame = pin!(poll_fn(|context| body.as_mut().poll_frame(context)));
-        let Some(frame) = wanted(frame, |context| sends.poll_reset(context)).await? else {
+        let Some(frame) = unless_reset(frame, |context| sends.poll_reset(context)).await? else {
             return sends.send_data(Bytes::new(), true);
         };
         let frame = match frame {
@@ -205,7 +206,7 @@ async fn of_services(
 }
 
 /// What comes of this, unless the client takes its request back first.
-pub(in crate::server) async fn wanted<A: Future>(
+pub(in crate::server) async fn unless_reset<A: Future>(
     mut answer: Pin<&mut A>,
     mut poll_reset: impl FnMut(&mut Context<'_>) -> Poll<Result<Reason, h2::Error>>,
 ) -> Result<A::Output, h2::Error> {
@@ -235,9 +236,9 @@ pub(in crate::server) async fn send(
 }
 
 /// What comes of a request's body. The client may send as much again.
-pub(in crate::server) struct Received(pub(in crate::server) RecvStream);
+pub(in crate::server) struct RequestBody(pub(in crate::server) RecvStream);
 
-impl Body for Received {
+impl Body for RequestBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -273,22 +274,24 @@ mod tests {
     use crate::server::{
         ClientName, Limits,
         context::Context as Served,
-        middleware::{intake::Intake, observe::Observe},
+        middleware::{intake::Intake, observe::ObserveLayer},
     };
 
     /// Serves one in-memory connection, and returns the client's end.
     fn connect(context: Served) -> (DuplexStream, JoinHandle<Result<(), h2::Error>>) {
-        let (intake, observe) = (Intake::new(&Limits::default()), Observe::new(&[], 1).unwrap());
-        let keys = Arc::new(Keys::new(context, intake, observe));
-        let serving = Serving { keys, services: Routes::default().prepare() };
+        let (intake, observe) = (Intake::new(&Limits::default()), ObserveLayer::new(&[], 1).unwrap());
+        let fast_path = Arc::new(KvFastPath::new(context, intake, observe));
+        let handlers = Handlers { fast_path, services: Routes::default().prepare() };
         let address = TcpConnectInfo { local_addr: None, remote_addr: None };
         let about = (Peer { address, name: ClientName::default() }, Arc::default());
         let (near, far) = duplex(4 << 20);
-        let (together, run) = Together::new();
+        let (executor, run) = ConnectionExecutor::new();
         tokio::spawn(run);
         (
             far,
-            tokio::spawn(async move { serve(near, about, serving, &together, std::future::pending()).await }),
+            tokio::spawn(
+                async move { serve(near, about, handlers, &executor, std::future::pending()).await },
+            ),
         )
     }
 
@@ -393,7 +396,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_may_be_silent_as_long_as_it_says_that_it_is_there() {
+    async fn an_idle_client_stays_connected_while_it_answers_pings() {
         let (context, _stops) = Served::alone().await;
         let node = context.node.clone();
         let (far, served) = connect(context);

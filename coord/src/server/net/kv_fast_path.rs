@@ -15,25 +15,25 @@ use prost::Message;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tonic::{Code, Status};
 
-use super::http2::{Received, send, wanted};
+use super::http2::{RequestBody, send, unless_reset};
 use crate::server::{
     auth::{ClientName, caller::Caller},
     context::Context,
-    http::gateway::LONG,
+    http::gateway::OFFLOAD_BYTES,
     middleware::{
         intake::{HEAD, Intake},
-        observe::{Observe, Wish, piece},
+        observe::{ObserveLayer, RequestContext, next_chunk},
         require_leader,
-        response_budget::{COUNTED, Held},
+        response_budget::{MIN_COUNTED_BYTES, ResponsePermit},
     },
 };
 
 /// Answers them.
 #[derive(Debug)]
-pub(in crate::server) struct Keys {
+pub(in crate::server) struct KvFastPath {
     context: Context,
     intake: Intake,
-    observe: Observe,
+    observe: ObserveLayer,
 }
 
 /// Says how the message is compressed.
@@ -51,7 +51,7 @@ pub(in crate::server) enum Method {
 /// A message of gRPC, and what a long one takes until it is sent.
 struct Reply {
     message: Bytes,
-    _held: Option<Held>,
+    _held: Option<ResponsePermit>,
 }
 
 impl Reply {
@@ -60,12 +60,12 @@ impl Reply {
         *head.headers_mut() = HeaderMap::with_capacity(1);
         head.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         let mut sends = respond.send_response(head, false)?;
-        if self.message.len() < COUNTED {
+        if self.message.len() < MIN_COUNTED_BYTES {
             // So little is held as well there as here.
             sends.send_data(self.message, false)?;
         } else {
             while !self.message.is_empty() {
-                send(&mut sends, piece(&mut self.message), false).await?;
+                send(&mut sends, next_chunk(&mut self.message), false).await?;
             }
         }
         let mut trailers = HeaderMap::with_capacity(1);
@@ -74,8 +74,8 @@ impl Reply {
     }
 }
 
-impl Keys {
-    pub(in crate::server) const fn new(context: Context, intake: Intake, observe: Observe) -> Self {
+impl KvFastPath {
+    pub(in crate::server) const fn new(context: Context, intake: Intake, observe: ObserveLayer) -> Self {
         Self { context, intake, observe }
     }
 
@@ -104,7 +104,7 @@ impl Keys {
         mut respond: SendResponse<Bytes>,
     ) -> impl Future<Output = Result<(), h2::Error>> + Send + use<> {
         let caller = Caller::new(request.headers(), Some(client));
-        let (mut call, wish) = self.observe.begin(request.uri().path(), request.headers());
+        let (mut call, request_context) = self.observe.begin(request.uri().path(), request.headers());
         let needs_leader = require_leader::is_set(request.headers());
         let body = request.into_body();
         async move {
@@ -124,15 +124,15 @@ impl Keys {
                     Method::Txn => reply(Box::pin(context.txn_for(caller, decode(body)?)).await?),
                 };
                 match reply {
-                    Writing::Done(reply) => Ok(reply),
-                    Writing::Apart(reply) => {
+                    Encoding::Done(reply) => Ok(reply),
+                    Encoding::Offloaded(reply) => {
                         reply.await.map_err(|error| Status::internal(format!("quorate: {error}")))
                     }
                 }
             };
             let answer = pin!(answer);
-            let answer = pin!(Wish::follow(wish, answer));
-            let answer = wanted(answer, |context| respond.poll_reset(context)).await?.flatten();
+            let answer = pin!(RequestContext::run(request_context, answer));
+            let answer = unless_reset(answer, |context| respond.poll_reset(context)).await?.flatten();
             let code = match answer {
                 Ok(reply) => {
                     reply.send(&mut respond).await?;
@@ -152,7 +152,7 @@ impl Keys {
 
     /// The one message of a request.
     async fn read(&self, body: RecvStream) -> Result<Bytes, Status> {
-        let mut body = self.intake.unary(Received(body));
+        let mut body = self.intake.unary(RequestBody(body));
         let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await else {
             return Err(Status::internal("quorate: the request has no message"));
         };
@@ -170,19 +170,19 @@ fn decode<M: Message + Default>(request: Bytes) -> Result<M, Status> {
 }
 
 /// An answer, as it is written down.
-enum Writing {
+enum Encoding {
     Done(Reply),
     /// By a thread of its own.
-    Apart(JoinHandle<Reply>),
+    Offloaded(JoinHandle<Reply>),
 }
 
 /// Writes an answer as it is sent. A long one would hold up all else that this thread does: heartbeats, if there is no other.
-fn reply(answer: tonic::Response<impl Message + 'static>) -> Writing {
+fn reply(answer: tonic::Response<impl Message + 'static>) -> Encoding {
     let len = answer.get_ref().encoded_len();
-    if len < LONG {
-        Writing::Done(write(answer, len))
+    if len < OFFLOAD_BYTES {
+        Encoding::Done(write(answer, len))
     } else {
-        Writing::Apart(spawn_blocking(move || write(answer, len)))
+        Encoding::Offloaded(spawn_blocking(move || write(answer, len)))
     }
 }
 
@@ -204,29 +204,29 @@ mod tests {
     };
 
     /// The longest piece that glibc calls small. Before it hands out a longer one, it merges all the smallest that are free.
-    const AT_HAND: usize = 1_000;
+    const SMALL_ALLOCATION: usize = 1_000;
 
     #[tokio::test]
-    async fn a_long_answer_is_written_by_another_thread() {
+    async fn a_large_response_is_encoded_on_another_thread() {
         let of = |bytes: usize| {
             let value = KeyValue { value: vec![7; bytes].into(), ..KeyValue::default() };
             tonic::Response::new(RangeResponse { kvs: vec![value], ..RangeResponse::default() })
         };
-        assert!(matches!(reply(of(LONG / 2)), Writing::Done(_)));
-        let Writing::Apart(written) = reply(of(LONG)) else { panic!("it was written here") };
+        assert!(matches!(reply(of(OFFLOAD_BYTES / 2)), Encoding::Done(_)));
+        let Encoding::Offloaded(written) = reply(of(OFFLOAD_BYTES)) else { panic!("it was written here") };
         let written = written.await.unwrap().message;
-        assert_eq!(written.len(), HEAD + of(LONG).get_ref().encoded_len());
+        assert_eq!(written.len(), HEAD + of(OFFLOAD_BYTES).get_ref().encoded_len());
     }
 
     #[tokio::test]
-    async fn a_request_takes_no_more_than_a_small_piece_of_memory() {
+    async fn request_futures_are_small_allocations() {
         let (context, _stops) = Context::alone().await;
         let caller = Caller::new(&HeaderMap::new(), None);
         let sizes = [
             size_of_val(&context.range_for(&caller, RangeRequest::default())),
             size_of_val(&context.put_for(&caller, PutRequest::default())),
         ];
-        assert!(sizes.iter().all(|size| *size <= AT_HAND), "{sizes:?}");
+        assert!(sizes.iter().all(|size| *size <= SMALL_ALLOCATION), "{sizes:?}");
         context.node.shutdown().await;
     }
 }

@@ -14,38 +14,38 @@ use tower_layer::Layer;
 use tower_service::Service;
 
 use crate::server::http::{
-    gateway::{self, Answer, Gateway},
+    gateway::{self, Gateway, GrpcBody},
     pages::Pages,
 };
 
 /// Wraps all services.
 #[derive(Clone, Debug)]
-pub(in crate::server) struct Front(Arc<(Gateway, Pages)>);
+pub(in crate::server) struct RouterLayer(Arc<(Gateway, Pages)>);
 
-impl Front {
+impl RouterLayer {
     pub(in crate::server) fn new(gateway: Gateway, pages: Pages) -> Self {
         Self(Arc::new((gateway, pages)))
     }
 }
 
-impl<S> Layer<S> for Front {
-    type Service = Fronted<S>;
+impl<S> Layer<S> for RouterLayer {
+    type Service = Router<S>;
 
-    fn layer(&self, services: S) -> Fronted<S> {
-        Fronted { services, front: self.clone() }
+    fn layer(&self, services: S) -> Router<S> {
+        Router { services, router: self.clone() }
     }
 }
 
 /// The services with all that etcd has beside them.
 #[derive(Clone, Debug)]
-pub(in crate::server) struct Fronted<S> {
+pub(in crate::server) struct Router<S> {
     services: S,
-    front: Front,
+    router: RouterLayer,
 }
 
-impl<S> Service<Request<Body>> for Fronted<S>
+impl<S> Service<Request<Body>> for Router<S>
 where
-    S: GrpcService<Body, Future: Send, ResponseBody: Answer> + Clone + Send + 'static,
+    S: GrpcService<Body, Future: Send, ResponseBody: GrpcBody> + Clone + Send + 'static,
 {
     type Response = Response<Either<S::ResponseBody, Body>>;
     type Error = S::Error;
@@ -60,10 +60,10 @@ where
             let answer = self.services.call(request);
             return Box::pin(async { Ok(answer.await?.map(Either::Left)) });
         }
-        let (front, services) = (self.front.0.clone(), self.services.clone());
+        let (router, services) = (self.router.0.clone(), self.services.clone());
         Box::pin(async move {
-            let (gateway, pages) = &*front;
-            let answer = if gateway::is_gateways(request.uri().path()) {
+            let (gateway, pages) = &*router;
+            let answer = if gateway::is_gateway_path(request.uri().path()) {
                 gateway.answer(request, services).await
             } else {
                 let (parts, _unread) = request.into_parts();
@@ -113,11 +113,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn services_are_told_who_asks_by_grpc_and_by_json() {
+    async fn services_see_the_caller_over_grpc_and_json() {
         let (context, _stops) = Served::alone().await;
         let node = context.node.clone();
         let gateway = Gateway::new(&Intake::new(&Limits::default()));
-        let front = Front::new(gateway, Pages::new(context, None));
+        let router = RouterLayer::new(gateway, Pages::new(context, None));
         let address = TcpConnectInfo { local_addr: None, remote_addr: Some(([127, 0, 0, 1], 7).into()) };
         let name = ClientName(Some("ann".into()));
         for (path, kind) in
@@ -127,7 +127,7 @@ mod tests {
             let request = Request::post(path).header(header::CONTENT_TYPE, kind);
             let request = request.extension(address.clone()).extension(name.clone());
             let request = request.body(Body::empty()).unwrap();
-            Service::call(&mut front.layer(spy.clone()), request).await.unwrap();
+            Service::call(&mut router.layer(spy.clone()), request).await.unwrap();
             let (seen, from) = spy.0.lock().unwrap().clone().expect(path);
             assert_eq!((seen, from.remote_addr), (name.clone(), address.remote_addr), "{path}");
         }

@@ -63,7 +63,7 @@ impl Auth for Context {
             machine.is_root(author)?;
             Ok((machine.auth_enabled(), machine.auth_revision()))
         };
-        let (header, (enabled, auth_revision)) = self.ask(&request, read).await?;
+        let (header, (enabled, auth_revision)) = self.query(&request, read).await?;
         Ok(Response::new(AuthStatusResponse { header, enabled, auth_revision }))
     }
 
@@ -79,7 +79,7 @@ impl Auth for Context {
             Ok((machine.revision(), key, machine.auth_revision(), machine.password_of(&user).cloned()))
         };
         let (revision, key, auth_revision, hash) = self.read(false, read).await?;
-        if !self.gate.passwords.is(password, hash).await? {
+        if !self.authenticator.passwords.verify(password, hash).await? {
             debug!(
                 user = name,
                 "no token: there is no such user, or the password is another, or there is none"
@@ -113,7 +113,7 @@ impl Auth for Context {
     ) -> Result<Response<AuthUserGetResponse>, Status> {
         let name = request.get_ref().name.clone();
         let read = move |machine: &Machine, author: &Author| machine.roles_of(author, &name);
-        let (header, roles) = self.ask(&request, read).await?;
+        let (header, roles) = self.query(&request, read).await?;
         Ok(Response::new(AuthUserGetResponse { header, roles }))
     }
 
@@ -121,7 +121,7 @@ impl Auth for Context {
         &self,
         request: Request<AuthUserListRequest>,
     ) -> Result<Response<AuthUserListResponse>, Status> {
-        let (header, users) = self.ask(&request, Machine::users).await?;
+        let (header, users) = self.query(&request, Machine::users).await?;
         Ok(Response::new(AuthUserListResponse { header, users }))
     }
 
@@ -180,7 +180,7 @@ impl Auth for Context {
     ) -> Result<Response<AuthRoleGetResponse>, Status> {
         let role = request.get_ref().role.clone();
         let read = move |machine: &Machine, author: &Author| machine.permissions_of(author, &role);
-        let (header, perm) = self.ask(&request, read).await?;
+        let (header, perm) = self.query(&request, read).await?;
         Ok(Response::new(AuthRoleGetResponse { header, perm }))
     }
 
@@ -188,7 +188,7 @@ impl Auth for Context {
         &self,
         request: Request<AuthRoleListRequest>,
     ) -> Result<Response<AuthRoleListResponse>, Status> {
-        let (header, roles) = self.ask(&request, Machine::roles).await?;
+        let (header, roles) = self.query(&request, Machine::roles).await?;
         Ok(Response::new(AuthRoleListResponse { header, roles }))
     }
 
@@ -230,7 +230,7 @@ impl Context {
         Ok(Some(self.header(revision)))
     }
 
-    async fn ask<T, R: Send + 'static>(
+    async fn query<T, R: Send + 'static>(
         &self,
         request: &Request<T>,
         read: impl FnOnce(&Machine, &Author) -> Result<R, KvError> + Send + 'static,
@@ -243,6 +243,6 @@ impl Context {
     /// Only for those who may change users: it is work.
     async fn hash(&self, caller: &Caller, password: String) -> Result<Secret, Status> {
         self.read_as(caller, true, Machine::is_root).await?;
-        self.gate.passwords.hash(password).await
+        self.authenticator.passwords.hash(password).await
     }
 }

@@ -29,10 +29,10 @@ use crate::{
 
 /// How long a change may take before the client is told that it is not known what became of it: it is carried out all the same,
 /// as soon as it can be.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long to wait while another change is under way.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How many URLs a member may have, and how long each may be.
 const MAX_URLS: usize = 16;
@@ -44,7 +44,7 @@ impl Cluster for Context {
         &self,
         request: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
-        self.only_users(&request).await?;
+        self.require_user(&request).await?;
         let members = self.members(!request.into_inner().linearizable).await?;
         Ok(Response::new(MemberListResponse { header: Some(self.header(0)), members }))
     }
@@ -53,12 +53,12 @@ impl Cluster for Context {
         &self,
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
-        self.only_root(&request).await?;
+        self.require_root(&request).await?;
         let caller = self.caller(&request);
         let MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         check_urls(&peer_ur_ls)?;
         let kind = if is_learner { Kind::AddLearner } else { Kind::Add };
-        let id = self.wish(&caller, kind, 0, peer_ur_ls).await?;
+        let id = self.request_change(&caller, kind, 0, peer_ur_ls).await?;
         let members = self.members_after(true).await?;
         let member = members.iter().find(|member| member.id == id).cloned();
         Ok(Response::new(MemberAddResponse { header: Some(self.header(0)), member, members }))
@@ -68,9 +68,9 @@ impl Cluster for Context {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        self.only_root(&request).await?;
+        self.require_root(&request).await?;
         let caller = self.caller(&request);
-        self.wish(&caller, Kind::Remove, request.into_inner().id, Vec::new()).await?;
+        self.request_change(&caller, Kind::Remove, request.into_inner().id, Vec::new()).await?;
         let members = self.members_after(true).await?;
         Ok(Response::new(MemberRemoveResponse { header: Some(self.header(0)), members }))
     }
@@ -79,12 +79,12 @@ impl Cluster for Context {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
-        self.only_root(&request).await?;
+        self.require_root(&request).await?;
         let caller = self.caller(&request);
         let MemberUpdateRequest { id, peer_ur_ls: peer_urls } = request.into_inner();
         check_urls(&peer_urls)?;
         let moved = Change::Moved(MemberRecord { id, peer_urls, ..MemberRecord::default() });
-        timeout(PATIENCE, self.change_members(&caller, &moved)).await.map_err(|_| timed_out())??;
+        timeout(CHANGE_TIMEOUT, self.change_members(&caller, &moved)).await.map_err(|_| timed_out())??;
         // Whoever leads has done it; this node may not have heard of it yet.
         let members = self.members_after(false).await?;
         Ok(Response::new(MemberUpdateResponse { header: Some(self.header(0)), members }))
@@ -94,9 +94,9 @@ impl Cluster for Context {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        self.only_root(&request).await?;
+        self.require_root(&request).await?;
         let caller = self.caller(&request);
-        self.wish(&caller, Kind::Promote, request.into_inner().id, Vec::new()).await?;
+        self.request_change(&caller, Kind::Promote, request.into_inner().id, Vec::new()).await?;
         let members = self.members_after(true).await?;
         Ok(Response::new(MemberPromoteResponse { header: Some(self.header(0)), members }))
     }
@@ -134,7 +134,7 @@ impl Context {
     }
 
     /// Asks for another membership, and waits until it is so; returns whom it was about.
-    async fn wish(
+    async fn request_change(
         &self,
         caller: &Caller,
         kind: Kind,
@@ -147,7 +147,7 @@ impl Context {
             self.until_ended(number).await?;
             Ok(id)
         };
-        timeout(PATIENCE, done).await.unwrap_or_else(|_| Err(timed_out()))
+        timeout(CHANGE_TIMEOUT, done).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
     /// Has it replicated; as long as another one is under way nothing happens, and it is tried again.
@@ -157,7 +157,7 @@ impl Context {
             match self.reply_as(caller, Command::Members(change)).await?.result {
                 Ok(Applied::Members(reply)) => return Ok(reply),
                 Ok(_) => return Err(mismatch()),
-                Err(KvError::MembersBusy) => sleep(PAUSE).await,
+                Err(KvError::MembersBusy) => sleep(RETRY_INTERVAL).await,
                 Err(error) => return Err(of_request(&error)),
             }
         }
@@ -187,7 +187,7 @@ impl Context {
                 return Err(timed_out());
             }
             progress.changed().await.map_err(|_| timed_out())?;
-            sleep(PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 }
@@ -209,7 +209,7 @@ mod tests {
     use super::check_urls;
 
     #[test]
-    fn only_urls_that_lead_somewhere_are_taken() {
+    fn only_valid_peer_urls_are_accepted() {
         let check = |urls: &[&str]| check_urls(&urls.iter().map(ToString::to_string).collect::<Vec<_>>());
         for good in ["http://127.0.0.1:2380", "https://[::1]:1", "quic://node-4.example:2380"] {
             assert!(check(&[good]).is_ok(), "{good}");

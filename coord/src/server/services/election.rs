@@ -7,7 +7,7 @@ use prost::Message as _;
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, async_trait};
 
-use super::wait_queue::{end, line};
+use super::wait_queue::{prefix, prefix_end};
 use crate::{
     pb::{
         etcdserverpb::{PutRequest, request_op},
@@ -20,16 +20,16 @@ use crate::{
     server::{
         auth::caller::Caller,
         context::Context,
-        middleware::{response_budget::Held, sending::Sending},
+        middleware::{response_budget::ResponsePermit, sending::ResponseStream},
         status::{stopped, timed_out},
     },
 };
 
 /// How long what a leader says waits for other long answers to be sent. Then the stream ends, for its client to go on elsewhere.
-const PATIENCE: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The way to whoever observes an election.
-type Out = mpsc::Sender<(Result<LeaderResponse, Status>, Option<Held>)>;
+type Out = mpsc::Sender<(Result<LeaderResponse, Status>, Option<ResponsePermit>)>;
 
 /// As etcd says it.
 const NO_LEADER: &str = "election: no leader";
@@ -46,14 +46,16 @@ impl Election for Context {
     ) -> Result<Response<CampaignResponse>, Status> {
         let caller = self.caller(&request);
         let CampaignRequest { name, lease, value } = request.into_inner();
-        let line = line(&name);
-        let mut place = self.enter(&caller, &line, lease, value.clone()).await?;
-        if place.was.as_ref().is_some_and(|was| was.value != value) {
-            place.written = self.say(&caller, &place.key, place.revision, place.lease, value).await?;
+        let prefix = prefix(&name);
+        let mut waiter = self.enqueue(&caller, &prefix, lease, value.clone()).await?;
+        if waiter.previous.as_ref().is_some_and(|previous| previous.value != value) {
+            waiter.written =
+                self.put_value(&caller, &waiter.key, waiter.revision, waiter.lease, value).await?;
         }
-        let header = self.turn(&line, &mut place).await?.ok_or_else(|| Status::unknown(EXPIRED))?;
-        let key = place.key.clone();
-        let leader = LeaderKey { name, key, rev: place.revision, lease: place.lease };
+        let header =
+            self.wait_until_first(&prefix, &mut waiter).await?.ok_or_else(|| Status::unknown(EXPIRED))?;
+        let key = waiter.key.clone();
+        let leader = LeaderKey { name, key, rev: waiter.revision, lease: waiter.lease };
         Ok(Response::new(CampaignResponse { header: Some(header), leader: Some(leader) }))
     }
 
@@ -64,37 +66,37 @@ impl Election for Context {
         let caller = self.caller(&request);
         let ProclaimRequest { leader, value } = request.into_inner();
         let leader = leader.ok_or_else(|| Status::unknown(NO_KEY))?;
-        let revision = self.say(&caller, &leader.key, leader.rev, leader.lease, value).await?;
+        let revision = self.put_value(&caller, &leader.key, leader.rev, leader.lease, value).await?;
         Ok(Response::new(ProclaimResponse { header: Some(self.header(revision)) }))
     }
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
         let caller = self.caller(&request);
-        let found = self.first(&caller, &line(&request.into_inner().name)).await?;
+        let found = self.first(&caller, &prefix(&request.into_inner().name)).await?;
         let kv = found.kvs.into_iter().next().ok_or_else(|| Status::unknown(NO_LEADER))?;
-        self.answers.admit(LeaderResponse { header: self.fill(found.header), kv: Some(kv) }).await
+        self.response_budget.admit(LeaderResponse { header: self.fill(found.header), kv: Some(kv) }).await
     }
 
-    type ObserveStream = Sending<LeaderResponse, Held>;
+    type ObserveStream = ResponseStream<LeaderResponse, ResponsePermit>;
 
     async fn observe(
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let (over, caller) = (self.stream_end(request.metadata()), self.caller(&request));
-        let line = line(&request.into_inner().name);
+        let prefix = prefix(&request.into_inner().name);
         let context = self.clone();
         let (out, responses) = mpsc::channel(1);
         tokio::spawn(async move {
             tokio::select! {
                 () = out.closed() => {}
                 status = over => { let _gone = out.send((Err(status), None)).await; }
-                failed = context.tell_leaders(&caller, &line, &out) => if let Err(status) = failed {
+                failed = context.send_leaders(&caller, &prefix, &out) => if let Err(status) = failed {
                     let _gone = out.send((Err(status), None)).await;
                 },
             }
         });
-        Ok(Response::new(Sending::new(responses)))
+        Ok(Response::new(ResponseStream::new(responses)))
     }
 
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
@@ -107,7 +109,7 @@ impl Election for Context {
 
 impl Context {
     /// What a leader, or who wants to be one, has to say; only while its key is there.
-    async fn say(
+    async fn put_value(
         &self,
         caller: &Caller,
         key: &Bytes,
@@ -116,31 +118,31 @@ impl Context {
         value: Bytes,
     ) -> Result<i64, Status> {
         let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
-        let said = self.while_there(caller, key, revision, request_op::Request::RequestPut(put)).await?;
-        if !said.succeeded {
+        let txn = self.if_key_exists(caller, key, revision, request_op::Request::RequestPut(put)).await?;
+        if !txn.succeeded {
             return Err(Status::unknown(NOT_LEADER));
         }
-        Ok(said.header.map_or(0, |header| header.revision))
+        Ok(txn.header.map_or(0, |header| header.revision))
     }
 
     /// Tells each leader and all that it says, in order, until the client is gone.
-    async fn tell_leaders(&self, caller: &Caller, line: &Bytes, out: &Out) -> Result<(), Status> {
-        let mut told = 0;
+    async fn send_leaders(&self, caller: &Caller, prefix: &Bytes, out: &Out) -> Result<(), Status> {
+        let mut last_sent = 0;
         loop {
-            let found = self.first(caller, line).await?;
+            let found = self.first(caller, prefix).await?;
             let revision = found.header.map_or(0, |header| header.revision);
             let next = revision.saturating_add(1);
             let Some(leader) = found.kvs.into_iter().next() else {
                 // Whoever comes first.
-                self.watches.follow(line, &end(line), next).await.next().await;
+                self.watches.follow(prefix, &prefix_end(prefix), next).await.next().await;
                 continue;
             };
             let key = leader.key.clone();
             // Whoever leads now may have spoken last when the one before still led, and so before what was told last. No read goes back behind
             // an earlier one: only that very word was told already.
-            if leader.mod_revision != told {
-                told = leader.mod_revision;
-                self.tell_leader(revision, leader, out).await?;
+            if leader.mod_revision != last_sent {
+                last_sent = leader.mod_revision;
+                self.send_leader(revision, leader, out).await?;
             }
             let mut follower = self.watches.follow(&key, &Bytes::new(), next).await;
             'leads: while let Some(events) = follower.next().await {
@@ -149,16 +151,16 @@ impl Context {
                     if event.r#type() == EventType::Delete {
                         break 'leads;
                     }
-                    told = kv.mod_revision;
-                    self.tell_leader(told, kv.clone(), out).await?;
+                    last_sent = kv.mod_revision;
+                    self.send_leader(last_sent, kv.clone(), out).await?;
                 }
             }
         }
     }
 
-    async fn tell_leader(&self, revision: i64, kv: KeyValue, out: &Out) -> Result<(), Status> {
+    async fn send_leader(&self, revision: i64, kv: KeyValue, out: &Out) -> Result<(), Status> {
         let leader = LeaderResponse { header: Some(self.header(revision)), kv: Some(kv) };
-        let held = self.watches.answers.hold(leader.encoded_len(), PATIENCE).await;
+        let held = self.watches.response_budget.hold(leader.encoded_len(), SEND_TIMEOUT).await;
         let held = held.map_err(|_full| timed_out())?;
         out.send((Ok(leader), held)).await.map_err(|_gone| stopped())
     }

@@ -16,8 +16,8 @@ use crate::{
     },
     server::{
         auth::caller::Caller,
-        context::{Context, Look},
-        status::{mismatch, of_request, unanswered},
+        context::{Context, ReadOptions},
+        status::{mismatch, of_request, response_too_large},
     },
 };
 
@@ -65,16 +65,16 @@ impl Context {
     ) -> Result<Response<RangeResponse>, Status> {
         let _admitted = self.admit()?;
         check_range(&range).map_err(|error| of_request(&error))?;
-        let look = Look { stale: range.serializable, brief: range.range_end.is_empty() };
+        let options = ReadOptions { stale: range.serializable, inline: range.range_end.is_empty() };
         // It goes through many hands.
         let range = Box::new(range);
         let read = move |machine: &Machine, author: &Author| {
             machine.may_read(author, &range.key, &range.range_end)?;
             machine.range(&range)
         };
-        let mut response = self.read_as(caller, look, read).await?;
+        let mut response = self.read_as(caller, options, read).await?;
         response.header = self.fill(response.header);
-        self.answers.admit(response).await
+        self.response_budget.admit(response).await
     }
 
     pub(in crate::server) async fn put_for(
@@ -88,7 +88,7 @@ impl Context {
             return Err(mismatch());
         };
         response.header = self.fill(response.header);
-        self.answers.admit_done(response).await
+        self.response_budget.admit_applied(response).await
     }
 
     pub(in crate::server) async fn delete_range_for(
@@ -104,7 +104,7 @@ impl Context {
             return Err(mismatch());
         };
         response.header = self.fill(response.header);
-        self.answers.admit_done(response).await
+        self.response_budget.admit_applied(response).await
     }
 
     pub(in crate::server) async fn txn_for(
@@ -116,41 +116,41 @@ impl Context {
         self.limits.of_requests().check_txn(&txn).map_err(|error| of_request(&error))?;
         if is_read_only(&txn) {
             // What only reads needs no place in the log.
-            let look = Look { stale: is_serializable(&txn), brief: is_brief(&txn, |_| true) };
-            let (most, keys) = (self.most_read(), self.limits.txn_keys);
+            let options = ReadOptions { stale: is_serializable(&txn), inline: is_brief(&txn, |_| true) };
+            let (most, keys) = (self.max_read_bytes(), self.limits.txn_keys);
             let read = move |machine: &Machine, author: &Author| {
                 machine.may_txn(author, &txn)?;
                 machine.check_ranges(&txn, keys)?;
                 machine.txn(&txn, most)
             };
-            let mut response = self.read_as(caller, look, read).await?;
+            let mut response = self.read_as(caller, options, read).await?;
             response.header = self.fill(response.header);
-            return self.answers.admit(response).await;
+            return self.response_budget.admit(response).await;
         }
-        let txn = self.look_ahead(caller, txn).await?;
+        let txn = self.precheck(caller, txn).await?;
         match self.propose_as(caller, Command::Txn(txn)).await? {
             Applied::Txn(mut response) => {
                 response.header = self.fill(response.header);
-                self.answers.admit_done(response).await
+                self.response_budget.admit_applied(response).await
             }
-            Applied::TooLong => Err(unanswered()),
+            Applied::TooLong => Err(response_too_large()),
             _ => Err(mismatch()),
         }
     }
 
     /// How many bytes the reads of a transaction may return together.
-    fn most_read(&self) -> usize {
+    fn max_read_bytes(&self) -> usize {
         self.limits.answer_bytes.min(MAX_ANSWER_BYTES)
     }
 
     /// Refuses a transaction that would take too long or return too much, as far as this node can tell: once it is in the log it is too late. Only
     /// one with several ranges can be so, and only then it costs a look at the state.
-    async fn look_ahead(&self, caller: &Caller, txn: TxnRequest) -> Result<TxnRequest, Status> {
+    async fn precheck(&self, caller: &Caller, txn: TxnRequest) -> Result<TxnRequest, Status> {
         if count_ranges(&txn) < 2 {
             return Ok(txn);
         }
-        let (most, keys) = (self.most_read(), self.limits.txn_keys);
-        let look = move |machine: &Machine, author: &Author| {
+        let (most, keys) = (self.max_read_bytes(), self.limits.txn_keys);
+        let check = move |machine: &Machine, author: &Author| {
             // Who may not do it is told so when it is applied, and until then nothing of how much there is.
             if machine.may_txn(author, &txn).is_ok() {
                 machine.check_ranges(&txn, keys)?;
@@ -158,6 +158,6 @@ impl Context {
             }
             Ok(txn)
         };
-        self.read_as(caller, true, look).await
+        self.read_as(caller, true, check).await
     }
 }

@@ -69,7 +69,7 @@ impl Lease for Context {
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let caller = self.caller(&request);
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let look = move |machine: &Machine, author: &Author| {
+        let read = move |machine: &Machine, author: &Author| {
             if keys {
                 machine.may_see_lease(author, id)?;
             } else {
@@ -77,7 +77,7 @@ impl Lease for Context {
             }
             Ok((machine.revision(), machine.lease(id)))
         };
-        let (revision, lease) = self.read_as(&caller, false, look).await?;
+        let (revision, lease) = self.read_as(&caller, false, read).await?;
         let header = Some(self.header(revision));
         let answer = lease.map_or(
             LeaseTimeToLiveResponse { header, id, ttl: -1, ..LeaseTimeToLiveResponse::default() },
@@ -89,22 +89,22 @@ impl Lease for Context {
                 keys: if keys { lease.keys } else { Vec::new() },
             },
         );
-        self.answers.admit(answer).await
+        self.response_budget.admit(answer).await
     }
 
     async fn lease_leases(
         &self,
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        let look = |machine: &Machine, author: &Author| {
+        let read = |machine: &Machine, author: &Author| {
             machine.is_user(author)?;
             let ids = machine.leases();
             ids.iter().try_for_each(|id| machine.may_see_lease(author, *id))?;
             Ok((machine.revision(), ids))
         };
-        let (revision, ids) = self.read_as(&self.caller(&request), false, look).await?;
+        let (revision, ids) = self.read_as(&self.caller(&request), false, read).await?;
         let leases = ids.into_iter().map(|id| LeaseStatus { id }).collect();
-        self.answers.admit(LeaseLeasesResponse { header: Some(self.header(revision)), leases }).await
+        self.response_budget.admit(LeaseLeasesResponse { header: Some(self.header(revision)), leases }).await
     }
 }
 

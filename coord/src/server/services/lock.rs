@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tonic::{Request, Response, Status, async_trait};
 
-use super::wait_queue::line;
+use super::wait_queue::prefix;
 use crate::{
     machine::{Command, Response as Applied},
     pb::{
@@ -24,10 +24,11 @@ impl Lock for Context {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let caller = self.caller(&request);
         let LockRequest { name, lease } = request.into_inner();
-        let line = line(&name);
-        let mut place = self.enter(&caller, &line, lease, Bytes::new()).await?;
-        let header = self.turn(&line, &mut place).await?.ok_or_else(|| Status::unknown(EXPIRED))?;
-        Ok(Response::new(LockResponse { header: Some(header), key: place.key.clone() }))
+        let prefix = prefix(&name);
+        let mut waiter = self.enqueue(&caller, &prefix, lease, Bytes::new()).await?;
+        let header =
+            self.wait_until_first(&prefix, &mut waiter).await?.ok_or_else(|| Status::unknown(EXPIRED))?;
+        Ok(Response::new(LockResponse { header: Some(header), key: waiter.key.clone() }))
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {

@@ -28,7 +28,7 @@ use crate::{
 impl Maintenance for Context {
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
         let caller = self.caller(&request);
-        self.only_users(&request).await?;
+        self.require_user(&request).await?;
         let request = request.into_inner();
         let mut response = if request.action() == AlarmAction::Get {
             // What only reads needs no place in the log.
@@ -47,10 +47,10 @@ impl Maintenance for Context {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         // A node that has just started knows no users yet. It tells how far it is all the same: that is what it is asked for.
         if self.is_current() {
-            self.only_users(&request).await?;
+            self.require_user(&request).await?;
         }
-        let look = |machine: &Machine| (machine.revision(), machine.bytes(), machine.alarms().to_vec());
-        let (revision, bytes, alarms) = self.read_here(look).await?;
+        let read = |machine: &Machine| (machine.revision(), machine.bytes(), machine.alarms().to_vec());
+        let (revision, bytes, alarms) = self.read_local(read).await?;
         let (raft, id) = (self.node.status().await.map_err(|_| stopped())?.raft, self.node.id());
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let no_leader = raft.leader.is_none().then(|| NO_LEADER.to_owned());
@@ -77,7 +77,7 @@ impl Maintenance for Context {
         &self,
         request: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
-        self.only_root_here(&request).await?;
+        self.require_root_locally(&request).await?;
         match self.node.reclaim().await {
             Ok(Some(done)) => {
                 info!(node = %self.node.id(), before = done.before, after = done.after, "the store's file was defragmented");
@@ -93,21 +93,18 @@ impl Maintenance for Context {
     }
 
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        self.only_root_here(&request).await?;
-        let (revision, digest) =
-            self.look_through(|machine| Ok((machine.revision(), machine.digest()))).await?;
+        self.require_root_locally(&request).await?;
+        let (revision, digest) = self.scan(|machine| Ok((machine.revision(), machine.digest()))).await?;
         // Its lower half: it is as good as any other.
         let hash = (digest & u64::from(u32::MAX)) as u32;
         Ok(Response::new(HashResponse { header: Some(self.header(revision)), hash }))
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
-        self.only_root_here(&request).await?;
+        self.require_root_locally(&request).await?;
         let upto = request.into_inner().revision;
         let (revision, compacted, (hash, hashed)) = self
-            .look_through(move |machine| {
-                Ok((machine.revision(), machine.compacted(), machine.hash_kv(upto)?))
-            })
+            .scan(move |machine| Ok((machine.revision(), machine.compacted(), machine.hash_kv(upto)?)))
             .await?;
         Ok(Response::new(HashKvResponse {
             header: Some(self.header(revision)),
@@ -124,7 +121,7 @@ impl Maintenance for Context {
         &self,
         request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        self.only_root(&request).await?;
+        self.require_root(&request).await?;
         let permit = self.snapshots.clone().try_acquire_owned().map_err(|_| {
             Status::resource_exhausted("etcdserver: too many requests: this node sends snapshots already")
         })?;
@@ -142,7 +139,7 @@ impl Maintenance for Context {
         &self,
         request: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
-        self.only_root(&request).await?;
+        self.require_root(&request).await?;
         let to = NodeId(request.into_inner().target_id);
         let not_leader = || Status::failed_precondition("etcdserver: not leader");
         if self.node.leadership().borrow().role != RoleKind::Leader {
@@ -167,7 +164,7 @@ impl Maintenance for Context {
         &self,
         request: Request<DowngradeRequest>,
     ) -> Result<Response<DowngradeResponse>, Status> {
-        self.only_root_here(&request).await?;
+        self.require_root_locally(&request).await?;
         let request = request.into_inner();
         match DowngradeAction::try_from(request.action) {
             Ok(DowngradeAction::Cancel) => {

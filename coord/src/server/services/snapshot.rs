@@ -24,10 +24,10 @@ use crate::{
 const CHUNK: usize = 64 << 10;
 
 /// How many messages may wait for the client.
-const WAITING: usize = 4;
+const MAX_QUEUED: usize = 4;
 
 /// A client that takes nothing for so long is left: it holds on to an old state, and to one of few places.
-const STALL: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes the state out on a thread of its own, as fast as the client takes it. It ends, and gives `permit` back, when all
 /// is sent or the client is gone. What waits in memory is bounded, however large the state.
@@ -37,7 +37,7 @@ pub(super) fn send(
     header: ResponseHeader,
     permit: OwnedSemaphorePermit,
 ) -> ReceiverStream<Result<SnapshotResponse, Status>> {
-    let (messages, stream) = mpsc::channel(WAITING);
+    let (messages, stream) = mpsc::channel(MAX_QUEUED);
     let runtime = Handle::current();
     spawn_blocking(move || {
         let messages = Messages { runtime, messages };
@@ -76,7 +76,7 @@ fn write(
     let mut archive = Archive(ArchiveWriter::new(chunks, archive)?);
     frozen.write(&mut archive)?;
     let (mut chunks, _) = archive.0.finish()?;
-    chunks.pass_on()?;
+    chunks.send_chunk()?;
     if chunks.left > 0 {
         return Err(format!("it has {} bytes less than was counted", chunks.left).into());
     }
@@ -95,7 +95,7 @@ struct Messages {
 impl Messages {
     /// Waits until there is room.
     fn send(&self, message: Result<SnapshotResponse, Status>) -> io::Result<()> {
-        let sent = self.runtime.block_on(self.messages.send_timeout(message, STALL));
+        let sent = self.runtime.block_on(self.messages.send_timeout(message, STALL_TIMEOUT));
         sent.map_err(|error| match error {
             mpsc::error::SendTimeoutError::Timeout(_) => {
                 io::Error::new(io::ErrorKind::TimedOut, "the client takes nothing any more")
@@ -147,7 +147,7 @@ struct Chunks<'a> {
 }
 
 impl Chunks<'_> {
-    fn pass_on(&mut self) -> io::Result<()> {
+    fn send_chunk(&mut self) -> io::Result<()> {
         if self.chunk.is_empty() {
             return Ok(());
         }
@@ -165,7 +165,7 @@ impl io::Write for Chunks<'_> {
         let taken = bytes.len().min(CHUNK.saturating_sub(self.chunk.len()));
         self.chunk.extend_from_slice(bytes.get(..taken).unwrap_or_default());
         if self.chunk.len() >= CHUNK {
-            self.pass_on()?;
+            self.send_chunk()?;
         }
         Ok(taken)
     }

@@ -33,37 +33,37 @@ use crate::{
 const TTL: i64 = 60;
 
 /// How often it is tried to take a place out of the line whose client has gone, and the time between: there may be no leader just now.
-const TRIES: usize = 60;
-const PAUSE: Duration = Duration::from_secs(1);
+const MAX_ATTEMPTS: usize = 60;
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A key in the line. If the client goes before it is its turn, it is taken out again.
-pub(super) struct Place {
+pub(super) struct Waiter {
     pub(super) key: Bytes,
     /// The revision that created it.
     pub(super) revision: i64,
     pub(super) lease: i64,
     /// What was there, if it was there before.
-    pub(super) was: Option<KeyValue>,
+    pub(super) previous: Option<KeyValue>,
     /// The revision that wrote it for this client.
     pub(super) written: i64,
-    leaves: Option<(Context, Caller, Bytes)>,
+    cleanup: Option<(Context, Caller, Bytes)>,
 }
 
-impl Drop for Place {
+impl Drop for Waiter {
     fn drop(&mut self) {
-        if let Some((context, caller, line)) = self.leaves.take() {
+        if let Some((context, caller, prefix)) = self.cleanup.take() {
             let (key, revision, written) = (self.key.clone(), self.revision, self.written);
-            let was_there = self.was.is_some();
+            let was_there = self.previous.is_some();
             // Else those behind it would wait for as long as the lease is renewed.
             tokio::spawn(async move {
-                for _again in 0..TRIES {
-                    let left = context.give_up(&caller, &line, &key, revision, written, was_there).await;
+                for _again in 0..MAX_ATTEMPTS {
+                    let left = context.abandon(&caller, &prefix, &key, revision, written, was_there).await;
                     if left.is_ok() {
                         return;
                     }
                     tokio::select! {
                         _why = context.node.stopped() => return,
-                        () = sleep(PAUSE) => {}
+                        () = sleep(RETRY_INTERVAL) => {}
                     }
                 }
             });
@@ -72,24 +72,24 @@ impl Drop for Place {
 }
 
 /// What the keys of a line begin with.
-pub(super) fn line(name: &[u8]) -> Bytes {
+pub(super) fn prefix(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
 /// The first key after a line: its prefix ends with a slash, and the character after that is a zero.
-pub(super) fn end(line: &Bytes) -> Bytes {
-    [line.split_last().map_or(&[][..], |(_, name)| name), b"0"].concat().into()
+pub(super) fn prefix_end(prefix: &Bytes) -> Bytes {
+    [prefix.split_last().map_or(&[][..], |(_, name)| name), b"0"].concat().into()
 }
 
 impl Context {
     /// Gets into the line, once for each lease; 0 makes one.
-    pub(super) async fn enter(
+    pub(super) async fn enqueue(
         &self,
         caller: &Caller,
-        line: &Bytes,
+        prefix: &Bytes,
         lease: i64,
         value: Bytes,
-    ) -> Result<Place, Status> {
+    ) -> Result<Waiter, Status> {
         let lease = if lease == 0 {
             self.grant(caller, LeaseGrantRequest { ttl: TTL, id: 0 }).await?.id
         } else {
@@ -97,7 +97,8 @@ impl Context {
         };
         // As Go writes a number in hexadecimal, with its sign.
         let sign = if lease < 0 { "-" } else { "" };
-        let key: Bytes = [&line[..], format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into();
+        let key: Bytes =
+            [&prefix[..], format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into();
         let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
         let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
         // A place that is there is taken again as it is: whoever had it before, and was given up, leaves it now.
@@ -110,34 +111,41 @@ impl Context {
         };
         let TxnResponse { header, succeeded, responses } = self.transact(caller, txn).await?;
         let written = header.map_or(0, |header| header.revision);
-        let leaves = Some((self.clone(), caller.clone(), line.clone()));
+        let cleanup = Some((self.clone(), caller.clone(), prefix.clone()));
         if succeeded {
-            return Ok(Place { key, revision: written, lease, was: None, written, leaves });
+            return Ok(Waiter { key, revision: written, lease, previous: None, written, cleanup });
         }
-        let was = match responses.into_iter().next().and_then(|response| response.response) {
+        let previous = match responses.into_iter().next().and_then(|response| response.response) {
             Some(Response::ResponseRange(found)) => found.kvs.into_iter().next(),
             _ => None,
         };
-        let was = was.ok_or_else(mismatch)?;
-        Ok(Place { key, revision: was.create_revision, lease, was: Some(was), written, leaves })
+        let previous = previous.ok_or_else(mismatch)?;
+        Ok(Waiter {
+            key,
+            revision: previous.create_revision,
+            lease,
+            previous: Some(previous),
+            written,
+            cleanup,
+        })
     }
 
     /// Waits until nobody is left who got into the line before. From then on the place is kept, and the answer's header has a fencing
     /// token: the revision is above those that the holders before were given. `None` if the place was lost meanwhile, with its lease.
-    pub(super) async fn turn(
+    pub(super) async fn wait_until_first(
         &self,
-        line: &Bytes,
-        place: &mut Place,
+        prefix: &Bytes,
+        waiter: &mut Waiter,
     ) -> Result<Option<ResponseHeader>, Status> {
         loop {
-            let (before, own) = self.look(line, &place.key, place.revision).await?;
-            if own.kvs.first().is_none_or(|kv| kv.create_revision != place.revision) {
+            let (before, own) = self.read_position(prefix, &waiter.key, waiter.revision).await?;
+            if own.kvs.first().is_none_or(|kv| kv.create_revision != waiter.revision) {
                 return Ok(None);
             }
             let header = before.header.unwrap_or_default();
             // Only the next one is waited for: when one leaves, one wakes.
             let Some(last) = before.kvs.first() else {
-                place.leaves = None;
+                waiter.cleanup = None;
                 return Ok(self.fill(Some(header)));
             };
             self.watches.until_deleted(&last.key, header.revision.saturating_add(1)).await;
@@ -145,9 +153,9 @@ impl Context {
     }
 
     /// Who got into the line last before this revision, and what is in the place itself.
-    async fn look(
+    async fn read_position(
         &self,
-        line: &Bytes,
+        prefix: &Bytes,
         key: &Bytes,
         revision: i64,
     ) -> Result<(RangeResponse, RangeResponse), Status> {
@@ -155,7 +163,7 @@ impl Context {
             max_create_revision: revision.saturating_sub(1),
             limit: 1,
             keys_only: true,
-            ..sorted(line, SortOrder::Descend)
+            ..sorted(prefix, SortOrder::Descend)
         };
         let own = RangeRequest { key: key.clone(), keys_only: true, ..RangeRequest::default() };
         self.read(false, move |machine| Ok((machine.range(&before)?, machine.range(&own)?))).await
@@ -163,10 +171,10 @@ impl Context {
 
     /// Takes a place out of the line in which nobody waits any more. The same client may be back, by way of another node, and wait in this
     /// very place: then it was `written` since, and stays.
-    async fn give_up(
+    async fn abandon(
         &self,
         caller: &Caller,
-        line: &Bytes,
+        prefix: &Bytes,
         key: &Bytes,
         revision: i64,
         written: i64,
@@ -176,7 +184,7 @@ impl Context {
             let mut compare = vec![is(key, CompareTarget::Mod, TargetUnion::ModRevision(written))];
             // What was there already may be what the client holds: it goes only as long as it is somebody else's turn.
             if was_there {
-                let (before, own) = self.look(line, key, revision).await?;
+                let (before, own) = self.read_position(prefix, key, revision).await?;
                 let same = own.kvs.first().is_some_and(|own| own.mod_revision == written);
                 let Some(last) = before.kvs.first().filter(|_| same) else { return Ok(()) };
                 compare.push(created(&last.key, last.create_revision));
@@ -192,24 +200,24 @@ impl Context {
     }
 
     /// Who is first in the line.
-    pub(super) async fn first(&self, caller: &Caller, line: &Bytes) -> Result<RangeResponse, Status> {
-        let first = RangeRequest { limit: 1, ..sorted(line, SortOrder::Ascend) };
-        let look = move |machine: &Machine, author: &Author| {
+    pub(super) async fn first(&self, caller: &Caller, prefix: &Bytes) -> Result<RangeResponse, Status> {
+        let first = RangeRequest { limit: 1, ..sorted(prefix, SortOrder::Ascend) };
+        let read = move |machine: &Machine, author: &Author| {
             machine.may_read(author, &first.key, &first.range_end)?;
             machine.range(&first)
         };
-        self.read_as(caller, false, look).await
+        self.read_as(caller, false, read).await
     }
 
     /// Takes a key out of the line, if it is the one that `revision` created; says the store's revision then.
     pub(super) async fn leave(&self, caller: &Caller, key: Bytes, revision: i64) -> Result<i64, Status> {
         let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-        let left = self.while_there(caller, &key, revision, Request::RequestDeleteRange(delete)).await?;
+        let left = self.if_key_exists(caller, &key, revision, Request::RequestDeleteRange(delete)).await?;
         Ok(left.header.map_or(0, |header| header.revision))
     }
 
     /// Does something if the key is there that `revision` created.
-    pub(super) async fn while_there(
+    pub(super) async fn if_key_exists(
         &self,
         caller: &Caller,
         key: &Bytes,
@@ -250,10 +258,10 @@ const fn op(request: Request) -> RequestOp {
 }
 
 /// All keys of a line, by when they were created.
-fn sorted(line: &Bytes, order: SortOrder) -> RangeRequest {
+fn sorted(prefix: &Bytes, order: SortOrder) -> RangeRequest {
     RangeRequest {
-        key: line.clone(),
-        range_end: end(line),
+        key: prefix.clone(),
+        range_end: prefix_end(prefix),
         sort_order: order.into(),
         sort_target: SortTarget::Create.into(),
         ..RangeRequest::default()

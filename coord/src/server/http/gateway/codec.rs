@@ -10,12 +10,12 @@ use tonic::{
 
 /// One that has come, and is not read yet: a long one takes its time.
 #[derive(Debug)]
-pub(super) struct Unread {
+pub(super) struct RawMessage {
     message: MessageDescriptor,
     bytes: Bytes,
 }
 
-impl Unread {
+impl RawMessage {
     pub(super) const fn len(&self) -> usize {
         self.bytes.len()
     }
@@ -32,7 +32,7 @@ pub(super) struct Dynamic(pub(super) MessageDescriptor);
 
 impl Codec for Dynamic {
     type Encode = DynamicMessage;
-    type Decode = Unread;
+    type Decode = RawMessage;
     type Encoder = Self;
     type Decoder = Self;
 
@@ -55,11 +55,11 @@ impl Encoder for Dynamic {
 }
 
 impl Decoder for Dynamic {
-    type Item = Unread;
+    type Item = RawMessage;
     type Error = Status;
 
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Unread>, Status> {
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<RawMessage>, Status> {
         let bytes = buffer.copy_to_bytes(buffer.remaining());
-        Ok(Some(Unread { message: self.0.clone(), bytes }))
+        Ok(Some(RawMessage { message: self.0.clone(), bytes }))
     }
 }

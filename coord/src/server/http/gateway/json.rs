@@ -25,7 +25,7 @@ pub(super) fn first(body: &[u8], message: &MessageDescriptor) -> Result<DynamicM
     match value.transpose().map_err(|error| refused(&error))? {
         None | Some(Value::Null) => Ok(DynamicMessage::new(message.clone())),
         Some(mut value) => {
-            fit(&mut value, message);
+            normalize(&mut value, message);
             DynamicMessage::deserialize(message.clone(), value).map_err(|error| refused(&error))
         }
     }
@@ -38,16 +38,16 @@ fn refused(error: &serde_json::Error) -> Status {
 /// Makes of what etcd takes what the definitions allow. Fields that aren't known are left out: a newer client may have them. (To
 /// have that done where the message is read would let names of enums pass that aren't known, as if they weren't there.) Base64
 /// may have line ends in it, as many tools write it.
-fn fit(value: &mut Value, message: &MessageDescriptor) {
+fn normalize(value: &mut Value, message: &MessageDescriptor) {
     let Value::Object(fields) = value else { return };
     fields.retain(|name, value| {
         let field = message.get_field_by_json_name(name).or_else(|| message.get_field_by_name(name));
         match (field.as_ref().map(FieldDescriptor::kind), value) {
             (Some(Kind::Bytes), Value::String(text)) => text.retain(|c| !matches!(c, '\r' | '\n')),
             (Some(Kind::Message(inner)), Value::Array(values)) => {
-                values.iter_mut().for_each(|value| fit(value, &inner));
+                values.iter_mut().for_each(|value| normalize(value, &inner));
             }
-            (Some(Kind::Message(inner)), value) => fit(value, &inner),
+            (Some(Kind::Message(inner)), value) => normalize(value, &inner),
             _ => {}
         }
         field.is_some()
@@ -56,16 +56,16 @@ fn fit(value: &mut Value, message: &MessageDescriptor) {
 
 /// A message.
 pub(super) fn of_message(message: &DynamicMessage) -> Result<Bytes, Status> {
-    write(&Etcds(message), b"")
+    write(&EtcdJson(message), b"")
 }
 
 /// One of several answers: a line.
 pub(super) fn of_result(message: &DynamicMessage) -> Result<Bytes, Status> {
     #[derive(Serialize)]
     struct Result<'a> {
-        result: Etcds<'a>,
+        result: EtcdJson<'a>,
     }
-    write(&Result { result: Etcds(message) }, b"\n")
+    write(&Result { result: EtcdJson(message) }, b"\n")
 }
 
 /// Why there is no answer.
@@ -123,9 +123,9 @@ pub(super) const fn http_status(code: Code) -> http::StatusCode {
 }
 
 /// A message that is written as etcd does.
-struct Etcds<'a>(&'a DynamicMessage);
+struct EtcdJson<'a>(&'a DynamicMessage);
 
-impl Serialize for Etcds<'_> {
+impl Serialize for EtcdJson<'_> {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.0.serialize_with_options(serializer, &SerializeOptions::new().use_proto_field_name(true))
     }

@@ -31,14 +31,16 @@ use tonic::{
     metadata::MetadataMap,
 };
 
-use crate::server::middleware::{deadline, intake::Intake, observe::piece, response_budget::Held};
-use codec::{Dynamic, Unread};
+use crate::server::middleware::{
+    deadline, intake::Intake, observe::next_chunk, response_budget::ResponsePermit,
+};
+use codec::{Dynamic, RawMessage};
 use requests::Requests;
 use routes::{Method, ROUTES};
 
 #[cfg(feature = "fuzz")]
 pub(crate) use fuzz::fuzz;
-pub(in crate::server) use routes::is_gateways;
+pub(in crate::server) use routes::is_gateway_path;
 
 #[cfg(test)]
 mod tests;
@@ -50,10 +52,10 @@ const TOKEN: &str = "token";
 const METADATA: &str = "grpc-metadata-";
 
 /// What else goes on to gRPC, as it is.
-const PASSED_ON: [&str; 3] = ["authorization", "traceparent", "tracestate"];
+const FORWARDED_HEADERS: [&str; 3] = ["authorization", "traceparent", "tracestate"];
 
 /// To write a longer answer takes so long that other requests would have to wait: that is done elsewhere.
-pub(in crate::server) const LONG: usize = 256 << 10;
+pub(in crate::server) const OFFLOAD_BYTES: usize = 256 << 10;
 
 /// The one method that goes on answering when there are no more requests.
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
@@ -61,11 +63,11 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 type BoxError = Box<dyn Error + Send + Sync>;
 
 /// A body of an answer of gRPC.
-pub(in crate::server) trait Answer:
+pub(in crate::server) trait GrpcBody:
     http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static
 {
 }
-impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static> Answer for B {}
+impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static> GrpcBody for B {}
 
 /// Everything that the gateway knows.
 #[derive(Clone, Debug)]
@@ -81,7 +83,7 @@ impl Gateway {
     /// Has `services` answer a request to one of the gateway's paths.
     pub(in crate::server) async fn answer<S>(&self, request: Request<Body>, services: S) -> Response<Body>
     where
-        S: GrpcService<Body, Future: Send, ResponseBody: Answer> + Send,
+        S: GrpcService<Body, Future: Send, ResponseBody: GrpcBody> + Send,
     {
         let Some(method) = ROUTES.find(request.uri().path()) else {
             return super::pages::text(StatusCode::NOT_FOUND, "Not Found\n");
@@ -89,7 +91,7 @@ impl Gateway {
         if request.method() != http::Method::POST {
             return super::pages::text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
         }
-        if is_foreign(&request) {
+        if is_cross_origin(&request) {
             let status = Status::permission_denied("quorate: pages of other origins may not ask");
             return respond(StatusCode::FORBIDDEN, Full::new(json::of_error(&status)));
         }
@@ -113,12 +115,12 @@ async fn call<S>(
     services: S,
 ) -> Result<Response<Body>, Status>
 where
-    S: GrpcService<Body, Future: Send, ResponseBody: Answer> + Send,
+    S: GrpcService<Body, Future: Send, ResponseBody: GrpcBody> + Send,
 {
     let (parts, body) = request.into_parts();
     let (listening, gone) = mpsc::channel(1);
-    let requests = if method.takes_many {
-        several(body, method, intake, gone).await?
+    let requests = if method.client_streaming {
+        request_stream(body, method, intake, gone).await?
     } else {
         Box::pin(tokio_stream::once(json::first(&whole(body, intake).await?, &method.input)?))
     };
@@ -126,7 +128,7 @@ where
     let mut grpc = Grpc::new(services).max_decoding_message_size(usize::MAX);
     grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
     let (path, codec) = (method.path.clone(), Dynamic(method.output.clone()));
-    if method.gives_many {
+    if method.server_streaming {
         Ok(match grpc.streaming(request, path, codec).await {
             Ok(answers) => lines(answers.into_inner(), listening).await,
             Err(status) => respond(json::http_status(status.code()), Full::new(json::of_last_error(&status))),
@@ -134,7 +136,7 @@ where
     } else {
         let answer = grpc.client_streaming(request, path, codec).await?;
         // What it takes among long answers it takes until it is sent as JSON.
-        let held = answer.extensions().get::<Held>().cloned();
+        let held = answer.extensions().get::<ResponsePermit>().cloned();
         Ok(respond(StatusCode::OK, Text { rest: write(answer.into_inner()).await?, _held: held }))
     }
 }
@@ -142,7 +144,7 @@ where
 /// An answer, sent in pieces.
 struct Text {
     rest: Bytes,
-    _held: Option<Held>,
+    _held: Option<ResponsePermit>,
 }
 
 impl http_body::Body for Text {
@@ -153,7 +155,7 @@ impl http_body::Body for Text {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        Poll::Ready((!self.rest.is_empty()).then(|| Ok(Frame::data(piece(&mut self.rest)))))
+        Poll::Ready((!self.rest.is_empty()).then(|| Ok(Frame::data(next_chunk(&mut self.rest)))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -169,13 +171,13 @@ type Messages = Pin<Box<dyn Stream<Item = DynamicMessage> + Send>>;
 
 /// The messages of a body, as they come. The first one decides whether there is an answer at all; one that can't be read later
 /// on ends them.
-async fn several(
+async fn request_stream(
     body: Body,
     method: &Method,
     intake: &Intake,
     gone: mpsc::Receiver<DynamicMessage>,
 ) -> Result<Messages, Status> {
-    let mut requests = Requests::new(body, method.input.clone(), intake.unfinished());
+    let mut requests = Requests::new(body, method.input.clone(), intake.pending());
     let first = requests.next().await.transpose()?;
     let requests = tokio_stream::iter(first).chain(requests.map_while(Result::ok));
     if method.path != WATCH {
@@ -194,7 +196,7 @@ async fn whole(body: Body, intake: &Intake) -> Result<Bytes, Status> {
 
 /// Is it from a page in somebody's browser that is not from here? The browser would not show it the answer, but has the request
 /// carried out all the same: any page could change keys of a server that its readers reach.
-fn is_foreign(request: &Request<Body>) -> bool {
+fn is_cross_origin(request: &Request<Body>) -> bool {
     let said = |name: &str| request.headers().get(name).map(HeaderValue::as_bytes);
     match said("sec-fetch-site") {
         Some(b"same-origin" | b"none") => false,
@@ -213,7 +215,7 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
     for (name, value) in headers {
         let name = match name.as_str().strip_prefix(METADATA) {
             Some(name) => HeaderName::from_bytes(name.as_bytes()).ok(),
-            None => PASSED_ON.contains(&name.as_str()).then(|| name.clone()),
+            None => FORWARDED_HEADERS.contains(&name.as_str()).then(|| name.clone()),
         };
         if let Some(name) = name {
             metadata.append(name, value.clone());
@@ -227,9 +229,9 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
     MetadataMap::from_headers(metadata)
 }
 
-async fn write(answer: Unread) -> Result<Bytes, Status> {
-    let write = |answer: Unread| json::of_message(&answer.read()?);
-    if answer.len() < LONG {
+async fn write(answer: RawMessage) -> Result<Bytes, Status> {
+    let write = |answer: RawMessage| json::of_message(&answer.read()?);
+    if answer.len() < OFFLOAD_BYTES {
         return write(answer);
     }
     let written = spawn_blocking(move || write(answer)).await;
@@ -237,7 +239,10 @@ async fn write(answer: Unread) -> Result<Bytes, Status> {
 }
 
 /// An answer a line, each sent at once. `listening` is dropped with them.
-async fn lines(mut answers: Streaming<Unread>, listening: mpsc::Sender<DynamicMessage>) -> Response<Body> {
+async fn lines(
+    mut answers: Streaming<RawMessage>,
+    listening: mpsc::Sender<DynamicMessage>,
+) -> Response<Body> {
     // What comes first tells the status.
     let first = answers.next().await;
     let status = match &first {
@@ -246,13 +251,13 @@ async fn lines(mut answers: Streaming<Unread>, listening: mpsc::Sender<DynamicMe
     };
     let lines = tokio_stream::iter(first).chain(answers).map(move |answer| {
         let _held = &listening;
-        let line = answer.and_then(Unread::read).and_then(|answer| json::of_result(&answer));
+        let line = answer.and_then(RawMessage::read).and_then(|answer| json::of_result(&answer));
         Ok::<_, Status>(Frame::data(line.unwrap_or_else(|status| json::of_last_error(&status))))
     });
     respond(status, StreamBody::new(lines))
 }
 
-fn respond(status: StatusCode, body: impl Answer) -> Response<Body> {
+fn respond(status: StatusCode, body: impl GrpcBody) -> Response<Body> {
     let mut response = Response::new(Body::new(body));
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));

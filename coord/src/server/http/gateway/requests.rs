@@ -12,27 +12,27 @@ use tokio_stream::Stream;
 use tonic::{Status, body::Body};
 
 use super::json;
-use crate::server::middleware::intake::Unfinished;
+use crate::server::middleware::intake::PendingMessage;
 
 /// The messages in a body, each as soon as it is whole. It ends with the body.
 pub(super) struct Requests {
     body: Body,
     objects: Objects,
     message: MessageDescriptor,
-    unfinished: Unfinished,
+    pending: PendingMessage,
     /// Has one come?
     begun: bool,
 }
 
 impl Requests {
-    pub(super) fn new(body: Body, message: MessageDescriptor, unfinished: Unfinished) -> Self {
-        Self { body, objects: Objects::default(), message, unfinished, begun: false }
+    pub(super) fn new(body: Body, message: MessageDescriptor, pending: PendingMessage) -> Self {
+        Self { body, objects: Objects::default(), message, pending, begun: false }
     }
 
     /// They end, for one is too long or too late. What has come of it takes no more room, however long the answers go on.
     fn refuse(&mut self, refused: Status) -> Poll<Option<Result<DynamicMessage, Status>>> {
         self.objects = Objects::default();
-        self.unfinished.end();
+        self.pending.end();
         Poll::Ready(Some(Err(refused)))
     }
 }
@@ -44,11 +44,11 @@ impl Stream for Requests {
         loop {
             if let Some(object) = self.objects.next() {
                 self.begun = true;
-                self.unfinished.end();
+                self.pending.end();
                 return Poll::Ready(Some(json::first(&object, &self.message)));
             }
             let come = self.objects.text.len();
-            if let Err(too_long) = self.unfinished.check(come) {
+            if let Err(too_long) = self.pending.check(come) {
                 return self.refuse(too_long);
             }
             let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
@@ -57,7 +57,7 @@ impl Stream for Requests {
                     self.objects = Objects::default();
                     return Poll::Pending;
                 }
-                let refused = std::task::ready!(self.unfinished.poll_refused(come, context));
+                let refused = std::task::ready!(self.pending.poll_refused(come, context));
                 return self.refuse(refused);
             };
             match frame {
@@ -129,8 +129,8 @@ mod tests {
         let text = parts.concat() + " {";
         for size in 1..text.len() {
             let (mut objects, mut found) = (Objects::default(), Vec::new());
-            for piece in text.as_bytes().chunks(size) {
-                objects.text.extend_from_slice(piece);
+            for chunk in text.as_bytes().chunks(size) {
+                objects.text.extend_from_slice(chunk);
                 while let Some(object) = objects.next() {
                     found.push(object);
                 }

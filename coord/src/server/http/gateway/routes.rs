@@ -76,8 +76,8 @@ pub(super) struct Method {
     pub(super) input: MessageDescriptor,
     pub(super) output: MessageDescriptor,
     /// May there be several requests, or several answers?
-    pub(super) takes_many: bool,
-    pub(super) gives_many: bool,
+    pub(super) client_streaming: bool,
+    pub(super) server_streaming: bool,
 }
 
 impl Method {
@@ -90,8 +90,8 @@ impl Method {
             path: format!("/{name}").parse().ok()?,
             input: found.input(),
             output: found.output(),
-            takes_many: found.is_client_streaming(),
-            gives_many: found.is_server_streaming(),
+            client_streaming: found.is_client_streaming(),
+            server_streaming: found.is_server_streaming(),
         })
     }
 }
@@ -121,7 +121,7 @@ impl Routes {
 }
 
 /// Is a path for the gateway, whether there is something at it or not?
-pub(in crate::server) fn is_gateways(path: &str) -> bool {
+pub(in crate::server) fn is_gateway_path(path: &str) -> bool {
     PREFIXES.iter().any(|prefix| path.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('/')))
 }
 
@@ -151,6 +151,6 @@ mod tests {
         for unknown in ["/v3alpha/kv/range", "/v3/kv/range/", "/v3/kv", "/v3/", "/v3", "/kv/range", ""] {
             assert_eq!(path(unknown), None, "{unknown}");
         }
-        assert!(is_gateways("/v3/no/such") && !is_gateways("/v3") && !is_gateways("/version"));
+        assert!(is_gateway_path("/v3/no/such") && !is_gateway_path("/v3") && !is_gateway_path("/version"));
     }
 }

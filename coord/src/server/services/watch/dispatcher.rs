@@ -21,7 +21,7 @@ use tokio::{sync::mpsc, time::sleep};
 
 use super::{
     index::{Index, Scope},
-    queue::{BYTES, Line, Told, Which},
+    queue::{BYTES, Matches, Notification, NotificationQueue},
 };
 use crate::{
     machine::{Machine, Recent},
@@ -35,15 +35,15 @@ const ROUND: usize = 4096;
 const RUN: usize = 32;
 
 /// How many requests may wait for the hub; more wait at their streams.
-const ASKS: usize = 1024;
+const MAX_QUEUED: usize = 1024;
 
 /// How long it waits before it asks again, if the machine has too much to do.
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The way to the hub. It ends with the last of them.
 #[derive(Clone, Debug)]
-pub(in crate::server) struct Hub {
-    asks: mpsc::Sender<Ask>,
+pub(in crate::server) struct Dispatcher {
+    sender: mpsc::Sender<Request>,
     watches: Arc<AtomicU64>,
 }
 
@@ -60,18 +60,18 @@ pub(super) struct Watch {
 }
 
 #[derive(Debug)]
-enum Ask {
-    Watch(Watch, Line),
-    Forget(u64),
-    Upto(Line),
+enum Request {
+    Watch(Watch, NotificationQueue),
+    Unregister(u64),
+    Progress(NotificationQueue),
 }
 
-impl Hub {
+impl Dispatcher {
     /// Starts it.
     pub(in crate::server) fn start(node: Node<Machine>) -> Self {
-        let (asks, asked) = mpsc::channel(ASKS);
-        tokio::spawn(Task::new(node, asked).run());
-        Self { asks, watches: Arc::default() }
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED);
+        tokio::spawn(Task::new(node, receiver).run());
+        Self { sender, watches: Arc::default() }
     }
 
     /// A number for a watch, which no other has.
@@ -80,51 +80,51 @@ impl Hub {
     }
 
     /// Puts a watch in, to be told through `line`. If the hub has ended, and with it the node, nothing comes.
-    pub(super) async fn watch(&self, watch: Watch, line: &Line) {
-        let _ended = self.asks.send(Ask::Watch(watch, line.clone())).await;
+    pub(super) async fn watch(&self, watch: Watch, queue: &NotificationQueue) {
+        let _ended = self.sender.send(Request::Watch(watch, queue.clone())).await;
     }
 
     /// Takes one out, if it is in.
-    pub(super) async fn forget(&self, number: u64) {
-        let _ended = self.asks.send(Ask::Forget(number)).await;
+    pub(super) async fn unregister(&self, number: u64) {
+        let _ended = self.sender.send(Request::Unregister(number)).await;
     }
 
     /// The same for whoever can't wait.
-    pub(super) fn forget_soon(&self, numbers: Vec<u64>) {
-        let asks = self.asks.clone();
+    pub(super) fn unregister_later(&self, numbers: Vec<u64>) {
+        let sender = self.sender.clone();
         // At the end of the runtime there is no hub either.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
                 for number in numbers {
-                    let _ended = asks.send(Ask::Forget(number)).await;
+                    let _ended = sender.send(Request::Unregister(number)).await;
                 }
             });
         }
     }
 
     /// Has [`Told::Upto`] put into `line`, once everything up to then is.
-    pub(super) async fn upto(&self, line: &Line) {
-        let _ended = self.asks.send(Ask::Upto(line.clone())).await;
+    pub(super) async fn request_progress(&self, queue: &NotificationQueue) {
+        let _ended = self.sender.send(Request::Progress(queue.clone())).await;
     }
 }
 
 struct Task {
     node: Node<Machine>,
-    asked: mpsc::Receiver<Ask>,
-    watches: HashMap<u64, In>,
+    receiver: mpsc::Receiver<Request>,
+    watches: HashMap<u64, Registered>,
     index: Index,
     /// The newest revision that all watches have been told but for those that are `joining`.
-    told: i64,
+    dispatched: i64,
     /// Who may have to hear of earlier ones first.
     joining: BTreeSet<u64>,
     /// Who wants to know how far it is.
-    upto: Vec<Line>,
+    progress_waiters: Vec<NotificationQueue>,
 }
 
 /// A watch that is in.
-struct In {
+struct Registered {
     scope: Scope,
-    line: Line,
+    queue: NotificationQueue,
     next: i64,
     new: bool,
 }
@@ -138,15 +138,15 @@ struct State {
 }
 
 impl Task {
-    fn new(node: Node<Machine>, asked: mpsc::Receiver<Ask>) -> Self {
+    fn new(node: Node<Machine>, receiver: mpsc::Receiver<Request>) -> Self {
         Self {
             node,
-            asked,
+            receiver,
             watches: HashMap::new(),
             index: Index::default(),
-            told: 0,
+            dispatched: 0,
             joining: BTreeSet::new(),
-            upto: Vec::new(),
+            progress_waiters: Vec::new(),
         }
     }
 
@@ -154,33 +154,33 @@ impl Task {
         let mut progress = self.node.progress();
         loop {
             tokio::select! {
-                ask = self.asked.recv() => match ask {
-                    Some(ask) => self.take(ask),
+                request = self.receiver.recv() => match request {
+                    Some(request) => self.take(request),
                     None => return,
                 },
                 // Nothing changes any more, but a stream may want to end.
                 changed = progress.changed(), if !self.watches.is_empty() => if changed.is_err() { return },
             }
-            while let Ok(ask) = self.asked.try_recv() {
-                self.take(ask);
+            while let Ok(request) = self.receiver.try_recv() {
+                self.take(request);
             }
             while !self.round().await {}
         }
     }
 
-    fn take(&mut self, ask: Ask) {
-        match ask {
-            Ask::Watch(Watch { number, scope, next, new }, line) => {
+    fn take(&mut self, request: Request) {
+        match request {
+            Request::Watch(Watch { number, scope, next, new }, queue) => {
                 self.index.insert(&scope, number);
-                self.watches.insert(number, In { scope, line, next, new });
+                self.watches.insert(number, Registered { scope, queue, next, new });
                 self.joining.insert(number);
             }
-            Ask::Forget(number) => self.forget(number),
-            Ask::Upto(line) => self.upto.push(line),
+            Request::Unregister(number) => self.unregister(number),
+            Request::Progress(queue) => self.progress_waiters.push(queue),
         }
     }
 
-    fn forget(&mut self, number: u64) {
+    fn unregister(&mut self, number: u64) {
         if let Some(watch) = self.watches.remove(&number) {
             self.index.remove(&watch.scope, number);
             self.joining.remove(&number);
@@ -189,12 +189,12 @@ impl Task {
 
     /// Asks once, and tells; `true` if that was all there is.
     async fn round(&mut self) -> bool {
-        if self.watches.is_empty() && self.upto.is_empty() {
+        if self.watches.is_empty() && self.progress_waiters.is_empty() {
             return true;
         }
         // Nobody but those who join may need to hear of what was long ago.
         let joining = self.joining.iter().filter_map(|number| Some(self.watches.get(number)?.next));
-        let others = (self.watches.len() > self.joining.len()).then_some(self.told.saturating_add(1));
+        let others = (self.watches.len() > self.joining.len()).then_some(self.dispatched.saturating_add(1));
         let from = joining.filter(|next| *next > 0).chain(others).min().unwrap_or(i64::MAX);
         let state = self.node.read_stale(move |machine| {
             let newest = machine.revision().saturating_add(1);
@@ -210,36 +210,36 @@ impl Task {
             // Streams hear it from the server.
             Err(ReadError::Stopped(_)) => return true,
             Err(_) => {
-                sleep(PAUSE).await;
+                sleep(RETRY_INTERVAL).await;
                 return false;
             }
         };
         if others.is_some_and(|next| next < state.recent_from) {
-            self.lose(state.recent_from);
+            self.rejoin_all(state.recent_from);
         }
         self.admit(&state);
         let Some(recent) = state.recent else { return true };
-        let upto = self.tell(recent);
-        self.told = self.told.max(upto);
+        let upto = self.dispatch(recent);
+        self.dispatched = self.dispatched.max(upto);
         if upto < state.revision {
             return false;
         }
         self.joining.clear();
-        for line in self.upto.drain(..) {
-            line.tell(Told::Upto { revision: self.told });
+        for queue in self.progress_waiters.drain(..) {
+            queue.push(Notification::Progress { revision: self.dispatched });
         }
         true
     }
 
     /// So much has changed at once, or a leader has sent a state, that it isn't known here what: everybody joins anew.
-    fn lose(&mut self, recent_from: i64) {
-        let next = self.told.saturating_add(1);
+    fn rejoin_all(&mut self, recent_from: i64) {
+        let next = self.dispatched.saturating_add(1);
         for (number, watch) in &mut self.watches {
             if self.joining.insert(*number) {
                 watch.next = watch.next.max(next);
             }
         }
-        self.told = recent_from.saturating_sub(1);
+        self.dispatched = recent_from.saturating_sub(1);
     }
 
     /// Begins new watches, and gives back those that want to hear what is not known here any more.
@@ -248,7 +248,7 @@ impl Task {
             let Some(watch) = self.watches.get_mut(&number) else { continue };
             let new = mem::take(&mut watch.new);
             if new {
-                watch.line.tell(Told::Began {
+                watch.queue.push(Notification::Created {
                     watch: number,
                     revision: state.revision,
                     compacted: state.compacted,
@@ -258,24 +258,24 @@ impl Task {
                 watch.next = state.revision.saturating_add(1);
             }
             // Whoever was told all until now misses nothing by a compaction.
-            let told = if watch.next >= state.recent_from && (!new || watch.next >= state.compacted) {
+            let notification = if watch.next >= state.recent_from && (!new || watch.next >= state.compacted) {
                 self.joining.insert(number);
                 continue;
             } else if watch.next < state.compacted {
-                Told::Compacted { watch: number, compacted: state.compacted }
+                Notification::Compacted { watch: number, compacted: state.compacted }
             } else {
-                Told::Behind { watch: number, next: watch.next }
+                Notification::Behind { watch: number, next: watch.next }
             };
-            watch.line.tell(told);
-            self.forget(number);
+            watch.queue.push(notification);
+            self.unregister(number);
         }
     }
 
     /// Tells each stream what is for its watches, and says up to which revision that was. If it is much for all of them together, the
     /// round ends there, between two revisions.
-    fn tell(&mut self, mut recent: Recent) -> i64 {
-        let mut lines: BTreeMap<u64, Vec<Range<u32>>> = BTreeMap::new();
-        let after = self.told;
+    fn dispatch(&mut self, mut recent: Recent) -> i64 {
+        let mut by_watch: BTreeMap<u64, Vec<Range<u32>>> = BTreeMap::new();
+        let after = self.dispatched;
         // Of the events, and of whom they are for.
         let (mut bytes, mut runs) = (0, 0);
         let (mut count, mut last) = (0, 0);
@@ -287,18 +287,18 @@ impl Task {
             }
             last = kv.mod_revision;
             count = at + 1;
-            bytes += weigh(event);
+            bytes += event_bytes(event);
             for number in self.index.at(&kv.key) {
                 let Some(watch) = self.watches.get(&number) else { continue };
-                let told = kv.mod_revision <= after && !self.joining.contains(&number);
-                if kv.mod_revision < watch.next || told {
+                let dispatched = kv.mod_revision <= after && !self.joining.contains(&number);
+                if kv.mod_revision < watch.next || dispatched {
                     continue;
                 }
-                let which = lines.entry(number).or_default();
-                match which.last_mut() {
+                let matches = by_watch.entry(number).or_default();
+                match matches.last_mut() {
                     Some(run) if run.end == at => run.end = count,
                     _ => {
-                        which.push(at..count);
+                        matches.push(at..count);
                         runs += 1;
                     }
                 }
@@ -311,7 +311,7 @@ impl Task {
                 watch.next = watch.next.max(upto.saturating_add(1));
             }
         }
-        self.send(&Arc::new(recent), bytes, lines, after);
+        self.send(&Arc::new(recent), bytes, by_watch, after);
         upto
     }
 
@@ -323,31 +323,32 @@ impl Task {
         watches: BTreeMap<u64, Vec<Range<u32>>>,
         after: i64,
     ) {
-        let mut streams: HashMap<usize, (Line, Which)> = HashMap::new();
-        for (number, which) in watches {
+        let mut streams: HashMap<usize, (NotificationQueue, Matches)> = HashMap::new();
+        for (number, matches) in watches {
             let Some(watch) = self.watches.get(&number) else { continue };
-            let (_, all) = streams.entry(watch.line.id()).or_insert_with(|| (watch.line.clone(), Vec::new()));
-            all.push((number, which));
+            let (_, all) =
+                streams.entry(watch.queue.id()).or_insert_with(|| (watch.queue.clone(), Vec::new()));
+            all.push((number, matches));
         }
-        for (line, which) in streams.into_values() {
-            let runs: usize = which.iter().map(|(_, runs)| runs.len()).sum();
+        for (queue, matches) in streams.into_values() {
+            let runs: usize = matches.iter().map(|(_, runs)| runs.len()).sum();
             let bytes = bytes + runs * RUN;
-            if line.has_room(bytes) {
-                line.tell(Told::Changed { recent: recent.clone(), which, bytes });
+            if queue.has_room(bytes) {
+                queue.push(Notification::Changed { recent: recent.clone(), matches, bytes });
                 continue;
             }
-            for (number, which) in which {
-                let first = which.first().and_then(|run| recent.events.get(run.start as usize));
+            for (number, matches) in matches {
+                let first = matches.first().and_then(|run| recent.events.get(run.start as usize));
                 let next = first.and_then(|event| event.kv.as_ref()).map_or(after, |kv| kv.mod_revision);
-                line.tell(Told::Behind { watch: number, next });
-                self.forget(number);
+                queue.push(Notification::Behind { watch: number, next });
+                self.unregister(number);
             }
         }
     }
 }
 
 /// About how much memory an event holds.
-fn weigh(event: &Event) -> usize {
+fn event_bytes(event: &Event) -> usize {
     let kvs = event.kv.iter().chain(&event.prev_kv);
     size_of::<Event>() + kvs.map(|kv| kv.key.len() + kv.value.len()).sum::<usize>()
 }
@@ -362,14 +363,14 @@ mod tests {
 
     /// Every other revision changes a key that all watches of a stream look at, and nobody takes anything.
     #[tokio::test]
-    async fn what_waits_for_a_stream_is_bounded_in_bytes_however_many_watches_it_has() {
+    async fn a_streams_queue_is_bounded_in_bytes_with_many_watches() {
         let store = MemoryStore::new(Membership::of_voters([NodeId(1)]));
         let node = Node::builder(NodeId(1)).store(store).start(Machine::new()).await.unwrap();
-        let (mut task, line) = (Task::new(node.clone(), mpsc::channel(1).1), Line::default());
+        let (mut task, queue) = (Task::new(node.clone(), mpsc::channel(1).1), NotificationQueue::default());
         let watches = 10_000;
         for number in 0..watches {
             let watch = Watch { number, scope: Scope::Key("a".into()), next: 1, new: false };
-            task.take(Ask::Watch(watch, line.clone()));
+            task.take(Request::Watch(watch, queue.clone()));
         }
         let event = |mod_revision: i64| {
             let key = if mod_revision % 2 == 0 { "a" } else { "b" };
@@ -377,15 +378,19 @@ mod tests {
             Event { kv: Some(kv), ..Event::default() }
         };
         while !task.watches.is_empty() {
-            let (from, upto) = (task.told + 1, task.told + ROUND as i64);
-            task.told = task.tell(Recent { events: (from..=upto).map(event).collect(), upto });
-            assert!((from..upto).contains(&task.told), "it is told in parts");
-            assert!(line.bytes() < BYTES + BYTES / 4, "{} bytes wait", line.bytes());
+            let (from, upto) = (task.dispatched + 1, task.dispatched + ROUND as i64);
+            task.dispatched = task.dispatch(Recent { events: (from..=upto).map(event).collect(), upto });
+            assert!((from..upto).contains(&task.dispatched), "it is told in parts");
+            assert!(queue.bytes() < BYTES + BYTES / 4, "{} bytes wait", queue.bytes());
         }
         // What there was no room for is left to the stream, from where it was told all.
-        let Told::Changed { recent, .. } = line.next().await else { panic!("there was room for one round") };
+        let Notification::Changed { recent, .. } = queue.next().await else {
+            panic!("there was room for one round")
+        };
         for _ in 0..watches {
-            let Told::Behind { next, .. } = line.next().await else { panic!("there was room for another") };
+            let Notification::Behind { next, .. } = queue.next().await else {
+                panic!("there was room for another")
+            };
             assert!((recent.upto + 1..=recent.upto + 2).contains(&next), "{next} after {}", recent.upto);
         }
         node.shutdown().await;

@@ -6,7 +6,7 @@ use super::{
     Watches,
     dispatcher::Watch,
     index::Scope,
-    queue::{Line, Told},
+    queue::{Notification, NotificationQueue},
 };
 use crate::pb::mvccpb::{Event, event::EventType};
 
@@ -15,16 +15,20 @@ use crate::pb::mvccpb::{Event, event::EventType};
 pub(in crate::server) struct Follower {
     watches: Watches,
     number: u64,
-    line: Line,
+    queue: NotificationQueue,
 }
 
 impl Watches {
     /// Follows what happens from revision `next` on.
     pub(in crate::server) async fn follow(&self, key: &Bytes, range_end: &Bytes, next: i64) -> Follower {
-        let follower = Follower { watches: self.clone(), number: self.hub.number(), line: Line::default() };
+        let follower = Follower {
+            watches: self.clone(),
+            number: self.dispatcher.number(),
+            queue: NotificationQueue::default(),
+        };
         let scope = Scope::of(key, range_end);
         let watch = Watch { number: follower.number, scope, next, new: false };
-        self.hub.watch(watch, &follower.line).await;
+        self.dispatcher.watch(watch, &follower.queue).await;
         follower
     }
 
@@ -43,13 +47,13 @@ impl Follower {
     /// What has happened next, in order; `None` if that can't be told any more.
     pub(in crate::server) async fn next(&mut self) -> Option<Vec<Event>> {
         loop {
-            match self.line.next().await {
-                Told::Changed { recent, which, .. } => {
-                    let which = which.into_iter().flat_map(|(_, which)| which).flatten();
-                    return Some(which.filter_map(|at| recent.events.get(at as usize).cloned()).collect());
+            match self.queue.next().await {
+                Notification::Changed { recent, matches, .. } => {
+                    let matches = matches.into_iter().flat_map(|(_, matches)| matches).flatten();
+                    return Some(matches.filter_map(|at| recent.events.get(at as usize).cloned()).collect());
                 }
-                Told::Behind { .. } | Told::Compacted { .. } => return None,
-                Told::Began { .. } | Told::Upto { .. } => {}
+                Notification::Behind { .. } | Notification::Compacted { .. } => return None,
+                Notification::Created { .. } | Notification::Progress { .. } => {}
             }
         }
     }
@@ -57,6 +61,6 @@ impl Follower {
 
 impl Drop for Follower {
     fn drop(&mut self) {
-        self.watches.hub.forget_soon(vec![self.number]);
+        self.watches.dispatcher.unregister_later(vec![self.number]);
     }
 }

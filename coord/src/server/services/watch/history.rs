@@ -23,10 +23,10 @@ pub(super) const READERS: usize = 2;
 const CHUNK: usize = 512;
 
 /// How many of those may wait for the client.
-const WAITING: usize = 4;
+const MAX_QUEUED: usize = 4;
 
 /// A client that was waited for so long, all in all, makes room for others. It is told the rest later.
-const PATIENCE: Duration = Duration::from_secs(5);
+const MAX_WAIT: Duration = Duration::from_secs(5);
 
 /// A part of the history.
 #[derive(Debug)]
@@ -48,28 +48,28 @@ pub(super) async fn read(
     // It is never closed.
     let permit = readers.clone().acquire_owned().await.ok();
     let machine = node.read_stale(Machine::clone).await?;
-    let (parts, received) = mpsc::channel(WAITING);
+    let (parts, received) = mpsc::channel(MAX_QUEUED);
     let runtime = Handle::current();
     spawn_blocking(move || {
-        let mut patience = PATIENCE;
-        let give = |part| {
+        let mut remaining = MAX_WAIT;
+        let send = |part| {
             let began = Instant::now();
-            let given = runtime.block_on(parts.send_timeout(part, patience)).is_ok();
-            patience = patience.saturating_sub(began.elapsed());
-            given
+            let sent = runtime.block_on(parts.send_timeout(part, remaining)).is_ok();
+            remaining = remaining.saturating_sub(began.elapsed());
+            sent
         };
-        tell(&machine, &key, &range_end, next, give);
+        scan(&machine, &key, &range_end, next, send);
         drop(permit);
     });
     Ok(received)
 }
 
 /// `give` says whether to go on.
-fn tell(machine: &Machine, key: &Bytes, range_end: &Bytes, next: i64, mut give: impl FnMut(Part) -> bool) {
+fn scan(machine: &Machine, key: &Bytes, range_end: &Bytes, next: i64, mut send: impl FnMut(Part) -> bool) {
     let events = match machine.history(key, range_end, next) {
         Ok(events) => events,
         Err(KvError::Compacted) => {
-            give(Part::Compacted { compacted: machine.compacted() });
+            send(Part::Compacted { compacted: machine.compacted() });
             return;
         }
         // It gives no other.
@@ -80,12 +80,12 @@ fn tell(machine: &Machine, key: &Bytes, range_end: &Bytes, next: i64, mut give: 
         let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         if some.len() >= CHUNK
             && revision > upto
-            && !give(Part::Events { events: std::mem::take(&mut some), upto })
+            && !send(Part::Events { events: std::mem::take(&mut some), upto })
         {
             return;
         }
         upto = revision;
         some.push(event);
     }
-    give(Part::Events { events: some, upto: machine.revision() });
+    send(Part::Events { events: some, upto: machine.revision() });
 }

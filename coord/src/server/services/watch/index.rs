@@ -125,7 +125,7 @@ mod tests {
     proptest! {
         /// Of any watches that have come and gone, a key finds those whose range it lies in.
         #[test]
-        fn a_key_finds_whoever_looks_at_it(steps in vec((text(), text(), any::<bool>()), 0..30)) {
+        fn a_key_finds_the_watches_that_cover_it(steps in vec((text(), text(), any::<bool>()), 0..30)) {
             let mut index = Index::default();
             let mut watches = BTreeMap::new();
             for (watch, (key, range_end, stays)) in (0_u64..).zip(steps) {

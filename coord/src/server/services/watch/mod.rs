@@ -26,18 +26,18 @@ use crate::{
         Limits,
         context::Context,
         middleware::{
-            response_budget::{Answers, Held},
-            sending::Sending,
+            response_budget::{ResponseBudget, ResponsePermit},
+            sending::ResponseStream,
         },
         status::too_many,
     },
 };
-use dispatcher::Hub;
+use dispatcher::Dispatcher;
 use index::Scope;
 use session::Session;
 
 /// How many answers may wait for a client; then its stream waits, too.
-const WAITING: usize = 4;
+const MAX_QUEUED: usize = 4;
 
 /// How many watches may be of a range that is neither a key nor a prefix: every change is held against each of them.
 const RANGES: usize = 4096;
@@ -45,21 +45,27 @@ const RANGES: usize = 4096;
 /// All that watches share.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct Watches {
-    hub: Hub,
+    dispatcher: Dispatcher,
     /// How many more histories may be read at once.
     readers: Arc<Semaphore>,
     /// How many more watches and streams of them there may be.
     free: Arc<Semaphore>,
     ranges: Arc<Semaphore>,
     /// Not those of other requests: a client that has forgotten its watch must not keep others from reading.
-    pub(in crate::server) answers: Answers,
+    pub(in crate::server) response_budget: ResponseBudget,
 }
 
 impl Watches {
     pub(in crate::server) fn start(node: Node<Machine>, limits: &Limits) -> Self {
         let [readers, free, ranges] =
             [history::READERS, limits.watches, RANGES].map(|most| Arc::new(Semaphore::new(most)));
-        Self { hub: Hub::start(node), readers, free, ranges, answers: Answers::new(limits.answer_bytes) }
+        Self {
+            dispatcher: Dispatcher::start(node),
+            readers,
+            free,
+            ranges,
+            response_budget: ResponseBudget::new(limits.answer_bytes),
+        }
     }
 
     /// A place for one more watch, or stream of them, until it is dropped.
@@ -68,7 +74,7 @@ impl Watches {
     }
 
     /// The same for a watch of these keys.
-    fn admit_to(&self, scope: &Scope) -> Result<Place, Status> {
+    fn admit_to(&self, scope: &Scope) -> Result<WatchPermits, Status> {
         let range = match scope {
             Scope::Range(..) => Some(self.ranges.clone().try_acquire_owned().map_err(|_full| too_many())?),
             Scope::Key(_) | Scope::Prefix(_) => None,
@@ -78,23 +84,23 @@ impl Watches {
 }
 
 /// Among all watches, and among those of ranges.
-type Place = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
+type WatchPermits = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
 
 /// What a stream is told. A long answer has what it takes among all of them, and its turn among those of the stream.
-type Answer = (Result<WatchResponse, Status>, Option<(Held, OwnedSemaphorePermit)>);
+type Outgoing = (Result<WatchResponse, Status>, Option<(ResponsePermit, OwnedSemaphorePermit)>);
 
 #[async_trait]
 impl Watch for Context {
-    type WatchStream = Sending<WatchResponse, (Held, OwnedSemaphorePermit)>;
+    type WatchStream = ResponseStream<WatchResponse, (ResponsePermit, OwnedSemaphorePermit)>;
 
     async fn watch(
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let (over, caller) = (self.stream_end(request.metadata()), self.caller(&request));
-        let place = self.watches.admit()?;
-        let (out, answers) = mpsc::channel(WAITING);
-        tokio::spawn(Session::new(self.clone(), caller, request.into_inner(), out, place).run(over));
-        Ok(Response::new(Sending::new(answers)))
+        let permit = self.watches.admit()?;
+        let (out, responses) = mpsc::channel(MAX_QUEUED);
+        tokio::spawn(Session::new(self.clone(), caller, request.into_inner(), out, permit).run(over));
+        Ok(Response::new(ResponseStream::new(responses)))
     }
 }

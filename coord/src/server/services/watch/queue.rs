@@ -17,43 +17,43 @@ const ROUNDS: usize = 64;
 pub(super) const BYTES: usize = 16 << 20;
 
 /// For each watch, by number, which events of a round are for it. Most are for those that come one after the other.
-pub(super) type Which = Vec<(u64, Vec<Range<u32>>)>;
+pub(super) type Matches = Vec<(u64, Vec<Range<u32>>)>;
 
 /// What the hub tells a stream, of watches that it knows by number.
 #[derive(Clone, Debug)]
-pub(super) enum Told {
+pub(super) enum Notification {
     /// A new watch will hear of everything after `revision`, or from where it wants to begin.
-    Began { watch: u64, revision: i64, compacted: i64 },
+    Created { watch: u64, revision: i64, compacted: i64 },
     /// Something has changed: for each watch, which of the events are for it. About so many bytes are held for that.
-    Changed { recent: Arc<Recent>, which: Which, bytes: usize },
+    Changed { recent: Arc<Recent>, matches: Matches, bytes: usize },
     /// A watch has to be told by its stream what has changed from `next` on, and then to be put in again.
     Behind { watch: u64, next: i64 },
     /// There is no history any more from where it wants to begin.
     Compacted { watch: u64, compacted: i64 },
     /// All watches of the stream that are not behind have been told everything up to here.
-    Upto { revision: i64 },
+    Progress { revision: i64 },
 }
 
 /// The queue to one stream. The hub never waits for it.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Line {
+pub(super) struct NotificationQueue {
     shared: Arc<Shared>,
 }
 
 #[derive(Default, Debug)]
 struct Shared {
-    told: Mutex<Waiting>,
-    news: Notify,
+    waiting: Mutex<Waiting>,
+    notify: Notify,
 }
 
 #[derive(Default, Debug)]
 struct Waiting {
-    told: VecDeque<Told>,
+    items: VecDeque<Notification>,
     rounds: usize,
     bytes: usize,
 }
 
-impl Line {
+impl NotificationQueue {
     /// The same for all that lead to one stream.
     pub(super) fn id(&self) -> usize {
         Arc::as_ptr(&self.shared).addr()
@@ -67,35 +67,35 @@ impl Line {
 
     /// Puts something in, which has room in any case: of changes there are few enough if [`Line::has_room`] was asked, and of all else
     /// only so many as the stream has watches and requests.
-    pub(super) fn tell(&self, told: Told) {
+    pub(super) fn push(&self, notification: Notification) {
         let mut waiting = self.lock();
-        if let Told::Changed { bytes, .. } = &told {
+        if let Notification::Changed { bytes, .. } = &notification {
             waiting.rounds += 1;
             waiting.bytes += bytes;
         }
-        waiting.told.push_back(told);
+        waiting.items.push_back(notification);
         drop(waiting);
-        self.shared.news.notify_one();
+        self.shared.notify.notify_one();
     }
 
     /// Waits for what is next. Only one may do so.
-    pub(super) async fn next(&self) -> Told {
+    pub(super) async fn next(&self) -> Notification {
         loop {
-            if let Some(told) = self.take() {
-                return told;
+            if let Some(notification) = self.take() {
+                return notification;
             }
-            self.shared.news.notified().await;
+            self.shared.notify.notified().await;
         }
     }
 
-    fn take(&self) -> Option<Told> {
+    fn take(&self) -> Option<Notification> {
         let mut waiting = self.lock();
-        let told = waiting.told.pop_front()?;
-        if let Told::Changed { bytes, .. } = &told {
+        let notification = waiting.items.pop_front()?;
+        if let Notification::Changed { bytes, .. } = &notification {
             waiting.rounds -= 1;
             waiting.bytes -= bytes;
         }
-        Some(told)
+        Some(notification)
     }
 
     /// What waits.
@@ -106,6 +106,6 @@ impl Line {
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Waiting> {
         // Nothing panics while it is held.
-        self.shared.told.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -11,18 +11,18 @@ use crate::{
 };
 
 /// About how large an answer gets that could also be several: gRPC clients take 4 MiB by default.
-const ENOUGH: usize = 1 << 20;
+const TARGET_BYTES: usize = 1 << 20;
 
 /// How a client wants to be told.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wishes {
+pub(super) struct WatchOptions {
     pub(super) prev_kv: bool,
     pub(super) fragment: bool,
     puts: bool,
     deletions: bool,
 }
 
-impl Wishes {
+impl WatchOptions {
     pub(super) fn of(request: &WatchCreateRequest) -> Self {
         let wants = |kind| !request.filters().any(|filter| filter == kind);
         Self {
@@ -55,7 +55,7 @@ pub(super) fn responses(events: Vec<Event>, fragment: bool) -> Vec<(i64, WatchRe
             Some((last, response)) if *last == revision && (!fragment || size + len <= MAX_MESSAGE_BYTES) => {
                 response.events.push(event);
             }
-            Some((last, response)) if *last < revision && size + len <= ENOUGH => {
+            Some((last, response)) if *last < revision && size + len <= TARGET_BYTES => {
                 *last = revision;
                 response.events.push(event);
             }
