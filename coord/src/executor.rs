@@ -1,4 +1,4 @@
-//! All futures of a connection in one task: see `docs/decisions/0026-per-connection-executor.md`.
+//! A per-connection executor, which runs all futures of a connection in one task (decision 26).
 
 use std::{
     collections::VecDeque,
@@ -19,21 +19,24 @@ use futures_util::future::BoxFuture;
 use hyper::rt::Executor;
 use tokio::task::coop::has_budget_remaining;
 
-/// After so long other tasks are let in: one of them may be the node's own, which must say in time that it lives. One future may take longer.
+/// How long the task runs before it yields. Another task may be the Raft driver, which must send heartbeats
+/// on time. A single poll can exceed this.
 const TIME_SLICE: Duration = Duration::from_millis(1);
 
-/// The clock is not looked at again after the first so many futures of a turn. Most turns have no more: the connection, a request, and the connection again.
+/// The clock is not checked after the first few polls of a time slice. Most slices have no more than these:
+/// the connection, a request, and the connection again.
 const UNTIMED_POLLS: usize = 3;
 
-/// Runs futures in one task, in the order in which they are woken. What several of them have to say over their connection, which is another one
-/// of them, is there when its turn comes, and leaves in one write.
+/// Runs futures in one task, in the order in which they are woken. The connection is one of these futures, so
+/// by the time it is polled several requests have queued their output, which leaves in one write.
 ///
-/// They mostly wake each other. Unlike `FuturesUnordered`, this doesn't have the task scheduled once more for that.
+/// The futures mostly wake each other. Unlike with `FuturesUnordered`, that does not reschedule the task.
 #[derive(Clone)]
 pub(crate) struct ConnectionExecutor(Arc<Handle>);
 
 impl ConnectionExecutor {
-    /// And what is to be the task. It ends when all that it was given have ended, and nobody is left who could give it more.
+    /// Returns the executor and the future to spawn. That future completes when all submitted futures have
+    /// completed and every clone of the executor has been dropped.
     pub(crate) fn new() -> (Self, impl Future<Output = ()> + Send) {
         let queue = Arc::new(Queue::default());
         (Self(Arc::new(Handle(queue.clone()))), Run { queue, slots: Vec::new(), free: Vec::new() })
@@ -52,7 +55,7 @@ impl fmt::Debug for ConnectionExecutor {
     }
 }
 
-/// Closes the queue when the last one is gone who could give it a future.
+/// Closes the queue when the last clone of the executor is dropped.
 struct Handle(Arc<Queue>);
 
 impl Drop for Handle {
@@ -63,22 +66,23 @@ impl Drop for Handle {
     }
 }
 
-/// Whose turn it is. HTTP/2 bounds it: a connection has so many streams, and each is here once.
+/// The run queue. It is bounded, because HTTP/2 limits a connection's streams and each is queued at most
+/// once.
 #[derive(Default)]
 struct Queue(Mutex<State>);
 
 #[derive(Default)]
 struct State {
     ready: VecDeque<Next>,
-    /// The task, while it sleeps.
+    /// Set while the task is idle.
     task_waker: Option<Waker>,
-    /// No future is added any more.
+    /// No more futures are accepted.
     closed: bool,
 }
 
 enum Next {
     New(BoxFuture<'static, ()>),
-    /// The one in this slot.
+    /// The future in this slot was woken.
     Woken(usize),
 }
 
@@ -96,7 +100,7 @@ impl Queue {
     }
 }
 
-/// Lets go of the lock, and wakes the task if it sleeps.
+/// Releases the lock, and wakes the task if it is idle.
 fn wake(mut state: MutexGuard<'_, State>) {
     let task_waker = state.task_waker.take();
     drop(state);
@@ -105,14 +109,14 @@ fn wake(mut state: MutexGuard<'_, State>) {
     }
 }
 
-/// The place of one future after another. A waker that outlives its future has the next one polled once in vain.
+/// Reusable storage for a future. A waker that outlives its future causes one spurious poll of the next.
 struct Slot {
     future: Option<BoxFuture<'static, ()>>,
     slot_waker: Arc<SlotWaker>,
     waker: Waker,
 }
 
-/// Puts a slot into the queue, unless it is there.
+/// Queues a slot, unless it is already queued.
 struct SlotWaker {
     queue: Arc<Queue>,
     slot: usize,
@@ -155,7 +159,8 @@ impl Future for Run {
             drop(state);
             self.run(next);
             run += 1;
-            // What tokio allows a task at a time is shared, too: whoever is polled without it does nothing, and loses its place.
+            // The futures share tokio's cooperative budget. One that is polled without budget would make no
+            // progress and lose its place in the queue.
             if !has_budget_remaining() || run > UNTIMED_POLLS && began.elapsed() > TIME_SLICE {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
@@ -169,7 +174,7 @@ impl Run {
         let at = match next {
             Next::New(future) => self.insert(future),
             Next::Woken(at) => {
-                // A swap, not a store: it must see all that was done by those who found it rung.
+                // A swap rather than a store, to acquire the writes of wakers that found the flag set.
                 self.slots[at].slot_waker.queued.swap(false, AcqRel);
                 at
             }
@@ -177,7 +182,7 @@ impl Run {
         let Slot { future: stored, waker, .. } = &mut self.slots[at];
         let Some(mut future) = stored.take() else { return };
         let poll = || future.as_mut().poll(&mut Context::from_waker(waker)).is_pending().then_some(future);
-        // One that panics ends alone, as a task of its own would.
+        // A panic ends only this future, as it would in a separate task.
         *stored = catch_unwind(AssertUnwindSafe(poll)).unwrap_or_default();
         if stored.is_none() {
             self.free.push(at);
@@ -200,7 +205,7 @@ impl Drop for Run {
     fn drop(&mut self) {
         let ended = State { closed: true, ..State::default() };
         let never_run = mem::replace(&mut *self.queue.lock(), ended);
-        // Outside of the lock: they may hold the entrance.
+        // Drop outside the lock: the futures may own the last `Handle`.
         drop(never_run);
     }
 }
@@ -233,7 +238,7 @@ mod tests {
                 answered.notify_one();
             });
         }
-        // The connection: it sends what there is whenever there is something.
+        // Stands in for the connection, which sends whatever is ready each time it is woken.
         let (sent, all) = (Arc::new(Mutex::new(Vec::new())), said.clone());
         executor.execute({
             let sent = sent.clone();
@@ -335,7 +340,7 @@ mod tests {
             let turns = turns.clone();
             executor.execute(async move {
                 for _ in 0..EACH {
-                    // Takes of the budget, and lets the next one go first.
+                    // Consume budget, then yield to the next future.
                     tokio::task::coop::consume_budget().await;
                     turns.lock().unwrap().push(n);
                     yield_now().await;

@@ -1,4 +1,4 @@
-//! Where Prometheus asks.
+//! The Prometheus scrape endpoint.
 
 use std::{
     io,
@@ -13,53 +13,56 @@ use tokio::{net::TcpListener, task::JoinHandle, time::sleep};
 
 use super::{describe, etcd::Aliases, listener, names};
 
-/// What histograms were told is gathered from their buffers this often, and so the buffers stay small.
+/// How often histogram buffers are drained, which keeps them small.
 const UPKEEP: Duration = Duration::from_secs(1);
 
-/// Serves all that this process tells about itself at `http://ADDRESS/metrics`, in Prometheus' text format, to whoever asks:
-/// without TLS and without authentication. Ends when it is dropped; what is told is taken in for as long as the process lives.
+/// Serves the process's metrics at `http://ADDRESS/metrics` in the Prometheus text format.
+///
+/// The endpoint has no TLS and no authentication. Dropping it stops the server, but metrics are recorded for
+/// the life of the process.
+#[doc(alias = "exporter")]
 #[derive(Debug)]
 pub struct Endpoint {
     server: JoinHandle<()>,
     page: Page,
 }
 
-/// What [`Endpoint`] serves, to be served elsewhere, too.
+/// A handle that renders the metrics of an [`Endpoint`], so that another server can serve them too.
 #[derive(Clone, Debug)]
 pub struct Page(PrometheusHandle);
 
 impl Page {
-    /// All that this process tells about itself now, in Prometheus' text format.
+    /// Renders the current metrics in the Prometheus text format.
     #[must_use]
     pub fn render(&self) -> String {
         self.0.render()
     }
 }
 
-/// Why it can't be had.
+/// An error from [`Endpoint::open`].
 #[derive(Debug, thiserror::Error)]
 pub enum EndpointError {
-    /// The address can't be had.
+    /// The address cannot be bound.
     #[error("can't serve metrics on TCP {address}: {why}")]
     Listen {
         /// The address.
         address: SocketAddr,
-        /// Why.
+        /// The reason.
         why: String,
     },
-    /// The process has a recorder of metrics already.
-    #[error("the process has a recorder of metrics already")]
+    /// A global metrics recorder is already installed.
+    #[error("a metrics recorder is already installed")]
     Recorder,
     /// Called outside a tokio runtime.
-    #[error("metrics are served by a tokio runtime: call this within one")]
+    #[error("the metrics endpoint must be opened inside a tokio runtime")]
     NoRuntime,
 }
 
 impl Endpoint {
-    /// Listens on `address`, and takes in what this process tells from now on.
+    /// Listens on `address` and installs the global metrics recorder.
     ///
     /// # Errors
-    /// If the address can't be had, or the process has another recorder.
+    /// Fails if the address cannot be bound, another recorder is installed, or there is no tokio runtime.
     pub fn open(address: SocketAddr) -> Result<Self, EndpointError> {
         let runtime = tokio::runtime::Handle::try_current().map_err(|_| EndpointError::NoRuntime)?;
         let failed = |why: String| EndpointError::Listen { address, why };
@@ -88,7 +91,7 @@ impl Endpoint {
         Ok(Self { server, page })
     }
 
-    /// The same, for another server.
+    /// Returns a handle for serving the same metrics elsewhere.
     #[must_use]
     pub fn page(&self) -> Page {
         self.page.clone()

@@ -1,7 +1,8 @@
-//! The same under etcd's names, so that dashboards and alerts that were made for etcd work.
+//! Aliases under etcd's metric names, so that dashboards and alerts made for etcd work.
 //!
-//! Only where the meaning is the same. There is a node's term, the applied index of its log or the fsync of its store in
-//! both; there is nothing in quorate that takes as long as defragmenting a database, and so no name for it.
+//! A metric has an alias only if it means the same in both systems, as the applied index and the log's fsync
+//! time do. Metrics without a counterpart in quorate, such as the duration of a database defragmentation,
+//! have none.
 
 use metrics::{
     Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Label, Metadata, Recorder,
@@ -14,13 +15,13 @@ use super::names::{self, Kind, Metric};
 /// A metric that etcd has under another name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Alias {
-    /// The metric.
+    /// The quorate metric.
     pub of: Metric,
-    /// Only with this label, which is left out then.
+    /// If set, only series with this label name and value are aliased, and the label is dropped.
     pub only: Option<(&'static str, &'static str)>,
     /// etcd's name for it.
     pub name: &'static str,
-    /// A label that has another name there.
+    /// A label to rename: quorate's name, then etcd's.
     pub label: Option<(&'static str, &'static str)>,
 }
 
@@ -28,7 +29,7 @@ const fn alias(of: Metric, name: &'static str) -> Alias {
     Alias { of, only: None, name, label: None }
 }
 
-/// All of them.
+/// All aliases.
 pub const ALL: &[Alias] = &[
     alias(node::HAS_LEADER, "etcd_server_has_leader"),
     Alias { only: Some(("role", "leader")), ..alias(node::GROUPS, "etcd_server_is_leader") },
@@ -50,7 +51,7 @@ pub const ALL: &[Alias] = &[
 ];
 
 impl Alias {
-    /// The key under etcd's name, if `key` is one that etcd has.
+    /// Returns the key under etcd's name, if this alias applies to `key`.
     fn of(&self, key: &Key) -> Option<Key> {
         if key.name() != self.of.name {
             return None;
@@ -73,14 +74,14 @@ fn find(key: &Key) -> Option<Key> {
     ALL.iter().find_map(|alias| alias.of(key))
 }
 
-/// Tells the recorder that is installed the units and meanings of all of them.
+/// Registers the unit and help text of every alias with the installed recorder.
 pub(super) fn describe() {
     for Alias { of, name, .. } in ALL {
         Metric { name, ..*of }.describe();
     }
 }
 
-/// A recorder that tells another one everything, and what etcd has a name for twice.
+/// A recorder that forwards to another, and records aliased metrics under both names.
 #[derive(Debug)]
 pub(super) struct Aliases<R>(pub(super) R);
 
@@ -177,9 +178,8 @@ impl HistogramFn for Both<Histogram> {
     }
 }
 
-/// What kind of number an alias is, which is that of the metric.
 impl Alias {
-    /// Its kind.
+    /// The kind of the alias, which is that of the underlying metric.
     #[must_use]
     pub const fn kind(&self) -> Kind {
         self.of.kind

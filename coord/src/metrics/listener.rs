@@ -1,4 +1,5 @@
-//! A small server for the one page: for few at a time, and not for long, whoever they are. What they may take is not taken from clients.
+//! A minimal HTTP server for the metrics page. It limits the number and duration of connections,
+//! independently of the client port's limits.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,19 +17,19 @@ use tracing::{debug, warn};
 
 use super::Page;
 
-/// So many at a time. Others wait until there is room.
+/// The maximum number of concurrent connections. Others wait to be accepted.
 const CONNECTIONS: usize = 16;
 
-/// So long one may take to say what it wants.
+/// The time limit for receiving the request headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// So long one may take for its question and the answer.
+/// The time limit for the whole request and response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to wait after nobody could be let in, for want of files perhaps.
+/// The delay before accepting again after an error, such as running out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
 
-/// Answers whoever comes, for as long as it is polled.
+/// Serves connections until the future is dropped.
 pub(super) async fn serve(listener: TcpListener, page: Page) {
     let free = Arc::new(Semaphore::new(CONNECTIONS));
     let mut served = JoinSet::new();
@@ -43,21 +44,21 @@ pub(super) async fn serve(listener: TcpListener, page: Page) {
                 });
             }
             Err(error) => {
-                warn!(%error, "nobody can be let in who asks for metrics");
+                warn!(%error, "failed to accept a metrics connection");
                 sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
-/// One question a connection: they come seconds apart.
+/// Serves one request and closes the connection, since scrapes are seconds apart.
 async fn respond(client: TcpStream, page: Page) {
     let service = service_fn(async |request: Request<Incoming>| {
         let text = if request.uri().path() == "/health" {
             "OK".to_owned()
         } else {
             let page = page.clone();
-            // Many series take their time, and clients wait for this thread.
+            // Rendering many series is slow, and this thread also serves clients.
             spawn_blocking(move || page.render()).await?
         };
         let mut response = Response::new(Full::<bytes::Bytes>::from(text));
@@ -69,7 +70,7 @@ async fn respond(client: TcpStream, page: Page) {
     let served = builder.serve_connection(TokioIo::new(client), service);
     match timeout(REQUEST_TIMEOUT, served).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => debug!(%error, "somebody who asked for metrics has left"),
-        Err(_elapsed) => debug!("somebody who asked for metrics took too long"),
+        Ok(Err(error)) => debug!(%error, "metrics connection failed"),
+        Err(_elapsed) => debug!("metrics request timed out"),
     }
 }

@@ -1,10 +1,10 @@
-//! What a process of `quorate` tells about itself, and where Prometheus asks for it.
+//! The metrics of a `quorate` process, and their Prometheus endpoint.
 //!
-//! [`Endpoint::open`] comes first, before a node is started: only what is told after it is seen. What happens is told as it
-//! happens, by the node and by the services. What is a state is looked at once a second by [`watch`].
+//! Call [`Endpoint::open`] before starting a node, because earlier measurements are lost. The node and the
+//! services record events as they happen. [`watch`] samples state once a second.
 //!
-//! `docs/metrics.md` lists it all; the names of this crate are [`names::ALL`], and those under which etcd has the same are
-//! in [`etcd`].
+//! `docs/metrics.md` lists every metric. [`names::ALL`] has this crate's metrics, and [`etcd`] has their
+//! aliases under etcd's names.
 
 mod endpoint;
 pub mod etcd;
@@ -18,7 +18,7 @@ mod watch;
 pub use endpoint::{Endpoint, EndpointError, Page};
 pub use watch::{Watched, watch};
 
-/// Tells the recorder that is installed the units and meanings of all metrics that a process of `quorate` has.
+/// Registers the unit and help text of every `quorate` metric with the installed recorder.
 pub fn describe() {
     quorate_runtime_tokio::metrics::describe();
     for metric in names::ALL {

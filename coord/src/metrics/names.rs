@@ -1,5 +1,4 @@
-//! The metrics of this crate by name; those of the node are in
-//! [`quorate_runtime_tokio::metrics::names`].
+//! The metrics of this crate. The node's metrics are in [`quorate_runtime_tokio::metrics::names`].
 
 use metrics::Unit;
 pub use quorate_runtime_tokio::metrics::names::{Kind, Metric};
@@ -21,58 +20,58 @@ macro_rules! metrics {
 
 metrics! {
     BUILD_INFO = "quorate_build_info", Gauge, Count, ["version"],
-        "Always 1; its label says which release runs.";
+        "Always 1. The label is the running version.";
 
     CERTIFICATE_EXPIRY = "quorate_certificate_expiry_timestamp_seconds", Gauge, Seconds, ["node", "certificate"],
         "Unix time of the earliest expiry in a loaded certificate file: peer, peer_ca, client or client_ca.";
 
     // The key-value store.
     REVISION = "quorate_kv_revision", Gauge, Count, ["node"],
-        "The store's revision: how many changes it has seen.";
+        "Current revision of the key-value store.";
     KV_BYTES = "quorate_kv_bytes", Gauge, Bytes, ["node"],
-        "Bytes of keys and values that the store holds, history included.";
+        "Bytes of keys and values in the store, including history.";
 
-    // Clients' requests, by the names that gRPC servers have for them, etcd's among them.
+    // Client requests, under the standard gRPC server names that etcd also uses.
     GRPC_STARTED = "grpc_server_started_total", Counter, Count, ["grpc_type", "grpc_service", "grpc_method"],
-        "Requests that have come in.";
+        "RPCs started.";
     GRPC_HANDLED = "grpc_server_handled_total", Counter, Count,
         ["grpc_type", "grpc_service", "grpc_method", "grpc_code"],
-        "Requests that have ended, by how.";
+        "RPCs completed, by status code.";
     GRPC_SECONDS = "grpc_server_handling_seconds", Histogram, Seconds,
         ["grpc_type", "grpc_service", "grpc_method"],
-        "From a request's head to the end of its answer.";
+        "Time from receiving the request headers to the end of the response.";
 
-    // Peers, as the transport sees them.
+    // Peer transport.
     PEER_CONNECTED = "quorate_transport_connected", Gauge, Count, ["node", "peer"],
-        "1 if there is a connection to the peer, else 0.";
+        "1 if the peer is connected, otherwise 0.";
     PEER_CONNECTIONS = "quorate_transport_connections_total", Counter, Count, ["node", "peer"],
-        "Connections to the peer so far.";
+        "Connections established with the peer.";
     PEER_VIOLATIONS = "quorate_transport_violations_total", Counter, Count, ["node", "peer"],
-        "How often the peer broke the rules, which closed its connection.";
+        "Protocol violations by the peer. Each closes its connection.";
     PEER_FORWARDED = "quorate_transport_forwarded_total", Counter, Count, ["node", "peer"],
         "Requests forwarded to the peer.";
     PEER_SERVED = "quorate_transport_served_total", Counter, Count, ["node", "peer"],
-        "Requests that the peer forwarded here.";
+        "Forwarded requests received from the peer.";
     PEER_SENT = "quorate_transport_sent_messages_total", Counter, Count, ["node", "peer", "class"],
-        "Messages handed to the connection.";
+        "Messages sent to the peer.";
     PEER_SENT_BYTES = "quorate_transport_sent_bytes_total", Counter, Bytes, ["node", "peer", "class"],
-        "Their bytes on the stream.";
+        "Encoded bytes of messages sent to the peer.";
     PEER_RECEIVED = "quorate_transport_received_messages_total", Counter, Count, ["node", "peer", "class"],
-        "Messages that arrived.";
+        "Messages received from the peer.";
     PEER_RECEIVED_BYTES = "quorate_transport_received_bytes_total", Counter, Bytes, ["node", "peer", "class"],
-        "Their bytes on the stream.";
+        "Encoded bytes of messages received from the peer.";
     PEER_DROPPED = "quorate_transport_dropped_messages_total", Counter, Count, ["node", "peer", "class"],
-        "Messages dropped: they didn't fit into the queue, waited too long for a connection, or were too long.";
+        "Messages dropped because of a full queue, a connection timeout or their size.";
     PEER_QUEUE = "quorate_transport_queue_depth", Gauge, Count, ["node", "peer", "class"],
-        "Messages that wait to be sent.";
+        "Messages queued for the peer.";
     PEER_QUEUE_BYTES = "quorate_transport_queue_bytes", Gauge, Bytes, ["node", "peer", "class"],
-        "Their bytes.";
+        "Bytes of messages queued for the peer.";
     OPEN_CONNECTIONS = "quorate_transport_open_connections", Gauge, Count, ["node"],
-        "Connections with peers, those that are just closing included.";
+        "Open peer connections, including those that are closing.";
     UNROUTABLE = "quorate_transport_unroutable_total", Counter, Count, ["node"],
-        "Messages to nodes whose address is not known.";
+        "Messages to nodes with no known address.";
     REFUSED = "quorate_transport_refused_total", Counter, Count, ["node"],
-        "Connections from outside that were never used.";
+        "Incoming connections that were refused or never used.";
 
     // Series that exist only under etcd's names.
     QUOTA_BYTES = "etcd_server_quota_backend_bytes", Gauge, Bytes, ["node"],
@@ -88,19 +87,19 @@ metrics! {
     CLIENT_SENT_BYTES = "etcd_network_client_grpc_sent_bytes_total", Counter, Bytes, [],
         "Bytes sent on the client port, counted likewise.";
 
-    // The process, by the names that Prometheus has for them.
+    // The process, under the standard Prometheus names.
     CPU_SECONDS = "process_cpu_seconds_total", Gauge, Seconds, [],
-        "CPU time that the process has taken. (It only goes up, but has fractions, which counters don't.)";
+        "CPU time used by the process. A gauge, because counters cannot hold fractions.";
     RESIDENT_BYTES = "process_resident_memory_bytes", Gauge, Bytes, [],
-        "Memory that the process has, of the machine's.";
+        "Resident memory of the process.";
     VIRTUAL_BYTES = "process_virtual_memory_bytes", Gauge, Bytes, [],
-        "Memory that the process has been promised.";
+        "Virtual memory of the process.";
     OPEN_FDS = "process_open_fds", Gauge, Count, [],
-        "Files and sockets that the process has open.";
+        "Open file descriptors.";
     MAX_FDS = "process_max_fds", Gauge, Count, [],
-        "How many it may have open.";
+        "Limit on open file descriptors.";
     THREADS = "process_threads", Gauge, Count, [],
         "Threads of the process.";
     START_SECONDS = "process_start_time_seconds", Gauge, Seconds, [],
-        "When the process was started, in seconds since 1970.";
+        "Start time of the process, in Unix seconds.";
 }

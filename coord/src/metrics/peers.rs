@@ -1,4 +1,4 @@
-//! What the transport has counted.
+//! Exports the peer transport's statistics as metrics.
 
 use metrics::{Label, counter, gauge, histogram};
 use quorate_core::NodeId;
@@ -6,7 +6,7 @@ use quorate_transport_quic::{ClassStats, PeerStats, Stats};
 
 use super::names;
 
-/// Tells it.
+/// Records the current statistics.
 pub(super) fn record(node: NodeId, stats: &Stats) {
     let Stats { peers, open_connections, unroutable, refused, handshakes: _, outdated: _, disallowed: _ } =
         stats;

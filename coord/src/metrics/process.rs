@@ -1,11 +1,11 @@
-//! What the process takes of its machine.
+//! The resource usage of the process, from procfs.
 
 use metrics::gauge;
 use procfs::{WithCurrentSystemInfo as _, process::Process};
 
 use super::names;
 
-/// Tells it. What can't be found out is left out.
+/// Records the current usage, skipping values that cannot be read.
 pub(super) fn record() {
     let Ok(process) = Process::myself() else { return };
     if let Ok(stat) = process.stat() {

@@ -1,4 +1,4 @@
-//! What is looked at now and then.
+//! Periodic sampling of metrics that describe state rather than events.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,10 +13,11 @@ use tokio::{
 use super::{names, peers};
 use crate::machine::Machine;
 
-/// How often.
+/// The sampling interval.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// Looks until it is dropped.
+/// A guard for the sampling task that [`watch`] starts. Dropping it stops the task.
+#[doc(alias = "Sampler")]
 #[derive(Debug)]
 pub struct Watched {
     task: JoinHandle<()>,
@@ -28,8 +29,9 @@ impl Drop for Watched {
     }
 }
 
-/// Looks at the process, the store and the transport once a second, and tells the recorder what it sees.
-#[must_use = "it ends when it is dropped"]
+/// Starts a task that samples the process, store and transport metrics once a second.
+#[doc(alias = "sample")]
+#[must_use = "sampling stops when this is dropped"]
 pub fn watch(node: Node<Machine>, transport: Option<Arc<QuicTransport>>) -> Watched {
     let task = tokio::spawn(async move {
         let mut ticks = interval(EVERY);
@@ -41,7 +43,7 @@ pub fn watch(node: Node<Machine>, transport: Option<Arc<QuicTransport>>) -> Watc
             if let Some(transport) = &transport {
                 peers::record(node.id(), &transport.stats());
             }
-            // A node that has stopped has nothing new to tell.
+            // A stopped node has no new values.
             if let Ok((revision, bytes)) =
                 node.read_stale(|machine| (machine.revision(), machine.bytes())).await
             {

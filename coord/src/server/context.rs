@@ -1,4 +1,4 @@
-//! What all services share.
+//! The state that all services share.
 
 use std::{
     future::Future,
@@ -30,18 +30,18 @@ use crate::{
     pb::etcdserverpb::ResponseHeader,
 };
 
-/// So long without a leader is lost touch; an election is over sooner.
+/// How long without a leader indicates a partition. An election finishes sooner.
 const LEADERLESS: Duration = Duration::from_secs(3);
 
-/// Before it is asked again whether this node has everything.
+/// The delay between attempts at the first linearizable read.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How the machine is asked.
+/// How a read of the state machine is served.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReadOptions {
-    /// As it is on this node; else with everything that was acknowledged before.
+    /// Read local state. Otherwise the read is linearizable.
     pub(super) stale: bool,
-    /// For a moment: see [`Node::glance`].
+    /// The read is short enough to run on the driver task. See [`Node::glance`].
     pub(super) inline: bool,
 }
 
@@ -51,26 +51,25 @@ impl From<bool> for ReadOptions {
     }
 }
 
-/// A node and who it serves. All services are implemented for it.
+/// A node and its server's shared state. Every gRPC service is implemented for this type.
 #[derive(Clone, Debug)]
 pub(super) struct Context {
     pub(super) node: Node<Machine>,
     pub(super) cluster: Arc<Cluster>,
-    /// How many more requests for keys may be under way.
+    /// Permits for in-flight KV requests and lease grants.
     requests: Arc<Semaphore>,
-    /// How many snapshots may be sent yet.
+    /// Permits for snapshots being sent to clients.
     pub(super) snapshots: Arc<Semaphore>,
-    /// Whose turn it is to look at all of the state.
+    /// Allows one full scan of the state at a time.
     scans: Arc<Semaphore>,
     pub(super) response_budget: ResponseBudget,
     pub(super) limits: Limits,
     pub(super) watches: Watches,
     pub(super) renewals: Renewals,
-    /// Becomes true when the server is to stop.
+    /// Becomes true when shutdown begins.
     stopping: watch::Receiver<bool>,
-    /// Has this node had, since it started, everything that was acknowledged before?
+    /// Whether this node has completed a linearizable read since it started.
     current: Arc<AtomicBool>,
-    /// Who asks.
     pub(super) authenticator: Arc<Authenticator>,
     pub(super) expiries: Expiries,
 }
@@ -118,15 +117,16 @@ impl Context {
         }
     }
 
-    /// Lets one more request for keys be under way, until this is dropped.
+    /// Admits one request. It counts against [`Limits::requests`] until the permit is dropped.
     pub(super) fn admit(&self) -> Result<SemaphorePermit<'_>, Status> {
         self.requests.try_acquire().map_err(|_full| status::too_many())
     }
 
-    /// Asks the machine. Only whether it may be stale has to be said.
+    /// Reads the state machine. `options` may be a `bool` that says whether a stale read is acceptable.
     ///
-    /// What a node starts with can be of long ago, or nothing at all: then nobody has a password, and keys are missing that were there for
-    /// years. So no answer is stale before one has not been, which the server sees to as soon as there is a leader.
+    /// A node can start with very old or empty state, in which authentication is off and long-lived keys are
+    /// missing. Reads are therefore linearizable until one has succeeded. The server issues that first read
+    /// as soon as there is a leader.
     pub(super) async fn read<R: Send + 'static>(
         &self,
         options: impl Into<ReadOptions>,
@@ -147,7 +147,7 @@ impl Context {
         answer.map_err(|error| status::of_request(&error))
     }
 
-    /// Asks the machine as it is on this node, whatever that may be: for what is about the node itself.
+    /// Reads local state, however old it is. For requests about the node itself.
     pub(super) async fn read_local<R: Send + 'static>(
         &self,
         read: impl FnOnce(&Machine) -> R + Send + 'static,
@@ -155,7 +155,8 @@ impl Context {
         self.node.read_stale(read).await.map_err(|error| status::of_read(&error))
     }
 
-    /// Looks at all of the state, as it is on this node: beside all else, which would have to wait for seconds, and one after the other.
+    /// Runs a full scan on a clone of the local state. Scans can take seconds, so they run on a blocking
+    /// thread, one at a time.
     pub(super) async fn scan<R: Send + 'static>(
         &self,
         read: impl FnOnce(&Machine) -> Result<R, KvError> + Send + 'static,
@@ -174,7 +175,7 @@ impl Context {
         self.current.load(Relaxed)
     }
 
-    /// Waits until it is, or the node has stopped.
+    /// Waits until a linearizable read has succeeded or the node has stopped.
     pub(super) async fn until_current(&self) {
         while !self.is_current() && self.read(false, |_machine| Ok(())).await.is_err() {
             tokio::select! {
@@ -184,7 +185,7 @@ impl Context {
         }
     }
 
-    /// The header of an answer, at this revision of the store; 0 where the store has no part in it.
+    /// Builds a response header. `revision` is 0 for responses that do not involve the store.
     pub(super) fn header(&self, revision: i64) -> ResponseHeader {
         ResponseHeader {
             cluster_id: self.cluster.id,
@@ -194,13 +195,13 @@ impl Context {
         }
     }
 
-    /// The header of an answer of the machine, which knows only the revision.
+    /// Completes a header from the state machine, which sets only the revision.
     pub(super) fn fill(&self, header: Option<ResponseHeader>) -> Option<ResponseHeader> {
         Some(self.header(header.map_or(0, |header| header.revision)))
     }
 }
 
-/// Waits until there has been no leader for some time.
+/// Waits until there has been no leader for [`LEADERLESS`].
 async fn leaderless(leadership: &mut watch::Receiver<Leadership>) {
     loop {
         let lost = leadership.wait_for(|now| now.leader.is_none()).await.map(drop);
@@ -213,7 +214,7 @@ async fn leaderless(leadership: &mut watch::Receiver<Leadership>) {
 
 #[cfg(test)]
 impl Context {
-    /// Of a node without others, and what would stop its server.
+    /// Returns the context of a single-node cluster, and the sender that signals shutdown.
     pub(super) async fn alone() -> (Self, watch::Sender<bool>) {
         use quorate_core::{Membership, NodeId};
         use quorate_runtime_tokio::MemoryStore;

@@ -1,4 +1,4 @@
-//! How much clients may take of a node.
+//! Configurable limits on the resources that clients may use.
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -6,36 +6,47 @@ use tokio::sync::Semaphore;
 use super::middleware::response_budget::LARGE_BYTES;
 use crate::machine::{MAX_REQUEST_BYTES, MAX_TXN_KEYS, MAX_TXN_OPS, RequestLimits};
 
-/// What all clients of one node may have of it at a time. Whoever asks for more is told so at once, with RESOURCE_EXHAUSTED and etcd's
-/// words "too many requests", and may ask another node.
+/// Limits on the resources that all clients of one node may use at a time.
+///
+/// A request over a limit fails immediately with `RESOURCE_EXHAUSTED` and etcd's message "too many requests".
+/// The client may retry on another node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default, rename_all = "kebab-case")]
 #[non_exhaustive]
 pub struct Limits {
-    /// Connections, from 1. Further ones are closed as they come. Default 10,000.
+    /// Maximum open connections; at least 1. Further ones are closed on arrival. Default 10,000.
     pub connections: usize,
-    /// Requests for keys and new leases, of all connections together, from 1. `Compact` is not one of them: it makes room. Default 2,048.
+    /// Maximum in-flight KV requests and lease grants across all connections; at least 1. `Compact` is exempt
+    /// because it frees space. Default 2,048.
     pub requests: usize,
-    /// Calls that may go on for ever, from 1: streams in either direction, and whoever waits for a lock or an election. Default 50,000.
+    /// Maximum long-lived calls of each method; at least 1. These are streams in either direction, and calls
+    /// that wait for a lock or an election. Default 50,000.
     pub streams: usize,
-    /// Watches, and the streams that they are on. Default 100,000.
+    /// Maximum watches plus watch streams. Default 100,000.
     pub watches: usize,
-    /// Leases in the whole cluster, as the node that is asked for another one knows them. Default 100,000.
+    /// Maximum leases in the cluster, as seen by the node that receives a grant. Default 100,000.
     pub leases: usize,
-    /// Snapshots that are sent. What each holds on to costs memory as the state goes on changing. Default 2.
+    /// Maximum snapshots being sent to clients. Each pins an old state, which costs memory as the store
+    /// changes. Default 2.
     pub snapshots: usize,
-    /// Bytes of long answers (of 64 KiB and more) that were made and are not sent yet, from 64 KiB. Those of watches have as much again, and so
-    /// have shorter ones, from 4 KiB on. One alone may be longer. The reads of a transaction may return as much together, and 256 MiB at most, the longest of them left out.
-    /// Default 256 MiB.
+    /// Maximum total bytes of large responses (64 KiB or more) that are built but not yet sent; at least 64
+    /// KiB. Default 256 MiB.
+    ///
+    /// Watch responses have a separate budget of the same size, as do responses from 4 KiB to 64 KiB. A
+    /// single response may exceed the budget. The reads of one transaction, excluding the largest, may return
+    /// this many bytes in total, up to 256 MiB.
     pub answer_bytes: usize,
-    /// Bytes of a request, from 1 KiB to 3 MiB. As etcd's `--max-request-bytes`. Default 1.5 MiB.
+    /// Maximum request size in bytes, from 1 KiB to 3 MiB, like etcd's `--max-request-bytes`. Default 1.5
+    /// MiB.
     pub request_bytes: usize,
-    /// Seconds in which a request must have come as a whole, and each message of a stream, from 1 to 3,600. Default 30.
+    /// Time limit in seconds for receiving a whole request or one message of a stream, from 1 to 3,600.
+    /// Default 30.
     pub request_seconds: usize,
-    /// Comparisons or operations of a transaction, with all that are nested in it, from 1 to 10,000. As etcd's `--max-txn-ops`. Default 128.
+    /// Maximum comparisons or operations in a transaction, including nested ones, from 1 to 10,000, like
+    /// etcd's `--max-txn-ops`. Default 128.
     pub txn_ops: usize,
-    /// About how many keys may be in the ranges that a transaction compares, reads and deletes, the longest of them left out, from 0. etcd has no
-    /// such limit. Default 1,048,576.
+    /// Approximate maximum of keys in the ranges that a transaction compares, reads and deletes, excluding
+    /// the largest range; may be 0. etcd has no such limit. Default 1,048,576.
     pub txn_keys: usize,
 }
 
@@ -57,25 +68,25 @@ impl Default for Limits {
     }
 }
 
-/// A limit with which nothing could be served, or that others contradict.
+/// A value in [`Limits`] is out of range.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{name} is {found}, and must be from {least} to {most}")]
+#[error("{name} is {found}, but must be from {least} to {most}")]
 pub struct LimitsError {
-    /// Which one.
+    /// The name of the limit.
     pub name: &'static str,
-    /// What it is.
+    /// The configured value.
     pub found: usize,
-    /// What it must be at least.
+    /// The minimum allowed value.
     pub least: usize,
-    /// And at most.
+    /// The maximum allowed value.
     pub most: usize,
 }
 
 impl Limits {
-    /// Can they be kept?
+    /// Checks that every limit is in range.
     ///
     /// # Errors
-    /// The first one that can't.
+    /// Returns the first limit that is not.
     pub fn check(&self) -> Result<(), LimitsError> {
         let most = Semaphore::MAX_PERMITS;
         for (name, found, least, most) in [
@@ -85,7 +96,7 @@ impl Limits {
             ("watches", self.watches, 0, most),
             ("snapshots", self.snapshots, 0, most),
             ("answer-bytes", self.answer_bytes, LARGE_BYTES, u32::MAX as usize),
-            // What is forwarded to a leader may have 4 MiB.
+            // A request forwarded to the leader is limited to 4 MiB.
             ("request-bytes", self.request_bytes, 1 << 10, 3 << 20),
             ("request-seconds", self.request_seconds, 1, 3600),
             ("txn-ops", self.txn_ops, 1, 10_000),
@@ -97,12 +108,12 @@ impl Limits {
         Ok(())
     }
 
-    /// What is looked at in a request.
+    /// The limits that request validation applies.
     pub(super) const fn of_requests(&self) -> RequestLimits {
         RequestLimits { bytes: self.request_bytes, txn_ops: self.txn_ops }
     }
 
-    /// How large a message may be that is taken in: a request, and what surrounds it.
+    /// The size limit of an incoming message: a request plus its envelope.
     pub(super) const fn message_bytes(&self) -> usize {
         self.request_bytes + (512 << 10)
     }
@@ -121,7 +132,7 @@ mod tests {
             limits.check().unwrap_err()
         };
         let error = wrong(|limits| limits.request_bytes = 4 << 20);
-        assert_eq!(error.to_string(), "request-bytes is 4194304, and must be from 1024 to 3145728");
+        assert_eq!(error.to_string(), "request-bytes is 4194304, but must be from 1024 to 3145728");
         assert_eq!(wrong(|limits| limits.connections = 0).name, "connections");
         assert_eq!(wrong(|limits| limits.answer_bytes = 0).name, "answer-bytes");
     }

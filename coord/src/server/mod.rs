@@ -1,6 +1,8 @@
-//! The gRPC services over a running node: the part of etcd's v3 API in `proto/etcdserverpb/rpc.proto`, on any node. At the same
-//! port, for whoever has no gRPC, are etcd's HTTP/JSON gateway (`/v3/kv/range` and so on) and its pages `/version`, `/health`,
-//! `/livez`, `/readyz` and `/metrics`, over HTTP/1.1 and HTTP/2; all of it with TLS, if [`serve_with`] is given [`Tls`].
+//! An etcd v3 server on top of a running node.
+//!
+//! Any node serves the gRPC API in `proto/etcdserverpb/rpc.proto`. The same port serves etcd's HTTP/JSON
+//! gateway (`/v3/kv/range` and so on) and the pages `/version`, `/health`, `/livez`, `/readyz` and
+//! `/metrics`, over HTTP/1.1 and HTTP/2. Pass [`Tls`] to [`serve_with`] to serve all of it over TLS.
 //!
 //! ```no_run
 //! use quorate_coord::{machine::Machine, server, upkeep};
@@ -18,7 +20,7 @@
 //!     client_urls: vec!["http://127.0.0.1:2379".into()],
 //! };
 //! let cluster = server::Cluster { id: 42, members: vec![member], quota_bytes: server::QUOTA_BYTES };
-//! // Keeps the list of members, watches over the quota, and more.
+//! // Runs background controllers, such as membership reconciliation and the quota alarm.
 //! let options = upkeep::Options::new(cluster.clone(), upkeep::Network::None);
 //! let _upkeep = upkeep::Upkeep::start(&node, options);
 //! let listener = TcpListener::bind("127.0.0.1:2379").await?;
@@ -30,7 +32,7 @@
 //! # }
 //! ```
 //!
-//! Where it differs from etcd is listed in `docs/etcd-compatibility.md`.
+//! `docs/etcd-compatibility.md` lists the differences from etcd.
 
 mod auth;
 mod context;
@@ -81,68 +83,73 @@ pub use auth::{ClientName, TOKEN_LIFETIME};
 pub use limits::{Limits, LimitsError};
 pub use net::tls::{Tls, TlsError, TlsFiles};
 
-/// The release of etcd whose API is spoken, as far as it is: what `Status` answers as version. Clients decide by it
-/// what they may ask for; it says nothing of quorate's own version.
+/// The etcd release whose API the server implements, as reported by `Status`.
+///
+/// Clients use it to decide which features to use. It is unrelated to quorate's own version.
 pub const ETCD_API_VERSION: &str = "3.5.21";
 
-/// The version that a cluster agrees on, which in etcd is its members' oldest without the last number.
+/// The reported cluster version. In etcd, this is the oldest member's version without its patch number.
 const ETCD_CLUSTER_VERSION: &str = "3.5.0";
 
-/// How large a message to a watch that asks for fragments may be; and, unless [`Limits::request_bytes`] says otherwise, one that is taken in: a
-/// request, and 512 KiB for what surrounds it, as in etcd.
+/// The size limit of a watch response fragment, and the default size limit of an incoming message.
+///
+/// As in etcd, it is the request limit plus 512 KiB for the envelope. [`Limits::request_bytes`] changes the
+/// limit for incoming messages.
 pub const MAX_MESSAGE_BYTES: usize = MAX_REQUEST_BYTES + (512 << 10);
 
-/// How many requests a connection may have under way; more wait at the client. It is more than most clients need: some have a stream for
-/// each watch, and whatever else they ask must not wait for those. But it is less than what [`Limits`] let all connections have together:
-/// one that asks for much at a time has to wait, and no other is refused for it.
+/// The maximum number of concurrent HTTP/2 streams on a connection. Further requests wait at the client.
+///
+/// It is high because some clients open a stream per watch, and their other requests must not wait behind
+/// those. It is below the node-wide [`Limits`], so that one busy connection waits instead of causing others
+/// to be refused.
 pub const MAX_STREAMS: u32 = 1_000;
 
-/// What [`Cluster::quota_bytes`] is unless told otherwise, as in etcd: 2 GiB.
+/// The default for [`Cluster::quota_bytes`]: 2 GiB, as in etcd.
 pub const QUOTA_BYTES: u64 = 2 << 30;
 
-/// What a node is told of its cluster.
+/// A node's static configuration of its cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cluster {
     /// The cluster's id.
     pub id: u64,
-    /// Its members, as far as this node was told: what the state says of them counts, once it says something.
+    /// The initial members. The replicated member list takes precedence once it exists.
     pub members: Vec<Member>,
-    /// How many bytes the state may take before NOSPACE is raised; [`u64::MAX`]: any.
+    /// The state size in bytes above which the NOSPACE alarm is raised. [`u64::MAX`] disables the quota.
     pub quota_bytes: u64,
 }
 
-/// One of them.
+/// A member of a [`Cluster`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
     /// Its node id.
     pub id: u64,
-    /// A name for people.
+    /// A human-readable name.
     pub name: String,
-    /// Where its peers reach it.
+    /// The URLs at which peers reach the member.
     pub peer_urls: Vec<String>,
-    /// Where clients reach it.
+    /// The URLs at which clients reach the member.
     pub client_urls: Vec<String>,
 }
 
-/// Why it can't serve.
+/// An error that prevents the server from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// The definitions that are built in are not valid, which would be a bug.
-    #[error("the interface definitions can't be read: {0}")]
+    /// The built-in protobuf descriptors are invalid, which is a bug.
+    #[error("cannot decode the built-in protobuf descriptors: {0}")]
     Definitions(#[from] prost::DecodeError),
-    /// Nothing could be served so.
+    /// A limit is out of range.
     #[error("limits: {0}")]
     Limits(#[from] LimitsError),
 }
 
-/// How clients are served: by default without TLS.
+/// Server options. The default has no TLS.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// What to show clients, and whom to let in.
+    /// The server certificate and client verification, if TLS is enabled.
     pub tls: Option<Tls>,
-    /// What to tell at `/metrics`; without it there is no such page.
+    /// The source of `/metrics`. Without it, that page does not exist.
     pub metrics: Option<Page>,
-    /// How much they may take of the node.
+    /// Limits on the resources that clients may use.
     pub limits: Limits,
 }
 
@@ -159,10 +166,10 @@ impl Default for Settings {
     }
 }
 
-/// As [`serve_with`], with no options: without TLS.
+/// Like [`serve_with`], with default options and therefore without TLS.
 ///
 /// # Errors
-/// If the server can't be set up.
+/// Fails if the server cannot be set up.
 pub async fn serve(
     node: Node<Machine>,
     cluster: Cluster,
@@ -172,10 +179,10 @@ pub async fn serve(
     serve_with(node, cluster, listener, Options::default(), shutdown).await
 }
 
-/// Answers clients on `listener` until `shutdown` is ready, then lets requests under way end, for 2 s at most.
+/// Serves clients on `listener` until `shutdown` resolves, then waits up to 2 s for in-flight requests.
 ///
 /// # Errors
-/// If the limits make no sense, or the server can't be set up.
+/// Fails if a limit is out of range or the server cannot be set up.
 pub async fn serve_with(
     node: Node<Machine>,
     cluster: Cluster,

@@ -1,4 +1,4 @@
-//! Errors as etcd's clients know them: they look at the code and at the very words.
+//! Maps errors to gRPC statuses. etcd's clients match on both the code and the exact message.
 
 use quorate_runtime_tokio::{ProposeError, ReadError};
 use tonic::{Code, Status};
@@ -6,14 +6,14 @@ use tracing::{error, warn};
 
 use crate::machine::{AuthError, KvError};
 
-/// Nobody leads, or nobody that can be reached.
+/// There is no leader, or it is unreachable.
 pub(super) const NO_LEADER: &str = "etcdserver: no leader";
 const TIMED_OUT: &str = "etcdserver: request timed out";
 const TOO_MANY: &str = "etcdserver: too many requests";
 const STOPPED: &str = "etcdserver: server stopped";
 const UNHEALTHY: &str = "etcdserver: unhealthy cluster";
 
-/// A request that the store refuses.
+/// The status of a request that the store refused.
 pub(super) fn of_request(error: &KvError) -> Status {
     let code = match error {
         KvError::EmptyKey
@@ -46,12 +46,12 @@ pub(super) fn of_request(error: &KvError) -> Status {
     Status::new(code, error.to_string())
 }
 
-/// Nobody leads, and somebody has to.
+/// The request needs a leader and there is none.
 pub(super) fn no_leader() -> Status {
     Status::unavailable(NO_LEADER)
 }
 
-/// The node doesn't serve any more.
+/// The node has stopped serving.
 pub(super) fn stopped() -> Status {
     Status::unavailable(STOPPED)
 }
@@ -78,22 +78,22 @@ const fn of_auth(error: AuthError) -> Code {
     }
 }
 
-/// One that nothing is done about, for so many are under way.
+/// The request was refused because of overload, and had no effect.
 pub(super) fn too_many() -> Status {
     Status::resource_exhausted(TOO_MANY)
 }
 
-/// One of which it is not known what has become of it.
+/// The outcome of the request is unknown.
 pub(super) fn timed_out() -> Status {
     Status::unavailable(TIMED_OUT)
 }
 
-/// A transaction that was done, but whose answer would be too long: a client must not take it for undone.
+/// A transaction was applied but its response is too large. The client must not conclude that it failed.
 pub(super) fn response_too_large() -> Status {
-    Status::unknown("quorate: the transaction was done, but its reads return too much together")
+    Status::unknown("quorate: the transaction was applied, but its response is too large")
 }
 
-/// A change without an answer.
+/// The status of a failed proposal.
 pub(super) fn of_proposal(error: &ProposeError) -> Status {
     match error {
         ProposeError::NoLeader { .. } => no_leader(),
@@ -104,16 +104,16 @@ pub(super) fn of_proposal(error: &ProposeError) -> Status {
             Status::unavailable(UNHEALTHY)
         }
         ProposeError::Unknown { .. } => Status::unavailable(TIMED_OUT),
-        // It was applied: a client must not take it for undone.
+        // The command was applied, so the client must not conclude that it failed.
         ProposeError::Reply { why } => {
-            error!(why, "a reply can't be read");
+            error!(why, "failed to decode a reply");
             Status::unknown(format!("quorate: {error}"))
         }
         ProposeError::Stopped(_) => stopped(),
     }
 }
 
-/// A read without an answer.
+/// The status of a failed read.
 pub(super) fn of_read(error: &ReadError) -> Status {
     match error {
         ReadError::NoLeader { .. } => no_leader(),
@@ -131,9 +131,9 @@ pub(super) fn of_read(error: &ReadError) -> Status {
     }
 }
 
-/// An answer of a kind that doesn't belong to the request.
+/// The state machine's response type does not match the request.
 pub(super) fn mismatch() -> Status {
-    Status::internal("quorate: the answer is of another kind than the request, which is a bug")
+    Status::internal("quorate: the response type does not match the request; this is a bug")
 }
 
 #[cfg(test)]

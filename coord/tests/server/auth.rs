@@ -1,4 +1,4 @@
-//! Users with their tokens, on one node and on three.
+//! Authentication and tokens, on one node and on three.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ fn is<T: std::fmt::Debug>(answer: Result<T, Status>, expected: (Code, &str)) {
     assert_eq!((status.code(), status.message()), expected);
 }
 
-/// With this token, if it is one.
+/// Builds a request with this token, unless it is empty.
 fn with<T>(token: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     if !token.is_empty() {
@@ -64,7 +64,7 @@ async fn login(auth: &mut AuthClient<Channel>, name: &str, password: &str) -> Re
     Ok(auth.authenticate(request).await?.into_inner().token)
 }
 
-/// With the users root and alice, whose passwords are their names, and who may read and write `a` to `b`.
+/// Sets up the users root and alice, whose passwords are their names. alice may read and write `a` to `b`.
 async fn enable(served: &Served) {
     let mut auth = served.auth().await;
     for name in ["root", "alice"] {
@@ -97,7 +97,7 @@ async fn a_batch_of_keepalives_is_answered_up_to_the_first_forbidden_lease() {
 }
 
 #[tokio::test]
-async fn who_shows_a_password_gets_a_token_and_may_what_that_user_may() {
+async fn a_login_yields_a_token_with_the_users_permissions() {
     let served = alone().await;
     let (mut auth, mut kv) = (served.auth().await, served.kv().await);
     is(login(&mut auth, "root", "root").await, DISABLED);
@@ -124,7 +124,7 @@ async fn who_shows_a_password_gets_a_token_and_may_what_that_user_may() {
     is(kv.txn(txn(Op::RequestRange(get("a")))).await, EMPTY);
     kv.put(with(&root, put("b", "1"))).await.unwrap();
 
-    // Where etcd's gateway has it, and as some say it.
+    // The header that etcd's gateway uses, and the optional prefix.
     for header in [alice.clone(), format!("Bearer {alice}")] {
         let mut request = Request::new(get("a"));
         request.metadata_mut().insert("authorization", header.parse().unwrap());
@@ -139,7 +139,7 @@ async fn who_shows_a_password_gets_a_token_and_may_what_that_user_may() {
     kv.put(put("b", "2")).await.unwrap();
     kv.put(with("whatever", put("b", "3"))).await.unwrap();
     is(login(&mut auth, "root", "root").await, DISABLED);
-    // Tokens from before are no good any more.
+    // Earlier tokens are now invalid.
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
     is(kv.put(with(&root, put("b", "4"))).await, INVALID);
     served.stop().await;
@@ -161,14 +161,14 @@ async fn a_token_ends_with_its_password_and_its_user() {
     is(kv.range(with(&first, get("a"))).await, INVALID);
     is(login(&mut auth, "alice", "alice").await, FAILED);
     let second = login(&mut auth, "alice", "new").await.unwrap();
-    // Other changes leave it as it is.
+    // Other changes do not invalidate the token.
     auth.role_add(with(&root, AuthRoleAddRequest { name: "more".into() })).await.unwrap();
     kv.range(with(&second, get("a"))).await.unwrap();
     auth.user_delete(with(&root, AuthUserDeleteRequest { name: "alice".into() })).await.unwrap();
     is(kv.range(with(&second, get("a"))).await, INVALID);
     auth.user_add(with(&root, user("alice", "new"))).await.unwrap();
     is(kv.range(with(&second, get("a"))).await, INVALID);
-    // No password is right where there is none.
+    // A user without a password cannot log in.
     auth.user_change_password(with(&root, change(""))).await.unwrap();
     is(login(&mut auth, "alice", "new").await, FAILED);
     is(login(&mut auth, "alice", "").await, FAILED);
@@ -179,7 +179,7 @@ async fn a_token_ends_with_its_password_and_its_user() {
     served.stop().await;
 }
 
-/// What nobody, alice and root are answered.
+/// The responses to an anonymous caller, alice and root.
 #[tokio::test]
 async fn each_service_asks_who_it_is() {
     let served = alone().await;
@@ -249,7 +249,7 @@ async fn each_service_asks_who_it_is() {
 }
 
 #[tokio::test]
-async fn neither_a_login_nor_who_is_nobody_gets_into_the_log() {
+async fn logins_and_anonymous_requests_write_nothing_to_the_log() {
     let served = alone().await;
     enable(&served).await;
     let (mut auth, mut kv) = (served.auth().await, served.kv().await);
@@ -265,11 +265,11 @@ async fn neither_a_login_nor_who_is_nobody_gets_into_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_is_good_on_every_node_even_one_that_has_not_heard_of_its_user() {
+async fn a_token_is_valid_on_a_node_that_lags_behind_its_user() {
     let (network, nodes) = start(3).await;
     let leader = leader(&nodes).await;
     let far = nodes.values().find(|served| served.node.id().0 != leader).unwrap();
-    // It has not heard that there are users at all.
+    // This node does not yet know that any users exist.
     far.kv().await.range(get("a")).await.unwrap();
     network.isolate(far.node.id());
     let near = &nodes[&leader];
@@ -298,9 +298,9 @@ async fn a_token_is_good_on_every_node_even_one_that_has_not_heard_of_its_user()
     }
 }
 
-/// What it starts with is of long ago, or nothing: there, nobody has a password.
+/// A node starts with old or empty state, in which authentication is off.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_has_just_started_lets_nobody_in_before_it_knows_the_users() {
+async fn a_new_node_admits_nobody_until_it_knows_the_users() {
     let network = MemoryNetwork::new();
     let start = async |id: u64| {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -328,7 +328,7 @@ async fn a_node_that_has_just_started_lets_nobody_in_before_it_knows_the_users()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_of_users_do_not_get_in_the_way_of_others_requests() {
+async fn user_changes_do_not_fail_concurrent_requests() {
     let (_network, nodes) = start(3).await;
     let leader = leader(&nodes).await;
     enable(&nodes[&leader]).await;

@@ -1,4 +1,4 @@
-//! Three nodes: a client may talk to any of them.
+//! A three-node cluster, in which a client may use any node.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ use tonic::Code;
 use crate::support::{bytes, get, leader, put, start, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_more_than_a_node_has_under_way_is_refused_at_once_and_what_it_has_is_answered() {
+async fn excess_requests_are_refused_at_once_and_admitted_ones_are_answered() {
     let (network, nodes) = start(3).await;
     let leader = leader(&nodes).await;
-    // Whatever it is asked now has to wait.
+    // From now on every request blocks.
     let cut_off = nodes.values().find(|served| served.node.id().0 != leader).unwrap();
     let term = cut_off.node.leadership().borrow().term;
     network.isolate(cut_off.node.id());
@@ -48,7 +48,7 @@ async fn what_is_more_than_a_node_has_under_way_is_refused_at_once_and_what_it_h
         let words = "etcdserver: too many requests";
         assert_eq!((refused.code(), refused.message()), (Code::ResourceExhausted, words));
     }
-    // It makes room, so it is let in.
+    // Compaction frees space, so it is admitted.
     let mut kv = cut_off.kv().await;
     asked
         .spawn(async move { kv.compact(CompactionRequest { revision: 1, physical: false }).await.map(drop) });
@@ -57,7 +57,7 @@ async fn what_is_more_than_a_node_has_under_way_is_refused_at_once_and_what_it_h
     while let Some(answered) = within(asked.join_next()).await {
         failed.extend(answered.unwrap().err());
     }
-    // On a busy machine another may be elected meanwhile: what became of some writes is then not known.
+    // On a busy machine the leader may change, which leaves the outcome of some writes unknown.
     let term_after = cut_off.node.leadership().borrow().term;
     assert!(failed.is_empty() || term_after > term, "{} in one term: {:?}", failed.len(), failed.first());
     cut_off.kv().await.range(get("a")).await.unwrap();
@@ -67,7 +67,7 @@ async fn what_is_more_than_a_node_has_under_way_is_refused_at_once_and_what_it_h
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_written_on_one_node_is_read_on_every_other() {
+async fn a_write_on_one_node_is_readable_on_every_other() {
     let (_network, nodes) = start(3).await;
     let leader = leader(&nodes).await;
     let mut clients = Vec::new();
@@ -118,7 +118,7 @@ async fn answers_and_errors_reach_a_client_of_a_follower() {
     let words = "etcdserver: mvcc: required revision has been compacted";
     assert_eq!((old.code(), old.message()), (Code::OutOfRange, words));
 
-    // All nodes hold the same, once they have applied the same.
+    // All nodes have the same state once they have applied the same entries.
     let mut hashes = Vec::new();
     for served in nodes.values() {
         served.node.read(|_| ()).await.unwrap();
@@ -136,7 +136,7 @@ async fn answers_and_errors_reach_a_client_of_a_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_has_lost_its_leader_serves_what_it_has_to_whom_that_will_do() {
+async fn a_node_that_lost_its_leader_serves_stale_reads() {
     let (network, nodes) = start(3).await;
     let mut kv = nodes[&1].kv().await;
     kv.put(put("a", "1")).await.unwrap();
@@ -147,8 +147,8 @@ async fn a_node_that_has_lost_its_leader_serves_what_it_has_to_whom_that_will_do
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_never_had_a_leader_serves_nothing_and_says_what_is_missing() {
-    // One of three, that never hears of the others.
+async fn a_node_that_never_had_a_leader_refuses_all_reads_and_writes() {
+    // One node of three, which never reaches the others.
     let node = Node::builder(NodeId(1))
         .election_timeout(Duration::from_millis(100))
         .request_timeout(Duration::from_millis(300))
@@ -175,13 +175,14 @@ async fn a_node_that_never_had_a_leader_serves_nothing_and_says_what_is_missing(
             kv.put(put("a", "1")).await.unwrap_err(),
             kv.range(get("a")).await.unwrap_err(),
             kv.txn(TxnRequest::default()).await.unwrap_err(),
-            // It would be what there was long ago, or nothing.
+            // A stale read would return old or empty state.
             kv.range(RangeRequest { serializable: true, ..get("a") }).await.unwrap_err(),
         ]
         .map(|status| (status.code(), status.message().to_owned()))
     };
     let expected = [(); 4].map(|()| (Code::Unavailable, "etcdserver: no leader".to_owned()));
-    // On a busy machine its time may be over just when it is asked whether it leads: then it can't say what has become of a write.
+    // On a busy machine the timeout may expire during the leadership check, which leaves a write's outcome
+    // unknown.
     let mut said = ask().await;
     for _ in 0..10 {
         if said == expected {

@@ -1,5 +1,5 @@
-//! etcd's HTTP/JSON gateway over TCP. The answers are those of etcd 3.5.1 to the same requests on a new store, but for the ids in
-//! the headers.
+//! etcd's HTTP/JSON gateway over TCP. The expected responses are those of etcd 3.5.1 on a new store, except
+//! for the ids in the headers.
 
 use http::{StatusCode, Version};
 use http_body_util::BodyExt as _;
@@ -10,8 +10,8 @@ use crate::{
     support::{Served, alone, put, within},
 };
 
-/// Asks one after the other. An answer begins with `@N` for the header at revision N; so do those within a transaction, whose
-/// headers hold nothing else.
+/// Sends the requests in order. In an expected response, `@N` stands for the header at revision N. It also
+/// does inside a transaction, where headers hold only the revision.
 async fn answers(served: &Served, expected: &[(&str, &str, u16, &str)]) {
     for (path, asked, status, answer) in expected {
         let (found, text) = served.post(path, asked).await;
@@ -65,14 +65,14 @@ async fn it_answers_as_etcd_does() {
     served.stop().await;
 }
 
-/// It would take a hundred times as much memory as it has bytes.
+/// Parsing it would take a hundred times its size in memory.
 #[tokio::test]
 async fn a_request_of_very_many_parts_is_refused() {
     let served = alone().await;
     let asked = format!(r#"{{"key":"Zm9v","x":[{}0]}}"#, "{},".repeat(50_000));
     let (status, text) = served.post("/v3/kv/range", &asked).await;
     assert_eq!(status, StatusCode::BAD_REQUEST);
-    assert!(text.contains("a request in JSON may have at most 100000 objects"), "{text}");
+    assert!(text.contains("a JSON request may have at most 100000 objects"), "{text}");
 }
 
 #[tokio::test]
@@ -103,7 +103,7 @@ async fn the_largest_value_goes_in_and_comes_out() {
 }
 
 #[tokio::test]
-async fn a_snapshot_comes_in_lines_and_whoever_leaves_it_makes_room() {
+async fn a_snapshot_is_streamed_in_lines_and_a_disconnect_frees_its_slot() {
     let served = alone().await;
     let mut kv = served.kv().await;
     for n in 0..8 {

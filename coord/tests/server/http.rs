@@ -12,7 +12,7 @@ use tokio::{
 
 use crate::support::{Served, within};
 
-/// A request over a connection of its own, which lives as long as the answer's body.
+/// Sends a request on a new connection, which lives as long as the response body.
 pub(crate) async fn ask(
     io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     version: Version,

@@ -1,4 +1,4 @@
-//! Leases: keys live as long as they do, whoever leads.
+//! Leases: keys live as long as their lease, across leader changes.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ async fn is_there(served: &Served, key: &str) -> bool {
     served.kv().await.range(get(key)).await.unwrap().into_inner().count > 0
 }
 
-/// A stream that keeps leases alive.
+/// A keepalive stream.
 struct Alive {
     asks: mpsc::Sender<LeaseKeepAliveRequest>,
     answers: Streaming<LeaseKeepAliveResponse>,
@@ -49,7 +49,7 @@ impl Alive {
         Self { asks, answers: answers.unwrap().into_inner() }
     }
 
-    /// For how long it lives now.
+    /// Renews a lease and returns its new TTL.
     async fn renew(&mut self, id: i64) -> i64 {
         self.asks.send(LeaseKeepAliveRequest { id }).await.unwrap();
         let renewed = within(self.answers.message()).await.unwrap().unwrap();
@@ -68,7 +68,7 @@ async fn a_lease_ends_with_its_keys_unless_it_is_kept_alive() {
     bind(&nodes[&3], "a", short).await;
     bind(&nodes[&3], "kept", kept).await;
     let seen = look(&nodes[&2], short).await;
-    // What it asked for is less than the least.
+    // The requested TTL is below the minimum.
     assert_eq!((seen.granted_ttl, seen.keys), (2, vec![bytes("a"), bytes("b")]));
     let mut stream = Stream::open(&nodes[&1]).await;
     stream.watch(on("", "\0")).await;
@@ -79,7 +79,7 @@ async fn a_lease_ends_with_its_keys_unless_it_is_kept_alive() {
             break ended;
         }
     };
-    // Both at once, in the order of keys.
+    // Both keys are deleted in one revision, in key order.
     let keys: Vec<_> = ended.events.iter().map(|event| event.kv.clone().unwrap().key).collect();
     assert_eq!(keys, ["a", "b"]);
     assert!(is_there(&nodes[&1], "kept").await && !is_there(&nodes[&2], "a").await);
@@ -110,9 +110,9 @@ async fn pipelined_keepalives_share_log_entries_and_are_answered_in_order() {
     }
 }
 
-/// A new leader goes on counting where the last one stopped.
+/// A new leader continues the lease clock from where the old one stopped.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_outlives_a_leader_and_ends_all_the_same() {
+async fn a_lease_survives_a_leader_change_and_still_expires() {
     let (_network, mut nodes) = start(3).await;
     let first = leader(&nodes).await;
     let id = grant(&nodes[&first], 0, 3).await;
@@ -132,7 +132,7 @@ async fn a_lease_outlives_a_leader_and_ends_all_the_same() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_refused_has_etcds_words() {
+async fn refusals_use_etcds_messages() {
     let served = alone().await;
     let mut leases = client(&served).await;
     grant(&served, 5, 100).await;

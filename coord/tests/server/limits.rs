@@ -1,4 +1,4 @@
-//! What clients may have of a node, and what becomes of those who want more.
+//! Resource limits, and what happens to clients that exceed them.
 
 use std::time::Duration;
 
@@ -44,16 +44,16 @@ async fn connect(served: &Served) -> TcpStream {
 }
 
 #[tokio::test]
-async fn of_too_many_connections_those_that_come_last_are_closed() {
+async fn connections_over_the_limit_are_closed() {
     let served = limited(|limits| limits.connections = 2).await;
     let mut kv = served.kv().await;
     kv.put(put("a", "1")).await.unwrap();
     let silent = connect(&served).await;
-    // The third: closed without a word.
+    // The third connection is closed without a response.
     assert_eq!(within(connect(&served).await.read(&mut [0])).await.unwrap_or(0), 0);
     kv.put(put("a", "2")).await.unwrap();
     drop(silent);
-    // There is room again as soon as that is noticed.
+    // The slot is free again once the server notices the disconnect.
     let health = async {
         loop {
             let mut client = connect(&served).await;
@@ -85,7 +85,7 @@ async fn a_request_that_does_not_end_is_refused_in_time() {
     let mut grpc = Grpc::new(served.channel().await);
     grpc.ready().await.unwrap();
     let path = "/etcdserverpb.KV/Txn".parse().unwrap();
-    // The message is there, but not the end of the request.
+    // The message is complete, but the request has not ended.
     let endless = tokio_stream::once(TxnRequest::default()).chain(tokio_stream::pending());
     let codec = tonic_prost::ProstCodec::<TxnRequest, TxnResponse>::default();
     let refused = within(grpc.client_streaming(tonic::Request::new(endless), path, codec)).await.unwrap_err();
@@ -101,7 +101,7 @@ async fn a_request_that_does_not_end_is_refused_in_time() {
 }
 
 #[tokio::test]
-async fn a_transaction_may_not_read_the_same_again_and_again() {
+async fn a_transactions_total_read_bytes_are_limited() {
     let served = limited(|limits| limits.answer_bytes = 1 << 20).await;
     let mut kv = served.kv().await;
     let txn = |ops: Vec<Op>| TxnRequest {
@@ -125,9 +125,9 @@ async fn a_transaction_may_not_read_the_same_again_and_again() {
     served.stop().await;
 }
 
-/// Nothing of it is in the answer, but each replica has to look.
+/// None of these keys is in the response, but every replica has to scan them.
 #[tokio::test]
-async fn a_transaction_may_not_look_through_everything_again_and_again() {
+async fn a_transactions_total_scanned_keys_are_limited() {
     let served = limited(|limits| limits.txn_keys = 2048).await;
     let mut kv = served.kv().await;
     for n in 0..8 {
@@ -152,7 +152,7 @@ async fn a_transaction_may_not_look_through_everything_again_and_again() {
 }
 
 #[tokio::test]
-async fn who_waits_on_a_connection_is_in_nobodys_way_and_only_so_many_may() {
+async fn blocked_calls_are_limited_and_do_not_block_their_connection() {
     let served = limited(|limits| limits.streams = 300).await;
     let channel = served.channel().await;
     let mut waiting = Vec::new();
@@ -166,7 +166,7 @@ async fn who_waits_on_a_connection_is_in_nobodys_way_and_only_so_many_may() {
 }
 
 #[tokio::test]
-async fn there_are_as_many_leases_as_there_may_be() {
+async fn leases_are_limited() {
     let served = limited(|limits| limits.leases = 2).await;
     let mut leases = LeaseClient::new(served.channel().await);
     let grant = |id| LeaseGrantRequest { id, ttl: 60 };
@@ -198,8 +198,8 @@ async fn create((ask, answers): &mut Watching) -> WatchResponse {
 }
 
 #[tokio::test]
-async fn there_are_as_many_watches_as_there_may_be() {
-    // The stream is one of them.
+async fn watches_are_limited() {
+    // The stream counts as one watch.
     let served = limited(|limits| limits.watches = 3).await;
     let mut watching = watching(served.channel().await).await.unwrap();
     for id in [0, 1] {
@@ -220,7 +220,7 @@ async fn there_are_as_many_watches_as_there_may_be() {
 }
 
 #[tokio::test]
-async fn ranges_that_are_neither_a_key_nor_a_prefix_are_few() {
+async fn arbitrary_range_watches_have_a_lower_limit() {
     let served = limited(|_| {}).await;
     let (ask, mut answers) = watching(served.channel().await).await.unwrap();
     let mut create = async |range_end: &str| {
@@ -240,7 +240,7 @@ async fn ranges_that_are_neither_a_key_nor_a_prefix_are_few() {
     served.stop().await;
 }
 
-/// Asks for everything, and reads nothing yet.
+/// Requests all keys without reading the response.
 async fn unread(channel: Channel) -> Streaming<RangeResponse> {
     let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
     grpc.ready().await.unwrap();
@@ -249,7 +249,7 @@ async fn unread(channel: Channel) -> Streaming<RangeResponse> {
     grpc.streaming(request, path, tonic_prost::ProstCodec::default()).await.unwrap().into_inner()
 }
 
-/// With room for one long answer, and twelve values that have one each.
+/// A node with budget for one large response, and twelve values that each make one.
 async fn with_long_values() -> Served {
     let served = limited(|limits| limits.answer_bytes = 1 << 20).await;
     let mut kv = served.kv().await;
@@ -260,7 +260,7 @@ async fn with_long_values() -> Served {
 }
 
 #[tokio::test]
-async fn long_answers_that_nobody_reads_are_not_made_without_end() {
+async fn unread_large_responses_are_bounded() {
     let served = with_long_values().await;
     let mut kv = served.kv().await;
     kv.put(put("short", "1")).await.unwrap();
@@ -275,7 +275,7 @@ async fn long_answers_that_nobody_reads_are_not_made_without_end() {
 }
 
 #[tokio::test]
-async fn nor_are_those_about_elections_and_leases() {
+async fn unread_election_and_lease_responses_are_bounded() {
     let served = with_long_values().await;
     let mut kv = served.kv().await;
     let (mut leases, mut elections) =
@@ -308,9 +308,9 @@ async fn nor_are_those_in_json() {
     served.stop().await;
 }
 
-/// "Too many requests" means that nothing was done: a client would do it again.
+/// "Too many requests" means that nothing happened, so a client would repeat the write.
 #[tokio::test]
-async fn what_was_done_is_not_said_to_be_one_request_too_many() {
+async fn an_applied_write_is_never_reported_as_too_many_requests() {
     let served = with_long_values().await;
     let mut kv = served.kv().await;
     let first = unread(served.channel().await).await;
@@ -322,8 +322,8 @@ async fn what_was_done_is_not_said_to_be_one_request_too_many() {
     served.stop().await;
 }
 
-/// Connections that say nothing, watches, reads of everything and snapshots, as many as can be asked for: whoever leads goes on leading, what is
-/// refused is refused as too much, and others are served.
+/// Floods a node with idle connections, watches, full range reads and snapshots. The leader must stay, every
+/// refusal must report overload, and other clients must be served.
 #[tokio::test(flavor = "multi_thread")]
 async fn floods_are_refused_and_the_leader_stays() {
     let limits = {
@@ -382,7 +382,7 @@ async fn floods_are_refused_and_the_leader_stays() {
             0
         });
     }
-    // Others are served meanwhile: by another node, which the leader must answer.
+    // Meanwhile other clients are served by another node, which depends on the leader's replies.
     let other = nodes.values().find(|served| served.url != led.url).unwrap();
     let mut kv = other.kv().await;
     for n in 0..20 {

@@ -1,4 +1,4 @@
-//! Locks and elections: one at a time, in order, with a fencing token.
+//! Locks and elections: one holder at a time, in order, with a fencing token.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ async fn revoke(served: &Served, id: i64) {
     LeaseClient::new(served.channel().await).lease_revoke(LeaseRevokeRequest { id }).await.unwrap();
 }
 
-/// How many stand in this line.
+/// Returns the length of this wait queue.
 async fn waiting(served: &Served, name: &str) -> i64 {
     let all = RangeRequest {
         key: bytes(&format!("{name}/")),
@@ -70,7 +70,7 @@ async fn a_lock_has_one_holder_and_each_a_larger_token() {
             let served = &nodes[&(client % 3 + 1)];
             for _ in 0..5 {
                 let lock = lock(served, "l", 0).await.unwrap();
-                // Fails if somebody else has it.
+                // Fails if another client holds the lock.
                 let mut last = held.try_lock().expect("nobody else holds it");
                 let token = lock.header.unwrap().revision;
                 assert!(token > *last, "{token} after {last}");
@@ -88,7 +88,7 @@ async fn a_lock_has_one_holder_and_each_a_larger_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_ends_with_its_lease_and_who_stops_waiting_leaves_the_line() {
+async fn a_lock_ends_with_its_lease_and_a_cancelled_waiter_leaves_the_queue() {
     let (_network, nodes) = start(1).await;
     let served = &nodes[&1];
     let (one, two, three) = (lease(served, -5).await, lease(served, 0).await, lease(served, 0x2f).await);
@@ -96,10 +96,10 @@ async fn a_lock_ends_with_its_lease_and_who_stops_waiting_leaves_the_line() {
     assert_eq!(first.key, "l/-5", "as Go writes it");
     let again = lock(served, "l", one).await.unwrap();
     assert_eq!(again.key, first.key, "it has it already");
-    // The second gives up, the third waits on.
+    // The second waiter cancels, and the third keeps waiting.
     assert!(timeout(Duration::from_millis(300), lock(served, "l", two)).await.is_err());
     until_waiting(served, "l", 1).await;
-    // Also if it has asked twice; but not what it has.
+    // A cancelled repeat call also leaves the queue, but does not release a held lock.
     let [once, twice] = [(); 2].map(|()| timeout(Duration::from_millis(300), lock(served, "l", two)));
     let (once, twice) = tokio::join!(once, twice);
     assert!(once.is_err() && twice.is_err());
@@ -110,7 +110,7 @@ async fn a_lock_ends_with_its_lease_and_who_stops_waiting_leaves_the_line() {
     });
     let (third, ()) = tokio::join!(third, lost);
     assert_eq!(third.unwrap().key, "l/2f");
-    // Whose lease ends while it waits is told so.
+    // A waiter whose lease expires gets an error.
     let (fourth, lost) = (lock(served, "l", two), async {
         until_waiting(served, "l", 2).await;
         revoke(served, two).await;
@@ -123,9 +123,10 @@ async fn a_lock_ends_with_its_lease_and_who_stops_waiting_leaves_the_line() {
     assert_eq!(status.message(), "etcdserver: requested lease not found");
 }
 
-/// A call that was given up leaves the line as soon as its node can say so. By then its client may be back, by way of another one, and hold the lock.
+/// A cancelled call leaves the queue as soon as its node can propose that. By then its client may have
+/// rejoined through another node and hold the lock.
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_comes_back_keeps_the_place_that_was_given_up() {
+async fn a_client_that_rejoins_keeps_its_abandoned_key() {
     let (network, nodes) = start(3).await;
     let leads = leader(&nodes).await;
     let (far, near) = (leads % 3 + 1, &nodes[&leads]);
@@ -145,7 +146,7 @@ async fn whoever_comes_back_keeps_the_place_that_was_given_up() {
     });
     second.unwrap();
     network.heal();
-    // What the far node still has to say is said by then.
+    // By then the distant node has finished its cleanup.
     nodes[&far].kv().await.put(put("a", "1")).await.unwrap();
     sleep(Duration::from_millis(700)).await;
     assert_eq!(waiting(near, "l").await, 1);
@@ -161,7 +162,7 @@ async fn campaign(served: &Served, value: &str) -> LeaderKey {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leaders_come_one_after_the_other_and_all_that_they_say_is_observed() {
+async fn every_leader_and_proclamation_is_observed_in_order() {
     let (_network, nodes) = start(3).await;
     leader(&nodes).await;
     let name = || LeaderRequest { name: bytes("e") };
@@ -185,7 +186,8 @@ async fn leaders_come_one_after_the_other_and_all_that_they_say_is_observed() {
     let second = campaign(&nodes[&2], "two");
     let resign = async {
         until_waiting(&nodes[&1], "e", 2).await;
-        // It speaks after the second has come: that will lead with an older word.
+        // The first leader proclaims after the second has campaigned, so the second leads with an older
+        // revision.
         client.proclaim(say(&first, "for the last time")).await.unwrap();
         assert_eq!(observe().await, "for the last time");
         election(&nodes[&1]).await.resign(ResignRequest { leader: Some(first.clone()) }).await.unwrap();
@@ -199,7 +201,7 @@ async fn leaders_come_one_after_the_other_and_all_that_they_say_is_observed() {
 }
 
 #[tokio::test]
-async fn what_is_said_is_looked_at_like_any_other_write() {
+async fn election_values_are_validated_like_any_other_write() {
     let limits = {
         let mut limits = Limits::default();
         limits.request_bytes = 1 << 10;
@@ -207,7 +209,7 @@ async fn what_is_said_is_looked_at_like_any_other_write() {
     };
     let served = alone_with(Options { limits, ..Options::default() }).await;
     let mut client = election(&served).await;
-    // There is no key "", so it is as if revision 0 had created it.
+    // The key "" does not exist, so its create revision compares as 0.
     let nobody = ProclaimRequest { leader: Some(LeaderKey::default()), value: bytes("1") };
     let refused = client.proclaim(nobody).await.unwrap_err();
     assert_eq!(

@@ -1,4 +1,4 @@
-//! The services, by a real client over TCP.
+//! Tests of the services, through a real client over TCP.
 #![cfg(feature = "server")]
 
 mod auth;

@@ -1,4 +1,4 @@
-//! What operators ask for, answered as etcd does.
+//! The maintenance service, which responds as etcd does.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ async fn alarm(served: &Served, action: AlarmAction, member_id: u64, alarm: Alar
     served.maintenance().await.alarm(request).await.unwrap().into_inner().alarms
 }
 
-/// Waits until an alarm of this kind is raised, and says for whom.
+/// Waits until an alarm of this kind is raised, and returns the members that it names.
 async fn raised(served: &Served, kind: AlarmType) -> Vec<u64> {
     within(async {
         loop {
@@ -43,7 +43,7 @@ async fn raised(served: &Served, kind: AlarmType) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn over_the_quota_only_what_frees_space_is_done() {
+async fn over_the_quota_only_requests_that_free_space_succeed() {
     let (_network, mut nodes) = start(3).await;
     for served in nodes.values_mut() {
         served.keep_with(|options| options.cluster.quota_bytes = 500_000);
@@ -53,7 +53,7 @@ async fn over_the_quota_only_what_frees_space_is_done() {
     let mut kv = follower.kv().await;
     let large = "x".repeat(100_000);
     for _ in 0..6 {
-        // The last ones may come too late.
+        // The last writes may be refused already.
         let _refused = kv.put(put("a", &large)).await;
     }
     let members = raised(follower, AlarmType::Nospace).await;
@@ -65,7 +65,7 @@ async fn over_the_quota_only_what_frees_space_is_done() {
     assert_eq!(status.db_size_quota, 2 << 30, "what the server was told, not the upkeep");
     assert_eq!(kv.range(get("a")).await.unwrap().into_inner().count, 1);
 
-    // Ended too early it comes again.
+    // An alarm that is disarmed too early is raised again.
     assert_eq!(alarm(follower, AlarmAction::Deactivate, members[0], AlarmType::Nospace).await.len(), 1);
     raised(follower, AlarmType::Nospace).await;
     let delete = DeleteRangeRequest { key: bytes("a"), ..DeleteRangeRequest::default() };
@@ -80,9 +80,9 @@ async fn over_the_quota_only_what_frees_space_is_done() {
     }
 }
 
-/// One of three has applied something that the others have not.
+/// One node of three has applied a command that the others have not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_that_differ_raise_an_alarm_for_the_one_that_is_alone() {
+async fn divergence_raises_an_alarm_for_the_minority_replica() {
     let network = MemoryNetwork::new();
     let mut nodes = std::collections::BTreeMap::new();
     for id in 1..=3 {
@@ -133,7 +133,7 @@ async fn leadership_is_moved_by_the_leader_alone() {
 }
 
 #[tokio::test]
-async fn there_is_no_way_back_to_an_older_version() {
+async fn downgrades_are_refused() {
     let served = alone().await;
     let mut maintenance = served.maintenance().await;
     for (action, version, code, words) in [
@@ -160,13 +160,13 @@ async fn there_is_no_way_back_to_an_older_version() {
         let request = DowngradeRequest { action: action.into(), version: version.into() };
         is(&maintenance.downgrade(request).await.unwrap_err(), code, words);
     }
-    // A store in memory has nothing to give back.
+    // An in-memory store has no space to release.
     assert_eq!(maintenance.defragment(DefragmentRequest {}).await.unwrap().into_inner().header, None);
     served.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_revisions_are_forgotten_by_themselves() {
+async fn old_revisions_are_compacted_automatically() {
     let (_network, mut nodes) = start(3).await;
     let second = Duration::from_secs(1);
     for served in nodes.values_mut() {

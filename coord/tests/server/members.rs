@@ -1,4 +1,4 @@
-//! Changing who the cluster consists of, on whichever node is asked.
+//! Membership changes, requested on any node.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -27,7 +27,7 @@ use crate::support::{CLUSTER_ID, Served, get, leader, put, serve_at, start, with
 
 type Nodes = BTreeMap<u64, Served>;
 
-/// Nodes that do all that nodes do, with a leader.
+/// Starts a cluster with its background controllers, and waits for a leader.
 async fn kept(count: u64) -> (MemoryNetwork, Nodes) {
     let (network, mut nodes) = start(count).await;
     nodes.values_mut().for_each(Served::keep);
@@ -58,7 +58,7 @@ async fn promote(served: &Served, id: u64) -> Result<Vec<Member>, Status> {
     Ok(promoted?.into_inner().members)
 }
 
-/// Starts a node that was added, as one that joins: what it was told of the others need not be all.
+/// Starts an added node as a joining member. Its list of peers may be incomplete.
 async fn join(network: &MemoryNetwork, nodes: &mut Nodes, id: u64) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let member = server::Member {
@@ -67,14 +67,14 @@ async fn join(network: &MemoryNetwork, nodes: &mut Nodes, id: u64) {
         peer_urls: vec![format!("https://127.0.0.1:{id}")],
         client_urls: vec![format!("http://{}", listener.local_addr().unwrap())],
     };
-    // Anybody but itself.
+    // Any member other than itself.
     let voters = [NodeId(if id == 1 { 2 } else { 1 })].into_iter();
     let mut served = serve_at(network, id, voters, vec![member], listener, Machine::new()).await;
     served.keep_with(|options| options.fresh = Some(Fresh::default()));
     nodes.insert(id, served);
 }
 
-/// Waits until it has told of itself, and has a vote if it is to have one.
+/// Waits until the node has published its details and, if it is to be a voter, has been promoted.
 async fn until_started(nodes: &Nodes, id: u64, is_learner: bool) {
     let asked = nodes.values().next().unwrap();
     within(async {
@@ -103,13 +103,13 @@ async fn stop(nodes: Nodes) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_grows_and_shrinks_whoever_is_asked() {
+async fn a_cluster_grows_and_shrinks_through_any_node() {
     let (network, mut nodes) = kept(3).await;
     let first = leader(&nodes).await;
     let follower = *nodes.keys().find(|id| **id != first).unwrap();
     let added = add(&nodes[&follower], "http://127.0.0.1:4", false).await.unwrap();
     let member = added.member.unwrap();
-    // A learner until it has caught up: a cluster never waits for a node that hasn't even been started.
+    // It is a learner until it has caught up, so the cluster never waits for a node that has not started.
     assert_eq!((member.id, member.name.as_str(), member.is_learner), (4, "", true));
     assert_eq!(
         (member.peer_ur_ls, ids(&added.members)),
@@ -121,7 +121,7 @@ async fn a_cluster_grows_and_shrinks_whoever_is_asked() {
     until_started(&nodes, 4, false).await;
     assert_eq!(nodes[&4].kv().await.range(get("a")).await.unwrap().into_inner().kvs[0].value, "1");
 
-    // The leader itself goes, and is asked for it.
+    // The leader is asked to remove itself.
     let left = remove(&nodes[&first], first).await.unwrap();
     assert!(!ids(&left).contains(&first));
     let expelled = within(nodes[&first].upkeep().expelled()).await;
@@ -134,7 +134,7 @@ async fn a_cluster_grows_and_shrinks_whoever_is_asked() {
     }
     nodes[&4].kv().await.put(put("a", "2")).await.unwrap();
 
-    // Its id is not given again.
+    // Its id is not reused.
     assert_eq!(add(&nodes[&4], "http://127.0.0.1:5", true).await.unwrap().member.unwrap().id, 5);
     let gone = remove(&nodes[&4], first).await.unwrap_err();
     is(&gone, Code::NotFound, "etcdserver: member not found");
@@ -142,7 +142,7 @@ async fn a_cluster_grows_and_shrinks_whoever_is_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_is_given_a_vote_when_it_has_caught_up() {
+async fn a_learner_is_promoted_when_it_has_caught_up() {
     let (network, mut nodes) = kept(1).await;
     let added = add(&nodes[&1], "http://127.0.0.1:2", true).await.unwrap();
     assert!(added.member.unwrap().is_learner);
@@ -157,13 +157,13 @@ async fn a_learner_is_given_a_vote_when_it_has_caught_up() {
     assert!(promoted.iter().all(|member| !member.is_learner), "{promoted:?}");
     let words = "etcdserver: can only promote a learner member";
     is(&promote(&nodes[&2], 2).await.unwrap_err(), Code::FailedPrecondition, words);
-    // Room for another one.
+    // Another learner can now be added.
     assert!(add(&nodes[&2], "http://127.0.0.1:3", true).await.is_ok());
     stop(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_can_not_be_is_refused_with_etcds_words() {
+async fn invalid_changes_are_refused_with_etcds_messages() {
     let (network, nodes) = kept(3).await;
     let served = nodes.values().next().unwrap();
     let taken = add(served, "http://127.0.0.1:3", false).await.unwrap_err();
@@ -184,7 +184,7 @@ async fn what_can_not_be_is_refused_with_etcds_words() {
     let moved = update(1, "http://127.0.0.1:8").await.unwrap().into_inner();
     assert_eq!(moved.members[0].peer_ur_ls, ["http://127.0.0.1:8"]);
 
-    // Without one of them, no more can go but that one.
+    // While one member is down, only that member can be removed.
     let led = leader(&nodes).await;
     let lost = *nodes.keys().find(|id| **id != led).unwrap();
     network.isolate(NodeId(lost));
@@ -212,7 +212,7 @@ async fn what_can_not_be_is_refused_with_etcds_words() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn those_that_ask_at_once_are_all_served() {
+async fn concurrent_changes_all_succeed() {
     let (_network, nodes) = kept(3).await;
     let asked = nodes.values().cycle().take(6).enumerate();
     let added = asked.map(|(n, served)| async move {
@@ -228,7 +228,7 @@ async fn those_that_ask_at_once_are_all_served() {
     stop(nodes).await;
 }
 
-/// All of them at once.
+/// Concurrently.
 async fn futures<T>(mut tasks: Vec<std::pin::Pin<Box<impl Future<Output = T>>>>) -> Vec<T> {
     let mut done = Vec::new();
     std::future::poll_fn(|context| {
@@ -245,13 +245,13 @@ async fn futures<T>(mut tasks: Vec<std::pin::Pin<Box<impl Future<Output = T>>>>)
     done
 }
 
-/// A leader that takes down the wish and does nothing about it, or has changed raft's membership and says so to nobody, is as good
-/// as dead. Whoever comes after it goes on from there.
+/// Simulates a leader that dies after recording a request, or after changing the Raft membership without
+/// recording that. The next leader must finish the change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_leader_leaves_half_done_the_next_one_finishes() {
+async fn the_next_leader_finishes_an_interrupted_change() {
     let (_network, mut nodes) = start(3).await;
     let first = leader(&nodes).await;
-    // The first leader tells the state whose members these are, and then does nothing any more.
+    // The first leader records the initial members and then does nothing more.
     nodes.get_mut(&first).unwrap().keep();
     within(async {
         while nodes[&first].node.read(|machine| machine.members().cluster).await.unwrap() != CLUSTER_ID {
@@ -263,7 +263,7 @@ async fn what_a_leader_leaves_half_done_the_next_one_finishes() {
     let wish = Change::Wish(MembershipWish { kind: Kind::Remove.into(), id: first, ..Default::default() });
     let change = MembersChange { cluster: CLUSTER_ID, term: 0, change: Some(wish) };
     nodes[&first].node.propose(Command::Members(change).encode()).await.unwrap().result.unwrap();
-    // The client waits on another node meanwhile, for something else.
+    // Meanwhile the client waits on another node for a different change.
     let follower = *nodes.keys().find(|id| **id != first).unwrap();
     let mut client = nodes[&follower].cluster().await;
     let request = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:4".into()], is_learner: true };
@@ -276,9 +276,9 @@ async fn what_a_leader_leaves_half_done_the_next_one_finishes() {
     stop(nodes).await;
 }
 
-/// A node that has lost its disk must not come back as if it had never been there.
+/// A node that has lost its disk must not rejoin as if it were new.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_begins_anew_is_told_to_stop() {
+async fn a_member_that_lost_its_state_is_stopped() {
     let (network, mut nodes) = kept(3).await;
     let led = leader(&nodes).await;
     let lost = *nodes.keys().find(|id| **id != led).unwrap();
@@ -289,8 +289,8 @@ async fn a_member_that_begins_anew_is_told_to_stop() {
     stop(nodes).await;
 }
 
-/// Nodes of two releases: what only the newer one knows is refused by it too, until the cluster's version says otherwise. Then the
-/// older ones stop, for they can't follow.
+/// In a mixed-version cluster, even newer nodes refuse new commands until the cluster version allows them.
+/// Older nodes then stop, because they cannot apply those commands.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_newer_release_does_not_run_ahead_of_the_others() {
     let (network, next) = (MemoryNetwork::new(), FORMAT + 1);
@@ -301,7 +301,7 @@ async fn a_newer_release_does_not_run_ahead_of_the_others() {
         let served = serve_at(&network, id, (1..=3).map(NodeId), vec![], listener, machine).await;
         nodes.insert(id, served);
     }
-    // Whoever leads tells whose members these are.
+    // The leader records the initial members.
     nodes.values_mut().for_each(Served::keep);
     leader(&nodes).await;
     let write = |n: u32| -> bytes::Bytes {
@@ -323,7 +323,7 @@ async fn a_newer_release_does_not_run_ahead_of_the_others() {
         }
         all
     };
-    // Their members may be written down between two reads.
+    // The members may be recorded between two reads.
     within(async {
         loop {
             let all = digests().await;
@@ -334,7 +334,7 @@ async fn a_newer_release_does_not_run_ahead_of_the_others() {
     })
     .await;
 
-    // As if all had been upgraded: the last two only say so.
+    // Simulate a full upgrade: the last two nodes only claim the new version.
     for id in 1..=3 {
         let record = MemberRecord { id, name: "n".into(), format: next, ..MemberRecord::default() };
         let change = MembersChange { cluster: CLUSTER_ID, term: 0, change: Some(Change::Record(record)) };

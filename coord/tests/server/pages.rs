@@ -1,4 +1,4 @@
-//! The pages that etcd has beside its services, with its 3.5.16's answers.
+//! The version and health pages. The expected responses are those of etcd 3.5.16.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::support::{Served, alone, within};
 const OK: StatusCode = StatusCode::OK;
 
 #[tokio::test]
-async fn they_say_the_version_and_that_all_is_well() {
+async fn a_healthy_node_reports_its_version_and_health() {
     let served = alone().await;
     within(served.node.leadership().wait_for(|now| now.leader.is_some())).await.unwrap();
     for (path, status, text) in [
@@ -45,7 +45,7 @@ async fn they_say_the_version_and_that_all_is_well() {
 
 #[tokio::test]
 async fn without_a_leader_a_node_is_alive_but_not_ready() {
-    // One of three, that never hears of the others.
+    // One node of three, which never reaches the others.
     let node = Node::builder(NodeId(1))
         .election_timeout(Duration::from_millis(100))
         .request_timeout(Duration::from_millis(300))

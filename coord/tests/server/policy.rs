@@ -111,7 +111,7 @@ async fn both_paths_check_framing_sizes_and_deadlines() {
         (Call::raw("Put", &[0, 0, 0, 0, 1, 0xff]), Code::Internal, "failed to decode"),
         (Call::new("Put", &put("", "1")), Code::InvalidArgument, "key is not provided"),
         (endless.clone().with(("grpc-timeout", "10m")), Code::DeadlineExceeded, "context deadline exceeded"),
-        (endless, Code::DeadlineExceeded, "did not come in time"),
+        (endless, Code::DeadlineExceeded, "timed out receiving the request"),
     ];
     check(&served, table).await;
     assert_eq!(served.kv().await.range(get("refused")).await.unwrap().into_inner().count, 0);

@@ -1,4 +1,4 @@
-//! One node: each call, and each error as etcd's.
+//! Each call on a single node, and each error as etcd returns it.
 
 use std::future::poll_fn;
 
@@ -106,7 +106,7 @@ async fn history_is_compacted() {
 }
 
 #[tokio::test]
-async fn refusals_have_etcds_codes_and_words() {
+async fn refusals_have_etcds_codes_and_messages() {
     let served = alone().await;
     let mut kv = served.kv().await;
     let (invalid, empty) = (Code::InvalidArgument, "etcdserver: key is not provided");
@@ -201,7 +201,7 @@ async fn members_are_listed() {
 }
 
 #[tokio::test]
-async fn it_tells_of_its_health_and_its_services() {
+async fn health_and_reflection_are_served() {
     let served = alone().await;
     let mut health = tonic_health::pb::health_client::HealthClient::new(served.channel().await);
     let request = tonic_health::pb::HealthCheckRequest { service: "etcdserverpb.KV".to_owned() };
@@ -224,7 +224,7 @@ async fn it_tells_of_its_health_and_its_services() {
         assert!(names.contains(&name), "{names:?}");
     }
 
-    // As older clients ask.
+    // The reflection version that older clients use.
     use tonic_reflection::pb::v1alpha as older;
     let mut reflection = older::server_reflection_client::ServerReflectionClient::new(served.channel().await);
     let list = older::ServerReflectionRequest {
@@ -260,11 +260,11 @@ async fn a_server_does_not_wait_for_ever_for_a_stream_that_stays_open() {
 }
 
 #[tokio::test]
-async fn what_is_not_grpc_does_no_harm() {
+async fn malformed_traffic_does_no_harm() {
     let served = alone().await;
     let address = served.url.strip_prefix("http://").unwrap().to_owned();
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-    // Something else; a frame that is cut off; a frame that claims to have 16 MiB.
+    // Another protocol, a truncated frame, and a frame that claims to have 16 MiB.
     for garbage in [
         b"GET / HTTP/1.1\r\n\r\n".to_vec(),
         [&preface[..], &[0, 0, 9, 1]].concat(),

@@ -1,4 +1,4 @@
-//! The state as it is sent to a client.
+//! Snapshots streamed to a client.
 
 use std::{io::Write as _, time::Duration};
 
@@ -19,7 +19,7 @@ async fn snapshot(served: &Served) -> Result<Streaming<SnapshotResponse>, tonic:
     answer.map(tonic::Response::into_inner)
 }
 
-/// All messages.
+/// Collects all messages.
 async fn messages(mut stream: Streaming<SnapshotResponse>) -> Vec<SnapshotResponse> {
     let mut all = Vec::new();
     while let Some(message) = within(stream.message()).await.unwrap() {
@@ -28,7 +28,7 @@ async fn messages(mut stream: Streaming<SnapshotResponse>) -> Vec<SnapshotRespon
     all
 }
 
-/// What the messages hold together, and the archive in it.
+/// Returns the concatenated messages and the archive in them.
 fn archive(messages: &[SnapshotResponse]) -> (tempfile::NamedTempFile, ArchiveReader) {
     let (last, parts) = messages.split_last().unwrap();
     let bytes: Vec<u8> = parts.iter().flat_map(|part| part.blob.iter().copied()).collect();
@@ -59,7 +59,7 @@ async fn fill(served: &Served, count: u32) {
 }
 
 #[tokio::test]
-async fn it_is_an_archive_of_the_state_and_its_digest_and_says_where_it_is_from() {
+async fn a_snapshot_is_an_archive_with_its_digest_and_origin() {
     let served = alone().await;
     fill(&served, 3).await;
     let all = messages(snapshot(&served).await.unwrap()).await;
@@ -82,7 +82,7 @@ async fn it_is_an_archive_of_the_state_and_its_digest_and_says_where_it_is_from(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn on_any_node_it_has_all_that_was_acknowledged_before() {
+async fn a_snapshot_from_any_node_has_all_acknowledged_writes() {
     let (_network, nodes) = start(3).await;
     let leader = leader(&nodes).await;
     let mut kv = nodes[&leader].kv().await;
@@ -100,9 +100,9 @@ async fn on_any_node_it_has_all_that_was_acknowledged_before() {
 }
 
 #[tokio::test]
-async fn few_are_sent_at_once_and_one_whose_client_goes_makes_room() {
+async fn concurrent_snapshots_are_limited_and_a_disconnect_frees_a_slot() {
     let served = alone().await;
-    // More than what may be on its way without the client taking it.
+    // More data than can be in flight while the client does not read.
     fill(&served, 8).await;
     let mut held = Vec::new();
     for _ in 0..Limits::default().snapshots {
@@ -113,7 +113,7 @@ async fn few_are_sent_at_once_and_one_whose_client_goes_makes_room() {
     let refused = snapshot(&served).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted);
     assert!(refused.message().starts_with("etcdserver: too many requests"), "{refused}");
-    // What happens meanwhile doesn't show in it.
+    // Later writes do not appear in the snapshot.
     served.kv().await.put(put("late", "1")).await.unwrap();
     drop(held.pop());
     let stream = within(async {

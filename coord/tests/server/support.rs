@@ -1,4 +1,4 @@
-//! Nodes in this process, each with a server on loopback.
+//! In-process nodes, each with a server on loopback.
 
 use std::{collections::BTreeMap, num::NonZeroU64, time::Duration};
 
@@ -22,19 +22,19 @@ use tokio::{
 };
 use tonic::transport::Channel;
 
-/// Long enough for anything that ends at all, on a busy machine too.
+/// Long enough for any operation that terminates, even on a busy machine.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
 
 pub(crate) const CLUSTER_ID: u64 = 0xc1;
 
-/// After so many entries replicas are compared.
+/// The number of entries between divergence checks.
 const COMPARE: NonZeroU64 = NonZeroU64::new(8).unwrap();
 
 /// A node with its server.
 pub(crate) struct Served {
     pub(crate) node: Node<Machine>,
     pub(crate) url: String,
-    /// What it was told of its cluster.
+    /// Its configuration of the cluster.
     cluster: Cluster,
     upkeep: Option<Upkeep>,
     stop: Option<oneshot::Sender<()>>,
@@ -42,7 +42,7 @@ pub(crate) struct Served {
 }
 
 impl Served {
-    /// Serves a node at a port of its own.
+    /// Serves a node on a new port.
     pub(crate) async fn start(node: Node<Machine>, cluster: Cluster, options: server::Options) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         Self::start_at(listener, node, cluster, options)
@@ -82,19 +82,19 @@ impl Served {
         MaintenanceClient::new(self.channel().await)
     }
 
-    /// Has it do what a node does by itself.
+    /// Starts the node's background controllers.
     pub(crate) fn keep(&mut self) {
         self.keep_with(|_| {});
     }
 
-    /// The same, told otherwise.
+    /// Starts the background controllers with other options.
     pub(crate) fn keep_with(&mut self, change: impl FnOnce(&mut upkeep::Options)) {
         let mut options = upkeep::Options::new(self.cluster.clone(), Network::Kept);
         change(&mut options);
         self.upkeep = Some(Upkeep::start(&self.node, options));
     }
 
-    /// Nothing but answering, from now on.
+    /// Stops the background controllers. The node keeps serving.
     pub(crate) fn neglect(&mut self) {
         drop(self.upkeep.take());
     }
@@ -112,12 +112,12 @@ impl Served {
     }
 }
 
-/// So many nodes, that know of each other.
+/// Starts a cluster of this many nodes.
 pub(crate) async fn start(count: u64) -> (MemoryNetwork, BTreeMap<u64, Served>) {
     start_with(count, server::Options::default()).await
 }
 
-/// The same, whose clients are served so.
+/// Starts a cluster with these server options.
 pub(crate) async fn start_with(
     count: u64,
     options: server::Options,
@@ -125,7 +125,7 @@ pub(crate) async fn start_with(
     start_patient(count, options, Duration::from_millis(400)).await
 }
 
-/// The same, with another election timeout.
+/// Starts a cluster with another election timeout.
 pub(crate) async fn start_patient(
     count: u64,
     options: server::Options,
@@ -154,7 +154,7 @@ pub(crate) async fn start_patient(
     (network, all)
 }
 
-/// One node whose log begins with these voters, and that was told of these members.
+/// Starts one node with these initial voters and configured members.
 pub(crate) async fn serve_at(
     network: &MemoryNetwork,
     id: u64,
@@ -194,7 +194,7 @@ pub(crate) async fn alone_with(options: server::Options) -> Served {
     start_with(1, options).await.1.remove(&1).unwrap()
 }
 
-/// Who leads, once somebody does and all of these know.
+/// Waits until all these nodes know a leader, and returns it.
 pub(crate) async fn leader(nodes: &BTreeMap<u64, Served>) -> u64 {
     within(async {
         loop {

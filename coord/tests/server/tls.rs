@@ -1,4 +1,4 @@
-//! TLS on the port for clients.
+//! TLS on the client port.
 
 use std::{fs, path::PathBuf, sync::Arc};
 
@@ -34,7 +34,7 @@ fn authority() -> Authority {
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-/// A certificate for `localhost` whose common name is this, and its key.
+/// Issues a certificate for `localhost` with this common name, and its key.
 fn issue(authority: &Authority, name: &str) -> (rcgen::Certificate, KeyPair) {
     let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
     params.distinguished_name.push(DnType::CommonName, name);
@@ -42,7 +42,7 @@ fn issue(authority: &Authority, name: &str) -> (rcgen::Certificate, KeyPair) {
     (params.signed_by(&key, authority).unwrap(), key)
 }
 
-/// The files of a server, in a directory that is there as long as they are.
+/// A server's TLS files, and the temporary directory that holds them.
 struct Files {
     dir: TempDir,
     tls: TlsFiles,
@@ -65,7 +65,7 @@ impl Files {
         files
     }
 
-    /// A new certificate of this authority.
+    /// Writes a new certificate from this CA.
     fn write(&self, authority: &Authority) {
         let (cert, key) = issue(authority, "server");
         fs::write(&self.tls.cert, cert.pem()).unwrap();
@@ -78,7 +78,7 @@ impl Files {
     }
 }
 
-/// A client that trusts this authority, and shows this certificate.
+/// A client that trusts this CA and presents this certificate.
 async fn connect(
     served: &Served,
     trusted: &Authority,
@@ -104,7 +104,7 @@ async fn connect(
     Ok(tls)
 }
 
-/// Hands out one connection.
+/// A connector that yields one connection.
 struct Connector(Option<TlsStream<TcpStream>>);
 
 impl tower_service::Service<Uri> for Connector {
@@ -124,7 +124,7 @@ impl tower_service::Service<Uri> for Connector {
 }
 
 #[tokio::test]
-async fn grpc_and_json_are_served_with_it() {
+async fn grpc_and_json_are_served_over_tls() {
     let own = authority();
     let files = Files::new(&own, None);
     let (_tls, served) = files.serve().await;
@@ -140,7 +140,7 @@ async fn grpc_and_json_are_served_with_it() {
         assert_eq!((answer.status(), answer.version()), (StatusCode::OK, version));
         assert!(text(answer).await.contains(r#""value":"YmFy""#));
     }
-    // Nobody is served without it, and nobody is held up by whoever says nothing.
+    // Plaintext clients are not served, and a silent client delays nobody.
     let silent = served.tcp().await;
     let (mut plain, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(served.tcp().await)).await.unwrap();
@@ -152,7 +152,7 @@ async fn grpc_and_json_are_served_with_it() {
 }
 
 #[tokio::test]
-async fn only_clients_of_the_right_authority_are_let_in_if_there_is_one() {
+async fn a_client_ca_admits_only_its_own_clients() {
     let [own, clients] = [(); 2].map(|()| authority());
     let files = Files::new(&own, Some(&clients));
     let (_tls, served) = files.serve().await;
@@ -180,7 +180,7 @@ async fn certificates_are_renewed_while_it_serves() {
     tls.renew(&files.tls).unwrap();
     connect(&served, &old, None, Version::HTTP_11).await.unwrap_err();
     connect(&served, &new, None, Version::HTTP_11).await.unwrap();
-    // What can't be used changes nothing.
+    // A failed reload changes nothing.
     fs::write(&files.tls.cert, "").unwrap();
     tls.renew(&files.tls).unwrap_err();
     connect(&served, &new, None, Version::HTTP_11).await.unwrap();
@@ -190,7 +190,7 @@ async fn certificates_are_renewed_while_it_serves() {
 }
 
 #[test]
-fn what_is_wrong_with_files_is_said() {
+fn invalid_files_are_reported() {
     let own = authority();
     let other = issue(&own, "other").1.serialize_pem();
     let wrong = |break_it: &dyn Fn(&Files)| {
@@ -223,7 +223,7 @@ fn what_is_wrong_with_files_is_said() {
 }
 
 #[tokio::test]
-async fn requests_for_keys_are_those_of_whom_the_certificate_names() {
+async fn kv_requests_run_as_the_certificates_user() {
     let authority = authority();
     let (_tls, served) = Files::new(&authority, Some(&authority)).serve().await;
     let channel = async |name| {

@@ -1,4 +1,4 @@
-//! Watches: everything that changes, once, in order, a revision at a time.
+//! Watches: every change is delivered once, in order, in whole revisions.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ impl Stream {
         within(self.responses.message()).await.unwrap().expect("the stream goes on")
     }
 
-    /// Begins a watch; says its id and from which revision on it hears.
+    /// Creates a watch, and returns its id and starting revision.
     pub(crate) async fn watch(&mut self, request: WatchCreateRequest) -> (i64, i64) {
         self.ask(RequestUnion::CreateRequest(request)).await;
         let created = self.next().await;
@@ -56,7 +56,7 @@ impl Stream {
         (created.watch_id, created.header.unwrap().revision)
     }
 
-    /// The next so many events, and that no revision came in two parts.
+    /// Receives this many events, and checks that no revision was split.
     async fn events(&mut self, count: usize) -> Vec<Event> {
         let mut events: Vec<Event> = Vec::new();
         while events.len() < count {
@@ -80,7 +80,7 @@ fn from(start_revision: i64) -> WatchCreateRequest {
     WatchCreateRequest { start_revision, ..on("\0", "\0") }
 }
 
-/// Revision, key and value; of a deletion no value.
+/// Revision, key and value. A deletion has no value.
 fn told(events: &[Event]) -> Vec<(i64, String, Option<String>)> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     let tell = |event: &Event| {
@@ -104,7 +104,7 @@ async fn delete(served: &Served, key: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_changes_is_told_on_every_node_once_and_in_order() {
+async fn every_node_delivers_each_change_once_and_in_order() {
     let (_network, nodes) = start(3).await;
     leader(&nodes).await;
     let mut streams = Vec::new();
@@ -133,7 +133,7 @@ async fn what_changes_is_told_on_every_node_once_and_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_begins_where_it_wants_to_unless_that_was_compacted() {
+async fn a_watch_starts_at_any_uncompacted_revision() {
     let served = alone().await;
     let mut kv = served.kv().await;
     for n in 2..=9 {
@@ -143,7 +143,7 @@ async fn a_watch_begins_where_it_wants_to_unless_that_was_compacted() {
     let mut stream = Stream::open(&served).await;
     assert_eq!(stream.watch(from(8)).await, (0, 10));
     assert_eq!(told(&stream.events(3).await), [is(8, "k", "8"), is(9, "k", "9"), gone(10, "k")]);
-    // In the future: what comes before is left out.
+    // A future start revision skips earlier events.
     assert_eq!(stream.watch(from(12)).await, (1, 10));
     kv.put(put("k", "11")).await.unwrap();
     assert_eq!((stream.next().await.watch_id, stream.watch(on("x", "")).await), (0, (2, 11)));
@@ -151,7 +151,7 @@ async fn a_watch_begins_where_it_wants_to_unless_that_was_compacted() {
     assert_eq!((stream.next().await.watch_id, stream.next().await.watch_id), (0, 1));
 
     kv.compact(CompactionRequest { revision: 10, physical: true }).await.unwrap();
-    // The deletion was in the very revision that was compacted to.
+    // The deletion happened at exactly the compaction revision.
     let mut stream = Stream::open(&served).await;
     stream.watch(from(10)).await;
     assert_eq!(told(&stream.events(3).await), [gone(10, "k"), is(11, "k", "11"), is(12, "k", "12")]);
@@ -162,7 +162,7 @@ async fn a_watch_begins_where_it_wants_to_unless_that_was_compacted() {
     served.stop().await;
 }
 
-/// More has happened than is remembered in order: it is put together from the keys.
+/// The watch starts before the recent changes, so its events come from the history of the keys.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_from_long_ago_misses_nothing() {
     let served = alone().await;
@@ -176,7 +176,7 @@ async fn a_watch_from_long_ago_misses_nothing() {
     }
     let mut stream = Stream::open(&served).await;
     stream.watch(from(2)).await;
-    // More happens while it catches up.
+    // More writes arrive while it catches up.
     let more = tokio::spawn(async move {
         for n in 0..200 {
             kv.put(put("00000", &format!("more {n}"))).await.unwrap();
@@ -196,9 +196,9 @@ async fn a_watch_from_long_ago_misses_nothing() {
     served.stop().await;
 }
 
-/// The server never waits for it, and it misses nothing.
+/// The server never waits for a slow client, and the client misses nothing.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_does_not_read_is_told_later() {
+async fn a_slow_client_catches_up_later() {
     let served = alone().await;
     let mut kv = served.kv().await;
     let (mut slow, mut quick) = (Stream::open(&served).await, Stream::open(&served).await);
@@ -218,9 +218,9 @@ async fn a_client_that_does_not_read_is_told_later() {
     served.stop().await;
 }
 
-/// There is room for one long answer.
+/// The budget fits one large response.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_does_not_read_a_long_answer_holds_up_others_until_he_goes() {
+async fn an_unread_large_response_blocks_others_until_its_client_leaves() {
     let limits = {
         let mut limits = Limits::default();
         limits.answer_bytes = 1 << 20;
@@ -233,7 +233,7 @@ async fn who_does_not_read_a_long_answer_holds_up_others_until_he_goes() {
     for _ in 0..8 {
         kv.put(put("k", &"v".repeat(1 << 20))).await.unwrap();
     }
-    // Some of them fit on its way.
+    // Some responses fit in the transport's buffers.
     let mut other = within(async {
         loop {
             let mut other = Stream::open(&served).await;
@@ -260,7 +260,7 @@ async fn a_stream_has_many_watches_that_come_and_go() {
     assert_eq!(stream.watch(no_puts).await.0, 2, "1 is taken");
     kv.put(put("b", "1")).await.unwrap();
     assert_eq!(stream.next().await.watch_id, 1);
-    // Ids that are taken and ranges of nothing are refused, and the others go on.
+    // Duplicate ids and empty ranges are refused, and the other watches continue.
     for (request, why) in [
         (WatchCreateRequest { watch_id: 1, ..on("b", "") }, "duplicate watch ID"),
         (on("b", "a"), "watcher range is empty"),
@@ -278,7 +278,7 @@ async fn a_stream_has_many_watches_that_come_and_go() {
     delete(&served, "b").await;
     let response = stream.next().await;
     assert_eq!((response.watch_id, told(&response.events)), (2, vec![gone(4, "b")]));
-    // How far it is.
+    // A progress request.
     stream.ask(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
     let progress = stream.next().await;
     assert_eq!((progress.watch_id, progress.header.unwrap().revision), (-1, 4));
@@ -364,7 +364,7 @@ async fn refusals_and_cancellations_carry_the_current_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_revision_is_cut_for_who_can_take_fragments() {
+async fn a_large_revision_is_fragmented_on_request() {
     let served = alone().await;
     let mut kv = served.kv().await;
     let mut stream = Stream::open(&served).await;

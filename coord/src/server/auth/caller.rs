@@ -1,4 +1,4 @@
-//! Who asks: what a request says of it, and what the state makes of that.
+//! Identifies the caller of a request, and reads and proposes on its behalf.
 
 use std::{
     future::Future,
@@ -27,16 +27,16 @@ use crate::{
     },
 };
 
-/// Where etcd's clients have their token, and where its gateway for HTTP has it.
+/// The headers that carry a token: the first for etcd's gRPC clients, the second for its HTTP gateway.
 static TOKEN: [HeaderName; 2] = [HeaderName::from_static("token"), AUTHORIZATION];
 
-/// What some say before it.
+/// An optional prefix of the token.
 const BEARER: &[u8] = b"Bearer ";
 
-/// How often a command is proposed at most, because whoever asks was not known, or changed meanwhile.
+/// How many times a command is proposed if its author was missing or out of date.
 const MAX_ATTEMPTS: usize = 4;
 
-/// What a request says of who asks.
+/// The unverified credentials of a request.
 #[derive(Clone)]
 pub(in crate::server) struct Caller {
     token: Option<HeaderValue>,
@@ -50,11 +50,11 @@ impl Caller {
     }
 }
 
-/// What a node needs to look that up.
+/// A node's state for verifying credentials.
 #[derive(Debug)]
 pub(in crate::server) struct Authenticator {
-    /// When it was last looked, authentication was enabled: else nobody is looked up before a command is proposed. If that
-    /// has changed, the command is refused when it is applied, and then they are.
+    /// Whether authentication was enabled at the last check. While this is false, commands are proposed
+    /// without an author. If it is out of date, the command is refused at apply time and retried with one.
     enabled: AtomicBool,
     tokens: Tokens,
     pub(in crate::server) passwords: PasswordHasher,
@@ -69,7 +69,7 @@ impl Authenticator {
         }
     }
 
-    /// Who that is in this state; with authentication disabled, nobody.
+    /// Resolves the caller against this state. Returns an empty author if authentication is disabled.
     fn author(&self, caller: &Caller, machine: &Machine) -> Result<Author, InvalidToken> {
         let key = machine.token_key();
         if self.enabled.load(Relaxed) != key.is_some() {
@@ -94,13 +94,13 @@ impl Authenticator {
 }
 
 impl Context {
-    /// Who asks, to be looked up by [`Context::read_as`] and [`Context::propose_as`].
+    /// Extracts the credentials for [`Context::read_as`] and [`Context::propose_as`].
     pub(in crate::server) fn caller<T>(&self, request: &Request<T>) -> Caller {
         Caller::new(request.metadata().as_ref(), request.extensions().get())
     }
 
-    /// Asks the machine, as [`Context::read`] does. `read` is told who asks, as that very state knows them, and has to ask it in turn
-    /// whether they may: [`Machine::may_read`] and its like.
+    /// Like [`Context::read`], but also passes the caller, resolved against the same state. `read` must check
+    /// the caller's permissions, for example with [`Machine::may_read`].
     pub(in crate::server) async fn read_as<R: Send + 'static>(
         &self,
         caller: &Caller,
@@ -108,7 +108,7 @@ impl Context {
         read: impl FnOnce(&Machine, &Author) -> Result<R, KvError> + Send + 'static,
     ) -> Result<R, Status> {
         let options = options.into();
-        // In a box: it goes through many hands, each of which has room for it.
+        // Boxed because it passes through several nested futures, each of which reserves space for it.
         let looked_up = |read| Box::new(look_up(&self.authenticator, caller, read));
         let answer = match self.read(options, looked_up(read)).await? {
             // The token is newer than this node's state.
@@ -120,12 +120,13 @@ impl Context {
         answer.map_err(|_unread| of_request(&AuthError::InvalidAuthToken.into()))
     }
 
-    /// Lets only those go on who have the role `root`.
+    /// Fails unless the caller has the `root` role.
     pub(in crate::server) async fn require_root<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.read_as(&self.caller(request), false, Machine::is_root).await
     }
 
-    /// The same as this node has it, for what is done to it alone: it may have lost touch with the others.
+    /// Like [`Context::require_root`], but checks local state, so that operations on this node alone work
+    /// while it is partitioned.
     pub(in crate::server) async fn require_root_locally<T>(
         &self,
         request: &Request<T>,
@@ -133,12 +134,12 @@ impl Context {
         self.read_as(&self.caller(request), true, Machine::is_root).await
     }
 
-    /// Lets only users go on, whoever they are.
+    /// Fails if authentication is enabled and the caller is not a user.
     pub(in crate::server) async fn require_user<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.read_as(&self.caller(request), true, Machine::is_user).await
     }
 
-    /// Has a command replicated and applied, if whoever asks for it may: that is found out when it is applied.
+    /// Replicates and applies a command. The caller's permissions are checked at apply time.
     pub(in crate::server) fn propose_as(
         &self,
         caller: &Caller,
@@ -147,7 +148,7 @@ impl Context {
         self.apply_as(caller, command).map_ok(|(_revision, response)| response)
     }
 
-    /// The same, and the store's revision after it.
+    /// Like [`Context::propose_as`], and also returns the store's revision after the command.
     pub(in crate::server) fn apply_as(
         &self,
         caller: &Caller,
@@ -159,7 +160,8 @@ impl Context {
         })
     }
 
-    /// The same, with what the machine says of it. Of what is rare only a pointer is in the future: each request has one.
+    /// Like [`Context::propose_as`], but returns the state machine's raw reply. Rare paths are boxed to keep
+    /// this future small, because every write has one.
     pub(in crate::server) fn reply_as(
         &self,
         caller: &Caller,
@@ -178,7 +180,7 @@ impl Context {
             let mut tries = 1;
             loop {
                 let reply = self.node.propose(payload.clone()).await.map_err(|error| of_proposal(&error))?;
-                // Who that is has to be looked up, or again. Nothing has happened yet.
+                // The author was missing or out of date. The command had no effect, so a retry is safe.
                 let unknown = matches!(
                     reply.result,
                     Err(KvError::Auth(AuthError::UserEmpty | AuthError::AuthOldRevision))
@@ -192,7 +194,7 @@ impl Context {
         }
     }
 
-    /// A command of whoever asks, as long as all nodes know what it says.
+    /// Encodes a command with its author. Fails unless every node supports the command's format.
     async fn sign(&self, caller: &Caller, command: Command) -> Result<Bytes, Status> {
         let format = command.format();
         if format > FIRST_VERSION {
@@ -203,21 +205,21 @@ impl Context {
         Ok(command.encode_as(author))
     }
 
-    /// The same command of the same one, who may be known better by now.
+    /// Re-encodes a command with an up-to-date author.
     async fn sign_again(&self, caller: &Caller, payload: Bytes) -> Result<Bytes, Status> {
         let author = self.author(caller, false).await?;
         let command = Command::decode(payload).map_err(|error| of_request(&error))?;
         Ok(command.encode_as(author))
     }
 
-    /// Who that is; an error if it is nobody, and somebody is needed.
+    /// Resolves the caller. Fails if authentication is enabled and the caller is anonymous.
     async fn author(&self, caller: &Caller, stale: bool) -> Result<Author, Status> {
         let somebody = |machine: &Machine, author: &Author| machine.is_user(author).map(|()| author.clone());
         self.read_as(caller, stale, somebody).await
     }
 }
 
-/// Runs `read` for who asks, or gives it back if they have a token that is not valid.
+/// Wraps `read` to run with the resolved caller. If the token is invalid, `read` is returned unused.
 fn look_up<R, F>(
     authenticator: &Arc<Authenticator>,
     caller: &Caller,

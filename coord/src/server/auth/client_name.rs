@@ -5,13 +5,16 @@ use std::sync::Arc;
 use rustls::pki_types::CertificateDer;
 use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 
-/// Who a client says it is, and proves by its certificate: the common name in there. An extension of every request. etcd takes
-/// it for the name of a user. `None` without TLS, without a certificate, or if that names nobody.
+/// The common name (CN) in a client's verified TLS certificate.
+///
+/// Every request carries it as an extension. As in etcd, it is used as the user name. It is `None` without
+/// TLS, without a client certificate, or if the certificate has no common name.
+#[doc(alias = "CN")]
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ClientName(pub Option<Arc<str>>);
 
 impl ClientName {
-    /// Of a client that has shown these, its own first.
+    /// Extracts the name from a certificate chain, leaf first.
     pub(in crate::server) fn of(shown: &[CertificateDer<'_>]) -> Self {
         let name = shown.first().and_then(|own| {
             let (_, own) = X509Certificate::from_der(own).ok()?;

@@ -1,4 +1,4 @@
-//! Hashes of passwords: made and compared off the runtime, a few at a time.
+//! Password hashing and verification, on blocking threads with bounded concurrency.
 
 use std::{sync::Arc, thread};
 
@@ -7,16 +7,17 @@ use tonic::{Code, Status};
 
 use crate::{pb::command::Secret, server::status::too_many};
 
-/// Two to this many rounds: etcd's default of `--bcrypt-cost`, 50 to 100 ms of a core.
+/// The bcrypt cost (log2 of the rounds). This is etcd's default `--bcrypt-cost`, and takes 50 to 100 ms of
+/// CPU.
 const COST: u32 = 10;
 
-/// What bcrypt looks at.
+/// bcrypt ignores input beyond this length.
 const MAX_BYTES: usize = 72;
 
-/// How many may wait for their turn.
+/// The maximum number of queued and running operations.
 const MAX_WAITING: usize = 256;
 
-/// Whose password nobody knows: it is compared with where there is none, so that this takes as long.
+/// The hash of an unknown password. It stands in for a missing hash, so that the check takes equally long.
 const DUMMY_HASH: &str = "$2b$10$.vVoxn3UKoTT/4/b4DmHVutHauoGoYZkZUogoSyzNsXckGG0W/gZW";
 
 /// Limits hashing to half of the cores. It runs at normal priority: at a lower one, logins miss their
@@ -34,19 +35,19 @@ impl PasswordHasher {
         Self { permits, waiting: Semaphore::new(MAX_WAITING) }
     }
 
-    /// A hash to be kept.
+    /// Hashes a password for storage.
     pub(in crate::server) async fn hash(&self, password: String) -> Result<Secret, Status> {
         if password.len() > MAX_BYTES {
-            // As etcd says it.
+            // etcd's error message.
             return Err(Status::new(Code::Unknown, "bcrypt: password length exceeds 72 bytes"));
         }
         let hash = self.run_limited(move || bcrypt::hash(password, COST)).await?;
         let hash =
-            hash.map_err(|error| Status::internal(format!("quorate: no hash of a password: {error}")))?;
+            hash.map_err(|error| Status::internal(format!("quorate: failed to hash the password: {error}")))?;
         Ok(Secret { bytes: hash.into() })
     }
 
-    /// Is it this password? It takes as long to say no where there is none.
+    /// Checks a password against a hash. Takes the same time if there is no hash.
     pub(in crate::server) async fn verify(
         &self,
         password: String,
@@ -65,7 +66,7 @@ impl PasswordHasher {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         let _waiting = self.waiting.try_acquire().map_err(|_full| too_many())?;
-        let failed = |what| Status::internal(format!("quorate: a password could not be looked at: {what}"));
+        let failed = |what| Status::internal(format!("quorate: the password hashing task failed: {what}"));
         let permit =
             self.permits.clone().acquire_owned().await.map_err(|closed| failed(closed.to_string()))?;
         let done = spawn_blocking(move || {
@@ -94,7 +95,7 @@ mod tests {
         assert!(!is("secret", None).await);
         let other = Secret { bytes: "no hash".into() };
         assert!(!is("secret", Some(other)).await);
-        // "pw", as etcd 3.4.23 keeps it.
+        // "pw", as hashed by etcd 3.4.23.
         let etcds = "$2a$10$fJmpqWxQSaYMEYKHuNLW2eLhBLlqGU82cU4ks80wyo1F8.1tq2o.y";
         let etcds = Secret { bytes: etcds.into() };
         assert!(is("pw", Some(etcds)).await);
@@ -126,7 +127,7 @@ mod tests {
         let refused = pin!(passwords.verify("x".into(), None)).await.unwrap_err();
         assert_eq!(refused.message(), "etcdserver: too many requests");
         assert_eq!(passwords.permits.available_permits(), 0);
-        // Who goes away leaves the line.
+        // Cancelled callers leave the queue.
         drop(waiting);
         assert!(!passwords.verify("x".into(), None).await.unwrap());
     }

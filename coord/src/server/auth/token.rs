@@ -1,11 +1,11 @@
-//! Tokens: whoever shows one has shown a password before.
+//! Auth tokens, which prove an earlier password login.
 //!
 //! A token is signed with a key in the replicated state, so every node can verify it and tokens need no
 //! replication. It names the user, the auth revision and the time of the login. As in etcd, it is valid for
 //! the token lifetime after its last use; each node tracks use separately. It becomes invalid at once if
 //! the user is deleted or changes password, or if authentication is disabled.
 //!
-//! Nodes whose clocks are minutes apart take a token for older or younger than it is.
+//! Clock skew between nodes makes a token appear older or younger than it is.
 
 use std::{
     collections::HashMap,
@@ -21,26 +21,26 @@ use crate::pb::command::Secret;
 /// How long an unused token stays valid by default, as in etcd.
 pub const TOKEN_LIFETIME: Duration = Duration::from_secs(300);
 
-/// How many tokens a node remembers to have been used. Use does not extend the lifetime of further ones.
+/// How many tokens a node tracks the use of. Use does not extend the lifetime of further ones.
 const MAX_USED: usize = 1 << 16;
 
-/// How often those that nobody uses any more are forgotten, in seconds.
+/// The interval in seconds between sweeps for expired tokens.
 const SWEEP: u64 = 60;
 
 const MAC: usize = 32;
 
-/// Who a token is for.
+/// The contents of a token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::server) struct Claim {
     pub(in crate::server) user: String,
-    /// Of users, roles and permissions, when the password was right.
+    /// The auth revision at which the password was verified.
     pub(in crate::server) revision: u64,
-    /// In seconds since 1970.
+    /// The time of issue, in Unix seconds.
     issued: u64,
 }
 
 impl Claim {
-    /// As of now.
+    /// Creates a claim issued now.
     pub(in crate::server) fn new(user: String, revision: u64) -> Self {
         Self { user, revision, issued: now() }
     }
@@ -54,7 +54,7 @@ impl Claim {
     }
 }
 
-/// Which tokens were used here, and when.
+/// Verifies tokens and tracks when each was last used on this node.
 #[derive(Debug)]
 pub(in crate::server) struct Tokens {
     lifetime: Duration,
@@ -70,9 +70,9 @@ struct Used {
 /// Why a token is refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::server) enum InvalidToken {
-    /// It is none, or not any more.
+    /// The token is malformed, forged, expired or revoked.
     Rejected,
-    /// It says it is from a revision later than this one: whoever knows that may find it good.
+    /// The token claims a later auth revision than this state has. A newer state may accept it.
     FutureRevision,
 }
 
@@ -81,7 +81,7 @@ impl Tokens {
         Self { lifetime, used: Mutex::default() }
     }
 
-    /// Who this token is for, as a state of this key and revision sees it.
+    /// Verifies a token against a state with this key and auth revision, and returns its claim.
     pub(in crate::server) fn open(
         &self,
         token: &[u8],
@@ -170,7 +170,7 @@ mod tests {
         let tokens = Tokens::new(TOKEN_LIFETIME);
         let good = |tokens: &Tokens, at| tokens.open_at(ISSUED + at, token.as_bytes(), &key(1), 7).is_ok();
         assert!(good(&tokens, 300));
-        // Here nobody has seen it.
+        // This node has never seen the token used.
         assert!(!good(&Tokens::new(TOKEN_LIFETIME), 301));
         for at in [598, 700, 999, 1298] {
             assert!(good(&tokens, at), "{at}");

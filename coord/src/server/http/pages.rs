@@ -1,4 +1,4 @@
-//! The other pages that etcd has on its port for clients: its version, how it is, and its metrics.
+//! etcd's version, health and metrics pages on the client port.
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Response, StatusCode, Uri, header};
@@ -13,7 +13,7 @@ use crate::{
     server::{ETCD_API_VERSION, ETCD_CLUSTER_VERSION, context::Context},
 };
 
-/// What they tell of.
+/// The state that the pages report on.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct Pages {
     context: Context,
@@ -27,7 +27,7 @@ impl Pages {
         Self { context, metrics, commits }
     }
 
-    /// Answers whatever is neither gRPC nor for the gateway.
+    /// Serves any request that is neither gRPC nor for the gateway.
     pub(in crate::server) async fn answer(&self, method: &Method, uri: &Uri) -> Response<Body> {
         let path = uri.path();
         let checks = Check::at(path);
@@ -45,7 +45,7 @@ impl Pages {
             "/health" => self.health(uri).await,
             "/metrics" => {
                 let page = self.metrics.clone();
-                // Many series take their time, and clients wait for this thread.
+                // Rendering many series is slow, and this thread also serves clients.
                 let rendered = spawn_blocking(move || page.as_ref().map(Page::render).unwrap_or_default());
                 text(StatusCode::OK, rendered.await.unwrap_or_default())
             }
@@ -53,7 +53,7 @@ impl Pages {
         }
     }
 
-    /// One word on it all, for load balancers and for `etcdctl`'s older relatives.
+    /// Serves `/health`, a single verdict for load balancers and older etcd tools.
     async fn health(&self, uri: &Uri) -> Response<Body> {
         let local = query_values(uri, "serializable").next() == Some("true");
         match self.health_problem(uri, local).await {
@@ -65,7 +65,7 @@ impl Pages {
         }
     }
 
-    /// What is wrong with this node; or with the cluster, unless it is asked for the node alone.
+    /// Returns what is wrong with this node or, unless `local` is set, with the cluster.
     async fn health_problem(&self, uri: &Uri, local: bool) -> Option<String> {
         let raised = self.alarms().await.into_iter().map(|alarm| alarm.alarm());
         let raised = raised
@@ -93,12 +93,12 @@ impl Pages {
         self.commits.stuck_at().map(|index| format!("RAFT COMMITS STUCK at index {index}"))
     }
 
-    /// Those that this node knows of: whoever asks for these pages needs no user.
+    /// Returns the alarms in local state. These pages need no authentication.
     async fn alarms(&self) -> Vec<AlarmMember> {
         self.context.read_local(|machine| machine.alarms().to_vec()).await.unwrap_or_default()
     }
 
-    /// Does these checks, but for those that are excluded, and tells of each if it is asked to, or if one fails.
+    /// Runs the checks that the query does not exclude. Lists each result if one fails or `verbose` is set.
     async fn run_checks(&self, checks: &[Check], uri: &Uri) -> Response<Body> {
         let (mut report, mut healthy) = (String::new(), true);
         for check in checks {
@@ -136,7 +136,7 @@ impl Pages {
     }
 }
 
-/// One of what `/livez` and `/readyz` look at; each has a page of its own below them.
+/// A check of `/livez` or `/readyz`. Each also has its own page below those paths.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Check {
     DataCorruption,
@@ -145,9 +145,9 @@ enum Check {
 }
 
 impl Check {
-    /// Is the process of any use, or should it be started anew?
+    /// The checks of `/livez`: whether the process should be restarted.
     const LIVENESS: [Self; 1] = [Self::SerializableRead];
-    /// Should it get requests?
+    /// The checks of `/readyz`: whether the node should receive requests.
     const ALL: [Self; 3] = [Self::DataCorruption, Self::SerializableRead, Self::LinearizableRead];
 
     const fn name(self) -> &'static str {
@@ -158,7 +158,7 @@ impl Check {
         }
     }
 
-    /// What this page tells of, if it is one of them.
+    /// Returns the checks for `path`, if it is a probe page.
     fn at(path: &str) -> Option<&'static [Self]> {
         let (checks, rest): (&'static [Self], _) = match path.strip_prefix("/livez") {
             Some(rest) => (&Self::LIVENESS, rest),
@@ -179,14 +179,14 @@ fn version() -> Response<Body> {
     response
 }
 
-/// What a query says for a name, each time that it does. Nothing that is asked for here needs an escape.
+/// Returns every value of a query parameter. No supported value needs percent-decoding.
 fn query_values<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
     let parts = uri.query().unwrap_or_default().split('&');
     let parts = parts.map(|part| part.split_once('=').unwrap_or((part, "")));
     parts.filter(move |(found, _)| *found == name).map(|(_, value)| value)
 }
 
-/// A page without markup.
+/// Builds a plain text response.
 pub(in crate::server) fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(Body::new(Full::new(text.into())));
     *response.status_mut() = status;

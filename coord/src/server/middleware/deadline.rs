@@ -1,4 +1,4 @@
-//! How long a client gives its request, in gRPC's own header: `Timeout` in gRPC over HTTP/2.
+//! The client's deadline, from the `grpc-timeout` header (`Timeout` in the gRPC over HTTP/2 specification).
 
 use http::{HeaderMap, HeaderName};
 use tokio::time::Duration;
@@ -6,7 +6,7 @@ use tonic::Status;
 
 static TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
-/// `None` if the client says nothing that can be understood.
+/// Returns the timeout, or `None` if the header is missing or malformed.
 pub(in crate::server) fn of(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(&TIMEOUT)?.to_str().ok()?;
     let (count, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -22,7 +22,7 @@ pub(in crate::server) fn of(headers: &HeaderMap) -> Option<Duration> {
     unit.checked_mul(count.parse().ok()?)
 }
 
-/// What is answered when it is over.
+/// The status of a request that missed its deadline.
 pub(in crate::server) fn exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }

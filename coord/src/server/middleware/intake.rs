@@ -1,5 +1,7 @@
-//! Requests while they come in. They take memory before anybody can tell who sends them. So a message is handed on once it is whole, which it must
-//! be in good time, and all that are not have only so much [`Room`] together.
+//! Buffers incoming requests, which use memory before their sender can be authenticated.
+//!
+//! A message is passed on only when it is complete, and it must complete within a time limit. All incomplete
+//! messages share one [`MemoryBudget`].
 
 use std::{
     cmp::Ordering,
@@ -19,18 +21,18 @@ use tower_service::Service;
 use super::memory_budget::{MemoryBudget, Reservation};
 use crate::server::{Limits, status::too_many};
 
-/// How many bytes there may be of messages whose rest is waited for.
+/// The memory budget for incomplete messages.
 const BUDGET_BYTES: usize = 128 << 20;
 
-/// So many are counted for each beside its own: there is a stream with its headers, and a task.
+/// The bytes charged for each incomplete message on top of its data, for its stream, headers and task.
 const REQUEST_OVERHEAD: usize = 16 << 10;
 
-const LATE: &str = "quorate: the request did not come in time";
+const LATE: &str = "quorate: timed out receiving the request";
 
-/// What a message of gRPC begins with: whether it is compressed, and its length in 4 bytes.
+/// The length of a gRPC message prefix: a compression flag and a 4-byte length.
 pub(in crate::server) const HEAD: usize = 5;
 
-/// Methods whose requests are streams of messages. Of all others there is one, and then the body ends.
+/// Methods that take a stream of messages. All others take one message, after which the body ends.
 const CLIENT_STREAMING: [&str; 4] = [
     "/etcdserverpb.Watch/Watch",
     "/etcdserverpb.Lease/LeaseKeepAlive",
@@ -38,12 +40,12 @@ const CLIENT_STREAMING: [&str; 4] = [
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];
 
-/// What all requests share that come in. A layer around the services.
+/// The limits that all incoming requests share. Also a layer around the services.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct Intake {
     budget: MemoryBudget,
     time_limit: Duration,
-    /// How many bytes a message may have.
+    /// The size limit of a message, in bytes.
     most: usize,
 }
 
@@ -53,12 +55,12 @@ impl Intake {
         Self { budget: MemoryBudget::new(BUDGET_BYTES), time_limit, most: limits.message_bytes() }
     }
 
-    /// For the same messages in JSON: what they hold is base64 there, which is a third longer.
+    /// Returns the same limits for JSON, where base64 makes messages a third larger.
     pub(in crate::server) fn of_json(&self) -> Self {
         Self { most: self.most / 3 * 4, ..self.clone() }
     }
 
-    /// A body that is handed on when it has come as a whole.
+    /// Buffers a whole body as one message.
     pub(in crate::server) fn whole<B>(&self, body: B) -> BufferedBody<B> {
         self.buffer(body, Framing::Opaque)
     }
@@ -73,7 +75,7 @@ impl Intake {
         BufferedBody { body, framing, first, more, ended: false, pending: self.pending() }
     }
 
-    /// For a message that is about to come.
+    /// Starts tracking a message that is about to arrive.
     pub(in crate::server) fn pending(&self) -> PendingMessage {
         PendingMessage { intake: self.clone(), waits: None }
     }
@@ -90,16 +92,16 @@ enum Framing {
     Stream,
 }
 
-/// A message that isn't whole, or not begun.
+/// Tracks a message that is incomplete or has not started.
 #[derive(Debug)]
 pub(in crate::server) struct PendingMessage {
     intake: Intake,
-    /// Once its rest had to be waited for: until when that is done, and what it takes meanwhile.
+    /// The deadline and memory reservation, set when the server first has to wait for data.
     waits: Option<(Pin<Box<Sleep>>, Reservation)>,
 }
 
 impl PendingMessage {
-    /// May it have so many bytes?
+    /// Checks `bytes` against the size limit.
     pub(in crate::server) fn check(&self, bytes: usize) -> Result<(), Status> {
         let most = self.intake.most;
         if bytes <= most {
@@ -108,7 +110,8 @@ impl PendingMessage {
         Err(Status::resource_exhausted(format!("quorate: a request may have {most} bytes at most")))
     }
 
-    /// To be asked whenever the rest is not there yet: so many bytes are. Says why it isn't waited for any longer.
+    /// Call this whenever more data is needed, with the number of bytes buffered. Returns a status once the
+    /// message has timed out or been evicted.
     pub(in crate::server) fn poll_refused(
         &mut self,
         bytes: usize,
@@ -123,19 +126,22 @@ impl PendingMessage {
         late.as_mut().poll(context).map(|()| Status::deadline_exceeded(LATE))
     }
 
-    /// It is whole, or given up: the next one has as much time.
+    /// Marks the message as complete or abandoned. The next one gets a new deadline.
     pub(in crate::server) fn end(&mut self) {
         self.waits = None;
     }
 }
 
-/// A request's body, in whole messages. Where there is only one it is handed on when the body has ended: whoever reads it waits for that, and would
-/// hold it meanwhile as it is when it is decoded, which can be many times as much.
+/// A request body that yields only complete messages.
+///
+/// A unary message is withheld until the body ends. The service waits for the end anyway, and would meanwhile
+/// hold the decoded message, which can be many times larger.
 #[derive(Debug)]
 pub(in crate::server) struct BufferedBody<B = Body> {
     body: B,
     framing: Framing,
-    /// What has come and isn't handed on: as it was, or if it came in pieces, put together. One of the two is empty.
+    /// Buffered data: `first` if it arrived in one frame, or `more` if frames were joined. One of the two is
+    /// empty.
     first: Bytes,
     more: BytesMut,
     ended: bool,
@@ -160,10 +166,10 @@ impl<B> BufferedBody<B> {
         self.more.extend_from_slice(&data);
     }
 
-    /// What can be handed on.
+    /// Takes the data that is ready to be passed on.
     fn take(&mut self) -> Option<Bytes> {
         let len = match (self.ended, self.framing == Framing::Stream) {
-            // Whoever reads it says what is wrong with it, if it is cut off.
+            // If the message is truncated, the consumer reports the error.
             (true, _) => self.held().len(),
             (false, true) => messages(self.held()),
             (false, false) => 0,
@@ -197,7 +203,7 @@ impl<B: http_body::Body<Data = Bytes, Error = Status> + Unpin> http_body::Body f
                 return Poll::Ready(None);
             }
             match Pin::new(&mut this.body).poll_frame(context) {
-                // A request has no trailers: with them it ends.
+                // gRPC requests have no trailers, so treat any as the end of the body.
                 Poll::Ready(Some(Ok(frame))) => match frame.into_data() {
                     Ok(data) => {
                         this.hold(data);
@@ -207,7 +213,7 @@ impl<B: http_body::Body<Data = Bytes, Error = Status> + Unpin> http_body::Body f
                 },
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error))),
                 Poll::Ready(None) => this.ended = true,
-                // Between two messages a client may take its time.
+                // A client may be idle between messages.
                 Poll::Pending if this.framing == Framing::Stream && this.held().is_empty() => {
                     return Poll::Pending;
                 }
@@ -236,7 +242,7 @@ fn check_single(body: &[u8]) -> Result<(), Status> {
     }
 }
 
-/// How long the whole messages are together that these bytes begin with.
+/// Returns the total length of the complete messages at the start of `bytes`.
 fn messages(bytes: &[u8]) -> usize {
     let mut end = 0;
     loop {
@@ -258,7 +264,7 @@ impl<S> Layer<S> for Intake {
     }
 }
 
-/// Services that are given whole messages.
+/// A service that receives only complete messages.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct IntakeService<S> {
     services: S,
@@ -320,7 +326,7 @@ mod tests {
         let mut body = intake.whole(body);
         send.send(vec![0, 0, 0, 0, 2, 7]).await.unwrap();
         send.send(vec![8]).await.unwrap();
-        // It is there, but that may not be all.
+        // The message is complete, but the body has not ended.
         assert!(timeout(intake.time_limit / 2, next(&mut body)).await.is_err());
         assert_eq!(intake.budget.taken(), REQUEST_OVERHEAD + 7);
         drop(send);
@@ -347,7 +353,7 @@ mod tests {
             last.send(vec![0; HEAD]).await.unwrap();
             drop(last);
         };
-        // For the third the first must go, long before its time is over.
+        // The third request evicts the first, long before its deadline.
         let first = timeout(half + Duration::from_millis(1), next(first));
         let (first, second, third, ()) = tokio::join!(first, next(second), waits, sends);
         assert_eq!((first.unwrap(), second), (Err(Code::ResourceExhausted), Err(Code::DeadlineExceeded)));

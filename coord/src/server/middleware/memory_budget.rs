@@ -1,5 +1,7 @@
-//! What unfinished requests take of a node's memory, all together. If it is too much, the one that has waited longest gives up its place: whoever
-//! means it has sent the rest long before its turn comes, and whoever only opens requests ends his own.
+//! A memory budget shared by all partly received requests.
+//!
+//! When the budget is exceeded, the oldest request is evicted. A well-behaved client finishes sending long
+//! before its request becomes the oldest, and a client that only opens requests evicts its own.
 
 use std::{
     collections::BTreeMap,
@@ -8,7 +10,7 @@ use std::{
     task::Waker,
 };
 
-/// Shared by all that come in.
+/// The budget. Clones share it.
 #[derive(Clone, Debug)]
 pub(super) struct MemoryBudget {
     bytes: usize,
@@ -17,7 +19,7 @@ pub(super) struct MemoryBudget {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The first has waited longest.
+    /// Ordered from oldest to newest.
     entries: BTreeMap<u64, Entry>,
     taken: usize,
     newest: u64,
@@ -34,7 +36,7 @@ impl MemoryBudget {
         Self { bytes, state: Arc::default() }
     }
 
-    /// Behind all others. It takes nothing yet.
+    /// Creates an empty reservation, newer than all others.
     pub(super) fn reserve(&self) -> Reservation {
         let mut state = self.lock();
         state.newest += 1;
@@ -62,7 +64,7 @@ impl State {
     }
 }
 
-/// A request's, until it is dropped.
+/// One request's share of the budget, released on drop.
 #[derive(Debug)]
 pub(super) struct Reservation {
     budget: MemoryBudget,
@@ -70,7 +72,8 @@ pub(super) struct Reservation {
 }
 
 impl Reservation {
-    /// It needs so many bytes now, and no fewer than before. False if it has lost its place; if it does later, the waker tells.
+    /// Grows the reservation to `bytes`, which must not decrease. Returns `false` if it has been evicted. A
+    /// later eviction wakes `waker`.
     pub(super) fn hold(&self, bytes: usize, waker: &Waker) -> bool {
         let mut state = self.budget.lock();
         let Some(entry) = state.entries.get_mut(&self.number) else { return false };
@@ -86,7 +89,7 @@ impl Reservation {
         }
         let stays = state.entries.contains_key(&self.number);
         drop(state);
-        // Not under the lock: what is woken may be dropped at once, with its place.
+        // Wake outside the lock: a woken request may be dropped at once, along with its reservation.
         evicted.into_iter().for_each(Waker::wake);
         stays
     }
@@ -95,7 +98,7 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         let left = self.budget.lock().release(self.number);
-        // Not under the lock either.
+        // Drop the waker outside the lock too.
         drop(left);
     }
 }
@@ -126,7 +129,7 @@ mod tests {
         let (first, second, third) = (budget.reserve(), budget.reserve(), budget.reserve());
         assert!(second.hold(4, none) && first.hold(2, &waker) && first.hold(5, &waker));
         assert_eq!((budget.taken(), woken.0.load(Ordering::Relaxed)), (9, 0));
-        // The first was there before the second, whoever took more or asked last.
+        // Age decides, regardless of size or of which reservation grew last.
         assert!(third.hold(6, none));
         assert_eq!((budget.taken(), woken.0.load(Ordering::Relaxed)), (10, 1));
         assert!(!first.hold(5, &waker), "it is not let in again");

@@ -1,4 +1,4 @@
-//! Every request, counted and timed, and in the trace that its client says it belongs to.
+//! Per-request middleware: metrics, tracing, deadlines and the limit on long-lived calls.
 
 use std::{
     collections::HashMap,
@@ -26,27 +26,27 @@ use tracing::{Instrument as _, Level, Span, field::Empty, span};
 use super::{deadline, response_budget::ResponsePermit};
 use crate::{metrics::names, server::status::too_many};
 
-/// Where W3C Trace Context has it, and gRPC as well.
+/// The W3C Trace Context header, which gRPC also uses.
 static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
-/// How a request ended, as gRPC says it.
+/// The header or trailer that carries the gRPC status code.
 const STATUS: &str = "grpc-status";
 
-/// There are 17 codes.
+/// The number of gRPC status codes.
 const CODES: usize = 17;
 
-/// These are answered once, but may take for ever until then.
+/// Unary methods that may block indefinitely.
 const BLOCKING_METHODS: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
 
-/// Wraps all services.
+/// The layer that applies [`Observe`] to all services.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct ObserveLayer {
     methods: Arc<Methods>,
 }
 
 impl ObserveLayer {
-    /// For the services that these `FileDescriptorSet`s define. What else is asked for is counted as `other`. Of requests that may go on for
-    /// ever there may be so many for each method.
+    /// Registers the methods in these encoded `FileDescriptorSet`s. Any other path is counted as `other`.
+    /// `streams` limits the long-lived calls of each method.
     pub(in crate::server) fn new(definitions: &[&[u8]], streams: usize) -> Result<Self, prost::DecodeError> {
         let mut known = HashMap::new();
         for definition in definitions {
@@ -74,7 +74,7 @@ impl ObserveLayer {
 }
 
 impl ObserveLayer {
-    /// Counts a request that needs no place among those that last; and how it is to be done.
+    /// Starts a short-lived call outside the layer, for the fast path. Also returns its request context.
     pub(in crate::server) fn begin(
         &self,
         path: &str,
@@ -84,7 +84,8 @@ impl ObserveLayer {
     }
 }
 
-/// A `FileDescriptorSet`, but only what is asked of it here: whole, it would take more than all else that a node has in memory when it starts.
+/// The part of a `FileDescriptorSet` that is needed here. Decoding all of it would take more memory than the
+/// rest of a newly started node.
 #[derive(prost::Message)]
 struct Definitions {
     #[prost(message, repeated, tag = "1")]
@@ -120,7 +121,7 @@ struct DefinedMethod {
 #[derive(Debug)]
 struct Methods {
     known: HashMap<String, Arc<Method>>,
-    /// A client may ask for anything: it must not be able to make series without end.
+    /// Shared by all unknown paths, so that a client cannot create unbounded series.
     other: Arc<Method>,
 }
 
@@ -130,15 +131,16 @@ impl Methods {
     }
 }
 
-/// The series of one method.
+/// The metrics and concurrency limit of one method.
 #[derive(Debug)]
 struct Method {
     labels: Vec<Label>,
     started: Counter,
     seconds: Histogram,
-    /// By code; most never occur.
+    /// Indexed by status code, and registered on first use because most codes never occur.
     handled: [OnceLock<Counter>; CODES],
-    /// How many more requests there may be, if they may go on for ever. Each method has its own: watches must not keep leases from being renewed.
+    /// Permits, if calls are long-lived. Each method has its own, so that watches cannot block lease
+    /// renewals.
     free: Option<Arc<Semaphore>>,
 }
 
@@ -176,7 +178,7 @@ impl Method {
     }
 }
 
-/// The code as the metrics of gRPC's server for Go have it, by which others' dashboards go.
+/// The code's name in the metrics of Go's gRPC server, which existing dashboards expect.
 fn name(code: Code) -> String {
     match code {
         Code::Ok => "OK".to_owned(),
@@ -185,12 +187,12 @@ fn name(code: Code) -> String {
     }
 }
 
-/// A request under way. One that is dropped before it has a code was cancelled.
+/// An in-flight call. If it is dropped without a code, it counts as cancelled.
 pub(in crate::server) struct Call {
     method: Arc<Method>,
     begun: Instant,
     code: Option<Code>,
-    /// Among those that last, if it is one.
+    /// Held by a long-lived call.
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -200,14 +202,14 @@ impl Call {
         Self { method, begun: Instant::now(), code: None, permit: None }
     }
 
-    /// Takes a place, if it needs one; `false` if there is none.
+    /// Acquires a permit if the method needs one. Returns `false` if none is left.
     fn enter(&mut self) -> bool {
         let Some(free) = &self.method.free else { return true };
         self.permit = free.clone().try_acquire_owned().ok();
         self.permit.is_some()
     }
 
-    /// Takes in how it ended, if these say so.
+    /// Records the status code, if the headers contain one.
     fn read(&mut self, headers: &HeaderMap) {
         if let Some(status) = headers.get(STATUS) {
             self.code = Some(Code::from_bytes(status.as_bytes()));
@@ -218,10 +220,10 @@ impl Call {
         self.code = Some(code);
     }
 
-    /// It goes on until its answer is sent.
+    /// Attaches the call to the response body, so that it lasts until the body is sent.
     fn answer<R>(mut self, response: Response<R>) -> Response<ObservedBody<R>> {
         self.read(response.headers());
-        // It stays there, too: the gateway makes another answer of this one.
+        // Cloned rather than removed, because the gateway builds its own response from this one.
         let held = response.extensions().get::<ResponsePermit>().cloned();
         response.map(|body| ObservedBody { body, call: self, rest: Bytes::new(), _held: held })
     }
@@ -242,7 +244,7 @@ impl<S> Layer<S> for ObserveLayer {
     }
 }
 
-/// A service that is observed.
+/// A service wrapped by [`ObserveLayer`].
 #[derive(Clone, Debug)]
 pub(in crate::server) struct Observe<S> {
     inner: S,
@@ -281,17 +283,17 @@ where
     }
 }
 
-/// What a client wants of how its request is done.
+/// The trace parent, span and timeout of a request.
 pub(in crate::server) struct RequestContext {
-    /// Where it belongs to.
+    /// The client's trace.
     parent: Option<TraceContext>,
     span: Span,
-    /// How long it may take.
+    /// The client's timeout.
     limit: Option<Duration>,
 }
 
 impl RequestContext {
-    /// Nothing, if it doesn't matter: most requests are such.
+    /// Returns `None` if there is no trace, timeout or enabled span, which is the common case.
     fn new(path: &str, headers: &HeaderMap) -> Option<Box<Self>> {
         let span = span!(target: trace::TARGET, Level::DEBUG, "request", method = path, trace_id = Empty);
         let parent = traceparent(headers);
@@ -304,7 +306,7 @@ impl RequestContext {
         matters.then(|| Box::new(Self { parent, span, limit }))
     }
 
-    /// The answer, unless it takes too long.
+    /// Runs `answer` in the context, if there is one. Fails if the timeout expires.
     pub(in crate::server) async fn run<A: Future>(
         request_context: Option<Box<Self>>,
         answer: Pin<&mut A>,
@@ -331,26 +333,27 @@ impl RequestContext {
     }
 }
 
-/// What the client says. What is no such header is nothing: it must not fail a request.
+/// Parses the `traceparent` header. A malformed one is ignored, because it must not fail the request.
 fn traceparent(headers: &HeaderMap) -> Option<TraceContext> {
     headers.get(&TRACEPARENT)?.to_str().ok()?.parse().ok()
 }
 
-/// An answer's body, with which the request ends.
+/// A response body that ends its call when it is dropped.
 pub(in crate::server) struct ObservedBody<R> {
     body: R,
     call: Call,
-    /// What it takes of the bytes of long answers, until it is sent.
+    /// The response budget, held until the body is sent.
     _held: Option<ResponsePermit>,
-    /// What there is yet of a long message.
+    /// The unsent remainder of a large message.
     rest: Bytes,
 }
 
-/// A long message is handed over in pieces of so many bytes: HTTP/2 takes each only when there is room for it, and so the answer ends, or the next one
-/// of a stream is asked for, when it has nearly been sent, not when it has been made.
+/// Large messages are passed on in chunks of this size. HTTP/2 takes a chunk only when it has capacity, so a
+/// response ends, or the next message of a stream is polled, when it is almost sent rather than when it is
+/// built.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The next one.
+/// Splits the next chunk off `rest`.
 pub(in crate::server) fn next_chunk(rest: &mut Bytes) -> Bytes {
     rest.split_to(rest.len().min(CHUNK_BYTES))
 }
@@ -398,7 +401,7 @@ mod tests {
 
     use super::*;
 
-    /// Services that take for ever.
+    /// A service that never responds.
     #[derive(Clone)]
     struct Never;
 

@@ -1,4 +1,4 @@
-//! Services that are made when they are first asked for something.
+//! Services that are built on first use.
 
 use std::{
     convert::Infallible,
@@ -12,7 +12,7 @@ use http::{Request, Response};
 use tonic::{Status, body::Body, server::NamedService};
 use tower_service::Service;
 
-/// What makes it may fail; then whoever asks is told why.
+/// A lazily built service. If building it fails, every call returns the error.
 pub(in crate::server) struct LazyService<S, E, M>(Arc<LazyLock<Result<S, E>, M>>);
 
 impl<S, E, M: FnOnce() -> Result<S, E>> LazyService<S, E, M> {
@@ -41,7 +41,7 @@ where
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
-    /// So are all of tonic's, always.
+    /// Always ready, like every tonic service.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
@@ -50,7 +50,7 @@ where
         match &**self.0 {
             Ok(service) => Box::pin(service.clone().call(request)),
             Err(error) => {
-                let status = Status::internal(format!("quorate: this service can't be used: {error}"));
+                let status = Status::internal(format!("quorate: failed to initialize the service: {error}"));
                 Box::pin(async move { Ok(status.into_http()) })
             }
         }

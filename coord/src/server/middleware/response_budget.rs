@@ -10,25 +10,26 @@ use tonic::{Response, Status};
 
 use crate::server::status::{timed_out, too_many};
 
-/// Shorter answers are not counted.
+/// Smaller responses do not count against a budget.
 pub(in crate::server) const MIN_COUNTED_BYTES: usize = 4 << 10;
 
-/// Shorter ones don't wait for longer ones, which can take all there is for long.
+/// Smaller responses have their own budget, because large ones can exhaust theirs for a long time.
 pub(in crate::server) const LARGE_BYTES: usize = 64 << 10;
 
-/// How long an answer waits for others to be sent.
+/// How long a response waits for budget.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The bytes of long answers.
+/// A budget for the bytes of unsent responses.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct ResponseBudget {
     free: Arc<Semaphore>,
-    /// For those that are not long.
+    /// The budget for responses below [`LARGE_BYTES`].
     free_short: Arc<Semaphore>,
     most: usize,
 }
 
-/// Belongs to an answer until it is sent: an extension, which whatever sends the answer keeps as well.
+/// A response's share of the budget. It travels as an extension, and the sender must keep it until the
+/// response is sent.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct ResponsePermit {
     _bytes: Arc<OwnedSemaphorePermit>,
@@ -40,7 +41,7 @@ impl ResponseBudget {
         Self { free, free_short, most }
     }
 
-    /// An answer that may be sent now.
+    /// Waits for budget, and returns the response with its permit attached.
     pub(in crate::server) async fn admit<M: prost::Message>(
         &self,
         message: M,
@@ -53,8 +54,8 @@ impl ResponseBudget {
         Ok(response)
     }
 
-    /// The same of something that was done. Without room for the answer the client can't know that; to be told that there are too many
-    /// requests it would take for "nothing was done", and do it again.
+    /// Like [`ResponseBudget::admit`], for a write that has been applied. Fails with a timeout, because a
+    /// client would take "too many requests" to mean that nothing happened, and repeat the write.
     pub(in crate::server) async fn admit_applied<M: prost::Message>(
         &self,
         message: M,
@@ -62,7 +63,7 @@ impl ResponseBudget {
         self.admit(message).await.map_err(|_full| timed_out())
     }
 
-    /// What a message of so many bytes takes, as soon as there is room; nothing if it is a short one.
+    /// Reserves budget for a message, waiting up to `wait`. Returns `None` if it is too small to count.
     pub(in crate::server) async fn hold(
         &self,
         bytes: usize,
@@ -90,7 +91,7 @@ mod tests {
     async fn large_responses_do_not_delay_small_ones() {
         let budget = ResponseBudget::new(1 << 20);
         let message = |len: usize| Bytes::from(vec![7; len]);
-        // Longer than all together: alone it may be sent.
+        // A response larger than the whole budget may be sent alone.
         let first = budget.admit(message(3 << 20)).await.unwrap();
         assert_eq!(
             budget.admit(message(LARGE_BYTES)).await.unwrap_err().code(),
@@ -100,7 +101,7 @@ mod tests {
             budget.admit_applied(message(LARGE_BYTES)).await.unwrap_err().code(),
             tonic::Code::Unavailable
         );
-        // Shorter ones only wait for each other, and the shortest for none.
+        // Medium responses wait only for each other, and small ones never wait.
         let mut short = Vec::new();
         for _ in 0..(1 << 20) / LARGE_BYTES {
             short.push(budget.admit(message(LARGE_BYTES - 10)).await.unwrap());

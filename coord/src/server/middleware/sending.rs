@@ -1,4 +1,4 @@
-//! Answers of a stream on their way to the client.
+//! A response stream that holds each message's budget until the message is sent.
 
 use std::{
     pin::Pin,
@@ -9,11 +9,11 @@ use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tonic::Status;
 
-/// What a stream tells: messages, each with `H` if it is a long one: what it takes among all of them.
+/// A stream of responses. A large one comes with `H`, its share of the response budget.
 #[derive(Debug)]
 pub(in crate::server) struct ResponseStream<M, H> {
     responses: mpsc::Receiver<(Result<M, Status>, Option<H>)>,
-    /// Of the one that is being sent: once it has been, the next one is asked for.
+    /// The share of the message being sent. The next poll means that it has been sent.
     held: Option<H>,
 }
 

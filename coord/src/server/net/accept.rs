@@ -1,4 +1,4 @@
-//! Lets clients in, and serves each connection in a task of its own, with all that is asked over it.
+//! Accepts client connections and serves each one, with all its requests, in a single task.
 
 use std::{future::Future, pin::pin, time::Duration};
 
@@ -18,12 +18,12 @@ use super::{
 };
 use crate::executor::ConnectionExecutor;
 
-/// How long requests under way have to end once the server is to stop.
+/// How long in-flight requests may continue after shutdown begins.
 const GRACE: Duration = Duration::from_secs(2);
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// What answers clients. It is asked without being asked first whether it is ready.
+/// The service stack that handles requests. It is called without `poll_ready`.
 pub(in crate::server) trait Services:
     Service<
         Request<Body>,
@@ -48,7 +48,7 @@ where
     type ResponseBody = B;
 }
 
-/// Serves whoever comes until `shutdown` is ready, then lets requests under way end, for a while.
+/// Serves clients until `shutdown` resolves, then waits up to [`GRACE`] for in-flight requests.
 pub(in crate::server) async fn serve(
     mut incoming: Incoming,
     handlers: Handlers<impl Services>,
@@ -62,12 +62,12 @@ pub(in crate::server) async fn serve(
             Some(client) = incoming.next() => spawn_connection(client, handlers.clone(), stops.clone()),
         }
     }
-    // Nobody else is let in.
+    // Stop accepting connections.
     drop((incoming, stops));
     stopping.send_replace(true);
-    // Each connection has a receiver until it ends.
+    // Each connection holds a receiver until it closes.
     if timeout(GRACE, stopping.closed()).await.is_err() {
-        debug!("clients did not end their requests in time, and are left");
+        debug!("shutdown grace period expired with requests still in flight");
     }
 }
 
@@ -75,13 +75,13 @@ fn spawn_connection(client: Connection, handlers: Handlers<impl Services>, stops
     let (executor, run) = ConnectionExecutor::new();
     executor.clone().execute(async move {
         if let Err(error) = handle_connection(client, handlers, &executor, stops).await {
-            debug!(%error, "a connection of a client has failed");
+            debug!(%error, "client connection failed");
         }
     });
     tokio::spawn(run);
 }
 
-/// By HTTP/1.1 or HTTP/2, as the client begins.
+/// Serves HTTP/1.1 or HTTP/2, depending on the client's first bytes.
 async fn handle_connection(
     mut client: Connection,
     handlers: Handlers<impl Services>,
@@ -89,7 +89,7 @@ async fn handle_connection(
     mut stops: watch::Receiver<bool>,
 ) -> Result<(), BoxError> {
     let stop = async {
-        // Without its sender the server has stopped as well.
+        // A dropped sender also means that the server has stopped.
         let _gone = stops.wait_for(|stopping| *stopping).await;
     };
     let mut stop = pin!(stop);

@@ -1,4 +1,4 @@
-//! Connections of clients, with TLS or without.
+//! Client connections, with or without TLS, and the listener that yields them.
 
 use std::{
     future::Future as _,
@@ -32,38 +32,38 @@ use super::{
 };
 use crate::{metrics::names, server::auth::ClientName};
 
-/// After so much silence a client is asked whether it is still there, so that connections of dead ones don't pile up.
+/// The idle time before TCP keepalive probes start, so that dead connections do not accumulate.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// How long a client has to agree on TLS, and then to say as many bytes as there are in [`GREETING`].
+/// The time limit for the TLS handshake, and again for receiving as many bytes as [`PREFACE`] has.
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
-/// What HTTP/2 begins with. A request of HTTP/1 has a time limit of its own once it has begun.
+/// The HTTP/2 connection preface. An HTTP/1 request has its own time limit once it has started.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// When no connection can be taken, for the process has no files left, it is tried again after so long.
+/// The delay before accepting again after an error, such as running out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// What is known of a client by its connection: extensions of every request.
+/// A client's address and name, which are added to every request as extensions.
 #[derive(Clone)]
 pub(in crate::server) struct Peer {
     pub(in crate::server) address: TcpConnectInfo,
     pub(in crate::server) name: ClientName,
 }
 
-/// A client that can be talked to.
+/// An established client connection.
 pub(in crate::server) struct Connection {
     io: Io,
     name: ClientName,
-    /// Until it has greeted: how many bytes of that are missing, and by when they must have come.
+    /// Until the preface has arrived: the number of missing bytes, and their deadline.
     preface: Option<(usize, Pin<Box<Sleep>>)>,
-    /// What was read to tell how it speaks, and is read again.
+    /// Bytes consumed by protocol detection, which the next read returns again.
     replay: Bytes,
-    /// Becomes true whenever something comes.
+    /// Set whenever data arrives.
     activity: Arc<AtomicBool>,
     received: Counter,
     sent: Counter,
-    /// Of those that there are.
+    /// Counts against the connection limit.
     _permit: OwnedSemaphorePermit,
 }
 
@@ -108,7 +108,7 @@ impl Connection {
         Peer { address: tcp.connect_info(), name: self.name.clone() }
     }
 
-    /// Does it begin as HTTP/2 does?
+    /// Returns whether the client starts with the HTTP/2 preface.
     pub(in crate::server) async fn is_http2(&mut self) -> io::Result<bool> {
         let mut begun = BytesMut::with_capacity(PREFACE.len());
         while begun.len() < PREFACE.len() && PREFACE.starts_with(&begun) {
@@ -121,7 +121,7 @@ impl Connection {
         Ok(self.replay == PREFACE[..])
     }
 
-    /// What says whether anything has come since somebody made it false.
+    /// Returns the flag that is set whenever data arrives. The caller clears it.
     pub(in crate::server) fn activity(&self) -> Arc<AtomicBool> {
         self.activity.clone()
     }
@@ -181,7 +181,8 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         let io = self.as_mut().io();
         let written = ready!(match slices {
-            // As short answers are. `send` goes straight to the socket, `writev` by way of the file system.
+            // Typical for small responses. `send` goes straight to the socket; `writev` goes through the file
+            // system layer.
             [one] => io.poll_write(cx, one),
             _ => io.poll_write_vectored(cx, slices),
         })?;
@@ -205,13 +206,13 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// Clients as they come. One that is slow to agree on TLS holds nobody up.
+/// The stream of accepted connections. A slow TLS handshake does not delay other clients.
 pub(in crate::server) struct Incoming {
     listener: TcpIncoming,
     tls: Option<Tls>,
-    /// How many more there may be.
+    /// Permits for further connections.
     free: Arc<Semaphore>,
-    /// Was it told that there are too many, since there was room last?
+    /// Whether the connection limit has been logged since a connection was last accepted.
     warned: bool,
     handshakes: JoinSet<io::Result<Connection>>,
     warnings: Arc<Warnings>,
@@ -242,11 +243,11 @@ impl Stream for Incoming {
             match self.handshakes.poll_join_next(cx) {
                 Poll::Ready(Some(Ok(Ok(client)))) => return Poll::Ready(Some(client)),
                 Poll::Ready(Some(Ok(Err(error)))) => {
-                    debug!(%error, "a client did not agree on TLS");
+                    debug!(%error, "client TLS handshake failed");
                     continue;
                 }
                 Poll::Ready(Some(Err(error))) => {
-                    warn!(%error, "a handshake has failed");
+                    warn!(%error, "TLS handshake task failed");
                     continue;
                 }
                 Poll::Ready(None) | Poll::Pending => {}
@@ -259,9 +260,7 @@ impl Stream for Incoming {
                 Some(Ok(tcp)) => {
                     let Ok(permit) = self.free.clone().try_acquire_owned() else {
                         if !std::mem::replace(&mut self.warned, true) {
-                            warn!(
-                                "there are as many connections of clients as there may be: further ones are closed"
-                            );
+                            warn!("client connection limit reached; closing new connections");
                         }
                         continue;
                     };
@@ -277,10 +276,10 @@ impl Stream for Incoming {
                         }
                     }
                 }
-                // Gone before it was taken.
+                // The client disconnected before it was accepted.
                 Some(Err(error)) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Some(Err(error)) => {
-                    warn!(%error, "no connection can be taken");
+                    warn!(%error, "failed to accept a client connection");
                     self.pause = Some(Box::pin(sleep(ACCEPT_BACKOFF)));
                 }
                 None => return Poll::Ready(None),

@@ -1,4 +1,4 @@
-//! A connection that speaks HTTP/2, and the requests on it.
+//! Serves an HTTP/2 connection and dispatches its requests.
 
 use std::{
     future::{Future, poll_fn},
@@ -33,19 +33,19 @@ use crate::{
     server::{MAX_STREAMS, middleware::intake::HEAD},
 };
 
-/// After so much silence at most a client is asked whether it is there, which it has so long to answer. What waits for a client that is gone takes room
-/// from others.
+/// The longest idle time before a client is pinged, and the time that it has to reply. Responses queued for a
+/// dead client use up budget that other clients need.
 const PING_AFTER: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How much of a request may be on its way before it is read, for each stream and for a connection as a whole.
+/// Flow control windows for each stream and for the whole connection.
 const STREAM_WINDOW: u32 = 256 << 10;
 const CONNECTION_WINDOW: u32 = 4 << 20;
 
-/// Bytes of a request's headers.
+/// The size limit of a request's headers, in bytes.
 const HEADERS: u32 = 16 << 10;
 
-/// Bytes that h2 may hold for a stream until they are sent.
+/// How many unsent bytes h2 may buffer for a stream.
 const SEND_BUFFER_BYTES: usize = 400 << 10;
 
 /// The limit for each of h2's reset counters. Their defaults (20, 50 and 1,024) are too low for a client that
@@ -57,14 +57,15 @@ const MAX_RESETS: usize = 4 * MAX_STREAMS as usize;
 /// clientv3 sends a frame per keepalive, so a stream must be able to fill its window with the smallest messages.
 const DATA_FRAME_BUDGET: usize = STREAM_WINDOW as usize / HEAD * 256;
 
-/// What answers requests: those for keys, and all others.
+/// The request handlers: the KV fast path, and the service stack for everything else.
 #[derive(Clone)]
 pub(in crate::server) struct Handlers<S> {
     pub(in crate::server) fast_path: Arc<KvFastPath>,
     pub(in crate::server) services: S,
 }
 
-/// Serves a client until it leaves, or is silent for long: `heard` becomes true whenever something comes. Once `stops` is ready, only what is under way.
+/// Serves a client until it disconnects or stops answering pings. `activity` must be set whenever data
+/// arrives. Once `stops` resolves, only in-flight requests are served.
 pub(in crate::server) async fn serve(
     client: impl AsyncRead + AsyncWrite + Unpin,
     (peer, activity): (Peer, Arc<AtomicBool>),
@@ -85,7 +86,7 @@ pub(in crate::server) async fn serve(
         .handshake(client)
         .await?;
     let pings = connection.ping_pong();
-    // These are looked at only when they are woken, not at each request.
+    // `FuturesUnordered` polls these only when they are woken, not on every request.
     let mut ends = FuturesUnordered::from_iter([
         stops.map(|()| End::Stop).boxed(),
         keepalive(pings, &activity).map(|()| End::KeepaliveTimeout).boxed(),
@@ -95,7 +96,7 @@ pub(in crate::server) async fn serve(
             match end {
                 End::Stop => connection.graceful_shutdown(),
                 End::KeepaliveTimeout => {
-                    debug!("a client is silent, and its connection is closed");
+                    debug!("closing a client connection: keepalive ping timed out");
                     return Poll::Ready(None);
                 }
             }
@@ -119,19 +120,19 @@ pub(in crate::server) async fn serve(
     Ok(())
 }
 
-/// Why a connection ends from this side.
+/// Why the server closes a connection.
 enum End {
-    /// The server is to stop.
+    /// The server is shutting down.
     Stop,
-    /// Nobody seems to be there.
+    /// The client did not answer a ping.
     KeepaliveTimeout,
 }
 
-/// Ends when the client doesn't say any more that it is there.
+/// Pings an idle client, and returns when it fails to reply.
 async fn keepalive(pings: Option<PingPong>, activity: &AtomicBool) {
     let Some(mut pings) = pings else { return };
     loop {
-        // If nothing came since the last time, nothing did for up to twice as long.
+        // A clear flag means that the client has been idle for up to twice this interval.
         sleep(PING_AFTER / 2).await;
         if !activity.swap(false, Relaxed)
             && !matches!(timeout(PING_TIMEOUT, pings.ping(Ping::opaque())).await, Ok(Ok(_)))
@@ -143,7 +144,7 @@ async fn keepalive(pings: Option<PingPong>, activity: &AtomicBool) {
 
 fn log_failure(answered: Result<(), h2::Error>) {
     if let Err(error) = answered {
-        debug!(%error, "a request could not be answered");
+        debug!(%error, "failed to send a response");
     }
 }
 
@@ -160,7 +161,7 @@ async fn call_services(
         match unless_reset(pin!(services.call(request)), |context| respond.poll_reset(context)).await? {
             Ok(answer) => answer,
             Err(error) => {
-                debug!(error = %error.into(), "a service has failed");
+                debug!(error = %error.into(), "service call failed");
                 respond.send_reset(Reason::INTERNAL_ERROR);
                 return Ok(());
             }
@@ -183,7 +184,7 @@ async fn call_services(
         let frame = match frame {
             Ok(frame) => frame,
             Err(error) => {
-                debug!(error = %error.into(), "an answer has failed");
+                debug!(error = %error.into(), "response body failed");
                 sends.send_reset(Reason::INTERNAL_ERROR);
                 return Ok(());
             }
@@ -205,7 +206,7 @@ async fn call_services(
     }
 }
 
-/// What comes of this, unless the client takes its request back first.
+/// Waits for `answer`, or fails if the client resets the stream first.
 pub(in crate::server) async fn unless_reset<A: Future>(
     mut answer: Pin<&mut A>,
     mut poll_reset: impl FnMut(&mut Context<'_>) -> Poll<Result<Reason, h2::Error>>,
@@ -217,7 +218,7 @@ pub(in crate::server) async fn unless_reset<A: Future>(
     .await
 }
 
-/// Hands this over as soon as there is room for some of it.
+/// Sends `data` as soon as the stream has any send capacity.
 pub(in crate::server) async fn send(
     to: &mut SendStream<Bytes>,
     data: Bytes,
@@ -226,7 +227,7 @@ pub(in crate::server) async fn send(
     if !data.is_empty() {
         to.reserve_capacity(1);
         while to.capacity() == 0 {
-            // It ends when the client resets the stream.
+            // `poll_capacity` returns `None` when the client resets the stream.
             poll_fn(|context| to.poll_capacity(context))
                 .await
                 .unwrap_or_else(|| Err(Reason::CANCEL.into()))?;
@@ -235,7 +236,7 @@ pub(in crate::server) async fn send(
     to.send_data(data, ends)
 }
 
-/// What comes of a request's body. The client may send as much again.
+/// A request body that releases flow control capacity as it is read.
 pub(in crate::server) struct RequestBody(pub(in crate::server) RecvStream);
 
 impl Body for RequestBody {
@@ -410,7 +411,7 @@ mod tests {
         });
         sleep(PING_AFTER * 100).await;
         assert!(!served.is_finished());
-        // Its connection is open, but nobody looks after it any more.
+        // The connection stays open, but nothing polls it any more.
         leaves.send(()).unwrap();
         let connection = there.await.unwrap();
         timeout(PING_AFTER + PING_TIMEOUT, served).await.unwrap().unwrap().unwrap();

@@ -1,5 +1,7 @@
-//! Requests for keys by gRPC: most of all that clients ask for. They are answered without what is around all other services, and which takes longer than they
-//! do: see `docs/decisions/0029-kv-fast-path.md`.
+//! Fast path for uncompressed `Range`, `Put`, `DeleteRange` and `Txn`, which are most of the traffic.
+//!
+//! Serves them directly on h2, because the router, codec and middleware cost more than the handlers. See
+//! decision 29.
 
 use std::{
     future::{Future, poll_fn},
@@ -28,7 +30,7 @@ use crate::server::{
     },
 };
 
-/// Answers them.
+/// The handler of fast path requests.
 #[derive(Debug)]
 pub(in crate::server) struct KvFastPath {
     context: Context,
@@ -36,10 +38,10 @@ pub(in crate::server) struct KvFastPath {
     observe: ObserveLayer,
 }
 
-/// Says how the message is compressed.
+/// The header that names a message's compression.
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
-/// What is asked for.
+/// A method that the fast path serves.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::server) enum Method {
     Range,
@@ -48,7 +50,7 @@ pub(in crate::server) enum Method {
     Txn,
 }
 
-/// A message of gRPC, and what a long one takes until it is sent.
+/// An encoded gRPC message. A large one holds response budget until it is sent.
 struct Reply {
     message: Bytes,
     _held: Option<ResponsePermit>,
@@ -61,7 +63,7 @@ impl Reply {
         head.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         let mut sends = respond.send_response(head, false)?;
         if self.message.len() < MIN_COUNTED_BYTES {
-            // So little is held as well there as here.
+            // A message this small may as well wait in h2's buffer.
             sends.send_data(self.message, false)?;
         } else {
             while !self.message.is_empty() {
@@ -79,7 +81,7 @@ impl KvFastPath {
         Self { context, intake, observe }
     }
 
-    /// What is asked for, if it is for keys, and by a message as it is.
+    /// Returns the method if the request qualifies for the fast path.
     pub(in crate::server) fn method<B>(request: &Request<B>) -> Option<Method> {
         let method = match request.uri().path() {
             "/etcdserverpb.KV/Range" => Method::Range,
@@ -95,7 +97,8 @@ impl KvFastPath {
             .then_some(method)
     }
 
-    /// Answers a request. What is around it is one future, for each that has another one within has room for it twice.
+    /// Serves a request. This is one flat future, because a future that wraps another reserves space for it
+    /// twice.
     pub(in crate::server) fn answer(
         self: Arc<Self>,
         method: Method,
@@ -113,8 +116,8 @@ impl KvFastPath {
                     require_leader::check(&self.context.node)?;
                 }
                 let (body, context, caller) = (self.read(body).await?, &self.context, &caller);
-                // In boxes, as they are large, and each of another size. Those for `Range` and `Put` are just small enough for glibc to have such pieces
-                // at hand: 1,000 bytes.
+                // Boxed because these futures are large and differ in size. Those of `Range` and `Put` just
+                // fit glibc's small bins, which end at 1,000 bytes.
                 let reply = match method {
                     Method::Range => reply(Box::pin(context.range_for(caller, decode(body)?)).await?),
                     Method::Put => reply(Box::pin(context.put_for(caller, decode(body)?)).await?),
@@ -144,13 +147,13 @@ impl KvFastPath {
                     code
                 }
             };
-            // Until here it may yet be cancelled.
+            // Until this point the call can still be cancelled.
             call.ends(code);
             Ok(())
         }
     }
 
-    /// The one message of a request.
+    /// Reads the single message of a request.
     async fn read(&self, body: RecvStream) -> Result<Bytes, Status> {
         let mut body = self.intake.unary(RequestBody(body));
         let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await else {
@@ -169,14 +172,15 @@ fn decode<M: Message + Default>(request: Bytes) -> Result<M, Status> {
     M::decode(request).map_err(|error| Status::internal(error.to_string()))
 }
 
-/// An answer, as it is written down.
+/// A response that has been or is being encoded.
 enum Encoding {
     Done(Reply),
-    /// By a thread of its own.
+    /// Being encoded on a blocking thread.
     Offloaded(JoinHandle<Reply>),
 }
 
-/// Writes an answer as it is sent. A long one would hold up all else that this thread does: heartbeats, if there is no other.
+/// Encodes a response. A large one is offloaded, because it would stall this thread, and with it the
+/// heartbeats of a single-threaded runtime.
 fn reply(answer: tonic::Response<impl Message + 'static>) -> Encoding {
     let len = answer.get_ref().encoded_len();
     if len < OFFLOAD_BYTES {
@@ -203,7 +207,7 @@ mod tests {
         mvccpb::KeyValue,
     };
 
-    /// The longest piece that glibc calls small. Before it hands out a longer one, it merges all the smallest that are free.
+    /// glibc's largest small allocation. Before serving a larger one, it consolidates its fast bins.
     const SMALL_ALLOCATION: usize = 1_000;
 
     #[tokio::test]

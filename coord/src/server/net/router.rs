@@ -1,4 +1,4 @@
-//! What stands before the services: tells gRPC from what else comes to the port.
+//! Routes requests on the client port to the gRPC services, the JSON gateway or the status pages.
 
 use std::{
     pin::Pin,
@@ -18,7 +18,7 @@ use crate::server::http::{
     pages::Pages,
 };
 
-/// Wraps all services.
+/// The outermost layer around the gRPC services.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct RouterLayer(Arc<(Gateway, Pages)>);
 
@@ -36,7 +36,7 @@ impl<S> Layer<S> for RouterLayer {
     }
 }
 
-/// The services with all that etcd has beside them.
+/// The gRPC services together with etcd's plain HTTP endpoints.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct Router<S> {
     services: S,
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
     use crate::server::{ClientName, Limits, context::Context as Served, middleware::intake::Intake};
 
-    /// Services that only keep what a request says of its client.
+    /// A service that records the client details of a request.
     #[derive(Clone, Default)]
     struct Spy(Arc<Mutex<Option<(ClientName, TcpConnectInfo)>>>);
 

@@ -1,4 +1,4 @@
-//! TLS for clients: what the server shows them, and whom it lets in.
+//! TLS on the client port: the server certificate and client certificate verification.
 
 use std::{
     fmt, io,
@@ -19,76 +19,80 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::tls_advice::{ENCRYPTED_KEY, explain};
 
-/// What is spoken, the best first. gRPC is HTTP/2 alone.
+/// The ALPN protocols, in order of preference. gRPC requires HTTP/2.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-/// Where the certificates are, in PEM.
+/// The paths of the PEM files for the client port.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TlsFiles {
-    /// The server's certificate, then those between it and its authority. As etcd's `--cert-file`.
+    /// The server certificate followed by any intermediates, like etcd's `--cert-file`.
     pub cert: PathBuf,
-    /// Its private key: PKCS#8, SEC1 or PKCS#1. As etcd's `--key-file`.
+    /// The private key in PKCS#8, SEC1 or PKCS#1 format, like etcd's `--key-file`.
     pub key: PathBuf,
-    /// If there: each client must show a certificate that one of these authorities vouches for. As etcd's `--trusted-ca-file`.
+    /// If set, every client must present a certificate issued by one of these CAs, like etcd's
+    /// `--trusted-ca-file`.
     pub client_ca: Option<PathBuf>,
 }
 
-/// Why they can't be used.
+/// An error in loading [`TlsFiles`].
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A file can't be read.
+    /// A file cannot be read.
     #[error("can't read {}: {error}", path.display())]
     Read {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         error: io::Error,
     },
-    /// A file holds something else.
+    /// A file does not contain the expected PEM item.
     #[error("{}: no {what} in PEM{detail}", path.display())]
     Pem {
         /// The file.
         path: PathBuf,
-        /// What should be in it.
+        /// The expected item.
         what: &'static str,
-        /// What is wrong, if more is known.
+        /// Further details, or an empty string.
         detail: String,
     },
-    /// Certificate and key are not a pair.
+    /// The private key does not match the certificate.
+    #[doc(alias = "KeyMismatch")]
     #[error("{} is not the private key of the certificate in {}", key.display(), cert.display())]
     NoPair {
-        /// The certificate's file.
+        /// The certificate file.
         cert: PathBuf,
-        /// The key's.
+        /// The key file.
         key: PathBuf,
     },
-    /// What a file holds can't be used.
+    /// A file contains an invalid or unsupported certificate or key.
+    #[doc(alias = "Invalid")]
     #[error("{}: {why}", path.display())]
     Unfit {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The reason.
         why: String,
     },
 }
 
-/// TLS 1.2 and 1.3 with certificates that may be renewed while the server runs. All clones are renewed together.
+/// A TLS 1.2 and 1.3 server configuration whose certificates can be reloaded at run time. Clones share it.
 #[derive(Clone)]
 pub struct Tls(Arc<RwLock<Arc<ServerConfig>>>);
 
 impl Tls {
-    /// From what the files hold now.
+    /// Loads the configuration from `files`.
     ///
     /// # Errors
-    /// If a file is missing or damaged, or if they don't belong together.
+    /// Fails if a file is missing or invalid, or if the key does not match the certificate.
     pub fn load(files: &TlsFiles) -> Result<Self, TlsError> {
         Ok(Self(Arc::new(RwLock::new(Arc::new(configure(files)?)))))
     }
 
-    /// Reads the files again. It counts for connections that are made from then on; the others stay.
+    /// Reloads the files. New connections use the new certificates; existing ones are unaffected.
     ///
     /// # Errors
-    /// As [`Tls::load`]; then all is as it was.
+    /// Fails like [`Tls::load`], and then keeps the previous configuration.
+    #[doc(alias = "reload")]
     pub fn renew(&self, files: &TlsFiles) -> Result<(), TlsError> {
         let config = Arc::new(configure(files)?);
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = config;
@@ -144,7 +148,7 @@ fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
         .map_err(|error| TlsError::Read { path: path.into(), error })
 }
 
-/// All that are in a file; at least one.
+/// Reads all certificates in a file. Fails if there are none.
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
     match found {

@@ -1,4 +1,4 @@
-//! Users, roles and permissions.
+//! The auth service: logins, users, roles and permissions.
 
 use prost::Message as _;
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -29,7 +29,7 @@ use crate::{
     },
 };
 
-/// How many bytes the key has that tokens are signed with: as many as a signature.
+/// The length of the token signing key, equal to the length of a signature.
 const KEY_BYTES: usize = 32;
 
 #[async_trait]
@@ -39,7 +39,7 @@ impl Auth for Context {
         request: Request<AuthEnableRequest>,
     ) -> Result<Response<AuthEnableResponse>, Status> {
         let mut key = vec![0; KEY_BYTES];
-        let failed = |_| Status::internal("quorate: the system has no random numbers");
+        let failed = |_| Status::internal("quorate: the system random number generator failed");
         SystemRandom::new().fill(&mut key).map_err(failed)?;
         let token_key = Some(Secret { bytes: key.into() });
         let header = self.change(&self.caller(&request), Change::Enable(AuthEnable { token_key })).await?;
@@ -67,7 +67,7 @@ impl Auth for Context {
         Ok(Response::new(AuthStatusResponse { header, enabled, auth_revision }))
     }
 
-    /// Answered by the node that is asked, from what all have acknowledged; nothing is replicated.
+    /// Served locally from a linearizable read. A login writes nothing to the log.
     async fn authenticate(
         &self,
         request: Request<AuthenticateRequest>,
@@ -80,13 +80,10 @@ impl Auth for Context {
         };
         let (revision, key, auth_revision, hash) = self.read(false, read).await?;
         if !self.authenticator.passwords.verify(password, hash).await? {
-            debug!(
-                user = name,
-                "no token: there is no such user, or the password is another, or there is none"
-            );
+            debug!(user = name, "authentication failed: unknown user, wrong password or no password set");
             return Err(of_request(&AuthError::AuthFailed.into()));
         }
-        // If the password has changed meanwhile, the token is from before that, and so no good.
+        // If the password has changed since the read, the token predates the change and is invalid.
         let token = Claim::new(name, auth_revision).sign(&key);
         Ok(Response::new(AuthenticateResponse { header: Some(self.header(revision)), token }))
     }
@@ -140,7 +137,7 @@ impl Auth for Context {
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
         let caller = self.caller(&request);
         let AuthUserChangePasswordRequest { name, password, hashed_password: _ } = request.into_inner();
-        // As in etcd: no password is one that nobody can show.
+        // As in etcd, an empty password matches no login.
         let password = if password.is_empty() { None } else { Some(self.hash(&caller, password).await?) };
         let change = Change::UserPassword(UserPassword { name, password });
         let header = self.change(&caller, change).await?;
@@ -240,7 +237,7 @@ impl Context {
         Ok((Some(self.header(revision)), answer))
     }
 
-    /// Only for those who may change users: it is work.
+    /// Hashes a password. Hashing is expensive, so this first checks that the caller may change users.
     async fn hash(&self, caller: &Caller, password: String) -> Result<Secret, Status> {
         self.read_as(caller, true, Machine::is_root).await?;
         self.authenticator.passwords.hash(password).await

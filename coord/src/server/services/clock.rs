@@ -1,4 +1,4 @@
-//! Has the cluster's time go on, as long as there are leases that it can end.
+//! Advances the replicated lease clock while there are leases that can expire (decision 17).
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +9,9 @@ use tracing::debug;
 
 use crate::machine::{Command, Machine, Ticker};
 
-/// Sends ticks while this node leads. It ends with the node.
+/// Proposes ticks while this node is the leader. Returns when the node stops.
 pub(in crate::server) async fn run(node: Node<Machine>) {
-    // Does not count while the whole machine sleeps, which is well: a lease lives longer then, never shorter.
+    // `Instant` stops while the host is suspended. That is safe: it can only extend a lease.
     let begun = Instant::now();
     let mut ticker = Ticker::new();
     let (mut leadership, mut progress) = (node.leadership(), node.progress());
@@ -29,22 +29,22 @@ pub(in crate::server) async fn run(node: Node<Machine>) {
             continue;
         };
         if !needed {
-            // Until there is a lease nothing has to be done.
+            // No ticks are needed until a lease exists.
             if progress.changed().await.is_err() {
                 return;
             }
             ticker = Ticker::new();
         } else if let Some(tick) = ticker.next(leads.term, applied, micros(begun)) {
-            // Whatever became of it: the state's time says so the next time.
+            // The outcome can be ignored: the next iteration reads the applied time.
             if let Err(error) = node.propose(Command::Tick(tick).encode()).await {
-                debug!(%error, "the cluster's time did not go on");
+                debug!(%error, "failed to advance the lease clock");
             }
         }
         sleep(EVERY).await;
     }
 }
 
-/// As often as there can be a tick.
+/// The minimum interval between ticks.
 const EVERY: Duration = Duration::from_millis(Ticker::EVERY_MS);
 
 fn micros(begun: Instant) -> u64 {

@@ -1,4 +1,6 @@
-//! Who the cluster consists of, and changing that: on any node, for a wish goes into the log and whoever leads carries it out.
+//! The cluster service: lists and changes members.
+//!
+//! Any node accepts a change. The request is replicated, and the leader carries it out (decision 19).
 
 use std::time::Duration;
 
@@ -27,14 +29,14 @@ use crate::{
     },
 };
 
-/// How long a change may take before the client is told that it is not known what became of it: it is carried out all the same,
-/// as soon as it can be.
+/// How long the client waits for a change before its outcome is reported as unknown. The change is still
+/// carried out as soon as possible.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long to wait while another change is under way.
+/// How long to wait while another change is in progress.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How many URLs a member may have, and how long each may be.
+/// Limits on the number and length of a member's URLs.
 const MAX_URLS: usize = 16;
 const MAX_URL_BYTES: usize = 1024;
 
@@ -85,7 +87,7 @@ impl Cluster for Context {
         check_urls(&peer_urls)?;
         let moved = Change::Moved(MemberRecord { id, peer_urls, ..MemberRecord::default() });
         timeout(CHANGE_TIMEOUT, self.change_members(&caller, &moved)).await.map_err(|_| timed_out())??;
-        // Whoever leads has done it; this node may not have heard of it yet.
+        // The leader has applied the update, but this node may not have yet.
         let members = self.members_after(false).await?;
         Ok(Response::new(MemberUpdateResponse { header: Some(self.header(0)), members }))
     }
@@ -103,7 +105,8 @@ impl Cluster for Context {
 }
 
 impl Context {
-    /// The members: as the state says, or as this node was told if that says nothing yet. Who has a vote is raft's to say.
+    /// Lists the members from the replicated state, or from this node's configuration if the state has none
+    /// yet. Learner status comes from the Raft membership.
     async fn members(&self, stale: bool) -> Result<Vec<Member>, Status> {
         let state = self.read(stale, |machine| Ok(machine.members().clone())).await?;
         let raft = self.node.status().await.map_err(|_| stopped())?.raft.membership;
@@ -128,12 +131,12 @@ impl Context {
         Ok(self.cluster.members.iter().map(member).collect())
     }
 
-    /// The members after a change. That was made, whatever keeps this node from telling who they are.
+    /// Lists the members after a change. Any error becomes a timeout, because the change has been made.
     async fn members_after(&self, stale: bool) -> Result<Vec<Member>, Status> {
         self.members(stale).await.map_err(|_| timed_out())
     }
 
-    /// Asks for another membership, and waits until it is so; returns whom it was about.
+    /// Requests a membership change, waits for it to complete, and returns the id of the affected member.
     async fn request_change(
         &self,
         caller: &Caller,
@@ -150,7 +153,7 @@ impl Context {
         timeout(CHANGE_TIMEOUT, done).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
-    /// Has it replicated; as long as another one is under way nothing happens, and it is tried again.
+    /// Replicates a change. Retries while another is in progress, since a refused attempt has no effect.
     async fn change_members(&self, caller: &Caller, change: &Change) -> Result<MembersReply, Status> {
         loop {
             let change = MembersChange { cluster: self.cluster.id, term: 0, change: Some(change.clone()) };
@@ -163,12 +166,12 @@ impl Context {
         }
     }
 
-    /// Waits until this node knows what has become of a wish.
+    /// Waits until this node has applied the outcome of change `number`.
     async fn until_ended(&self, number: u64) -> Result<(), Status> {
         let mut progress = self.node.progress();
         loop {
             progress.mark_unchanged();
-            // It is in the log: whatever keeps this node from telling, it may come true.
+            // The change is in the log and may still take effect, so report any error as a timeout.
             let state = self.read(true, |machine| Ok(machine.members().clone())).await;
             let state = state.map_err(|_| timed_out())?;
             if let Some(ended) = state.ended.into_iter().find(|ended| ended.number == number) {
@@ -183,7 +186,7 @@ impl Context {
             }
             let is_under_way = state.wish.is_some_and(|wish| wish.number == number);
             if state.wishes >= number && !is_under_way {
-                // So many have ended since that this one is forgotten.
+                // Later outcomes have displaced this one from the state.
                 return Err(timed_out());
             }
             progress.changed().await.map_err(|_| timed_out())?;
@@ -192,7 +195,7 @@ impl Context {
     }
 }
 
-/// Do these lead somewhere? As etcd's: `http://HOST:PORT`, without a path.
+/// Validates peer URLs. As in etcd, the form is `http://HOST:PORT`, without a path.
 fn check_urls(urls: &[String]) -> Result<(), Status> {
     let good = |url: &String| {
         let (scheme, place) = url.split_once("://").unwrap_or_default();

@@ -25,17 +25,18 @@ use crate::{
     },
 };
 
-/// How long what a leader says waits for other long answers to be sent. Then the stream ends, for its client to go on elsewhere.
+/// How long a leader update waits for the response budget. After that the stream ends, so that the client can
+/// continue on another node.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The way to whoever observes an election.
+/// The channel to an election observer.
 type Out = mpsc::Sender<(Result<LeaderResponse, Status>, Option<ResponsePermit>)>;
 
-/// As etcd says it.
+/// etcd's error messages.
 const NO_LEADER: &str = "election: no leader";
 const NOT_LEADER: &str = "election: not leader";
 const NO_KEY: &str = "\"leader\" field must be provided";
-/// As etcd says it of locks: its elections don't notice.
+/// Modelled on etcd's message for locks. etcd's elections do not detect an expired session.
 const EXPIRED: &str = "election: session is expired";
 
 #[async_trait]
@@ -108,7 +109,7 @@ impl Election for Context {
 }
 
 impl Context {
-    /// What a leader, or who wants to be one, has to say; only while its key is there.
+    /// Sets the value of a leader or candidate, provided that its key still exists.
     async fn put_value(
         &self,
         caller: &Caller,
@@ -125,7 +126,7 @@ impl Context {
         Ok(txn.header.map_or(0, |header| header.revision))
     }
 
-    /// Tells each leader and all that it says, in order, until the client is gone.
+    /// Sends each leader and each of its proclamations, in order, until the client disconnects.
     async fn send_leaders(&self, caller: &Caller, prefix: &Bytes, out: &Out) -> Result<(), Status> {
         let mut last_sent = 0;
         loop {
@@ -133,13 +134,13 @@ impl Context {
             let revision = found.header.map_or(0, |header| header.revision);
             let next = revision.saturating_add(1);
             let Some(leader) = found.kvs.into_iter().next() else {
-                // Whoever comes first.
+                // Wait for the first candidate.
                 self.watches.follow(prefix, &prefix_end(prefix), next).await.next().await;
                 continue;
             };
             let key = leader.key.clone();
-            // Whoever leads now may have spoken last when the one before still led, and so before what was told last. No read goes back behind
-            // an earlier one: only that very word was told already.
+            // The current leader may have written its value under the previous leader, so its revision can be
+            // lower than `last_sent`. Reads never go back in time, so only an equal revision is a duplicate.
             if leader.mod_revision != last_sent {
                 last_sent = leader.mod_revision;
                 self.send_leader(revision, leader, out).await?;

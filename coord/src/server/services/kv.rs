@@ -56,7 +56,7 @@ impl Kv for Context {
     }
 }
 
-/// What is asked for most, for whoever asks.
+/// The KV handlers, shared by the gRPC service and the fast path.
 impl Context {
     pub(in crate::server) async fn range_for(
         &self,
@@ -66,7 +66,7 @@ impl Context {
         let _admitted = self.admit()?;
         check_range(&range).map_err(|error| of_request(&error))?;
         let options = ReadOptions { stale: range.serializable, inline: range.range_end.is_empty() };
-        // It goes through many hands.
+        // Boxed because it passes through several nested futures.
         let range = Box::new(range);
         let read = move |machine: &Machine, author: &Author| {
             machine.may_read(author, &range.key, &range.range_end)?;
@@ -115,7 +115,7 @@ impl Context {
         let _admitted = self.admit()?;
         self.limits.of_requests().check_txn(&txn).map_err(|error| of_request(&error))?;
         if is_read_only(&txn) {
-            // What only reads needs no place in the log.
+            // A read-only transaction needs no log entry.
             let options = ReadOptions { stale: is_serializable(&txn), inline: is_brief(&txn, |_| true) };
             let (most, keys) = (self.max_read_bytes(), self.limits.txn_keys);
             let read = move |machine: &Machine, author: &Author| {
@@ -138,20 +138,21 @@ impl Context {
         }
     }
 
-    /// How many bytes the reads of a transaction may return together.
+    /// The limit on the total bytes that a transaction's reads return.
     fn max_read_bytes(&self) -> usize {
         self.limits.answer_bytes.min(MAX_ANSWER_BYTES)
     }
 
-    /// Refuses a transaction that would take too long or return too much, as far as this node can tell: once it is in the log it is too late. Only
-    /// one with several ranges can be so, and only then it costs a look at the state.
+    /// Refuses a transaction that, on local state, would take too long or return too much. It cannot be
+    /// refused once it is in the log. Only transactions with several ranges can exceed these limits, so
+    /// others skip the check.
     async fn precheck(&self, caller: &Caller, txn: TxnRequest) -> Result<TxnRequest, Status> {
         if count_ranges(&txn) < 2 {
             return Ok(txn);
         }
         let (most, keys) = (self.max_read_bytes(), self.limits.txn_keys);
         let check = move |machine: &Machine, author: &Author| {
-            // Who may not do it is told so when it is applied, and until then nothing of how much there is.
+            // An unauthorized caller is refused at apply time, and must learn nothing about sizes here.
             if machine.may_txn(author, &txn).is_ok() {
                 machine.check_ranges(&txn, keys)?;
                 machine.check_answer(&txn, most)?;

@@ -109,7 +109,7 @@ impl Lease for Context {
 }
 
 impl Context {
-    /// Makes a lease, with an id of its own if none is asked for.
+    /// Grants a lease, with a random id if the request has none.
     pub(in crate::server) async fn grant(
         &self,
         caller: &Caller,
@@ -123,7 +123,7 @@ impl Context {
             match self.propose_as(caller, Command::LeaseGrant(LeaseGrantRequest { id, ..request })).await {
                 Ok(Applied::LeaseGrant(response)) => return Ok(response),
                 Ok(_) => return Err(mismatch()),
-                // One of 2^63: somebody has chosen it by hand.
+                // The random id (one of 2^63) is in use, probably chosen by a client. Try another.
                 Err(status) if request.id == 0 && status.message() == KvError::LeaseExists.to_string() => {}
                 Err(status) => return Err(status),
             }
@@ -131,10 +131,10 @@ impl Context {
     }
 }
 
-/// Anything above 0.
+/// Returns a random positive id.
 fn any_id() -> Result<i64, Status> {
     let mut bytes = [0; 8];
     let random = SystemRandom::new().fill(&mut bytes);
-    random.map_err(|_| Status::internal("quorate: the system gives no random numbers"))?;
+    random.map_err(|_| Status::internal("quorate: the system random number generator failed"))?;
     Ok((i64::from_be_bytes(bytes) & i64::MAX).max(1))
 }

@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-/// As etcd says it.
+/// etcd's error message.
 const EXPIRED: &str = "mutex: session is expired";
 
 #[async_trait]

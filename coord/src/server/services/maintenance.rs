@@ -1,4 +1,4 @@
-//! For operators.
+//! The maintenance service: alarms, status, defragmentation, hashes, snapshots and leadership transfer.
 
 use quorate_core::{NodeId, RoleKind};
 use quorate_runtime_tokio::{ControlError, FreezeError, GroupError};
@@ -31,7 +31,7 @@ impl Maintenance for Context {
         self.require_user(&request).await?;
         let request = request.into_inner();
         let mut response = if request.action() == AlarmAction::Get {
-            // What only reads needs no place in the log.
+            // A read needs no log entry.
             self.read(false, move |machine| Ok(machine.alarms_of(request.alarm()))).await?
         } else {
             let Applied::Alarm(response) = self.propose_as(&caller, Command::Alarm(request)).await? else {
@@ -43,9 +43,10 @@ impl Maintenance for Context {
         Ok(Response::new(response))
     }
 
-    /// About the node that is asked: it answers without a leader too.
+    /// Reports on this node, and works without a leader.
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        // A node that has just started knows no users yet. It tells how far it is all the same: that is what it is asked for.
+        // A node that has just started knows no users yet. It still reports its progress, which is the
+        // purpose of this call.
         if self.is_current() {
             self.require_user(&request).await?;
         }
@@ -71,8 +72,9 @@ impl Maintenance for Context {
         Ok(response)
     }
 
-    /// What is compacted takes no memory any more, so there is nothing to be done for the quota. But the file with the log doesn't get
-    /// shorter by itself. Writes of this node wait meanwhile; if it leads and that takes too long, another one will.
+    /// Shrinks the store file, which never shrinks by itself. The quota is unaffected, because compaction
+    /// already frees memory. This node's writes wait meanwhile; if it is the leader and takes too long,
+    /// another node is elected.
     async fn defragment(
         &self,
         request: Request<DefragmentRequest>,
@@ -80,12 +82,12 @@ impl Maintenance for Context {
         self.require_root_locally(&request).await?;
         match self.node.reclaim().await {
             Ok(Some(done)) => {
-                info!(node = %self.node.id(), before = done.before, after = done.after, "the store's file was defragmented");
+                info!(node = %self.node.id(), before = done.before, after = done.after, "defragmented the store file");
             }
             Ok(None) => {}
             Err(GroupError::Closed) => return Err(stopped()),
             Err(error) => {
-                warn!(node = %self.node.id(), %error, "the store's file can't be defragmented");
+                warn!(node = %self.node.id(), %error, "failed to defragment the store file");
                 return Err(Status::failed_precondition(format!("quorate: {error}")));
             }
         }
@@ -95,7 +97,7 @@ impl Maintenance for Context {
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
         self.require_root_locally(&request).await?;
         let (revision, digest) = self.scan(|machine| Ok((machine.revision(), machine.digest()))).await?;
-        // Its lower half: it is as good as any other.
+        // Any 32 bits of the digest will do.
         let hash = (digest & u64::from(u32::MAX)) as u32;
         Ok(Response::new(HashResponse { header: Some(self.header(revision)), hash }))
     }
@@ -116,7 +118,7 @@ impl Maintenance for Context {
 
     type SnapshotStream = ReceiverStream<Result<SnapshotResponse, Status>>;
 
-    /// From any node, with everything that was acknowledged before.
+    /// Streams a linearizable snapshot. Any node can serve it.
     async fn snapshot(
         &self,
         request: Request<SnapshotRequest>,
@@ -134,7 +136,7 @@ impl Maintenance for Context {
         Ok(Response::new(snapshot::send(frozen, archive, self.header(0), permit)))
     }
 
-    /// As in etcd, only the leader does it: a client has to find that one.
+    /// As in etcd, only the leader serves this call, and the client must find it.
     async fn move_leader(
         &self,
         request: Request<MoveLeaderRequest>,
@@ -151,7 +153,7 @@ impl Maintenance for Context {
                 ControlError::NoSuchVoter => Status::failed_precondition("etcdserver: bad leader transferee"),
                 ControlError::Stopped(_) => stopped(),
                 error => {
-                    warn!(node = %self.node.id(), %to, %error, "leadership was not handed over");
+                    warn!(node = %self.node.id(), %to, %error, "leadership transfer failed");
                     Status::new(Code::Unknown, "etcdserver: request timed out, leader transfer took too long")
                 }
             })?;
@@ -159,7 +161,7 @@ impl Maintenance for Context {
         Ok(Response::new(MoveLeaderResponse { header: Some(self.header(0)) }))
     }
 
-    /// There is no way back from a version of the cluster: so no version is one to go back to, and none is on its way there.
+    /// The cluster version cannot be lowered, so no target is valid and no downgrade is ever in progress.
     async fn downgrade(
         &self,
         request: Request<DowngradeRequest>,
@@ -181,13 +183,13 @@ impl Maintenance for Context {
     }
 }
 
-/// `3.4` or `3.4.0`
+/// Accepts forms such as `3.4` and `3.4.0`.
 fn is_version(text: &str) -> bool {
     let parts: Vec<&str> = text.split('.').collect();
     (2..=3).contains(&parts.len()) && parts.iter().all(|part| part.parse::<u32>().is_ok())
 }
 
-/// As etcd writes it, down to the space at its end.
+/// Formats an alarm as etcd does, including the trailing space.
 fn text(raised: &AlarmMember) -> String {
     let member = match raised.member_id {
         0 => String::new(),

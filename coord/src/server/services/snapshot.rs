@@ -1,4 +1,4 @@
-//! Sending the whole state to a client.
+//! Streams a snapshot of the whole state to a client.
 
 use std::{io, time::Duration};
 
@@ -20,17 +20,17 @@ use crate::{
     pb::etcdserverpb::{ResponseHeader, SnapshotResponse},
 };
 
-/// About how many bytes go into one message.
+/// The approximate size of one message.
 const CHUNK: usize = 64 << 10;
 
-/// How many messages may wait for the client.
+/// How many messages may be queued for the client.
 const MAX_QUEUED: usize = 4;
 
-/// A client that takes nothing for so long is left: it holds on to an old state, and to one of few places.
+/// A client that reads nothing for this long is dropped, because it pins an old state and one of few permits.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Writes the state out on a thread of its own, as fast as the client takes it. It ends, and gives `permit` back, when all
-/// is sent or the client is gone. What waits in memory is bounded, however large the state.
+/// Serializes the state on a blocking thread, at the rate that the client reads. Releases `permit` when
+/// everything is sent or the client disconnects. Buffering is bounded regardless of the state's size.
 pub(super) fn send(
     frozen: Box<dyn Frozen>,
     archive: ArchiveHeader,
@@ -42,12 +42,14 @@ pub(super) fn send(
     spawn_blocking(move || {
         let messages = Messages { runtime, messages };
         match write(&*frozen, &archive, header, &messages) {
-            Ok(bytes) => debug!(bytes, at = %archive.snapshot.last, "a snapshot was sent"),
-            // Nobody is left to be told.
-            Err(error) if messages.messages.is_closed() => debug!(error, "a client has left a snapshot"),
+            Ok(bytes) => debug!(bytes, at = %archive.snapshot.last, "sent a snapshot to a client"),
+            // There is no client left to receive the error.
+            Err(error) if messages.messages.is_closed() => {
+                debug!(error, "client disconnected during a snapshot")
+            }
             Err(error) => {
-                warn!(error, "a snapshot could not be sent");
-                let _gone = messages.send(Err(Status::aborted(format!("quorate: the snapshot: {error}"))));
+                warn!(error, "failed to send a snapshot to a client");
+                let _gone = messages.send(Err(Status::aborted(format!("quorate: snapshot failed: {error}"))));
             }
         }
         drop(permit);
@@ -61,7 +63,7 @@ fn write(
     mut header: ResponseHeader,
     messages: &Messages,
 ) -> Result<u64, StateError> {
-    // Once without sending it, to know how long it is.
+    // A first pass only measures the length.
     let mut size = Size { bytes: 0, head: Vec::new(), messages };
     frozen.write(&mut size)?;
     header.revision = SnapshotHead::read(&mut &size.head[..])?.revision;
@@ -78,7 +80,7 @@ fn write(
     let (mut chunks, _) = archive.0.finish()?;
     chunks.send_chunk()?;
     if chunks.left > 0 {
-        return Err(format!("it has {} bytes less than was counted", chunks.left).into());
+        return Err(format!("the snapshot is {} bytes shorter than measured", chunks.left).into());
     }
     let sha = chunks.digest.finish();
     let blob = Bytes::copy_from_slice(sha.as_ref());
@@ -86,19 +88,19 @@ fn write(
     Ok(total)
 }
 
-/// To the client.
+/// The channel to the client.
 struct Messages {
     runtime: Handle,
     messages: mpsc::Sender<Result<SnapshotResponse, Status>>,
 }
 
 impl Messages {
-    /// Waits until there is room.
+    /// Blocks until the channel has capacity.
     fn send(&self, message: Result<SnapshotResponse, Status>) -> io::Result<()> {
         let sent = self.runtime.block_on(self.messages.send_timeout(message, STALL_TIMEOUT));
         sent.map_err(|error| match error {
             mpsc::error::SendTimeoutError::Timeout(_) => {
-                io::Error::new(io::ErrorKind::TimedOut, "the client takes nothing any more")
+                io::Error::new(io::ErrorKind::TimedOut, "the client stopped reading")
             }
             mpsc::error::SendTimeoutError::Closed(_) => gone(),
         })
@@ -106,10 +108,10 @@ impl Messages {
 }
 
 fn gone() -> io::Error {
-    io::Error::new(io::ErrorKind::BrokenPipe, "the client is gone")
+    io::Error::new(io::ErrorKind::BrokenPipe, "the client disconnected")
 }
 
-/// Counts, and keeps the beginning.
+/// A sink that counts bytes and keeps the snapshot's header.
 struct Size<'a> {
     bytes: u64,
     head: Vec<u8>,
@@ -136,12 +138,12 @@ impl<W: io::Write> Sink for Archive<W> {
     }
 }
 
-/// Gathers what is written into messages.
+/// A writer that groups bytes into messages.
 struct Chunks<'a> {
     messages: &'a Messages,
     header: ResponseHeader,
     chunk: Vec<u8>,
-    /// How much there is to be sent yet.
+    /// The number of bytes still to be sent.
     left: u64,
     digest: digest::Context,
 }
@@ -153,7 +155,7 @@ impl Chunks<'_> {
         }
         let blob = Bytes::from(std::mem::replace(&mut self.chunk, Vec::with_capacity(CHUNK)));
         self.digest.update(&blob);
-        let more = || io::Error::other("it has more bytes than were counted");
+        let more = || io::Error::other("the snapshot is longer than measured");
         self.left = self.left.checked_sub(blob.len() as u64).ok_or_else(more)?;
         let message = SnapshotResponse { header: Some(self.header), remaining_bytes: self.left, blob };
         self.messages.send(Ok(message))
@@ -170,7 +172,7 @@ impl io::Write for Chunks<'_> {
         Ok(taken)
     }
 
-    /// Only [`Chunks::pass_on`] sends less than a whole message.
+    /// Does nothing: only [`Chunks::send_chunk`] sends a partial message.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }

@@ -1,6 +1,8 @@
-//! Taking turns, by etcd's recipe: whoever wants one puts a key under a common prefix, bound to a lease, and it is the turn of the key
-//! that was created first. Clients that do this by themselves, as etcd's for Go, and those of the services for locks and
-//! elections stand in the same line.
+//! The wait queue behind locks and elections, following etcd's recipe.
+//!
+//! Each waiter puts a key under a common prefix, attached to a lease. The key with the lowest create revision
+//! is the holder. Clients that run the recipe themselves, such as etcd's Go client, share the queue with
+//! callers of the lock and election services.
 
 use std::time::Duration;
 
@@ -29,22 +31,22 @@ use crate::{
     },
 };
 
-/// How long a lease lives that is made for whoever comes without one, in seconds: as in etcd. Nobody renews it.
+/// The TTL in seconds of the lease granted to a caller that has none, as in etcd. It is never renewed.
 const TTL: i64 = 60;
 
-/// How often it is tried to take a place out of the line whose client has gone, and the time between: there may be no leader just now.
+/// How many times, and how often, to try removing an abandoned key. There may be no leader at first.
 const MAX_ATTEMPTS: usize = 60;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A key in the line. If the client goes before it is its turn, it is taken out again.
+/// A key in the queue. Dropping it before it becomes the holder removes the key.
 pub(super) struct Waiter {
     pub(super) key: Bytes,
-    /// The revision that created it.
+    /// The key's create revision.
     pub(super) revision: i64,
     pub(super) lease: i64,
-    /// What was there, if it was there before.
+    /// The previous key-value pair, if the key already existed.
     pub(super) previous: Option<KeyValue>,
-    /// The revision that wrote it for this client.
+    /// The revision at which this call wrote the key.
     pub(super) written: i64,
     cleanup: Option<(Context, Caller, Bytes)>,
 }
@@ -54,7 +56,7 @@ impl Drop for Waiter {
         if let Some((context, caller, prefix)) = self.cleanup.take() {
             let (key, revision, written) = (self.key.clone(), self.revision, self.written);
             let was_there = self.previous.is_some();
-            // Else those behind it would wait for as long as the lease is renewed.
+            // Otherwise later waiters would be blocked for as long as the lease is renewed.
             tokio::spawn(async move {
                 for _again in 0..MAX_ATTEMPTS {
                     let left = context.abandon(&caller, &prefix, &key, revision, written, was_there).await;
@@ -71,18 +73,18 @@ impl Drop for Waiter {
     }
 }
 
-/// What the keys of a line begin with.
+/// Returns the key prefix of a queue.
 pub(super) fn prefix(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
-/// The first key after a line: its prefix ends with a slash, and the character after that is a zero.
+/// Returns the end of a queue's key range. The prefix ends with `/`, and the next character is `0`.
 pub(super) fn prefix_end(prefix: &Bytes) -> Bytes {
     [prefix.split_last().map_or(&[][..], |(_, name)| name), b"0"].concat().into()
 }
 
 impl Context {
-    /// Gets into the line, once for each lease; 0 makes one.
+    /// Joins the queue, which has one key per lease. If `lease` is 0, a new lease is granted.
     pub(super) async fn enqueue(
         &self,
         caller: &Caller,
@@ -95,13 +97,14 @@ impl Context {
         } else {
             lease
         };
-        // As Go writes a number in hexadecimal, with its sign.
+        // Formatted like Go's `%x`, which keeps the sign.
         let sign = if lease < 0 { "-" } else { "" };
         let key: Bytes =
             [&prefix[..], format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into();
         let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
         let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-        // A place that is there is taken again as it is: whoever had it before, and was given up, leaves it now.
+        // Rewrite an existing key unchanged, so that the cleanup of an earlier, abandoned call leaves it
+        // alone.
         let again =
             PutRequest { key: key.clone(), ignore_value: true, ignore_lease: true, ..PutRequest::default() };
         let txn = TxnRequest {
@@ -130,8 +133,10 @@ impl Context {
         })
     }
 
-    /// Waits until nobody is left who got into the line before. From then on the place is kept, and the answer's header has a fencing
-    /// token: the revision is above those that the holders before were given. `None` if the place was lost meanwhile, with its lease.
+    /// Waits until no earlier waiter remains. From then on, dropping `waiter` keeps the key.
+    ///
+    /// The revision in the returned header is a fencing token: it is greater than that of every earlier
+    /// holder. Returns `None` if the key has meanwhile been deleted with its lease.
     pub(super) async fn wait_until_first(
         &self,
         prefix: &Bytes,
@@ -143,7 +148,7 @@ impl Context {
                 return Ok(None);
             }
             let header = before.header.unwrap_or_default();
-            // Only the next one is waited for: when one leaves, one wakes.
+            // Watch only the predecessor, so that each release wakes one waiter.
             let Some(last) = before.kvs.first() else {
                 waiter.cleanup = None;
                 return Ok(self.fill(Some(header)));
@@ -152,7 +157,7 @@ impl Context {
         }
     }
 
-    /// Who got into the line last before this revision, and what is in the place itself.
+    /// Reads the last waiter created before `revision`, and the waiter's own key.
     async fn read_position(
         &self,
         prefix: &Bytes,
@@ -169,8 +174,8 @@ impl Context {
         self.read(false, move |machine| Ok((machine.range(&before)?, machine.range(&own)?))).await
     }
 
-    /// Takes a place out of the line in which nobody waits any more. The same client may be back, by way of another node, and wait in this
-    /// very place: then it was `written` since, and stays.
+    /// Removes the key of a cancelled call. The same client may have rejoined through another node and be
+    /// waiting on this key. In that case the key has changed since `written`, and it stays.
     async fn abandon(
         &self,
         caller: &Caller,
@@ -182,7 +187,8 @@ impl Context {
     ) -> Result<(), Status> {
         loop {
             let mut compare = vec![is(key, CompareTarget::Mod, TargetUnion::ModRevision(written))];
-            // What was there already may be what the client holds: it goes only as long as it is somebody else's turn.
+            // A key that already existed may be a lock that the client holds. Delete it only while an earlier
+            // waiter exists.
             if was_there {
                 let (before, own) = self.read_position(prefix, key, revision).await?;
                 let same = own.kvs.first().is_some_and(|own| own.mod_revision == written);
@@ -192,14 +198,14 @@ impl Context {
             let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
             let success = vec![op(Request::RequestDeleteRange(delete))];
             let left = self.transact(caller, TxnRequest { compare, success, failure: vec![] }).await?;
-            // Else whoever was before may have left just now, and another one may still be.
+            // Otherwise the predecessor may have just left, and another may remain. Check again.
             if left.succeeded || !was_there {
                 return Ok(());
             }
         }
     }
 
-    /// Who is first in the line.
+    /// Reads the current holder.
     pub(super) async fn first(&self, caller: &Caller, prefix: &Bytes) -> Result<RangeResponse, Status> {
         let first = RangeRequest { limit: 1, ..sorted(prefix, SortOrder::Ascend) };
         let read = move |machine: &Machine, author: &Author| {
@@ -209,14 +215,14 @@ impl Context {
         self.read_as(caller, false, read).await
     }
 
-    /// Takes a key out of the line, if it is the one that `revision` created; says the store's revision then.
+    /// Deletes a key if it was created at `revision`. Returns the store's revision afterwards.
     pub(super) async fn leave(&self, caller: &Caller, key: Bytes, revision: i64) -> Result<i64, Status> {
         let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
         let left = self.if_key_exists(caller, &key, revision, Request::RequestDeleteRange(delete)).await?;
         Ok(left.header.map_or(0, |header| header.revision))
     }
 
-    /// Does something if the key is there that `revision` created.
+    /// Executes `request` if `key` exists and was created at `revision`.
     pub(super) async fn if_key_exists(
         &self,
         caller: &Caller,
@@ -238,7 +244,7 @@ impl Context {
     }
 }
 
-/// Was the key created by this revision? 0: isn't it there?
+/// Compares the key's create revision. A revision of 0 tests that the key does not exist.
 fn created(key: &Bytes, revision: i64) -> Compare {
     is(key, CompareTarget::Create, TargetUnion::CreateRevision(revision))
 }
@@ -257,7 +263,7 @@ const fn op(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-/// All keys of a line, by when they were created.
+/// A request for all keys in a queue, sorted by create revision.
 fn sorted(prefix: &Bytes, order: SortOrder) -> RangeRequest {
     RangeRequest {
         key: prefix.clone(),

@@ -1,4 +1,4 @@
-//! Messages that are known by their definition alone, in gRPC.
+//! A gRPC codec for messages that are known only by their descriptor.
 
 use bytes::{Buf as _, Bytes};
 use prost::Message as _;
@@ -8,7 +8,7 @@ use tonic::{
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 
-/// One that has come, and is not read yet: a long one takes its time.
+/// A received message that has not been decoded yet, because decoding a large one is slow.
 #[derive(Debug)]
 pub(super) struct RawMessage {
     message: MessageDescriptor,
@@ -26,7 +26,7 @@ impl RawMessage {
     }
 }
 
-/// For a method that answers so.
+/// The codec for a method with this response type.
 #[derive(Clone, Debug)]
 pub(super) struct Dynamic(pub(super) MessageDescriptor);
 

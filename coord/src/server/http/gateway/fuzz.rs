@@ -9,7 +9,7 @@ use super::{
     routes::{Method, ROUTES},
 };
 
-/// A body for the `n`th method.
+/// Checks that `body`, as a request to the `n`th method, survives a JSON round trip.
 pub(crate) fn fuzz(n: usize, body: &[u8]) {
     static METHODS: LazyLock<Vec<Arc<Method>>> = LazyLock::new(|| ROUTES.all());
     let method = &METHODS[n % METHODS.len()];

@@ -1,7 +1,7 @@
-//! Messages and errors as JSON, as etcd's gateway writes and takes them.
+//! Converts messages and errors to and from the JSON of etcd's gateway.
 //!
-//! That is protobuf's JSON, with the names of fields as they are in the definitions: 64-bit numbers as strings, bytes as base64,
-//! enums by name, and without what is as it is by default.
+//! This is the protobuf JSON mapping with the original field names: 64-bit integers are strings, bytes are
+//! base64, enums are names, and default values are omitted.
 
 use std::io;
 
@@ -11,14 +11,15 @@ use serde::Serialize;
 use serde_json::{Deserializer, Serializer, Value, ser::Formatter};
 use tonic::{Code, Status};
 
-/// So many objects, lists and members of them may be in a request: each takes hundreds of bytes while it is read, and two in the text.
+/// The maximum number of objects, arrays and members in a request. Each takes two bytes of text but hundreds
+/// of bytes while it is parsed.
 const PARTS: usize = 100_000;
 
-/// The first message in a body. What comes after it is nobody's; where there is none, it is an empty one.
+/// Parses the first message in a body and ignores the rest. An empty body yields an empty message.
 pub(super) fn first(body: &[u8], message: &MessageDescriptor) -> Result<DynamicMessage, Status> {
     if body.iter().filter(|byte| matches!(byte, b'{' | b'[' | b',')).count() > PARTS {
         return Err(Status::invalid_argument(format!(
-            "a request in JSON may have at most {PARTS} objects, lists and members"
+            "a JSON request may have at most {PARTS} objects, arrays and members"
         )));
     }
     let value = Deserializer::from_slice(body).into_iter::<Value>().next();
@@ -32,12 +33,13 @@ pub(super) fn first(body: &[u8], message: &MessageDescriptor) -> Result<DynamicM
 }
 
 fn refused(error: &serde_json::Error) -> Status {
-    Status::invalid_argument(format!("not a request in JSON: {error}"))
+    Status::invalid_argument(format!("invalid JSON request: {error}"))
 }
 
-/// Makes of what etcd takes what the definitions allow. Fields that aren't known are left out: a newer client may have them. (To
-/// have that done where the message is read would let names of enums pass that aren't known, as if they weren't there.) Base64
-/// may have line ends in it, as many tools write it.
+/// Adapts the input that etcd accepts to what the descriptor allows.
+///
+/// Drops unknown fields, which a newer client may send. (The deserializer's option for this would also ignore
+/// unknown enum names.) Removes line breaks from base64, which many tools insert.
 fn normalize(value: &mut Value, message: &MessageDescriptor) {
     let Value::Object(fields) = value else { return };
     fields.retain(|name, value| {
@@ -54,12 +56,12 @@ fn normalize(value: &mut Value, message: &MessageDescriptor) {
     });
 }
 
-/// A message.
+/// Serializes a unary response.
 pub(super) fn of_message(message: &DynamicMessage) -> Result<Bytes, Status> {
     write(&EtcdJson(message), b"")
 }
 
-/// One of several answers: a line.
+/// Serializes one streamed response as a line.
 pub(super) fn of_result(message: &DynamicMessage) -> Result<Bytes, Status> {
     #[derive(Serialize)]
     struct Result<'a> {
@@ -68,7 +70,7 @@ pub(super) fn of_result(message: &DynamicMessage) -> Result<Bytes, Status> {
     write(&Result { result: EtcdJson(message) }, b"\n")
 }
 
-/// Why there is no answer.
+/// Serializes the error of a unary call.
 pub(super) fn of_error(status: &Status) -> Bytes {
     #[derive(Serialize)]
     struct Error<'a> {
@@ -80,7 +82,7 @@ pub(super) fn of_error(status: &Status) -> Bytes {
     write(&Error { error: message, code, message }, b"").unwrap_or_default()
 }
 
-/// Why there are no more answers: a line.
+/// Serializes the error that ends a stream as a line.
 pub(super) fn of_last_error(status: &Status) -> Bytes {
     #[derive(Serialize)]
     struct Line<'a> {
@@ -103,7 +105,7 @@ pub(super) fn of_last_error(status: &Status) -> Bytes {
     write(&Line { error }, b"\n").unwrap_or_default()
 }
 
-/// What HTTP says for a code of gRPC.
+/// Maps a gRPC code to an HTTP status.
 pub(super) const fn http_status(code: Code) -> http::StatusCode {
     use http::StatusCode as Http;
     match code {
@@ -122,7 +124,7 @@ pub(super) const fn http_status(code: Code) -> http::StatusCode {
     }
 }
 
-/// A message that is written as etcd does.
+/// Serializes a message as etcd does.
 struct EtcdJson<'a>(&'a DynamicMessage);
 
 impl Serialize for EtcdJson<'_> {
@@ -134,12 +136,13 @@ impl Serialize for EtcdJson<'_> {
 fn write(value: &impl Serialize, end: &[u8]) -> Result<Bytes, Status> {
     let mut text = Vec::new();
     let written = value.serialize(&mut Serializer::with_formatter(&mut text, Escaping));
-    written.map_err(|error| Status::internal(format!("quorate: an answer has no JSON: {error}")))?;
+    written
+        .map_err(|error| Status::internal(format!("quorate: cannot encode the response as JSON: {error}")))?;
     text.extend_from_slice(end);
     Ok(text.into())
 }
 
-/// Go's JSON can stand in HTML and in JavaScript: what means something there is written as a number.
+/// Escapes characters that are special in HTML or JavaScript, as Go's JSON encoder does.
 struct Escaping;
 
 impl Formatter for Escaping {
@@ -203,7 +206,7 @@ mod tests {
         assert_eq!(json("etcdserverpb.RangeResponse", &RangeResponse::default()), "{}");
     }
 
-    /// As etcd answers at `/v3/auth/user/list`, to the byte.
+    /// Matches etcd's response at `/v3/auth/user/list` byte for byte.
     #[test]
     fn what_means_something_in_html_is_written_as_a_number() {
         let name = "a<b>&\u{2028}\u{1}\"\\\u{7f}é";
@@ -257,7 +260,7 @@ mod tests {
         ] {
             let error = range(text).expect_err(text);
             assert_eq!(error.code(), Code::InvalidArgument, "{text}: {error}");
-            assert!(error.message().starts_with("not a request in JSON: "), "{text}: {error}");
+            assert!(error.message().starts_with("invalid JSON request: "), "{text}: {error}");
         }
     }
 

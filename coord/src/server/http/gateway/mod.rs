@@ -1,7 +1,7 @@
-//! etcd's HTTP/JSON gateway: each method of each service, for those who have no gRPC.
+//! etcd's HTTP/JSON gateway, which exposes every method to clients without gRPC.
 //!
-//! A request in JSON is turned into one of gRPC and given to the very services that answer gRPC, in this process; what they answer
-//! is turned back. How, is told by the definitions of the messages: no service is written twice.
+//! A JSON request is converted to gRPC and passed to the same in-process services, and the response is
+//! converted back. The protobuf descriptors drive the conversion, so no service is implemented twice.
 
 mod codec;
 #[cfg(feature = "fuzz")]
@@ -45,31 +45,31 @@ pub(in crate::server) use routes::is_gateway_path;
 #[cfg(test)]
 mod tests;
 
-/// Where gRPC has the token that authentication gave; and where the gateway has it.
+/// The gRPC metadata key of the auth token. The gateway fills it from the `Authorization` header.
 const TOKEN: &str = "token";
 
-/// A header that begins so is metadata for gRPC.
+/// Headers with this prefix become gRPC metadata.
 const METADATA: &str = "grpc-metadata-";
 
-/// What else goes on to gRPC, as it is.
+/// Headers that are forwarded to gRPC unchanged.
 const FORWARDED_HEADERS: [&str; 3] = ["authorization", "traceparent", "tracestate"];
 
-/// To write a longer answer takes so long that other requests would have to wait: that is done elsewhere.
+/// Responses of this size or more are encoded on a blocking thread, so that other requests do not wait.
 pub(in crate::server) const OFFLOAD_BYTES: usize = 256 << 10;
 
-/// The one method that goes on answering when there are no more requests.
+/// The only method that keeps responding after its request stream ends.
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// A body of an answer of gRPC.
+/// The body of a gRPC response.
 pub(in crate::server) trait GrpcBody:
     http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static
 {
 }
 impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static> GrpcBody for B {}
 
-/// Everything that the gateway knows.
+/// The JSON gateway.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct Gateway {
     intake: Intake,
@@ -80,7 +80,7 @@ impl Gateway {
         Self { intake: intake.of_json() }
     }
 
-    /// Has `services` answer a request to one of the gateway's paths.
+    /// Serves a request to a gateway path by calling `services`.
     pub(in crate::server) async fn answer<S>(&self, request: Request<Body>, services: S) -> Response<Body>
     where
         S: GrpcService<Body, Future: Send, ResponseBody: GrpcBody> + Send,
@@ -92,7 +92,7 @@ impl Gateway {
             return super::pages::text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
         }
         if is_cross_origin(&request) {
-            let status = Status::permission_denied("quorate: pages of other origins may not ask");
+            let status = Status::permission_denied("quorate: cross-origin requests are not allowed");
             return respond(StatusCode::FORBIDDEN, Full::new(json::of_error(&status)));
         }
         let limit = deadline::of(request.headers());
@@ -107,7 +107,7 @@ impl Gateway {
     }
 }
 
-/// Puts the question to gRPC.
+/// Makes the gRPC call.
 async fn call<S>(
     method: &Method,
     request: Request<Body>,
@@ -135,13 +135,13 @@ where
         })
     } else {
         let answer = grpc.client_streaming(request, path, codec).await?;
-        // What it takes among long answers it takes until it is sent as JSON.
+        // Keep the response budget reserved until the JSON has been sent.
         let held = answer.extensions().get::<ResponsePermit>().cloned();
         Ok(respond(StatusCode::OK, Text { rest: write(answer.into_inner()).await?, _held: held }))
     }
 }
 
-/// An answer, sent in pieces.
+/// A response body that is sent in chunks.
 struct Text {
     rest: Bytes,
     _held: Option<ResponsePermit>,
@@ -169,8 +169,8 @@ impl http_body::Body for Text {
 
 type Messages = Pin<Box<dyn Stream<Item = DynamicMessage> + Send>>;
 
-/// The messages of a body, as they come. The first one decides whether there is an answer at all; one that can't be read later
-/// on ends them.
+/// Streams the messages in a body. A malformed first message fails the call; a later one only ends the
+/// stream.
 async fn request_stream(
     body: Body,
     method: &Method,
@@ -183,19 +183,20 @@ async fn request_stream(
     if method.path != WATCH {
         return Ok(Box::pin(requests));
     }
-    // Most HTTP clients have said all before they listen: that must not end the watches that they asked for, but their leaving
-    // must. Nothing is ever sent here.
+    // Most HTTP clients finish the request before they read the response. That must not end their watches,
+    // but a disconnect must. Nothing is ever sent on `gone`.
     Ok(Box::pin(requests.chain(ReceiverStream::new(gone))))
 }
 
-/// A body that holds one message.
+/// Buffers a body that holds one message.
 async fn whole(body: Body, intake: &Intake) -> Result<Bytes, Status> {
     let frame = intake.whole(body).frame().await.transpose()?;
     Ok(frame.and_then(|frame| frame.into_data().ok()).unwrap_or_default())
 }
 
-/// Is it from a page in somebody's browser that is not from here? The browser would not show it the answer, but has the request
-/// carried out all the same: any page could change keys of a server that its readers reach.
+/// Returns whether a browser sent the request for a page of another origin. The browser would hide the
+/// response but still send the request, so any page could change keys on a server that its visitors can
+/// reach.
 fn is_cross_origin(request: &Request<Body>) -> bool {
     let said = |name: &str| request.headers().get(name).map(HeaderValue::as_bytes);
     match said("sec-fetch-site") {
@@ -209,7 +210,7 @@ fn is_cross_origin(request: &Request<Body>) -> bool {
     }
 }
 
-/// What of the headers is for gRPC.
+/// Converts HTTP headers to gRPC metadata.
 fn metadata(headers: &HeaderMap) -> MetadataMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
@@ -238,12 +239,12 @@ async fn write(answer: RawMessage) -> Result<Bytes, Status> {
     written.map_err(|error| Status::internal(format!("quorate: {error}")))?
 }
 
-/// An answer a line, each sent at once. `listening` is dropped with them.
+/// Streams one response per line, without buffering. `listening` is dropped with the body.
 async fn lines(
     mut answers: Streaming<RawMessage>,
     listening: mpsc::Sender<DynamicMessage>,
 ) -> Response<Body> {
-    // What comes first tells the status.
+    // The first item determines the HTTP status.
     let first = answers.next().await;
     let status = match &first {
         Some(Err(status)) => json::http_status(status.code()),

@@ -1,4 +1,4 @@
-//! Requests that come one after the other in one body.
+//! Splits a streamed request body into JSON messages.
 
 use std::{
     pin::Pin,
@@ -14,13 +14,13 @@ use tonic::{Status, body::Body};
 use super::json;
 use crate::server::middleware::intake::PendingMessage;
 
-/// The messages in a body, each as soon as it is whole. It ends with the body.
+/// Yields each message in a body as soon as it is complete. Ends with the body.
 pub(super) struct Requests {
     body: Body,
     objects: Objects,
     message: MessageDescriptor,
     pending: PendingMessage,
-    /// Has one come?
+    /// Whether a message has been received.
     begun: bool,
 }
 
@@ -29,7 +29,8 @@ impl Requests {
         Self { body, objects: Objects::default(), message, pending, begun: false }
     }
 
-    /// They end, for one is too long or too late. What has come of it takes no more room, however long the answers go on.
+    /// Fails the stream because a message is too large or too late. Frees the partial message at once, since
+    /// the responses may continue for a long time.
     fn refuse(&mut self, refused: Status) -> Poll<Option<Result<DynamicMessage, Status>>> {
         self.objects = Objects::default();
         self.pending.end();
@@ -52,7 +53,7 @@ impl Stream for Requests {
                 return self.refuse(too_long);
             }
             let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
-                // Between two of them a client may take its time.
+                // A client may be idle between messages.
                 if self.begun && !self.objects.any {
                     self.objects = Objects::default();
                     return Poll::Pending;
@@ -69,7 +70,7 @@ impl Stream for Requests {
                 Some(Err(error)) => return Poll::Ready(Some(Err(Status::cancelled(error.to_string())))),
                 None if !self.objects.any => return Poll::Ready(None),
                 None => {
-                    // What is left says why it is no message.
+                    // Parsing the remainder produces the error.
                     let rest = std::mem::take(&mut self.objects).text;
                     return Poll::Ready(Some(json::first(&rest, &self.message)));
                 }
@@ -78,22 +79,22 @@ impl Stream for Requests {
     }
 }
 
-/// Finds where objects end, looking at each byte once, however small the pieces are in which they come.
+/// Finds the ends of JSON objects. Scans each byte once, however the input is chunked.
 #[derive(Debug, Default)]
 struct Objects {
     text: BytesMut,
-    /// How much of it was looked at.
+    /// The number of bytes scanned.
     seen: usize,
-    /// Was there anything but space?
+    /// Whether anything but whitespace has been seen.
     any: bool,
-    /// How many brackets are open.
+    /// The number of open brackets.
     depth: usize,
     in_string: bool,
     escaped: bool,
 }
 
 impl Objects {
-    /// The next one, once it is whole, with what stands before it.
+    /// Returns the next complete object, including any text before it.
     fn next(&mut self) -> Option<BytesMut> {
         while let Some(byte) = self.text.get(self.seen).copied() {
             self.seen += 1;

@@ -1,4 +1,4 @@
-//! Which path is which method.
+//! Maps HTTP paths to gRPC methods.
 
 use std::{
     collections::HashMap,
@@ -10,10 +10,10 @@ use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 
 use crate::pb::DESCRIPTORS;
 
-/// What the paths begin with: etcd's, and the one from before, which its 3.4 still has.
+/// The path prefixes: etcd's current one, and the older one that etcd 3.4 still serves.
 const PREFIXES: [&str; 2] = ["/v3", "/v3beta"];
 
-/// Where etcd's gateway has each method, after the prefix; three of them are at two places.
+/// The path of each method in etcd's gateway, after the prefix. Three methods have two paths.
 const PATHS: &[(&str, &str)] = &[
     ("/kv/range", "etcdserverpb.KV/Range"),
     ("/kv/put", "etcdserverpb.KV/Put"),
@@ -68,20 +68,19 @@ const PATHS: &[(&str, &str)] = &[
     ("/election/resign", "v3electionpb.Election/Resign"),
 ];
 
-/// A method, as far as a caller must know it.
+/// What the gateway needs to call a method.
 #[derive(Debug)]
 pub(super) struct Method {
-    /// Its path in gRPC.
+    /// The gRPC path.
     pub(super) path: PathAndQuery,
     pub(super) input: MessageDescriptor,
     pub(super) output: MessageDescriptor,
-    /// May there be several requests, or several answers?
     pub(super) client_streaming: bool,
     pub(super) server_streaming: bool,
 }
 
 impl Method {
-    /// By its service's name and its own, with a `/` between them.
+    /// Looks up a method by `SERVICE/METHOD`.
     fn find(definitions: &DescriptorPool, name: &str) -> Option<Self> {
         let (service, method) = name.split_once('/')?;
         let found: MethodDescriptor =
@@ -96,9 +95,9 @@ impl Method {
     }
 }
 
-/// All methods. They take 2 MiB, so they are read when the first request in JSON comes: most nodes never have one.
+/// The routing table. It takes 2 MiB and most nodes never receive JSON, so it is built on first use.
 pub(super) static ROUTES: LazyLock<Routes> = LazyLock::new(|| {
-    // That the definitions are valid, and have each method, is tested.
+    // A test checks that the descriptors are valid and contain every method.
     let definitions = DescriptorPool::decode(DESCRIPTORS).unwrap_or_default();
     let route =
         |(path, name): &(&'static str, &str)| Some((*path, Arc::new(Method::find(&definitions, name)?)));
@@ -109,7 +108,7 @@ pub(super) static ROUTES: LazyLock<Routes> = LazyLock::new(|| {
 pub(super) struct Routes(HashMap<&'static str, Arc<Method>>);
 
 impl Routes {
-    /// Each, in the order of their paths.
+    /// Returns all methods in the order of [`PATHS`].
     #[cfg(feature = "fuzz")]
     pub(super) fn all(&self) -> Vec<Arc<Method>> {
         PATHS.iter().filter_map(|(path, _)| self.0.get(path).cloned()).collect()
@@ -120,7 +119,7 @@ impl Routes {
     }
 }
 
-/// Is a path for the gateway, whether there is something at it or not?
+/// Returns whether a path has a gateway prefix, even if it names no method.
 pub(in crate::server) fn is_gateway_path(path: &str) -> bool {
     PREFIXES.iter().any(|prefix| path.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('/')))
 }

@@ -1,4 +1,4 @@
-//! The gateway before services that are made for it, which see what reaches them.
+//! Tests of the gateway against stub services that record what they receive.
 
 use std::{
     convert::Infallible,
@@ -36,14 +36,14 @@ use crate::{
 
 type Answers<T> = ReceiverStream<Result<T, Status>>;
 
-/// What came with the last request.
+/// The metadata and client name of the last request.
 type Seen = Arc<Mutex<(HeaderMap, Option<ClientName>)>>;
 
-/// Answers each request with its number, and ends when there are no more of them: a refusal ends it, too.
+/// Answers each request with its sequence number, until the requests end or one is refused.
 #[derive(Clone)]
 struct Echo {
     seen: Seen,
-    /// How many watches are under way.
+    /// The number of active watches.
     watches: watch::Sender<usize>,
 }
 
@@ -53,7 +53,7 @@ impl Default for Echo {
     }
 }
 
-/// A watch under way.
+/// An active watch.
 struct Watching(watch::Sender<usize>);
 
 impl Drop for Watching {
@@ -177,7 +177,7 @@ async fn post(path: &str, body: &'static str) -> (StatusCode, String) {
     (status, String::from_utf8(body.collect().await.unwrap().to_bytes().into()).unwrap())
 }
 
-/// The next part of an answer that goes on.
+/// Returns the next frame of a streamed response.
 async fn next(body: &mut Body) -> String {
     let frame = body.frame().await.unwrap().unwrap();
     String::from_utf8(frame.into_data().unwrap().into()).unwrap()
@@ -189,11 +189,11 @@ async fn each_request_in_a_body_is_answered_by_a_line_and_the_answer_ends_with_t
     let path = "/v3/lease/keepalive";
     assert_eq!(post(path, "{\"ID\":7}{\"ID\":\"9\"}\n").await, (StatusCode::OK, two.into()));
     assert_eq!(post(path, "").await, (StatusCode::OK, String::new()));
-    // As in etcd: what can't be read is an error only if it comes first.
+    // As in etcd, a malformed message is an error only if it is the first.
     assert_eq!(post(path, "{\"ID\":7}{\"ID\":9}{\"ID\":").await, (StatusCode::OK, two.into()));
     let (status, refused) = post(path, "{\"ID\":").await;
     assert_eq!(status, StatusCode::BAD_REQUEST);
-    assert!(refused.starts_with("{\"error\":\"not a request in JSON: EOF"), "{refused}");
+    assert!(refused.starts_with("{\"error\":\"invalid JSON request: EOF"), "{refused}");
 }
 
 #[tokio::test]
@@ -218,7 +218,7 @@ async fn a_watch_goes_on_when_its_client_has_said_all() {
     let body = Body::new(Full::from("{\"create_request\":{}}"));
     let (_, mut answers) = ask(&Echo::default(), Request::builder().uri("/v3/watch"), body).await;
     assert_eq!(next(&mut answers).await, "{\"result\":{\"watch_id\":\"1\",\"created\":true}}\n");
-    // The service would end the answer if it saw the requests end: it has the time to.
+    // Give the service time to end the response, as it would if it saw the requests end.
     let mut end = pin!(answers.frame());
     for _ in 0..1_000 {
         tokio::task::yield_now().await;
@@ -273,7 +273,7 @@ async fn a_refusal_is_the_status_if_it_comes_first_and_else_the_last_line() {
     assert_eq!(next(&mut answers).await, "{\"result\":{\"watch_id\":\"1\",\"created\":true}}\n");
     assert_eq!(next(&mut answers).await, refused);
     assert!(answers.frame().await.is_none());
-    // Where there is one answer, the error has another form.
+    // A unary call has a different error format.
     let refused = "{\"error\":\"etcdserver: requested lease not found\",\"code\":5,\
                    \"message\":\"etcdserver: requested lease not found\"}";
     assert_eq!(post("/v3/kv/lease/revoke", "{\"ID\":7}").await, (StatusCode::NOT_FOUND, refused.into()));
@@ -298,7 +298,7 @@ async fn what_is_said_of_a_client_reaches_the_service() {
         assert_eq!(metadata[said], expected, "{said}");
     }
     assert!(metadata.contains_key("traceparent") && !metadata.contains_key("cookie"));
-    // Who says it as gRPC does is taken at that.
+    // Explicit gRPC metadata takes precedence.
     let request = Request::builder()
         .uri("/v3/lease/grant")
         .header("Authorization", "a")

@@ -1,9 +1,9 @@
-//! One task that asks the state machine what has changed, for all watches of the node.
+//! The watch dispatcher: one task that reads changes for all watches of a node (decision 18).
 //!
-//! It asks whenever the node has applied something, for the newest changes alone, and in rounds of a few thousand: while it asks,
-//! nothing is applied. It waits for no client. A watch that begins further back than the machine remembers, or whose client takes
-//! too little, is given back to its stream, which reads the history of its keys by itself ([`super::history`]) and then puts it in
-//! again.
+//! Whenever the node applies entries, the dispatcher reads the recent changes. A read blocks apply, so it
+//! works in rounds of a few thousand events. It never waits for a client. A watch that starts before the
+//! state machine's recent changes, or whose client is slow, is handed back to its stream. The stream catches
+//! up from [`super::history`] and registers the watch again.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -28,34 +28,34 @@ use crate::{
     pb::mvccpb::Event,
 };
 
-/// About how many changes are asked for at once: a few milliseconds' worth.
+/// The approximate number of events in a round, which takes a few milliseconds.
 const ROUND: usize = 4096;
 
-/// About what it takes to say of some events in a row that they are for a watch.
+/// The approximate memory cost, in bytes, of one run of consecutive events that match a watch.
 const RUN: usize = 32;
 
-/// How many requests may wait for the hub; more wait at their streams.
+/// How many requests may be queued for the dispatcher before streams have to wait.
 const MAX_QUEUED: usize = 1024;
 
-/// How long it waits before it asks again, if the machine has too much to do.
+/// The delay before retrying a read when the state machine is overloaded.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The way to the hub. It ends with the last of them.
+/// A handle to the dispatcher task, which ends when the last handle is dropped.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct Dispatcher {
     sender: mpsc::Sender<Request>,
     watches: Arc<AtomicU64>,
 }
 
-/// A watch for the hub.
+/// A watch to register.
 #[derive(Clone, Debug)]
 pub(super) struct Watch {
-    /// As [`Hub::number`] gave it.
+    /// From [`Dispatcher::number`].
     pub(super) number: u64,
     pub(super) scope: Scope,
-    /// The first revision to be told; 0: the next one.
+    /// The first revision to deliver, or 0 for the next one.
     pub(super) next: i64,
-    /// Is it put in for the first time?
+    /// Whether this is the watch's first registration.
     pub(super) new: bool,
 }
 
@@ -67,32 +67,32 @@ enum Request {
 }
 
 impl Dispatcher {
-    /// Starts it.
+    /// Spawns the dispatcher task.
     pub(in crate::server) fn start(node: Node<Machine>) -> Self {
         let (sender, receiver) = mpsc::channel(MAX_QUEUED);
         tokio::spawn(Task::new(node, receiver).run());
         Self { sender, watches: Arc::default() }
     }
 
-    /// A number for a watch, which no other has.
+    /// Allocates a unique watch number.
     pub(super) fn number(&self) -> u64 {
         self.watches.fetch_add(1, Relaxed)
     }
 
-    /// Puts a watch in, to be told through `line`. If the hub has ended, and with it the node, nothing comes.
+    /// Registers a watch, whose notifications go to `queue`. None arrive if the node has stopped.
     pub(super) async fn watch(&self, watch: Watch, queue: &NotificationQueue) {
         let _ended = self.sender.send(Request::Watch(watch, queue.clone())).await;
     }
 
-    /// Takes one out, if it is in.
+    /// Removes a watch, if it is registered.
     pub(super) async fn unregister(&self, number: u64) {
         let _ended = self.sender.send(Request::Unregister(number)).await;
     }
 
-    /// The same for whoever can't wait.
+    /// Removes watches in the background, for callers that cannot await.
     pub(super) fn unregister_later(&self, numbers: Vec<u64>) {
         let sender = self.sender.clone();
-        // At the end of the runtime there is no hub either.
+        // Without a runtime there is no dispatcher either.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
                 for number in numbers {
@@ -102,7 +102,7 @@ impl Dispatcher {
         }
     }
 
-    /// Has [`Told::Upto`] put into `line`, once everything up to then is.
+    /// Requests a [`Notification::Progress`], which is queued after all events up to its revision.
     pub(super) async fn request_progress(&self, queue: &NotificationQueue) {
         let _ended = self.sender.send(Request::Progress(queue.clone())).await;
     }
@@ -113,15 +113,15 @@ struct Task {
     receiver: mpsc::Receiver<Request>,
     watches: HashMap<u64, Registered>,
     index: Index,
-    /// The newest revision that all watches have been told but for those that are `joining`.
+    /// The latest revision dispatched to all watches except those in `joining`.
     dispatched: i64,
-    /// Who may have to hear of earlier ones first.
+    /// Watches that may need earlier revisions first.
     joining: BTreeSet<u64>,
-    /// Who wants to know how far it is.
+    /// Streams that have requested a progress notification.
     progress_waiters: Vec<NotificationQueue>,
 }
 
-/// A watch that is in.
+/// A registered watch.
 struct Registered {
     scope: Scope,
     queue: NotificationQueue,
@@ -129,7 +129,7 @@ struct Registered {
     new: bool,
 }
 
-/// What the machine says of itself.
+/// The result of one read of the state machine.
 struct State {
     revision: i64,
     compacted: i64,
@@ -158,7 +158,7 @@ impl Task {
                     Some(request) => self.take(request),
                     None => return,
                 },
-                // Nothing changes any more, but a stream may want to end.
+                // A closed channel means that the node has stopped and nothing more will change.
                 changed = progress.changed(), if !self.watches.is_empty() => if changed.is_err() { return },
             }
             while let Ok(request) = self.receiver.try_recv() {
@@ -187,12 +187,12 @@ impl Task {
         }
     }
 
-    /// Asks once, and tells; `true` if that was all there is.
+    /// Reads and dispatches one round. Returns `true` if no changes remain.
     async fn round(&mut self) -> bool {
         if self.watches.is_empty() && self.progress_waiters.is_empty() {
             return true;
         }
-        // Nobody but those who join may need to hear of what was long ago.
+        // Only joining watches can need old revisions.
         let joining = self.joining.iter().filter_map(|number| Some(self.watches.get(number)?.next));
         let others = (self.watches.len() > self.joining.len()).then_some(self.dispatched.saturating_add(1));
         let from = joining.filter(|next| *next > 0).chain(others).min().unwrap_or(i64::MAX);
@@ -207,7 +207,7 @@ impl Task {
         });
         let state = match state.await {
             Ok(state) => state,
-            // Streams hear it from the server.
+            // The server reports the shutdown to the streams.
             Err(ReadError::Stopped(_)) => return true,
             Err(_) => {
                 sleep(RETRY_INTERVAL).await;
@@ -231,7 +231,8 @@ impl Task {
         true
     }
 
-    /// So much has changed at once, or a leader has sent a state, that it isn't known here what: everybody joins anew.
+    /// Makes every watch rejoin. Needed when the recent changes have a gap, after a large burst of writes or
+    /// a snapshot install.
     fn rejoin_all(&mut self, recent_from: i64) {
         let next = self.dispatched.saturating_add(1);
         for (number, watch) in &mut self.watches {
@@ -242,7 +243,7 @@ impl Task {
         self.dispatched = recent_from.saturating_sub(1);
     }
 
-    /// Begins new watches, and gives back those that want to hear what is not known here any more.
+    /// Starts new watches, and hands back those that need revisions older than the recent changes.
     fn admit(&mut self, state: &State) {
         for number in mem::take(&mut self.joining) {
             let Some(watch) = self.watches.get_mut(&number) else { continue };
@@ -257,7 +258,7 @@ impl Task {
             if watch.next == 0 {
                 watch.next = state.revision.saturating_add(1);
             }
-            // Whoever was told all until now misses nothing by a compaction.
+            // A watch that is up to date loses nothing to a compaction.
             let notification = if watch.next >= state.recent_from && (!new || watch.next >= state.compacted) {
                 self.joining.insert(number);
                 continue;
@@ -271,12 +272,12 @@ impl Task {
         }
     }
 
-    /// Tells each stream what is for its watches, and says up to which revision that was. If it is much for all of them together, the
-    /// round ends there, between two revisions.
+    /// Sends each stream the events that match its watches, and returns the last revision covered. If the
+    /// round grows too large, it is cut at a revision boundary.
     fn dispatch(&mut self, mut recent: Recent) -> i64 {
         let mut by_watch: BTreeMap<u64, Vec<Range<u32>>> = BTreeMap::new();
         let after = self.dispatched;
-        // Of the events, and of whom they are for.
+        // The memory used by the events, and the number of runs that assign them to watches.
         let (mut bytes, mut runs) = (0, 0);
         let (mut count, mut last) = (0, 0);
         for (at, event) in (0..).zip(&recent.events) {
@@ -315,7 +316,7 @@ impl Task {
         upto
     }
 
-    /// One message for each stream, with what all its watches are told. The events take so many `bytes`.
+    /// Queues one notification per stream, covering all its watches. `bytes` is the size of the events.
     fn send(
         &mut self,
         recent: &Arc<Recent>,
@@ -347,7 +348,7 @@ impl Task {
     }
 }
 
-/// About how much memory an event holds.
+/// Estimates the memory that an event uses.
 fn event_bytes(event: &Event) -> usize {
     let kvs = event.kv.iter().chain(&event.prev_kv);
     size_of::<Event>() + kvs.map(|kv| kv.key.len() + kv.value.len()).sum::<usize>()
@@ -361,7 +362,7 @@ mod tests {
     use super::*;
     use crate::pb::mvccpb::KeyValue;
 
-    /// Every other revision changes a key that all watches of a stream look at, and nobody takes anything.
+    /// Every second revision changes a key that all watches of a stream cover, and the client reads nothing.
     #[tokio::test]
     async fn a_streams_queue_is_bounded_in_bytes_with_many_watches() {
         let store = MemoryStore::new(Membership::of_voters([NodeId(1)]));
@@ -383,7 +384,7 @@ mod tests {
             assert!((from..upto).contains(&task.dispatched), "it is told in parts");
             assert!(queue.bytes() < BYTES + BYTES / 4, "{} bytes wait", queue.bytes());
         }
-        // What there was no room for is left to the stream, from where it was told all.
+        // Events that did not fit are left to the stream, starting after the last delivered revision.
         let Notification::Changed { recent, .. } = queue.next().await else {
             panic!("there was room for one round")
         };

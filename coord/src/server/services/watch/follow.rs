@@ -1,4 +1,4 @@
-//! Watching from within the server: for whoever waits for a key.
+//! Internal watches, for locks and elections that wait on a key.
 
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::pb::mvccpb::{Event, event::EventType};
 
-/// Follows one key. It has no patience: who falls behind has to look for itself.
+/// An internal watch. It does not catch up from history: if it falls behind, the caller must read again.
 #[derive(Debug)]
 pub(in crate::server) struct Follower {
     watches: Watches,
@@ -19,7 +19,7 @@ pub(in crate::server) struct Follower {
 }
 
 impl Watches {
-    /// Follows what happens from revision `next` on.
+    /// Watches a key range from revision `next`.
     pub(in crate::server) async fn follow(&self, key: &Bytes, range_end: &Bytes, next: i64) -> Follower {
         let follower = Follower {
             watches: self.clone(),
@@ -32,7 +32,7 @@ impl Watches {
         follower
     }
 
-    /// Waits until `key` was deleted in revision `next` or later, or may have been.
+    /// Waits until `key` is deleted at revision `next` or later. Also returns if events may have been missed.
     pub(in crate::server) async fn until_deleted(&self, key: &Bytes, next: i64) {
         let mut follower = self.follow(key, &Bytes::new(), next).await;
         while let Some(events) = follower.next().await {
@@ -44,7 +44,7 @@ impl Watches {
 }
 
 impl Follower {
-    /// What has happened next, in order; `None` if that can't be told any more.
+    /// Returns the next events in order, or `None` if the watch has fallen behind or was compacted.
     pub(in crate::server) async fn next(&mut self) -> Option<Vec<Event>> {
         loop {
             match self.queue.next().await {

@@ -1,4 +1,4 @@
-//! What a watch has missed, read from the history of its keys.
+//! Catch-up reads: the events that a watch has missed, from the history of its keys.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,36 +16,36 @@ use crate::{
     pb::mvccpb::Event,
 };
 
-/// How many histories one node reads at once; more wait. Each looks at all keys of a watch, and holds on to an old state.
+/// How many catch-up reads a node runs at once. Each scans all keys of a watch and pins an old state.
 pub(super) const READERS: usize = 2;
 
-/// About how many events go on together.
+/// The approximate number of events in a part.
 const CHUNK: usize = 512;
 
-/// How many of those may wait for the client.
+/// How many parts may be queued for the client.
 const MAX_QUEUED: usize = 4;
 
-/// A client that was waited for so long, all in all, makes room for others. It is told the rest later.
+/// The total time that a read waits for a slow client before yielding to others. The rest is read later.
 const MAX_WAIT: Duration = Duration::from_secs(5);
 
 /// A part of the history.
 #[derive(Debug)]
 pub(super) enum Part {
-    /// Whole revisions, up to and with this one.
+    /// Complete revisions, up to and including `upto`.
     Events { events: Vec<Event>, upto: i64 },
-    /// It begins later by now.
+    /// The start revision has been compacted.
     Compacted { compacted: i64 },
 }
 
-/// Reads what was changed of these keys from `next` on. It ends with the present, or earlier if the client is slow: what comes
-/// after the last part is to be asked for again.
+/// Reads the changes to a key range from revision `next`. Stops at the current revision, or earlier if the
+/// client is slow. The caller must request whatever follows the last part.
 pub(super) async fn read(
     node: &Node<Machine>,
     readers: &Arc<Semaphore>,
     (key, range_end): (Bytes, Bytes),
     next: i64,
 ) -> Result<mpsc::Receiver<Part>, ReadError> {
-    // It is never closed.
+    // The semaphore is never closed.
     let permit = readers.clone().acquire_owned().await.ok();
     let machine = node.read_stale(Machine::clone).await?;
     let (parts, received) = mpsc::channel(MAX_QUEUED);
@@ -64,7 +64,7 @@ pub(super) async fn read(
     Ok(received)
 }
 
-/// `give` says whether to go on.
+/// Passes the history to `send` in parts, until `send` returns `false`.
 fn scan(machine: &Machine, key: &Bytes, range_end: &Bytes, next: i64, mut send: impl FnMut(Part) -> bool) {
     let events = match machine.history(key, range_end, next) {
         Ok(events) => events,
@@ -72,7 +72,7 @@ fn scan(machine: &Machine, key: &Bytes, range_end: &Bytes, next: i64, mut send: 
             send(Part::Compacted { compacted: machine.compacted() });
             return;
         }
-        // It gives no other.
+        // `history` returns no other error.
         Err(_) => return,
     };
     let (mut some, mut upto) = (Vec::new(), next.saturating_sub(1));

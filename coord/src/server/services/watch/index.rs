@@ -1,22 +1,22 @@
-//! Which watches a changed key concerns.
+//! Finds the watches that cover a changed key.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 
-/// Watches by what they look at. A key finds those of itself and of its prefixes by as many look-ups as there are lengths of prefixes;
-/// only ranges that are neither are gone through one by one.
+/// Watches indexed by scope. Finding the key and prefix watches of a key takes one lookup per distinct prefix
+/// length. Only other ranges are scanned linearly.
 #[derive(Default, Debug)]
 pub(super) struct Index {
     keys: HashMap<Bytes, BTreeSet<u64>>,
     prefixes: HashMap<Bytes, BTreeSet<u64>>,
-    /// How many prefixes there are of each length.
+    /// The number of prefixes of each length.
     lengths: BTreeMap<usize, usize>,
-    /// From the first key to before the second; an empty one is the end of all.
+    /// Half-open ranges. An empty end is unbounded.
     ranges: BTreeMap<(Bytes, Bytes), BTreeSet<u64>>,
 }
 
-/// What a watch looks at.
+/// The keys that a watch covers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Scope {
     Key(Bytes),
@@ -25,11 +25,11 @@ pub(super) enum Scope {
 }
 
 impl Scope {
-    /// As a request has it: a single zero byte as `range_end` is the end of all.
+    /// Classifies the range of a request. A `range_end` of one zero byte is unbounded.
     pub(super) fn of(key: &Bytes, range_end: &Bytes) -> Self {
         match range_end.as_ref() {
             [] => Self::Key(key.clone()),
-            // From the first key there can be on: every key.
+            // Starts at the smallest possible key, so it covers every key.
             [0] if key.as_ref() == [0] => Self::Prefix(Bytes::new()),
             [0] => Self::Range(key.clone(), Bytes::new()),
             end if is_prefix(key, end) => Self::Prefix(key.clone()),
@@ -38,7 +38,7 @@ impl Scope {
     }
 }
 
-/// Is `end` the first key after all that begin with `key`?
+/// Returns whether `end` is the first key after all keys with the prefix `key`.
 fn is_prefix(key: &[u8], end: &[u8]) -> bool {
     match (key.split_last(), end.split_last()) {
         (Some((last, head)), Some((end, same))) => head == same && last.checked_add(1) == Some(*end),
@@ -88,7 +88,7 @@ impl Index {
         }
     }
 
-    /// The watches that look at this key, each once.
+    /// Returns each watch that covers `key` once.
     pub(super) fn at<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = u64> + 'a {
         let of_prefixes = self.lengths.keys().map_while(|len| key.get(..*len));
         let of_prefixes = of_prefixes.filter_map(|prefix| self.prefixes.get(prefix));
@@ -99,7 +99,7 @@ impl Index {
     }
 }
 
-/// Was it the last one there?
+/// Removes a watch, and returns whether it was the last one under `key`.
 fn leave(watches: &mut HashMap<Bytes, BTreeSet<u64>>, key: &Bytes, watch: u64) -> bool {
     let Some(there) = watches.get_mut(key) else { return false };
     let was = there.remove(&watch);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     proptest! {
-        /// Of any watches that have come and gone, a key finds those whose range it lies in.
+        /// After any sequence of inserts and removals, a key finds exactly the watches that cover it.
         #[test]
         fn a_key_finds_the_watches_that_cover_it(steps in vec((text(), text(), any::<bool>()), 0..30)) {
             let mut index = Index::default();
@@ -133,7 +133,7 @@ mod tests {
                 index.insert(&scope, watch);
                 watches.insert(watch, (key, range_end));
                 if !stays {
-                    // Itself or the one before.
+                    // Remove this watch or the previous one.
                     let gone = if watch % 2 == 0 { watch } else { watch - 1 };
                     if let Some((key, range_end)) = watches.remove(&gone) {
                         index.remove(&Scope::of(&key, &range_end), gone);

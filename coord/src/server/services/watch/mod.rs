@@ -1,8 +1,8 @@
 //! The watch service.
 //!
 //! ```text
-//! state machine ──▶ hub ──▶ line ──▶ session ──▶ client        what has just changed, for everybody at once
-//!       └───────▶ history ─────────────┘                        what a watch has missed
+//! state machine ──▶ dispatcher ──▶ queue ──▶ session ──▶ client     recent changes, for all watches
+//!       └─────────▶ history ────────────────────┘                   catch-up, for one watch
 //! ```
 
 mod dispatcher;
@@ -36,22 +36,22 @@ use dispatcher::Dispatcher;
 use index::Scope;
 use session::Session;
 
-/// How many answers may wait for a client; then its stream waits, too.
+/// How many responses may be queued for a client before its stream has to wait.
 const MAX_QUEUED: usize = 4;
 
-/// How many watches may be of a range that is neither a key nor a prefix: every change is held against each of them.
+/// The limit on watches of a range that is neither a key nor a prefix. Every change is compared with each.
 const RANGES: usize = 4096;
 
-/// All that watches share.
+/// The state that all watches share.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct Watches {
     dispatcher: Dispatcher,
-    /// How many more histories may be read at once.
+    /// Permits for concurrent catch-up reads.
     readers: Arc<Semaphore>,
-    /// How many more watches and streams of them there may be.
+    /// Permits for watches and watch streams.
     free: Arc<Semaphore>,
     ranges: Arc<Semaphore>,
-    /// Not those of other requests: a client that has forgotten its watch must not keep others from reading.
+    /// Separate from the budget of other requests, so that an unread watch cannot block reads.
     pub(in crate::server) response_budget: ResponseBudget,
 }
 
@@ -68,12 +68,12 @@ impl Watches {
         }
     }
 
-    /// A place for one more watch, or stream of them, until it is dropped.
+    /// Admits one watch or watch stream, until the permit is dropped.
     fn admit(&self) -> Result<OwnedSemaphorePermit, Status> {
         self.free.clone().try_acquire_owned().map_err(|_full| too_many())
     }
 
-    /// The same for a watch of these keys.
+    /// Admits a watch, also against the range limit if that applies.
     fn admit_to(&self, scope: &Scope) -> Result<WatchPermits, Status> {
         let range = match scope {
             Scope::Range(..) => Some(self.ranges.clone().try_acquire_owned().map_err(|_full| too_many())?),
@@ -83,10 +83,11 @@ impl Watches {
     }
 }
 
-/// Among all watches, and among those of ranges.
+/// Permits for the watch limit and, if it applies, the range limit.
 type WatchPermits = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
 
-/// What a stream is told. A long answer has what it takes among all of them, and its turn among those of the stream.
+/// A response on its way to the client. A large one holds response budget and the stream's slot for large
+/// responses.
 type Outgoing = (Result<WatchResponse, Status>, Option<(ResponsePermit, OwnedSemaphorePermit)>);
 
 #[async_trait]

@@ -1,4 +1,4 @@
-//! What waits between the hub and one stream of watches.
+//! The notification queue from the dispatcher to one watch stream.
 
 use std::{
     collections::VecDeque,
@@ -10,31 +10,33 @@ use tokio::sync::Notify;
 
 use crate::machine::Recent;
 
-/// How many rounds of changes may wait for a client. What comes then it is told later, from the history.
+/// How many rounds of events may be queued for a client. Later events are delivered from history.
 const ROUNDS: usize = 64;
 
-/// About how many bytes they may take, if there are several. One that would take more by itself is told in parts, as far as that can be.
+/// The approximate size limit of the queued rounds, if there are several. A single larger round is split
+/// where possible.
 pub(super) const BYTES: usize = 16 << 20;
 
-/// For each watch, by number, which events of a round are for it. Most are for those that come one after the other.
+/// For each watch number, the matching events of a round. They are usually consecutive, so they are stored as
+/// index ranges.
 pub(super) type Matches = Vec<(u64, Vec<Range<u32>>)>;
 
-/// What the hub tells a stream, of watches that it knows by number.
+/// A message from the dispatcher to a stream. Watches are identified by number.
 #[derive(Clone, Debug)]
 pub(super) enum Notification {
-    /// A new watch will hear of everything after `revision`, or from where it wants to begin.
+    /// A new watch is registered. It receives all events after `revision`, or from its start revision.
     Created { watch: u64, revision: i64, compacted: i64 },
-    /// Something has changed: for each watch, which of the events are for it. About so many bytes are held for that.
+    /// A round of events, and the watches that they match. Holds about `bytes` of memory.
     Changed { recent: Arc<Recent>, matches: Matches, bytes: usize },
-    /// A watch has to be told by its stream what has changed from `next` on, and then to be put in again.
+    /// The stream must catch the watch up from revision `next`, and then register it again.
     Behind { watch: u64, next: i64 },
-    /// There is no history any more from where it wants to begin.
+    /// The watch's start revision has been compacted.
     Compacted { watch: u64, compacted: i64 },
-    /// All watches of the stream that are not behind have been told everything up to here.
+    /// Every watch of the stream that is not behind has received all events up to `revision`.
     Progress { revision: i64 },
 }
 
-/// The queue to one stream. The hub never waits for it.
+/// The queue to one stream. The dispatcher never blocks on it.
 #[derive(Clone, Default, Debug)]
 pub(super) struct NotificationQueue {
     shared: Arc<Shared>,
@@ -54,19 +56,19 @@ struct Waiting {
 }
 
 impl NotificationQueue {
-    /// The same for all that lead to one stream.
+    /// Identifies the stream. All clones of a queue have the same id.
     pub(super) fn id(&self) -> usize {
         Arc::as_ptr(&self.shared).addr()
     }
 
-    /// Is there room for another round of changes that takes so many bytes?
+    /// Returns whether another round of this size fits.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
         let waiting = self.lock();
         waiting.rounds == 0 || (waiting.rounds < ROUNDS && waiting.bytes + bytes <= BYTES)
     }
 
-    /// Puts something in, which has room in any case: of changes there are few enough if [`Line::has_room`] was asked, and of all else
-    /// only so many as the stream has watches and requests.
+    /// Queues a notification unconditionally. The caller bounds events with [`Self::has_room`]. Other
+    /// notifications are bounded by the number of the stream's watches and requests.
     pub(super) fn push(&self, notification: Notification) {
         let mut waiting = self.lock();
         if let Notification::Changed { bytes, .. } = &notification {
@@ -78,7 +80,7 @@ impl NotificationQueue {
         self.shared.notify.notify_one();
     }
 
-    /// Waits for what is next. Only one may do so.
+    /// Waits for the next notification. There must be only one consumer.
     pub(super) async fn next(&self) -> Notification {
         loop {
             if let Some(notification) = self.take() {
@@ -98,14 +100,14 @@ impl NotificationQueue {
         Some(notification)
     }
 
-    /// What waits.
+    /// The size of the queued rounds.
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
         self.lock().bytes
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Waiting> {
-        // Nothing panics while it is held.
+        // No code panics while holding the lock.
         self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,4 +1,4 @@
-//! From events to answers of a size that clients take.
+//! Filters events and packs them into responses of a size that clients accept.
 
 use prost::Message as _;
 
@@ -10,10 +10,10 @@ use crate::{
     server::MAX_MESSAGE_BYTES,
 };
 
-/// About how large an answer gets that could also be several: gRPC clients take 4 MiB by default.
+/// The target size of a response that spans several revisions. gRPC clients accept 4 MiB by default.
 const TARGET_BYTES: usize = 1 << 20;
 
-/// How a client wants to be told.
+/// The delivery options of a watch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WatchOptions {
     pub(super) prev_kv: bool,
@@ -42,14 +42,14 @@ impl WatchOptions {
     }
 }
 
-/// Answers with these events. Those of a revision stay together, however many they are, unless the client can put fragments together.
-/// With each comes the revision of its last event.
+/// Packs events into responses, each paired with the revision of its last event. A revision is never split
+/// unless the client accepts fragments.
 pub(super) fn responses(events: Vec<Event>, fragment: bool) -> Vec<(i64, WatchResponse)> {
     let mut responses: Vec<(i64, WatchResponse)> = Vec::new();
     let mut size = 0;
     for event in events {
         let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-        // With tag and length.
+        // Allow for the tag and length.
         let len = event.encoded_len() + 8;
         match responses.last_mut() {
             Some((last, response)) if *last == revision && (!fragment || size + len <= MAX_MESSAGE_BYTES) => {
@@ -83,7 +83,7 @@ mod tests {
         Event { kv: Some(kv), ..Event::default() }
     }
 
-    /// For each answer: its revision, how many events, and whether more of that revision follows.
+    /// For each response: its revision, its event count, and whether more of that revision follows.
     fn shape(events: &[(i64, usize)], fragment: bool) -> Vec<(i64, usize, bool)> {
         let events = events.iter().map(|(revision, size)| event(*revision, *size)).collect();
         let shape =

@@ -1,4 +1,4 @@
-//! One stream of watches: what its client asks for, and what it is told.
+//! One watch stream: handles the client's requests and sends its events.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -44,19 +44,20 @@ use crate::{
     },
 };
 
-/// How often a watch that asked for it is told how far it is, if there is nothing else to tell; etcd's default.
+/// The interval of progress notifications for idle watches that request them. This is etcd's default.
 const REPORT_EVERY: Duration = Duration::from_secs(600);
 
-/// How long a long answer waits for others to be sent. Then the stream ends, and its client goes on where it is, maybe at another node.
+/// How long a large response waits for budget. After that the stream ends, and the client resumes, possibly
+/// on another node.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The id that stands for all watches of a stream, or for none.
+/// The watch id that stands for all watches of a stream, or for none.
 const ALL: i64 = -1;
 
 const DUPLICATE: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 
-/// The client is gone, or has been told that it is over.
+/// The stream has ended: the client has disconnected or been sent a final status.
 struct Closed;
 
 type Result<T = ()> = std::result::Result<T, Closed>;
@@ -65,24 +66,24 @@ pub(super) struct Session {
     context: Context,
     caller: Caller,
     requests: Streaming<WatchRequest>,
-    /// The next one, if it has come early; `None` in it is the end.
+    /// The next request, if it has been read ahead. An inner `None` is the end of the requests.
     peeked: Option<std::result::Result<Option<WatchRequest>, Status>>,
     out: mpsc::Sender<Outgoing>,
     queue: NotificationQueue,
-    /// By the hub's number. What comes of a watch that isn't there any more is left out.
+    /// Keyed by watch number. Notifications for watches that are no longer here are ignored.
     watches: HashMap<u64, OpenWatch>,
-    /// By the client's id.
+    /// Maps the client's watch ids to watch numbers.
     ids: BTreeMap<i64, u64>,
     next_id: i64,
-    /// Why the hub was asked how far it is, oldest first, and how many watches had been behind by then.
+    /// Outstanding progress requests, oldest first, each with the value of `behind` when it was made.
     progress_requests: VecDeque<(ProgressReason, u64)>,
     behind: u64,
-    /// For one long answer at a time.
+    /// Allows one large response at a time.
     large_slot: Arc<Semaphore>,
     _permit: OwnedSemaphorePermit,
 }
 
-/// A watch of the client's.
+/// A watch that the client has created.
 struct OpenWatch {
     id: i64,
     keys: (Bytes, Bytes),
@@ -92,20 +93,20 @@ struct OpenWatch {
     /// The compaction revision when the watch was created. Events up to it have no previous value.
     compacted: i64,
     options: WatchOptions,
-    /// Does it want to hear how far it is?
+    /// Whether the client requested progress notifications.
     reports: bool,
-    /// Does its client know of it?
+    /// Whether the client has been sent the `created` response.
     begun: bool,
-    /// Was it told something since the last report?
+    /// Whether events have been sent since the last progress notification.
     sent_events: bool,
     _permit: WatchPermits,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ProgressReason {
-    /// The client wants to know.
+    /// The client sent a progress request.
     Request,
-    /// It is time for a report.
+    /// The periodic notification is due.
     Report,
 }
 
@@ -134,14 +135,15 @@ impl Session {
         }
     }
 
-    /// Serves until the client is gone, or `over` says with which status it ends.
+    /// Serves the stream until the client disconnects or `over` resolves to the final status.
     pub(super) async fn run(mut self, over: impl Future<Output = Status> + Send) {
         let mut over = std::pin::pin!(over);
         let mut reports = every(REPORT_EVERY);
-        // A client may have nothing more to ask, and still listen.
+        // A client may close its request stream and keep reading.
         let mut requests_open = true;
         let out = self.out.clone();
-        // A watch begins now, and that must not be what this node has started with.
+        // A watch starts at the current revision, which must not come from the state that the node started
+        // with.
         tokio::select! {
             status = &mut over => {
                 let _gone = out.send((Err(status), None)).await;
@@ -204,18 +206,18 @@ impl Session {
     async fn create(&mut self, request: WatchCreateRequest) -> Result {
         let options = WatchOptions::of(&request);
         let WatchCreateRequest { key, range_end, start_revision, progress_notify, watch_id, .. } = request;
-        // What it says, before anything is made of it.
+        // Authorize the range as requested, before normalizing it.
         let asked = (key.clone(), range_end.clone());
         let may = move |machine: &Machine, author: &Author| machine.may_read(author, &asked.0, &asked.1);
         let may = self.context.read_as(&self.caller, true, may).await;
-        // As in etcd, no key is the first one there can be.
+        // As in etcd, an empty key means the smallest possible key.
         let key = if key.is_empty() { Bytes::from_static(&[0]) } else { key };
         let scope = Scope::of(&key, &range_end);
         let permit = may.and_then(|()| self.context.watches.admit_to(&scope));
         let is_empty = !range_end.is_empty() && range_end != [0][..] && key >= range_end;
         let permit = match permit {
             _ if start_revision < 0 => Err(KvError::Compacted.to_string()),
-            // As Go writes an error of gRPC: there is no other field for the code.
+            // Formatted like a gRPC error in Go, because the response has no field for the code.
             Err(no) => Err(format!("rpc error: code = {:?} desc = {}", no.code(), no.message())),
             Ok(_) if is_empty => Err(EMPTY_RANGE.to_owned()),
             Ok(_) if watch_id != 0 && self.ids.contains_key(&watch_id) => Err(DUPLICATE.to_owned()),
@@ -252,7 +254,7 @@ impl Session {
         self.ids.insert(id, number);
         let watch = Watch { number, scope, next: start_revision, new: true };
         self.context.watches.dispatcher.watch(watch, &self.queue).await;
-        // Requests are answered in their order: clients count on that where an answer has no id.
+        // Answer requests in order. Clients rely on that for responses without a watch id.
         loop {
             let out = self.out.clone();
             let notification = tokio::select! {
@@ -267,7 +269,7 @@ impl Session {
         }
     }
 
-    /// Has its client asked for something since?
+    /// Returns whether another request is waiting.
     fn has_request(&mut self) -> bool {
         if self.peeked.is_none() {
             let next = pin!(self.requests.message()).poll(&mut task::Context::from_waker(Waker::noop()));
@@ -276,11 +278,11 @@ impl Session {
                 Poll::Pending => None,
             };
         }
-        // That it will ask no more is nothing to hurry for.
+        // The end of the requests is not urgent.
         matches!(self.peeked, Some(Ok(Some(_)) | Err(_)))
     }
 
-    /// Ids go up from 0; those that the client chose itself are left out.
+    /// Allocates the next id, counting from 0 and skipping ids that the client chose.
     fn free_id(&mut self) -> i64 {
         while self.ids.contains_key(&self.next_id) {
             self.next_id += 1;
@@ -296,7 +298,7 @@ impl Session {
         }
     }
 
-    /// Passes on what the hub says.
+    /// Handles a notification from the dispatcher.
     async fn handle(&mut self, notification: Notification) -> Result {
         match notification {
             Notification::Created { watch, revision, compacted } => {
@@ -319,7 +321,7 @@ impl Session {
         }
     }
 
-    /// Tells a watch of what has changed up to revision `upto`.
+    /// Sends a watch its events up to revision `upto`.
     async fn send_events(
         &mut self,
         watch: u64,
@@ -333,28 +335,29 @@ impl Session {
         let (watch_id, fragment) = (open.id, open.options.fragment);
         let mut responses = responses(events, fragment).into_iter().peekable();
         while let Some((last, response)) = responses.next() {
-            // What is still to come has not been told.
+            // The header must not claim revisions whose events are still unsent.
             let revision = if responses.peek().is_some() { last } else { upto };
             self.respond(revision, WatchResponse { watch_id, ..response }).await?;
         }
         Ok(())
     }
 
-    /// Tells a watch what it has missed, and has the hub tell it the rest.
+    /// Sends a watch the events that it missed, then registers it with the dispatcher again.
     async fn catch_up(&mut self, number: u64, mut next: i64) -> Result {
         self.behind += 1;
         let Some(open) = self.watches.get(&number) else { return Ok(()) };
         let keys = open.keys.clone();
         let Watches { dispatcher, readers, .. } = self.context.watches.clone();
         let parts = history::read(&self.context.node, &readers, keys.clone(), next).await;
-        // Without an answer it tries again, by way of the hub; if the node has stopped, the server says so.
+        // If the read fails, the dispatcher triggers a retry. If the node has stopped, the server ends the
+        // stream.
         if let Ok(mut parts) = parts {
             while let Some(part) = parts.recv().await {
                 match part {
                     Part::Events { events, upto } => {
                         self.send_events(number, events.iter(), upto).await?;
                         next = upto.saturating_add(1);
-                        // Perhaps that it has heard enough; the rest is told after it.
+                        // The request may cancel this watch, so serve it before sending the rest.
                         if self.has_request() {
                             break;
                         }
@@ -388,10 +391,10 @@ impl Session {
         Ok(())
     }
 
-    /// Everything up to `revision` was told, unless a watch was behind meanwhile.
+    /// Reports that all events up to `revision` have been sent. Asks again if a watch fell behind meanwhile.
     async fn send_progress(&mut self, revision: i64) -> Result {
         let Some((reason, behind)) = self.progress_requests.pop_front() else { return Ok(()) };
-        // One that has not begun may want to hear of what is long ago.
+        // A watch that has not started yet may need old revisions.
         if behind != self.behind || self.watches.values().any(|open| !open.begun) {
             return self.request_progress(reason).await;
         }
@@ -426,13 +429,13 @@ impl Session {
         self.out.send((Ok(response), held)).await.map_err(|_gone| Closed)
     }
 
-    /// Waits until a long answer can be sent: after the one before, so that a client that takes nothing holds but one, and as soon as there is room
-    /// among those of all streams.
+    /// Waits until a large response may be sent. It first waits for the stream's previous one, so that a
+    /// stalled client holds only one, and then for the budget that all streams share.
     async fn reserve_large(
         &mut self,
         bytes: usize,
     ) -> Result<Option<(ResponsePermit, OwnedSemaphorePermit)>> {
-        // If the client goes, that before it goes as well.
+        // A disconnect drops the previous response, which frees the slot.
         let large_slot = self.large_slot.clone().acquire_owned().await.map_err(|_never_closed| Closed)?;
         match self.context.watches.response_budget.hold(bytes, SEND_TIMEOUT).await {
             Ok(held) => Ok(held.map(|held| (held, large_slot))),
@@ -450,7 +453,7 @@ impl Drop for Session {
     }
 }
 
-/// What the client asks next.
+/// Returns the client's next request.
 async fn next(
     peeked: &mut Option<std::result::Result<Option<WatchRequest>, Status>>,
     requests: &mut Streaming<WatchRequest>,
