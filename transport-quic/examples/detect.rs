@@ -1,9 +1,9 @@
-//! How soon a node hears that its peer is gone.
+//! Measures how quickly a node detects the loss of its peer.
 //!
 //!     cargo run --release -p quorate-transport-quic --example detect
 //!
-//! The peer is a process of its own on loopback, with a heartbeat every 100 ms from here, or none. It is stopped in good order,
-//! killed, or halted (SIGSTOP), which to its peers looks like a lost host or network.
+//! The peer is a separate process on loopback, which receives a heartbeat every 100 ms or none. It is shut
+//! down gracefully, killed, or suspended (SIGSTOP), which its peers see as a failed host or network.
 
 use std::{
     env,
@@ -26,7 +26,7 @@ use tokio::{sync::mpsc, time::sleep};
 
 const TIMES: usize = 7;
 
-/// Passes on who is lost.
+/// Reports unreachable peers.
 struct Ears(mpsc::UnboundedSender<NodeId>);
 
 impl Inbound for Ears {
@@ -85,7 +85,7 @@ async fn measure(ca: &Ca, signal: &str, beats: bool) -> Result<Duration, Box<dyn
     while !transport.stats().peers.iter().any(|peer| peer.connected) {
         sleep(Duration::from_millis(10)).await;
     }
-    // Two connections that were dialled at once have settled on one; and not always at the same point between two packets.
+    // Wait until simultaneous dials have settled on one connection, and vary the offset between two packets.
     sleep(Duration::from_millis(1000 + u64::from(here.port() % 500))).await;
     while lost.try_recv().is_ok() {}
     let beating = tokio::spawn({
@@ -102,7 +102,7 @@ async fn measure(ca: &Ca, signal: &str, beats: bool) -> Result<Duration, Box<dyn
     sleep(Duration::from_millis(350)).await;
     let begun = Instant::now();
     match signal {
-        // It stops when nobody holds the other end.
+        // The peer stops when its standard input is closed.
         "TERM" => drop(child.0.stdin.take()),
         signal => {
             let pid = child.0.id().to_string();
@@ -116,7 +116,7 @@ async fn measure(ca: &Ca, signal: &str, beats: bool) -> Result<Duration, Box<dyn
     Ok(took)
 }
 
-/// The other process: a node until its input ends.
+/// The peer process, which runs a node until its standard input ends.
 async fn peer(dir: &Path, here: SocketAddr, there: SocketAddr) -> Result<(), Box<dyn Error>> {
     let file = |name: &str| -> PathBuf { dir.join(name) };
     let saved = Saved { certificate: file("node.pem"), key: file("node.key"), authorities: file("ca.pem") };
@@ -132,7 +132,7 @@ fn heartbeat(round: u64) -> Message {
     Message { term: Term(1), body: Body::Heartbeat { commit: Index(0), round, quiesce: false } }
 }
 
-/// Does not outlive its parent.
+/// A child process that does not outlive its parent.
 struct Killed(Child);
 
 impl Drop for Killed {

@@ -1,10 +1,10 @@
-//! How fast messages go from one node to another on this machine.
+//! Measures message throughput and latency between two nodes on this machine.
 //!
 //!     cargo run --release -p quorate-transport-quic --example ping
 //!
-//! Two transports in one process, on loopback: first one-way, 256-byte appends handed over as fast as the queue takes them;
-//! then round trips, one at a time: of small control messages, alone and beside big appends, and of forwarded requests of
-//! 256 bytes.
+//! Runs two transports in one process on loopback. First it sends 256-byte appends one way, as fast as the
+//! queue accepts them. Then it times sequential round trips of small control messages, with and without
+//! concurrent large appends, and of 256-byte forwarded requests.
 
 use std::{
     error::Error,
@@ -28,7 +28,7 @@ const PAYLOAD: usize = 256;
 const MESSAGES: u64 = 2_000_000;
 const ROUND_TRIPS: usize = 20_000;
 
-/// Counts appends, hands heartbeats to whoever waits for them, or sends them back.
+/// Counts appends, and passes heartbeats to the waiting task or echoes them.
 struct Node {
     appends: AtomicU64,
     beats: mpsc::UnboundedSender<u64>,
@@ -100,7 +100,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let before = there.appends.load(Relaxed);
     let mut sent = before;
     for n in 1..=ROUND_TRIPS as u64 / 4 {
-        // Eight big appends are always under way.
+        // Keep eight large appends in flight.
         while sent - there.appends.load(Relaxed) < 8 {
             a.send(GROUP, NodeId(2), big.clone());
             sent += 1;
@@ -126,13 +126,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Hands messages over as fast as the queue takes them, and waits until all have come.
+/// Sends messages as fast as the queue accepts them, and waits until all have arrived.
 async fn one_way(a: &QuicTransport, there: &Node) {
     let message = append(PAYLOAD);
     let begun = Instant::now();
     let mut sent = 0;
     while sent < MESSAGES {
-        // Never more than the queue holds: what doesn't fit would be dropped.
+        // Stay within the capacity of the queue, which would drop the excess.
         while sent < MESSAGES && sent - there.appends.load(Relaxed) < 4000 {
             a.send(GROUP, NodeId(2), message.clone());
             sent += 1;

@@ -1,7 +1,7 @@
-//! Streams for what is long, such as snapshots: opened by either side, two-way, behind everything else.
+//! Bulk streams for large transfers such as snapshots: bidirectional, opened by either side, lowest priority.
 //!
-//! Whoever reads slowly holds up the writer, by the stream's own window, and nobody else: the connection has room for the
-//! windows of as many such streams as may be open (see `tls::transport_config`).
+//! A slow reader blocks only its own writer, through the stream's flow-control window. The connection window
+//! covers the windows of all bulk streams that may be open (see `tls::transport_config`).
 
 use std::{
     io,
@@ -30,10 +30,10 @@ use crate::{
     state::Shared,
 };
 
-/// What the side that is asked says first, if it takes the stream.
+/// The first byte that the receiver sends when it accepts a stream.
 const ACCEPTED: u8 = 0;
 
-/// Opens a stream to the peer; returns when the peer has taken it.
+/// Opens a stream to the peer and waits until the peer accepts it.
 pub(crate) async fn open(
     shared: &Shared,
     peer: &Arc<Peer>,
@@ -45,12 +45,12 @@ pub(crate) async fn open(
     if link.version < BULK_SINCE {
         let spoken = link.version;
         return Err(not_delivered(format!(
-            "the connection is of transport version {spoken}; streams came with version {BULK_SINCE}"
+            "the connection uses transport version {spoken}; bulk streams need version {BULK_SINCE}"
         )));
     }
     let Ok(slot) = link.bulk_out.clone().try_acquire_owned() else {
         let limit = shared.limits.bulk_streams;
-        return Err(not_delivered(format!("{limit} streams to it are open already, which is the limit")));
+        return Err(not_delivered(format!("the limit of {limit} streams to the peer is reached")));
     };
     match timeout(shared.limits.forward_timeout, begin(peer, &link, group, slot)).await {
         Ok(Ok(stream)) => {
@@ -58,11 +58,11 @@ pub(crate) async fn open(
             Ok(Box::new(stream))
         }
         Ok(Err(why)) => Err(not_delivered(why.to_string())),
-        Err(_) => Err(not_delivered("the peer takes no stream in".into())),
+        Err(_) => Err(not_delivered("timed out waiting for the peer to accept the stream".into())),
     }
 }
 
-/// Takes in a stream that the peer has opened, whose hello has been read, and hands it on.
+/// Accepts a stream whose hello has been read and passes it to the node.
 pub(crate) async fn serve(
     shared: &Shared,
     peer: &Arc<Peer>,
@@ -77,7 +77,7 @@ pub(crate) async fn serve(
         Ok(Err(ReadExactError::FinishedEarly(read))) => {
             return Err(Violation::Truncated { missing: GROUP - read });
         }
-        // The peer has gone away, or says nothing: then the stream is let go of.
+        // The peer is gone or silent: abandon the stream.
         Ok(Err(ReadExactError::ReadError(_))) | Err(_) => {
             let _already_closed = send.reset(Code::Abandoned.number());
             return Ok(());
@@ -91,10 +91,10 @@ pub(crate) async fn serve(
     };
     let mut stream = Bulk::new(peer, send, recv, slot);
     let _closed_already = stream.send.set_priority(stream_io::priority(Kind::Bulk));
-    // One byte, and nothing before it: it always fits.
+    // The first byte of a stream always fits in its window.
     if stream.send.write_all(&[ACCEPTED]).await.is_ok() {
         peer.bulk.accepted.add(1);
-        peer.mark_steady(true);
+        peer.set_healthy(true);
         inbound.opened(GroupId(u64::from_le_bytes(group)), peer.id, Box::new(stream));
     }
     Ok(())
@@ -107,30 +107,32 @@ async fn begin(
     slot: OwnedSemaphorePermit,
 ) -> Result<Bulk, io::Error> {
     let (send, recv) = link.connection.open_bi().await.map_err(|err| io_error(&err))?;
-    // From here on, giving up resets the stream.
+    // From here on, cancellation resets the stream.
     let mut stream = Bulk::new(peer, send, recv, slot);
     let _closed_already = stream.send.set_priority(stream_io::priority(Kind::Bulk));
     let head = [&hello(link.version, Kind::Bulk)[..], &group.0.to_le_bytes()].concat();
-    // A peer that refuses both ways may be heard first where the bytes go: what it says on the way back is the reason.
+    // A refusal closes both directions, and the write may fail first. Report the reason from the read side.
     let written = stream.send.write_all(&head).await.map_err(write_error);
     let mut status = [0];
     match stream.recv.read_exact(&mut status).await {
         Ok(()) if status == [ACCEPTED] => written.map(|()| stream),
-        Ok(()) => Err(io::Error::other(format!("an answer of unknown kind {}", status[0]))),
-        Err(ReadExactError::FinishedEarly(_)) => Err(io::Error::other("the peer answers nothing")),
+        Ok(()) => Err(io::Error::other(format!("unknown response status {}", status[0]))),
+        Err(ReadExactError::FinishedEarly(_)) => {
+            Err(io::Error::other("the peer closed the stream without a response"))
+        }
         Err(ReadExactError::ReadError(err)) => Err(read_error(err)),
     }
 }
 
-/// One end of a stream. Dropped before it was shut down, it tells the other end that something is missing.
+/// One end of a bulk stream. Dropping it before shutdown resets it, so that the other end sees an error.
 #[derive(Debug)]
 struct Bulk {
     send: SendStream,
     recv: RecvStream,
-    /// All that was written is to arrive: the end has been said.
+    /// Whether the stream has been finished, so that all written data is to be delivered.
     shut: bool,
     peer: Arc<Peer>,
-    /// One of the streams that may be open.
+    /// Counts against the limit on open bulk streams.
     _slot: OwnedSemaphorePermit,
 }
 
@@ -145,7 +147,7 @@ impl Drop for Bulk {
     fn drop(&mut self) {
         self.peer.bulk.ended.add(1);
         if !self.shut {
-            // Let go of as it is, it would end as if it were whole.
+            // By default, dropping would finish the stream, and truncated data would look complete.
             let _already_closed = self.send.reset(Code::Abandoned.number());
         }
     }
@@ -172,7 +174,7 @@ impl AsyncWrite for Bulk {
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // What is written is under way.
+        // quinn sends written data without a flush.
         Poll::Ready(Ok(()))
     }
 
@@ -207,18 +209,18 @@ fn write_error(err: WriteError) -> io::Error {
     }
 }
 
-/// The other end has let go of the stream.
+/// Converts the code with which the other end reset or stopped the stream.
 fn gone(code: VarInt) -> io::Error {
     match Code::from_number(code) {
         Some(Code::TooManyStreams) => {
-            io::Error::new(io::ErrorKind::ConnectionRefused, "the peer has as many streams open as it takes")
+            io::Error::new(io::ErrorKind::ConnectionRefused, "the peer's limit on bulk streams is reached")
         }
         Some(Code::Abandoned) => {
-            io::Error::new(io::ErrorKind::ConnectionReset, "the other end has let go of the stream")
+            io::Error::new(io::ErrorKind::ConnectionReset, "the other end abandoned the stream")
         }
         _ => io::Error::new(
             io::ErrorKind::ConnectionReset,
-            format!("the other end has let go of the stream, with code {code}"),
+            format!("the other end abandoned the stream with code {code}"),
         ),
     }
 }

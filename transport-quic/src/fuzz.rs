@@ -1,4 +1,4 @@
-//! What arrives on streams, as a fuzzer would have it (feature `fuzz`).
+//! Fuzzing entry point for the stream parser (feature `fuzz`).
 
 use quorate_core::{GroupId, wire};
 
@@ -8,15 +8,16 @@ use crate::protocol::{
     version::KNOWN_VERSIONS,
 };
 
-/// What a stream was found to be: its kind, its frames, and how it ended.
+/// A parsed stream: its kind, its frames and how it ended.
 type Found = (Option<Kind>, Vec<(GroupId, Vec<u8>)>, Result<(), Code>);
 
-/// Bytes as a stream from a peer: the same frames come out however they are cut, and packed again they are the same bytes.
+/// Parses `bytes` as a stream from a peer. Checks that the frames do not depend on chunk boundaries and that
+/// packing them reproduces the input.
 ///
-/// The first byte says the version that was agreed upon, the second how the rest is cut.
+/// The first byte selects the negotiated version and the second the chunk size.
 ///
 /// # Panics
-/// If not.
+/// If a check fails.
 pub fn stream(bytes: &[u8]) {
     let [version, cut, rest @ ..] = bytes else { return };
     let version = KNOWN_VERSIONS[usize::from(*version) % KNOWN_VERSIONS.len()];

@@ -1,4 +1,4 @@
-//! What the tasks of a transport have in common.
+//! The state shared by a transport's tasks: peer table, credentials, allow-list, memory budgets and counters.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +20,7 @@ use crate::{
     pki::names::ClusterId,
     protocol::version::Versions,
     stats::{Counter, Refusals},
-    throttle::{admission::Admission, rate::Quiet},
+    throttle::{admission::Admission, rate::RateLimiter},
     tls::Credentials,
 };
 
@@ -32,24 +32,24 @@ pub(crate) struct Shared {
     pub(crate) versions: Versions,
     pub(crate) resolver: Resolver,
     pub(crate) credentials: RwLock<Arc<Credentials>>,
-    /// Who may speak; `None` for everybody in the cluster.
+    /// The allow-list. `None` allows every node of the cluster.
     pub(crate) allowed: RwLock<Option<BTreeSet<NodeId>>>,
     pub(crate) stop: CancellationToken,
     pub(crate) tasks: TaskTracker,
-    /// Connections in their handshake.
+    /// Limits concurrent incoming handshakes.
     pub(crate) admission: Arc<Admission>,
-    /// How many bytes of forwarded requests may still be held.
+    /// The memory budget for forwarded requests, in bytes.
     pub(crate) memory: Arc<Semaphore>,
-    /// How many bytes of long answers may still be held until they are sent.
+    /// The memory budget for unsent long responses, in bytes.
     pub(crate) answers: Arc<Semaphore>,
-    /// About those whose identity is not known.
-    pub(crate) warnings: Quiet,
+    /// Limits warnings about unidentified nodes.
+    pub(crate) warnings: RateLimiter,
     pub(crate) unroutable: Counter,
     pub(crate) refusals: Refusals,
     pub(crate) outdated: Counter,
     pub(crate) disallowed: Counter,
     pub(crate) peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
-    /// Where messages go; none before the start, and none after the stop.
+    /// The receiver of incoming messages. `None` before start and after shutdown.
     pub(crate) inbound: Mutex<Option<Arc<dyn Inbound>>>,
 }
 
@@ -58,7 +58,7 @@ impl Shared {
         self.inbound.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// What is shown and taken now.
+    /// Returns the current TLS credentials.
     pub(crate) fn credentials(&self) -> Arc<Credentials> {
         self.credentials.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -76,8 +76,8 @@ impl Shared {
         self.peers.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
 
-    /// The peer of that id; `None` if it is a new one and there is no room for more. A node that has come and gone and
-    /// is not in the address book makes room for one that comes.
+    /// Returns the peer, creating its entry if necessary. A full table evicts a disconnected node that is not
+    /// in the address book; if there is none, returns `None`.
     pub(crate) fn peer_or_new(&self, id: NodeId, address: Option<PeerAddress>) -> Option<Arc<Peer>> {
         let mut peers = self.peers.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(peer) = peers.get(&id) {
@@ -87,9 +87,9 @@ impl Shared {
             return Some(peer.clone());
         }
         if peers.len() >= self.limits.peers {
-            let gone = peers.iter().find(|(_, peer)| peer.is_idle_stranger()).map(|(&id, _)| id)?;
+            let gone = peers.iter().find(|(_, peer)| peer.is_evictable()).map(|(&id, _)| id)?;
             if let Some(gone) = peers.remove(&gone) {
-                gone.forgotten.cancel();
+                gone.evicted.cancel();
             }
         }
         let peer = Arc::new(Peer::new(id, address, &self.limits));
@@ -97,17 +97,17 @@ impl Shared {
         Some(peer)
     }
 
-    /// Drops the account of a peer that is neither in the address book nor connected.
+    /// Removes a peer's entry if it is neither in the address book nor connected.
     pub(crate) fn forget(&self, id: NodeId) {
         let mut peers = self.peers.write().unwrap_or_else(PoisonError::into_inner);
-        if peers.get(&id).is_some_and(|peer| peer.is_idle_stranger())
+        if peers.get(&id).is_some_and(|peer| peer.is_evictable())
             && let Some(gone) = peers.remove(&id)
         {
-            gone.forgotten.cancel();
+            gone.evicted.cancel();
         }
     }
 
-    /// Which node listens at an address, by the address book.
+    /// Returns the node that listens at `address` according to the address book.
     pub(crate) fn node_at(&self, address: SocketAddr) -> Option<NodeId> {
         let peers = self.peers.read().unwrap_or_else(PoisonError::into_inner);
         peers.values().find(|peer| peer.listens_at(address)).map(|peer| peer.id)

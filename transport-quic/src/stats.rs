@@ -1,4 +1,4 @@
-//! What a transport has done, counted.
+//! Transport statistics.
 
 use std::{
     net::SocketAddr,
@@ -8,49 +8,49 @@ use std::{
 
 use quorate_core::{Class, NodeId};
 
-/// What a transport has done since it was bound.
+/// Statistics of a transport since it was bound.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Stats {
-    /// Peer by peer, by id.
+    /// Per-peer statistics, ordered by node id.
     pub peers: Vec<PeerStats>,
-    /// Connections that the endpoint holds, those that are just closing included.
+    /// Connections that the endpoint holds, including those that are closing.
     pub open_connections: usize,
-    /// Attempts from outside that are in their handshake now.
+    /// Incoming handshakes in progress.
     pub handshakes: usize,
     /// Messages to nodes that are neither in the address book nor connected.
     pub unroutable: u64,
-    /// Connections from outside that were never used, and why.
+    /// Refused incoming connections, by reason.
     pub refused: RefusalStats,
-    /// How many times connections were closed because their peer's certificate would not be taken any more.
+    /// Connections closed because the peer's certificate was no longer accepted.
     pub outdated: u64,
-    /// How many times connections were closed because their peer was taken off the list of those allowed.
+    /// Connections closed because the peer was removed from the allow-list.
     pub disallowed: u64,
 }
 
-/// Why connections from outside were not used.
+/// Counts of refused incoming connections, by reason.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RefusalStats {
-    /// TLS doesn't take what the other side shows: an unknown authority, an expired certificate, none at all; or what it
-    /// speaks is no transport version that this node knows.
+    /// The TLS handshake failed: an unknown authority, an expired or missing certificate, or no known ALPN
+    /// protocol.
     pub tls: u64,
-    /// The other side doesn't take what this node shows.
+    /// The peer rejected this node's certificate.
     pub by_peer: u64,
-    /// A certificate of another cluster, of this very node, or of no node.
+    /// The certificate names another cluster, this node itself, or no node.
     pub identity: u64,
-    /// A node that is not on the list of those allowed.
+    /// The node is not on the allow-list.
     pub not_allowed: u64,
-    /// A node with which there is no transport version in common.
+    /// There is no common transport version.
     pub version: u64,
-    /// Too many handshakes at a time, in all or from one address.
+    /// There were too many concurrent handshakes, in total or from one address.
     pub crowded: u64,
-    /// A peer that has connected too many times in a short while.
+    /// The peer exceeded its reconnect rate limit.
     pub too_often: u64,
-    /// There is no room for the account of one more peer.
+    /// The peer table was full.
     pub no_room: u64,
 }
 
 impl RefusalStats {
-    /// All together.
+    /// Returns the sum over all reasons.
     #[must_use]
     pub const fn total(&self) -> u64 {
         self.tls
@@ -64,91 +64,93 @@ impl RefusalStats {
     }
 }
 
-/// What was exchanged with one peer.
+/// Statistics for one peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerStats {
-    /// Which.
+    /// The peer's id.
     pub peer: NodeId,
-    /// Is there a connection?
+    /// Whether the peer is connected.
     pub connected: bool,
-    /// Did it close the last one because this node is not on its [list](crate::QuicTransport::set_allowed), and has not let it in since?
+    /// Whether the peer closed the last connection because this node is not on its
+    /// [allow-list](crate::QuicTransport::set_allowed), and has not accepted this node since.
     pub disallows: bool,
     /// The connection in use, if there is one.
     pub connection: Option<ConnectionStats>,
-    /// How many connections there have been.
+    /// Connections established.
     pub connections: u64,
-    /// How many times it broke the rules, which closed its connection.
+    /// Protocol violations, each of which closed the connection.
     pub violations: u64,
-    /// How many times its process was found to have ended, by its port being closed.
+    /// The number of times a probe found the peer's port closed, meaning that its process had exited.
     pub found_ended: u64,
-    /// UDP packets sent to it, over all connections, those that were sent again included.
+    /// UDP packets sent over all connections, including retransmissions.
     pub sent_packets: u64,
-    /// Those of them that were lost.
+    /// Sent packets that were lost.
     pub lost_packets: u64,
-    /// Requests forwarded to it.
+    /// Requests forwarded to the peer.
     pub forwarded: u64,
-    /// Bytes of these requests, and of the answers to what it forwarded here.
+    /// Bytes of requests and responses sent to the peer.
     pub forward_sent_bytes: u64,
-    /// Requests that it forwarded here.
+    /// Requests that the peer forwarded to this node.
     pub served: u64,
-    /// Bytes of these requests, and of the answers that it gave.
+    /// Bytes of requests and responses received from the peer.
     pub forward_received_bytes: u64,
-    /// Votes, heartbeats, acknowledgements, reads.
+    /// Control messages: votes, heartbeats, acknowledgements and reads.
     pub control: ClassStats,
-    /// Entries.
+    /// Append messages, which carry log entries.
     pub append: ClassStats,
     /// Bulk streams.
     pub bulk: BulkStats,
 }
 
-/// One connection.
+/// Statistics for one connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ConnectionStats {
-    /// Where the peer is.
+    /// The peer's address.
     pub address: SocketAddr,
     /// Which of the two nodes dialled.
     pub dialled_by: NodeId,
-    /// The transport version that is spoken on it.
+    /// The negotiated transport version.
     pub version: u8,
-    /// For how long there has been this connection.
+    /// The time since the connection was established.
     pub age: Duration,
-    /// How long it takes to the peer and back, as estimated now.
+    /// The current estimate of the round-trip time.
     pub rtt: Duration,
 }
 
-/// Messages of one class.
+/// Statistics for one message class.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ClassStats {
-    /// Messages handed to the connection; whether they arrived is not known.
+    /// Messages passed to the connection. They may not have arrived.
     pub sent: u64,
-    /// Their bytes on the stream.
+    /// Stream bytes of the sent messages.
     pub sent_bytes: u64,
-    /// Messages that arrived.
+    /// Messages received.
     pub received: u64,
-    /// Their bytes on the stream.
+    /// Stream bytes of the received messages.
     pub received_bytes: u64,
-    /// Messages dropped: they didn't fit into the queue, waited too long for a connection, or are too long.
+    /// Messages dropped because the queue was full, they waited too long for a connection, or they were too
+    /// large.
     pub dropped: u64,
-    /// Messages that wait now.
+    /// Messages currently queued.
     pub queued: usize,
-    /// Their entries' bytes, plus 64 a message.
+    /// The size of the queued messages: their entries plus 64 bytes each.
     pub queued_bytes: usize,
 }
 
-/// Bulk streams.
+/// Statistics for bulk streams.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct BulkStats {
-    /// Streams opened to the peer and taken by it.
+    /// Outgoing streams that the peer accepted.
     pub opened: u64,
-    /// Streams that the peer has opened and this node has taken.
+    /// Incoming streams that this node accepted.
     pub accepted: u64,
-    /// Streams of the peer that were refused, for there were too many.
+    /// Incoming streams refused because there were too many.
     pub refused: u64,
-    /// Streams open now, whoever opened them, and those that are being opened.
+    /// Streams currently open or being opened, in either direction.
     pub open: u64,
-    /// Bytes taken by streams to the peer.
+    /// Bytes written to streams.
     pub sent_bytes: u64,
-    /// Bytes read from streams of the peer.
+    /// Bytes read from streams.
     pub received_bytes: u64,
 }
 
@@ -202,7 +204,7 @@ impl BulkCounters {
     }
 }
 
-/// Counts what was refused before it was used.
+/// Counts refused incoming connections.
 #[derive(Debug, Default)]
 pub(crate) struct Refusals {
     pub(crate) tls: Counter,
@@ -231,7 +233,7 @@ impl Refusals {
 }
 
 impl PeerStats {
-    /// One class of it.
+    /// Returns the statistics for one message class.
     #[must_use]
     pub const fn class(&self, class: Class) -> &ClassStats {
         match class {
@@ -241,7 +243,7 @@ impl PeerStats {
     }
 }
 
-/// Only goes up. Nothing is ordered by it.
+/// A monotonic counter. It provides no memory ordering.
 #[derive(Debug, Default)]
 pub(crate) struct Counter(AtomicU64);
 

@@ -1,6 +1,7 @@
-//! TLS 1.3, both sides with certificates; there is no other mode.
+//! Mutual TLS 1.3, which is the only mode, and the QUIC transport parameters.
 //!
-//! The provider is `ring`, passed explicitly. Sessions are never resumed: each connection proves both identities anew.
+//! The provider is `ring`, passed explicitly. Sessions are never resumed, so each connection authenticates
+//! both sides.
 
 use std::{fmt::Display, sync::Arc, time::Duration};
 
@@ -29,7 +30,7 @@ use crate::{
     protocol::version::Versions,
 };
 
-/// What this node shows when it dials, and what it takes from others. What it shows when it is dialled is the endpoint's.
+/// The client configuration and the certificate verifiers. The endpoint holds the server configuration.
 pub(crate) struct Credentials {
     pub(crate) client: ClientConfig,
     servers: Arc<WebPkiServerVerifier>,
@@ -37,7 +38,7 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    /// From an identity that the peers will take: anything else is said now, rather than letting every peer refuse the node.
+    /// Builds the TLS configurations. Fails early if peers would reject `identity`.
     pub(crate) fn new(
         identity: &Identity,
         (cluster, id): (ClusterId, NodeId),
@@ -46,7 +47,7 @@ impl Credentials {
     ) -> Result<(Self, ServerConfig), PkiError> {
         let roots = roots(identity)?;
         let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider());
-        let servers = servers.build().map_err(|err| own(identity, &err))?;
+        let servers = servers.build().map_err(|err| certificate_error(identity, &err))?;
         let clients = WebPkiClientVerifier::builder_with_provider(roots, provider());
         let clients = clients.build().map_err(|err| tls(&err))?;
         check(identity, (cluster, id), &servers, &*clients)?;
@@ -56,9 +57,10 @@ impl Credentials {
         Ok((Self { client, servers, clients }, server))
     }
 
-    /// Would the certificate that the peer has shown on this connection be taken now, too?
-    pub(crate) fn still_accept(&self, connection: &Connection, dialled: bool) -> Result<(), rustls::Error> {
-        let chain = shown(connection).unwrap_or_default();
+    /// Verifies the peer's certificate again, with the current time and authorities. `dialled` means that
+    /// this node is the connection's client.
+    pub(crate) fn reverify(&self, connection: &Connection, dialled: bool) -> Result<(), rustls::Error> {
+        let chain = presented_chain(connection).unwrap_or_default();
         let (end, rest) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
         let now = UnixTime::now();
         if dialled {
@@ -72,7 +74,7 @@ impl Credentials {
     }
 }
 
-/// Would the peers take it? They see it from both sides: when they dial this node, and when it dials them.
+/// Checks that peers would accept `identity` both as a server and as a client.
 fn check(
     identity: &Identity,
     (cluster, id): (ClusterId, NodeId),
@@ -80,7 +82,7 @@ fn check(
     clients: &dyn ClientCertVerifier,
 ) -> Result<(), PkiError> {
     if (identity.cluster(), identity.node()) != (cluster, id) {
-        return Err(own(
+        return Err(certificate_error(
             identity,
             &format!(
                 "it is for node {} of cluster {}, but this is node {id} of cluster {cluster}",
@@ -89,33 +91,34 @@ fn check(
             ),
         ));
     }
-    let (end, rest) = identity.chain.split_first().ok_or_else(|| own(identity, &"it is missing"))?;
+    let (end, rest) =
+        identity.chain.split_first().ok_or_else(|| certificate_error(identity, &"it is missing"))?;
     let (name, now) = (names::server_name(cluster, id), UnixTime::now());
     servers
         .verify_server_cert(end, rest, &name, &[], now)
-        .map_err(|err| unfit(identity, "serverAuth", &err))?;
-    clients.verify_client_cert(end, rest, now).map_err(|err| unfit(identity, "clientAuth", &err))?;
+        .map_err(|err| usage_error(identity, "serverAuth", &err))?;
+    clients.verify_client_cert(end, rest, now).map_err(|err| usage_error(identity, "clientAuth", &err))?;
     Ok(())
 }
 
-/// Why this node's certificate can't be used by the side that needs this usage.
-fn unfit(identity: &Identity, usage: &'static str, err: &rustls::Error) -> PkiError {
+/// Converts the error from verifying this node's certificate for `usage`.
+fn usage_error(identity: &Identity, usage: &'static str, err: &rustls::Error) -> PkiError {
     match err {
         rustls::Error::InvalidCertificate(
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
         ) => PkiError::Usage { missing: usage },
-        other => own(identity, other),
+        other => certificate_error(identity, other),
     }
 }
 
-fn own(identity: &Identity, err: &dyn Display) -> PkiError {
+fn certificate_error(identity: &Identity, err: &dyn Display) -> PkiError {
     PkiError::Crypto {
         what: format!("this node's certificate in {}", identity.sources.chain),
         why: explain(err),
     }
 }
 
-fn own_key(identity: &Identity, err: &dyn Display) -> PkiError {
+fn key_error(identity: &Identity, err: &dyn Display) -> PkiError {
     PkiError::Crypto { what: format!("this node's key in {}", identity.sources.key), why: explain(err) }
 }
 
@@ -123,7 +126,7 @@ fn tls(err: &dyn ToString) -> PkiError {
     PkiError::Crypto { what: "TLS".into(), why: err.to_string() }
 }
 
-/// How this node dials.
+/// Builds the configuration for outgoing connections.
 fn client_config(
     identity: &Identity,
     servers: Arc<WebPkiServerVerifier>,
@@ -135,7 +138,7 @@ fn client_config(
         .map_err(|err| tls(&err))?
         .with_webpki_verifier(servers)
         .with_client_auth_cert(identity.chain.clone(), identity.key.clone_key())
-        .map_err(|err| own_key(identity, &err))?;
+        .map_err(|err| key_error(identity, &err))?;
     config.alpn_protocols = versions.protocols();
     config.resumption = Resumption::disabled();
     let config = QuicClientConfig::try_from(config).map_err(|err| tls(&err))?;
@@ -144,7 +147,7 @@ fn client_config(
     Ok(config)
 }
 
-/// How this node is dialled.
+/// Builds the configuration for incoming connections.
 fn server_config(
     identity: &Identity,
     clients: Arc<dyn ClientCertVerifier>,
@@ -157,26 +160,26 @@ fn server_config(
         .map_err(|err| tls(&err))?
         .with_client_cert_verifier(clients)
         .with_single_cert(identity.chain.clone(), identity.key.clone_key())
-        .map_err(|err| own_key(identity, &err))?;
+        .map_err(|err| key_error(identity, &err))?;
     config.alpn_protocols = versions.protocols();
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     let config = QuicServerConfig::try_from(config).map_err(|err| tls(&err))?;
     let mut config = ServerConfig::with_crypto(Arc::new(config));
-    // A node's address doesn't change under a connection; if it does, it connects again.
+    // No connection migration: a node whose address changes reconnects.
     config.migration(false).max_incoming(limits.handshakes.saturating_mul(4));
     config.transport_config(transport);
     Ok(config)
 }
 
-/// Whose certificate the other side of a connection has shown. Its chain has been verified by the handshake.
+/// Returns the cluster and node in the peer's certificate. The handshake has already verified the chain.
 pub(crate) fn peer_of(connection: &Connection) -> Result<(ClusterId, NodeId), NameError> {
-    let shown = shown(connection);
-    let end = shown.as_deref().and_then(|chain| chain.first());
+    let presented_chain = presented_chain(connection);
+    let end = presented_chain.as_deref().and_then(|chain| chain.first());
     names::node_of(end.ok_or(NameError::NotOneNode { found: Vec::new() })?)
 }
 
-fn shown(connection: &Connection) -> Option<Vec<CertificateDer<'static>>> {
+fn presented_chain(connection: &Connection) -> Option<Vec<CertificateDer<'static>>> {
     connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok().map(|chain| *chain)
 }
 
@@ -196,32 +199,33 @@ fn roots(identity: &Identity) -> Result<Arc<RootCertStore>, PkiError> {
     Ok(Arc::new(roots))
 }
 
-/// The most bytes in a datagram, where the network takes it, as with jumbo frames or on loopback; what it does take is found by trying. Each costs about the same,
-/// however long it is. quinn hands up to ten to the system at once, which takes 64 KiB: more than that would be lost, and taken for a hole in the network.
+/// The upper bound for MTU discovery, reached with jumbo frames or on loopback. A datagram costs about the
+/// same regardless of its size. quinn passes up to ten to the kernel at once, and the kernel accepts 64 KiB;
+/// a larger batch would be lost and mistaken for a black hole.
 pub(crate) const DATAGRAM: u16 = 6500;
 
 fn transport_config(limits: &Limits) -> TransportConfig {
-    /// One for each class of messages, and four for long answers; the rest is for versions to come.
+    /// One per message class and four for long responses. The rest are reserved for future versions.
     const STREAMS: u32 = 8;
-    /// Before the first sample. A handshake packet that is lost is sent again after three times this.
+    /// The RTT assumed before the first sample. A lost handshake packet is resent after three times this.
     const INITIAL_RTT: Duration = Duration::from_millis(30);
-    /// The peer acknowledges every tenth packet at once, where QUIC has it do so with every other one: most acknowledgements then travel with what it
-    /// has to say anyway. Where there is room for fewer packets than that, at the beginning and after a loss, each flight waits for the latter.
-    const ACKNOWLEDGED_AT_ONCE: u32 = 10;
-    const ACKNOWLEDGED_WITHIN: Duration = Duration::from_millis(5);
+    /// The peer acknowledges immediately after every tenth packet instead of QUIC's every second, so most
+    /// acknowledgements are piggybacked on data. While the congestion window is smaller than that, at startup
+    /// and after a loss, each flight waits for `MAX_ACK_DELAY`.
+    const ACK_EVERY: u32 = 10;
+    const MAX_ACK_DELAY: Duration = Duration::from_millis(5);
 
     let mut mtu = MtuDiscoveryConfig::default();
     mtu.upper_bound(DATAGRAM);
     let mut acknowledged = AckFrequencyConfig::default();
-    acknowledged
-        .ack_eliciting_threshold(VarInt::from_u32(ACKNOWLEDGED_AT_ONCE - 1))
-        .max_ack_delay(Some(ACKNOWLEDGED_WITHIN));
+    acknowledged.ack_eliciting_threshold(VarInt::from_u32(ACK_EVERY - 1)).max_ack_delay(Some(MAX_ACK_DELAY));
     let window = limits.stream_window;
-    // More than those can use up that may be stuck, on both sides: else an append, or snapshots, that have filled their
-    // windows would hold up a heartbeat. Either side may have opened a bulk stream; both ways of it are used.
+    // The connection window must exceed what blocked streams can consume on both sides, or an append or
+    // snapshot with a full window would delay heartbeats. Either side may open bulk streams, and they carry
+    // data in both directions.
     let stuck = limits.bulk_streams.saturating_mul(2);
     let whole = window.saturating_mul(4_u32.saturating_add(stuck));
-    // One more is for short requests.
+    // The extra stream is the calls stream.
     let streams = limits.forwards.saturating_add(limits.bulk_streams).saturating_add(1);
     let mut config = TransportConfig::default();
     config

@@ -1,4 +1,4 @@
-//! The transport itself: bound, started, used, stopped.
+//! The public [`QuicTransport`] and its life cycle.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,27 +29,27 @@ use crate::{
     rpc::forward,
     state::Shared,
     stats::{Counter, Refusals, Stats},
-    throttle::{admission::Admission, rate::Quiet},
+    throttle::{admission::Admission, rate::RateLimiter},
     tls::Credentials,
 };
 
-/// Messages between the nodes of a cluster over QUIC, with mutual TLS. See the crate's documentation.
+/// A [`Transport`] over QUIC with mutual TLS. See the [crate documentation](crate) for the protocol.
 pub struct QuicTransport {
     pub(crate) shared: Arc<Shared>,
-    /// Taken at the stop, so that the port is free again.
+    /// Taken at shutdown to release the port.
     endpoint: Mutex<Option<Endpoint>>,
     runtime: Handle,
 }
 
-/// Why a transport can't be made.
+/// The error returned by [`QuicTransport::bind`].
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// The address can't be had.
+    /// The address can't be bound.
     #[error("can't listen on UDP {listen}: {error}")]
     Listen {
         /// The address.
         listen: SocketAddr,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
     /// The certificates can't be used.
@@ -58,15 +58,13 @@ pub enum BindError {
     /// There are more peers than the limits allow.
     #[error(transparent)]
     TooManyPeers(#[from] TooManyPeers),
-    /// Limits that make no sense.
+    /// The limits are invalid.
     #[error(transparent)]
     Limits(#[from] LimitsError),
-    /// Transport versions that this release doesn't know, or none.
-    #[error(
-        "can't speak the transport versions {asked:?}: at least one is needed, out of {KNOWN_VERSIONS:?}"
-    )]
+    /// The list of transport versions is empty or includes one that this release does not know.
+    #[error("unsupported transport versions {asked:?}: choose at least one out of {KNOWN_VERSIONS:?}")]
     Versions {
-        /// What was asked for.
+        /// The requested versions.
         asked: Vec<u8>,
     },
     /// Called outside a tokio runtime.
@@ -74,29 +72,30 @@ pub enum BindError {
     NoRuntime,
 }
 
-/// There is no room in the address book: see [`Limits::peers`](crate::Limits::peers).
+/// The error returned when the address book is full. See [`Limits::peers`](crate::Limits::peers).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the address book has {found} peers, and the limit is {limit}")]
 pub struct TooManyPeers {
-    /// How many there are, or would be.
+    /// The number of peers that the address book would hold.
     pub found: usize,
-    /// How many are allowed.
+    /// The maximum number of peers.
     pub limit: usize,
 }
 
-/// How many warnings about unknown nodes, and in what time.
+/// The rate limit for warnings about unidentified nodes: count and period.
 const WARNINGS: (u32, Duration) = (10, Duration::from_secs(10));
 
-/// How long to wait at the stop for the peers to hear of it.
-const FAREWELL: Duration = Duration::from_secs(1);
+/// How long shutdown waits for peers to be notified.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl QuicTransport {
-    /// Takes the address. Nothing is taken in or sent before [`Transport::start`]. Must be called within a tokio runtime,
-    /// which the transport's tasks then run on.
+    /// Binds the listen address. Nothing is sent or received before [`Transport::start`]. Must be called
+    /// within a tokio runtime, on which the transport's tasks then run.
     ///
     /// # Errors
-    /// If the address can't be had, the identity is not this node's or is one that no peer would take (expired, another
-    /// authority's, for one side of a connection only), or there is no runtime.
+    /// If the address can't be bound, the options are invalid, there is no runtime, or the identity is for
+    /// another node or would be rejected by peers (expired, from another authority, or valid for only one TLS
+    /// role).
     pub fn bind(options: Options) -> Result<Self, BindError> {
         let runtime = Handle::try_current().map_err(|_| BindError::NoRuntime)?;
         let Options { id, cluster, listen, peers, resolver, allow, versions, identity, limits } = options;
@@ -127,7 +126,7 @@ impl QuicTransport {
             admission: Admission::new(limits.handshakes),
             memory: Arc::new(Semaphore::new(limits.forward_memory.min(Semaphore::MAX_PERMITS))),
             answers: Arc::new(Semaphore::new(limits.answer_bytes)),
-            warnings: Quiet::new(WARNINGS.0, WARNINGS.1),
+            warnings: RateLimiter::new(WARNINGS.0, WARNINGS.1),
             unroutable: Counter::default(),
             refusals: Refusals::default(),
             outdated: Counter::default(),
@@ -139,63 +138,68 @@ impl QuicTransport {
         Ok(Self { shared: Arc::new(shared), endpoint: Mutex::new(Some(endpoint)), runtime })
     }
 
-    /// Where it listens: the address asked for, with its port if that was 0.
+    /// Returns the listen address, with the assigned port if port 0 was requested.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.shared.local
     }
 
-    /// Shows another certificate from now on, and takes those that its authorities have signed; nothing is restarted. It is
-    /// for all handshakes that begin now. Connections stay, unless their peer's certificate would not be taken any more:
-    /// these are closed, and made again at once.
+    /// Replaces this node's certificate, key and trusted authorities without a restart. The change applies to
+    /// all new handshakes. Existing connections stay open unless the peer's certificate is no longer
+    /// accepted; those are closed and redialled immediately.
     ///
-    /// To change the cluster's authority, give every node both authorities first; then, one by one, a certificate of the new
-    /// one; then take the old authority away. [`Identity::load`] reads the files.
+    /// To rotate the cluster's authority, first give every node both authorities. Then give each node in turn
+    /// a certificate from the new one, and finally remove the old authority. [`Identity::load`] reads the
+    /// files.
     ///
     /// # Errors
-    /// As [`QuicTransport::bind`]: then what was before is in force.
+    /// If the identity is unusable, as for [`QuicTransport::bind`]. The previous identity then stays in
+    /// effect.
     pub fn set_identity(&self, identity: &Identity) -> Result<(), PkiError> {
         let shared = &self.shared;
         let who = (shared.cluster, shared.id);
         let (credentials, server) = Credentials::new(identity, who, &shared.limits, &shared.versions)?;
         {
-            // One change at a time: what is shown and what is taken belong together.
+            // Serialize changes, so that the client and server configurations match.
             let endpoint = self.lock();
             *shared.credentials.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(credentials);
             if let Some(endpoint) = &*endpoint {
                 endpoint.set_server_config(Some(server));
             }
         }
-        info!(node = %shared.id, "this node's certificate and authorities are replaced");
-        revalidate::all(shared);
+        info!(node = %shared.id, "replaced this node's certificate and authorities");
+        revalidate::check_all(shared);
         Ok(())
     }
 
-    /// Says which nodes may speak with this one, of those that have a certificate of the cluster; `None` for all. Connections
-    /// with others are closed, and refused from now on.
+    /// Sets the allow-list: the nodes of the cluster that may connect, or `None` for all. Connections to
+    /// other nodes are closed, and new ones are refused.
+    #[doc(alias = "allowlist")]
     pub fn set_allowed(&self, allowed: Option<BTreeSet<NodeId>>) {
         {
             let mut now = self.shared.allowed.write().unwrap_or_else(PoisonError::into_inner);
-            // Whoever is connected was looked at then: certificates take their time.
+            // Connected peers have already been checked against this list, and verifying certificates is
+            // expensive.
             if *now == allowed {
                 return;
             }
             *now = allowed;
         }
-        revalidate::all(&self.shared);
+        revalidate::check_all(&self.shared);
     }
 
-    /// Adds a peer to the address book, or moves one that is in it. If there is no connection with it, it is dialled at once.
-    /// One that there is stays, wherever it leads, until it ends or the peer dials. This node itself is left out.
+    /// Adds a peer to the address book or changes its address. A disconnected peer is dialled immediately. An
+    /// existing connection is kept, even to the old address, until it ends or the peer dials. This node's own
+    /// id is ignored.
     ///
     /// # Errors
-    /// If it is a new one, and there are as many as [`Limits::peers`](crate::Limits::peers) allows.
+    /// If the peer is new and [`Limits::peers`](crate::Limits::peers) is reached.
     pub fn set_peer(&self, peer: NodeId, address: impl Into<PeerAddress>) -> Result<(), TooManyPeers> {
         let shared = &self.shared;
         if peer == shared.id {
             return Ok(());
         }
-        // Not while the transport starts or stops.
+        // The lock excludes a concurrent start or shutdown.
         let endpoint = self.lock();
         let limit = shared.limits.peers;
         let full = TooManyPeers { found: limit.saturating_add(1), limit };
@@ -207,9 +211,9 @@ impl QuicTransport {
         Ok(())
     }
 
-    /// Takes a peer off the address book: it is not dialled any more. A connection that there is stays until it ends, so that
-    /// a node that is removed from the cluster can hear of it; and if it dials, it is answered. To keep it out, see
-    /// [`QuicTransport::set_allowed`].
+    /// Removes a peer from the address book, so that it is no longer dialled. An existing connection stays
+    /// open, so that a node removed from the cluster can learn of its removal, and the peer can still
+    /// connect. To exclude it, use [`QuicTransport::set_allowed`].
     pub fn remove_peer(&self, peer: NodeId) {
         if let Some(known) = self.shared.peer(peer) {
             known.set_address(None);
@@ -221,7 +225,7 @@ impl QuicTransport {
         self.endpoint.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What has been sent, received and dropped.
+    /// Returns the current statistics.
     #[must_use]
     pub fn stats(&self) -> Stats {
         let shared = &self.shared;
@@ -229,7 +233,7 @@ impl QuicTransport {
         Stats {
             peers: shared.all_peers().iter().map(|peer| peer.stats()).collect(),
             open_connections: endpoint.as_ref().map_or(0, Endpoint::open_connections),
-            handshakes: shared.admission.under_way(),
+            handshakes: shared.admission.in_progress(),
             unroutable: shared.unroutable.count(),
             refused: shared.refusals.stats(),
             outdated: shared.outdated.count(),
@@ -242,7 +246,7 @@ impl QuicTransport {
         self.shared.tasks.close();
         self.shared.inbound.lock().unwrap_or_else(PoisonError::into_inner).take();
         let endpoint = self.lock().take();
-        endpoint.inspect(|endpoint| endpoint.close(Code::Shutdown.number(), b"the node stops"))
+        endpoint.inspect(|endpoint| endpoint.close(Code::Shutdown.number(), b"the node is shutting down"))
     }
 }
 
@@ -258,7 +262,7 @@ impl Transport for QuicTransport {
         info!(node = %shared.id, cluster = %shared.cluster, address = %shared.local, "listening for peers");
         let _within = self.runtime.enter();
         shared.tasks.spawn(accept::accept(shared.clone(), endpoint.clone()));
-        shared.tasks.spawn(revalidate::keep(shared.clone()));
+        shared.tasks.spawn(revalidate::run(shared.clone()));
         for peer in shared.all_peers() {
             dial::start(shared, endpoint, &peer);
         }
@@ -275,8 +279,8 @@ impl Transport for QuicTransport {
         let shared = self.shared.clone();
         Box::pin(async move {
             match shared.peer(to) {
-                Some(peer) => forward::ask(&shared, &peer, group, request).await,
-                None => Err(ForwardError::NotDelivered { to, why: "its address is not known".into() }),
+                Some(peer) => forward::call(&shared, &peer, group, request).await,
+                None => Err(ForwardError::NotDelivered { to, why: "the peer's address is unknown".into() }),
             }
         })
     }
@@ -290,7 +294,7 @@ impl Transport for QuicTransport {
         Box::pin(async move {
             match shared.peer(to) {
                 Some(peer) => bulk::open(&shared, &peer, group).await,
-                None => Err(ForwardError::NotDelivered { to, why: "its address is not known".into() }),
+                None => Err(ForwardError::NotDelivered { to, why: "the peer's address is unknown".into() }),
             }
         })
     }
@@ -301,14 +305,14 @@ impl Transport for QuicTransport {
         Box::pin(async move {
             tasks.wait().await;
             if let Some(endpoint) = endpoint {
-                // Only politeness: a peer that doesn't hear of it will notice.
-                let _heard = timeout(FAREWELL, endpoint.wait_idle()).await.is_ok();
+                // Best effort: a peer that misses the close detects the loss by other means.
+                let _heard = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await.is_ok();
             }
         })
     }
 }
 
-/// Stops at once, without waiting for anybody.
+/// Stops the transport immediately, without waiting for tasks or peers.
 impl Drop for QuicTransport {
     fn drop(&mut self) {
         drop(self.take_endpoint());

@@ -1,4 +1,4 @@
-//! Where a peer listens: an address, or a name that is looked up at each attempt to connect.
+//! Peer addresses and name resolution.
 
 use std::{
     fmt, io,
@@ -15,35 +15,35 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// Where a peer listens.
+/// The address at which a peer listens.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PeerAddress {
-    /// There.
+    /// A fixed socket address.
     Socket(SocketAddr),
-    /// Wherever the name says at the moment of dialling; all its addresses are tried, one after the other.
+    /// A host name, resolved at each connection attempt. Its addresses are tried in turn.
     Name {
-        /// The host's name.
+        /// The host name.
         host: String,
         /// The UDP port.
         port: u16,
     },
-    /// At one of these: all that they mean is tried, in this order. For a peer that has several addresses, or of which it isn't
-    /// known which one is the newest: whoever answers has to show that peer's certificate anyway.
+    /// Alternatives, tried in order. Use this if a peer has several addresses or the current one is unknown.
+    /// A wrong alternative is harmless, because the node that answers must present the peer's certificate.
     Any(Vec<PeerAddress>),
 }
 
-/// A text that is no address.
+/// The error returned when a string is not a valid [`PeerAddress`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0:?} is not the address of a peer: IP:PORT, [IPv6]:PORT or NAME:PORT, with a port from 1 to 65535")]
 pub struct PeerAddressError(pub String);
 
 impl PeerAddress {
-    /// Is there a name in it with this port?
+    /// Returns whether the address includes a host name with this port.
     pub(crate) fn names_port(&self, port: u16) -> bool {
         self.parts().into_iter().any(|part| matches!(part, Self::Name { port: known, .. } if *known == port))
     }
 
-    /// The single places and names in it, in order.
+    /// Flattens the address into socket addresses and host names, in order.
     fn parts(&self) -> Vec<&Self> {
         match self {
             Self::Socket(_) | Self::Name { .. } => vec![self],
@@ -67,7 +67,7 @@ impl FromStr for PeerAddress {
             return if address.port() == 0 { Err(wrong()) } else { Ok(Self::Socket(address)) };
         }
         let (host, port) = text.rsplit_once(':').ok_or_else(wrong)?;
-        // What isn't a name is left to nobody's guess; what is one, the resolver knows.
+        // Reject what cannot be a host name, and leave further validation to the resolver.
         let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
         let port = port.parse().ok().filter(|&port| port > 0).ok_or_else(wrong)?;
         if host.is_empty() || host.len() > 253 || !host.chars().all(is_name) || host.parse::<IpAddr>().is_ok()
@@ -91,7 +91,7 @@ impl fmt::Display for PeerAddress {
     }
 }
 
-/// How names become addresses.
+/// Resolves host names to socket addresses.
 #[derive(Clone)]
 pub struct Resolver(Arc<Lookup>);
 
@@ -100,10 +100,12 @@ type Lookup = dyn Fn(String, u16) -> BoxFuture<Found> + Send + Sync;
 type Found = io::Result<Vec<SocketAddr>>;
 
 impl Resolver {
-    /// Asks `lookup`, with host and port, at each attempt to connect to a peer that is known by its name. Of each of a peer's
-    /// names there is one question at a time; an answer that takes longer than
-    /// [`Limits::dial_timeout`](crate::Limits::dial_timeout) is used when it comes, and what else is known of the peer is
-    /// tried meanwhile.
+    /// Creates a resolver that calls `lookup` with the host and port at each attempt to connect to a named
+    /// peer.
+    ///
+    /// At most one lookup runs per name of a peer. If it takes longer than
+    /// [`Limits::dial_timeout`](crate::Limits::dial_timeout), the peer's other addresses are tried and the
+    /// result is used once it arrives.
     pub fn new<F, A>(lookup: F) -> Self
     where
         F: Fn(String, u16) -> A + Send + Sync + 'static,
@@ -113,7 +115,7 @@ impl Resolver {
     }
 }
 
-/// Asks the operating system.
+/// Uses the operating system's resolver.
 impl Default for Resolver {
     fn default() -> Self {
         Self::new(|host, port| async move { Ok(lookup_host((host.as_str(), port)).await?.collect()) })
@@ -126,23 +128,23 @@ impl fmt::Debug for Resolver {
     }
 }
 
-/// The names of one peer that are being looked up. A system's resolver can't be interrupted: what takes its time goes on, and there is
-/// never a second question about the same name.
+/// The running lookups for one peer. A system resolver cannot be cancelled, so a slow lookup keeps running
+/// and is not started a second time.
 #[derive(Debug, Default)]
 pub(crate) struct Lookups(Vec<(PeerAddress, JoinHandle<Found>)>);
 
 impl Lookups {
-    /// All that a peer's address means now, in its order, as far as it is known after `patience`.
+    /// Returns, in order, the socket addresses that `address` resolves to within `max_wait`.
     ///
     /// # Errors
-    /// If that is nothing, for a name can't be looked up.
+    /// If a lookup fails and no other address is found.
     pub(crate) async fn resolve(
         &mut self,
         address: &PeerAddress,
         resolver: &Resolver,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Found {
-        let (parts, until) = (address.parts(), Instant::now() + patience);
+        let (parts, until) = (address.parts(), Instant::now() + max_wait);
         self.0.retain(|(name, _)| parts.contains(&name));
         for part in &parts {
             if let PeerAddress::Name { host, port } = part
@@ -151,38 +153,38 @@ impl Lookups {
                 self.0.push(((*part).clone(), tokio::spawn((resolver.0)(host.clone(), *port))));
             }
         }
-        let (mut places, mut failed) = (Vec::new(), None);
+        let (mut addresses, mut failed) = (Vec::new(), None);
         for part in parts {
             let found = match part {
-                PeerAddress::Socket(place) => Ok(vec![*place]),
+                PeerAddress::Socket(address) => Ok(vec![*address]),
                 name @ (PeerAddress::Name { .. } | PeerAddress::Any(_)) => self.answer(name, until).await,
             };
             match found {
-                Ok(found) => places.extend(found),
+                Ok(found) => addresses.extend(found),
                 Err(error) => failed = Some(error),
             }
         }
-        // One that leads nowhere, or takes its time, doesn't keep the others from being tried.
-        failed.filter(|_| places.is_empty()).map_or(Ok(places), Err)
+        // A failed or slow lookup does not prevent trying the other addresses.
+        failed.filter(|_| addresses.is_empty()).map_or(Ok(addresses), Err)
     }
 
     async fn answer(&mut self, name: &PeerAddress, until: Instant) -> Found {
-        // If it isn't there, the address has this name twice.
+        // The lookup is missing only if the name occurs twice in the address.
         let Some(at) = self.0.iter().position(|(asked, _)| asked == name) else { return Ok(Vec::new()) };
         let Ok(found) = timeout_at(until, &mut self.0[at].1).await else {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "its name takes too long to look up"));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "host name lookup timed out"));
         };
         self.0.swap_remove(at);
         found.map_err(io::Error::other)?
     }
 }
 
-/// The same place, however it is written: `::ffff:192.0.2.1` is `192.0.2.1`.
+/// Normalizes an address for comparison: `::ffff:192.0.2.1` becomes `192.0.2.1`.
 pub(crate) fn canonical(address: SocketAddr) -> (IpAddr, u16) {
     (address.ip().to_canonical(), address.port())
 }
 
-/// Those that a socket bound to `local` can reach; one on `[::]` reaches both families.
+/// Keeps the addresses that a socket bound to `local` can reach. `[::]` reaches both families.
 pub(crate) fn reachable(addresses: Vec<SocketAddr>, local: SocketAddr) -> Vec<SocketAddr> {
     let dual = local.is_ipv6() && local.ip().is_unspecified();
     let can = |address: &SocketAddr| dual || address.ip().to_canonical().is_ipv4() == local.is_ipv4();
@@ -194,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_reads_back_what_it_writes() {
+    fn addresses_round_trip() {
         for text in ["192.0.2.1:4000", "[2001:db8::1]:4000", "node-3.example.org:1", "localhost:65535"] {
             let address: PeerAddress = text.parse().unwrap();
             assert_eq!(address.to_string(), text);
@@ -218,7 +220,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn of_several_addresses_all_that_lead_somewhere_are_taken_in_order() {
+    async fn resolvable_addresses_are_returned_in_order() {
         let resolver = Resolver::new(|host, port| async move {
             if host == "slow" {
                 std::future::pending::<()>().await;
@@ -236,7 +238,7 @@ mod tests {
         assert_eq!(found, ["192.0.2.2:5", "192.0.2.1:4"]);
         assert_eq!(any(&["n2:5", "192.0.2.1:4"]).to_string(), "n2:5 or 192.0.2.1:4");
         assert_eq!(resolve(&["gone:5"]).await.unwrap_err().to_string(), "no such name");
-        assert_eq!(resolve(&["slow:5"]).await.unwrap_err().to_string(), "its name takes too long to look up");
+        assert_eq!(resolve(&["slow:5"]).await.unwrap_err().to_string(), "host name lookup timed out");
     }
 
     #[test]

@@ -1,73 +1,80 @@
-//! Bounds and times.
+//! Resource limits and timeouts.
 
 use std::{fmt::Debug, time::Duration};
 
-/// A bound on a queue.
+/// The capacity of a send queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QueueLimit {
-    /// How many messages; at least 1.
+    /// The maximum number of messages; at least 1.
     pub messages: usize,
-    /// How many bytes of entries, plus 64 a message.
+    /// The maximum size in bytes, counted as the entries plus 64 bytes per message.
     pub bytes: usize,
 }
 
-/// Bounds and times. The defaults suit nodes in one datacentre and elections after a second of silence.
+/// Resource limits and timeouts. The defaults suit one datacentre and an election timeout of one second.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// What may wait for one peer in control messages; the oldest are dropped.
+    /// The capacity of each peer's control queue. On overflow, the oldest messages are dropped.
     pub control: QueueLimit,
-    /// What may wait for one peer in appends; the newest are dropped. One append is taken whatever its size.
+    /// The capacity of each peer's append queue. On overflow, the newest messages are dropped. An empty queue
+    /// accepts one append of any size.
     pub append: QueueLimit,
-    /// What has waited for a connection for longer than this is not sent any more: its author has said it again.
+    /// Messages that have waited longer than this for a connection are dropped, since the sender has repeated
+    /// them.
     pub stale: Duration,
-    /// The longest forwarded request, in bytes; at most 1 GiB.
+    /// The maximum size of a forwarded request in bytes; at most 1 GiB.
     pub forward_bytes: usize,
-    /// The longest answer to one, in bytes, and how many bytes of long ones are held until they are sent, of all peers together; at most 1 GiB.
-    /// What was asked for is done by then: whoever asked is told that it is not known.
+    /// The maximum size of a response in bytes, and the memory budget for unsent long responses across all
+    /// peers; at most 1 GiB. A request whose response exceeds either has already run, so its caller gets an
+    /// unknown outcome.
     pub answer_bytes: usize,
-    /// For how long a forwarded request is waited for, and how long it may take to open a bulk stream.
+    /// The timeout for a forwarded request and for opening a bulk stream.
     pub forward_timeout: Duration,
-    /// How many forwarded requests of one peer are served at a time; further ones wait where they are asked, or are refused as
-    /// busy if there the limit is higher. At least 1.
+    /// The maximum number of concurrent forwarded requests per peer; at least 1. Further requests wait at the
+    /// sender, or are refused as busy if the sender's limit is higher.
     pub forwards: u32,
-    /// How many requests to one peer may wait for their turn, beside those that it serves. Further ones are refused as
-    /// busy, and so is one whose turn has not come after half of `forward_timeout`.
+    /// The maximum number of requests to one peer that may wait for a slot, in addition to those in flight.
+    /// Further requests fail as busy, as does a request that has waited for half of `forward_timeout`.
     pub forwards_waiting: u32,
-    /// How many bytes of requests, of all peers together, are held while they are served; beyond it they are refused.
+    /// The memory budget in bytes for requests being served, across all peers. Requests beyond it are
+    /// refused.
     pub forward_memory: usize,
-    /// How many bulk streams each side of a connection may have open at a time, from 0 to 64; further ones are refused.
-    /// One that isn't read holds up to `stream_window` bytes at either end.
+    /// The maximum number of bulk streams that each side of a connection may have open, from 0 to 64. Further
+    /// streams are refused. An unread stream buffers up to `stream_window` bytes at each end.
     pub bulk_streams: u32,
-    /// How long an attempt to connect to one address may take.
+    /// The timeout for connecting to one address.
     pub dial_timeout: Duration,
-    /// How long to wait after a first failed attempt; doubled each time, with jitter.
+    /// The delay after the first failed connection attempt. It doubles after each failure, with jitter.
     pub backoff_min: Duration,
-    /// How long to wait at most.
+    /// The maximum delay between connection attempts.
     pub backoff_max: Duration,
-    /// A connection on which nothing has come for this long is dead.
+    /// A connection that receives nothing for this long is closed.
     pub idle_timeout: Duration,
-    /// How often to say something on a quiet connection; less than half of `idle_timeout`, so that one lost packet is no
-    /// lost connection.
+    /// The keep-alive interval of an idle connection. Must be less than half of `idle_timeout`, so that one
+    /// lost packet does not close the connection.
     pub keep_alive: Duration,
-    /// Ask the system whether a peer's port is closed when the peer owes an answer: then its process has ended, and the
-    /// connection with it. That is asked only where this node has dialled, or where the peer listens by the address book. Turn it
-    /// off behind a firewall that rejects, rather than lets through, what is not QUIC.
+    /// Whether to probe a peer's port when an acknowledgement is overdue. A closed port means that the peer's
+    /// process has exited, and the connection is then closed. Only addresses that this node dialled or that
+    /// are in the address book are probed. Disable this behind a firewall that rejects non-QUIC datagrams.
     pub probe: bool,
-    /// How often to look whether the certificates of connected peers would still be taken.
+    /// The interval at which the certificates of connected peers are revalidated.
     pub recheck: Duration,
-    /// How many bytes may be under way on one stream; from 16 KiB to 64 MiB. A connection may have four times as much under
-    /// way, and twice as much again for each of `bulk_streams`, since either side may open so many: those that have used up
-    /// their own leave room for the others. That is 48 MiB by default.
+    /// The flow-control window of one stream in bytes, from 16 KiB to 64 MiB.
+    ///
+    /// The connection window is four times this, plus twice this for each of `bulk_streams` (either side may
+    /// open that many), so that blocked streams leave room for the others. That is 48 MiB by default.
     pub stream_window: u32,
-    /// The size to ask for of the UDP socket's buffers. The operating system may give less; then bursts lose packets,
-    /// which are sent again.
+    /// The requested size of the UDP socket's buffers. The operating system may grant less, in which case
+    /// bursts cause packet loss and retransmission.
     pub socket_buffer: usize,
-    /// How many connections may be in their handshake at a time, at least 4. Beyond half of it, addresses have to be proved
-    /// first. A quarter is for addresses in the address book.
+    /// The maximum number of concurrent incoming handshakes; at least 4. Above half of it, source addresses
+    /// must be validated first. A quarter is reserved for addresses in the address book.
     pub handshakes: usize,
-    /// How many connections one peer may make in ten seconds, at least 1; further ones are refused.
+    /// The maximum number of connections that one peer may make in ten seconds; at least 1. Further ones are
+    /// refused.
     pub reconnects: u32,
-    /// How many peers to keep account of: the address book, and nodes of the cluster that aren't in it.
+    /// The capacity of the peer table, which holds the address book and other nodes of the cluster that have
+    /// connected.
     pub peers: usize,
 }
 
@@ -100,23 +107,24 @@ impl Default for Limits {
     }
 }
 
-/// A limit that can't be kept, or that contradicts another.
+/// The error returned when a limit is out of range or conflicts with another.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the limit {name} is {found}, and must be {rule}")]
 pub struct LimitsError {
-    /// Which one.
+    /// The name of the limit.
     pub name: &'static str,
-    /// What it is.
+    /// Its value.
     pub found: String,
-    /// What it has to be.
+    /// The requirement that it violates.
     pub rule: &'static str,
 }
 
 impl Limits {
-    /// Do they make sense, alone and together? [`QuicTransport::bind`](crate::QuicTransport::bind) asks the same.
+    /// Validates the limits. [`QuicTransport::bind`](crate::QuicTransport::bind) performs the same check.
+    #[doc(alias = "validate")]
     ///
     /// # Errors
-    /// The first one that doesn't.
+    /// Returns the first limit that is out of range or conflicts with another.
     pub fn check(&self) -> Result<(), LimitsError> {
         const HOUR: Duration = Duration::from_secs(3600);
         let times = [
@@ -167,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_that_make_no_sense_are_told_by_name() {
+    fn invalid_limits_are_reported_by_name() {
         assert_eq!(Limits::default().check(), Ok(()));
         let wrong = |change: &dyn Fn(&mut Limits)| {
             let mut limits = Limits::default();

@@ -1,4 +1,4 @@
-//! What a transport is made with.
+//! Options for creating a transport.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -13,36 +13,38 @@ use crate::{
     protocol::version::KNOWN_VERSIONS,
 };
 
-/// What [`QuicTransport::bind`](crate::QuicTransport::bind) needs.
+/// Options for [`QuicTransport::bind`](crate::QuicTransport::bind).
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// This node; the identity must be for it.
+    /// This node's id. Must match the identity.
     pub id: NodeId,
-    /// Its cluster; the identity must be for it.
+    /// This node's cluster. Must match the identity.
     pub cluster: ClusterId,
-    /// The UDP address to listen on, IPv4 or IPv6; it is dialled from too. Port 0 takes any. `[::]` is for both families,
-    /// where the system has them.
+    /// The IPv4 or IPv6 UDP address to listen on and dial from. Port 0 selects any free port. `[::]` covers
+    /// both families where the system supports that.
     pub listen: SocketAddr,
-    /// The address book: where the other nodes listen. This node's own entry, if it is there, is left out. See
+    /// The address book: the listen addresses of the other nodes. An entry for this node is ignored. See
     /// [`QuicTransport::set_peer`](crate::QuicTransport::set_peer).
     pub peers: Vec<(NodeId, PeerAddress)>,
-    /// How the names in the address book become addresses: by asking the operating system, unless something else is put here.
+    /// Resolves the host names in the address book. Defaults to the operating system's resolver.
     pub resolver: Resolver,
-    /// Which nodes may speak with this one, of those that have a certificate of the cluster; `None` for all. See
+    /// The allow-list: the nodes of the cluster that may connect, or `None` for all. See
     /// [`QuicTransport::set_allowed`](crate::QuicTransport::set_allowed).
     pub allow: Option<BTreeSet<NodeId>>,
-    /// The transport versions to speak, out of [`KNOWN_TRANSPORT_VERSIONS`](crate::KNOWN_TRANSPORT_VERSIONS): with each
-    /// peer, the newest that both speak. All of them, unless a release has to be kept from using what is new.
+    /// The enabled transport versions, out of [`KNOWN_TRANSPORT_VERSIONS`](crate::KNOWN_TRANSPORT_VERSIONS).
+    /// Each connection uses the newest that both sides enable. Defaults to all; restrict it to keep a release
+    /// from using newer features.
     pub versions: Vec<u8>,
-    /// Certificate, key, and authorities. See [`QuicTransport::set_identity`](crate::QuicTransport::set_identity).
+    /// The certificate, key and trusted authorities. See
+    /// [`QuicTransport::set_identity`](crate::QuicTransport::set_identity).
     pub identity: Identity,
-    /// Bounds and times.
+    /// Resource limits and timeouts.
     pub limits: Limits,
 }
 
 impl Options {
-    /// For the node that the identity is for: nobody in the address book, all of the cluster allowed, all versions, and the
-    /// default limits.
+    /// Creates options for the identity's node, with an empty address book, no allow-list, all versions and
+    /// the default limits.
     #[must_use]
     pub fn new(listen: SocketAddr, identity: Identity) -> Self {
         Self {

@@ -1,4 +1,4 @@
-//! Takes connections in: whoever has a certificate of this cluster and is allowed, and nobody else.
+//! Accepts connections from allowed nodes that have a certificate of this cluster.
 
 use std::{fmt::Display, net::SocketAddr, sync::Arc};
 
@@ -26,14 +26,14 @@ pub(crate) async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
             Verdict::Admitted(admitted) => {
                 shared.tasks.spawn(handshake(shared.clone(), incoming, admitted));
             }
-            Verdict::Prove => {
-                // A flood with made-up addresses ends here: the answer goes to the address.
+            Verdict::Retry => {
+                // The retry packet goes to the claimed address, which stops a flood with spoofed addresses.
                 if let Err(err) = incoming.retry() {
                     err.into_incoming().refuse();
                 }
             }
             Verdict::Full => {
-                let why = "too many connections are being made at once";
+                let why = "too many concurrent handshakes";
                 refused(&shared, from, &shared.refusals.crowded, &why);
                 incoming.refuse();
             }
@@ -55,13 +55,18 @@ async fn handshake(shared: Arc<Shared>, incoming: Incoming, _admitted: Admitted)
             return match Cause::of(&err) {
                 Cause::Us => refused(&shared, from, &refusals.tls, &why),
                 Cause::Peer => {
-                    refused(&shared, from, &refusals.by_peer, &format_args!("it refuses this node: {why}"));
+                    refused(
+                        &shared,
+                        from,
+                        &refusals.by_peer,
+                        &format_args!("the peer rejected this node: {why}"),
+                    );
                 }
-                // It has given up, or the node stops: nobody was refused.
-                Cause::Nobody => debug!(%from, "a connection was given up in its handshake: {err}"),
+                // The peer gave up or this node is shutting down, which is not a refusal.
+                Cause::Nobody => debug!(%from, "handshake abandoned: {err}"),
             };
         }
-        Err(_) => return debug!(%from, "a connection was given up in its handshake: it takes too long"),
+        Err(_) => return debug!(%from, "handshake timed out"),
     };
     let refuse = |refusal: Refusal<'_>| {
         refused(&shared, from, refusal.counter, &refusal.why);
@@ -72,8 +77,8 @@ async fn handshake(shared: Arc<Shared>, incoming: Incoming, _admitted: Admitted)
         Err(refusal) => return refuse(refusal),
     };
     let Some(version) = shared.versions.agreed(&connection) else {
-        let patience = shared.limits.dial_timeout;
-        let why = shared.versions.refuse(&connection, (shared.id, node), patience).await;
+        let max_wait = shared.limits.dial_timeout;
+        let why = shared.versions.refuse(&connection, (shared.id, node), max_wait).await;
         return refused(&shared, from, &refusals.version, &why);
     };
     match admit(&shared, node) {
@@ -85,25 +90,25 @@ async fn handshake(shared: Arc<Shared>, incoming: Incoming, _admitted: Admitted)
     }
 }
 
-/// Why a connection is not used, once it is known whose it is.
+/// The reason for refusing a connection after its TLS handshake.
 struct Refusal<'a> {
     counter: &'a Counter,
     code: Code,
     why: String,
 }
 
-/// Which node this is, by its certificate, whose chain the handshake has verified.
+/// Identifies the peer by its certificate. The handshake has already verified the chain.
 fn identify<'a>(shared: &'a Shared, connection: &Connection) -> Result<NodeId, Refusal<'a>> {
     let refusal = |why| Refusal { counter: &shared.refusals.identity, code: Code::Identity, why };
     let (cluster, node) = tls::peer_of(connection).map_err(|err| refusal(err.to_string()))?;
     if cluster != shared.cluster {
         return Err(refusal(format!(
-            "node {node} is of cluster {cluster}, this node of cluster {}",
+            "node {node} belongs to cluster {cluster}, but this node belongs to cluster {}",
             shared.cluster
         )));
     }
     if node == shared.id {
-        return Err(refusal(format!("it says that it is node {node}, which is this node")));
+        return Err(refusal(format!("the peer claims to be node {node}, which is this node")));
     }
     if !shared.allows(node) {
         let (counter, why) = (&shared.refusals.not_allowed, revalidate::not_allowed(node));
@@ -112,13 +117,13 @@ fn identify<'a>(shared: &'a Shared, connection: &Connection) -> Result<NodeId, R
     Ok(node)
 }
 
-/// The peer's account, if it may connect once more.
+/// Returns the peer's table entry, unless the table is full or the peer connects too often.
 fn admit(shared: &Shared, node: NodeId) -> Result<Arc<Peer>, Refusal<'_>> {
-    // A node that isn't in the address book is answered all the same: this node may lag behind the membership.
+    // Accept nodes that are not in the address book: this node's view of the membership may be stale.
     let peer = shared.peer_or_new(node, None).ok_or_else(|| Refusal {
         counter: &shared.refusals.no_room,
         code: Code::Busy,
-        why: format!("node {node} is not in the address book, and there are too many of these"),
+        why: format!("node {node} is not in the address book, and the peer table is full"),
     })?;
     if peer.may_connect() {
         Ok(peer)
@@ -130,8 +135,8 @@ fn admit(shared: &Shared, node: NodeId) -> Result<Arc<Peer>, Refusal<'_>> {
 
 fn refused(shared: &Shared, from: SocketAddr, counter: &Counter, why: &dyn Display) {
     counter.add(1);
-    if let Some(suppressed) = shared.warnings.speak() {
-        // Who it is can't be said of a certificate that isn't valid; whose address it uses can.
+    if let Some(suppressed) = shared.warnings.try_acquire() {
+        // An invalid certificate identifies no node, but the source address may match a known one.
         let address_of = shared.node_at(from).map(tracing::field::display);
         warn!(%from, address_of, suppressed, "refusing a connection: {why}");
     }

@@ -1,4 +1,4 @@
-//! Keeps a connection to one peer: dials while there is none, ever more patiently.
+//! Keeps a peer connected by dialling it with exponential backoff.
 
 use std::{
     hash::{BuildHasher as _, RandomState},
@@ -24,7 +24,7 @@ use crate::{
     tls,
 };
 
-/// Sees to it that the peer is dialled from now on, whenever it has an address and no connection.
+/// Starts the task that dials the peer whenever it has an address and no connection, unless one is running.
 pub(crate) fn start(shared: &Arc<Shared>, endpoint: &Endpoint, peer: &Arc<Peer>) {
     if peer.needs_dialler() {
         let dialler = Dialler {
@@ -43,19 +43,19 @@ struct Dialler {
     endpoint: Endpoint,
     peer: Arc<Peer>,
     lookups: Lookups,
-    /// Where the peer was reached last; tried first.
+    /// The last address that worked, which is tried first.
     last: Option<SocketAddr>,
 }
 
-const CANT: &str = "can't connect to the peer";
+const CONNECT_FAILED: &str = "can't connect to the peer";
 
 impl Dialler {
-    /// Runs until the transport stops, or the peer is forgotten.
+    /// Runs until the transport stops or the peer is evicted.
     async fn keep_connected(mut self) {
-        let (stop, forgotten) = (self.shared.stop.clone(), self.peer.forgotten.clone());
+        let (stop, evicted) = (self.shared.stop.clone(), self.peer.evicted.clone());
         tokio::select! {
             () = stop.cancelled() => {}
-            () = forgotten.cancelled() => {}
+            () = evicted.cancelled() => {}
             () = self.dial_forever() => {}
         }
     }
@@ -63,81 +63,83 @@ impl Dialler {
     async fn dial_forever(&mut self) {
         let peer = self.peer.clone();
         let mut backoff = Backoff::new(&self.shared.limits);
-        let mut listens = peer.address();
+        let mut address_changes = peer.address();
         loop {
             peer.disconnected().await;
-            if peer.was_steady() {
+            if peer.take_healthy() {
                 backoff.reset();
             } else {
                 tokio::select! {
                     () = peer.connected() => continue,
-                    _ = listens.changed() => backoff.reset(),
+                    _ = address_changes.changed() => backoff.reset(),
                     () = sleep(backoff.pause()) => {}
                 }
             }
-            let address = listens.borrow_and_update().clone();
+            let address = address_changes.borrow_and_update().clone();
             let Some(address) = address else {
-                // It has to dial, until it is in the address book.
-                let _peer_is_here = listens.changed().await;
+                // Until the peer is in the address book, only the peer can dial.
+                let _peer_is_here = address_changes.changed().await;
                 backoff.reset();
                 continue;
             };
-            // If the peer gets through first, its connection is used and this attempt is given up. But one that has succeeded
-            // is never just given up: the peer may have taken it in exchange for its own already, and both would be lost.
+            // If the peer connects first, abandon this attempt. Never abandon a successful attempt, though:
+            // the peer may already have replaced its own connection with it, and both would be lost.
             tokio::select! {
                 biased;
                 () = self.attempt(&address) => {}
                 () = peer.connected() => {}
-                _ = listens.changed() => backoff.reset(),
+                _ = address_changes.changed() => backoff.reset(),
             }
         }
     }
 
-    /// Tries all that the address means, one after the other. Has said what went wrong, if something did.
+    /// Tries each resolved address in turn, and logs failures.
     async fn attempt(&mut self, address: &PeerAddress) {
         if !self.shared.allows(self.peer.id) {
             return;
         }
-        let Some(mut places) = self.resolve(address).await else { return };
-        self.peer.resolved_to(places.clone());
-        // What has worked before will do so again; else in the resolver's order.
-        places.sort_by_key(|&place| Some(place) != self.last);
+        let Some(mut addresses) = self.resolve(address).await else { return };
+        self.peer.resolved_to(addresses.clone());
+        // Try the last working address first, then follow the resolver's order.
+        addresses.sort_by_key(|&candidate| Some(candidate) != self.last);
         let local = self.shared.local;
-        let places = reachable(places, local);
-        if places.is_empty() {
-            let why = format!("no address of it can be reached from {local}: one is IPv4, the other IPv6");
-            self.peer.warn(address, CANT, &why);
+        let addresses = reachable(addresses, local);
+        if addresses.is_empty() {
+            let why = format!(
+                "none of the peer's addresses can be reached from {local}: one is IPv4, the other IPv6"
+            );
+            self.peer.warn(address, CONNECT_FAILED, &why);
         }
-        for place in places {
-            let dialled = timeout(self.shared.limits.dial_timeout, self.dial(place)).await;
+        for candidate in addresses {
+            let dialled = timeout(self.shared.limits.dial_timeout, self.dial(candidate)).await;
             match dialled {
                 Ok(Some(link)) => {
-                    self.last = Some(place);
+                    self.last = Some(candidate);
                     link::adopt(&self.shared, &self.peer, link);
                     return;
                 }
                 Ok(None) => {}
-                Err(_) => debug!(peer = %self.peer.id, address = %place, "no answer"),
+                Err(_) => debug!(peer = %self.peer.id, address = %candidate, "no answer"),
             }
         }
     }
 
     async fn resolve(&mut self, address: &PeerAddress) -> Option<Vec<SocketAddr>> {
-        let (resolver, patience) = (&self.shared.resolver, self.shared.limits.dial_timeout);
-        match self.lookups.resolve(address, resolver, patience).await {
-            Ok(places) if places.is_empty() => {
-                self.peer.warn(address, CANT, &"its name has no address");
+        let (resolver, max_wait) = (&self.shared.resolver, self.shared.limits.dial_timeout);
+        match self.lookups.resolve(address, resolver, max_wait).await {
+            Ok(addresses) if addresses.is_empty() => {
+                self.peer.warn(address, CONNECT_FAILED, &"the host name resolves to no address");
                 None
             }
-            Ok(places) => Some(places),
+            Ok(addresses) => Some(addresses),
             Err(err) => {
-                self.peer.warn(address, CANT, &err);
+                self.peer.warn(address, CONNECT_FAILED, &err);
                 None
             }
         }
     }
 
-    /// One attempt at one address.
+    /// Makes one connection attempt to one address.
     async fn dial(&self, address: SocketAddr) -> Option<Link> {
         let (shared, peer) = (&*self.shared, &*self.peer);
         let config = shared.credentials().client.clone();
@@ -145,7 +147,7 @@ impl Dialler {
         let connecting = match connecting {
             Ok(connecting) => connecting,
             Err(err) => {
-                peer.warn(&address, CANT, &err);
+                peer.warn(&address, CONNECT_FAILED, &err);
                 return None;
             }
         };
@@ -153,36 +155,40 @@ impl Dialler {
             Ok(connection) => connection,
             Err(err) => {
                 match Cause::of(&err) {
-                    Cause::Us | Cause::Peer => peer.warn(&address, CANT, &shared.versions.hint(&err)),
+                    Cause::Us | Cause::Peer => {
+                        peer.warn(&address, CONNECT_FAILED, &shared.versions.hint(&err))
+                    }
                     Cause::Nobody => debug!(peer = %peer.id, %address, "no connection: {err}"),
                 }
                 return None;
             }
         };
-        // TLS has checked the name already, but a certificate for several names would have passed.
-        if let Err(why) = self.is_meant(&connection) {
-            peer.warn(&address, CANT, &why);
+        // TLS has checked the name, but it also accepts a certificate with several names.
+        if let Err(why) = self.check_identity(&connection) {
+            peer.warn(&address, CONNECT_FAILED, &why);
             connection.close(Code::Identity.number(), why.as_bytes());
             return None;
         }
         let Some(version) = shared.versions.agreed(&connection) else {
-            let why = shared.versions.part(&connection, shared.limits.dial_timeout).await;
-            peer.warn(&address, CANT, &why);
+            let why = shared.versions.report_mismatch(&connection, shared.limits.dial_timeout).await;
+            peer.warn(&address, CONNECT_FAILED, &why);
             return None;
         };
         Some(Link::new(connection, shared.id, version, &shared.limits))
     }
 
-    fn is_meant(&self, connection: &Connection) -> Result<(), String> {
+    fn check_identity(&self, connection: &Connection) -> Result<(), String> {
         match tls::peer_of(connection) {
             Ok(found) if found == (self.shared.cluster, self.peer.id) => Ok(()),
-            Ok((cluster, node)) => Err(format!("its certificate is for node {node} of cluster {cluster}")),
+            Ok((cluster, node)) => {
+                Err(format!("the peer's certificate is for node {node} of cluster {cluster}"))
+            }
             Err(err) => Err(err.to_string()),
         }
     }
 }
 
-/// How long to wait before the next attempt.
+/// Exponential backoff with jitter.
 #[derive(Debug)]
 struct Backoff {
     min: Duration,
@@ -202,7 +208,7 @@ impl Backoff {
         self.next = self.min;
     }
 
-    /// Between half of the current value and all of it, so that nodes that failed together don't try again together.
+    /// Returns 50 to 100% of the current delay, so that nodes that failed together do not retry together.
     fn pause(&mut self) -> Duration {
         let most = self.next;
         self.next = most.saturating_mul(2).min(self.max);

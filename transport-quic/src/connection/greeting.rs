@@ -49,7 +49,7 @@ pub(crate) async fn admit(
     // Closing again would replace the reason for which it was closed.
     if link.connection.close_reason().is_none() {
         debug!(peer = %peer.id, "handshake failed: {why}");
-        peer.mark_steady(false);
+        peer.set_healthy(false);
         // The first sentence is the cause. The node logs the remedy.
         let why = why.to_string();
         link.connection.close(Code::State.number(), why.split(". ").next().unwrap_or_default().as_bytes());

@@ -1,4 +1,4 @@
-//! One connection at work: a stream out for each class, streams in, requests in; and the end of it, explained.
+//! Runs one connection: writes a stream per message class, serves incoming streams, and logs why it ended.
 
 use std::{
     array,
@@ -20,30 +20,31 @@ use crate::{
     protocol::{
         code::{Cause, Code, quoted},
         framing::{ENVELOPE, HELLO, Kind, Packer, Parser, Violation, hello},
-        stream_io::{BATCH, PIECES, priority, take_in},
+        stream_io::{BATCH, PIECES, priority, read_into},
         version::CALLS_SINCE,
     },
     rpc::{calls, forward},
     state::Shared,
 };
 
-/// Uses a new connection to `peer`, unless there is a better one, or it would not be made any more; says whether it does.
+/// Starts using a new connection to `peer`. Returns `false` if an existing connection takes precedence or the
+/// peer is no longer authorized.
 pub(crate) fn adopt(shared: &Arc<Shared>, peer: &Arc<Peer>, link: Link) -> bool {
     let Some(inbound) = shared.inbound() else {
         return false;
     };
     let link = Arc::new(link);
-    let _told_in_order = peer.in_order();
+    let _notifications = peer.lock_notifications();
     let installed = peer.install(shared.id, &link, &shared.limits);
-    if installed == Installed::Not {
-        link.connection.close(Code::Duplicate.number(), b"there is a connection already");
-        debug!(peer = %peer.id, from = %link.connection.remote_address(), "a second connection is not needed");
+    if installed == Installed::Rejected {
+        link.connection.close(Code::Duplicate.number(), b"duplicate connection");
+        debug!(peer = %peer.id, from = %link.connection.remote_address(), "closing a duplicate connection");
         return false;
     }
-    // What is asked for may have changed since its handshake. Then nothing is read from it: closed as it is, it would
-    // still hand out what has arrived already.
+    // Authorization may have changed since the handshake. If so, do not read at all: even a closed connection
+    // yields the data that has already arrived.
     if !revalidate::check(shared, peer, &link) {
-        peer.settle(&link);
+        peer.record_closed(&link);
         peer.uninstall(&link);
         return false;
     }
@@ -53,7 +54,8 @@ pub(crate) fn adopt(shared: &Arc<Shared>, peer: &Arc<Peer>, link: Link) -> bool 
         version = link.version,
         "connected"
     );
-    // If it takes the place of another, the node is told once that one has ended: until then, it may deliver.
+    // For a replacement, notify the node only after the old connection has ended, since it may deliver until
+    // then.
     if installed == Installed::New {
         inbound.reachable(peer.id);
     }
@@ -61,13 +63,13 @@ pub(crate) fn adopt(shared: &Arc<Shared>, peer: &Arc<Peer>, link: Link) -> bool 
     true
 }
 
-/// The peer has broken the rules: closes the connection and says why, to the peer and in the log.
+/// Closes the connection after a protocol violation, and reports the reason to the peer and the log.
 pub(crate) fn refuse(peer: &Peer, link: &Link, violation: &Violation) {
     peer.violations.add(1);
-    peer.mark_steady(false);
+    peer.set_healthy(false);
     peer.warn(
         &link.connection.remote_address(),
-        "closing the connection to a peer that breaks the rules",
+        "closing the connection after a protocol violation",
         violation,
     );
     link.connection.close(violation.code().number(), violation.to_string().as_bytes());
@@ -102,33 +104,33 @@ async fn run(shared: Arc<Shared>, peer: Arc<Peer>, link: Arc<Link>, inbound: Arc
     }
     let why = tokio::select! {
         why = link.connection.closed() => why,
-        () = peer.forgotten.cancelled() => {
-            // There was no room for its account while it connected.
+        () = peer.evicted.cancelled() => {
+            // The peer's table entry was evicted while it was connecting.
             link.connection.close(Code::Abandoned.number(), b"connect again");
             link.connection.closed().await
         }
     };
     tasks.shutdown().await;
     link.calls.end();
-    // These end by themselves, for the connection has. Nothing may come by it once the node is told that it is lost.
+    // These tasks end with the connection. Wait for them: nothing may be delivered after `unreachable`.
     while incoming.join_next().await.is_some() {}
-    peer.settle(&link);
+    peer.record_closed(&link);
     explain(&peer, &link, &why);
-    let _told_in_order = peer.in_order();
+    let _notifications = peer.lock_notifications();
     let was_in_use = peer.uninstall(&link);
     if was_in_use && is_closed_with(&why, Code::NotAllowed) {
         peer.mark_disallows(true);
     }
     inbound.unreachable(peer.id);
-    // The peer has dialled again: what was under way to it is lost all the same, and it may have been restarted. Whoever keeps
-    // silent because of what the peer knew must hear of it.
+    // The peer has reconnected, but messages in flight were lost and it may have restarted. Report both
+    // events, so that groups that quiesced based on the peer's state wake up.
     if peer.link().is_some() {
         inbound.reachable(peer.id);
     }
 }
 
 async fn write(peer: &Peer, link: &Link, class: Class) -> Result<(), WriteError> {
-    let lane = peer.lane(class);
+    let outbox = peer.outbox(class);
     let kind = Kind::Messages(class);
     let mut stream = link.connection.open_uni().await?;
     stream.set_priority(priority(kind))?;
@@ -136,13 +138,13 @@ async fn write(peer: &Peer, link: &Link, class: Class) -> Result<(), WriteError>
     let mut batch = Vec::new();
     let mut packer = Packer::default();
     loop {
-        lane.queue.take(BATCH, &mut batch).await;
+        outbox.queue.take(BATCH, &mut batch).await;
         let mut sent = 0;
         for (group, message) in batch.drain(..) {
             if packer.push(group, &message) {
                 sent += 1;
             } else {
-                lane.counters.dropped.add(1);
+                outbox.counters.dropped.add(1);
                 let longest = format!("it is longer than {} bytes", wire::MAX_FRAME);
                 peer.warn(&link.connection.remote_address(), "dropping a message to the peer", &longest);
             }
@@ -150,15 +152,15 @@ async fn write(peer: &Peer, link: &Link, class: Class) -> Result<(), WriteError>
         let bytes = packer.bytes() as u64;
         stream.write_all_chunks(packer.pieces()).await?;
         packer.clear();
-        lane.counters.sent.add(sent);
-        lane.counters.sent_bytes.add(bytes);
+        outbox.counters.sent.add(sent);
+        outbox.counters.sent_bytes.add(bytes);
     }
 }
 
-/// Takes in one-way streams: messages, and answers of up to `longest` bytes.
+/// Accepts unidirectional streams: messages, and responses of up to `longest` bytes.
 async fn accept_messages(peer: Arc<Peer>, link: Arc<Link>, inbound: Arc<dyn Inbound>, longest: usize) {
     let mut readers = JoinSet::new();
-    // The peer can have as many streams open as the connection's configuration allows.
+    // The connection's configuration bounds the number of open streams.
     while let Ok(stream) = link.connection.accept_uni().await {
         let (peer, link, inbound) = (peer.clone(), link.clone(), inbound.clone());
         readers.spawn(async move {
@@ -168,7 +170,7 @@ async fn accept_messages(peer: Arc<Peer>, link: Arc<Link>, inbound: Arc<dyn Inbo
         });
         while readers.try_join_next().is_some() {}
     }
-    // What had come by then is delivered; unless this node has closed the connection, and wants nothing more of it.
+    // Deliver what has already arrived, unless this node closed the connection.
     if link.connection.close_reason() == Some(ConnectionError::LocallyClosed) {
         readers.abort_all();
     }
@@ -183,20 +185,21 @@ async fn read(
     longest: usize,
 ) -> Result<(), Violation> {
     let mut parser = Parser::new(wire::MAX_FRAME);
-    let mut lane = None;
+    let mut outbox = None;
     let mut pieces: [Bytes; PIECES] = array::from_fn(|_| Bytes::new());
-    while take_in(&mut stream, &mut pieces, &mut parser).await? {
-        let counters = match lane {
+    while read_into(&mut stream, &mut pieces, &mut parser).await? {
+        let counters = match outbox {
             Some(counters) => counters,
             None => match parser.hello(link.version)? {
                 Some(Kind::Messages(class)) => {
-                    // Whoever opens such a stream has let this node in, and may have nothing to say on it for long.
+                    // Opening this stream shows that the peer allows this node; the first message may come
+                    // much later.
                     peer.mark_disallows(false);
-                    *lane.insert(&peer.lane(class).counters)
+                    *outbox.insert(&peer.outbox(class).counters)
                 }
                 Some(Kind::Answer) => {
-                    parser.allow(1 + calls::LONGEST_ANSWER);
-                    return calls::hear(peer, link, stream, parser, longest).await;
+                    parser.allow(1 + calls::MAX_RPC_BYTES);
+                    return calls::read_responses(peer, link, stream, parser, longest).await;
                 }
                 Some(other @ (Kind::Forward | Kind::Bulk | Kind::Calls | Kind::Greeting)) => {
                     return Err(Violation::Kind { found: other.code() });
@@ -208,14 +211,15 @@ async fn read(
             let message = wire::decode(body)?;
             counters.received.add(1);
             counters.received_bytes.add((ENVELOPE + body.len()) as u64);
-            peer.mark_steady(true);
+            peer.set_healthy(true);
             inbound.receive(group, peer.id, message);
         }
     }
     Ok(())
 }
 
-/// Takes in two-way streams, as many at a time as the connection's configuration allows: requests, and what is long.
+/// Accepts bidirectional streams (requests and bulk transfers), as many at a time as the configuration
+/// allows.
 async fn accept_streams(shared: Arc<Shared>, peer: Arc<Peer>, link: Arc<Link>, inbound: Arc<dyn Inbound>) {
     let mut serving = JoinSet::new();
     while let Ok((send, recv)) = link.connection.accept_bi().await {
@@ -243,13 +247,13 @@ async fn serve(
     match kind.await.unwrap_or(Ok(None))? {
         Some(Kind::Forward) => forward::serve(shared, peer, send, recv, inbound).await,
         Some(Kind::Bulk) => bulk::serve(shared, peer, link, send, recv, inbound).await,
-        Some(Kind::Calls) if !link.is_called.swap(true, Relaxed) => {
+        Some(Kind::Calls) if !link.has_calls_stream.swap(true, Relaxed) => {
             calls::serve(shared, peer, link, send, recv, inbound).await
         }
         Some(other @ (Kind::Messages(_) | Kind::Calls | Kind::Answer | Kind::Greeting)) => {
             Err(Violation::Kind { found: other.code() })
         }
-        // The peer has gone away, or says nothing.
+        // The peer is gone or silent.
         None => {
             let _already_closed = send.reset(Code::Abandoned.number());
             Ok(())
@@ -257,7 +261,7 @@ async fn serve(
     }
 }
 
-/// Reads the hello of a stream, and nothing behind it; `None` if the stream is let go of before.
+/// Reads exactly the hello of a stream. Returns `None` if the stream is abandoned first.
 async fn read_hello(recv: &mut RecvStream, version: u8) -> Result<Option<Kind>, Violation> {
     let mut parser = Parser::new(0);
     for read in 0..HELLO {
@@ -276,7 +280,7 @@ async fn read_hello(recv: &mut RecvStream, version: u8) -> Result<Option<Kind>, 
     Ok(None)
 }
 
-/// Says why a connection has ended.
+/// Logs why a connection ended.
 fn explain(peer: &Peer, link: &Link, why: &ConnectionError) {
     let from = &link.connection.remote_address();
     match (Cause::of(why), why) {
@@ -284,27 +288,28 @@ fn explain(peer: &Peer, link: &Link, why: &ConnectionError) {
         (Cause::Peer, ConnectionError::ApplicationClosed(close)) => {
             peer.warn(from, "the peer refuses this node", &quoted(&close.reason));
         }
-        // Its TLS doesn't like this node's certificate: that is learnt only after the own side of the handshake.
+        // The peer's TLS rejected this node's certificate, which shows only after the local handshake
+        // completes.
         (Cause::Peer, _) => peer.warn(from, "the peer refuses this node", &advice::explain(why)),
-        // Whoever closed it has said why.
+        // The code that closed it has logged the reason.
         (Cause::Nobody, ConnectionError::LocallyClosed) => {}
         (Cause::Nobody, ConnectionError::Reset) => info!(peer = %peer.id, %from, "the peer was restarted"),
         (Cause::Nobody, ConnectionError::TimedOut) => {
-            info!(peer = %peer.id, %from, "the peer is not heard any more");
+            info!(peer = %peer.id, %from, "the connection to the peer timed out");
         }
         (Cause::Nobody, _) if is_closed_with(why, Code::Shutdown) => {
-            info!(peer = %peer.id, %from, "the peer stops");
+            info!(peer = %peer.id, %from, "the peer is shutting down");
         }
         (Cause::Nobody, ConnectionError::ApplicationClosed(close))
             if Code::from_number(close.error_code) == Some(Code::Certificate) =>
         {
-            info!(peer = %peer.id, %from, "the peer wants to see a certificate again: {}", quoted(&close.reason));
+            info!(peer = %peer.id, %from, "the peer requires a new handshake: {}", quoted(&close.reason));
         }
         (Cause::Nobody, _) => debug!(peer = %peer.id, %from, "the peer uses another connection"),
     }
 }
 
-/// Has the peer closed it with this code?
+/// Returns whether the peer closed the connection with this code.
 fn is_closed_with(why: &ConnectionError, code: Code) -> bool {
     matches!(why, ConnectionError::ApplicationClosed(close) if close.error_code == code.number())
 }
@@ -320,7 +325,7 @@ mod tests {
     use super::*;
     use crate::{
         ClusterId, Limits, Options, QuicTransport, node_name,
-        peer::pending::Lost,
+        peer::pending::CallError,
         pki::{Ca, Identity},
         protocol::version::{KNOWN_VERSIONS, Versions},
         tls::Credentials,
@@ -330,12 +335,12 @@ mod tests {
     const ME: NodeId = NodeId(1);
     const OTHER: NodeId = NodeId(2);
 
-    /// What the node is told. It takes its time over messages.
+    /// Records the events delivered to the node. Handles messages slowly.
     #[derive(Default)]
     struct Inbox(Mutex<Vec<&'static str>>);
 
     impl Inbox {
-        fn told(&self, what: &'static str) {
+        fn record(&self, what: &'static str) {
             self.0.lock().unwrap().push(what);
         }
     }
@@ -343,15 +348,15 @@ mod tests {
     impl Inbound for Inbox {
         fn receive(&self, _group: GroupId, _from: NodeId, _message: Message) {
             std::thread::sleep(Duration::from_millis(50));
-            self.told("a message");
+            self.record("a message");
         }
 
         fn unreachable(&self, _peer: NodeId) {
-            self.told("lost");
+            self.record("lost");
         }
 
         fn reachable(&self, _peer: NodeId) {
-            self.told("made");
+            self.record("made");
         }
 
         fn forwarded(&self, _: GroupId, to: NodeId, _: Bytes) -> BoxFuture<Result<Bytes, ForwardError>> {
@@ -359,7 +364,7 @@ mod tests {
         }
     }
 
-    /// A connection that the other node has dialled, as both see it: past its handshake, and not in use yet.
+    /// Returns both ends of a connection dialled by the other node, after the handshake and before use.
     async fn dialled(identity: impl Fn(NodeId) -> Identity) -> (Connection, Connection) {
         let (limits, versions) = (Limits::default(), Versions::new(KNOWN_VERSIONS).unwrap());
         let [mine, other] =
@@ -372,7 +377,7 @@ mod tests {
         (here.unwrap(), there.unwrap())
     }
 
-    /// Sends so many messages; returns when all of them are there.
+    /// Sends `count` messages and waits until they are acknowledged.
     async fn send(there: &Connection, version: u8, count: u64) {
         let mut packer = Packer::default();
         for round in 1..=count {
@@ -390,7 +395,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn nothing_is_taken_from_a_connection_that_would_not_be_made_any_more_once_it_is() {
+    async fn nothing_is_delivered_if_authorization_ends_after_the_handshake() {
         let [ca, new] = [(); 2].map(|()| Ca::generate(CLUSTER).unwrap());
         let identity = |id| ca.issue(id).unwrap().identity().unwrap();
         let disallow: &dyn Fn(&QuicTransport) = &|node| node.set_allowed(Some(BTreeSet::new()));
@@ -404,7 +409,7 @@ mod tests {
             let (here, there) = dialled(identity).await;
             let version = node.shared.versions.agreed(&here).unwrap();
 
-            // A message has arrived with the connection, whole.
+            // A complete message has already arrived on the connection.
             send(&there, version, 1).await;
 
             let shared = &node.shared;
@@ -422,7 +427,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn that_a_peer_is_lost_is_told_after_its_last_words() {
+    async fn unreachable_is_reported_after_the_last_message() {
         let ca = Ca::generate(CLUSTER).unwrap();
         let identity = |id| ca.issue(id).unwrap().identity().unwrap();
         let node = QuicTransport::bind(Options::new((Ipv4Addr::LOCALHOST, 0).into(), identity(ME))).unwrap();
@@ -431,7 +436,7 @@ mod tests {
         let shared = &node.shared;
         let peer = shared.peer_or_new(OTHER, None).unwrap();
         let mut connections = Vec::new();
-        // The second takes the place of the first, and then the peer stops.
+        // The second connection replaces the first, and then the peer shuts down.
         for _ in 0..2 {
             let (here, there) = dialled(identity).await;
             let version = shared.versions.agreed(&here).unwrap();
@@ -443,17 +448,17 @@ mod tests {
         peer.disconnected().await;
         node.shutdown().await;
         assert_eq!(Arc::strong_count(&inbox), 1, "nobody is left who could deliver anything");
-        let told = inbox.0.lock().unwrap();
-        let messages = told.iter().filter(|what| **what == "a message").count();
-        assert!(messages >= 3 && told.last() == Some(&"lost"), "{told:?}");
+        let events = inbox.0.lock().unwrap();
+        let messages = events.iter().filter(|what| **what == "a message").count();
+        assert!(messages >= 3 && events.last() == Some(&"lost"), "{events:?}");
     }
 
     #[tokio::test]
-    async fn what_is_asked_as_the_connection_ends_was_not_delivered() {
+    async fn a_request_queued_at_close_is_not_delivered() {
         let ca = Ca::generate(CLUSTER).unwrap();
         let limits = Limits::default();
         let longest = limits.answer_bytes;
-        // Which of its sides a task looks at first is chance.
+        // Repeat, because `select!` polls its branches in random order.
         for _ in 0..16 {
             let (here, there) = dialled(|id| ca.issue(id).unwrap().identity().unwrap()).await;
             let peer = Arc::new(Peer::new(OTHER, None, &limits));
@@ -465,10 +470,10 @@ mod tests {
             });
             let sent = tokio::spawn({
                 let link = link.clone();
-                async move { link.calls.ask(GroupId(7), "a".into(), until).await }
+                async move { link.calls.call(GroupId(7), "a".into(), until).await }
             });
             let _stream = there.accept_bi().await.unwrap();
-            let mut late = std::pin::pin!(link.calls.ask(GroupId(7), "b".into(), until));
+            let mut late = std::pin::pin!(link.calls.call(GroupId(7), "b".into(), until));
             tokio::select! {
                 biased;
                 _ = &mut late => unreachable!("nobody answers"),
@@ -477,7 +482,7 @@ mod tests {
             link.connection.close(Code::Shutdown.number(), b"");
             running.await.unwrap().unwrap();
             link.calls.end();
-            assert_eq!((sent.await.unwrap(), late.await), (Err(Lost::Sent), Err(Lost::NotSent)));
+            assert_eq!((sent.await.unwrap(), late.await), (Err(CallError::Sent), Err(CallError::NotSent)));
         }
     }
 }

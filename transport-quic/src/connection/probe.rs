@@ -1,10 +1,12 @@
-//! Notices at once that a peer's process has ended, where its host still runs: the host says that the port is closed (ICMP).
+//! Quickly detects that a peer's process has exited while its host is up, from an ICMP "port unreachable"
+//! reply.
 //!
-//! The system tells that only to a socket connected to the very address, which that of QUIC is not. So when the peer owes an
-//! answer for a while, a datagram of one byte is sent from a connected one. No port that is open answers it.
+//! The operating system reports that only to a connected socket, and the QUIC socket is not connected. When
+//! an acknowledgement is overdue, a one-byte datagram is therefore sent from a connected socket. An open port
+//! ignores it.
 //!
-//! Only a port on which the peer is known to listen is asked. Another one, from which it has dialled, may be a translator's (NAT),
-//! which lets nothing through but from where the peer speaks to: the host calls it closed, though the peer lives.
+//! Only ports on which the peer is known to listen are probed. Another source port may belong to a NAT that
+//! admits only the address the peer sends to, and would be reported as closed although the peer is alive.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -19,37 +21,37 @@ use crate::{
     protocol::code::Code,
 };
 
-/// For how many looks in a row the peer must have owed an answer.
-const PATIENCE: u32 = 2;
+/// The number of consecutive checks for which an acknowledgement must be outstanding.
+const MISSED_CHECKS: u32 = 2;
 
-/// Not the beginning of any QUIC packet: bit 0x40 is always set there.
-const NOTHING: [u8; 1] = [0];
+/// Not a valid QUIC packet, whose first byte always has bit 0x40 set.
+const PROBE: [u8; 1] = [0];
 
-/// Runs as long as the connection.
+/// Runs for the lifetime of the connection.
 pub(crate) async fn watch(peer: Arc<Peer>, link: Arc<Link>, keep_alive: Duration) {
-    let look = (keep_alive / 4).clamp(Duration::from_millis(20), Duration::from_millis(250));
-    let mut looks = interval(look);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let period = (keep_alive / 4).clamp(Duration::from_millis(20), Duration::from_millis(250));
+    let mut ticks = interval(period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut before = Traffic::of(&link);
-    let mut owed = 0;
+    let mut missed = 0;
     loop {
-        looks.tick().await;
+        ticks.tick().await;
         let now = Traffic::of(&link);
         if now.received != before.received {
-            (before, owed) = (now, 0);
-        } else if now.asked != before.asked {
-            owed += 1;
+            (before, missed) = (now, 0);
+        } else if now.sent != before.sent {
+            missed += 1;
         }
-        let late = look * owed > link.connection.rtt() * 4;
-        if owed < PATIENCE || !late {
+        let late = period * missed > link.connection.rtt() * 4;
+        if missed < MISSED_CHECKS || !late {
             continue;
         }
         let address = link.connection.remote_address();
-        let is_its_own = link.dialled_by != peer.id || peer.listens_at(address);
-        if !is_its_own && !peer.is_named_with(address.port()) {
+        let is_listen_address = link.dialled_by != peer.id || peer.listens_at(address);
+        if !is_listen_address && !peer.is_named_with(address.port()) {
             continue;
         }
-        match port_is_closed(address, look).await {
+        match port_is_closed(address, period).await {
             Ok(true) => {
                 peer.found_ended.add(1);
                 info!(peer = %peer.id, from = %address, "the peer's process has ended: its port is closed");
@@ -62,21 +64,21 @@ pub(crate) async fn watch(peer: Arc<Peer>, link: Arc<Link>, keep_alive: Duration
     }
 }
 
-/// What has come, and what has been sent that has to be answered.
+/// Counts of datagrams received and of frames sent that require an acknowledgement.
 struct Traffic {
     received: u64,
-    asked: u64,
+    sent: u64,
 }
 
 impl Traffic {
     fn of(link: &Link) -> Self {
         let stats = link.connection.stats();
-        Self { received: stats.udp_rx.datagrams, asked: stats.frame_tx.stream + stats.frame_tx.ping }
+        Self { received: stats.udp_rx.datagrams, sent: stats.frame_tx.stream + stats.frame_tx.ping }
     }
 }
 
-/// Waits for a word of it from the host at `address`; silence is a no.
-async fn port_is_closed(address: SocketAddr, patience: Duration) -> io::Result<bool> {
+/// Probes `address`. Returns `false` if the host does not reply within `max_wait`.
+async fn port_is_closed(address: SocketAddr, max_wait: Duration) -> io::Result<bool> {
     let address = match address {
         SocketAddr::V6(v6) => v6.ip().to_ipv4_mapped().map_or(address, |ip| (ip, v6.port()).into()),
         SocketAddr::V4(_) => address,
@@ -84,8 +86,8 @@ async fn port_is_closed(address: SocketAddr, patience: Duration) -> io::Result<b
     let any: SocketAddr = if address.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0_u16; 8], 0).into() };
     let socket = UdpSocket::bind(any).await?;
     socket.connect(address).await?;
-    socket.send(&NOTHING).await?;
-    match timeout(patience, socket.recv(&mut [0])).await {
+    socket.send(&PROBE).await?;
+    match timeout(max_wait, socket.recv(&mut [0])).await {
         Ok(Err(err)) => match err.kind() {
             io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset => Ok(true),
             _ => Err(err),

@@ -1,5 +1,5 @@
-//! Looks again at those that are connected: their certificates may have expired, or the authorities that this node takes, or
-//! the list of those allowed, may have changed since.
+//! Revalidates established connections, because certificates expire and the trusted authorities or the
+//! allow-list can change.
 
 use std::sync::Arc;
 
@@ -14,19 +14,19 @@ use crate::{
 };
 
 /// Runs until the transport stops.
-pub(crate) async fn keep(shared: Arc<Shared>) {
+pub(crate) async fn run(shared: Arc<Shared>) {
     let mut ticks = interval(shared.limits.recheck);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             () = shared.stop.cancelled() => return,
-            _ = ticks.tick() => all(&shared),
+            _ = ticks.tick() => check_all(&shared),
         }
     }
 }
 
-/// Closes the connections that would not be made today.
-pub(crate) fn all(shared: &Shared) {
+/// Closes every connection whose peer is no longer authorized.
+pub(crate) fn check_all(shared: &Shared) {
     for peer in shared.all_peers() {
         if let Some(link) = peer.link() {
             check(shared, &peer, &link);
@@ -34,14 +34,15 @@ pub(crate) fn all(shared: &Shared) {
     }
 }
 
-/// Closes this connection if it would not be made today; says whether it may stay. Call it once the connection is in use:
-/// a change is looked for either here, or by whoever makes it.
+/// Closes the connection if its peer is no longer authorized, and returns whether it may stay open.
+///
+/// Call this after installing the connection, so that a concurrent change is caught either here or by the
+/// code that makes the change.
 pub(crate) fn check(shared: &Shared, peer: &Peer, link: &Link) -> bool {
     let (code, why, counter) = if !shared.allows(peer.id) {
         (Code::NotAllowed, not_allowed(peer.id), &shared.disallowed)
-    } else if let Err(err) = shared.credentials().still_accept(&link.connection, link.dialled_by == shared.id)
-    {
-        let why = format!("the certificate shown on this connection would not be taken any more: {err}");
+    } else if let Err(err) = shared.credentials().reverify(&link.connection, link.dialled_by == shared.id) {
+        let why = format!("the certificate presented on this connection is no longer accepted: {err}");
         (Code::Certificate, why, &shared.outdated)
     } else {
         return true;
@@ -54,7 +55,7 @@ pub(crate) fn check(shared: &Shared, peer: &Peer, link: &Link) -> bool {
     false
 }
 
-/// Why a node that isn't on the list is not connected.
+/// The reason given for refusing a node that is not on the allow-list.
 pub(crate) fn not_allowed(node: NodeId) -> String {
-    format!("node {node} is not on the list of nodes that are allowed here")
+    format!("node {node} is not on the allow-list")
 }

@@ -1,4 +1,4 @@
-//! The UDP socket, and what identifies this endpoint to those that spoke with it before it was restarted.
+//! Sets up the UDP socket and the QUIC endpoint, with stateless resets that work across restarts.
 
 use std::{
     io,
@@ -30,7 +30,7 @@ pub(crate) fn open(
 fn bind(listen: SocketAddr, buffer: usize) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(listen), Type::DGRAM, Some(Protocol::UDP))?;
     if listen.is_ipv6() && listen.ip().is_unspecified() {
-        // Both families, whatever the system's default. Where it can't be had, IPv6 alone is better than nothing.
+        // Request dual-stack regardless of the system default, and fall back to IPv6 only.
         let _best_effort = socket.set_only_v6(false);
     }
     size_buffers(&socket, buffer);
@@ -38,38 +38,38 @@ fn bind(listen: SocketAddr, buffer: usize) -> io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
-/// Linux gives 208 KiB by default, which one burst on loopback overruns. Asking for more than the system allows is cut
-/// down on Linux and refused elsewhere: then ask for less.
+/// Enlarges the socket buffers: one loopback burst overruns Linux's default of 208 KiB. Linux caps an
+/// excessive request; other systems reject it, so retry with less.
 fn size_buffers(socket: &Socket, wanted: usize) {
     const ENOUGH: usize = 128 << 10;
-    let ask = |set: &dyn Fn(usize) -> io::Result<()>| {
+    let request = |set: &dyn Fn(usize) -> io::Result<()>| {
         let mut size = wanted;
         while let Err(err) = set(size) {
-            debug!("can't have a UDP buffer of {size} bytes: {err}");
+            debug!("can't set the UDP buffer size to {size} bytes: {err}");
             size /= 2;
             if size < ENOUGH {
                 break;
             }
         }
     };
-    ask(&|size| socket.set_recv_buffer_size(size));
-    ask(&|size| socket.set_send_buffer_size(size));
+    request(&|size| socket.set_recv_buffer_size(size));
+    request(&|size| socket.set_send_buffer_size(size));
 }
 
-/// Reset tokens are made with a key that stays the same when the node is restarted, so that it can tell a peer at once that
-/// an old connection is gone (RFC 9000, 10.3), where the peer would else wait for a timeout.
+/// Derives the reset key from the private key, so that a restarted node can reset old connections immediately
+/// (RFC 9000, 10.3). The peer would otherwise wait for a timeout.
 fn endpoint_config(identity: &Identity) -> EndpointConfig {
     let secret = hmac::Key::new(hmac::HMAC_SHA256, identity.key.secret_der());
     let derived = hmac::sign(&secret, b"quorate stateless reset");
     let mut config = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref())));
-    // Above 1,200 and so never refused.
+    // This cannot fail, because the size is above 1,200.
     let _valid = config.max_udp_payload_size(DATAGRAM);
     config.cid_generator(|| Box::new(RandomIds(SystemRandom::new())));
     config
 }
 
-/// Makes connection ids that say nothing. Those that quinn makes by default are recognised only by the process that made
-/// them, and a packet with another's gets no answer: no reset would ever be sent after a restart.
+/// Generates purely random connection ids. quinn's default ids are recognized only by the process that made
+/// them, and packets with other ids are ignored, so no reset would be sent after a restart.
 struct RandomIds(SystemRandom);
 
 impl RandomIds {

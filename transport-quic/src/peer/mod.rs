@@ -1,4 +1,4 @@
-//! One other node: what waits for it, the connection to it, and its account.
+//! Per-peer state: send queues, the current connection and counters.
 
 pub(crate) mod pending;
 mod queue;
@@ -30,34 +30,36 @@ use crate::{
     },
     protocol::code::Code,
     stats::{BulkCounters, ConnectionStats, Counter, Counters, PeerStats},
-    throttle::{concurrency::Turns, rate::Quiet},
+    throttle::{concurrency::ConcurrencyLimiter, rate::RateLimiter},
 };
 
-/// One other node. Its connections come and go.
+/// The state of a remote node, which outlives its connections.
 #[derive(Debug)]
 pub(crate) struct Peer {
     pub(crate) id: NodeId,
-    /// Where it listens; `None` for a node that isn't in the address book: it has to dial.
+    /// The listen address. `None` if the peer is not in the address book, in which case only the peer can
+    /// dial.
     address: watch::Sender<Option<PeerAddress>>,
-    /// What that meant when it was last looked up.
+    /// The result of the last resolution of `address`.
     resolved: Mutex<Vec<SocketAddr>>,
-    /// Somebody dials it, or waits to.
+    /// Whether a dialler task has been started.
     dialled: AtomicBool,
-    /// Nobody needs to dial it any more: there is no account of it.
-    pub(crate) forgotten: CancellationToken,
-    /// How many times it may still connect, for now.
-    arrivals: Quiet,
-    control: Lane,
-    append: Lane,
+    /// Cancelled when the peer is removed from the peer table, which stops its dialler.
+    pub(crate) evicted: CancellationToken,
+    /// Limits the rate of incoming connections.
+    reconnects: RateLimiter,
+    control: Outbox,
+    append: Outbox,
     /// The connection in use.
     link: watch::Sender<Option<Arc<Link>>>,
-    /// See [`Peer::in_order`].
-    order: Mutex<()>,
-    /// Its last connection was of use: the next one may be dialled at once.
-    steady: AtomicBool,
-    /// It has closed the last connection because this node is not on its list, and not let it in since.
+    /// See [`Peer::lock_notifications`].
+    notifications: Mutex<()>,
+    /// Whether the last connection carried valid traffic. If so, the next dial skips the backoff.
+    healthy: AtomicBool,
+    /// Whether the peer closed the last connection because of its allow-list and has not accepted this node
+    /// since.
     disallows: AtomicBool,
-    warnings: Quiet,
+    warnings: RateLimiter,
     pub(crate) connections: Counter,
     pub(crate) violations: Counter,
     pub(crate) found_ended: Counter,
@@ -66,35 +68,35 @@ pub(crate) struct Peer {
     pub(crate) forward_sent_bytes: Counter,
     pub(crate) forward_received_bytes: Counter,
     pub(crate) bulk: BulkCounters,
-    /// On connections that have ended.
+    /// Packet totals of closed connections.
     sent_packets: Counter,
     lost_packets: Counter,
 }
 
-/// One class of messages.
+/// The send queue and counters for one message class.
 #[derive(Debug)]
-pub(crate) struct Lane {
+pub(crate) struct Outbox {
     pub(crate) queue: Queue,
     pub(crate) counters: Counters,
 }
 
-/// One connection.
+/// An established connection and its per-connection state.
 #[derive(Debug)]
 pub(crate) struct Link {
     pub(crate) connection: Connection,
     pub(crate) dialled_by: NodeId,
-    /// The transport version that both sides have agreed upon.
+    /// The negotiated transport version.
     pub(crate) version: u8,
     pub(crate) since: Instant,
-    /// Which requests may be on their way.
-    pub(crate) turns: Turns,
-    /// Short requests.
+    /// Limits the requests in flight.
+    pub(crate) limiter: ConcurrencyLimiter,
+    /// Pending short requests.
     pub(crate) calls: Calls,
-    /// The peer has opened its stream for short requests.
-    pub(crate) is_called: AtomicBool,
-    /// How many bulk streams may still be opened from here.
+    /// Whether the peer has opened its calls stream.
+    pub(crate) has_calls_stream: AtomicBool,
+    /// Permits for bulk streams opened by this node.
     pub(crate) bulk_out: Arc<Semaphore>,
-    /// How many bulk streams may still be opened by the peer.
+    /// Permits for bulk streams opened by the peer.
     pub(crate) bulk_in: Arc<Semaphore>,
 }
 
@@ -106,22 +108,22 @@ impl Link {
             dialled_by,
             version,
             since: Instant::now(),
-            turns: Turns::new(limits.forwards, limits.forwards_waiting),
+            limiter: ConcurrencyLimiter::new(limits.forwards, limits.forwards_waiting),
             calls: Calls::default(),
-            is_called: AtomicBool::new(false),
+            has_calls_stream: AtomicBool::new(false),
             bulk_out: Arc::new(permits(limits.bulk_streams)),
             bulk_in: Arc::new(permits(limits.bulk_streams)),
         }
     }
 }
 
-/// How many warnings about one peer, and in what time.
+/// The rate limit for warnings about one peer: count and period.
 const WARNINGS: (u32, Duration) = (5, Duration::from_secs(10));
 
-/// In what time a peer's connections are counted.
-const ARRIVALS: Duration = Duration::from_secs(10);
+/// The period over which a peer's connections are counted.
+const RECONNECT_WINDOW: Duration = Duration::from_secs(10);
 
-/// What is known of an address without looking it up.
+/// Returns the socket addresses that need no name resolution.
 fn fixed(address: Option<&PeerAddress>) -> Vec<SocketAddr> {
     match address {
         Some(PeerAddress::Socket(address)) => vec![*address],
@@ -132,22 +134,22 @@ fn fixed(address: Option<&PeerAddress>) -> Vec<SocketAddr> {
 
 impl Peer {
     pub(crate) fn new(id: NodeId, address: Option<PeerAddress>, limits: &Limits) -> Self {
-        let lane =
-            |limit, overflow| Lane { queue: Queue::new(limit, overflow), counters: Counters::default() };
+        let outbox =
+            |limit, overflow| Outbox { queue: Queue::new(limit, overflow), counters: Counters::default() };
         Self {
             id,
             resolved: Mutex::new(fixed(address.as_ref())),
             address: watch::Sender::new(address),
             dialled: AtomicBool::new(false),
-            forgotten: CancellationToken::new(),
-            arrivals: Quiet::new(limits.reconnects, ARRIVALS),
-            control: lane(limits.control, Overflow::Oldest),
-            append: lane(limits.append, Overflow::Newest),
+            evicted: CancellationToken::new(),
+            reconnects: RateLimiter::new(limits.reconnects, RECONNECT_WINDOW),
+            control: outbox(limits.control, Overflow::Oldest),
+            append: outbox(limits.append, Overflow::Newest),
             link: watch::Sender::new(None),
-            order: Mutex::new(()),
-            steady: AtomicBool::new(true),
+            notifications: Mutex::new(()),
+            healthy: AtomicBool::new(true),
             disallows: AtomicBool::new(false),
-            warnings: Quiet::new(WARNINGS.0, WARNINGS.1),
+            warnings: RateLimiter::new(WARNINGS.0, WARNINGS.1),
             connections: Counter::default(),
             violations: Counter::default(),
             found_ended: Counter::default(),
@@ -161,12 +163,12 @@ impl Peer {
         }
     }
 
-    /// Where it listens, now and when that changes.
+    /// Subscribes to the peer's listen address.
     pub(crate) fn address(&self) -> watch::Receiver<Option<PeerAddress>> {
         self.address.subscribe()
     }
 
-    /// It listens there from now on; or nobody is to dial it any more. Nothing happens if that is known.
+    /// Sets the listen address; `None` stops dialling. Does nothing if the address is unchanged.
     pub(crate) fn set_address(&self, address: Option<PeerAddress>) {
         self.address.send_if_modified(|known| {
             let is_new = *known != address;
@@ -178,51 +180,52 @@ impl Peer {
         });
     }
 
-    /// What its address means now.
+    /// Records the result of resolving the peer's address.
     pub(crate) fn resolved_to(&self, addresses: Vec<SocketAddr>) {
         *self.resolved.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
     }
 
-    /// Does it listen there, by the address book?
+    /// Returns whether the address book says that the peer listens at `address`.
     pub(crate) fn listens_at(&self, address: SocketAddr) -> bool {
         let resolved = self.resolved.lock().unwrap_or_else(PoisonError::into_inner);
         resolved.iter().any(|&known| canonical(known) == canonical(address))
     }
 
-    /// Has it a name in the address book that may not have been looked up yet, with this port?
+    /// Returns whether the peer's address includes a host name, possibly unresolved, with this port.
     pub(crate) fn is_named_with(&self, port: u16) -> bool {
         let address = self.address.borrow();
         address.as_ref().is_some_and(|address| address.names_port(port))
     }
 
-    /// Is there nobody yet who dials it? Says so once.
+    /// Returns `true` on the first call only, so that exactly one dialler is started.
     pub(crate) fn needs_dialler(&self) -> bool {
         !self.dialled.swap(true, Relaxed)
     }
 
-    /// It has connected: is that not too often?
+    /// Counts an incoming connection and returns whether it is within the rate limit.
     pub(crate) fn may_connect(&self) -> bool {
-        self.arrivals.allows()
+        self.reconnects.allows()
     }
 
-    /// Neither in the address book nor connected: of no use but for its figures.
-    pub(crate) fn is_idle_stranger(&self) -> bool {
+    /// Returns whether the peer is neither in the address book nor connected, so that only its counters
+    /// remain.
+    pub(crate) fn is_evictable(&self) -> bool {
         self.address.borrow().is_none() && self.link.borrow().is_none()
     }
 
-    pub(crate) const fn lane(&self, class: Class) -> &Lane {
+    pub(crate) const fn outbox(&self, class: Class) -> &Outbox {
         match class {
             Class::Control => &self.control,
             Class::Append => &self.append,
         }
     }
 
-    /// Queues a message, or drops one.
+    /// Queues a message. A full queue drops messages.
     pub(crate) fn send(&self, group: GroupId, message: Message) {
-        let lane = self.lane(message.class());
-        let dropped = lane.queue.push(group, message);
+        let outbox = self.outbox(message.class());
+        let dropped = outbox.queue.push(group, message);
         if dropped > 0 {
-            lane.counters.dropped.add(dropped);
+            outbox.counters.dropped.add(dropped);
         }
     }
 
@@ -236,23 +239,24 @@ impl Peer {
         self.wait(Option::is_some).await;
     }
 
-    /// Waits until there is none.
+    /// Waits until there is no connection.
     pub(crate) async fn disconnected(&self) {
         self.wait(Option::is_none).await;
     }
 
-    /// Hold it from a change of the connection in use until the node has been told: else one that ends and one that begins
-    /// may be told the wrong way round, and the node would take a peer that is there for one that is lost.
-    pub(crate) fn in_order(&self) -> MutexGuard<'_, ()> {
-        self.order.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Hold this lock from changing the current connection until the node has been notified. Otherwise the
+    /// notifications for an old and a new connection could be reordered, and the node would consider a
+    /// connected peer unreachable.
+    pub(crate) fn lock_notifications(&self) -> MutexGuard<'_, ()> {
+        self.notifications.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes `new` the connection to use, unless there is a better one.
+    /// Makes `new` the current connection, unless the existing one takes precedence.
     pub(crate) fn install(&self, me: NodeId, new: &Arc<Link>, limits: &Limits) -> Installed {
         let mut replaced = None;
         let installed = self.link.send_if_modified(|link| {
             let taken = link.as_ref().is_none_or(|old| {
-                let old = Held {
+                let old = Current {
                     dialled_by: old.dialled_by,
                     age: old.since.elapsed(),
                     closed: old.connection.close_reason().is_some(),
@@ -265,27 +269,28 @@ impl Peer {
             taken
         });
         if !installed {
-            return Installed::Not;
+            return Installed::Rejected;
         }
         self.connections.add(1);
-        for lane in [&self.control, &self.append] {
-            lane.counters.dropped.add(lane.queue.drop_older(limits.stale));
+        for outbox in [&self.control, &self.append] {
+            outbox.counters.dropped.add(outbox.queue.drop_older(limits.stale));
         }
         let Some(old) = replaced else {
             return Installed::New;
         };
         old.connection.close(Code::Duplicate.number(), b"replaced by a newer connection");
-        Installed::Instead
+        Installed::Replaced
     }
 
-    /// Keeps the figures of a connection that has ended.
-    pub(crate) fn settle(&self, link: &Link) {
+    /// Adds the packet counts of a closed connection to the totals.
+    pub(crate) fn record_closed(&self, link: &Link) {
         let path = link.connection.stats().path;
         self.sent_packets.add(path.sent_packets);
         self.lost_packets.add(path.lost_packets);
     }
 
-    /// `link` has ended; says whether it was the one in use, so that none is left.
+    /// Removes a closed connection. Returns `true` if it was the current one, which leaves the peer
+    /// disconnected.
     pub(crate) fn uninstall(&self, link: &Arc<Link>) -> bool {
         self.link.send_if_modified(|current| {
             let is_current = current.as_ref().is_some_and(|current| Arc::ptr_eq(current, link));
@@ -296,30 +301,30 @@ impl Peer {
         })
     }
 
-    /// The peer has answered in a way that makes sense.
-    pub(crate) fn mark_steady(&self, steady: bool) {
-        self.steady.store(steady, Relaxed);
+    /// Records whether the connection has carried valid traffic.
+    pub(crate) fn set_healthy(&self, healthy: bool) {
+        self.healthy.store(healthy, Relaxed);
     }
 
-    /// The peer has refused this node, for it is not on its list; or has let it in.
+    /// Records whether the peer's allow-list excludes this node.
     pub(crate) fn mark_disallows(&self, disallows: bool) {
         self.disallows.store(disallows, Relaxed);
     }
 
-    /// Was the last connection of use? Asked once for each.
-    pub(crate) fn was_steady(&self) -> bool {
-        self.steady.swap(false, Relaxed)
+    /// Returns whether the last connection carried valid traffic, and clears the flag.
+    pub(crate) fn take_healthy(&self) -> bool {
+        self.healthy.swap(false, Relaxed)
     }
 
-    /// Says what is wrong with this peer, but not too often.
+    /// Logs a rate-limited warning about this peer.
     pub(crate) fn warn(&self, from: &dyn Display, what: &str, why: &dyn Display) {
-        if let Some(suppressed) = self.warnings.speak() {
+        if let Some(suppressed) = self.warnings.try_acquire() {
             warn!(peer = %self.id, %from, suppressed, "{what}: {why}");
         }
     }
 
     pub(crate) fn stats(&self) -> PeerStats {
-        let class = |lane: &Lane| lane.counters.stats(lane.queue.len());
+        let class = |outbox: &Outbox| outbox.counters.stats(outbox.queue.len());
         let link = self.link();
         let path = link.as_ref().map(|link| link.connection.stats().path);
         let (sent, lost) = path.map_or((0, 0), |path| (path.sent_packets, path.lost_packets));
@@ -351,37 +356,39 @@ impl Peer {
     }
 
     async fn wait(&self, condition: impl Fn(&Option<Arc<Link>>) -> bool) {
-        // The sender is in `self`: it can't be gone.
+        // This cannot fail, because `self` owns the sender.
         let _seen = self.link.subscribe().wait_for(|link| condition(link)).await.is_ok();
     }
 }
 
-/// What has become of a new connection.
+/// The result of installing a new connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Installed {
-    /// It is in use, and there was none.
+    /// It is now current, and there was none before.
     New,
-    /// It is in use instead of another, which is lost.
-    Instead,
-    /// It is not: there is a better one.
-    Not,
+    /// It replaced another connection, which was closed.
+    Replaced,
+    /// The existing connection takes precedence.
+    Rejected,
 }
 
-/// What counts about the connection that a new one would replace.
-struct Held {
+/// The properties of the current connection that decide whether a new one replaces it.
+struct Current {
     dialled_by: NodeId,
     age: Duration,
     closed: bool,
 }
 
-/// Does a new connection take over from the one held? Both nodes must come to the same answer, whatever each of them
-/// has seen first. `tie` is how long after a connection was made another one may still be under way.
+/// Returns whether a new connection replaces the current one. Both nodes must reach the same result,
+/// whichever connection they see first. `tie` is how long after one connection is established a competing
+/// dial may still be in progress.
 ///
-/// A node dials only when it has no connection, and a dial takes `tie` at most. So if the peer has dialled again, what is
-/// held is dead on its side, unless both have dialled at the same time: then the one that the lower id dialled is used.
-fn takes_over(held: &Held, new_by: NodeId, lower: NodeId, tie: Duration) -> bool {
-    let same_side = held.dialled_by == new_by;
-    held.closed || same_side || new_by == lower || held.age > tie
+/// A node dials only while disconnected, and a dial takes at most `tie`. A new dial by the peer therefore
+/// means that the current connection is dead on its side, unless both dialled simultaneously. In that case
+/// the connection dialled by the lower id wins.
+fn takes_over(current: &Current, new_by: NodeId, lower: NodeId, tie: Duration) -> bool {
+    let same_side = current.dialled_by == new_by;
+    current.closed || same_side || new_by == lower || current.age > tie
 }
 
 #[cfg(test)]
@@ -391,18 +398,18 @@ mod tests {
     #[test]
     fn of_two_connections_dialled_at_once_both_keep_the_one_of_the_lower_id() {
         let (a, b, tie) = (NodeId(1), NodeId(2), Duration::from_secs(2));
-        let held = |dialled_by| Held { dialled_by, age: Duration::from_millis(3), closed: false };
-        // Node a has its own first, then b's comes; node b has its own first, then a's comes.
-        assert!(!takes_over(&held(a), b, a, tie));
-        assert!(takes_over(&held(b), a, a, tie));
+        let current = |dialled_by| Current { dialled_by, age: Duration::from_millis(3), closed: false };
+        // Each node sees its own connection first, then the other's.
+        assert!(!takes_over(&current(a), b, a, tie));
+        assert!(takes_over(&current(b), a, a, tie));
     }
 
     #[test]
-    fn a_peer_that_dials_again_has_lost_what_it_had() {
+    fn a_redial_replaces_the_current_connection() {
         let (a, b, tie) = (NodeId(1), NodeId(2), Duration::from_secs(2));
-        let held = |dialled_by, age, closed| Held { dialled_by, age, closed };
-        assert!(takes_over(&held(b, Duration::ZERO, false), b, a, tie));
-        assert!(takes_over(&held(a, Duration::ZERO, true), b, a, tie));
-        assert!(takes_over(&held(a, Duration::from_secs(3), false), b, a, tie));
+        let current = |dialled_by, age, closed| Current { dialled_by, age, closed };
+        assert!(takes_over(&current(b, Duration::ZERO, false), b, a, tie));
+        assert!(takes_over(&current(a, Duration::ZERO, true), b, a, tie));
+        assert!(takes_over(&current(a, Duration::from_secs(3), false), b, a, tie));
     }
 }

@@ -14,25 +14,25 @@ use tokio::{
 
 use crate::protocol::{framing::Packer, stream_io::BATCH};
 
-/// The longest request, and the longest answer, that shares a stream; longer ones would hold up those behind them.
-pub(crate) const LONGEST: usize = 32 << 10;
+/// The size limit for requests and responses on the shared stream. Longer ones would block those behind them.
+pub(crate) const MAX_CALL_BYTES: usize = 32 << 10;
 
-/// What precedes a request in its frame: its number, and what is said about it.
+/// The length of a call's header: the request number and the operation.
 pub(crate) const HEAD: usize = size_of::<u64>() + 1;
 
-/// What is said about a number.
-pub(crate) mod say {
+/// Operation codes of call frames.
+pub(crate) mod op {
     /// The request follows.
-    pub(crate) const ASK: u8 = 0;
-    /// Nobody waits for the answer any more.
-    pub(crate) const GONE: u8 = 1;
+    pub(crate) const REQUEST: u8 = 0;
+    /// The caller no longer waits for the response.
+    pub(crate) const CANCEL: u8 = 1;
 }
 
-/// The requests that share a stream to the peer, in the order of their numbers.
+/// The pending calls to one peer, ordered by request number.
 #[derive(Debug, Default)]
 pub(crate) struct Calls {
     state: Mutex<State>,
-    /// There is something to write.
+    /// Wakes the writer.
     more: Notify,
 }
 
@@ -40,14 +40,14 @@ pub(crate) struct Calls {
 struct State {
     /// The number of the next request.
     next: u64,
-    /// Not handed to the stream yet.
+    /// Requests not yet passed to the stream.
     queue: VecDeque<Call>,
-    /// Handed to the stream, and then given up.
-    gone: Vec<u64>,
-    /// Who waits for the answer to which number.
-    waiting: BTreeMap<u64, oneshot::Sender<Result<Bytes, Lost>>>,
-    /// The stream has ended, or the connection.
-    over: bool,
+    /// Requests cancelled after they were passed to the stream.
+    cancelled: Vec<u64>,
+    /// The waiting callers, by request number.
+    waiting: BTreeMap<u64, oneshot::Sender<Result<Bytes, CallError>>>,
+    /// Whether the stream or the connection has ended.
+    closed: bool,
 }
 
 #[derive(Debug)]
@@ -57,29 +57,34 @@ struct Call {
     request: Bytes,
 }
 
-/// Why there is no answer.
+/// The reason why a call has no response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Lost {
-    /// The stream had ended before the request: another way may be tried.
-    Over,
-    /// The request never left.
+pub(crate) enum CallError {
+    /// The stream ended before the call. The caller may try a dedicated stream.
+    Closed,
+    /// The request was never sent.
     NotSent,
-    /// The peer may have it.
+    /// The peer may have received the request.
     Sent,
-    /// The same, and the time is up.
-    Late,
-    /// There is one, longer than this node takes.
+    /// The peer may have received the request, and the deadline has passed.
+    TimedOut,
+    /// The response exceeds this node's size limit.
     TooLong,
 }
 
 impl Calls {
-    /// Hands a request on, and waits for its answer: a status, and what goes with it.
-    pub(crate) async fn ask(&self, group: GroupId, request: Bytes, until: Instant) -> Result<Bytes, Lost> {
-        let (answer, heard) = oneshot::channel();
+    /// Queues a request and waits for its response: a status byte followed by the body.
+    pub(crate) async fn call(
+        &self,
+        group: GroupId,
+        request: Bytes,
+        until: Instant,
+    ) -> Result<Bytes, CallError> {
+        let (answer, response) = oneshot::channel();
         let number = {
             let mut state = self.lock();
-            if state.over {
-                return Err(Lost::Over);
+            if state.closed {
+                return Err(CallError::Closed);
             }
             let number = state.next;
             state.next += 1;
@@ -88,16 +93,16 @@ impl Calls {
             number
         };
         self.more.notify_one();
-        // Also if whoever asks goes away.
-        let asking = Asking { calls: self, number };
-        match timeout_at(until, heard).await {
-            Ok(heard) => heard.unwrap_or(Err(Lost::Sent)),
-            Err(_elapsed) => Err(if asking.give_up() { Lost::NotSent } else { Lost::Late }),
+        // Cancels the request if this future is dropped.
+        let guard = CancelGuard { calls: self, number };
+        match timeout_at(until, response).await {
+            Ok(response) => response.unwrap_or(Err(CallError::Sent)),
+            Err(_elapsed) => Err(if guard.cancel() { CallError::NotSent } else { CallError::TimedOut }),
         }
     }
 
-    /// Nobody waits for this one any more. Says whether it never left.
-    fn give_up(&self, number: u64) -> bool {
+    /// Cancels a request. Returns `true` if it was never sent.
+    fn cancel(&self, number: u64) -> bool {
         let mut state = self.lock();
         if state.waiting.remove(&number).is_none() {
             return false;
@@ -106,18 +111,18 @@ impl Calls {
             state.queue.remove(at);
             return true;
         }
-        state.gone.push(number);
+        state.cancelled.push(number);
         drop(state);
         self.more.notify_one();
         false
     }
 
     /// Waits until there is something to write.
-    pub(crate) async fn asked(&self) {
+    pub(crate) async fn ready(&self) {
         loop {
             {
                 let state = self.lock();
-                if !(state.queue.is_empty() && state.gone.is_empty()) {
+                if !(state.queue.is_empty() && state.cancelled.is_empty()) {
                     return;
                 }
             }
@@ -125,34 +130,34 @@ impl Calls {
         }
     }
 
-    /// Takes what is to be written, or some of it. What is given up comes first: it leaves room at the peer for the rest.
+    /// Packs one batch of frames. Cancellations go first, because they free capacity at the peer.
     pub(crate) fn take(&self, packer: &mut Packer) {
         let mut state = self.lock();
-        for number in state.gone.drain(..) {
-            packer.frame(GroupId(0), &head(number, say::GONE), &Bytes::new());
+        for number in state.cancelled.drain(..) {
+            packer.frame(GroupId(0), &head(number, op::CANCEL), &Bytes::new());
         }
         while packer.bytes() < BATCH
             && let Some(call) = state.queue.pop_front()
         {
-            packer.frame(call.group, &head(call.number, say::ASK), &call.request);
+            packer.frame(call.group, &head(call.number, op::REQUEST), &call.request);
         }
     }
 
-    pub(crate) fn answered(&self, number: u64, answer: Result<Bytes, Lost>) {
-        // If there is none, it was given up in the meantime.
-        if let Some(asker) = self.lock().waiting.remove(&number) {
-            let _gone = asker.send(answer);
+    pub(crate) fn answered(&self, number: u64, answer: Result<Bytes, CallError>) {
+        // A missing caller has cancelled the request.
+        if let Some(caller) = self.lock().waiting.remove(&number) {
+            let _gone = caller.send(answer);
         }
     }
 
-    /// The stream has ended, or the connection: nothing more is answered, and nothing more is taken.
+    /// Fails all pending and future calls, because the stream or the connection has ended.
     pub(crate) fn end(&self) {
         let mut state = self.lock();
-        state.over = true;
-        state.gone.clear();
+        state.closed = true;
+        state.cancelled.clear();
         let unsent = std::mem::take(&mut state.queue).front().map_or(u64::MAX, |call| call.number);
-        for (number, asker) in std::mem::take(&mut state.waiting) {
-            let _gone = asker.send(Err(if number < unsent { Lost::Sent } else { Lost::NotSent }));
+        for (number, caller) in std::mem::take(&mut state.waiting) {
+            let _gone = caller.send(Err(if number < unsent { CallError::Sent } else { CallError::NotSent }));
         }
     }
 
@@ -161,25 +166,25 @@ impl Calls {
     }
 }
 
-struct Asking<'a> {
+struct CancelGuard<'a> {
     calls: &'a Calls,
     number: u64,
 }
 
-impl Asking<'_> {
-    fn give_up(&self) -> bool {
-        self.calls.give_up(self.number)
+impl CancelGuard<'_> {
+    fn cancel(&self) -> bool {
+        self.calls.cancel(self.number)
     }
 }
 
-impl Drop for Asking<'_> {
+impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
-        self.give_up();
+        self.cancel();
     }
 }
 
-fn head(number: u64, say: u8) -> [u8; HEAD] {
-    let mut head = [say; HEAD];
+fn head(number: u64, op: u8) -> [u8; HEAD] {
+    let mut head = [op; HEAD];
     head[..HEAD - 1].copy_from_slice(&number.to_le_bytes());
     head
 }
@@ -195,19 +200,19 @@ mod tests {
 
     const GROUP: GroupId = GroupId(7);
 
-    type Asked = JoinHandle<Result<Bytes, Lost>>;
+    type Pending = JoinHandle<Result<Bytes, CallError>>;
 
-    fn ask(calls: &Arc<Calls>, text: &'static str) -> Asked {
+    fn call(calls: &Arc<Calls>, text: &'static str) -> Pending {
         let calls = calls.clone();
         let until = Instant::now() + Duration::from_secs(5);
-        tokio::spawn(async move { calls.ask(GROUP, text.into(), until).await })
+        tokio::spawn(async move { calls.call(GROUP, text.into(), until).await })
     }
 
-    /// What the peer would read.
+    /// Returns the frames that the peer would read.
     fn written(calls: &Calls) -> Vec<(u64, u8, Vec<u8>)> {
         let mut packer = Packer::default();
         calls.take(&mut packer);
-        let mut parser = Parser::new(HEAD + LONGEST);
+        let mut parser = Parser::new(HEAD + MAX_CALL_BYTES);
         parser.push(&packer.pieces().concat());
         let mut found = Vec::new();
         while let Some((_, body)) = parser.next().unwrap() {
@@ -217,52 +222,55 @@ mod tests {
         found
     }
 
-    /// Two requests, of which only the first was handed to the stream.
-    async fn one_has_left() -> (Arc<Calls>, Asked, Asked) {
+    /// Makes two requests and passes only the first to the stream.
+    async fn one_sent_one_queued() -> (Arc<Calls>, Pending, Pending) {
         let calls = Arc::new(Calls::default());
-        let left = ask(&calls, "left");
+        let left = call(&calls, "left");
         yield_now().await;
         assert_eq!(written(&calls).len(), 1);
-        let stays = ask(&calls, "stays");
+        let stays = call(&calls, "stays");
         yield_now().await;
         (calls, left, stays)
     }
 
     #[tokio::test]
-    async fn answers_find_who_asked_in_any_order() {
+    async fn responses_reach_their_callers_in_any_order() {
         let calls = Arc::new(Calls::default());
-        let asked = [ask(&calls, "a"), ask(&calls, "b")];
+        let pending = [call(&calls, "a"), call(&calls, "b")];
         yield_now().await;
-        assert_eq!(written(&calls), [(0, say::ASK, b"a".to_vec()), (1, say::ASK, b"b".to_vec())]);
+        assert_eq!(written(&calls), [(0, op::REQUEST, b"a".to_vec()), (1, op::REQUEST, b"b".to_vec())]);
         calls.answered(1, Ok("to b".into()));
         calls.answered(0, Ok("to a".into()));
         calls.answered(5, Ok("to nobody".into()));
-        let [a, b] = asked;
+        let [a, b] = pending;
         assert_eq!((a.await.unwrap(), b.await.unwrap()), (Ok("to a".into()), Ok("to b".into())));
         assert_eq!(written(&calls), []);
     }
 
     #[tokio::test]
-    async fn whoever_gives_up_takes_back_what_has_not_left_and_says_so_of_the_rest() {
-        let (calls, left, stays) = one_has_left().await;
-        for asked in [&left, &stays] {
-            asked.abort();
+    async fn cancelling_dequeues_unsent_requests_and_reports_sent_ones() {
+        let (calls, left, stays) = one_sent_one_queued().await;
+        for pending in [&left, &stays] {
+            pending.abort();
         }
         assert!(left.await.is_err() && stays.await.is_err());
-        assert_eq!(written(&calls), [(0, say::GONE, Vec::new())]);
+        assert_eq!(written(&calls), [(0, op::CANCEL, Vec::new())]);
     }
 
     #[tokio::test]
-    async fn at_the_end_it_is_known_which_requests_have_left() {
-        let (calls, left, stays) = one_has_left().await;
+    async fn closing_distinguishes_sent_from_unsent_requests() {
+        let (calls, left, stays) = one_sent_one_queued().await;
         calls.end();
-        let ended = (left.await.unwrap(), stays.await.unwrap(), ask(&calls, "late").await.unwrap());
-        assert_eq!(ended, (Err(Lost::Sent), Err(Lost::NotSent), Err(Lost::Over)));
+        let ended = (left.await.unwrap(), stays.await.unwrap(), call(&calls, "late").await.unwrap());
+        assert_eq!(ended, (Err(CallError::Sent), Err(CallError::NotSent), Err(CallError::Closed)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn in_time_or_not_it_is_known_which_requests_have_left() {
-        let (_calls, left, stays) = one_has_left().await;
-        assert_eq!((left.await.unwrap(), stays.await.unwrap()), (Err(Lost::Late), Err(Lost::NotSent)));
+    async fn a_timeout_distinguishes_sent_from_unsent_requests() {
+        let (_calls, left, stays) = one_sent_one_queued().await;
+        assert_eq!(
+            (left.await.unwrap(), stays.await.unwrap()),
+            (Err(CallError::TimedOut), Err(CallError::NotSent))
+        );
     }
 }

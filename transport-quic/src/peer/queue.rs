@@ -1,4 +1,4 @@
-//! What waits to be sent to one peer, of one class: bounded in messages and bytes. What doesn't fit is dropped.
+//! The send queue for one peer and message class. It is bounded in messages and bytes, and drops on overflow.
 
 use std::{
     collections::VecDeque,
@@ -11,17 +11,17 @@ use tokio::sync::Notify;
 
 use crate::config::limits::QueueLimit;
 
-/// What is dropped from a full queue.
+/// Which messages a full queue drops.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Overflow {
-    /// The oldest: of control messages, the newest says what is true now, and the others repeat an earlier state.
+    /// The oldest. The newest control message describes the current state and supersedes the others.
     Oldest,
-    /// The newest: an append is of use only to a peer that has got those before it. What is dropped here is sent
-    /// again once the peer says where its log ends.
+    /// The newest. An append is useful only to a peer that has its predecessors. Dropped entries are resent
+    /// once the peer reports where its log ends.
     Newest,
 }
 
-/// Messages waiting; see the module.
+/// A bounded queue of outgoing messages.
 #[derive(Debug)]
 pub(crate) struct Queue {
     limit: QueueLimit,
@@ -43,7 +43,7 @@ struct Queued {
     message: Message,
 }
 
-/// What a message is counted as beside its entries, so that a flood of empty ones has a size too.
+/// The size charged per message in addition to its entries, so that empty messages count too.
 const OVERHEAD: usize = 64;
 
 impl Queue {
@@ -51,8 +51,8 @@ impl Queue {
         Self { limit, overflow, waiting: Mutex::default(), ready: Notify::new() }
     }
 
-    /// Adds a message; says how many were dropped. One that is longer than the whole limit is taken if nothing else
-    /// waits, for it would never be sent otherwise.
+    /// Adds a message and returns the number dropped. An empty queue accepts a message larger than the byte
+    /// limit, which could otherwise never be sent.
     pub(crate) fn push(&self, group: GroupId, message: Message) -> u64 {
         let size = size(&message);
         let queued = Queued { since: Instant::now(), group, message };
@@ -82,12 +82,12 @@ impl Queue {
             if self.try_take(bytes, batch) {
                 return;
             }
-            // A message that comes between the look and the wait leaves a permit behind.
+            // A push between the check and the wait leaves a permit, so no wake-up is lost.
             self.ready.notified().await;
         }
     }
 
-    /// Drops what has waited for longer than `age`; says how many.
+    /// Drops messages older than `age` and returns their number.
     pub(crate) fn drop_older(&self, age: Duration) -> u64 {
         let mut waiting = self.lock();
         let mut dropped = 0;
@@ -98,7 +98,7 @@ impl Queue {
         dropped
     }
 
-    /// How many messages and bytes wait.
+    /// Returns the number of queued messages and bytes.
     pub(crate) fn len(&self) -> (usize, usize) {
         let waiting = self.lock();
         (waiting.messages.len(), waiting.bytes)
@@ -120,7 +120,7 @@ impl Queue {
     }
 
     fn lock(&self) -> MutexGuard<'_, Waiting> {
-        // Nothing panics while it holds the lock; if it did, the queue would still be a queue.
+        // Nothing panics while holding the lock, and the queue would remain usable if it did.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_waited_too_long_goes() {
+    fn stale_messages_are_dropped() {
         let queue = Queue::new(QueueLimit { messages: 100, bytes: 1 << 20 }, Overflow::Oldest);
         queue.push(GroupId(1), heartbeat(1));
         assert_eq!(queue.drop_older(Duration::from_secs(3600)), 0);
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_waits_is_woken() {
+    async fn a_push_wakes_the_reader() {
         let queue = std::sync::Arc::new(Queue::new(QueueLimit { messages: 9, bytes: 999 }, Overflow::Oldest));
         let other = queue.clone();
         let waiting = tokio::spawn(async move {

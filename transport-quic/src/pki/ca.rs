@@ -1,4 +1,4 @@
-//! An authority for development: one key in one directory.
+//! A certificate authority for development, stored as one key in one directory.
 
 use std::{
     fmt,
@@ -16,33 +16,33 @@ use rcgen::{
 use super::{Identity, PkiError, files};
 use crate::pki::names::{ClusterId, node_name};
 
-/// Signs certificates for the nodes of a cluster. Whoever holds its key can pretend to be any of them: in production,
-/// let an authority that you guard issue them instead.
+/// A certificate authority that issues node certificates. Anyone who has its key can impersonate any node, so
+/// use a properly protected authority in production.
 pub struct Ca {
     cluster: ClusterId,
     certificate: String,
     key: KeyPair,
 }
 
-/// How long what [`Ca`] issues is valid. It is for development, where a cluster that stops working on its birthday
-/// helps nobody.
+/// The validity period of what [`Ca`] issues: long, so that a development cluster does not stop after a year.
 const VALIDITY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// A certificate is valid a little before it was made: clocks differ.
+/// Certificates are backdated by this much to tolerate clock skew.
 const SKEW: Duration = Duration::from_secs(24 * 3600);
 
 const CERTIFICATE: &str = "ca.pem";
 const KEY: &str = "ca.key";
 
 impl Ca {
-    /// A new authority for `cluster`, with a new key (ECDSA P-256).
+    /// Creates an authority for `cluster` with a new ECDSA P-256 key.
     ///
     /// # Errors
-    /// If the machine gives no randomness.
+    /// If the system's random number generator fails.
     pub fn generate(cluster: ClusterId) -> Result<Self, PkiError> {
         let failed = |err: rcgen::Error| PkiError::crypto("can't make a certificate authority", &err);
         let key = KeyPair::generate().map_err(failed)?;
-        // The name is the key's, too: two authorities of one name would be taken for one whose signature is bad.
+        // Include the key's fingerprint: two authorities with one name would look like one with a bad
+        // signature.
         let print = ring::digest::digest(&ring::digest::SHA256, key.public_key_raw());
         let print: String = print.as_ref().iter().take(4).map(|byte| format!("{byte:02x}")).collect();
         let name = format!("quorate development CA {print} of cluster {cluster}");
@@ -53,18 +53,18 @@ impl Ca {
         Ok(Self { cluster, certificate, key })
     }
 
-    /// A certificate for `node`, with a new key.
+    /// Issues a certificate with a new key for `node`.
     ///
     /// # Errors
-    /// If the machine gives no randomness.
+    /// If the system's random number generator fails.
     pub fn issue(&self, node: NodeId) -> Result<Issued, PkiError> {
         self.issue_for(self.cluster, node, &from_now())
     }
 
-    /// A certificate for a node of any cluster, for any time: one authority may serve several clusters.
+    /// Issues a certificate for any cluster and validity period. One authority may serve several clusters.
     ///
     /// # Errors
-    /// If the machine gives no randomness.
+    /// If the system's random number generator fails.
     pub fn issue_for(
         &self,
         cluster: ClusterId,
@@ -86,7 +86,7 @@ impl Ca {
         Ok(Issued { certificate, key: key.serialize_pem(), authorities: self.certificate.clone() })
     }
 
-    /// Writes `ca.pem` and `ca.key` (mode 0600) into `dir`, which is made if it isn't there.
+    /// Writes `ca.pem` and `ca.key` (mode 0600) to `dir`, creating it if necessary.
     ///
     /// # Errors
     /// If a file can't be written.
@@ -96,10 +96,10 @@ impl Ca {
         files::write_public(&dir.join(CERTIFICATE), &self.certificate)
     }
 
-    /// Reads back what [`Ca::save`] wrote.
+    /// Loads an authority written by [`Ca::save`].
     ///
     /// # Errors
-    /// If a file can't be read or holds something else.
+    /// If a file can't be read or has invalid content.
     pub fn load(dir: &Path, cluster: ClusterId) -> Result<Self, PkiError> {
         let (certificate_path, key_path) = (dir.join(CERTIFICATE), dir.join(KEY));
         let certificate = files::read(&certificate_path)?;
@@ -112,27 +112,29 @@ impl Ca {
         Ok(Self { cluster, certificate, key })
     }
 
-    /// Is there one in `dir`? Then [`Ca::load`] it; don't make another.
+    /// Returns whether `dir` contains an authority's files. If so, use [`Ca::load`] instead of generating
+    /// another.
+    #[doc(alias = "exists")]
     #[must_use]
     pub fn is_in(dir: &Path) -> bool {
         dir.join(KEY).exists() || dir.join(CERTIFICATE).exists()
     }
 
-    /// Its certificate, PEM.
+    /// Returns the authority's certificate as PEM.
     #[must_use]
     pub fn certificate(&self) -> &str {
         &self.certificate
     }
 }
 
-/// Without the key.
+/// Omits the private key.
 impl fmt::Debug for Ca {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Ca").field("cluster", &self.cluster).finish_non_exhaustive()
     }
 }
 
-/// A certificate and its key, as PEM: [`Issued::save`] them, or use them as an [`Issued::identity`].
+/// An issued certificate and its key, as PEM. Write them with [`Issued::save`] or use [`Issued::identity`].
 #[derive(Clone)]
 pub struct Issued {
     certificate: String,
@@ -141,28 +143,28 @@ pub struct Issued {
 }
 
 impl Issued {
-    /// What a node needs, without files.
+    /// Builds a node's identity without writing files.
     ///
     /// # Errors
-    /// Never for what [`Ca`] issued.
+    /// Does not fail for a certificate issued by [`Ca`].
     pub fn identity(&self) -> Result<Identity, PkiError> {
         Identity::from_pem(&self.certificate, &self.key, &self.authorities)
     }
 
-    /// The certificate, PEM.
+    /// Returns the certificate as PEM.
     #[must_use]
     pub fn certificate(&self) -> &str {
         &self.certificate
     }
 
-    /// Its private key, PEM.
+    /// Returns the private key as PEM.
     #[must_use]
     pub fn key(&self) -> &str {
         &self.key
     }
 
-    /// Writes `node.pem`, `node.key` (mode 0600) and `ca.pem` into `dir`, which is made if it isn't there. A `ca.pem` that has this authority
-    /// already stays as it is: others may be in it, while one takes the place of another.
+    /// Writes `node.pem`, `node.key` (mode 0600) and `ca.pem` to `dir`, creating it if necessary. A `ca.pem`
+    /// that already contains this authority is left unchanged, because it may hold others during a rotation.
     ///
     /// # Errors
     /// If a file can't be written.
@@ -183,14 +185,14 @@ impl Issued {
     }
 }
 
-/// Without the key.
+/// Omits the private key.
 impl fmt::Debug for Issued {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Issued").field("certificate", &self.certificate).finish_non_exhaustive()
     }
 }
 
-/// Where [`Issued::save`] wrote; [`Identity::load`] takes the three.
+/// The paths written by [`Issued::save`], as [`Identity::load`] expects them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Saved {
     /// The node's certificate.
@@ -254,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn saying_what_is_wrong_names_the_file() {
+    fn errors_name_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let missing = Ca::load(dir.path(), CLUSTER).unwrap_err().to_string();
         assert!(missing.contains("ca.pem") && missing.starts_with("can't read"), "{missing}");
@@ -274,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_for_no_node_is_told() {
+    fn a_certificate_without_a_node_name_is_rejected() {
         let ca = Ca::generate(CLUSTER).unwrap();
         let issued = ca.issue(NodeId(1)).unwrap();
         let result = Identity::from_pem(ca.certificate(), &issued.key, &issued.authorities);

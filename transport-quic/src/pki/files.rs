@@ -1,4 +1,4 @@
-//! PEM files, read and written; a private key is for its owner only.
+//! Reads and writes PEM files. Private keys are readable only by their owner.
 
 use std::{
     fs, io,
@@ -10,58 +10,60 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem, pem::PemObject as _}
 
 use crate::pki::names::NameError;
 
-/// What is wrong with certificates or keys, and in which file.
+/// An error in a certificate or key, with the file that it concerns.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
     /// A file can't be read.
     #[error("can't read {path}: {error}")]
     Read {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
     /// A file can't be written.
     #[error("can't write {path}: {error}")]
     Write {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
-    /// No such thing in the PEM text.
+    /// The PEM text lacks the expected item.
     #[error("{place} holds no {what} in PEM form{detail}")]
     Pem {
-        /// The file, or what the text was given as.
+        /// The file, or the role of the text.
         place: String,
-        /// What was looked for.
+        /// The expected item.
         what: &'static str,
-        /// More, if there is more to say.
+        /// Further detail; may be empty.
         detail: String,
     },
-    /// A certificate for no node, or for another one.
+    /// The certificate names no node, or the wrong one.
     #[error("{place}: {error}")]
     Name {
-        /// The file, or what the text was given as.
+        /// The file, or the role of the text.
         place: String,
-        /// What is wrong.
+        /// The cause.
         error: NameError,
     },
-    /// A node's certificate that is good for one side of a connection only. A node is on both sides: it dials, and it is dialled.
+    /// The certificate is valid for only one TLS role. A node needs both, because it dials and accepts
+    /// connections.
     #[error(
-        "this node's certificate, or one above it, is not for {missing} (its extended key usage leaves that out), and \
-         peers would refuse it: issue one with both serverAuth and clientAuth, or without an extended key usage"
+        "this node's certificate, or one in its chain, is not for {missing} (its extended key usage omits \
+         it), so peers would refuse it: issue one with both serverAuth and clientAuth, or without an \
+         extended key usage"
     )]
     Usage {
-        /// What it lacks: `serverAuth` or `clientAuth`.
+        /// The missing usage: `serverAuth` or `clientAuth`.
         missing: &'static str,
     },
-    /// A key or certificate that can't be used or made.
+    /// A key or certificate can't be used or generated.
     #[error("{what}: {why}")]
     Crypto {
-        /// What was attempted.
+        /// The operation or item that failed.
         what: String,
-        /// Why it didn't work.
+        /// The cause.
         why: String,
     },
 }
@@ -81,7 +83,7 @@ pub(super) fn write_public(path: &Path, text: &str) -> Result<(), PkiError> {
     fs::write(path, text).map_err(|error| PkiError::Write { path: path.into(), error })
 }
 
-/// Writes a file for its owner only (mode 0600), from its first byte on.
+/// Writes a file that has mode 0600 from the moment it is created.
 pub(super) fn write_private(path: &Path, text: &str) -> Result<(), PkiError> {
     let write = || {
         // An old file would keep its old mode.

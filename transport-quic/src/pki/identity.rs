@@ -1,4 +1,4 @@
-//! What a node shows its peers, and whose word it takes about them.
+//! A node's credentials and the authorities that it trusts.
 
 use std::{fmt, path::Path};
 
@@ -27,32 +27,32 @@ pub(crate) struct Sources {
 }
 
 impl Identity {
-    /// From three PEM files: the chain (the node's own certificate first), its private key (PKCS#8, SEC1 or PKCS#1),
-    /// and the authorities.
+    /// Loads three PEM files: the chain (the node's own certificate first), its private key (PKCS#8, SEC1 or
+    /// PKCS#1), and the authorities.
     ///
     /// # Errors
-    /// If a file can't be read, lacks what it should hold, or the certificate is for no node.
+    /// If a file can't be read or lacks the expected item, or the certificate names no node.
     pub fn load(chain: &Path, key: &Path, authorities: &Path) -> Result<Self, PkiError> {
         let (c, k, a) = (files::read(chain)?, files::read(key)?, files::read(authorities)?);
         let place = |path: &Path| path.display().to_string();
         Self::parse((&place(chain), &c), (&place(key), &k), (&place(authorities), &a))
     }
 
-    /// From PEM texts, as [`Identity::load`].
+    /// Like [`Identity::load`], but parses PEM strings.
     ///
     /// # Errors
-    /// If a text lacks what it should hold, or the certificate is for no node.
+    /// If a string lacks the expected item, or the certificate names no node.
     pub fn from_pem(chain: &str, key: &str, authorities: &str) -> Result<Self, PkiError> {
         Self::parse(("the chain", chain), ("the key", key), ("the authorities", authorities))
     }
 
-    /// Which cluster the certificate is for.
+    /// Returns the cluster that the certificate names.
     #[must_use]
     pub const fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// Which node the certificate is for.
+    /// Returns the node that the certificate names.
     #[must_use]
     pub const fn node(&self) -> NodeId {
         self.node
@@ -84,7 +84,7 @@ impl Clone for Identity {
     }
 }
 
-/// Without the key.
+/// Omits the private key.
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Identity")

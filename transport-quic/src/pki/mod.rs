@@ -1,8 +1,8 @@
-//! Certificates: the identity that a node shows, and a small authority for development.
+//! Node identities, and a small certificate authority for development.
 //!
-//! A node shows a chain that leads to one of the cluster's authorities, with [`node_name`](crate::node_name) as its
-//! only DNS name, good for both sides of a connection (`serverAuth` and `clientAuth`). Any authority can issue such
-//! certificates; [`Ca`] is one for development and tests.
+//! A node presents a chain that leads to one of the cluster's authorities. The certificate must have
+//! [`node_name`](crate::node_name) as its only DNS name and be valid for both `serverAuth` and `clientAuth`.
+//! Any authority can issue such certificates; [`Ca`] is one for development and tests.
 
 pub(crate) mod advice;
 mod ca;

@@ -1,11 +1,11 @@
-//! Who a certificate is for: cluster and node are its DNS name, and nothing else in it counts.
+//! Node names. A certificate's DNS name alone determines its cluster and node.
 
 use std::{fmt, str::FromStr};
 
 use quorate_core::NodeId;
 use rustls::pki_types::{CertificateDer, ServerName};
 
-/// Which cluster. Written as 16 hexadecimal digits.
+/// The identifier of a cluster, written as 16 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u64);
 
@@ -26,38 +26,39 @@ impl FromStr for ClusterId {
 
     fn from_str(digits: &str) -> Result<Self, NameError> {
         let id = u64::from_str_radix(digits, 16).ok().map(Self);
-        // Only the canonical spelling: one cluster, one name.
+        // Accept only the canonical spelling, so that each cluster has one name.
         id.filter(|id| id.to_string() == digits).ok_or_else(|| NameError::Cluster(digits.into()))
     }
 }
 
-/// Why a name or a certificate is for no node.
+/// The error returned when a name or certificate does not identify a node.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NameError {
-    /// A cluster id that is none.
+    /// The string is not a valid cluster id.
     #[error("{0:?} is not a cluster id: 16 hexadecimal digits in lower case")]
     Cluster(String),
-    /// A certificate that can't be read.
+    /// The certificate cannot be parsed.
     #[error("the certificate can't be read: {0}")]
     Unreadable(String),
-    /// A certificate with some other name, or with several.
+    /// The certificate has a name that is not a node's, or several names.
     #[error("the certificate is for {found:?}, not for one node (node-<id>.<cluster>.{SUFFIX})")]
     NotOneNode {
-        /// The names in it.
+        /// The names in the certificate.
         found: Vec<String>,
     },
 }
 
-/// The end of every node's name. `.internal` is set aside for private use: no public authority signs for it.
+/// The suffix of every node name. `.internal` is reserved for private use, so no public authority signs for
+/// it.
 const SUFFIX: &str = "quorate.internal";
 
-/// The name in the certificate of `node`: `node-<id>.<cluster>.quorate.internal`.
+/// Returns the DNS name for the certificate of `node`: `node-<id>.<cluster>.quorate.internal`.
 #[must_use]
 pub fn node_name(cluster: ClusterId, node: NodeId) -> String {
     format!("node-{node}.{cluster}.{SUFFIX}")
 }
 
-/// The one node that a certificate is for. Says nothing about who signed it.
+/// Returns the cluster and node that a certificate names. Does not verify its signature.
 ///
 /// # Errors
 /// If the certificate can't be read, or its names are not exactly one node's name.
@@ -72,13 +73,13 @@ pub fn node_of(certificate: &CertificateDer<'_>) -> Result<(ClusterId, NodeId), 
             return Err(NameError::NotOneNode { found });
         }
     };
-    // The names above are as presented; whether the certificate holds for one is webpki's to say.
+    // The names above are unvalidated; webpki decides whether the certificate is valid for this one.
     let name = server_name(found.0, found.1);
     certificate.verify_is_valid_for_subject_name(&name).map_err(unreadable)?;
     Ok(found)
 }
 
-/// The name to ask for when dialling `node`.
+/// Returns the TLS server name for dialling `node`.
 pub(crate) fn server_name(cluster: ClusterId, node: NodeId) -> ServerName<'static> {
     ServerName::try_from(node_name(cluster, node))
         .expect("digits, letters, hyphens and dots, below 64 a label")

@@ -1,33 +1,34 @@
-//! With which codes connections and streams are closed.
+//! Close codes and reasons for connections and streams.
 
 use quinn::{ConnectionError, VarInt};
 
-/// Why a connection or stream is closed, as its peer is told.
+/// The close code sent to the peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Code {
-    /// It is not wanted any more. What quinn says by itself when a connection or stream is let go of.
+    /// No longer needed. quinn sends this code when a connection or stream is dropped.
     Abandoned,
-    /// The node stops.
+    /// The node is shutting down.
     Shutdown,
-    /// The two nodes have another connection already; that one is used.
+    /// The two nodes already use another connection.
     Duplicate,
-    /// The certificate is in order, but it is for another cluster, or not for the node that was meant.
+    /// The certificate is valid, but is for another cluster or for the wrong node.
     Identity,
-    /// A stream with an unknown beginning.
+    /// A stream has an invalid hello.
     Hello,
-    /// A stream of another version than was agreed upon, or no version in common.
+    /// A stream's version is not the negotiated one, or there is no common version.
     Version,
-    /// A frame of a forbidden length, or one that ends early.
+    /// A frame has an invalid length or is truncated.
     Frame,
-    /// A message that can't be read.
+    /// A message cannot be decoded.
     Message,
-    /// Nothing was done about a forwarded request: there are too many. Or a connection is one too many, for now.
+    /// A forwarded request was not processed, or a connection was refused for now, because there are too
+    /// many.
     Busy,
-    /// The node is not on the list of those that may speak.
+    /// The node is not on the allow-list.
     NotAllowed,
-    /// The certificate that was shown when the connection was made would not be taken any more.
+    /// The certificate presented in the handshake is no longer accepted.
     Certificate,
-    /// A bulk stream was not taken: there are too many.
+    /// A bulk stream was refused because there are too many.
     TooManyStreams,
     /// The greeting was refused: it is malformed, or one of the nodes has lost state.
     State,
@@ -68,26 +69,26 @@ impl Code {
         })
     }
 
-    /// What a peer meant; `None` for a code that this version does not know.
+    /// Decodes a peer's code. Returns `None` if this version does not know it.
     pub(crate) fn from_number(number: VarInt) -> Option<Self> {
         Self::ALL.into_iter().find(|code| code.number() == number)
     }
 }
 
-/// Whose doing it is that a handshake fails, or that a connection ends.
+/// The side responsible for a failed handshake or a closed connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Cause {
-    /// This side does not take what the other shows or does.
+    /// This node rejected the peer's certificate or behaviour.
     Us,
-    /// The other side does not take what this one shows.
+    /// The peer rejected this node.
     Peer,
-    /// Nobody refuses anybody: it is given up, lost, or not wanted any more.
+    /// Neither side refused: the connection was abandoned, lost or no longer needed.
     Nobody,
 }
 
 impl Cause {
     pub(crate) fn of(error: &ConnectionError) -> Self {
-        /// Alerts of TLS, as QUIC carries them (RFC 9001, 4.8).
+        /// TLS alerts as QUIC error codes (RFC 9001, 4.8).
         const ALERTS: std::ops::Range<u64> = 0x100..0x200;
         match error {
             ConnectionError::TransportError(_)
@@ -97,7 +98,7 @@ impl Cause {
                 Self::Peer
             }
             ConnectionError::ApplicationClosed(close) => match Code::from_number(close.error_code) {
-                // A certificate that isn't taken any more may have been replaced since; the next attempt shows.
+                // A rejected certificate may already have been replaced; the next attempt will tell.
                 Some(Code::Abandoned | Code::Shutdown | Code::Duplicate | Code::Certificate) => Self::Nobody,
                 Some(
                     Code::Identity
@@ -120,7 +121,7 @@ impl Cause {
     }
 }
 
-/// What a peer has written, fit for a log: short, on one line, without control characters.
+/// Formats a peer's text for the log: truncated, on one line, with control characters escaped.
 pub(crate) fn quoted(text: &[u8]) -> String {
     const LONGEST: usize = 300;
     format!("\"{}\"", text[..text.len().min(LONGEST)].escape_ascii())

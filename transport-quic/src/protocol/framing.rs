@@ -1,4 +1,4 @@
-//! What is on a stream: a hello, then frames. Bytes in, frames out, and the other way round; no I/O.
+//! Stream framing: a hello followed by length-prefixed frames. Encodes and decodes without I/O.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_core::{Class, GroupId, Message, wire};
@@ -8,33 +8,33 @@ use crate::protocol::{
     version::{ANSWERS_SINCE, BULK_SINCE, CALLS_SINCE},
 };
 
-/// How every stream begins.
+/// The first bytes of every stream.
 pub(crate) const MAGIC: [u8; 4] = *b"qrte";
 
-/// Length, and group.
+/// The length of a frame header: the length field and the group.
 pub(crate) const ENVELOPE: usize = 4 + GROUP;
 pub(crate) const GROUP: usize = 8;
 pub(crate) const HELLO: usize = MAGIC.len() + 2;
 
-/// A block shorter than this is copied next to its header: quinn keeps a list of what is unsent, and walking along many
-/// tiny pieces costs more than copying them.
+/// Blocks shorter than this are copied next to their header. quinn keeps unsent chunks in a list, and
+/// traversing many tiny chunks costs more than copying them.
 const SMALL: usize = 2 << 10;
 
-/// A buffer that a big frame has grown is not kept beyond this.
+/// The capacity to which a buffer shrinks after a large frame.
 const KEEP: usize = 1 << 20;
 
-/// What a stream is for; the last byte of its hello.
+/// The purpose of a stream, encoded in the last byte of its hello.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
     /// Messages of one class.
     Messages(Class),
-    /// One forwarded request, and its answer on the way back.
+    /// One forwarded request, with its response in the reverse direction.
     Forward,
-    /// Whatever two nodes have to say at length, both ways.
+    /// A large transfer in either direction.
     Bulk,
-    /// Short requests, as many as come, and their answers on the way back.
+    /// Any number of short requests, with their responses in the reverse direction.
     Calls,
-    /// A long answer to one of them.
+    /// A long response to a request on the calls stream.
     Answer,
     /// The node's greeting. Valid only as the first one-way stream, which the parser does not read.
     Greeting,
@@ -66,7 +66,7 @@ impl Kind {
     }
 }
 
-/// Why what a peer sends can't be taken: no correct node of a known version sends it.
+/// A protocol violation: input that no correct node of a known version sends.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum Violation {
     #[error("a stream begins with {found:02x?}, not with {MAGIC:02x?}")]
@@ -75,7 +75,7 @@ pub(crate) enum Violation {
     Version { found: u8, agreed: u8 },
     #[error("a stream of an unknown or misplaced kind {found}")]
     Kind { found: u8 },
-    #[error("a frame of {len} bytes is announced; from {GROUP} to {max} are allowed")]
+    #[error("a frame of {len} bytes is announced; the length must be from {GROUP} to {max}")]
     Length { len: u64, max: usize },
     #[error("a stream ends inside its hello, {missing} bytes early")]
     Hello { missing: usize },
@@ -90,7 +90,7 @@ pub(crate) enum Violation {
 }
 
 impl Violation {
-    /// How it is told to the peer.
+    /// Returns the close code sent to the peer.
     pub(crate) const fn code(&self) -> Code {
         match self {
             Self::Magic { .. } | Self::Kind { .. } => Code::Hello,
@@ -105,13 +105,13 @@ impl Violation {
     }
 }
 
-/// The first bytes of a stream on a connection of that version.
+/// Encodes the first bytes of a stream.
 pub(crate) fn hello(version: u8, kind: Kind) -> [u8; HELLO] {
     let [a, b, c, d] = MAGIC;
     [a, b, c, d, version, kind.code()]
 }
 
-/// What precedes a frame's body of `len` bytes; `None` if no length can say it.
+/// Encodes the header for a frame body of `len` bytes. Returns `None` if the length field would overflow.
 pub(crate) fn envelope(group: GroupId, len: usize) -> Option<[u8; ENVELOPE]> {
     let mut envelope = [0; ENVELOPE];
     let (length, id) = envelope.split_at_mut(4);
@@ -120,7 +120,7 @@ pub(crate) fn envelope(group: GroupId, len: usize) -> Option<[u8; ENVELOPE]> {
     Some(envelope)
 }
 
-/// Frames as few pieces of bytes: what is small is put together, what is big is passed on as it is.
+/// Encodes frames into few chunks: small parts are coalesced, and large blocks are passed on without copying.
 #[derive(Debug, Default)]
 pub(crate) struct Packer {
     small: BytesMut,
@@ -129,7 +129,7 @@ pub(crate) struct Packer {
 }
 
 impl Packer {
-    /// Adds a message; false if it is longer than any peer would take, and left out.
+    /// Adds a message. Returns `false` and skips it if it exceeds the protocol's size limit.
     pub(crate) fn push(&mut self, group: GroupId, message: &Message) -> bool {
         let frame = wire::encode(message);
         let len = frame.bytes();
@@ -143,7 +143,7 @@ impl Packer {
         true
     }
 
-    /// Adds a frame of `head` and `body`; false if no length can say it, and left out.
+    /// Adds a frame of `head` and `body`. Returns `false` and skips it if the length field would overflow.
     pub(crate) fn frame(&mut self, group: GroupId, head: &[u8], body: &Bytes) -> bool {
         let Some(envelope) = envelope(group, head.len() + body.len()) else {
             return false;
@@ -169,12 +169,12 @@ impl Packer {
         }
     }
 
-    /// How many bytes are packed.
+    /// Returns the number of packed bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// What has been packed, in order. Call [`Packer::clear`] when it is written.
+    /// Returns the packed chunks in order. Call [`Packer::clear`] after writing them.
     pub(crate) fn pieces(&mut self) -> &mut [Bytes] {
         self.flush();
         &mut self.pieces
@@ -193,35 +193,35 @@ impl Packer {
     }
 }
 
-/// Finds the frames in what arrives. Grows with what has come, never by what was announced.
+/// An incremental frame parser. Its buffer grows with the bytes received, never with a declared length.
 #[derive(Debug)]
 pub(crate) struct Parser {
     buffer: Vec<u8>,
-    /// How far `buffer` has been taken.
+    /// The offset of the first unconsumed byte in `buffer`.
     at: usize,
-    /// The longest body, without the group.
+    /// The maximum body length, excluding the group.
     max: usize,
-    /// What has come is the beginning of a hello.
+    /// Whether the buffer holds an incomplete hello.
     in_hello: bool,
-    /// How much is still to come of a frame that is left out.
-    unwanted: usize,
+    /// The bytes of a skipped frame that have yet to arrive.
+    to_skip: usize,
 }
 
 impl Parser {
-    /// For bodies of up to `max` bytes.
+    /// Creates a parser for bodies of up to `max` bytes.
     pub(crate) const fn new(max: usize) -> Self {
-        Self { buffer: Vec::new(), at: 0, max, in_hello: false, unwanted: 0 }
+        Self { buffer: Vec::new(), at: 0, max, in_hello: false, to_skip: 0 }
     }
 
-    /// From now on bodies may have up to `max` bytes.
+    /// Changes the maximum body length.
     pub(crate) const fn allow(&mut self, max: usize) {
         self.max = max;
     }
 
-    /// Takes in what has come.
+    /// Appends received bytes.
     pub(crate) fn push(&mut self, bytes: &[u8]) {
-        let unwanted = self.unwanted.min(bytes.len());
-        self.unwanted -= unwanted;
+        let to_skip = self.to_skip.min(bytes.len());
+        self.to_skip -= to_skip;
         if self.at == self.buffer.len() {
             self.buffer.clear();
             self.buffer.shrink_to(KEEP);
@@ -229,10 +229,10 @@ impl Parser {
             self.buffer.drain(..self.at);
         }
         self.at = 0;
-        self.buffer.extend_from_slice(&bytes[unwanted..]);
+        self.buffer.extend_from_slice(&bytes[to_skip..]);
     }
 
-    /// The hello, once it is there, on a connection of that version. Each field is looked at as soon as it has come.
+    /// Returns the stream's kind once its hello is complete. Each field is validated as soon as it arrives.
     pub(crate) fn hello(&mut self, agreed: u8) -> Result<Option<Kind>, Violation> {
         let rest = self.rest();
         let begun = rest.len().min(MAGIC.len());
@@ -251,7 +251,7 @@ impl Parser {
         Kind::from_code(code, agreed).map(Some).ok_or(Violation::Kind { found: code })
     }
 
-    /// The next whole frame, if it has come.
+    /// Returns the next frame if it is complete.
     pub(crate) fn next(&mut self) -> Result<Option<(GroupId, &[u8])>, Violation> {
         let Some(len) = self.announced()? else {
             return Ok(None);
@@ -266,26 +266,26 @@ impl Parser {
         Ok(Some((GroupId(group), &self.buffer[start..end])))
     }
 
-    /// Leaves out the frame that is coming if its body is longer than `longest`, and says which group it names. What has come of it
-    /// is let go of, and so is the rest as it comes.
-    pub(crate) fn leave_out(&mut self, longest: usize) -> Result<Option<GroupId>, Violation> {
+    /// Skips the next frame if its body is longer than `longest`, and returns its group. The buffered part is
+    /// discarded, and so is the rest as it arrives.
+    pub(crate) fn skip_if_longer(&mut self, longest: usize) -> Result<Option<GroupId>, Violation> {
         let frame = self.announced()?.map_or(0, |len| len + 4);
         let rest = self.rest();
         let Some(group) = rest.get(4..ENVELOPE).filter(|_| frame > ENVELOPE + longest) else {
             return Ok(None);
         };
         let group = group.try_into().map_or(0, u64::from_le_bytes);
-        let come = rest.len().min(frame);
-        self.at += come;
-        self.unwanted = frame - come;
+        let received = rest.len().min(frame);
+        self.at += received;
+        self.to_skip = frame - received;
         Ok(Some(GroupId(group)))
     }
 
-    /// The stream has ended: was that between two frames?
+    /// Checks that the stream ended on a frame boundary.
     pub(crate) fn end(&self) -> Result<(), Violation> {
         let rest = self.rest().len();
-        if self.unwanted > 0 {
-            return Err(Violation::Truncated { missing: self.unwanted });
+        if self.to_skip > 0 {
+            return Err(Violation::Truncated { missing: self.to_skip });
         }
         if rest == 0 {
             return Ok(());
@@ -297,7 +297,7 @@ impl Parser {
         Err(Violation::Truncated { missing: wanted.saturating_sub(rest) })
     }
 
-    /// Is the frame that is coming of a length that may be, and nothing behind it? For streams of one frame.
+    /// For single-frame streams, checks that the length is valid and that nothing follows the frame.
     pub(crate) fn check_only(&self) -> Result<(), Violation> {
         let end = self.announced()?.map_or(usize::MAX, |len| len + 4);
         match self.pending().saturating_sub(end) {
@@ -306,12 +306,12 @@ impl Parser {
         }
     }
 
-    /// How many bytes have come and are not taken.
+    /// Returns the number of unconsumed bytes.
     fn pending(&self) -> usize {
         self.rest().len()
     }
 
-    /// The length of the frame that is coming, looked at as soon as it is there.
+    /// Returns the declared length of the next frame, validating it as soon as it arrives.
     fn announced(&self) -> Result<Option<usize>, Violation> {
         let Some(len) = self.rest().first_chunk::<4>() else {
             return Ok(None);
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_the_cuts_the_same_frames_come_out() {
+    fn frames_do_not_depend_on_chunk_boundaries() {
         let messages = [heartbeat(1), append(10), append(5000), heartbeat(2), append(0)];
         let mut bytes = hello(1, Kind::Messages(Class::Append)).to_vec();
         bytes.extend(packed(&messages));
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_inside_a_frame_is_told() {
+    fn a_truncated_frame_is_reported() {
         let bytes = packed(&[heartbeat(1)]);
         for cut in 1..bytes.len() {
             let mut parser = Parser::new(100);
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_inside_a_hello_is_told() {
+    fn a_truncated_hello_is_reported() {
         let bytes = hello(1, Kind::Forward);
         for cut in 1..HELLO {
             let mut parser = Parser::new(100);
@@ -464,28 +464,28 @@ mod tests {
     }
 
     #[test]
-    fn of_a_frame_that_is_left_out_nothing_is_held() {
+    fn a_skipped_frame_is_not_buffered() {
         const LONG: usize = 100 << 20;
         let mut parser = Parser::new(1 << 30);
         let head = envelope(GroupId(5), LONG).unwrap();
         parser.push(&head[..ENVELOPE - 1]);
-        assert_eq!(parser.leave_out(1000), Ok(None), "whose it is has not come yet");
+        assert_eq!(parser.skip_if_longer(1000), Ok(None), "whose it is has not come yet");
         parser.push(&head[ENVELOPE - 1..]);
-        assert_eq!(parser.leave_out(LONG), Ok(None), "it is not too long");
-        assert_eq!(parser.leave_out(LONG - 1), Ok(Some(GroupId(5))));
+        assert_eq!(parser.skip_if_longer(LONG), Ok(None), "it is not too long");
+        assert_eq!(parser.skip_if_longer(LONG - 1), Ok(Some(GroupId(5))));
         let piece = vec![7; 1 << 20];
-        for come in 0..LONG / piece.len() {
-            assert_eq!(parser.end(), Err(Violation::Truncated { missing: LONG - come * piece.len() }));
+        for received in 0..LONG / piece.len() {
+            assert_eq!(parser.end(), Err(Violation::Truncated { missing: LONG - received * piece.len() }));
             parser.push(&piece);
-            assert_eq!((parser.leave_out(1000), parser.next()), (Ok(None), Ok(None)));
+            assert_eq!((parser.skip_if_longer(1000), parser.next()), (Ok(None), Ok(None)));
             assert!(parser.buffer.capacity() <= KEEP);
         }
         parser.end().unwrap();
-        // What follows is found, also if both come at once.
+        // The following frame is parsed, even if both arrive together.
         let [long, short] = [(6, 4), (7, 2)].map(|(group, len)| envelope(GroupId(group), len).unwrap());
         parser.push(&[&long[..], b"long", &short[..], b"ok"].concat());
-        assert_eq!(parser.leave_out(3), Ok(Some(GroupId(6))));
-        assert_eq!(parser.leave_out(3), Ok(None));
+        assert_eq!(parser.skip_if_longer(3), Ok(Some(GroupId(6))));
+        assert_eq!(parser.skip_if_longer(3), Ok(None));
         assert_eq!(parser.next(), Ok(Some((GroupId(7), &b"ok"[..]))));
     }
 

@@ -6,14 +6,14 @@ use quorate_core::Class;
 
 use crate::protocol::framing::{Kind, Parser, Violation};
 
-/// How many bytes of messages are handed to a stream at a time: enough for few writes, little enough that what is
-/// queued behind can still be dropped. One message may be longer.
+/// The number of bytes passed to a stream per write: large enough for few writes, and small enough that
+/// queued messages can still be dropped. A single message may be longer.
 pub(crate) const BATCH: usize = 256 << 10;
 
-/// How many pieces of a stream are taken at a time; a piece is at most a packet's worth.
+/// The number of chunks read from a stream at a time. A chunk is at most one packet long.
 pub(crate) const PIECES: usize = 32;
 
-/// Higher goes first, when both have something to say.
+/// Returns the send priority of a stream. Higher values are sent first.
 pub(crate) const fn priority(kind: Kind) -> i32 {
     match kind {
         Kind::Messages(Class::Control) | Kind::Greeting => 3,
@@ -23,8 +23,8 @@ pub(crate) const fn priority(kind: Kind) -> i32 {
     }
 }
 
-/// Hands the parser what has come on a stream; false when no more will. Given up, it has taken nothing.
-pub(crate) async fn take_in(
+/// Reads available chunks into the parser. Returns `false` at the end of the stream. Cancel safe.
+pub(crate) async fn read_into(
     stream: &mut RecvStream,
     pieces: &mut [Bytes; PIECES],
     parser: &mut Parser,
@@ -32,7 +32,7 @@ pub(crate) async fn take_in(
     let count = match stream.read_chunks(pieces).await {
         Ok(Some(count)) => count,
         Ok(None) => return parser.end().map(|()| false),
-        // Reset, or the connection is gone: no fault of what was on the stream.
+        // A reset or a lost connection is not a protocol violation.
         Err(_) => return Ok(false),
     };
     for piece in pieces.iter_mut().take(count) {

@@ -1,13 +1,14 @@
-//! Short requests: those from one side of a connection share a stream, and their answers come back on it, in whatever order they
-//! are ready.
+//! Multiplexes short requests on one stream per direction. Responses return on it in order of completion
+//! (decision 20).
 //!
-//! A stream costs both ends more than a short request does: it is opened, counted, woken for and closed, with packets to
-//! say so. Here, what is asked while a write is under way leaves in the next one; and answers that are ready together do, too.
+//! A stream costs both ends more than a short request does: opening, accounting, wake-ups and closing, with
+//! the packets these need. On the shared stream, requests made during a write are batched into the next one,
+//! and so are responses that are ready together.
 //!
-//! A long answer has a stream of its own, though: it would hold up all that are ready after it.
+//! A long response gets its own stream, to avoid head-of-line blocking.
 //!
-//! As with streams of their own ([`forward`](super::forward)), what became of a request that gets no answer is known: one that
-//! was never handed to the stream was not delivered.
+//! As in [`forward`](super::forward), a failed request is classified: one that was never passed to the stream
+//! was not delivered.
 
 use std::{
     array,
@@ -37,34 +38,35 @@ use tokio::{
 use crate::{
     peer::{
         Link, Peer,
-        pending::{HEAD, LONGEST, Lost, say},
+        pending::{CallError, HEAD, MAX_CALL_BYTES, op},
     },
     protocol::{
         framing::{ENVELOPE, Kind, Packer, Parser, Violation, envelope, hello},
         stream_io::{self, PIECES},
         version::ANSWERS_SINCE,
     },
-    rpc::forward::{self, Unfinished, status},
+    rpc::forward::{self, ResetOnDrop, status},
     state::Shared,
 };
 
-/// How many long answers are on their way to a peer at a time: it lets few streams be opened.
+/// The maximum number of long responses in flight to a peer, which allows only a few unidirectional streams.
 const STREAMS: usize = 4;
 
-/// The longest answer, and the longest request, that any node may send: peers may have other limits than this one.
-pub(crate) const LONGEST_ANSWER: usize = 1 << 30;
+/// The protocol's size limit for requests and responses. A peer's configured limits may differ from this
+/// node's.
+pub(crate) const MAX_RPC_BYTES: usize = 1 << 30;
 
-/// Writes what is asked, and hears the answers, on a stream that is opened for the first request; until it ends. Answers may have
-/// `longest` bytes.
+/// Opens the calls stream at the first request, then writes requests and reads responses of up to `longest`
+/// bytes until the stream ends.
 pub(crate) async fn run(peer: &Peer, link: &Link, longest: usize) -> Result<(), Violation> {
-    link.calls.asked().await;
+    link.calls.ready().await;
     let Ok((send, recv)) = link.connection.open_bi().await else {
         return Ok(());
     };
     tokio::select! {
-        // Of what is to be said there is no end; the connection says why it has one.
+        // The writer stops only on an error, whose cause the connection reports.
         Err(_) = write(peer, link, send) => Ok(()),
-        heard = hear(peer, link, recv, Parser::new(1 + LONGEST_ANSWER), longest) => heard,
+        result = read_responses(peer, link, recv, Parser::new(1 + MAX_RPC_BYTES), longest) => result,
     }
 }
 
@@ -73,10 +75,10 @@ async fn write(peer: &Peer, link: &Link, mut send: SendStream) -> Result<Infalli
     send.write_all(&hello(link.version, Kind::Calls)).await?;
     let mut packer = Packer::default();
     loop {
-        link.calls.asked().await;
-        // Whoever can run and is about to ask, too, does so first: this leaves with it.
+        link.calls.ready().await;
+        // Let runnable tasks queue their requests, so that they join this batch.
         yield_now().await;
-        // What is taken counts as sent.
+        // Dequeued requests count as sent, so check the connection first.
         if let Some(why) = link.connection.close_reason() {
             return Err(why.into());
         }
@@ -88,8 +90,8 @@ async fn write(peer: &Peer, link: &Link, mut send: SendStream) -> Result<Infalli
     }
 }
 
-/// Hands out the answers on a stream. Some may have come already.
-pub(crate) async fn hear(
+/// Delivers the responses on a stream to their callers. `parser` may already hold some.
+pub(crate) async fn read_responses(
     peer: &Peer,
     link: &Link,
     mut recv: RecvStream,
@@ -99,9 +101,10 @@ pub(crate) async fn hear(
     let mut pieces: [Bytes; PIECES] = array::from_fn(|_| Bytes::new());
     loop {
         loop {
-            // No fault of the peer's, which may have other limits; but it is not held.
-            if let Some(GroupId(number)) = parser.leave_out(1 + longest)? {
-                link.calls.answered(number, Err(Lost::TooLong));
+            // Skip an oversized response without buffering it. It is no violation: the peer's limits may
+            // differ.
+            if let Some(GroupId(number)) = parser.skip_if_longer(1 + longest)? {
+                link.calls.answered(number, Err(CallError::TooLong));
             } else if let Some((GroupId(number), answer)) = parser.next()? {
                 peer.forward_received_bytes.add((ENVELOPE + answer.len()) as u64);
                 link.calls.answered(number, Ok(Bytes::copy_from_slice(answer)));
@@ -109,14 +112,14 @@ pub(crate) async fn hear(
                 break;
             }
         }
-        if !stream_io::take_in(&mut recv, &mut pieces, &mut parser).await? {
+        if !stream_io::read_into(&mut recv, &mut pieces, &mut parser).await? {
             return Ok(());
         }
     }
 }
 
-/// Serves the requests on a stream of the peer's, once its hello has been read. While the peer doesn't take the answers, no
-/// further requests are read.
+/// Serves the peer's calls stream after its hello. Stops reading requests while the peer does not read
+/// responses.
 pub(crate) async fn serve(
     shared: &Shared,
     peer: &Peer,
@@ -126,61 +129,61 @@ pub(crate) async fn serve(
     inbound: &dyn Inbound,
 ) -> Result<(), Violation> {
     let _best_effort = send.set_priority(stream_io::priority(Kind::Calls));
-    let mut parser = Parser::new(HEAD + LONGEST);
+    let mut parser = Parser::new(HEAD + MAX_CALL_BYTES);
     let mut pieces: [Bytes; PIECES] = array::from_fn(|_| Bytes::new());
-    let mut desk = Desk::new(shared, peer, link, inbound);
+    let mut in_flight = InFlight::new(shared, peer, link, inbound);
     loop {
         tokio::select! {
-            more = stream_io::take_in(&mut recv, &mut pieces, &mut parser) => {
+            more = stream_io::read_into(&mut recv, &mut pieces, &mut parser) => {
                 if !more? {
                     return Ok(());
                 }
                 while let Some((group, body)) = parser.next()? {
-                    desk.take(group, body)?;
+                    in_flight.take(group, body)?;
                 }
             }
-            Some(done) = desk.under_way.next() => {
-                desk.done(done);
-                // Those that are ready, too, go with it.
-                while let Some(Some(done)) = desk.under_way.next().now_or_never() {
-                    desk.done(done);
+            Some(done) = in_flight.in_progress.next() => {
+                in_flight.done(done);
+                // Batch the other responses that are ready.
+                while let Some(Some(done)) = in_flight.in_progress.next().now_or_never() {
+                    in_flight.done(done);
                 }
             }
         }
-        let bytes = desk.answers.bytes() as u64;
+        let bytes = in_flight.answers.bytes() as u64;
         if bytes > 0 {
-            if send.write_all_chunks(desk.answers.pieces()).await.is_err() {
+            if send.write_all_chunks(in_flight.answers.pieces()).await.is_err() {
                 return Ok(());
             }
-            desk.answers.clear();
+            in_flight.answers.clear();
             peer.forward_sent_bytes.add(bytes);
         }
     }
 }
 
-/// The requests that are being served, and the answers that are ready.
-struct Desk<'a> {
+/// The in-flight RPC table: requests being served and responses ready to send.
+struct InFlight<'a> {
     shared: &'a Shared,
     peer: &'a Peer,
     link: &'a Link,
     inbound: &'a dyn Inbound,
-    under_way: FuturesUnordered<Abortable<Served>>,
-    /// By number, those whose answer is waited for.
+    in_progress: FuturesUnordered<Abortable<Served>>,
+    /// The requests whose callers still wait, by request number.
     awaited: BTreeMap<u64, AbortHandle>,
     answers: Packer,
-    /// Those that have streams of their own.
+    /// Tasks that send long responses on dedicated streams.
     long: JoinSet<()>,
     streams: Arc<Semaphore>,
 }
 
-impl<'a> Desk<'a> {
+impl<'a> InFlight<'a> {
     fn new(shared: &'a Shared, peer: &'a Peer, link: &'a Link, inbound: &'a dyn Inbound) -> Self {
         Self {
             shared,
             peer,
             link,
             inbound,
-            under_way: FuturesUnordered::new(),
+            in_progress: FuturesUnordered::new(),
             awaited: BTreeMap::new(),
             answers: Packer::default(),
             long: JoinSet::new(),
@@ -188,26 +191,26 @@ impl<'a> Desk<'a> {
         }
     }
 
-    /// Takes in a frame of the peer's.
+    /// Handles one frame from the peer.
     fn take(&mut self, group: GroupId, body: &[u8]) -> Result<(), Violation> {
         self.peer.forward_received_bytes.add((ENVELOPE + body.len()) as u64);
         let (head, request) =
-            body.split_first_chunk::<HEAD>().ok_or(Violation::Call("without its number"))?;
-        let [number @ .., say] = *head;
+            body.split_first_chunk::<HEAD>().ok_or(Violation::Call("has no request number"))?;
+        let [number @ .., op] = *head;
         let number = u64::from_le_bytes(number);
-        match say {
-            say::ASK => self.ask(number, group, request),
-            say::GONE => {
+        match op {
+            op::REQUEST => self.call(number, group, request),
+            op::CANCEL => {
                 if let Some(served) = self.awaited.remove(&number) {
                     served.abort();
                 }
                 Ok(())
             }
-            _ => Err(Violation::Call("of which something unknown is said")),
+            _ => Err(Violation::Call("has an unknown operation code")),
         }
     }
 
-    fn ask(&mut self, number: u64, group: GroupId, request: &[u8]) -> Result<(), Violation> {
+    fn call(&mut self, number: u64, group: GroupId, request: &[u8]) -> Result<(), Violation> {
         let limits = &self.shared.limits;
         let memory = self.shared.memory.clone().try_acquire_many_owned(request.len() as u32);
         let (Ok(memory), true) = (memory, self.awaited.len() < limits.forwards as usize) else {
@@ -219,43 +222,44 @@ impl<'a> Desk<'a> {
             return Ok(());
         };
         self.peer.served.add(1);
-        self.peer.mark_steady(true);
+        self.peer.set_healthy(true);
         let answer = self.inbound.forwarded(group, self.peer.id, Bytes::copy_from_slice(request));
         let answer = AssertUnwindSafe(answer).catch_unwind();
         let (served, handle) = future::abortable(Served { number, answer, _memory: memory });
-        self.under_way.push(served);
+        self.in_progress.push(served);
         match self.awaited.insert(number, handle) {
             None => Ok(()),
-            Some(_) => Err(Violation::Call("whose number another one has")),
+            Some(_) => Err(Violation::Call("reuses the number of a pending request")),
         }
     }
 
-    /// One has been served, or given up.
+    /// Handles a completed or cancelled request.
     fn done(&mut self, done: Result<(u64, Answer), Aborted>) {
         let Ok((number, answer)) = done else { return };
         self.awaited.remove(&number);
         let limits = &self.shared.limits;
-        let apart = self.link.version >= ANSWERS_SINCE;
-        let longest = if apart { limits.answer_bytes } else { limits.answer_bytes.min(limits.forward_bytes) };
-        let (answer, held) = forward::hold(self.shared, answer, longest);
+        let own_stream = self.link.version >= ANSWERS_SINCE;
+        let longest =
+            if own_stream { limits.answer_bytes } else { limits.answer_bytes.min(limits.forward_bytes) };
+        let (answer, held) = forward::reserve(self.shared, answer, longest);
         let (status, body) = forward::outcome(answer);
-        if !apart || held.is_none() {
+        if !own_stream || held.is_none() {
             self.answers.frame(GroupId(number), &[status], &body);
             return;
         }
         self.peer.forward_sent_bytes.add(body.len() as u64);
-        let (link, streams, patience) = (self.link, self.streams.clone(), limits.forward_timeout);
+        let (link, streams, max_wait) = (self.link, self.streams.clone(), limits.forward_timeout);
         let (connection, version) = (link.connection.clone(), link.version);
         self.long.spawn(async move {
             let sent = send_long(&connection, version, &streams, number, status, body);
-            let _gone_or_late = timeout(patience, sent).await;
+            let _gone_or_late = timeout(max_wait, sent).await;
             drop(held);
         });
         while self.long.try_join_next().is_some() {}
     }
 }
 
-/// Sends an answer on a stream of its own; `None` if the connection has ended.
+/// Sends a response on a dedicated stream. Returns `None` if the connection has ended.
 async fn send_long(
     connection: &Connection,
     version: u8,
@@ -264,10 +268,10 @@ async fn send_long(
     status: u8,
     body: Bytes,
 ) -> Option<()> {
-    let _turn = streams.acquire().await.ok()?;
+    let _permit = streams.acquire().await.ok()?;
     let envelope = envelope(GroupId(number), 1 + body.len())?;
-    // Given up halfway it must not look whole.
-    let mut send = Unfinished(Some(connection.open_uni().await.ok()?));
+    // A partly written response must not look complete.
+    let mut send = ResetOnDrop(Some(connection.open_uni().await.ok()?));
     let stream = send.0.as_mut()?;
     let _best_effort = stream.set_priority(stream_io::priority(Kind::Answer));
     let head = [&hello(version, Kind::Answer)[..], &envelope[..], &[status]].concat();
@@ -277,11 +281,11 @@ async fn send_long(
 
 type Answer = Result<Bytes, ForwardError>;
 
-/// A request that is being served; its number and its answer.
+/// A request being served. Resolves to its number and its response.
 struct Served {
     number: u64,
     answer: CatchUnwind<AssertUnwindSafe<BoxFuture<Answer>>>,
-    /// The request is counted while it is held.
+    /// Charges the request to the memory budget while it is held.
     _memory: OwnedSemaphorePermit,
 }
 
@@ -290,8 +294,9 @@ impl Future for Served {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         self.answer.poll_unpin(context).map(|answer| {
-            // As if it had had a stream of its own: one that fails takes no other with it.
-            let panicked = |_| Err(ForwardError::Unknown { to: NodeId(0), why: "it has panicked".into() });
+            // Isolate panics, as a dedicated stream would: one failing request must not affect others.
+            let panicked =
+                |_| Err(ForwardError::Unknown { to: NodeId(0), why: "the request handler panicked".into() });
             (self.number, answer.unwrap_or_else(panicked))
         })
     }

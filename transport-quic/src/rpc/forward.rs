@@ -1,8 +1,7 @@
-//! Requests handed on to another node, and their answers. Short ones share a stream ([`calls`](super::calls)), if the peer knows
-//! how; others have one of their own.
+//! Forwards requests to another node and serves the requests it forwards. Short requests share a stream
+//! ([`calls`]) if the peer supports that; others get a dedicated stream.
 //!
-//! Whether a request may have been acted upon is known: a node looks only at a whole request, so one of which some bytes
-//! never left was certainly not delivered.
+//! A node processes only complete requests, so a request that was not fully sent was certainly not delivered.
 
 use std::sync::Arc;
 
@@ -18,7 +17,7 @@ use tokio::{
 use crate::{
     peer::{
         Link, Peer,
-        pending::{LONGEST, Lost},
+        pending::{CallError, MAX_CALL_BYTES},
     },
     protocol::{
         code::Code,
@@ -30,23 +29,24 @@ use crate::{
     state::Shared,
 };
 
-/// How an answer begins.
+/// The status byte that begins a response.
 pub(crate) mod status {
-    /// The answer follows.
+    /// The response follows.
     pub(crate) const ANSWERED: u8 = 0;
-    /// Nothing was done; why follows.
+    /// The request was not processed. The reason follows.
     pub(crate) const NOT_DELIVERED: u8 = 1;
-    /// It is not known what was done; why follows.
+    /// The outcome is unknown. The reason follows.
     pub(crate) const UNKNOWN: u8 = 2;
-    /// Nothing was done: there is too much to do. Why follows. Streams of their own are reset instead.
+    /// The request was not processed because the node is busy. The reason follows. A dedicated stream is
+    /// reset instead.
     pub(crate) const BUSY: u8 = 3;
 }
 
-/// Why a request is not looked at.
-pub(crate) const FULL: &str = "it holds as much as it may";
+/// The reason given for rejecting a request under load.
+pub(crate) const FULL: &str = "the peer's limit on pending requests is reached";
 
-/// Hands `request` to the peer at the other end of `link`.
-pub(crate) async fn ask(
+/// Forwards `request` to the peer and waits for the response.
+pub(crate) async fn call(
     shared: &Shared,
     peer: &Peer,
     group: GroupId,
@@ -64,36 +64,38 @@ pub(crate) async fn ask(
     peer.forwarded.add(1);
     let bytes = request.len() + ENVELOPE;
     let until = Instant::now() + shared.limits.forward_timeout;
-    let _turn = link.turns.take(group, shared.limits.forward_timeout / 2).await.map_err(busy)?;
+    let _permit = link.limiter.acquire(group, shared.limits.forward_timeout / 2).await.map_err(busy)?;
     let longest = shared.limits.answer_bytes;
-    let too_long = || unknown(format!("the answer is longer than {longest} bytes"));
-    let too_late = || unknown(format!("nothing has come within {:?}", shared.limits.forward_timeout));
-    if link.version >= CALLS_SINCE && request.len() <= LONGEST {
-        match link.calls.ask(group, request.clone(), until).await {
+    let too_long = || unknown(format!("the response is longer than {longest} bytes"));
+    let too_late = || unknown(format!("no response within {:?}", shared.limits.forward_timeout));
+    if link.version >= CALLS_SINCE && request.len() <= MAX_CALL_BYTES {
+        match link.calls.call(group, request.clone(), until).await {
             Ok(answer) => return read_answer(to, answer),
-            Err(Lost::TooLong) => return Err(too_long()),
-            // The connection is about to end, if it hasn't.
-            Err(Lost::Over) => {}
-            Err(Lost::NotSent) => return Err(not_delivered("the connection takes nothing more".into())),
-            Err(Lost::Sent) => return Err(unknown("the connection has ended".into())),
-            Err(Lost::Late) => return Err(too_late()),
+            Err(CallError::TooLong) => return Err(too_long()),
+            // The connection has ended or is about to.
+            Err(CallError::Closed) => {}
+            Err(CallError::NotSent) => {
+                return Err(not_delivered("the request could not be sent on the connection".into()));
+            }
+            Err(CallError::Sent) => return Err(unknown("the connection has ended".into())),
+            Err(CallError::TimedOut) => return Err(too_late()),
         }
     }
-    let too_big = || busy(format!("a request of {} bytes is longer than it takes", bytes - ENVELOPE));
-    // In a box, or each short request would have room for it.
-    let on_its_own = Box::pin(async {
+    let too_big = || busy(format!("a request of {} bytes exceeds the peer's size limit", bytes - ENVELOPE));
+    // Boxed, so that this state does not enlarge the future of every short request.
+    let dedicated = Box::pin(async {
         let (mut send, mut answer) = match timeout_at(until, write(&link, group, request)).await {
             Ok(Ok(streams)) => streams,
-            // The peer holds too much already, and has not waited for the rest.
+            // The peer is at its memory limit and did not wait for the rest.
             Ok(Err(WriteError::Stopped(code))) if code == Code::Busy.number() => {
                 return Err(busy(FULL.into()));
             }
             Ok(Err(WriteError::Stopped(code))) if code == Code::Frame.number() => return Err(too_big()),
-            // Some of it was never taken by the stream: no whole request can arrive.
+            // Part of the request was never written, so it cannot arrive complete.
             Ok(Err(err)) => return Err(not_delivered(err.to_string())),
-            Err(_) => return Err(not_delivered("the peer takes nothing in".into())),
+            Err(_) => return Err(not_delivered("timed out sending the request".into())),
         };
-        // From here on, the peer may have it all.
+        // From here on, the peer may have the complete request.
         let _already_closed = send.finish();
         peer.forward_sent_bytes.add(bytes as u64);
         match timeout_at(until, answer.read_to_end(longest + 1)).await {
@@ -112,25 +114,25 @@ pub(crate) async fn ask(
             Err(_) => Err(too_late()),
         }
     });
-    on_its_own.await
+    dedicated.await
 }
 
 async fn write(link: &Link, group: GroupId, request: Bytes) -> Result<(SendStream, RecvStream), WriteError> {
     let (send, recv) = link.connection.open_bi().await?;
-    let mut send = Unfinished(Some(send));
+    let mut send = ResetOnDrop(Some(send));
     let Some(stream) = &mut send.0 else { return Err(WriteError::ClosedStream) };
     stream.set_priority(stream_io::priority(Kind::Forward))?;
-    // Its length is within the limit, which is far below 4 GiB.
+    // The request is within the size limit, which is far below 4 GiB.
     let envelope = envelope(group, request.len()).ok_or(WriteError::ClosedStream)?;
     let head = [&hello(link.version, Kind::Forward)[..], &envelope[..]].concat();
     stream.write_all_chunks(&mut [head.into(), request]).await?;
     send.0.take().map(|send| (send, recv)).ok_or(WriteError::ClosedStream)
 }
 
-/// A stream that doesn't end as if it were whole, should its writer be given up halfway.
-pub(crate) struct Unfinished(pub(crate) Option<SendStream>);
+/// Resets the stream on drop, so that a partial write does not look complete.
+pub(crate) struct ResetOnDrop(pub(crate) Option<SendStream>);
 
-impl Drop for Unfinished {
+impl Drop for ResetOnDrop {
     fn drop(&mut self) {
         if let Some(send) = &mut self.0 {
             let _already_closed = send.reset(Code::Abandoned.number());
@@ -146,9 +148,9 @@ fn read_answer(from: NodeId, mut answer: Bytes) -> Result<Bytes, ForwardError> {
         Some(status::UNKNOWN) => Err(ForwardError::Unknown { to: from, why: text(&answer) }),
         Some(status::BUSY) => Err(ForwardError::Busy { to: from, why: text(&answer) }),
         Some(other) => {
-            Err(ForwardError::Unknown { to: from, why: format!("an answer of unknown kind {other}") })
+            Err(ForwardError::Unknown { to: from, why: format!("unknown response status {other}") })
         }
-        None => Err(ForwardError::Unknown { to: from, why: "an empty answer".into() }),
+        None => Err(ForwardError::Unknown { to: from, why: "the response is empty".into() }),
     }
 }
 
@@ -156,31 +158,32 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Room for a long answer, until it is sent; a short one needs none.
-pub(crate) type Held = Option<OwnedSemaphorePermit>;
+/// Memory reserved for a long response until it is sent. Short responses need none.
+pub(crate) type Reservation = Option<OwnedSemaphorePermit>;
 
-/// Finds room for an answer of up to `longest` bytes; or lets go of it, which leaves whoever asked not knowing.
-pub(crate) fn hold(
+/// Reserves memory for a response of up to `longest` bytes. If that fails, the response is dropped and the
+/// caller gets an unknown outcome.
+pub(crate) fn reserve(
     shared: &Shared,
     answer: Result<Bytes, ForwardError>,
     longest: usize,
-) -> (Result<Bytes, ForwardError>, Held) {
+) -> (Result<Bytes, ForwardError>, Reservation) {
     let len = answer.as_ref().map_or(0, Bytes::len);
     let unknown = |why: String| (Err(ForwardError::Unknown { to: shared.id, why }), None);
     if len > longest {
-        return unknown(format!("the answer has {len} bytes, more than {longest}"));
+        return unknown(format!("the response has {len} bytes, more than {longest}"));
     }
-    if len <= LONGEST {
+    if len <= MAX_CALL_BYTES {
         return (answer, None);
     }
-    // Within the limit, and so within 32 bits.
+    // The length is within the limit, so it fits in 32 bits.
     match shared.answers.clone().try_acquire_many_owned(len as u32) {
         Ok(held) => (answer, Some(held)),
-        Err(_full) => unknown(format!("there is no room for the answer, of {len} bytes")),
+        Err(_full) => unknown(format!("not enough memory budget for a response of {len} bytes")),
     }
 }
 
-/// How an answer is told: its status, and what follows it.
+/// Encodes a result as a status byte and a body.
 pub(crate) fn outcome(answer: Result<Bytes, ForwardError>) -> (u8, Bytes) {
     match answer {
         Ok(answer) => (status::ANSWERED, answer),
@@ -211,19 +214,20 @@ pub(crate) async fn serve(
     };
     peer.served.add(1);
     peer.forward_received_bytes.add((request.len() + ENVELOPE) as u64);
-    peer.mark_steady(true);
+    peer.set_healthy(true);
     let answer = tokio::select! {
         answer = inbound.forwarded(group, peer.id, request) => answer,
-        // Whoever asked has gone away: nobody waits for the answer.
+        // The caller has cancelled the request.
         _ = send.stopped() => return Ok(()),
     };
 
-    // The request is gone. Whoever is slow to read the answer must not keep others from asking.
+    // Release the request's memory now, so that a slow reader of the response does not block other requests.
     drop(memory);
-    let (answer, _held) = hold(shared, answer, limits.answer_bytes);
+    let (answer, _held) = reserve(shared, answer, limits.answer_bytes);
     let (status, body) = outcome(answer);
     if status == status::BUSY {
-        // As if it had not been looked at: it comes to the same, and every release knows the code.
+        // Reset as if the request had been refused unread: the effect is the same, and every release knows
+        // this code.
         let _already_closed = send.reset(Code::Busy.number());
         return Ok(());
     }
@@ -241,13 +245,13 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-/// What has come on a stream.
+/// The result of reading a request from a dedicated stream.
 enum Request {
-    /// All of it, and the memory that it is counted for.
+    /// The complete request and its share of the memory budget.
     Whole { group: GroupId, body: Bytes, memory: Option<OwnedSemaphorePermit> },
-    /// Nothing was looked at: too much is held already, or it is too long.
+    /// The request was refused: the memory budget is exhausted, or it is too long.
     Refused(Code),
-    /// The peer has gone away.
+    /// The peer abandoned the stream or disconnected.
     Gone,
 }
 
@@ -256,7 +260,7 @@ async fn read_request(
     longest: usize,
     memory: &Arc<Semaphore>,
 ) -> Result<Request, Violation> {
-    let mut parser = Parser::new(calls::LONGEST_ANSWER);
+    let mut parser = Parser::new(calls::MAX_RPC_BYTES);
     let mut held: Option<OwnedSemaphorePermit> = None;
     let mut pieces: [Bytes; PIECES] = std::array::from_fn(|_| Bytes::new());
     loop {
@@ -276,11 +280,11 @@ async fn read_request(
             }
             parser.push(&piece);
         }
-        // No fault of the peer's, which may have other limits.
-        if parser.leave_out(longest)?.is_some() {
+        // An oversized request is no violation: the peer's limits may differ.
+        if parser.skip_if_longer(longest)?.is_some() {
             return Ok(Request::Refused(Code::Frame));
         }
-        // A wrong length is refused at once; the request is taken when its stream has ended.
+        // Reject an invalid length immediately, but accept the request only when its stream ends.
         parser.check_only()?;
     }
     if let Some((group, body)) = parser.next()? {

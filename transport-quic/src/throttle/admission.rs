@@ -1,7 +1,8 @@
-//! Which attempts to connect are looked at: a bounded number at a time, and nobody's can crowd out all others.
+//! Admission control for incoming handshakes: bounds their number and keeps one source from starving the
+//! rest.
 //!
-//! Before its handshake is over, nothing is known of an attempt but the address that it says it comes from. So the bounds are
-//! per address, and some room is kept for the addresses at which peers are known to listen, from which they dial as well.
+//! Until a handshake completes, only its claimed source address is known. Limits therefore apply per address,
+//! and some slots are reserved for the peers' listen addresses, from which they also dial.
 
 use std::{
     collections::BTreeMap,
@@ -9,10 +10,10 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-/// How many attempts may be under way from one address that has been proved.
+/// The maximum number of concurrent handshakes from one validated address.
 const PER_ADDRESS: usize = 4;
 
-/// Counts the attempts under way.
+/// Counts the handshakes in progress.
 #[derive(Debug)]
 pub(crate) struct Admission {
     limit: usize,
@@ -22,22 +23,22 @@ pub(crate) struct Admission {
 #[derive(Debug, Default)]
 struct Pending {
     total: usize,
-    strangers: usize,
+    unknown: usize,
     by_address: BTreeMap<SocketAddr, usize>,
 }
 
-/// What to do with an attempt.
+/// The decision on a connection attempt.
 #[derive(Debug)]
 pub(crate) enum Verdict {
-    /// Go on, and drop this when it is over.
+    /// Proceed, and drop the guard when the handshake ends.
     Admitted(Admitted),
-    /// The address has to be proved first. An answer to a made-up one goes to somebody else.
-    Prove,
-    /// There are too many.
+    /// Validate the address with a retry packet first, which a spoofing sender never receives.
+    Retry,
+    /// A limit is reached.
     Full,
 }
 
-/// One attempt under way.
+/// Holds a slot for one handshake.
 #[derive(Debug)]
 pub(crate) struct Admitted {
     admission: Arc<Admission>,
@@ -50,26 +51,26 @@ impl Admission {
         Arc::new(Self { limit, pending: Mutex::default() })
     }
 
-    /// `known`: a peer listens there. `proved`: it has answered from there.
-    pub(crate) fn admit(self: &Arc<Self>, from: SocketAddr, known: bool, proved: bool) -> Verdict {
+    /// `known` means that a peer listens at `from`; `validated` means that the sender has replied from there.
+    pub(crate) fn admit(self: &Arc<Self>, from: SocketAddr, known: bool, validated: bool) -> Verdict {
         let mut pending = self.lock();
         let here = pending.by_address.get(&from).copied().unwrap_or(0);
-        // Whoever makes up addresses can use up one attempt of each, and half of all.
-        if !proved && (here > 0 || pending.total >= self.limit / 2) {
-            return Verdict::Prove;
+        // A spoofing sender can occupy at most one slot per address, and half of all slots.
+        if !validated && (here > 0 || pending.total >= self.limit / 2) {
+            return Verdict::Retry;
         }
-        let crowded = !known && pending.strangers >= self.limit - self.limit / 4;
+        let crowded = !known && pending.unknown >= self.limit - self.limit / 4;
         if crowded || here >= PER_ADDRESS || pending.total >= self.limit {
             return Verdict::Full;
         }
         pending.total += 1;
-        pending.strangers += usize::from(!known);
+        pending.unknown += usize::from(!known);
         *pending.by_address.entry(from).or_default() += 1;
         Verdict::Admitted(Admitted { admission: self.clone(), from, known })
     }
 
-    /// How many attempts there are now.
-    pub(crate) fn under_way(&self) -> usize {
+    /// Returns the number of handshakes in progress.
+    pub(crate) fn in_progress(&self) -> usize {
         self.lock().total
     }
 
@@ -82,7 +83,7 @@ impl Drop for Admitted {
     fn drop(&mut self) {
         let mut pending = self.admission.lock();
         pending.total -= 1;
-        pending.strangers -= usize::from(!self.known);
+        pending.unknown -= usize::from(!self.known);
         if let Some(here) = pending.by_address.get_mut(&self.from) {
             *here -= 1;
             if *here == 0 {
@@ -108,36 +109,35 @@ mod tests {
     }
 
     #[test]
-    fn strangers_leave_room_for_those_who_are_known() {
+    fn slots_are_reserved_for_known_addresses() {
         let admission = Admission::new(8);
-        let strangers: Vec<_> =
-            (1..=6).map(|port| admitted(admission.admit(at(port), false, true))).collect();
+        let unknown: Vec<_> = (1..=6).map(|port| admitted(admission.admit(at(port), false, true))).collect();
         assert!(matches!(admission.admit(at(7), false, true), Verdict::Full));
         let known =
             [admitted(admission.admit(at(100), true, true)), admitted(admission.admit(at(101), true, true))];
         assert!(matches!(admission.admit(at(102), true, true), Verdict::Full));
-        drop(strangers);
+        drop(unknown);
         drop(known);
         let pending = admission.lock();
-        assert_eq!((pending.total, pending.strangers, pending.by_address.len()), (0, 0, 0));
+        assert_eq!((pending.total, pending.unknown, pending.by_address.len()), (0, 0, 0));
     }
 
     #[test]
-    fn an_address_is_proved_before_it_is_used_twice_and_used_four_times_at_most() {
+    fn a_second_attempt_needs_validation_and_a_fifth_is_refused() {
         let admission = Admission::new(100);
         let _first = admitted(admission.admit(at(1), true, false));
-        assert!(matches!(admission.admit(at(1), true, false), Verdict::Prove));
+        assert!(matches!(admission.admit(at(1), true, false), Verdict::Retry));
         let _more: Vec<_> = (0..3).map(|_| admitted(admission.admit(at(1), true, true))).collect();
         assert!(matches!(admission.admit(at(1), true, true), Verdict::Full));
         let _other = admitted(admission.admit(at(2), false, false));
     }
 
     #[test]
-    fn made_up_addresses_take_half_of_the_room() {
+    fn unvalidated_addresses_get_half_of_the_slots() {
         let admission = Admission::new(8);
         let _made_up: Vec<_> =
             (1..=4).map(|port| admitted(admission.admit(at(port), false, false))).collect();
-        assert!(matches!(admission.admit(at(5), false, false), Verdict::Prove));
+        assert!(matches!(admission.admit(at(5), false, false), Verdict::Retry));
         let _proved = admitted(admission.admit(at(5), false, true));
     }
 }

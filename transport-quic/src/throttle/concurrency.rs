@@ -1,4 +1,4 @@
-//! How many requests may be on their way to a peer at a time.
+//! Limits the number of requests in flight to a peer.
 
 use std::{
     collections::BTreeMap,
@@ -12,53 +12,69 @@ use tokio::{
     time::timeout,
 };
 
-/// No more are on their way than the peer serves, if it has the same limits: those that wait leave streams for others. Of each group there is
-/// an eighth less: one whose state machine is stuck keeps what it has taken, and the others go on.
+/// Keeps the requests in flight within what a peer with the same limits serves, so that waiting requests do
+/// not occupy streams. One group may use at most seven eighths of the permits: a group with a stuck state
+/// machine keeps its permits, but the others can proceed.
 #[derive(Debug)]
-pub(crate) struct Turns {
-    all: Semaphore,
-    /// How many may wait, beside those on their way.
+pub(crate) struct ConcurrencyLimiter {
+    total: Semaphore,
+    /// Limits the requests that wait for a permit.
     waiting: Semaphore,
-    each: usize,
-    /// What the groups may take yet that have taken something.
+    per_group: usize,
+    /// The remaining permits of each group that holds any.
     groups: Mutex<BTreeMap<GroupId, Arc<Semaphore>>>,
 }
 
-/// May be on its way, until it is dropped.
+/// Allows one request to be in flight until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Turn<'a> {
-    turns: &'a Turns,
+pub(crate) struct Permit<'a> {
+    limiter: &'a ConcurrencyLimiter,
     group: GroupId,
-    own: Option<OwnedSemaphorePermit>,
-    _one: SemaphorePermit<'a>,
+    group_permit: Option<OwnedSemaphorePermit>,
+    _total_permit: SemaphorePermit<'a>,
 }
 
-impl Turns {
-    pub(crate) fn new(all: u32, waiting: u32) -> Self {
-        let (all, waiting) = (all as usize, waiting as usize);
+impl ConcurrencyLimiter {
+    pub(crate) fn new(total: u32, waiting: u32) -> Self {
+        let (total, waiting) = (total as usize, waiting as usize);
         Self {
-            all: Semaphore::new(all),
+            total: Semaphore::new(total),
             waiting: Semaphore::new(waiting),
-            each: all - all / 8,
+            per_group: total - total / 8,
             groups: Mutex::default(),
         }
     }
 
-    /// Waits until one more of this group may be on its way, unless too many wait already, or for too long: why not is the error.
-    pub(crate) async fn take(&self, group: GroupId, patience: Duration) -> Result<Turn<'_>, String> {
-        let share = self.groups().entry(group).or_insert_with(|| Arc::new(Semaphore::new(self.each))).clone();
-        if let (Ok(own), Ok(one)) = (share.clone().try_acquire_owned(), self.all.try_acquire()) {
-            return Ok(Turn { turns: self, group, own: Some(own), _one: one });
+    /// Waits for a permit for `group`. Fails with the reason if too many requests are waiting or `max_wait`
+    /// elapses.
+    pub(crate) async fn acquire(&self, group: GroupId, max_wait: Duration) -> Result<Permit<'_>, String> {
+        let share =
+            self.groups().entry(group).or_insert_with(|| Arc::new(Semaphore::new(self.per_group))).clone();
+        if let (Ok(group_permit), Ok(total_permit)) =
+            (share.clone().try_acquire_owned(), self.total.try_acquire())
+        {
+            return Ok(Permit {
+                limiter: self,
+                group,
+                group_permit: Some(group_permit),
+                _total_permit: total_permit,
+            });
         }
-        let _place = self.waiting.try_acquire().map_err(|_full| "too many requests wait for their turn")?;
-        let turn = timeout(patience, async {
-            let own = share.acquire_owned().await?;
-            Ok(Turn { turns: self, group, own: Some(own), _one: self.all.acquire().await? })
+        let _place =
+            self.waiting.try_acquire().map_err(|_full| "too many requests are waiting to be sent")?;
+        let permit = timeout(max_wait, async {
+            let group_permit = share.acquire_owned().await?;
+            Ok(Permit {
+                limiter: self,
+                group,
+                group_permit: Some(group_permit),
+                _total_permit: self.total.acquire().await?,
+            })
         });
-        // In a box, or those that don't wait would have room for it, too.
-        match Box::pin(turn).await {
-            Ok(turn) => turn.map_err(|closed: tokio::sync::AcquireError| closed.to_string()),
-            Err(_elapsed) => Err(format!("no turn has come within {patience:?}")),
+        // Boxed, so that this state does not enlarge the futures that do not wait.
+        match Box::pin(permit).await {
+            Ok(permit) => permit.map_err(|closed: tokio::sync::AcquireError| closed.to_string()),
+            Err(_elapsed) => Err(format!("no request slot became free within {max_wait:?}")),
         }
     }
 
@@ -67,11 +83,11 @@ impl Turns {
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for Permit<'_> {
     fn drop(&mut self) {
-        let mut groups = self.turns.groups();
-        self.own = None;
-        // Who waits for it has it, too.
+        let mut groups = self.limiter.groups();
+        self.group_permit = None;
+        // Waiters also hold a reference to the group's semaphore.
         if groups.get(&self.group).is_some_and(|share| Arc::strong_count(share) == 1) {
             groups.remove(&self.group);
         }
@@ -82,24 +98,30 @@ impl Drop for Turn<'_> {
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_millis(10);
+    const MAX_WAIT: Duration = Duration::from_millis(10);
 
     #[tokio::test(start_paused = true)]
     async fn one_group_leaves_some_to_the_others() {
-        let turns = Turns::new(16, 4);
+        let limiter = ConcurrencyLimiter::new(16, 4);
         let (stuck, other) = (GroupId(1), GroupId(2));
         let mut taken = Vec::new();
         for _ in 0..14 {
-            taken.push(turns.take(stuck, PATIENCE).await.unwrap());
+            taken.push(limiter.acquire(stuck, MAX_WAIT).await.unwrap());
         }
-        assert_eq!(turns.take(stuck, PATIENCE).await.unwrap_err(), "no turn has come within 10ms");
-        let others = [turns.take(other, PATIENCE).await.unwrap(), turns.take(other, PATIENCE).await.unwrap()];
-        turns.take(other, PATIENCE).await.unwrap_err();
+        assert_eq!(
+            limiter.acquire(stuck, MAX_WAIT).await.unwrap_err(),
+            "no request slot became free within 10ms"
+        );
+        let others = [
+            limiter.acquire(other, MAX_WAIT).await.unwrap(),
+            limiter.acquire(other, MAX_WAIT).await.unwrap(),
+        ];
+        limiter.acquire(other, MAX_WAIT).await.unwrap_err();
         drop(others);
-        assert_eq!(turns.groups().len(), 1, "nothing is kept of those that have nothing");
-        let (next, ()) = tokio::join!(turns.take(stuck, PATIENCE), async { drop(taken.pop()) });
+        assert_eq!(limiter.groups().len(), 1, "nothing is kept of those that have nothing");
+        let (next, ()) = tokio::join!(limiter.acquire(stuck, MAX_WAIT), async { drop(taken.pop()) });
         drop((next.unwrap(), taken));
-        assert!(turns.groups().is_empty());
-        assert_eq!(turns.all.available_permits(), 16);
+        assert!(limiter.groups().is_empty());
+        assert_eq!(limiter.total.available_permits(), 16);
     }
 }

@@ -1,13 +1,13 @@
-//! A bound on what is done in a while, such as log lines: a hostile peer can make a node complain, but not flood its log.
+//! A fixed-window rate limiter for log lines and reconnects. It keeps a hostile peer from flooding the log.
 
 use std::{
     sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
-/// Lets a few lines through per period, and counts the others.
+/// Allows `burst` events per period and counts the suppressed ones.
 #[derive(Debug)]
-pub(crate) struct Quiet {
+pub(crate) struct RateLimiter {
     burst: u32,
     period: Duration,
     state: Mutex<State>,
@@ -16,32 +16,32 @@ pub(crate) struct Quiet {
 #[derive(Debug)]
 struct State {
     since: Instant,
-    spoken: u32,
+    used: u32,
     suppressed: u64,
 }
 
-impl Quiet {
+impl RateLimiter {
     pub(crate) fn new(burst: u32, period: Duration) -> Self {
-        Self { burst, period, state: Mutex::new(State { since: Instant::now(), spoken: 0, suppressed: 0 }) }
+        Self { burst, period, state: Mutex::new(State { since: Instant::now(), used: 0, suppressed: 0 }) }
     }
 
-    /// May it be done once more?
+    /// Counts an event and returns whether it is allowed.
     pub(crate) fn allows(&self) -> bool {
-        self.speak().is_some()
+        self.try_acquire().is_some()
     }
 
-    /// May something be said? Then how many lines were left out since the last one.
-    pub(crate) fn speak(&self) -> Option<u64> {
+    /// Counts an event. If it is allowed, returns the number suppressed since the last allowed one.
+    pub(crate) fn try_acquire(&self) -> Option<u64> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.since.elapsed() >= self.period {
             state.since = Instant::now();
-            state.spoken = 0;
+            state.used = 0;
         }
-        if state.spoken >= self.burst {
+        if state.used >= self.burst {
             state.suppressed += 1;
             return None;
         }
-        state.spoken += 1;
+        state.used += 1;
         Some(std::mem::take(&mut state.suppressed))
     }
 }
@@ -51,12 +51,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn says_a_few_counts_the_rest_and_speaks_again() {
-        let quiet = Quiet::new(2, Duration::from_secs(3600));
-        let said: Vec<_> = (0..100).map(|_| quiet.speak()).collect();
-        assert_eq!(said.iter().flatten().count(), 2);
-        let quiet = Quiet { period: Duration::ZERO, ..quiet };
-        assert_eq!(quiet.speak(), Some(98));
-        assert_eq!(quiet.speak(), Some(0));
+    fn allows_a_burst_and_counts_suppressed_events() {
+        let limiter = RateLimiter::new(2, Duration::from_secs(3600));
+        let allowed: Vec<_> = (0..100).map(|_| limiter.try_acquire()).collect();
+        assert_eq!(allowed.iter().flatten().count(), 2);
+        let limiter = RateLimiter { period: Duration::ZERO, ..limiter };
+        assert_eq!(limiter.try_acquire(), Some(98));
+        assert_eq!(limiter.try_acquire(), Some(0));
     }
 }

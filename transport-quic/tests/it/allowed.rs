@@ -20,7 +20,7 @@ async fn whoever_is_not_on_the_list_is_refused_and_told() {
     options.allow = only(&[2]);
     let (a, b, c) = (Node::start(&options), cluster.start(2), cluster.start(3));
     a.exchanges_with(&b).await;
-    let why = "node 3 is not on the list of nodes that are allowed here";
+    let why = "node 3 is not on the allow-list";
     warned(&["refusing a connection", &format!("from={}", c.address()), "address_of=3", why]).await;
     warned(&["the peer refuses this node", "peer=1", &format!("from={}", a.address()), why]).await;
     // Nor does it dial them, or take anything from them.

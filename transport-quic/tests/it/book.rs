@@ -147,7 +147,7 @@ async fn a_name_is_looked_up_each_time_and_all_its_addresses_are_tried() {
         })
     };
     let a = Node::start(&options);
-    warned(&["peer=2", "from=node-2.example:4000", "takes too long to look up"]).await;
+    warned(&["peer=2", "from=node-2.example:4000", "host name lookup timed out"]).await;
     assert_eq!(asked.load(Relaxed), 1, "there is one question at a time");
     warned(&["peer=2", "from=node-2.example:4000", "the name server has no time"]).await;
 

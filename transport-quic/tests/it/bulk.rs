@@ -198,7 +198,7 @@ async fn a_stream_that_is_dropped_is_seen_to_be_broken() {
     drop(here);
     let end = within("the reader hears of it", there.read(&mut four)).await;
     let error = end.expect_err("it has not ended well").to_string();
-    assert!(error.contains("let go"), "{error}");
+    assert!(error.contains("abandoned the stream"), "{error}");
 
     // Its reader is dropped: whoever writes can't go on for ever.
     let (mut here, there) = open(&a, &b).await;

@@ -109,7 +109,7 @@ async fn what_is_given_up_makes_room_for_what_comes_after_it() {
     let (mut send, mut recv) = scene.open().await;
     let asked = [call(SILENT, 0, ASK, b"x"), call(SILENT, 1, ASK, b"x"), call(GROUP, 2, ASK, b"x")].concat();
     send.write_all(&asked).await.unwrap();
-    assert_eq!(answer(&mut recv).await, (2, 3, "it holds as much as it may".into()));
+    assert_eq!(answer(&mut recv).await, (2, 3, "the peer's limit on pending requests is reached".into()));
     let asked = [call(GroupId(0), 1, GONE, b""), call(GROUP, 3, ASK, b"ab")].concat();
     send.write_all(&asked).await.unwrap();
     assert_eq!(answer(&mut recv).await, (3, 0, "ba".into()));
@@ -120,9 +120,9 @@ async fn what_is_given_up_makes_room_for_what_comes_after_it() {
 async fn requests_that_are_none_are_refused() {
     let twice = [call(SILENT, 1, ASK, b"x"), call(SILENT, 1, ASK, b"x")].concat();
     for (bytes, why) in [
-        (frame(GROUP, b"12345678"), "a request without its number"),
-        (call(GROUP, 1, 7, b""), "a request of which something unknown is said"),
-        (twice, "a request whose number another one has"),
+        (frame(GROUP, b"12345678"), "a request has no request number"),
+        (call(GROUP, 1, 7, b""), "a request has an unknown operation code"),
+        (twice, "a request reuses the number of a pending request"),
         (call(GROUP, 1, ASK, &vec![0; (32 << 10) + 1]), "a frame of 32786 bytes is announced"),
     ] {
         let scene = Scene::set(|_| {}).await;
@@ -156,7 +156,7 @@ async fn an_answer_that_is_too_long_is_not_waited_for_and_what_follows_it_is_hea
     let answer = frame(GroupId(0), &vec![0; LONG]);
     let (begun, rest) = answer.split_at(1000);
     send.write_all(begun).await.unwrap();
-    let why = "the answer is longer than 50000 bytes".into();
+    let why = "the response is longer than 50000 bytes".into();
     let result = within("it is answered", asked).await.unwrap();
     assert_eq!(result, Err(ForwardError::Unknown { to: NodeId(3), why }));
     let asked = ask();
@@ -177,5 +177,5 @@ async fn is_refused(scene: &Scene, code: u64, why: &str) {
     let closed = within("the connection is closed", scene.connection.closed()).await;
     let ConnectionError::ApplicationClosed(close) = &closed else { panic!("closed by {closed}") };
     assert_eq!(close.error_code.into_inner(), code, "{closed}");
-    eventually("it is logged", || !logged(&["breaks the rules", "peer=3", why]).is_empty()).await;
+    eventually("it is logged", || !logged(&["protocol violation", "peer=3", why]).is_empty()).await;
 }

@@ -166,7 +166,7 @@ async fn a_peer_that_stops_says_so_and_its_port_is_free_again() {
     let address = b.address();
     within("it stops", b.transport.shutdown()).await;
     let from = format!("from={address}");
-    eventually("the farewell is logged", || !logged(&["the peer stops", &from]).is_empty()).await;
+    eventually("the farewell is logged", || !logged(&["the peer is shutting down", &from]).is_empty()).await;
     eventually("it is disconnected", || !a.peer(b.id).connected).await;
     eventually("the node is told", || a.inbox.touch().last() == Some(&Lost(b.id))).await;
     eventually("the port is free", || UdpSocket::bind(address).is_ok()).await;

@@ -94,7 +94,7 @@ async fn an_answer_longer_than_this_node_takes_is_no_fault_of_the_peers() {
     // On a stream with others, and on one of its own.
     for length in [1, 40_000] {
         let result = a.transport.forward(WORDY, b.id, vec![0; length].into()).await;
-        let why = "the answer is longer than 50000 bytes".into();
+        let why = "the response is longer than 50000 bytes".into();
         assert_eq!(result, Err(ForwardError::Unknown { to: b.id, why }));
     }
     assert_eq!((a.peer(b.id).violations, connections()), (0, before));
@@ -109,7 +109,7 @@ async fn a_request_longer_than_the_peer_takes_is_no_fault_of_this_node() {
     met(&[&a, &b]).await;
     for length in [50_001, 4 << 20] {
         let result = a.transport.forward(GROUP, b.id, vec![0; length].into()).await;
-        let why = format!("a request of {length} bytes is longer than it takes");
+        let why = format!("a request of {length} bytes exceeds the peer's size limit");
         assert_eq!(result, Err(ForwardError::Busy { to: b.id, why }));
     }
     assert_eq!(
@@ -136,7 +136,7 @@ async fn an_answer_may_be_longer_than_a_request() {
     assert!(!whole.is_empty());
     for error in none {
         let Err(ForwardError::Unknown { why, .. }) = error else { panic!("{error:?}") };
-        assert_eq!(why, "there is no room for the answer, of 100000 bytes");
+        assert_eq!(why, "not enough memory budget for a response of 100000 bytes");
     }
 }
 

@@ -52,7 +52,7 @@ impl Scene {
         let ConnectionError::ApplicationClosed(close) = &closed else { panic!("closed by {closed}") };
         assert_eq!(close.error_code.into_inner(), code, "{closed}");
         let from = format!("from={}", self.hostile.local_addr().unwrap());
-        warned(&["closing the connection to a peer that breaks the rules", "peer=3", &from, why]).await;
+        warned(&["closing the connection after a protocol violation", "peer=3", &from, why]).await;
         assert!(self.a.inbox.from(NodeId(3)).is_empty());
         self.a.exchanges_with(&self.b).await;
     }

@@ -104,7 +104,7 @@ async fn another_cluster_of_the_same_authority_is_refused_on_both_sides() {
         "{closed}"
     );
     let from = format!("from={}", client.local_addr().unwrap());
-    warned(&["refusing a connection", &from, "node 2 is of cluster", &other.to_string()]).await;
+    warned(&["refusing a connection", &from, "node 2 belongs to cluster", &other.to_string()]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -161,7 +161,7 @@ async fn a_client_that_says_it_is_the_node_itself_is_refused() {
     let connection = raw_connection(&cluster, &client, &a).await;
     within("it is closed", connection.closed()).await;
     let from = format!("from={}", client.local_addr().unwrap());
-    warned(&["refusing a connection", &from, "says that it is node 1, which is this node"]).await;
+    warned(&["refusing a connection", &from, "claims to be node 1, which is this node"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

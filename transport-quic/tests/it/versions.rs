@@ -34,7 +34,7 @@ async fn the_newest_version_that_both_know_is_spoken() {
             assert_eq!(from.transport.forward(GROUP, to.id, "ab".into()).await, Ok("ba".into()));
             let refused = from.transport.open(GROUP, to.id).await.map(drop).unwrap_err();
             let ForwardError::NotDelivered { why, .. } = &refused else { panic!("{refused}") };
-            assert!(why.contains("transport version 1; streams came with version 2"), "{why}");
+            assert!(why.contains("transport version 1; bulk streams need version 2"), "{why}");
         }
         assert_eq!(old.peer(new.id).violations + new.peer(old.id).violations, 0);
 
