@@ -127,7 +127,8 @@ impl Pages {
                 if corrupt { Err(Status::data_loss("alarm activated: CORRUPT")) } else { Ok(()) }
             }
             Check::SerializableRead => self.context.read_local(|_machine| ()).await,
-            // Stuck commits have no check of their own: probes exclude this one to be independent of a quorum.
+            // Stuck commits have no check of their own: probes exclude this one to be independent of a
+            // quorum.
             Check::LinearizableRead => match self.stuck_commits() {
                 Some(reason) => Err(Status::unavailable(reason)),
                 None => self.context.read(false, |_machine| Ok(())).await,

@@ -1,5 +1,5 @@
-//! etcd's require-leader metadata. A client that sets it prefers an immediate error to a node without a leader,
-//! so that it can try another node.
+//! etcd's require-leader metadata. A client that sets it prefers an immediate error to a node without a
+//! leader, so that it can try another node.
 
 use std::{
     future::{Ready, ready},

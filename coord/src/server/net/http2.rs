@@ -54,7 +54,8 @@ const SEND_BUFFER_BYTES: usize = 400 << 10;
 const MAX_RESETS: usize = 4 * MAX_STREAMS as usize;
 
 /// h2 charges up to 256 bytes for each unread DATA frame and closes the connection when this budget is spent.
-/// clientv3 sends a frame per keepalive, so a stream must be able to fill its window with the smallest messages.
+/// clientv3 sends a frame per keepalive, so a stream must be able to fill its window with the smallest
+/// messages.
 const DATA_FRAME_BUDGET: usize = STREAM_WINDOW as usize / HEAD * 256;
 
 /// The request handlers: the KV fast path, and the service stack for everything else.

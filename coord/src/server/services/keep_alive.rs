@@ -1,8 +1,8 @@
 //! Lease keepalives, batched at two levels.
 //!
-//! A renewal is answered only once it is committed, and clientv3 sends the keepalives of all its leases on one
-//! stream. So a stream submits every request that has arrived as one batch, and [`Renewals`] merges the batches
-//! of all streams into one log entry.
+//! A renewal is answered only once it is committed, and clientv3 sends the keepalives of all its leases on
+//! one stream. So a stream submits every request that has arrived as one batch, and [`Renewals`] merges the
+//! batches of all streams into one log entry.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,7 +39,8 @@ const MAX_QUEUED: usize = 4096;
 
 type KeepAliveResult = Result<LeaseKeepAliveResponse, Status>;
 
-/// Answers `requests` in order. tonic ends the call at the first error, such as the status that `end` returns.
+/// Answers `requests` in order. tonic ends the call at the first error, such as the status that `end`
+/// returns.
 pub(in crate::server) fn responses(
     context: Context,
     caller: Caller,

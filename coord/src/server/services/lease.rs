@@ -22,8 +22,8 @@ use crate::{
     },
 };
 
-/// The size limit of a lease request, which holds two numbers at most. A low limit bounds the time that a batch
-/// of keepalives takes to decompress.
+/// The size limit of a lease request, which holds two numbers at most. A low limit bounds the time that a
+/// batch of keepalives takes to decompress.
 pub(in crate::server) const MAX_MESSAGE_BYTES: usize = 1 << 10;
 
 #[async_trait]

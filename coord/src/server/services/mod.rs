@@ -1,4 +1,5 @@
-//! etcd's gRPC services, each implemented for [`Context`](super::context::Context), and their background tasks.
+//! etcd's gRPC services, each implemented for [`Context`](super::context::Context), and their background
+//! tasks.
 
 mod auth;
 pub(super) mod clock;

@@ -87,8 +87,8 @@ pub(super) struct Session {
 struct OpenWatch {
     id: i64,
     keys: (Bytes, Bytes),
-    /// The start revision that the client asked for, or 0. A client resumes from the last progress that it saw,
-    /// so progress below this revision would make it receive earlier events.
+    /// The start revision that the client asked for, or 0. A client resumes from the last progress that it
+    /// saw, so progress below this revision would make it receive earlier events.
     start: i64,
     /// The compaction revision when the watch was created. Events up to it have no previous value.
     compacted: i64,
