@@ -1,4 +1,4 @@
-//! How a command fails: one line for a person, one exit code for a script.
+//! Command failures: a one-line message and an exit code.
 
 use std::{fmt, io::Write as _, process::ExitCode};
 
@@ -6,40 +6,40 @@ use quorate_coord::client::Error;
 
 use super::escape::escape;
 
-/// What a command comes to.
+/// The result of a command.
 pub(crate) type Result<T = (), E = Failure> = std::result::Result<T, E>;
 
-/// Why a command did not do what it was asked to.
+/// Why a command failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Failure {
     what: String,
     code: u8,
 }
 
-/// It failed, and nothing was changed.
+/// The command failed and changed nothing.
 const FAILED: u8 = 1;
 
 /// The command line is invalid.
 const USAGE: u8 = 2;
 
-/// A write was sent, and what became of it is not known.
+/// A write was sent, but its outcome is unknown.
 const UNKNOWN: u8 = 3;
 
-/// A lock or an election was not won in time, or was lost.
+/// A lock or leadership was not acquired in time, or was lost.
 const NOT_HELD: u8 = 4;
 
 impl Failure {
-    /// It failed, and nothing was changed.
+    /// The command failed and changed nothing.
     pub(crate) fn new(what: impl Into<String>) -> Self {
         Self { what: what.into(), code: FAILED }
     }
 
-    /// A write was sent, and what became of it is not known.
+    /// A write was sent, but its outcome is unknown.
     pub(crate) fn unknown(what: impl Into<String>) -> Self {
         Self { what: what.into(), code: UNKNOWN }
     }
 
-    /// A lock or an election was not won in time, or was lost.
+    /// A lock or leadership was not acquired in time, or was lost.
     pub(crate) fn not_held(what: impl Into<String>) -> Self {
         Self { what: what.into(), code: NOT_HELD }
     }
@@ -49,12 +49,12 @@ impl Failure {
         Self { what: what.into(), code: USAGE }
     }
 
-    /// All is said already; a command that was run ended so.
+    /// Exits with `code` and no message, for example to pass on a child's exit code.
     pub(crate) fn silent(code: u8) -> Self {
         Self { what: String::new(), code }
     }
 
-    /// The same, with this exit code.
+    /// Replaces the exit code.
     pub(crate) fn with_code(self, code: u8) -> Self {
         Self { code, ..self }
     }
@@ -62,7 +62,7 @@ impl Failure {
     /// Prints the message on stderr as one escaped line, and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
         if !self.what.is_empty() {
-            // Nobody may be reading; there is nothing better to do about that than to end with the same code.
+            // If stderr is closed, still exit with the same code.
             let _ = writeln!(std::io::stderr(), "error: {}", escape(&self.what));
         }
         ExitCode::from(self.code)
@@ -77,7 +77,7 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// With what to do about it, where that is known.
+/// Appends advice for errors that have a known remedy.
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let what = match advice(&error) {
@@ -96,32 +96,32 @@ impl From<Error> for Failure {
 fn advice(error: &Error) -> Option<&'static str> {
     let words = match error {
         Error::Refused { message, .. } => message.as_str(),
-        Error::OutcomeUnknown(_) => return Some("look before you try again"),
+        Error::OutcomeUnknown(_) => return Some("check whether the write took effect before retrying"),
         Error::ClusterChanged { .. } => {
             return Some("recent writes may be gone: read the current state, then run the command again");
         }
         Error::Unavailable(why) if why.contains("refused") => {
-            return Some("is the cluster running? --endpoints, or QUORATE_ENDPOINTS, says where");
+            return Some("is the cluster running? Set its address with --endpoints or QUORATE_ENDPOINTS");
         }
         _ => return None,
     };
     Some(match words.strip_prefix("etcdserver: ")? {
-        "user name is empty" => "the cluster wants to know who asks: use --user",
-        "permission denied" => "`quorate user get` and `quorate role get` show who may do what",
+        "user name is empty" => "authentication is enabled: use --user",
+        "permission denied" => "check permissions with `quorate user get` and `quorate role get`",
         "mvcc: database space exceeded" => {
-            "make room with `quorate compact` and `quorate defrag`, then `quorate alarm disarm`"
+            "free space with `quorate compact` and `quorate defrag`, then run `quorate alarm disarm`"
         }
         "given member URLs are invalid" => {
             "a peer URL is quic://HOST:PORT, http://HOST:PORT or https://HOST:PORT"
         }
-        "requested lease not found" => "it has ended, or never was",
+        "requested lease not found" => "it has expired, was revoked or never existed",
         _ => return None,
     })
 }
 
-/// Says what was being done when something failed.
+/// Adds context to an error.
 pub(crate) trait Context<T> {
-    /// As a failure that begins with `what`.
+    /// Converts the error to a failure prefixed with `what`.
     fn context(self, what: impl fmt::Display) -> Result<T>;
 }
 

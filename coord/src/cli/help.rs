@@ -1,4 +1,4 @@
-//! `completions` and `man`: what others make of the command line.
+//! `completions` and `man`: shell completions and manual pages, generated from the command line definition.
 
 use std::{fs, path::PathBuf};
 
@@ -15,14 +15,14 @@ Examples:
 
 const MAN: &str = "\
 Examples:
-  quorate man | man -l -                   the whole, in short
-  quorate man /usr/local/share/man/man1    a page for each command";
+  quorate man | man -l -                   show the overview page
+  quorate man /usr/local/share/man/man1    write one page per command";
 
 /// `quorate completions`.
 #[derive(Debug, Clone, Copy, clap::Args)]
 #[command(after_help = COMPLETIONS)]
 pub(crate) struct Completions {
-    /// For which shell
+    /// Target shell
     #[arg(value_enum)]
     shell: Shell,
 }
@@ -31,7 +31,7 @@ pub(crate) struct Completions {
 #[derive(Debug, clap::Args)]
 #[command(after_help = MAN)]
 pub(crate) struct Man {
-    /// Where to write the pages, one for each command
+    /// Write one page per command to this directory
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
     dir: Option<PathBuf>,
 }
@@ -46,14 +46,14 @@ impl Completions {
 }
 
 impl Man {
-    /// Prints the page, or writes them all.
+    /// Prints the overview page, or writes all pages.
     pub(crate) fn run(self, cli: Command) -> Result {
         let Some(dir) = self.dir else {
             let mut page = Vec::new();
             clap_mangen::Man::new(cli).render(&mut page).context("can't write the page")?;
             return print(&page);
         };
-        let wrong = format!("can't write into {}", dir.display());
+        let wrong = format!("can't write to {}", dir.display());
         fs::create_dir_all(&dir).context(&wrong)?;
         clap_mangen::generate_to(cli, &dir).context(&wrong)
     }

@@ -1,4 +1,4 @@
-//! The command line: what each command takes, and how the program ends.
+//! The command line: argument parsing, dispatch and exit codes.
 
 mod admin;
 mod bench;
@@ -23,26 +23,26 @@ use failure::Context as _;
 pub(crate) use failure::{Failure, Result};
 use node::serve;
 
-const ABOUT: &str = "A coordination engine that speaks etcd's API, replicated by Raft";
+const ABOUT: &str = "An etcd-compatible coordination service, replicated with Raft";
 
 const AFTER: &str = "\
 Examples:
-  quorate dev                          three nodes on this machine, for development
+  quorate dev                          run three local nodes for development
   quorate put greeting hello           write a key
-  quorate get greeting                 read it back, from whichever node answers first
-  quorate watch greeting               what becomes of it
-  quorate lock nightly -- ./job        a job that runs on one machine at a time
-  quorate doctor                       is the cluster well?
-  quorate backup coord.backup          all of it, into a file
+  quorate get greeting                 read it back
+  quorate watch greeting               stream its changes
+  quorate lock nightly -- ./job        run a job on one machine at a time
+  quorate doctor                       check the cluster's health
+  quorate backup coord.backup          save a backup to a file
 
 Exit codes:
-  0  done (a key that does not exist is an empty answer, not a failure)
-  1  failed; nothing was changed
-  2  wrong usage
-  3  a write was sent, but what became of it is not known: read before you
-     try again
-  4  a lock or an election was not won in time, or was lost
-lock, elect and watch end with the exit code of the command that they ran.";
+  0  success (a missing key is an empty result, not a failure)
+  1  failure; nothing was changed
+  2  invalid usage
+  3  a write was sent, but its outcome is unknown: check whether it took
+     effect before retrying
+  4  a lock or leadership was not acquired in time, or was lost
+lock, elect and watch exit with the exit code of the command that they ran.";
 
 /// The whole command line.
 #[derive(Debug, Parser)]
@@ -54,7 +54,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a whole cluster on this machine, for development
+    /// Run a local cluster for development
     Dev(dev::Args),
     /// Run one node
     Serve(Box<serve::Args>),
@@ -64,61 +64,61 @@ enum Command {
     Get(client::GetCommand),
     /// Delete a key, or a range of keys
     Del(client::DelCommand),
-    /// Compare, then do one of two lists of operations, atomically
+    /// Run an atomic compare-and-branch transaction
     Txn(client::TxnCommand),
-    /// Forget history
+    /// Discard the history before a revision
     #[command(visible_alias = "compaction")]
     Compact(client::CompactCommand),
-    /// Show what happens to keys, or run a command for it
+    /// Watch keys for changes, and optionally run a command for each
     Watch(client::WatchCommand),
-    /// Grant, renew and end leases
+    /// Grant, renew, revoke and list leases
     Lease(client::LeaseCommand),
     /// Hold a lock while a command runs
     Lock(client::LockCommand),
-    /// Lead while a command runs, or show who leads
+    /// Run a command as the elected leader, or observe an election
     Elect(client::ElectCommand),
-    /// Ask every endpoint how it is
+    /// Show the status of each endpoint
     Status(client::StatusCommand),
-    /// Check a cluster end to end, and say what is wrong
+    /// Check a cluster's health and report problems
     Doctor(client::DoctorCommand),
-    /// Show and change who the cluster consists of
+    /// List and change cluster members
     Member(client::MemberCommand),
-    /// Let another member lead
+    /// Transfer leadership to another member
     MoveLeader(client::MoveLeaderCommand),
-    /// Show alarms, and end them
+    /// List or clear alarms
     Alarm(client::AlarmCommand),
-    /// Give back to the system what nodes don't need of their disks
+    /// Release unused store space to the file system
     Defrag(client::DefragCommand),
-    /// Compare what nodes hold
+    /// Compare hashes of the nodes' data
     Hash(client::HashCommand),
-    /// Have users asked who they are, or not
+    /// Enable or disable authentication, or show its status
     Auth(client::AuthCommand),
-    /// Show and change users
+    /// Manage users
     User(client::UserCommand),
-    /// Show and change what roles may do
+    /// Manage roles and their permissions
     Role(client::RoleCommand),
-    /// Write the state of a running cluster into a file
+    /// Save the state of a running cluster to a file
     #[command(visible_alias = "snapshot")]
     Backup(backup::Args),
-    /// Make a node of a new cluster from a backup
+    /// Create a node of a new cluster from a backup
     Restore(Box<restore::Args>),
-    /// Show what a node's data directory, or a backup, holds; and check it
+    /// Show and verify a data directory or a backup
     Inspect(inspect::Args),
-    /// Go on with one node, when the others are lost for good
+    /// Recover from one surviving node after a permanent loss of quorum
     Recover(recover::Args),
-    /// Issue certificates for nodes, and prepare one that is to join
+    /// Issue node certificates, and prepare a node to join
     Ca(ca::Args),
-    /// Measure a running cluster
+    /// Benchmark a running cluster
     Bench(bench::Args),
-    /// Print what a shell needs to complete commands
+    /// Print a shell completion script
     Completions(help::Completions),
-    /// Print the manual, or write its pages
+    /// Print or write the manual pages
     Man(help::Man),
 }
 
 /// Runs the program.
 pub fn main() -> ExitCode {
-    if let Some(guard) = client::GuardCommand::if_meant() {
+    if let Some(guard) = client::GuardCommand::if_invoked() {
         guard.run();
         return ExitCode::SUCCESS;
     }
@@ -127,7 +127,7 @@ pub fn main() -> ExitCode {
         Err(error) => return usage::report(&error, &<Cli as clap::CommandFactory>::command()),
     };
     let result = match cli.command {
-        // How many threads it has is in its configuration.
+        // The thread count comes from the node's configuration.
         Command::Serve(args) => {
             serve::prepare(*args).and_then(|(threads, serve)| run_on(threads, Box::pin(serve)))
         }
@@ -139,19 +139,20 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Runs a command. It comes in a box, or all of the program is compiled three times: once for each way in which the runtime waits for something.
+/// Runs a command. The future is boxed because otherwise the whole program is compiled three times, once for
+/// each of the runtime's `block_on` paths.
 fn run_on(threads: Option<u16>, command: Pin<Box<dyn Future<Output = Result>>>) -> Result {
-    let runtime = runtime(threads).context("no threads to run on")?;
+    let runtime = runtime(threads).context("can't start the runtime")?;
     let result = runtime.block_on(command);
-    // A blocking read of the terminal must not hold up the end.
+    // A blocking read of the terminal must not delay the exit.
     runtime.shutdown_background();
     result
 }
 
-/// Has so many threads, or one for each core.
+/// Builds a runtime with `threads` workers, or one per core.
 fn runtime(threads: Option<u16>) -> io::Result<Runtime> {
     let mut builder = match threads {
-        // No other worker is woken to share the work.
+        // Avoids waking other workers to share the work.
         Some(1) => Builder::new_current_thread(),
         _ => Builder::new_multi_thread(),
     };
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_has_as_many_threads_as_it_is_told() {
+    fn a_node_uses_the_configured_thread_count() {
         let prepared = |more: &[&str]| {
             let node = ["quorate", "serve", "--id", "1", "--cluster", "00c0ffee00c0ffee", "--data", "one"];
             let Command::Serve(args) = Cli::parse_from(node.iter().chain(more)).command else {

@@ -31,10 +31,9 @@ pub(crate) fn client_urls(text: &str) -> Result<List<(u64, String)>, String> {
 
 fn by_id(text: &str, value: fn(&str) -> Result<String, String>) -> Result<List<(u64, String)>, String> {
     let pair = |item: &str| {
-        let (id, rest) =
-            item.split_once('=').ok_or_else(|| format!("{item:?} has no =: ID=… is expected"))?;
+        let (id, rest) = item.split_once('=').ok_or_else(|| format!("{item:?} has no =: expected ID=…"))?;
         match id.parse() {
-            Ok(0) | Err(_) => Err(format!("{id:?} is not a node's id")),
+            Ok(0) | Err(_) => Err(format!("{id:?} is not a node id")),
             Ok(id) => Ok((id, value(rest)?)),
         }
     };

@@ -96,7 +96,7 @@ async fn leases_by_hand(cluster: &Cluster) {
     for gone in [&["lease", "ttl", lease][..], &["lease", "keep-alive", lease], &["lease", "revoke", lease]] {
         let (code, message) = failed(cluster, gone).await;
         assert_eq!(code, 1);
-        assert!(message.contains("has ended, or never was"), "{message}");
+        assert!(message.contains("has expired, was revoked or never existed"), "{message}");
     }
 }
 
@@ -160,7 +160,7 @@ async fn a_command_runs_while_the_lock_is_held(cluster: &Cluster) {
     let held = client.lock("a").await.unwrap();
     for wait in ["0", "0.3"] {
         let (code, message) = failed(cluster, &["lock", "a", "--wait", wait]).await;
-        assert_eq!((code, message.as_str()), (4, "error: somebody else has it\n"));
+        assert_eq!((code, message.as_str()), (4, "error: the lock is held by another client\n"));
     }
     // Who gives up waiting leaves the queue.
     let waiting = start(&urls, &["lock", "a", "--", "true"]);
@@ -354,7 +354,7 @@ async fn the_doctor_says_what_is_wrong(cluster: &Cluster) {
     assert_eq!(findings["healthy"], false);
     assert!(is(&findings, "reachable", "problem"), "{findings}");
     let (_, message) = failed(cluster, &["doctor", "--timeout", "3"]).await;
-    assert!(message.starts_with("error: there "), "{message}");
+    assert!(message.starts_with("error: found "), "{message}");
 }
 
 async fn no_node_is_defragmented_while_another_one_may_be(cluster: &Cluster) {

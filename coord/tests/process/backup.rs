@@ -116,7 +116,7 @@ async fn three_new_nodes_have_what_a_backup_of_a_busy_one_has() {
     let before = all(&old.nodes[0], 60).await;
 
     // It isn't overwritten unless that is asked for; the same bytes are told of it by `inspect`.
-    assert!(failed(&run(&args, &[&backup])).contains("is there already"));
+    assert!(failed(&run(&args, &[&backup])).contains("already exists"));
     assert_eq!(json(run(&["inspect", "--json"], &[&backup])), told);
     let text = ok(run(&["inspect"], &[&backup]));
     assert!(text.contains(&format!("revision   {revision}, compacted at 50")), "{text}");
@@ -139,7 +139,7 @@ async fn three_new_nodes_have_what_a_backup_of_a_busy_one_has() {
     for node in &mut new.nodes {
         let text = ok(restore(&backup, node));
         assert!(text.contains("without --bootstrap"), "{text}");
-        assert!(failed(&restore(&backup, node)).contains("holds a store already"));
+        assert!(failed(&restore(&backup, node)).contains("already holds a store"));
         node.started = true;
         node.start();
     }
@@ -216,7 +216,7 @@ async fn a_backup_that_is_damaged_or_of_this_very_cluster_is_refused_and_harms_n
     // The very cluster, in an empty directory.
     let same = Cluster::make(1);
     let message = failed(&restore(&backup, &same.nodes[0]));
-    assert!(message.contains("is the cluster that the backup is of"), "{message}");
+    assert!(message.contains("is the id of the backup's cluster"), "{message}");
     assert!(message.contains("set another `cluster` in"), "{message}");
     // By flags an id is made up and told.
     let data = new.dir.path().join("flags");
@@ -347,11 +347,11 @@ async fn one_node_of_three_goes_on_alone_and_those_lost_are_not_let_in() {
 
     // Nobody is there to ask.
     let message = failed(&run(&["recover", "--force-single"], &[&third]));
-    assert!(message.contains("say --yes"), "{message}");
+    assert!(message.contains("confirm with --yes"), "{message}");
     assert_eq!(json(run(&["inspect", "--json"], &[&third])), before, "nothing was changed");
     let output = run(&["recover", "--force-single", "--yes", "--json"], &[&third]);
     let warning = String::from_utf8(output.stderr.clone()).unwrap();
-    assert!(warning.contains("node 1, 2 had acknowledged after that is lost"), "{warning}");
+    assert!(warning.contains("acknowledged by node 1, 2 are lost"), "{warning}");
     assert!(warning.contains("--bump-revision"), "{warning}");
     let told = json(output);
     let new = told["cluster"].as_str().unwrap().to_owned();
@@ -370,8 +370,11 @@ async fn one_node_of_three_goes_on_alone_and_those_lost_are_not_let_in() {
     let after = json(run(&["inspect", "--json"], &[&third]));
     assert_eq!((&after["cluster"], &after["formerly"]), (&new.as_str().into(), &before["cluster"]));
     assert_eq!(record(&after)["at"], told["record_at"]);
-    assert!(ok(run(&["inspect"], &[&third])).contains("RECOVERED  node 3 went on alone"));
-    assert!(failed(&run(&["recover", "--force-single", "--yes"], &[&third])).contains("is alone"));
+    assert!(ok(run(&["inspect"], &[&third])).contains("RECOVERED  node 3 was force-recovered"));
+    assert!(
+        failed(&run(&["recover", "--force-single", "--yes"], &[&third]))
+            .contains("is already the only member")
+    );
 
     // With the old configuration it doesn't start; with what it was told to change it does, and has everything.
     let config = cluster.nodes[2].config();
@@ -438,7 +441,7 @@ async fn one_node_of_three_goes_on_alone_and_those_lost_are_not_let_in() {
 
     // The record is in what is made of its backups, and under neither of its names.
     for (cluster, why) in
-        [(new.as_str(), "that the backup is of"), (&format!("{CLUSTER:016x}"), "it was before")]
+        [(new.as_str(), "the id of the backup's cluster"), (&format!("{CLUSTER:016x}"), "an earlier id")]
     {
         let data = cluster_dir(&backup, cluster);
         let args = ["restore", "--id", "1", "--cluster", cluster, "--data"];
@@ -489,5 +492,5 @@ async fn inspect_finds_damage_and_recover_refuses_it() {
     }
     assert!(found > 0, "some of it is in use");
     fs::write(&file, &good).unwrap();
-    assert!(ok(run(&["inspect"], &[&data])).contains("checksums: all right"));
+    assert!(ok(run(&["inspect"], &[&data])).contains("checksums: OK"));
 }

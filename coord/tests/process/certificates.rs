@@ -23,8 +23,8 @@ use tokio_rustls::TlsConnector;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-const TAKEN: &str = "the certificates were read again";
-const REFUSED: &str = "the certificates were not taken; those from before stay in force";
+const TAKEN: &str = "certificates reloaded";
+const REFUSED: &str = "certificate reload failed; keeping the previous certificates";
 
 /// Has the node read its files, and waits until it has said this once more.
 async fn reload(node: &Node, says: &str) {
@@ -113,7 +113,7 @@ async fn those_for_clients_are_read_again_too() {
         quorate().arg("serve").arg("--bootstrap").arg("--config").arg(node.config()).output().unwrap().stderr,
     )
     .unwrap();
-    assert!(error.contains("the certificates for clients: can't read"), "{error}");
+    assert!(error.contains("client TLS certificates: can't read"), "{error}");
     assert!(!node.dir.join("store").exists(), "nothing was made");
 
     // A node's certificate will do: its name is one of DNS.
@@ -196,7 +196,7 @@ async fn a_node_without_certificates_outlives_a_hangup() {
     fs::write(node.config(), without.join("\n")).unwrap();
     node.start();
     until("it leads", LIMIT, async || node.status().await.is_some_and(|status| status.leader > 0)).await;
-    reload(node, "no certificates to read again").await;
+    reload(node, "no certificates to reload").await;
     assert!(node.runs());
     put(node, "still there").await;
 }

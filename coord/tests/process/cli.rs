@@ -239,7 +239,7 @@ fn a_wrong_configuration_is_named_with_its_line() {
     for (from, to, expected) in [
         ("id = 1", "id = \"one\"", "node.toml, line 2: invalid type"),
         ("listen-client", "listen-clint", "node.toml, line 5: unknown field `listen-clint`"),
-        ("format = 1", "format = 9", "node.toml, line 1: unknown format 9; this version knows 1"),
+        ("format = 1", "format = 9", "node.toml, line 1: unknown format 9; this version supports 1"),
         ("cert = \"node.pem\"", "cert = \"none.pem\"", "none.pem"),
         // Node 2's name, node 1's certificate.
         ("\nid = 1\n", "\nid = 2\n", "node 1"),
@@ -275,7 +275,7 @@ fn a_new_node_looks_for_certificates_for_clients_in_its_own_directory() {
 
     // What is another node's stays, and so does a configuration that is there.
     let key = fs::read(dir.join("node.key")).unwrap();
-    for (id, why) in [("3", "is node 2's: nothing was changed"), ("2", "has a node.toml already")] {
+    for (id, why) in [("3", "belongs to node 2: nothing was changed"), ("2", "already has a node.toml")] {
         let mut again = quorate();
         again.args(["ca", "issue", "--id", id, "--peer", "127.0.0.1:2390", "--like"]).arg(&model);
         let (code, said) = failed(&again.arg(cluster.dir.path().join("ca")).arg(&dir).output().unwrap());

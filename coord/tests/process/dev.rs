@@ -135,9 +135,9 @@ async fn after_its_leader_is_killed_it_goes_on_and_a_second_run_has_the_data() {
 
     let leader = table.iter().find(|row| row[2] == "leader").unwrap();
     signal(leader[1].parse().unwrap(), "KILL");
-    let line = dev.line("was ended by SIGKILL");
+    let line = dev.line("was killed by SIGKILL");
     assert!(line.contains(&format!("node {} (pid {})", leader[0], leader[1])), "{line}");
-    assert!(line.contains("it is started again in 1 s"), "{line}");
+    assert!(line.contains("restarting in 1 s"), "{line}");
     // Either may come first. It may lead again: when it is back after a second it asks for votes at once.
     dev.line(" leads (term ");
     assert_eq!(dev.get("greeting"), "hello\n");
@@ -183,7 +183,7 @@ async fn without_restarts_a_killed_node_stays_dead() {
     let table = dev.table(3);
     let follower = table.iter().find(|row| row[2] == "follower").unwrap();
     signal(follower[1].parse().unwrap(), "KILL");
-    let line = dev.line("was ended by SIGKILL");
+    let line = dev.line("was killed by SIGKILL");
     assert!(line.ends_with("it stays down"), "{line}");
     dev.put("still", "here");
     let port = dev.port + 10 * (follower[0].parse::<u16>().unwrap() - 1);
@@ -201,7 +201,7 @@ fn a_node_that_does_not_stop_is_killed_and_that_is_said() {
     dev.line("stopping the nodes");
     // Once more, so as not to wait for it.
     signal(dev.child.id(), "INT");
-    dev.line(&format!("node 1 (pid {pid}) was ended by SIGKILL"));
+    dev.line(&format!("node 1 (pid {pid}) was killed by SIGKILL"));
     dev.line("stopped; ");
     assert_eq!(dev.child.wait().unwrap().code(), Some(0));
 }
@@ -231,7 +231,7 @@ fn a_port_in_use_a_file_and_a_strange_directory_are_refused_in_one_line() {
     let file = dir.path().join("file");
     fs::write(&file, "").unwrap();
     assert!(refused(&file, &[]).contains("choose another directory with --data"));
-    assert!(refused(dir.path(), &[]).contains("holds something else"));
+    assert!(refused(dir.path(), &[]).contains("holds other files"));
 }
 
 #[test]

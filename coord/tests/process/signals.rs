@@ -13,7 +13,7 @@ async fn a_node_that_records_nothing_outlives_the_request_for_a_copy() {
     let mut cluster = Cluster::start(1).await;
     let node = &mut cluster.nodes[0];
     signal(node.pid(), "USR1");
-    let says = "SIGUSR1: this node records nothing";
+    let says = "SIGUSR1: recording is disabled";
     until(says, LIMIT, async || node.log_text().contains(says)).await;
     assert!(node.runs());
     node.stop("TERM");
@@ -45,7 +45,7 @@ async fn a_copy_can_be_asked_for_while_the_store_is_being_opened() {
     }
     assert_ne!(caught(node.pid()) & USER_1, 0, "SIGUSR1 would end it");
     signal(node.pid(), "USR1");
-    let copied = "the recording was copied";
+    let copied = "recording dumped";
     until(copied, LIMIT, async || node.log_text().contains(copied)).await;
     let mut names = fs::read_dir(&recording).unwrap().map(|entry| entry.unwrap().file_name());
     assert!(names.any(|name| name.to_string_lossy().starts_with("dump-")));

@@ -1,4 +1,4 @@
-//! What a backup holds, as several commands tell it.
+//! Verifies a backup file and formats its contents, for `backup`, `restore` and `inspect`.
 
 use std::path::Path;
 
@@ -13,22 +13,22 @@ use serde_json::{Value, json};
 
 use crate::cli::{Failure, Result, client::size, failure::Context as _, node::config::cluster_id};
 
-/// A backup whose every checksum was right.
+/// A backup whose checksums have all been verified.
 #[derive(Debug)]
 pub(crate) struct Backup {
     pub(crate) header: ArchiveHeader,
     pub(crate) info: SnapshotInfo,
     pub(crate) head: SnapshotHead,
     pub(crate) recoveries: Vec<ForcedRecovery>,
-    /// How long the file is.
+    /// The file size.
     bytes: u64,
 }
 
 impl Backup {
-    /// Reads all of it.
+    /// Reads and verifies the whole file.
     ///
     /// # Errors
-    /// If it can't be read, is damaged, or is no backup of a key-value store.
+    /// If the file is unreadable, is damaged, or is not a backup of a key-value store.
     pub(crate) fn check(path: &Path) -> Result<Self> {
         let mut reader = open(path)?;
         let info = reader.verify().map_err(|error| Failure::new(format!("{error}. {OTHER}")))?;
@@ -39,12 +39,12 @@ impl Backup {
         Ok(Self { header, info, head, recoveries, bytes: metadata.len() })
     }
 
-    /// A line for each fact.
+    /// Formats the summary, one field per line.
     pub(crate) fn text(&self) -> String {
         let Self { header, info, head, recoveries, bytes } = self;
         let mut text = format!(
-            "revision   {}{}\nkeys       {}, those included that are deleted and not compacted\n\
-             log id     {}\ncluster    {}, taken by node {}\nmembers    {}\nsize       {}, of it state {}\n",
+            "revision   {}{}\nkeys       {}, including deleted keys not yet compacted\n\
+             log id     {}\ncluster    {}, taken by node {}\nmembers    {}\nsize       {} (state: {})\n",
             head.revision,
             compacted(head.compacted),
             head.keys,
@@ -58,11 +58,11 @@ impl Backup {
         for forced in recoveries {
             text.push_str(&format!("RECOVERED  {}\n", recovery(forced)));
         }
-        text.push_str("checksums  all right\n");
+        text.push_str("checksums  OK\n");
         text
     }
 
-    /// The same for programs.
+    /// Returns the summary as JSON.
     pub(crate) fn json(&self, path: &Path) -> Value {
         let Self { header, info, head, recoveries, bytes } = self;
         json!({
@@ -89,25 +89,25 @@ const OTHER: &str = "Take another backup, or use an older one";
 /// Opens a backup.
 ///
 /// # Errors
-/// If it can't be read, or is not whole.
+/// If the file is unreadable or incomplete.
 pub(crate) fn open(path: &Path) -> Result<ArchiveReader> {
     ArchiveReader::open(path).map_err(|error| Failure::new(format!("{error}. {OTHER}")))
 }
 
-/// The state in it, in memory.
+/// Loads the backup's state into memory.
 ///
 /// # Errors
-/// If it is none that this release knows, or is damaged.
+/// If the state is damaged or its format is unknown to this release.
 pub(crate) fn machine(reader: ArchiveReader) -> Result<Machine, String> {
     Machine::read_snapshot(&mut SnapshotSource::new(reader)).map_err(|error| error.to_string())
 }
 
-/// `, compacted at 7`, if it was.
+/// Returns a suffix such as `, compacted at 7`, or nothing if there was no compaction.
 pub(crate) fn compacted(revision: i64) -> String {
     if revision < 0 { String::new() } else { format!(", compacted at {revision}") }
 }
 
-/// An entry's place, for people.
+/// Formats a log id as text.
 pub(crate) fn log_id(id: LogId) -> String {
     format!("index {} of term {}", id.index, id.term)
 }
@@ -116,7 +116,7 @@ pub(crate) fn log_id_json(id: LogId) -> Value {
     json!({ "term": id.term.0, "index": id.index.0 })
 }
 
-/// A membership, for people.
+/// Formats a membership as text.
 pub(crate) fn members(membership: &Membership) -> String {
     let mut text = format!("voters {}", ids(membership.voters()));
     for (what, who) in [
@@ -141,12 +141,12 @@ pub(crate) fn members_json(membership: &Membership) -> Value {
     })
 }
 
-/// `1, 2, 3`
+/// Formats ids as `1, 2, 3`.
 pub(crate) fn ids<T: ToString>(ids: &[T]) -> String {
     ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// A forced recovery, for people.
+/// Formats a forced recovery as text.
 pub(crate) fn recovery(recovery: &ForcedRecovery) -> String {
     let ForcedRecovery { node, old_cluster, new_cluster, last_term, last_index, .. } = recovery;
     let mut before = format!("voters {}", ids(&recovery.voters));
@@ -157,7 +157,7 @@ pub(crate) fn recovery(recovery: &ForcedRecovery) -> String {
         before.push_str(&format!(", learners {}", ids(&recovery.learners)));
     }
     format!(
-        "node {node} went on alone from index {last_index} of term {last_term} as cluster {}; before that cluster {}, {before}",
+        "node {node} was force-recovered at index {last_index} of term {last_term} as cluster {}; previously cluster {}, {before}",
         cluster_id::show(*new_cluster),
         cluster_id::show(*old_cluster),
     )
@@ -176,7 +176,7 @@ pub(crate) fn recovery_json(recovery: &ForcedRecovery) -> Value {
     })
 }
 
-/// Bytes, for people.
+/// Formats a byte count with a unit.
 pub(crate) fn bytes_text(bytes: u64) -> String {
     size(i64::try_from(bytes).unwrap_or(i64::MAX))
 }

@@ -1,4 +1,4 @@
-//! `quorate backup`: the state of a running cluster, in a file.
+//! `quorate backup`: saves the state of a running cluster to a file.
 
 use std::{
     ffi::OsString,
@@ -22,41 +22,42 @@ use crate::cli::{
 };
 
 const EXAMPLES: &str = "\
-The file holds all keys with their history since the last compaction, and every
-write that was acknowledged before the command began. Any node can be asked; it
-serves others meanwhile. What is in the file is not encrypted.
+The backup holds all keys, their history since the last compaction, and every
+write acknowledged before the command started. Any node can serve it, and keeps
+serving other clients meanwhile. The file is not encrypted.
 
-It is written as FILE.partial, checked (its SHA-256, and the checksums in it),
-made durable, and only then called FILE. --timeout is for an answer to begin.
+The backup is written to FILE.partial, verified (SHA-256 and internal checksums),
+synced, and then renamed to FILE. --timeout limits the wait for the response to
+start.
 
 Examples:
   quorate backup coord.backup
   quorate backup /backups/$(date +%F).backup --endpoints 10.0.0.1:2379,10.0.0.2:2379
   quorate backup --force latest.backup --json | jq .revision
-  quorate inspect coord.backup             look at it again, and check it
-  quorate restore --help                   what it is good for";
+  quorate inspect coord.backup             show and verify a backup
+  quorate restore --help                   how to restore it";
 
 /// `quorate backup`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Where to write it
+    /// Output file
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Replace FILE if it is there
+    /// Overwrite FILE if it exists
     #[arg(long)]
     force: bool,
     #[command(flatten)]
     common: Common,
 }
 
-/// So long nothing may come once it has begun. A node with much state counts it first.
-const SILENCE: Duration = Duration::from_secs(60);
+/// Idle timeout once the stream has started. A node with a large state first computes its size.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Bytes of a SHA-256.
+/// Length of a SHA-256 digest, in bytes.
 const SHA: usize = 32;
 
-/// Asks for it, and writes it down.
+/// Downloads, verifies and saves a backup.
 pub(crate) async fn run(args: Args) -> Result {
     let Args { file, force, common } = args;
     refuse_existing(&file, force)?;
@@ -76,7 +77,7 @@ fn refuse_existing(file: &Path, force: bool) -> Result {
     if !force && fs::symlink_metadata(file).is_ok() {
         let file = file.display();
         return Err(Failure::new(format!(
-            "{file} is there already: name another file, or replace it with --force"
+            "{file} already exists: choose another file, or overwrite it with --force"
         )));
     }
     Ok(())
@@ -84,13 +85,14 @@ fn refuse_existing(file: &Path, force: bool) -> Result {
 
 async fn receive(mut stream: Streaming<SnapshotResponse>, partial: &Partial) -> Result {
     let cut =
-        |why: &str| Failure::new(format!("the backup was cut short: {why}; nothing is kept. Try again"));
+        |why: &str| Failure::new(format!("the backup is incomplete: {why}; no file was kept. Try again"));
     let mut sha = digest::Context::new(&digest::SHA256);
-    // The last bytes that came are the SHA-256 of all before, or will turn out not to be.
+    // Hold back the last bytes: at the end of the stream they must be the SHA-256 of all earlier bytes.
     let mut held: Vec<u8> = Vec::new();
     loop {
-        let message = tokio::time::timeout(SILENCE, stream.message()).await;
-        let message = message.map_err(|_| cut(&format!("nothing came for {} s", SILENCE.as_secs())))?;
+        let message = tokio::time::timeout(IDLE_TIMEOUT, stream.message()).await;
+        let message =
+            message.map_err(|_| cut(&format!("no data received for {} s", IDLE_TIMEOUT.as_secs())))?;
         let Some(message) = message.map_err(|status| cut(status.message()))? else { break };
         held.extend_from_slice(&message.blob);
         let sure = held.len().saturating_sub(SHA);
@@ -100,15 +102,15 @@ async fn receive(mut stream: Streaming<SnapshotResponse>, partial: &Partial) -> 
         held.drain(..sure);
     }
     if held.len() < SHA {
-        return Err(cut("the connection ended"));
+        return Err(cut("the connection was closed"));
     }
     if sha.finish().as_ref() != held {
-        return Err(cut("its SHA-256 is not the one that was sent with it"));
+        return Err(cut("its SHA-256 does not match the one the node sent"));
     }
     partial.sync()
 }
 
-/// A file that is not whole yet, and is removed unless it comes to be.
+/// An incomplete backup file. It is removed on drop unless it was published.
 struct Partial {
     path: PathBuf,
     file: File,
@@ -116,20 +118,21 @@ struct Partial {
 }
 
 impl Partial {
-    /// Next to what it is to become. What is left of an earlier attempt is overwritten, unless that is still being made.
+    /// Creates the partial file next to `file`. Overwrites one left by an earlier attempt, unless that
+    /// attempt is still running.
     fn create(file: &Path) -> Result<Self> {
         let mut name = file
             .file_name()
             .map(OsString::from)
-            .ok_or_else(|| Failure::new(format!("{} is no name for a file", file.display())))?;
+            .ok_or_else(|| Failure::new(format!("{} is not a valid file name", file.display())))?;
         name.push(".partial");
         let path = file.with_file_name(name);
         let unwritable = format!("can't write {}", path.display());
         let opened = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
         let file = opened.context(&unwritable)?;
-        // Where the file system has no locks, it is for the user to make one at a time.
+        // On a file system without locks, the user must avoid concurrent backups.
         let is_written = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
-        // It may have come to be a backup since it was opened.
+        // Another process may have published the file since we opened it.
         if is_written || !is_at(&file, &path) {
             let path = path.display();
             return Err(Failure::new(format!("another backup is being written to {path}; try again later")));
@@ -146,18 +149,18 @@ impl Partial {
         self.file.sync_all().context(format_args!("can't write {}", self.path.display()))
     }
 
-    /// It is whole, and durable: gives it its name, and makes that durable too.
+    /// Renames the complete, synced file to `file`, and syncs the directory.
     fn publish(mut self, file: &Path) -> Result {
         fs::rename(&self.path, file).context(format_args!("can't rename to {}", file.display()))?;
         self.published = true;
         let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
         let folder = folder.unwrap_or(Path::new("."));
         let synced = File::open(folder).and_then(|folder| folder.sync_all());
-        synced.context(format_args!("{} is written, but may not be durable", file.display()))
+        synced.context(format_args!("{} was written, but may not be durable", file.display()))
     }
 }
 
-/// Does the path still lead to this file?
+/// Returns whether `path` still refers to `file`.
 fn is_at(file: &File, path: &Path) -> bool {
     let id = |metadata: io::Result<Metadata>| metadata.ok().map(|metadata| (metadata.dev(), metadata.ino()));
     id(fs::metadata(path)).is_some_and(|there| Some(there) == id(file.metadata()))
@@ -176,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_at_a_time_is_written_and_what_is_whole_is_left_alone() {
+    fn a_concurrent_backup_is_refused_and_a_published_one_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         let [file, partial] = ["a", "a.partial"].map(|name| dir.path().join(name));
         fs::write(&partial, "left by one that was killed").unwrap();
@@ -184,7 +187,7 @@ mod tests {
         first.write(b"first").unwrap();
         let refused = Partial::create(&file).map(drop).unwrap_err().to_string();
         assert!(refused.starts_with("another backup is being written to "), "{refused}");
-        // As if it had been opened by another one just before it got its name.
+        // Simulate another process opening the file just before the rename.
         let late = File::open(&partial).unwrap();
         assert!(is_at(&late, &partial));
         first.publish(&file).unwrap();

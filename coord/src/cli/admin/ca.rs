@@ -1,4 +1,4 @@
-//! `quorate ca`: certificates for the nodes of a cluster, and the directory of one that is to join.
+//! `quorate ca`: issues node certificates and prepares the directory of a joining node.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -20,33 +20,33 @@ use crate::cli::{
 };
 
 const NEW: &str = "\
-Nodes know each other by certificates. Whoever has the authority's key (ca.key)
-can be any node: keep it where the nodes are not. What it issues is valid for
-ten years. Any other authority will do as well, if its certificates are for
-node-ID.CLUSTER.quorate.internal, and for servers and clients. `quorate dev` has
-made one in DATA/ca.
+Nodes authenticate each other with certificates. Anyone who has the CA's key
+(ca.key) can impersonate any node, so do not store it on the nodes. Issued
+certificates are valid for ten years. Any other CA also works, if it issues
+certificates for node-ID.CLUSTER.quorate.internal that allow both server and
+client authentication. `quorate dev` creates a CA in DATA/ca.
 
 Examples:
   quorate ca new ca --cluster 00c0ffee00c0ffee
-  quorate ca new ca                     and an id for the cluster";
+  quorate ca new ca                     also generate a cluster id";
 
 const ISSUE: &str = "\
-For a member that was just added (`quorate member add`), --like and --peer have
-its configuration written too. Take the directory to the new machine, and there:
-quorate serve --config node-4/node.toml --join
+For a newly added member (`quorate member add`), --like and --peer also write its
+configuration. Copy the directory to the new machine and run there:
+  quorate serve --config node-4/node.toml --join
 
 Examples:
   quorate ca issue ca --id 1 --cluster 00c0ffee00c0ffee node-1
-                                        node.pem, node.key and ca.pem in node-1
+                                        write node.pem, node.key and ca.pem to node-1
   quorate ca issue ca --id 4 --like node-1/node.toml --peer 10.0.0.4:2380 \\
       --client http://10.0.0.4:2379 node-4
-                                        and a node.toml for node 4";
+                                        also write node.toml for node 4";
 
 const EXAMPLES: &str = "\
 Examples:
-  quorate ca new ca                     an authority, and an id for its cluster
+  quorate ca new ca                     create a CA and a cluster id
   quorate ca issue ca --id 4 --like node-1/node.toml --peer 10.0.0.4:2380 node-4
-                                        all that node 4 needs to join";
+                                        write the files node 4 needs to join";
 
 /// `quorate ca`.
 #[derive(Debug, clap::Args)]
@@ -58,9 +58,9 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Make a certificate authority for a cluster
+    /// Create a certificate authority (CA) for a cluster
     New(New),
-    /// Issue a node's certificate, and write its configuration
+    /// Issue a node certificate, and optionally write the node's configuration
     Issue(Issue),
 }
 
@@ -68,10 +68,10 @@ enum Command {
 #[derive(Debug, clap::Args)]
 #[command(after_help = NEW)]
 struct New {
-    /// Where to put its certificate and its key
+    /// Output directory for the CA's certificate and key
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// The cluster's id: 16 hexadecimal digits; made up, and printed, if left out
+    /// Cluster id (16 hexadecimal digits); generated and printed if omitted
     #[arg(long, value_name = "HEX", value_parser = cluster_id::parse)]
     cluster: Option<u64>,
 }
@@ -80,30 +80,30 @@ struct New {
 #[derive(Debug, clap::Args)]
 #[command(after_help = ISSUE)]
 struct Issue {
-    /// Where the authority is
+    /// Directory of the CA
     #[arg(value_name = "CA")]
     ca: PathBuf,
-    /// Where to put what the node needs
+    /// Output directory for the node's files
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// The node's id
+    /// Node id
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     id: u64,
-    /// The cluster's id: 16 hexadecimal digits
+    /// Cluster id (16 hexadecimal digits)
     #[arg(long, value_name = "HEX", value_parser = cluster_id::parse, required_unless_present = "like")]
     cluster: Option<u64>,
-    /// The configuration of a node that is there: write another for this one
+    /// Also write a configuration, based on this one of an existing node
     #[arg(long, value_name = "FILE", conflicts_with = "cluster", requires = "peer")]
     like: Option<PathBuf>,
-    /// Where the others will reach it
+    /// Address at which peers reach the node
     #[arg(long, value_name = "HOST:PORT", requires = "like", value_parser = values::peer)]
     peer: Option<String>,
-    /// Where clients will reach it [default: only this machine]
+    /// URL at which clients reach the node [default: this machine only]
     #[arg(long, value_name = "URL", requires = "like")]
     client: Option<quorate_coord::client::Endpoint>,
 }
 
-/// Does what is asked for.
+/// Runs the subcommand.
 pub(crate) fn run(args: Args) -> Result {
     match args.command {
         Command::New(new) => make(&new),
@@ -113,15 +113,12 @@ pub(crate) fn run(args: Args) -> Result {
 
 fn make(New { dir, cluster }: &New) -> Result {
     if Ca::is_in(dir) {
-        return Err(Failure::new(format!(
-            "{} holds an authority already: nothing was changed",
-            dir.display()
-        )));
+        return Err(Failure::new(format!("{} already holds a CA: nothing was changed", dir.display())));
     }
     let cluster = cluster.map_or_else(cluster_id::random, Ok)?;
     Ca::generate(ClusterId(cluster)).and_then(|ca| ca.save(dir)).map_err(|error| failed(&error))?;
     client::print(
-        format!("an authority for cluster {} is in {}\n", cluster_id::show(cluster), escape_path(dir))
+        format!("created a CA for cluster {} in {}\n", cluster_id::show(cluster), escape_path(dir))
             .as_bytes(),
     )
 }
@@ -134,7 +131,7 @@ impl Issue {
             _ => None,
         };
         let cluster = config.as_ref().map(|config| config.cluster).or(cluster);
-        let cluster = cluster.ok_or_else(|| Failure::new("--cluster is needed, or --like"))?;
+        let cluster = cluster.ok_or_else(|| Failure::new("either --cluster or --like is required"))?;
         check_free(&dir, id, config.is_some())?;
         let authority = Ca::load(&ca, ClusterId(cluster)).map_err(|error| failed(&error))?;
         if let Some(like) = &like {
@@ -143,50 +140,54 @@ impl Issue {
         let issued = authority.issue(NodeId(id)).map_err(|error| failed(&error))?;
         issued.save(&dir).map_err(|error| failed(&error))?;
         let shown = escape_path(&dir);
-        let mut text =
-            format!("a certificate for node {id} of cluster {} is in {shown}\n", cluster_id::show(cluster));
+        let mut text = format!(
+            "wrote a certificate for node {id} of cluster {} to {shown}\n",
+            cluster_id::show(cluster)
+        );
         if let Some(mut config) = config {
-            let head = "# Written by `quorate ca issue`; what is not here is as by default.\n";
+            let head = "# Written by `quorate ca issue`. Omitted settings have their default values.\n";
             config::write(&dir.join("node.toml"), head, &config)?;
             text.push_str(&format!(
-                "and its configuration. On its machine, once it was added: quorate serve --config {} --join\n",
+                "wrote its configuration. After adding the member, run on its machine: quorate serve --config {} --join\n",
                 escape_path(&dir.join("node.toml"))
             ));
             let files = config.client_tls.iter_mut().flat_map(ClientTls::files);
-            // What is in the directory already goes with it.
+            // Files already in the directory are copied along with it.
             let outside = |part: Component<'_>| matches!(part, Component::RootDir | Component::ParentDir);
             let missing = files.filter(|file| file.components().any(outside) || !dir.join(file).exists());
             let missing: Vec<_> = missing.map(|file| file.display().to_string()).collect();
             if !missing.is_empty() {
                 let missing = escape(missing.join(", "));
-                text.push_str(&format!("Put there first what its [client-tls] names: {missing}\n"));
+                text.push_str(&format!(
+                    "First provide the files that its [client-tls] section names: {missing}\n"
+                ));
             }
         }
         client::print(text.as_bytes())
     }
 }
 
-/// Is the directory for another node, or has it a configuration that would be lost?
+/// Fails if the directory belongs to another node, or has a configuration that would be overwritten.
 fn check_free(dir: &Path, id: u64, configures: bool) -> Result {
     let file = |name: &str| dir.join(name);
     let there = Identity::load(&file("node.pem"), &file("node.key"), &file("ca.pem"));
     let shown = dir.display();
     if let Some(other) = there.ok().map(|there| there.node().0).filter(|there| *there != id) {
-        return Err(Failure::new(format!("{shown} is node {other}'s: nothing was changed")));
+        return Err(Failure::new(format!("{shown} belongs to node {other}: nothing was changed")));
     }
     if configures && file("node.toml").exists() {
-        let hint = "for a new certificate alone, give --cluster in place of --like";
-        return Err(Failure::new(format!("{shown} has a node.toml already: nothing was changed ({hint})")));
+        let hint = "to issue only a certificate, use --cluster instead of --like";
+        return Err(Failure::new(format!("{shown} already has a node.toml: nothing was changed ({hint})")));
     }
     Ok(())
 }
 
-/// Does the node of this configuration take certificates of that authority? If it can't be told from here, nothing is said.
+/// Fails if the node configured by `like` does not trust `authority`. Passes if its CA file can't be read.
 fn check_trusted(authority: &Ca, place: &Path, like: &Path) -> Result {
     let Some(Tls { ca, .. }) = NodeConfig::read(like)?.tls else { return Ok(()) };
     match read_pem(&ca) {
         Ok(trusted) if !trusted.contains(authority.certificate().trim()) => Err(Failure::new(format!(
-            "the authority in {} is not among those that {} names ({}): the others would refuse the new node",
+            "the CA in {} is not trusted by {} (see {}): the other nodes would reject the new node",
             place.display(),
             like.display(),
             ca.display()
@@ -199,7 +200,7 @@ fn failed(error: &PkiError) -> Failure {
     Failure::new(error.to_string())
 }
 
-/// Node `id`, in the cluster of the one that the file `like` is for.
+/// Builds the configuration of node `id` from the file `like`, which is another member's.
 fn configure(
     like: &Path,
     id: u64,
@@ -208,14 +209,16 @@ fn configure(
 ) -> Result<NodeConfig> {
     let folder = like.parent().unwrap_or(Path::new("."));
     let mut like = NodeConfig::read(like)?;
-    // It is to find in its own directory what the other one finds in its.
+    // Paths inside the other node's directory become relative to the new node's directory.
     for file in like.client_tls.iter_mut().flat_map(ClientTls::files) {
         if let Ok(own) = file.strip_prefix(folder) {
             *file = own.to_owned();
         }
     }
     if like.id == id {
-        return Err(Failure::new(format!("that is the configuration of node {id} itself: take another's")));
+        return Err(Failure::new(format!(
+            "--like names the configuration of node {id} itself: use another node's"
+        )));
     }
     let url = client.map(|client| client.decided(like.client_tls.is_some()).to_string());
     let mut members = like.members;
@@ -236,7 +239,7 @@ fn configure(
     Ok(config)
 }
 
-/// Where to listen to be reached there: at that address, or at all if it is a name.
+/// Returns the listen address for an advertised one: the same IP address, or all interfaces for a host name.
 fn listen(place: &str) -> Result<SocketAddr> {
     let place = place.split_once("://").map_or(place, |(_, place)| place);
     if let Ok(address) = place.parse() {

@@ -1,4 +1,4 @@
-//! `quorate inspect`: what a data directory or a backup holds. Nothing is changed.
+//! `quorate inspect`: shows and verifies a data directory or a backup, without modifying it.
 
 use std::path::PathBuf;
 
@@ -15,16 +15,16 @@ use crate::cli::{
 };
 
 const EXAMPLES: &str = "\
-Reads everything, and checks every checksum; exits with 1 if something is wrong.
-Nothing is changed, also if the node was killed. The node must be stopped: look
-at a running one with `quorate status`. The newest snapshot's state is read into
-memory.
+Reads all data and verifies every checksum. Exits with 1 if it finds a problem.
+Nothing is modified, even if the node was killed. The node must be stopped; use
+`quorate status` for a running node. The state in the newest snapshot is loaded
+into memory.
 
 Examples:
   quorate inspect node-1/store             a node's data directory
   quorate inspect coord.backup             a backup
   quorate inspect node-1/store --json | jq '.groups[0].last'
-                                           how far its log goes";
+                                           the last log entry";
 
 /// `quorate inspect`.
 #[derive(Debug, clap::Args)]
@@ -33,12 +33,12 @@ pub(crate) struct Args {
     /// A node's data directory, or a backup
     #[arg(value_name = "DIR|FILE")]
     path: PathBuf,
-    /// Print JSON: one object on one line
+    /// Print JSON, one object per line
     #[arg(long)]
     json: bool,
 }
 
-/// Looks, tells, and says whether it is sound.
+/// Prints the report, and fails if the data is damaged.
 pub(crate) fn run(args: &Args) -> Result {
     let Args { path, json } = args;
     if path.is_file() {
@@ -52,14 +52,14 @@ pub(crate) fn run(args: &Args) -> Result {
         let shown = path.display();
         match error {
             Error::Missing { .. } if path.join("store").is_dir() => {
-                Failure::new(format!("{shown} holds no store itself: look at {shown}/store"))
+                Failure::new(format!("{shown} holds no store: inspect {shown}/store instead"))
             }
             Error::Missing { .. } => Failure::new(format!("{shown} holds no store")),
             error => Failure::new(format!("{shown}: {error}")),
         }
     })?;
     let found = inspector.inspection();
-    let groups: Vec<Group<'_>> = found.groups.iter().map(|group| Group::look(&inspector, group)).collect();
+    let groups: Vec<Group<'_>> = found.groups.iter().map(|group| Group::inspect(&inspector, group)).collect();
     let problem = problem(found).or_else(|| groups.iter().find_map(|group| group.problem.clone()));
     if *json {
         client::print_json(&store_json(found, &groups, problem.as_deref()))?;
@@ -69,7 +69,7 @@ pub(crate) fn run(args: &Args) -> Result {
     problem.map_or(Ok(()), |problem| Err(Failure::new(problem)))
 }
 
-/// The first thing that is wrong, if any is.
+/// Returns the first problem found, if any.
 pub(crate) fn problem(found: &Inspection) -> Option<String> {
     let groups = || found.groups.iter();
     let snapshots = groups().flat_map(|group| &group.snapshots);
@@ -78,11 +78,11 @@ pub(crate) fn problem(found: &Inspection) -> Option<String> {
     found.problems.iter().chain(in_groups).chain(in_snapshots).next().cloned()
 }
 
-/// A group, and what the key-value machine has in it.
+/// A Raft group and its key-value state.
 struct Group<'a> {
     store: &'a GroupInspection,
     state: Option<State>,
-    /// Oldest first; where in the log, if they are not in the snapshot.
+    /// Forced recoveries, oldest first, each with its log id unless it is in the snapshot.
     recoveries: Vec<(Option<LogId>, ForcedRecovery)>,
     problem: Option<String>,
 }
@@ -96,7 +96,7 @@ struct State {
 }
 
 impl<'a> Group<'a> {
-    fn look(inspector: &Inspector, store: &'a GroupInspection) -> Self {
+    fn inspect(inspector: &Inspector, store: &'a GroupInspection) -> Self {
         let mut group = Self { store, state: None, recoveries: Vec::new(), problem: None };
         if let Err(error) = group.state(inspector).and_then(|()| group.log(inspector)) {
             group.problem = Some(error);
@@ -120,7 +120,7 @@ impl<'a> Group<'a> {
         Ok(())
     }
 
-    /// The records in the log after the snapshot.
+    /// Collects the recovery records in the log after the snapshot.
     fn log(&mut self, inspector: &Inspector) -> Result<(), String> {
         let Some(reader) = inspector.reader().filter(|_| self.store.problem.is_none()) else { return Ok(()) };
         let after = self.state.as_ref().map_or(self.store.base.index, |state| state.at.index);
@@ -143,7 +143,7 @@ impl<'a> Group<'a> {
         Ok(())
     }
 
-    /// Where the membership that is in force at the end of the log is.
+    /// Returns the index of the latest membership in the log.
     fn membership_at(&self) -> Index {
         self.store.memberships.last().map_or(self.store.base.index, |(index, _)| *index)
     }
@@ -168,7 +168,8 @@ impl<'a> Group<'a> {
         line("members", format!("{}, since index {}", members(membership), self.membership_at()));
         for snapshot in &self.store.snapshots {
             let bytes = bytes_text(snapshot.file_bytes);
-            let is = if snapshot.published { "" } else { ", not whole: being staged when the node ended" };
+            let is =
+                if snapshot.published { "" } else { ", incomplete (being staged when the node stopped)" };
             line("snapshot", format!("at {}, {bytes}{is}, {}", log_id(snapshot.last), snapshot.file));
         }
         if let Some(state) = &self.state {
@@ -249,7 +250,7 @@ fn store_text(found: &Inspection, groups: &[Group<'_>], problem: Option<&str>) -
         bytes_text(*bytes),
     ));
     groups.iter().for_each(|group| text.push_str(&group.text()));
-    text.push_str(if problem.is_none() { "\nchecksums: all right\n" } else { "\nDAMAGED\n" });
+    text.push_str(if problem.is_none() { "\nchecksums: OK\n" } else { "\nDAMAGED\n" });
     text
 }
 
@@ -274,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_there_is_named() {
+    fn a_missing_store_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let args = Args { path: dir.path().to_owned(), json: false };
         let message = run(&args).unwrap_err().to_string();

@@ -1,4 +1,4 @@
-//! `quorate recover --force-single`: what is left when a quorum is lost for good.
+//! `quorate recover --force-single`: recovery after a permanent loss of quorum.
 
 use std::{
     io::{self, BufRead as _, IsTerminal as _, Write as _},
@@ -14,67 +14,67 @@ use super::archive;
 use crate::cli::{Failure, Result, client, escape::escape_path, node::config::cluster_id};
 
 const EXAMPLES: &str = "\
-When so many nodes are lost for good that no majority is left, this makes one of
-those that are left a cluster of its own, under a new cluster id. Only then: if
-the others can come back, start them instead, and nothing is lost.
+Turns one surviving node into a single-node cluster with a new cluster id. Use it
+only when a majority of nodes is permanently lost. If they can come back, start
+them instead: that loses nothing.
 
-- What the lost nodes had acknowledged and this one never got is LOST. Take the
-  node whose log is newest: `quorate inspect` on each; the highest term of the
-  last entry counts, then its index.
-- What this node has and nobody was told of may come TRUE: an unfinished write.
-- All other nodes of the old cluster must be destroyed. The new cluster id keeps
-  them apart from this one; it does not stop them from serving clients on their
-  own, should a majority of them come back.
-- The revisions of lost writes are issued again, so fencing tokens can go
-  backwards and watches can miss changes. To prevent that, start the node where
-  clients can't reach it, take a backup, and restore it with --bump-revision and
-  --mark-compacted.
-- Copy the directory first. There is no way back.
+  - Acknowledged writes that this node never received are LOST. Choose the node
+    with the newest log: run `quorate inspect` on each, and compare the last
+    entry's term first, then its index.
+  - Unacknowledged writes in this node's log may be COMMITTED.
+  - All other nodes of the old cluster must be destroyed. The new cluster id
+    isolates them from this node, but if a majority of them comes back, they
+    serve clients on their own.
+  - The revisions of lost writes are issued again, so fencing tokens can go
+    backwards and watches can miss changes. To prevent that, start the node where
+    clients can't reach it, take a backup, and restore it with --bump-revision
+    and --mark-compacted.
+  - Copy the directory first. Recovery can't be undone.
 
-The node must be stopped. A record of it is put into the log; `quorate inspect`
-shows it, and backups hold it.
+The node must be stopped. The recovery is recorded in the log; `quorate inspect`
+shows the record, and backups include it.
 
 Examples:
-  quorate inspect node-3/store                     how far its log goes
+  quorate inspect node-3/store                     show the last log entry
   cp -a node-3/store node-3/store.before
-  quorate recover --force-single node-3/store      asks before it does anything
+  quorate recover --force-single node-3/store      asks for confirmation
   quorate recover --force-single --yes --json node-3/store | jq -r .cluster";
 
 /// `quorate recover`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The data directory of the node that is to go on
+    /// Data directory of the surviving node
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Make it the only voter of a new cluster
+    /// Make the node the only voter of a new cluster
     #[arg(long, required = true)]
     force_single: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    /// Print JSON: one object on one line
+    /// Print JSON, one object per line
     #[arg(long)]
     json: bool,
 }
 
-/// Warns, asks, and does it.
+/// Prints the warnings, asks for confirmation, and recovers the node.
 pub(crate) fn run(args: &Args) -> Result {
     let Args { dir, force_single: _, yes, json } = args;
     let at = |error: &dyn std::fmt::Display| Failure::new(format!("{}: {error}", dir.display()));
     let found = Inspection::of(dir).map_err(|error| at(&error))?;
     if let Some(problem) = super::inspect::problem(&found) {
         return Err(Failure::new(format!(
-            "{problem}: nothing was changed. Take another node that is left, or restore a backup"
+            "{problem}: nothing was changed. Use another surviving node, or restore a backup"
         )));
     }
     let before = found.identity;
-    let group = found.groups.first().ok_or_else(|| at(&"there is no group in this store"))?;
+    let group = found.groups.first().ok_or_else(|| at(&"the store has no Raft group"))?;
     let old = u64::try_from(before.cluster);
-    let old = old.map_err(|_| at(&"its cluster id is none of this program's"))?;
+    let old = old.map_err(|_| at(&"the store's cluster id was not created by this program"))?;
     if group.membership().members() == [before.node] {
         return Err(Failure::new(format!(
-            "{}: node {} is alone in its cluster already: just start it",
+            "{}: node {} is already the only member of its cluster: just start it",
             dir.display(),
             before.node
         )));
@@ -89,10 +89,13 @@ pub(crate) fn run(args: &Args) -> Result {
         if RedbStore::identity_in(dir).is_ok_and(|now| now == Some(before)) {
             return at(&error);
         }
-        Failure::unknown(format!("{}: {error}; it may be half done: do it again", dir.display()))
+        Failure::unknown(format!(
+            "{}: {error}; the recovery may be incomplete: run the command again",
+            dir.display()
+        ))
     })?;
-    let forced = done.first().ok_or_else(|| at(&"there was no group in this store"))?;
-    tell(dir, forced, new, *json)
+    let forced = done.first().ok_or_else(|| at(&"the store had no Raft group"))?;
+    print_result(dir, forced, new, *json)
 }
 
 fn record(forced: &Forced, old_cluster: u64, new_cluster: u64) -> ForcedRecovery {
@@ -123,28 +126,28 @@ fn warn(dir: &Path, node: NodeId, old: u64, group: &GroupInspection, formerly: O
     if let Some(formerly) = formerly {
         let formerly = cluster_id::show_wide(formerly);
         text.push_str(&format!(
-            "It was of cluster {formerly} before: a recovery was begun or done already.\n"
+            "It previously belonged to cluster {formerly}: a recovery was already started or completed.\n"
         ));
     }
     if !membership.is_voter(node) {
-        text.push_str("It is no voter: a voter's log may be newer.\n");
+        text.push_str("It is not a voter: a voter's log may be newer.\n");
     }
     let others = archive::ids(&others);
     text.push_str(&format!(
-        "WARNING: what node {others} had acknowledged after that is lost; what nobody was told of may come true.\n\
+        "WARNING: later writes acknowledged by node {others} are lost; unacknowledged writes may be committed.\n\
          WARNING: revisions of lost writes will be issued again, so fencing tokens can go backwards. To \
          prevent that, back this node up before clients reach it, and restore with --bump-revision and \
          --mark-compacted.\n\
-         WARNING: node {others} must be destroyed: stopped for good, the data removed. There is no way back.\n"
+         WARNING: node {others} must be destroyed: stop it permanently and delete its data. This can't be undone.\n"
     ));
     write(&text)
 }
 
 fn confirm() -> Result {
     if !io::stdin().is_terminal() {
-        return Err(Failure::new("nothing was changed: stdin is no terminal to ask on; say --yes"));
+        return Err(Failure::new("nothing was changed: stdin is not a terminal; confirm with --yes"));
     }
-    write("Type \"yes\" to go on: ")?;
+    write("Type \"yes\" to continue: ")?;
     let mut answer = String::new();
     let _read = io::stdin().lock().read_line(&mut answer);
     if answer.trim() == "yes" {
@@ -154,15 +157,15 @@ fn confirm() -> Result {
     }
 }
 
-/// To stderr: stdout is for what comes of it.
+/// Writes to stderr, because stdout is reserved for the result.
 fn write(text: &str) -> Result {
     let mut err = io::stderr().lock();
     let written = err.write_all(text.as_bytes()).and_then(|()| err.flush());
-    // Whoever can't be warned has not agreed.
-    written.map_err(|error| Failure::new(format!("nothing was changed: no warning can be shown: {error}")))
+    // A user who can't see the warning has not consented.
+    written.map_err(|error| Failure::new(format!("nothing was changed: can't print the warning: {error}")))
 }
 
-fn tell(dir: &Path, forced: &Forced, new: u64, json: bool) -> Result {
+fn print_result(dir: &Path, forced: &Forced, new: u64, json: bool) -> Result {
     let Forced { before, after, membership_before, last_before, membership_at, record_at, .. } = forced;
     let cluster = cluster_id::show(new);
     let others: Vec<NodeId> =
@@ -183,13 +186,13 @@ fn tell(dir: &Path, forced: &Forced, new: u64, json: bool) -> Result {
     let node = after.node;
     client::print(
         format!(
-            "node {node} is alone in the new cluster {cluster}\n\nNext:\n\
-             - in its configuration: cluster = \"{cluster}\", and of [[members]] only node {node}; remove [tls], which a \
+            "node {node} is the only member of the new cluster {cluster}\n\nNext:\n\
+             - in its configuration: set cluster = \"{cluster}\" and keep only node {node} in [[members]]; remove [tls], which a \
              node without peers doesn't need, or issue certificates for the new cluster\n\
              - start it, without --bootstrap: quorate serve --config …, or\n  \
              quorate serve --id {node} --cluster {cluster} --data {}\n\
-             - destroy node {}: none of them may run again with the data it has\n\
-             - to have several nodes again: certificates for the new cluster (`quorate ca`), and `quorate member add`\n",
+             - destroy node {}: they must never run again with their current data\n\
+             - to add nodes: issue certificates for the new cluster (`quorate ca`), then run `quorate member add`\n",
             escape_path(dir),
             archive::ids(&others),
         )

@@ -1,4 +1,4 @@
-//! `quorate restore`: a node of a new cluster, made from a backup.
+//! `quorate restore`: creates a node of a new cluster from a backup.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -25,10 +25,10 @@ use crate::cli::{
 };
 
 const EXAMPLES: &str = "\
-Makes the data directory of one node. Run it once for each node of the new
-cluster, with the same backup, cluster id and --bump-revision; then start them
-with `quorate serve`, without --bootstrap. Nodes restored from different backups
-or with different bumps refuse each other.
+Creates the data directory of one node. Run it once for each node of the new
+cluster, with the same backup, cluster id and --bump-revision; then start them with
+`quorate serve`, without --bootstrap. Nodes restored from different backups or with
+different bumps refuse each other.
 
 Use --bump-revision and --mark-compacted unless no client of the old cluster will
 use the new one. Without them, revisions issued after the backup are issued again:
@@ -36,19 +36,19 @@ fencing tokens go backwards and etcd clients' watches miss changes. The bump mus
 exceed the number of writes since the backup; 1000000000 covers a week at 1,600
 writes per second. Keys keep their revisions, but their history is dropped.
 
-The cluster is a new one, with an id that was never used: nodes of the old one
-may be alive, and remember what the backup doesn't hold. Certificates are for
-one cluster, so it needs new ones, too. Without --config and --cluster an id is
-made up, and printed for the other nodes.
+The new cluster needs an id that was never used, because nodes of the old cluster
+may still be running with data that the backup lacks. Certificates are bound to a
+cluster id, so it also needs new certificates. Without --config and --cluster, an
+id is generated and printed for use on the other nodes.
 
 Nothing is written if the directory holds a store or the backup is damaged. The
-state is read into memory, as a node that starts does.
+state is loaded into memory, as it is when a node starts.
 
 Examples:
   quorate restore coord.backup --config node-1/node.toml \\
       --bump-revision 1000000000 --mark-compacted
   quorate restore coord.backup --id 1 --data ./alone
-                                            a one-node copy, with history
+                                           a one-node copy, with history
   quorate restore coord.backup --id 1 --data ./n1 --cluster 00c0ffee00c0ffee \\
       --listen-peer 10.0.0.1:2380 --peer 2=10.0.0.2:2380 --peer 3=10.0.0.3:2380 \\
       --ca ca.pem --cert n1.pem --key n1.key \\
@@ -63,12 +63,12 @@ const NO_BUMP: &str = "warning: restored without --bump-revision and --mark-comp
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The file that `quorate backup` has written
+    /// File written by `quorate backup`
     #[arg(value_name = "BACKUP")]
     backup: PathBuf,
     #[command(flatten)]
     node: NodeArgs,
-    /// The new cluster's id: 16 hexadecimal digits, never used before; made up if left out
+    /// Id of the new cluster (16 hexadecimal digits, never used before); generated if omitted
     #[arg(long, value_name = "HEX", value_parser = config::cluster_id::parse)]
     cluster: Option<u64>,
     /// Add N to the backup's revision, so that clients never see it decrease
@@ -77,12 +77,12 @@ pub(crate) struct Args {
     /// Compact at the bumped revision, so that old watches fail; required with --bump-revision
     #[arg(long)]
     mark_compacted: bool,
-    /// Print JSON: one object on one line
+    /// Print JSON, one object per line
     #[arg(long)]
     json: bool,
 }
 
-/// Checks all, and then makes the store.
+/// Validates the arguments and the backup, then creates the store.
 pub(crate) fn run(args: Args) -> Result {
     let Args { backup: file, node, cluster, bump_revision, mark_compacted, json } = args;
     match (bump_revision, mark_compacted) {
@@ -100,7 +100,7 @@ pub(crate) fn run(args: Args) -> Result {
     let found = RedbStore::identity_in(&config.data).map_err(|error| at(&config, &error))?;
     if let Some(identity) = found {
         return Err(Failure::new(format!(
-            "{} holds a store already, of {identity}: nothing was changed. Restore into another directory",
+            "{} already holds a store, of {identity}: nothing was changed. Restore into another directory",
             config.data.display()
         )));
     }
@@ -146,7 +146,8 @@ fn temporary_archive(dir: &Path, header: &ArchiveHeader, machine: &Machine) -> R
     }
 
     DirBuilder::new().recursive(true).mode(0o700).create(dir).context(dir.display())?;
-    // The store syncs only the directories it creates itself. Not every ancestor is readable or can be synced.
+    // The store syncs only the directories it creates itself. Not every ancestor is readable or can be
+    // synced.
     for parent in dir.canonicalize().context(dir.display())?.ancestors().skip(1) {
         let _best_effort = File::open(parent).and_then(|parent| parent.sync_all());
     }
@@ -183,13 +184,13 @@ fn check_cluster(
     if !own && before.into_iter().all(|cluster| cluster != config.cluster) {
         return Ok(());
     }
-    let whose = if own { "the cluster that the backup is of" } else { "a cluster that it was before" };
-    let place = from_file.map_or("give another --cluster".to_owned(), |path| {
+    let whose = if own { "the id of the backup's cluster" } else { "an earlier id of that cluster" };
+    let place = from_file.map_or("use another --cluster".to_owned(), |path| {
         format!("set another `cluster` in {} and on the other nodes", path.display())
     });
     Err(Failure::new(format!(
-        "{} is {whose}: its nodes may be alive, and remember what the backup doesn't hold, so the new one must be another: \
-         {place}, with certificates for it",
+        "{} is {whose}: its nodes may still be running with data that the backup lacks, so the new cluster needs a new id: \
+         {place}, and issue certificates for it",
         cluster_id::show(config.cluster)
     )))
 }
@@ -224,11 +225,11 @@ fn done(
             "- restore the same backup for node {} too{with}{flags}\n",
             archive::ids(&others)
         ));
-        text.push_str(&format!("- each needs a certificate of cluster {cluster}\n"));
+        text.push_str(&format!("- each node needs a certificate for cluster {cluster}\n"));
     }
     let start = from_file.map_or_else(
         || {
-            let more = if others.is_empty() { "" } else { " …, as here" };
+            let more = if others.is_empty() { "" } else { " …, with the same flags" };
             format!(
                 "quorate serve --id {} --cluster {cluster} --data {}{more}",
                 config.id,

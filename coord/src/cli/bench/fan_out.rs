@@ -1,4 +1,4 @@
-//! One writes, and many watch: how soon they all hear of it.
+//! Watch fan-out benchmark: the latency from one writer to many watchers.
 
 use std::{
     sync::{
@@ -21,16 +21,16 @@ use crate::cli::{Failure, Result, client::Common};
 /// `quorate bench watch`.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct Args {
-    /// How many watches
+    /// Number of watches
     #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     watchers: u32,
-    /// How many clients have them, each with a connection of its own
+    /// Number of clients that share the watches, each with its own connection
     #[arg(long, value_name = "N", default_value = "1", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     clients: u32,
-    /// How many puts a second
+    /// Puts per second
     #[arg(long, value_name = "N", default_value = "10", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     rate: u32,
-    /// The size of a value, in bytes
+    /// Value size, in bytes
     #[arg(long, value_name = "B", default_value = "256", value_parser = clap::value_parser!(u32).range(0..=1_048_576))]
     value_size: u32,
     #[command(flatten)]
@@ -39,7 +39,7 @@ pub(super) struct Args {
 
 const KEY: &str = "bench/watched";
 
-/// When each put was sent; its place here is in its value.
+/// The send time of each put. A put's value starts with its index in this list.
 type Sent = RwLock<Vec<Instant>>;
 
 pub(super) async fn run(args: Args, common: &Common) -> Result {
@@ -66,7 +66,7 @@ pub(super) async fn run(args: Args, common: &Common) -> Result {
         writer.put(KEY, [&puts.to_be_bytes()[..], &filler].concat()).await?;
         puts += 1;
     }
-    // It ends the watches, when they have told of all before it.
+    // The delete ends each watch, after it has delivered all earlier events.
     writer.delete(KEY).await?;
     let mut report = Report::new()?;
     while let Some(ended) = watches.join_next().await {
@@ -91,7 +91,7 @@ async fn watch(mut watcher: Watcher, sent: Arc<Sent>, done: Arc<AtomicU64>) -> R
             }
             let number = event.value().first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
             let number = number.and_then(|number| usize::try_from(number).ok());
-            // Somebody else's puts have no place.
+            // Ignore puts from other writers.
             let sent = sent.read().unwrap_or_else(PoisonError::into_inner);
             if let Some(sent) = number.and_then(|number| sent.get(number)) {
                 report.took(sent.elapsed());

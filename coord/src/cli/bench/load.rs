@@ -1,4 +1,4 @@
-//! Many clients that do the same, each one thing after the other.
+//! Closed-loop load: many clients, each with one request in flight.
 
 use std::{
     sync::{
@@ -19,20 +19,20 @@ use tonic_health::pb::HealthCheckRequest;
 use super::{
     Keys, Load,
     report::{Progress, Report},
-    wire::{self, Asked, Outcome, Wire},
+    wire::{self, Outcome, UnaryRequest, Wire},
 };
 use crate::{
     cli::{Failure, Result, client::Common},
-    executor::Together,
+    executor::ConnectionExecutor,
 };
 
-/// A client gives up after so many failures in a row.
+/// A client gives up after this many consecutive failures.
 const GIVE_UP: u32 = 3;
 
-/// How long it may take until a node is reached at the beginning.
+/// Timeout for the initial connection to a node.
 const CONNECT: Duration = Duration::from_secs(1);
 
-/// What is done over and over.
+/// The operation that clients repeat.
 #[derive(Debug, Clone)]
 pub(super) enum Work {
     Put { keys: u64, value: Bytes },
@@ -60,7 +60,7 @@ impl Work {
         Self::Mixed { keys: keys.keys, value: value(keys.value_size), reads }
     }
 
-    /// What the results are called.
+    /// Returns the name of the operation in the report.
     fn name(&self) -> &'static str {
         match self {
             Self::Put { .. } => "puts",
@@ -89,13 +89,13 @@ impl Work {
         }
     }
 
-    /// Does it for the `n`th time.
-    async fn once(&self, by: &mut Way, n: u64) -> Result<(), Error> {
+    /// Performs the `n`th operation.
+    async fn once(&self, by: &mut Connection, n: u64) -> Result<(), Error> {
         match self {
             Self::Put { keys, value } => by.ask(Put::new(key(n % keys), value.clone())).await,
             Self::Get { keys, range, serializable } => {
                 let first = n % keys;
-                // No further than what is wanted: a limit would still have them all counted.
+                // Use an exact range, because with a limit the server would still count all keys.
                 let get = match range {
                     1 => Get::key(key(first)),
                     more => Get::range(key(first), key(first + u64::from(*more))),
@@ -105,13 +105,13 @@ impl Work {
             Self::Txn { keys, value, puts } => {
                 let n = n * u64::from(*puts);
                 let mut txn = Txn::new().when(Compare::version(key(n % keys)).greater(-1));
-                // No key may be there twice.
+                // A transaction must not put a key twice.
                 for more in 0..u64::from(*puts).min(*keys) {
                     txn = txn.then(Put::new(key((n + more) % keys), value.clone()));
                 }
                 by.ask(txn).await
             }
-            // In turn, at a distance that shares no factor with 100: never many of a kind after each other.
+            // 37 is coprime to 100, so reads and writes interleave without long runs of either.
             Self::Mixed { keys, value, reads } => {
                 let key = key(n % keys);
                 if n.wrapping_mul(37) % 100 < *reads {
@@ -133,28 +133,29 @@ fn key(n: u64) -> String {
     format!("bench/{n:08}")
 }
 
-/// How a client reaches its node.
+/// A client's connection to its node.
 #[derive(Clone)]
-struct Way {
+struct Connection {
     client: Client,
-    /// For as long as nothing goes wrong there.
+    /// The raw HTTP/2 connection, until it fails.
     wire: Option<Wire>,
 }
 
-impl Way {
-    /// The `n`th connection, if the client is not to make it; and what waits until the node has taken that up.
+impl Connection {
+    /// Opens the `n`th connection. For a raw HTTP/2 connection, also returns a future that completes once the
+    /// node has accepted it.
     async fn open(
         options: &Options,
         common: &Common,
         n: usize,
         work: &Work,
-        together: &Together,
+        executor: &ConnectionExecutor,
     ) -> Result<(Self, Option<BoxFuture<'static, ()>>)> {
         let endpoint = endpoint(common, n)?;
-        if common.speaks_tls(endpoint) || common.user.is_some() || matches!(work, Work::Lock { .. }) {
+        if common.uses_tls(endpoint) || common.user.is_some() || matches!(work, Work::Lock { .. }) {
             return Ok((Self { client: connect(options, common, n).await?, wire: None }, None));
         }
-        let connected = timeout(CONNECT, wire::connect(endpoint, common.timeout, together)).await;
+        let connected = timeout(CONNECT, wire::connect(endpoint, common.timeout, executor)).await;
         let (wire, greeted) = connected
             .unwrap_or_else(|elapsed| Err(elapsed.into()))
             .map_err(|error| Failure::new(format!("{endpoint}: {error}; is the cluster running?")))?;
@@ -162,25 +163,25 @@ impl Way {
         Ok((Self { client, wire: Some(wire) }, Some(greeted)))
     }
 
-    async fn ask<R: Asked>(&mut self, request: R) -> Result<(), Error> {
+    async fn ask<R: UnaryRequest>(&mut self, request: R) -> Result<(), Error> {
         let Some(wire) = &mut self.wire else { return self.ask_client(request).await };
         match wire.ask(&request).await {
             Outcome::Done => return Ok(()),
-            Outcome::Late => return Err(Error::OutcomeUnknown("no answer in time".into())),
+            Outcome::TimedOut => return Err(Error::OutcomeUnknown("no answer in time".into())),
             Outcome::Lost => {
                 self.wire = None;
                 if !request.only_reads() {
                     return Err(Error::OutcomeUnknown("the connection broke".into()));
                 }
             }
-            // The client knows what it means, and whether to go on.
+            // Retry through the client, which interprets the error and decides whether to continue.
             Outcome::Refused => {}
         }
         self.ask_client(request).await
     }
 
-    /// In a box, or each request would have room for it.
-    async fn ask_client<R: Asked>(&self, request: R) -> Result<(), Error> {
+    /// Boxes the future, so that it does not enlarge the future of every request.
+    async fn ask_client<R: UnaryRequest>(&self, request: R) -> Result<(), Error> {
         Box::pin(self.client.run(request)).await.map(drop)
     }
 }
@@ -191,7 +192,7 @@ struct Shared {
     deadline: Option<Instant>,
     next: AtomicU64,
     done: Arc<AtomicU64>,
-    /// One for all clients: it has 136 KiB.
+    /// Shared by all clients, because it takes 136 KiB.
     report: Mutex<Report>,
 }
 
@@ -200,7 +201,7 @@ impl Shared {
         self.report.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Which one comes next, if it isn't over.
+    /// Returns the number of the next operation, or `None` when the run is over.
     fn next(&self) -> Option<u64> {
         if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             return None;
@@ -210,21 +211,21 @@ impl Shared {
     }
 }
 
-/// Makes the clients, has them work, and says what came out.
+/// Connects the clients, runs the load and prints the report.
 pub(super) async fn run(load: Load, work: Work, common: &Common) -> Result {
     let options = common.options()?;
-    // The connections come first: they are not what is measured.
+    // Connect first, so that connection setup is not measured.
     let connections = load.connections.unwrap_or(load.clients).min(load.clients) as usize;
-    let (mut ways, mut greetings) = (Vec::new(), Vec::new());
+    let (mut opened, mut greetings) = (Vec::new(), Vec::new());
     for n in 0..connections {
-        // A connection and its clients are one task: what they say at about the same time leaves in one write.
-        let (together, run) = Together::new();
+        // A connection and its clients run in one task, so that concurrent requests share a write.
+        let (executor, run) = ConnectionExecutor::new();
         tokio::spawn(run);
-        let (way, greeted) = Way::open(&options, common, n, &work, &together).await?;
-        ways.push((way, together));
+        let (connection, greeted) = Connection::open(&options, common, n, &work, &executor).await?;
+        opened.push((connection, executor));
         greetings.extend(greeted);
     }
-    // Of a node that says nothing, the requests will tell.
+    // If a node is silent, the requests will report it.
     let _or_silent = timeout(CONNECT, join_all(greetings)).await;
     let (deadline, done) = (load.end.deadline(), Arc::new(AtomicU64::new(0)));
     let shared = Arc::new(Shared {
@@ -237,17 +238,17 @@ pub(super) async fn run(load: Load, work: Work, common: &Common) -> Result {
     });
     let started = Instant::now();
     let progress = Progress::show(load.end.total, deadline, done);
-    let clients = ways.iter().cycle().take(load.clients as usize).map(|(way, together)| {
+    let clients = opened.iter().cycle().take(load.clients as usize).map(|(connection, executor)| {
         let (ends, ended) = oneshot::channel();
-        together.execute(client_loop(way.clone(), shared.clone(), ends));
+        executor.execute(client_loop(connection.clone(), shared.clone(), ends));
         ended
     });
     for ended in clients.collect::<Vec<_>>() {
         ended.await.map_err(|_dropped| Failure::new("a client has panicked"))?;
     }
     let took = started.elapsed();
-    // Nor is it measured how they are closed.
-    drop((progress, ways));
+    // Closing the connections is not measured either.
+    drop((progress, opened));
     let mut details = Map::new();
     details.insert("clients".to_owned(), load.clients.into());
     details.insert("connections".to_owned(), connections.into());
@@ -260,7 +261,7 @@ fn endpoint(common: &Common, n: usize) -> Result<&Endpoint> {
     common.endpoints().cycle().nth(n).ok_or_else(|| Failure::new("there is no endpoint"))
 }
 
-/// The `n`th client, with a connection of its own.
+/// Connects the `n`th client, on its own connection.
 pub(super) async fn connect(options: &Options, common: &Common, n: usize) -> Result<Client> {
     let endpoint = endpoint(common, n)?;
     let reached = options.clone().timeout(CONNECT).connect([endpoint]).await;
@@ -268,11 +269,11 @@ pub(super) async fn connect(options: &Options, common: &Common, n: usize) -> Res
     Ok(options.clone().connect([endpoint]).await?)
 }
 
-async fn client_loop(mut way: Way, shared: Arc<Shared>, ends: oneshot::Sender<()>) {
+async fn client_loop(mut connection: Connection, shared: Arc<Shared>, ends: oneshot::Sender<()>) {
     let mut in_a_row = 0;
     while let Some(n) = shared.next() {
         let asked = Instant::now();
-        match shared.work.once(&mut way, n).await {
+        match shared.work.once(&mut connection, n).await {
             Ok(()) => {
                 let took = asked.elapsed();
                 shared.report().took(took);
@@ -291,7 +292,7 @@ async fn client_loop(mut way: Way, shared: Arc<Shared>, ends: oneshot::Sender<()
     let _gone = ends.send(());
 }
 
-/// Bytes that don't compress to nothing, the same in each run (xorshift).
+/// Returns deterministic, incompressible bytes (xorshift).
 pub(super) fn value(size: u32) -> Bytes {
     let mut state = 0x9E37_79B9_7F4A_7C15_u64;
     let byte = |_| {

@@ -1,4 +1,4 @@
-//! What is said of a run, and while it runs.
+//! The final report and the progress bar of a benchmark.
 
 use std::{
     io::IsTerminal as _,
@@ -18,9 +18,9 @@ use crate::cli::{
     client::{print, print_json},
 };
 
-/// What one client has measured, or all of them.
+/// The measurements of one client, or of all clients.
 pub(super) struct Report {
-    /// Microseconds, to three digits, up to a minute.
+    /// Latencies in microseconds, with three significant digits, up to one minute.
     latencies: Histogram<u64>,
     failed: u64,
     last_error: Option<String>,
@@ -42,7 +42,7 @@ impl Report {
         self.last_error = Some(error);
     }
 
-    /// Takes in what another one has measured.
+    /// Merges another report into this one.
     pub(super) fn add(&mut self, other: Self) -> Result {
         self.latencies.add(&other.latencies).map_err(|error| Failure::new(error.to_string()))?;
         self.failed += other.failed;
@@ -50,7 +50,7 @@ impl Report {
         Ok(())
     }
 
-    /// Says what came out: so many `what`, and `details` with how they were made.
+    /// Prints the results. `what` names the operation, and `details` holds the run's parameters.
     pub(super) fn print(
         &self,
         json: bool,
@@ -90,15 +90,13 @@ impl Report {
             print(text.as_bytes())?;
         }
         match &self.last_error {
-            Some(last) => {
-                Err(Failure::new(format!("{} {what} failed, the last one because: {last}", self.failed)))
-            }
+            Some(last) => Err(Failure::new(format!("{} {what} failed; last error: {last}", self.failed))),
             None => Ok(()),
         }
     }
 }
 
-/// A bar for each range of latencies, each range twice as long as the one before.
+/// Draws a latency histogram whose buckets double in width.
 fn bars(latencies: &Histogram<u64>) -> String {
     const WIDTH: u64 = 50;
     let steps: Vec<_> = latencies.iter_log(125, 2.0).collect();
@@ -114,7 +112,7 @@ fn bars(latencies: &Histogram<u64>) -> String {
     used.map(line).collect()
 }
 
-/// A bar on stderr, if that is a terminal; gone when this is dropped.
+/// A progress bar on stderr, if that is a terminal. It is cleared on drop.
 pub(super) struct Progress {
     bar: ProgressBar,
     task: tokio::task::JoinHandle<()>,
@@ -128,7 +126,7 @@ impl Drop for Progress {
 }
 
 impl Progress {
-    /// Shows how much of it is over, and how fast `done` goes up.
+    /// Shows the progress of the run and the rate at which `done` increases.
     pub(super) fn show(total: Option<u64>, deadline: Option<Instant>, done: Arc<AtomicU64>) -> Option<Self> {
         if !std::io::stderr().is_terminal() {
             return None;
@@ -160,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_bar_is_where_most_are() {
+    fn the_fullest_bucket_has_the_longest_bar() {
         let mut report = Report::new().unwrap();
         for millis in [1, 3, 3, 3, 3, 100] {
             report.took(Duration::from_millis(millis));

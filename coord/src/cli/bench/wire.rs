@@ -1,4 +1,5 @@
-//! Requests by HTTP/2 itself. What a client does beside it takes as much of the processor as a server, and it is the server that is measured.
+//! gRPC requests directly on h2. A full client uses as much CPU as the server, which would distort the
+//! measurement of the server.
 
 use std::{future::poll_fn, io, pin::Pin, time::Duration};
 
@@ -19,62 +20,63 @@ use tokio::{
 use tonic::Status;
 use tonic_health::pb::HealthCheckRequest;
 
-use crate::executor::Together;
+use crate::executor::ConnectionExecutor;
 
-/// As a client has them: much may be answered at a time.
+/// The client library's flow control windows, which allow many responses in flight.
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
-/// A request with a path, and an answer that nobody reads.
-pub(super) trait Asked: Call + Message {
+/// A request with a known gRPC path, whose response is discarded.
+pub(super) trait UnaryRequest: Call + Message {
     const PATH: &'static str;
 }
 
-impl Asked for Put {
+impl UnaryRequest for Put {
     const PATH: &'static str = "/etcdserverpb.KV/Put";
 }
 
-impl Asked for Get {
+impl UnaryRequest for Get {
     const PATH: &'static str = "/etcdserverpb.KV/Range";
 }
 
-impl Asked for Txn {
+impl UnaryRequest for Txn {
     const PATH: &'static str = "/etcdserverpb.KV/Txn";
 }
 
-impl Asked for HealthCheckRequest {
+impl UnaryRequest for HealthCheckRequest {
     const PATH: &'static str = "/grpc.health.v1.Health/Check";
 }
 
-/// What has become of a request.
+/// The outcome of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Outcome {
     Done,
-    /// The node has answered with an error.
+    /// The node returned an error.
     Refused,
-    /// There was no answer in time.
-    Late,
-    /// The connection is of no use any more.
+    /// The request timed out.
+    TimedOut,
+    /// The connection failed.
     Lost,
 }
 
-/// A connection, as one of its clients sees it.
+/// One client's handle to a connection.
 #[derive(Debug)]
 pub(super) struct Wire {
     requests: SendRequest<Bytes>,
     node: Uri,
     patience: Duration,
-    /// One timer for all of its requests: to put it off takes no lock.
+    /// One timer for all requests, because postponing a timer takes no lock.
     late: Pin<Box<Sleep>>,
 }
 
-/// Connects, without TLS; `together` runs the connection until its clients are gone. An answer may take as long as `patience`.
+/// Connects without TLS. `executor` drives the connection until its clients are dropped. `patience` is the
+/// request timeout.
 ///
-/// The future that comes with it is ready once the node has taken the connection up, or has closed it.
+/// The returned future completes once the node has accepted or closed the connection.
 pub(super) async fn connect(
     endpoint: &Endpoint,
     patience: Duration,
-    together: &Together,
+    executor: &ConnectionExecutor,
 ) -> io::Result<(Wire, BoxFuture<'static, ()>)> {
     let stream = TcpStream::connect((endpoint.host(), endpoint.port())).await?;
     stream.set_nodelay(true)?;
@@ -83,8 +85,8 @@ pub(super) async fn connect(
     let (requests, mut connection) = http.handshake(stream).await.map_err(io::Error::other)?;
     let node = endpoint.clone().decided(false).to_string().parse().map_err(io::Error::other)?;
     let pings = connection.ping_pong();
-    // Why it ends, the clients are told.
-    together.execute(connection.map(drop));
+    // The clients see a connection error through their requests.
+    executor.execute(connection.map(drop));
     let greeted = async {
         if let Some(mut pings) = pings {
             let _or_closed = pings.ping(Ping::opaque()).await;
@@ -104,8 +106,8 @@ impl Wire {
         Self { requests, node, patience, late: Box::pin(sleep(patience)) }
     }
 
-    /// Asks, and hears the answer out.
-    pub(super) async fn ask<R: Asked>(&mut self, request: &R) -> Outcome {
+    /// Sends the request and drains the response.
+    pub(super) async fn ask<R: UnaryRequest>(&mut self, request: &R) -> Outcome {
         if let Some(deadline) = Instant::now().checked_add(self.patience) {
             self.late.as_mut().reset(deadline);
         }
@@ -116,12 +118,12 @@ impl Wire {
                 Ok(false) => Outcome::Refused,
                 Err(_) => Outcome::Lost,
             },
-            () = &mut self.late => Outcome::Late,
+            () = &mut self.late => Outcome::TimedOut,
         }
     }
 }
 
-/// Says whether the node did it.
+/// Sends one request, and returns whether its gRPC status is OK.
 async fn exchange(
     requests: &mut SendRequest<Bytes>,
     node: &Uri,
@@ -135,7 +137,7 @@ async fn exchange(
     while let Some(data) = body.data().await {
         body.flow_control().release_capacity(data?.len())?;
     }
-    // Whoever has nothing to answer says so at once.
+    // A trailers-only response has the status in its headers.
     let trailers = body.trailers().await?;
     let status = trailers.as_ref().unwrap_or(&head.headers).get(Status::GRPC_STATUS);
     Ok(status.is_some_and(|status| status == "0"))
@@ -156,7 +158,7 @@ fn head(node: &Uri, path: &'static str) -> Request<()> {
     request
 }
 
-/// A message as gRPC has it: not compressed, so long, and what it is.
+/// Encodes a gRPC frame: the compression flag (off), the length and the message.
 fn frame(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut frame = BytesMut::with_capacity(5 + length);
@@ -172,32 +174,33 @@ mod tests {
 
     use super::*;
 
-    /// What becomes of a request to somebody who takes the connection, and then says nothing, or goes.
+    /// Returns the outcome of a request to a server that accepts the connection, then stays silent or closes
+    /// it.
     async fn outcome(goes: bool) -> Outcome {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = listener.local_addr().unwrap().to_string().parse().unwrap();
-        let (together, run) = Together::new();
+        let (executor, run) = ConnectionExecutor::new();
         tokio::spawn(run);
-        let (mut wire, _greeted) = connect(&endpoint, Duration::from_millis(200), &together).await.unwrap();
+        let (mut wire, _greeted) = connect(&endpoint, Duration::from_millis(200), &executor).await.unwrap();
         let (stream, _) = listener.accept().await.unwrap();
         let _stays = (!goes).then_some(stream);
         wire.ask(&Put::new("key", "value")).await
     }
 
     #[tokio::test]
-    async fn whoever_gets_no_answer_learns_whether_to_ask_there_again() {
+    async fn a_timeout_is_distinguished_from_a_lost_connection() {
         assert_eq!(outcome(true).await, Outcome::Lost);
-        assert_eq!(outcome(false).await, Outcome::Late);
+        assert_eq!(outcome(false).await, Outcome::TimedOut);
     }
 
     #[tokio::test]
-    async fn a_connection_is_greeted_by_its_node_and_each_request_has_all_of_its_time() {
+    async fn a_connection_awaits_its_node_and_each_request_gets_the_full_timeout() {
         const PATIENCE: Duration = Duration::from_secs(60);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = listener.local_addr().unwrap().to_string().parse().unwrap();
-        let (together, run) = Together::new();
+        let (executor, run) = ConnectionExecutor::new();
         tokio::spawn(run);
-        let (mut wire, mut greeted) = connect(&endpoint, PATIENCE, &together).await.unwrap();
+        let (mut wire, mut greeted) = connect(&endpoint, PATIENCE, &executor).await.unwrap();
         assert!((&mut greeted).now_or_never().is_none(), "only the system has taken it");
         let mut node = h2::server::handshake(listener.accept().await.unwrap().0).await.unwrap();
         tokio::spawn(poll_fn(move |context| node.poll_closed(context)));
@@ -205,7 +208,7 @@ mod tests {
         tokio::time::pause();
         for _ in 0..2 {
             let asked = Instant::now();
-            assert_eq!(wire.ask(&Put::new("key", "value")).await, Outcome::Late);
+            assert_eq!(wire.ask(&Put::new("key", "value")).await, Outcome::TimedOut);
             assert!(asked.elapsed() >= PATIENCE, "in virtual time");
         }
     }

@@ -1,4 +1,4 @@
-//! Commands that are run for somebody, and the signals that are for them.
+//! Exit codes and signal handling for child commands.
 
 use std::{ffi::OsStr, io, os::unix::process::ExitStatusExt as _, process::ExitStatus};
 
@@ -12,19 +12,19 @@ use tokio::{
 
 use crate::cli::{Failure, Result, failure::Context as _};
 
-/// Ends as the command did: with its exit code, or as shells tell of a signal.
+/// Passes on the child's exit code, or 128 plus the signal number, as shells do.
 pub(super) fn ended(status: ExitStatus) -> Result {
     let code = status.code().or_else(|| Some(128 + status.signal()?)).unwrap_or(1);
     if code == 0 { Ok(()) } else { Err(Failure::silent(u8::try_from(code).unwrap_or(1))) }
 }
 
-/// A command that can't be run: with the exit codes of shells for that.
+/// The failure for a command that can't be started, with the shell's exit code (126 or 127).
 pub(super) fn not_run(program: &OsStr, error: &io::Error) -> Failure {
     let code = if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 };
     Failure::new(format!("can't run {}: {error}", program.display())).with_code(code)
 }
 
-/// Who gets signals: a process, and those that it started unless it shares the terminal.
+/// The recipient of signals: a process group, or a single process if it shares the terminal.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Target {
     pid: Pid,
@@ -32,47 +32,46 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// A process; with a process group of its own? None if there can't be one of that number.
+    /// Targets `pid`, or its process group if `group` is set. Returns `None` for an invalid pid.
     pub(super) fn new(pid: u32, group: bool) -> Option<Self> {
         Some(Self { pid: Pid::from_raw(i32::try_from(pid).ok()?)?, group })
     }
 
-    /// A command that was just started.
+    /// Targets a child that was just spawned.
     pub(super) fn of(child: &Child, group: bool) -> Option<Self> {
         Self::new(child.id()?, group)
     }
 
-    /// The process.
+    /// Returns the process id.
     pub(super) fn pid(self) -> i32 {
         self.pid.as_raw_pid()
     }
 
-    /// Whether what it started belongs to it.
+    /// Returns whether the target is a process group.
     pub(super) const fn group(self) -> bool {
         self.group
     }
 
-    /// Whether any of it has not ended.
+    /// Returns whether any process of the target is still running.
     pub(super) fn is_there(self) -> bool {
         if self.group { test_kill_process_group(self.pid) } else { test_kill_process(self.pid) }.is_ok()
     }
 
-    /// Sends it a signal. It may have ended meanwhile.
+    /// Sends a signal. The target may already have exited.
     pub(super) fn send(self, signal: Signal) {
         let _ended =
             if self.group { kill_process_group(self.pid, signal) } else { kill_process(self.pid, signal) };
     }
 }
 
-/// The signals by which a person or a supervisor wants an end.
+/// The termination signals: SIGINT, SIGTERM and SIGHUP.
 pub(super) struct Signals([(Signal, unix::Signal); 3]);
 
 impl Signals {
-    /// From now on they don't end this process.
+    /// Installs the handlers. From now on these signals do not end this process.
     pub(super) fn take() -> Result<Self> {
-        let take = |signal, kind| -> Result<_> {
-            Ok((signal, unix::signal(kind).context("can't listen to signals")?))
-        };
+        let take =
+            |signal, kind| -> Result<_> { Ok((signal, unix::signal(kind).context("can't handle signals")?)) };
         Ok(Self([
             take(Signal::INT, SignalKind::interrupt())?,
             take(Signal::TERM, SignalKind::terminate())?,
@@ -80,7 +79,7 @@ impl Signals {
         ]))
     }
 
-    /// The next one.
+    /// Waits for the next signal.
     pub(super) async fn next(&mut self) -> Signal {
         let [(int, next_int), (term, next_term), (hup, next_hup)] = &mut self.0;
         tokio::select! {
@@ -91,7 +90,7 @@ impl Signals {
     }
 }
 
-/// Ended by a signal, as shells tell it.
+/// The failure for termination by `signal`, with the shell's exit code.
 pub(super) fn by(signal: Signal) -> Failure {
     Failure::silent(u8::try_from(128 + signal.as_raw()).unwrap_or(1))
 }

@@ -1,4 +1,4 @@
-//! What every client command takes: where the cluster is, and who asks.
+//! Connection and output flags shared by all client commands.
 
 use std::{
     path::{Path, PathBuf},
@@ -19,10 +19,10 @@ use crate::{
     input,
 };
 
-/// What every client command takes.
+/// Flags shared by all client commands.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Common {
-    /// Where the nodes serve clients: URLs or HOST:PORT, tried in this order
+    /// Client endpoints (URLs or HOST:PORT), tried in order
     #[arg(
         long,
         global = true,
@@ -35,17 +35,17 @@ pub(crate) struct Common {
     )]
     endpoints: Vec<List<Endpoint>>,
 
-    /// Speak TLS, and trust these authorities (PEM) instead of the machine's
+    /// Use TLS, and trust these CAs (PEM) instead of the system's
     #[arg(long, global = true, env = "QUORATE_CACERT", hide_env_values = true, value_name = "FILE",
           value_parser = values::existing_file(), help_heading = CONNECTION)]
     pub(crate) cacert: Option<PathBuf>,
 
-    /// Speak TLS, and show this certificate (PEM)
+    /// Use TLS with this client certificate (PEM)
     #[arg(long, global = true, env = "QUORATE_CERT", hide_env_values = true, value_name = "FILE",
           value_parser = values::existing_file(), requires = "key_file", help_heading = CONNECTION)]
     pub(crate) cert: Option<PathBuf>,
 
-    /// Its private key (PEM)
+    /// Private key for --cert (PEM)
     #[arg(
         id = "key_file",
         long = "key",
@@ -59,15 +59,15 @@ pub(crate) struct Common {
     )]
     pub(crate) key: Option<PathBuf>,
 
-    /// Who asks; without a password it is asked for
+    /// Authenticate as this user; prompts for the password if it is omitted
     #[arg(id = "login", long = "user", global = true, env = "QUORATE_USER", hide_env_values = true, value_name = "NAME[:PASSWORD]", help_heading = CONNECTION)]
     pub(crate) user: Option<String>,
 
-    /// Give up after this many seconds
+    /// Request timeout, in seconds
     #[arg(long, global = true, value_name = "SECONDS", default_value = "10", value_parser = seconds, help_heading = CONNECTION)]
     pub(crate) timeout: Duration,
 
-    /// Print JSON: one object on one line
+    /// Print JSON, one object per line
     #[arg(long, global = true)]
     pub(crate) json: bool,
 }
@@ -80,14 +80,14 @@ impl Common {
         self.endpoints.iter().flatten()
     }
 
-    /// A client of the cluster, which connects when it is used.
+    /// Returns a client that connects on first use.
     pub(crate) fn client(&self) -> Result<Client> {
         Ok(self.options()?.connect_lazy(self.endpoints())?)
     }
 
-    /// How clients are to behave, for commands that need several.
+    /// Returns the client options, for commands that need several clients.
     pub(crate) fn options(&self) -> Result<Options> {
-        let mut options = Options::new().in_order().timeout(self.timeout).on_trouble(tell_trouble);
+        let mut options = Options::new().in_order().timeout(self.timeout).on_trouble(report_retry);
         if let Some(tls) = self.tls()? {
             options = options.tls(tls);
         }
@@ -98,7 +98,7 @@ impl Common {
                     "" => {
                         return Err(Failure::new("--user or QUORATE_USER is empty: give a name, or omit it"));
                     }
-                    name => (name, password::read(&format!("Password of {name}"))?),
+                    name => (name, password::read(&format!("Password for {name}"))?),
                 },
             };
             // The exact password comes first, because a stored one may include a byte order mark.
@@ -108,14 +108,14 @@ impl Common {
         Ok(options)
     }
 
-    /// Is it spoken to over TLS?
-    pub(crate) fn speaks_tls(&self, endpoint: &Endpoint) -> bool {
+    /// Returns whether connections to `endpoint` use TLS.
+    pub(crate) fn uses_tls(&self, endpoint: &Endpoint) -> bool {
         endpoint.clone().decided(self.cacert.is_some() || self.cert.is_some()).is_tls()
     }
 
-    /// `None`: only for endpoints that say `https://`.
+    /// Returns the TLS settings. With `None`, only `https://` endpoints use TLS.
     fn tls(&self) -> Result<Option<Tls>> {
-        let is_used = self.endpoints().any(|endpoint| self.speaks_tls(endpoint));
+        let is_used = self.endpoints().any(|endpoint| self.uses_tls(endpoint));
         let pem = |flag: &str, file: &Path, kind: &str| {
             let pem = read_pem(file).context(format_args!("{flag}: can't read {}", file.display()))?;
             if is_used && !pem.contains(&format!("{}-----", kind.to_ascii_uppercase())) {
@@ -140,8 +140,8 @@ impl Common {
     }
 }
 
-fn tell_trouble(why: &str) {
-    eprintln!("no answer yet: {}; trying on until --timeout is over", escape(why));
+fn report_retry(why: &str) {
+    eprintln!("no answer yet: {}; retrying until --timeout expires", escape(why));
 }
 
 /// Parses seconds, as in `5` or `0.5`, or a time with a unit, as in `5s` or `500ms`.
@@ -151,7 +151,7 @@ pub(crate) fn seconds(text: &str) -> Result<Duration, String> {
     let seconds: f64 =
         seconds.map_err(|_| format!("{text:?} is not a number of seconds, such as 5 or 0.5"))?;
     if !(0.001..=86_400.0).contains(&seconds) {
-        return Err("from 0.001 to 86400 seconds".to_owned());
+        return Err("must be from 0.001 to 86400 seconds".to_owned());
     }
     Ok(Duration::from_secs_f64(seconds))
 }

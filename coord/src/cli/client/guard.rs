@@ -1,5 +1,5 @@
-//! SIGKILL leaves `lock` and `elect` no moment to stop the command that they run. So a second process does: it holds the far end of a pipe,
-//! which the system closes whatever becomes of the first.
+//! A watchdog process that stops the child of `lock` or `elect` if they are killed by SIGKILL. It reads a
+//! pipe from its parent, which the kernel closes however the parent exits.
 
 use std::{
     io::{self, Read as _, Write as _},
@@ -13,21 +13,21 @@ use rustix::process::Signal;
 
 use super::child::Target;
 
-/// What the first says through the pipe, a byte each; its end without `DONE` is that of a process that was killed.
+/// One-byte messages from the parent. End of file without `DONE` means that the parent was killed.
 const STOPPING: u8 = b's';
 const DONE: u8 = b'd';
 
-/// How often it is looked whether the command has ended: it is nobody's child any more that could be waited for.
-const LOOK: Duration = Duration::from_millis(20);
+/// Poll interval for the command's exit. The watchdog is not its parent and so can't wait for it.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The first argument of that second process. It is not for people, so the command line doesn't know it.
+/// The watchdog's first argument. It is internal, so it is not part of the main command line.
 const GUARD: &str = "guard-of-a-command";
 
-/// What that second process is told.
+/// The watchdog's arguments.
 #[derive(Debug, clap::Parser)]
 pub(crate) struct GuardCommand {
     pid: u32,
-    /// It has a process group of its own, which is stopped with it.
+    /// The command has its own process group, which is stopped with it.
     #[arg(long)]
     group: bool,
     #[arg(long)]
@@ -35,13 +35,13 @@ pub(crate) struct GuardCommand {
 }
 
 impl GuardCommand {
-    /// If this is that process.
-    pub(crate) fn if_meant() -> Option<Self> {
+    /// Parses the arguments if this process was started as the watchdog.
+    pub(crate) fn if_invoked() -> Option<Self> {
         let mut args = std::env::args_os().skip(1).peekable();
         args.peek().is_some_and(|first| first == GUARD).then(|| Self::parse_from(args))
     }
 
-    /// Waits for the end of whoever started it.
+    /// Waits for the parent to exit, and stops the command if the parent was killed.
     pub(crate) fn run(self) {
         let Some(target) = Target::new(self.pid, self.group) else { return };
         let mut stopping = false;
@@ -53,49 +53,51 @@ impl GuardCommand {
                 Err(_) => break,
             }
         }
-        eprintln!("quorate was killed, so the command that it ran is stopped: nobody holds the lock for it");
+        eprintln!("quorate was killed and no longer holds the lock: stopping the command that it ran");
         if !stopping {
-            // Nobody else has the lock before that time is over: it was renewed lately enough, or the command would be stopping.
+            // The lease outlasts the grace period: had it not been renewed recently, the parent would have
+            // sent `STOPPING`.
             let until = Instant::now() + Duration::from_millis(self.grace_ms);
             target.send(Signal::TERM);
             while target.is_there() && Instant::now() < until {
-                sleep(LOOK);
+                sleep(POLL_INTERVAL);
             }
         }
         target.send(Signal::KILL);
     }
 }
 
-/// The near end of the pipe. Dropped, it says that all is well.
+/// The parent's end of the pipe. Dropping it dismisses the watchdog.
 pub(super) struct Guard(Child);
 
 impl Guard {
-    /// Has a command stopped if this process is killed.
+    /// Starts a watchdog that stops `target` if this process is killed.
     pub(super) fn over(target: Target, grace: Duration) -> io::Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg(GUARD).arg(target.pid().to_string()).arg("--grace-ms").arg(grace.as_millis().to_string());
         if target.group() {
             command.arg("--group");
         }
-        // Whatever ends a terminal's processes, or all of a group, is not for it; and it keeps no file system busy.
+        // Its own process group shields it from terminal and group signals. Running in `/` keeps no mount
+        // busy.
         std::os::unix::process::CommandExt::process_group(&mut command, 0);
         command.current_dir("/").stdin(Stdio::piped()).stdout(Stdio::null()).spawn().map(Self)
     }
 
-    /// The command has been told to stop, and its time is running.
+    /// Tells the watchdog that the command's grace period has started.
     pub(super) fn stopping(&mut self) {
-        self.say(STOPPING);
+        self.send(STOPPING);
     }
 
-    fn say(&mut self, what: u8) {
-        // Somebody may have ended it.
+    fn send(&mut self, what: u8) {
+        // The watchdog may have been killed.
         let _gone = self.0.stdin.as_mut().map(|pipe| pipe.write_all(&[what]));
     }
 }
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        self.say(DONE);
+        self.send(DONE);
         let _gone = self.0.wait();
     }
 }

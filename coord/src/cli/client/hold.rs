@@ -1,4 +1,4 @@
-//! `lock` and `elect`: something is done by one at a time.
+//! `lock` and `elect`: run a command under mutual exclusion.
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt as _, time::Duration};
 
@@ -17,43 +17,43 @@ use super::{
 use crate::cli::{Failure, Result, escape::escape, failure::Context as _};
 
 const LOCK: &str = "\
-Waits for the lock, runs the command while it is held, and ends with the command's
-exit code. Without a command it prints the key and the fencing token, and holds the
-lock until it is ended (Ctrl-C, SIGTERM).
+Waits for the lock, runs the command while holding it, and exits with the
+command's exit code. Without a command, prints the key and the fencing token, and
+holds the lock until interrupted (Ctrl-C, SIGTERM).
 
-The command has QUORATE_FENCING_TOKEN in its environment, a number that is larger
-for whoever holds the lock later, and QUORATE_FENCING_KEY, the key that exists as long
-as it is held. When the cluster can't be reached in time the command gets SIGTERM,
-and SIGKILL before anybody else can have the lock; then the exit code is 4. Both go to
-all processes that it started, unless with --foreground. If the cluster id changes, as
-after a restore, the lock is lost at once.
+The command's environment has QUORATE_FENCING_TOKEN, a number that increases with
+each new holder, and QUORATE_FENCING_KEY, the key that exists while the lock is
+held. If the cluster can't be reached in time, the command gets SIGTERM, then
+SIGKILL before anyone else can acquire the lock, and the exit code is 4. Both
+signals go to the command's whole process group, unless --foreground is set. If
+the cluster id changes, as after a restore, the lock is lost at once.
 
 Examples:
   quorate lock backup -- pg_dump -f db.sql app
-  quorate lock backup --wait 0 -- ./backup       not at all if somebody else does it
+  quorate lock backup --wait 0 -- ./backup       give up if the lock is held
   quorate lock deploy --ttl 60 --grace 20 -- ./deploy
   quorate lock setup --foreground -- bash        a command that needs the terminal";
 
 const ELECT: &str = "\
-Waits until it is elected, and then is as `quorate lock`: an election is a lock whose
-holder says something, VALUE, to those who ask.
+Waits to be elected, then behaves like `quorate lock`. An election is a lock whose
+holder publishes VALUE to observers.
 
 Examples:
   quorate elect primary $(hostname) -- ./serve --primary
-  quorate elect primary --listen                 who leads, now and whenever it changes
+  quorate elect primary --listen                 show the leader and each change
   quorate elect primary --listen --once --json | jq -r .value";
 
 /// `quorate lock`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = LOCK)]
 pub(crate) struct LockCommand {
-    /// The lock's name
+    /// Lock name
     name: OsString,
     #[command(flatten)]
     hold: Hold,
     #[command(flatten)]
     common: Common,
-    /// What to run while it is held
+    /// Command to run while the lock is held
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
@@ -62,39 +62,39 @@ pub(crate) struct LockCommand {
 #[derive(Debug, clap::Args)]
 #[command(after_help = ELECT)]
 pub(crate) struct ElectCommand {
-    /// The election's name
+    /// Election name
     name: OsString,
-    /// What to say as leader
+    /// Value to publish as leader
     #[arg(default_value = "", hide_default_value = true)]
     value: OsString,
-    /// Don't stand for it: show who leads, now and whenever that changes
+    /// Observe instead of campaigning: print the current leader and each change
     #[arg(short, long, conflicts_with_all = ["value", "command", "ttl", "wait", "grace", "foreground"])]
     listen: bool,
-    /// With --listen: end when somebody leads, and was shown
+    /// With --listen: exit after printing the first leader
     #[arg(long, requires = "listen")]
     once: bool,
     #[command(flatten)]
     hold: Hold,
     #[command(flatten)]
     common: Common,
-    /// What to run while leading
+    /// Command to run while leader
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
-/// How something is held.
+/// Flags shared by `lock` and `elect`.
 #[derive(Debug, Clone, Copy, clap::Args)]
 struct Hold {
-    /// Others wait so long after the holder was last heard of
+    /// Lease TTL: how long others wait after the holder's last renewal
     #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = seconds)]
     ttl: Duration,
-    /// Give up waiting for it after so long; 0: don't wait [default: wait for as long as it takes]
+    /// Maximum time to wait; 0 tries once [default: wait indefinitely]
     #[arg(long, value_name = "SECONDS", value_parser = seconds_or_none)]
     wait: Option<Duration>,
-    /// How long the command has to stop in an orderly way when it may be lost [default: a quarter of --ttl]
+    /// Time the command gets to stop after SIGTERM when the lock may be lost [default: a quarter of --ttl]
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     grace: Option<Duration>,
-    /// Let the command use the terminal; processes that it starts are not stopped with it
+    /// Let the command use the terminal; its child processes are then not stopped with it
     #[arg(long)]
     foreground: bool,
 }
@@ -104,7 +104,7 @@ fn seconds_or_none(text: &str) -> Result<Duration, String> {
 }
 
 impl LockCommand {
-    /// Waits, holds, releases.
+    /// Acquires the lock, holds it, and releases it.
     pub(crate) async fn run(self) -> Result {
         let Self { name, hold, common, command } = self;
         hold.run(&common, Claim::new(name.into_vec()), &command).await
@@ -112,7 +112,7 @@ impl LockCommand {
 }
 
 impl ElectCommand {
-    /// The same; or shows who leads.
+    /// Campaigns and holds leadership, or observes the leader.
     pub(crate) async fn run(self) -> Result {
         let Self { name, value, listen, once, hold, common, command } = self;
         if !listen {
@@ -127,7 +127,7 @@ impl ElectCommand {
             } else {
                 output::write_kvs(&mut text, &[leader], output::Show::Both);
             }
-            if !output::is_read(&text)? || once {
+            if !output::try_print(&text)? || once {
                 return Ok(());
             }
         }
@@ -137,7 +137,8 @@ impl ElectCommand {
 impl Hold {
     async fn run(self, common: &Common, claim: Claim, command: &[OsString]) -> Result {
         let grace = self.grace.unwrap_or(self.ttl / 4);
-        // It is renewed when a third of its time is over, and that must be tried more than once before the command is stopped.
+        // The lease is renewed after a third of its TTL. Leave time for retries before the command is
+        // stopped.
         if grace > self.ttl / 5 * 2 {
             return Err(Failure::new("--grace must be at most two fifths of --ttl"));
         }
@@ -158,17 +159,17 @@ impl Hold {
                     None => alone(&lock, common.json, &mut signals).await,
                 };
                 if let Err(error) = lock.release().await {
-                    // What was done is done.
+                    // The command has already run, so this is only a warning.
                     let (ttl, error) = (self.ttl.as_secs_f64(), escape(error.to_string()));
                     eprintln!(
-                        "warning: it was not given back, and others have to wait {ttl} s for it: {error}"
+                        "warning: the lock was not released, so others must wait {ttl} s for it: {error}"
                     );
                 }
                 ended
             }
             Err(failure) => Err(failure),
         };
-        // A place in the queue that was given up is given back, too.
+        // Also wait until an abandoned place in the wait queue is released.
         client.settled().await;
         ended
     }
@@ -180,8 +181,8 @@ impl Hold {
         {
             return Ok(won?);
         }
-        // Whoever has waited in vain asks once more: perhaps nobody has it, and the cluster can't be reached.
-        client.try_lock(claim).await?.ok_or_else(|| Failure::not_held("somebody else has it"))
+        // Try once more after a timeout, to tell a held lock from an unreachable cluster.
+        client.try_lock(claim).await?.ok_or_else(|| Failure::not_held("the lock is held by another client"))
     }
 
     /// Runs the command for as long as the lock is held.
@@ -208,10 +209,11 @@ impl Hold {
             }
         };
         let mut guard = target.and_then(|target| {
-            let unguarded = |error| eprintln!("warning: if this is killed, the command runs on: {error}");
+            let unguarded =
+                |error| eprintln!("warning: the command will keep running if quorate is killed: {error}");
             Guard::over(target, grace).map_err(unguarded).ok()
         });
-        // SIGKILL takes a moment, too, and so does a busy machine.
+        // Safety margin for SIGKILL to take effect, even on a busy machine.
         let moment = self.ttl / 10;
         let mut stopping = false;
         loop {
@@ -219,14 +221,14 @@ impl Hold {
                 status = child.wait() => {
                     let status = status.context("can't wait for the command")?;
                     if stopping {
-                        // What it started may be there yet.
+                        // Its children may still be running.
                         send(Signal::KILL);
-                        return Err(lost(lock, ", for the cluster was not reached in time", "; the command was stopped"));
+                        return Err(lost(lock, ", because the cluster was not reached in time", "; the command was stopped"));
                     }
                     return child::ended(status);
                 }
                 signal = signals.next() => {
-                    // With the terminal, the command has got the others from there.
+                    // In the foreground, the terminal has already sent the command SIGINT or SIGHUP.
                     if !self.foreground || signal == Signal::TERM {
                         send(signal);
                     }
@@ -251,12 +253,14 @@ impl Hold {
 /// The failure for a lost lock. A cluster change replaces the `assumed` cause.
 fn lost(lock: &Lock, assumed: &str, consequence: &str) -> Failure {
     Failure::not_held(match lock.check() {
-        Err(error @ Error::ClusterChanged { .. }) => format!("it was lost because {error}{consequence}"),
-        _ => format!("it was lost{assumed}{consequence}"),
+        Err(error @ Error::ClusterChanged { .. }) => {
+            format!("the lock was lost because {error}{consequence}")
+        }
+        _ => format!("the lock was lost{assumed}{consequence}"),
     })
 }
 
-/// Holds it until somebody wants an end.
+/// Holds the lock until a termination signal arrives.
 async fn alone(lock: &Lock, json: bool, signals: &mut Signals) -> Result {
     if json {
         let key = String::from_utf8_lossy(lock.key());

@@ -1,4 +1,4 @@
-//! How keys and leases are named on the command line.
+//! Command line syntax for key ranges and lease ids.
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt as _};
 
@@ -8,21 +8,21 @@ use quorate_coord::client::Get;
 /// One key, or a range of keys.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub(crate) struct Keys {
-    /// The key, or the first of a range
+    /// Key, or start of the range
     key: OsString,
-    /// The end of the range, itself left out
+    /// End of the range (exclusive)
     #[arg(conflicts_with_all = ["prefix", "from_key"])]
     range_end: Option<OsString>,
-    /// Every key that begins so ("" for all)
+    /// Select all keys with this prefix ("" for all keys)
     #[arg(long)]
     prefix: bool,
-    /// Every key from this one on
+    /// Select all keys from this key onward
     #[arg(long, conflicts_with = "prefix")]
     from_key: bool,
 }
 
 impl Keys {
-    /// The first key, and the end of the range, as etcd says them.
+    /// Returns etcd's `key` and `range_end`.
     pub(crate) fn range(self) -> (Bytes, Bytes) {
         let key = self.key.into_vec();
         let keys = match self.range_end {
@@ -35,15 +35,15 @@ impl Keys {
     }
 }
 
-/// Parses a lease's id: hexadecimal digits, as it is shown everywhere.
+/// Parses a hexadecimal lease id.
 pub(crate) fn lease_id(text: &str) -> Result<i64, String> {
     match u64::from_str_radix(crate::input::trim(text).trim_start_matches("0x"), 16) {
         Ok(id) if id > 0 => Ok(id.cast_signed()),
-        _ => Err(format!("{text:?} is not a lease's id: up to 16 hexadecimal digits")),
+        _ => Err(format!("{text:?} is not a lease id: expected up to 16 hexadecimal digits")),
     }
 }
 
-/// Shows a lease's id.
+/// Formats a lease id.
 pub(crate) fn show_lease(id: i64) -> String {
     format!("{id:016x}")
 }

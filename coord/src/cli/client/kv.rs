@@ -15,63 +15,64 @@ use crate::{
     input,
 };
 
-/// The biggest input that is read from stdin, in bytes; no server takes as much.
+/// Maximum input from stdin, in bytes. No server accepts a request this large.
 const MAX_INPUT: u64 = 64 << 20;
 
 const PUT: &str = "\
 Examples:
   quorate put greeting hello
-  quorate put config - < config.json       the value is all that stdin holds
-  quorate put --prev-kv greeting goodbye   and shows what was there before
+  quorate put config - < config.json       read the value from stdin
+  quorate put --prev-kv greeting goodbye   also print the previous value
   quorate put me here --lease $(quorate lease grant 60)
-  quorate put -- --odd --value             after -- nothing is an option";
+  quorate put -- --odd --value             arguments after -- are not options";
 
 const GET: &str = "\
-Prints the key on one line and its value on the next; nothing if there is none.
-In JSON, what is not UTF-8 comes in hexadecimal, as key_hex and value_hex.
+Prints each key on one line and its value on the next, or nothing if no key
+matches. In JSON, data that is not UTF-8 is hexadecimal, in key_hex and value_hex.
 
 Examples:
   quorate get greeting
   quorate get user/ --prefix --limit 10
   quorate get a c                          from a up to, but not including, c
-  quorate get '' --prefix --count-only     how many keys there are
-  quorate get greeting --rev 7             as it was at revision 7
-  quorate get greeting --serializable      what the node has; it may be stale
+  quorate get '' --prefix --count-only     count all keys
+  quorate get greeting --rev 7             read at revision 7
+  quorate get greeting --serializable      local read, which may be stale
   quorate get greeting --json | jq -r '.kvs[0].value'";
 
 const DEL: &str = "\
-Prints how many keys were deleted.
+Prints the number of deleted keys.
 
 Examples:
   quorate del greeting
   quorate del user/ --prefix
-  quorate del --prev-kv greeting           and shows what was there";
+  quorate del --prev-kv greeting           also print the deleted key and value";
 
 const TXN: &str = "\
-Reads from stdin: comparisons, a blank line, the operations if all of them hold,
-a blank line, the operations if not.
+Reads from stdin: comparisons, a blank line, the operations to run if all
+comparisons hold, a blank line, and the operations to run otherwise.
+
 A comparison is value, version, create, mod or lease of (\"KEY\"), then one of
-= != < >, then what to compare with. An operation is put, get or del, with the
-options that it has on the command line. Words with blanks stand in '...' or in
-\"...\", which knows \\\" \\\\ \\n \\t \\xNN. A line that begins with # is a comment.
+= != < >, then an operand. An operation is put, get or del, with the same options
+as on the command line. Quote words that contain spaces with '...' or \"...\"; the
+latter supports \\\" \\\\ \\n \\t \\xNN. A line that starts with # is a comment.
 
 Examples:
-  quorate txn <<'END'                      take a lock if nobody has it, else show who
+  quorate txn <<'END'                      take a lock if free, else show its holder
   version(\"lock\") = 0
 
   put lock me
 
   get lock
   END
-  printf '\\nput a 1\\nput b 2\\n' | quorate txn    two keys at once";
+  printf '\\nput a 1\\nput b 2\\n' | quorate txn    write two keys atomically";
 
 const COMPACT: &str = "\
-What was superseded before the revision can't be read any more, and watches can't
-begin there; nothing that is there now is lost. Prints OK.
+Discards versions superseded before the revision. Reads and watches can no longer
+start at an earlier revision. Current values are kept. Prints OK.
 
 Examples:
   quorate compact 8000
-  quorate compact $(quorate get x --json | jq .header.revision)   all of it";
+  quorate compact $(quorate get x --json | jq .header.revision)   all history";
 
 /// `quorate put`.
 #[derive(Debug, clap::Args)]
@@ -118,10 +119,10 @@ pub(crate) struct TxnCommand {
 #[derive(Debug, clap::Args)]
 #[command(after_help = COMPACT)]
 pub(crate) struct CompactCommand {
-    /// The oldest revision that can be read afterwards
+    /// Oldest revision to keep readable
     #[arg(value_parser = clap::value_parser!(i64).range(1..))]
     revision: i64,
-    /// Return only when the space is free
+    /// Wait until the space is freed
     #[arg(long)]
     physical: bool,
     #[command(flatten)]
@@ -184,7 +185,7 @@ impl DelCommand {
 }
 
 impl TxnCommand {
-    /// Does the transaction that stdin holds.
+    /// Runs the transaction read from stdin.
     pub(crate) async fn run(self) -> Result {
         let Self { common } = self;
         let text = input::file::decode(&stdin()?).context("the transaction")?;
@@ -203,7 +204,7 @@ impl TxnCommand {
 }
 
 impl CompactCommand {
-    /// Forgets history.
+    /// Compacts the history.
     pub(crate) async fn run(self) -> Result {
         let Self { revision, physical, common } = self;
         let answer = common.client()?.run(Compact { revision, physical }).await?;
@@ -211,7 +212,7 @@ impl CompactCommand {
     }
 }
 
-/// All of stdin.
+/// Reads all of stdin.
 fn stdin() -> Result<Vec<u8>> {
     let mut input = Vec::new();
     match std::io::stdin().lock().take(MAX_INPUT + 1).read_to_end(&mut input) {

@@ -1,4 +1,4 @@
-//! `lease`: leases by hand.
+//! `lease`: manual lease management.
 
 use std::time::{Duration, Instant};
 
@@ -21,73 +21,73 @@ use super::{
 use crate::cli::{Failure, Result};
 
 const EXAMPLES: &str = "\
-Keys that are bound to a lease are deleted when it ends. Its id is shown, and taken,
-as hexadecimal digits.
+Keys attached to a lease are deleted when it expires or is revoked. Lease ids are
+hexadecimal.
 
 Examples:
   LEASE=$(quorate lease grant 60)
   quorate put nodes/7 10.0.0.7 --lease $LEASE
-  quorate lease keep-alive $LEASE          for as long as this runs
+  quorate lease keep-alive $LEASE          renew until interrupted
   quorate lease ttl $LEASE --keys
-  quorate lease revoke $LEASE              and its keys are deleted";
+  quorate lease revoke $LEASE              also deletes its keys";
 
 /// `quorate lease`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct LeaseCommand {
     #[command(subcommand)]
-    what: What,
+    what: Action,
     #[command(flatten)]
     common: Common,
 }
 
 #[derive(Debug, Clone, Copy, Subcommand)]
-enum What {
-    /// Make a lease; prints its id
+enum Action {
+    /// Create a lease and print its id
     Grant {
-        /// How many seconds it lives after each renewal
+        /// Time to live after each renewal, in seconds
         #[arg(value_parser = clap::value_parser!(i64).range(1..))]
         ttl: i64,
-        /// The id that it is to have [default: one that nobody has]
+        /// Lease id to use [default: an unused id]
         #[arg(long, value_parser = lease_id)]
         id: Option<i64>,
     },
-    /// End a lease, and delete its keys
+    /// Revoke a lease and delete its keys
     Revoke {
-        /// The lease
+        /// Lease id
         #[arg(value_parser = lease_id)]
         id: i64,
     },
-    /// Renew a lease again and again; prints for how many seconds
+    /// Renew a lease repeatedly, printing its TTL in seconds each time
     KeepAlive {
-        /// The lease
+        /// Lease id
         #[arg(value_parser = lease_id)]
         id: i64,
-        /// Once only
+        /// Renew once and exit
         #[arg(long)]
         once: bool,
     },
-    /// Show how long a lease has to live
+    /// Show a lease's remaining time to live
     #[command(visible_alias = "timetolive")]
     Ttl {
-        /// The lease
+        /// Lease id
         #[arg(value_parser = lease_id)]
         id: i64,
-        /// And which keys it has
+        /// Also list the attached keys
         #[arg(long)]
         keys: bool,
     },
-    /// Show all leases
+    /// List all leases
     List,
 }
 
 impl LeaseCommand {
-    /// Does it.
+    /// Runs the subcommand.
     pub(crate) async fn run(self) -> Result {
         let Self { what, common } = self;
         let (client, json) = (common.client()?, common.json);
         match what {
-            What::Grant { ttl, id } => {
+            Action::Grant { ttl, id } => {
                 let answer = client.run(LeaseGrantRequest { ttl, id: id.unwrap_or(0) }).await?;
                 let id = show_lease(answer.id);
                 let header = header_json(answer.header.as_ref());
@@ -97,13 +97,13 @@ impl LeaseCommand {
                     || format!("{id}\n"),
                 )
             }
-            What::Revoke { id } => {
+            Action::Revoke { id } => {
                 let answer = client.run(LeaseRevokeRequest { id }).await?;
                 output::done(json, answer.header.as_ref())
             }
-            What::KeepAlive { id, once } => keep_alive(&client, id, once, json).await,
-            What::Ttl { id, keys } => ttl(&client, id, keys, json).await,
-            What::List => {
+            Action::KeepAlive { id, once } => keep_alive(&client, id, once, json).await,
+            Action::Ttl { id, keys } => ttl(&client, id, keys, json).await,
+            Action::List => {
                 let answer = client.run(LeaseLeasesRequest {}).await?;
                 let ids: Vec<String> = answer.leases.iter().map(|lease| show_lease(lease.id)).collect();
                 let header = header_json(answer.header.as_ref());
@@ -115,14 +115,14 @@ impl LeaseCommand {
 }
 
 fn ended(id: i64) -> Failure {
-    Failure::new(format!("lease {} has ended, or never was", show_lease(id)))
+    Failure::new(format!("lease {} has expired, was revoked or never existed", show_lease(id)))
 }
 
-/// The pause after a renewal that no node has taken.
+/// Delay before retrying a renewal that reached no node.
 const PAUSE: Duration = Duration::from_millis(100);
 
 async fn keep_alive(client: &Client, id: i64, once: bool, json: bool) -> Result {
-    // When it ends if it is not renewed any more.
+    // When the lease expires unless it is renewed.
     let mut end: Option<Instant> = None;
     let mut cluster = None;
     loop {
@@ -149,7 +149,7 @@ async fn keep_alive(client: &Client, id: i64, once: bool, json: bool) -> Result 
         } else {
             format!("{ttl}\n")
         };
-        // It is not done for whoever reads.
+        // Keep renewing even if stdout is closed.
         output::print(text.as_bytes())?;
         if once {
             return Ok(());

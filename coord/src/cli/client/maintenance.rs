@@ -1,4 +1,4 @@
-//! `move-leader`, `alarm`, `defrag` and `hash`: for operators.
+//! Maintenance commands: `move-leader`, `alarm`, `defrag` and `hash`.
 
 use clap::Subcommand;
 use quorate_coord::{
@@ -18,46 +18,47 @@ use crate::cli::{Failure, Result, escape::escape};
 
 const MOVE_LEADER: &str = "\
 Examples:
-  quorate move-leader 2                    to the member with this id, or name";
+  quorate move-leader 2                    transfer to the member with this id or name";
 
 const ALARM: &str = "\
-NOSPACE: the store has reached its quota, and takes nothing more. Make room
-(`quorate compact`, `quorate defrag`), then disarm it. CORRUPT: a member holds other
-keys than the rest; see `quorate hash --cluster`.
+NOSPACE: the store has reached its quota and refuses new data. Free space
+(`quorate compact`, `quorate defrag`), then disarm the alarm.
+CORRUPT: a member's data differs from the others'; see `quorate hash --cluster`.
 
 Examples:
   quorate alarm list
   quorate alarm disarm";
 
 const DEFRAG: &str = "\
-One node after the other. A node of etcd serves nobody meanwhile: so it ends at one
-that does not answer within --timeout, for that one may be at it yet.
+Defragments one node at a time. An etcd node serves no requests meanwhile, so the
+command stops at a node that does not answer within --timeout: that node may still
+be defragmenting.
 
 Examples:
   quorate defrag --cluster
-  quorate defrag --cluster --timeout 300   a large store takes a while
+  quorate defrag --cluster --timeout 300   allow more time for a large store
   quorate defrag --endpoints 10.0.0.2:2379";
 
 const HASH: &str = "\
-Hashes keys and their history up to a revision. Nodes that differ there, though they
-have compacted at the same one, hold different keys; then it exits with 1.
+Hashes the keys and their history up to a revision. Exits with 1 if nodes with the
+same compaction revision have different hashes, which means their data differs.
 
 Examples:
-  quorate hash --cluster                   up to a revision that all of them have
+  quorate hash --cluster                   up to a revision that all nodes have
   quorate hash --cluster --rev 8000 --json";
 
 /// `quorate move-leader`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = MOVE_LEADER)]
 pub(crate) struct MoveLeaderCommand {
-    /// The member that is to lead: its id or name
+    /// Id or name of the new leader
     member: String,
     #[command(flatten)]
     common: Common,
 }
 
 impl MoveLeaderCommand {
-    /// Asks the leader for it.
+    /// Asks the current leader to transfer leadership.
     pub(crate) async fn run(self) -> Result {
         let Self { member, common } = self;
         let client = common.client()?;
@@ -84,14 +85,14 @@ pub(crate) struct AlarmCommand {
 
 #[derive(Debug, Clone, Copy, Subcommand)]
 enum Alarm {
-    /// Show all alarms
+    /// List all alarms
     List,
-    /// End all alarms; shows which there were
+    /// Clear all alarms and print them
     Disarm,
 }
 
 impl AlarmCommand {
-    /// Shows them, or ends them.
+    /// Lists or clears the alarms.
     pub(crate) async fn run(self) -> Result {
         let Self { what, common } = self;
         let client = common.client()?;
@@ -115,7 +116,7 @@ impl AlarmCommand {
     }
 }
 
-/// What etcd calls it.
+/// Returns etcd's name for the alarm.
 pub(super) fn name(alarm: AlarmMember) -> &'static str {
     match alarm.alarm() {
         AlarmType::None => "NONE",
@@ -128,7 +129,7 @@ pub(super) fn name(alarm: AlarmMember) -> &'static str {
 #[derive(Debug, clap::Args)]
 #[command(after_help = DEFRAG)]
 pub(crate) struct DefragCommand {
-    /// Every member of the cluster, instead of every endpoint
+    /// Use all cluster members instead of the given endpoints
     #[arg(long)]
     cluster: bool,
     #[command(flatten)]
@@ -136,7 +137,7 @@ pub(crate) struct DefragCommand {
 }
 
 impl DefragCommand {
-    /// One after the other.
+    /// Defragments the nodes one at a time.
     pub(crate) async fn run(self) -> Result {
         let Self { cluster, common } = self;
         let mut failed = 0;
@@ -149,8 +150,8 @@ impl DefragCommand {
             let text = || format!("{endpoint}: {}\n", escape(error.as_deref().unwrap_or("OK")));
             output::either(common.json, || json!({ "endpoint": endpoint, "error": error }), text)?;
             if is_unsure {
-                let what = "may be at it yet, so no other node is asked after it";
-                return Err(Failure::unknown(format!("{endpoint} {what}; --timeout gives it longer")));
+                let what = "may still be defragmenting, so the remaining nodes were skipped";
+                return Err(Failure::unknown(format!("{endpoint} {what}; use a longer --timeout")));
             }
         }
         if failed == 0 { Ok(()) } else { Err(Failure::new(format!("{failed} nodes were not defragmented"))) }
@@ -161,10 +162,10 @@ impl DefragCommand {
 #[derive(Debug, clap::Args)]
 #[command(after_help = HASH)]
 pub(crate) struct HashCommand {
-    /// Up to and with this revision [default: the newest that all nodes have]
+    /// Hash up to and including this revision [default: the newest that all nodes have]
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     rev: Option<i64>,
-    /// Every member of the cluster, instead of every endpoint
+    /// Use all cluster members instead of the given endpoints
     #[arg(long)]
     cluster: bool,
     #[command(flatten)]
@@ -172,7 +173,7 @@ pub(crate) struct HashCommand {
 }
 
 impl HashCommand {
-    /// Compares them.
+    /// Prints and compares the nodes' hashes.
     pub(crate) async fn run(self) -> Result {
         let Self { rev, cluster, common } = self;
         let nodes = nodes::each(&common, cluster).await?;
@@ -198,18 +199,18 @@ impl HashCommand {
         }
         output::either(common.json, || all.into(), || output::table(&rows))?;
         if differ(&hashes) {
-            return Err(Failure::new("the nodes hold different keys"));
+            return Err(Failure::new("the nodes' data differs"));
         }
         Ok(())
     }
 }
 
-/// Do any that can be compared differ? They can be if they were compacted at the same revision.
+/// Returns whether any two hashes with the same compaction revision differ. Others are not comparable.
 pub(super) fn differ(hashes: &[(i64, u32)]) -> bool {
     hashes.iter().any(|one| hashes.iter().any(|other| one.0 == other.0 && one.1 != other.1))
 }
 
-/// The newest revision that all of them have.
+/// Returns the newest revision that all nodes have.
 pub(super) async fn newest_of_all(
     nodes: &[(quorate_coord::client::Endpoint, quorate_coord::client::Client)],
 ) -> Result<i64> {

@@ -1,4 +1,4 @@
-//! `member`: who the cluster consists of.
+//! `member`: cluster membership.
 
 use clap::Subcommand;
 use quorate_coord::pb::etcdserverpb::{
@@ -13,13 +13,13 @@ use super::{
 use crate::{cli::Result, input};
 
 const EXAMPLES: &str = "\
-A member is named by its id or its name, as `quorate member list` shows them.
+Specify a member by its id or name, as shown by `quorate member list`.
 
 Examples:
   quorate member list
   quorate member list --json | jq -r '.members[].client_urls[]'
   quorate member add quic://10.0.0.4:2380 --learner
-  quorate member promote 4                 the learner gets a vote
+  quorate member promote 4                 make the learner a voter
   quorate member update 4 https://10.0.0.5:2380
   quorate member remove 4";
 
@@ -28,46 +28,46 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub(crate) struct MemberCommand {
     #[command(subcommand)]
-    what: What,
+    what: Action,
     #[command(flatten)]
     common: Common,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
-    /// Show all members
+enum Action {
+    /// List all members
     List,
-    /// Take in a new one
+    /// Add a member
     Add {
-        /// Where its peers will find it
+        /// Peer URLs of the new member
         #[arg(required = true, value_name = "PEER_URL")]
         peer_urls: Vec<String>,
-        /// Without a vote at first
+        /// Add it as a learner (non-voting member)
         #[arg(long)]
         learner: bool,
     },
-    /// Put one out
+    /// Remove a member
     Remove {
-        /// Its id or name
+        /// Member id or name
         member: String,
     },
-    /// Say where peers find one from now on
+    /// Change a member's peer URLs
     Update {
-        /// Its id or name
+        /// Member id or name
         member: String,
-        /// Where its peers find it
+        /// New peer URLs
         #[arg(required = true, value_name = "PEER_URL")]
         peer_urls: Vec<String>,
     },
-    /// Give a learner a vote
+    /// Promote a learner to a voter
     Promote {
-        /// Its id or name
+        /// Member id or name
         member: String,
     },
 }
 
 impl MemberCommand {
-    /// Does it, and shows who is there then.
+    /// Runs the subcommand and prints the resulting members.
     pub(crate) async fn run(self) -> Result {
         let Self { what, common } = self;
         let client = common.client()?;
@@ -75,25 +75,25 @@ impl MemberCommand {
             nodes::find(&nodes::members(&client).await?.members, wanted).map(|member| member.id)
         };
         match what {
-            What::List => {
+            Action::List => {
                 let answer = nodes::members(&client).await?;
                 show(common.json, answer.header.as_ref(), None, &answer.members)
             }
-            What::Add { peer_urls, learner } => {
+            Action::Add { peer_urls, learner } => {
                 let request = MemberAddRequest { peer_ur_ls: urls(&peer_urls), is_learner: learner };
                 let answer = client.run(request).await?;
                 show(common.json, answer.header.as_ref(), answer.member.as_ref(), &answer.members)
             }
-            What::Remove { member } => {
+            Action::Remove { member } => {
                 let answer = client.run(MemberRemoveRequest { id: find(&member).await? }).await?;
                 show(common.json, answer.header.as_ref(), None, &answer.members)
             }
-            What::Update { member, peer_urls } => {
+            Action::Update { member, peer_urls } => {
                 let request = MemberUpdateRequest { id: find(&member).await?, peer_ur_ls: urls(&peer_urls) };
                 let answer = client.run(request).await?;
                 show(common.json, answer.header.as_ref(), None, &answer.members)
             }
-            What::Promote { member } => {
+            Action::Promote { member } => {
                 let answer = client.run(MemberPromoteRequest { id: find(&member).await? }).await?;
                 show(common.json, answer.header.as_ref(), None, &answer.members)
             }

@@ -1,4 +1,4 @@
-//! Each node by itself, where a command is about all of them.
+//! Helpers for commands that address each node individually.
 
 use quorate_coord::{
     client::{Call, Client, Endpoint, Error, Result as Asked},
@@ -8,7 +8,7 @@ use quorate_coord::{
 use super::Common;
 use crate::cli::{Failure, Result, escape::escape, failure::Context as _};
 
-/// A client for each endpoint; with `cluster`, for each member of the cluster.
+/// Returns a client for each endpoint, or for each cluster member if `cluster` is set.
 pub(crate) async fn each(common: &Common, cluster: bool) -> Result<Vec<(Endpoint, Client)>> {
     let client = common.client()?;
     let endpoints = if cluster {
@@ -22,20 +22,21 @@ pub(crate) async fn each(common: &Common, cluster: bool) -> Result<Vec<(Endpoint
     endpoints.into_iter().map(|endpoint| Ok((endpoint.clone(), client.only(&endpoint)?))).collect()
 }
 
-/// Who the cluster consists of, as the first node that answers has it.
+/// Returns the member list of the first node that answers.
 pub(crate) async fn members(client: &Client) -> Result<MemberListResponse> {
     Ok(client.run(MemberListRequest { linearizable: false }).await?)
 }
 
-/// Where a member serves clients.
+/// Returns a member's client endpoint.
 pub(crate) fn endpoint(member: &Member) -> Result<Endpoint> {
-    let url = member.client_ur_ls.first().ok_or_else(|| {
-        Failure::new(format!("member {} has not said where it serves clients: use --endpoints", member.id))
-    })?;
+    let url = member
+        .client_ur_ls
+        .first()
+        .ok_or_else(|| Failure::new(format!("member {} has no client URL: use --endpoints", member.id)))?;
     url.parse().context(format_args!("the client URL of member {}", member.id))
 }
 
-/// Asks all of them at once; the answers are in their order.
+/// Sends `request` to all nodes concurrently. Returns the responses in the order of `nodes`.
 pub(crate) async fn ask_all<R: Call>(
     nodes: &[(Endpoint, Client)],
     request: &R,
@@ -59,14 +60,14 @@ where
     answers
 }
 
-/// Why a node did not answer, where its name is said already.
+/// Formats an error without its endpoint prefix, for output that already names the endpoint.
 pub(crate) fn why(endpoint: &Endpoint, error: &Error) -> String {
     let error = error.to_string();
     error.strip_prefix(&format!("{endpoint}: ")).map(str::to_owned).unwrap_or(error)
 }
 
-/// The member that is meant: by its id, in decimal as it is shown or in hexadecimal as etcd does, or by its name. etcd's ids are long: a short number
-/// is one in decimal, or whoever removes a member a second time would remove another one.
+/// Finds a member by decimal id, by name, or by hexadecimal id as etcd prints it. etcd's ids are long, so a
+/// short number is always decimal. Otherwise, repeating a `member remove` could remove a different member.
 pub(crate) fn find<'a>(members: &'a [Member], wanted: &str) -> Result<&'a Member> {
     let id = crate::input::trim(wanted);
     let by_id = |member: &&Member| member.id.to_string() == id;
@@ -76,7 +77,7 @@ pub(crate) fn find<'a>(members: &'a [Member], wanted: &str) -> Result<&'a Member
     let found = members.iter().find(by_id).or_else(|| members.iter().find(by_name));
     found.or_else(|| members.iter().find(by_hex)).ok_or_else(|| {
         let known: Vec<_> = members.iter().map(|member| format!("{} ({})", member.id, member.name)).collect();
-        Failure::new(format!("no member is called {wanted}; there are {}", known.join(", ")))
+        Failure::new(format!("no member matches {wanted}; the members are {}", known.join(", ")))
     })
 }
 
@@ -93,7 +94,7 @@ mod tests {
         assert!(id("10").is_err());
         assert_eq!(id("8e9e05c52164694d"), Ok(members[2].id));
         let error = id("n9").unwrap_err().to_string();
-        assert!(error.starts_with("no member is called n9; there are 1 (n1), 16 (1), "), "{error}");
+        assert!(error.starts_with("no member matches n9; the members are 1 (n1), 16 (1), "), "{error}");
         assert!(id("").is_err());
     }
 }

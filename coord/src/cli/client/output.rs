@@ -1,4 +1,4 @@
-//! What is printed: plain lines for people, one JSON object on one line for programs.
+//! Output formatting: plain text, or one JSON object per line.
 
 use std::io::{self, Write};
 
@@ -17,7 +17,7 @@ use super::{
     keys::show_lease,
 };
 
-/// Which parts of a key are shown to people.
+/// Which parts of a key-value pair to print.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Show {
     /// The key on one line, its value on the next.
@@ -26,23 +26,23 @@ pub(crate) enum Show {
     Keys,
     /// Only values.
     Values,
-    /// Only how many there are.
+    /// Only the count.
     Count,
 }
 
-/// Writes all of it to stdout.
+/// Writes `text` to stdout.
 ///
 /// # Errors
-/// If it can't be written. A reader that went away (`| head`) is none.
+/// If the write fails. A broken pipe (`| head`) is not an error.
 pub(crate) fn print(text: &[u8]) -> Result {
-    is_read(text).map(drop)
+    try_print(text).map(drop)
 }
 
-/// The same; tells whether somebody may still read what comes next.
+/// Like [`print()`], but returns whether stdout is still open.
 ///
 /// # Errors
 /// As [`print()`].
-pub(crate) fn is_read(text: &[u8]) -> Result<bool> {
+pub(crate) fn try_print(text: &[u8]) -> Result<bool> {
     let mut out = io::stdout().lock();
     match out.write_all(text).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
@@ -59,7 +59,7 @@ pub(crate) fn print_json(value: &Value) -> Result {
     print(format!("{value}\n").as_bytes())
 }
 
-/// Prints one or the other.
+/// Prints `value` if `json` is set, and `text` otherwise.
 ///
 /// # Errors
 /// As [`print()`].
@@ -67,7 +67,7 @@ pub(crate) fn either(json: bool, value: impl FnOnce() -> Value, text: impl FnOnc
     if json { print_json(&value()) } else { print(text().as_bytes()) }
 }
 
-/// It was done, and there is nothing else to say.
+/// Prints `OK`, or the response header as JSON.
 ///
 /// # Errors
 /// As [`print()`].
@@ -92,7 +92,7 @@ pub(crate) fn table<const N: usize>(rows: &[[String; N]]) -> String {
     text
 }
 
-/// Keys, for people.
+/// Formats key-value pairs as text.
 pub(crate) fn write_kvs(out: &mut Vec<u8>, kvs: &[KeyValue], show: Show) {
     for kv in kvs {
         if show != Show::Values {
@@ -106,7 +106,7 @@ pub(crate) fn write_kvs(out: &mut Vec<u8>, kvs: &[KeyValue], show: Show) {
     }
 }
 
-/// A transaction's answer, for people.
+/// Formats a transaction response as text.
 pub(crate) fn write_txn(out: &mut Vec<u8>, answer: &TxnResponse) {
     out.extend_from_slice(if answer.succeeded { b"SUCCESS\n" } else { b"FAILURE\n" });
     for ResponseOp { response } in &answer.responses {
@@ -121,19 +121,19 @@ pub(crate) fn write_txn(out: &mut Vec<u8>, answer: &TxnResponse) {
     }
 }
 
-/// A put's answer, for people.
+/// Formats a put response as text.
 pub(crate) fn write_put(out: &mut Vec<u8>, answer: &PutResponse) {
     out.extend_from_slice(b"OK\n");
     write_kvs(out, answer.prev_kv.as_slice(), Show::Both);
 }
 
-/// A deletion's answer, for people.
+/// Formats a delete response as text.
 pub(crate) fn write_deleted(out: &mut Vec<u8>, answer: &DeleteRangeResponse) {
     out.extend_from_slice(format!("{}\n", answer.deleted).as_bytes());
     write_kvs(out, &answer.prev_kvs, Show::Both);
 }
 
-/// A read's answer, as JSON.
+/// Converts a range response to JSON.
 pub(crate) fn range_json(answer: &RangeResponse) -> Value {
     json!({
         "header": header_json(answer.header.as_ref()),
@@ -143,12 +143,12 @@ pub(crate) fn range_json(answer: &RangeResponse) -> Value {
     })
 }
 
-/// A put's answer, as JSON.
+/// Converts a put response to JSON.
 pub(crate) fn put_json(answer: &PutResponse) -> Value {
     json!({ "header": header_json(answer.header.as_ref()), "prev_kv": answer.prev_kv.as_ref().map(kv_json) })
 }
 
-/// A deletion's answer, as JSON.
+/// Converts a delete response to JSON.
 pub(crate) fn deleted_json(answer: &DeleteRangeResponse) -> Value {
     json!({
         "header": header_json(answer.header.as_ref()),
@@ -157,7 +157,7 @@ pub(crate) fn deleted_json(answer: &DeleteRangeResponse) -> Value {
     })
 }
 
-/// A transaction's answer, as JSON.
+/// Converts a transaction response to JSON.
 pub(crate) fn txn_json(answer: &TxnResponse) -> Value {
     let responses = answer.responses.iter().map(|ResponseOp { response }| match response {
         Some(Response::ResponseRange(range)) => json!({ "get": range_json(range) }),
@@ -173,7 +173,7 @@ pub(crate) fn txn_json(answer: &TxnResponse) -> Value {
     })
 }
 
-/// Who answered, and when. Ids are strings: not every JSON reader has whole numbers of 64 bits.
+/// Converts a response header to JSON. Ids are strings, because not every JSON parser has 64-bit integers.
 pub(crate) fn header_json(header: Option<&ResponseHeader>) -> Value {
     header.map_or(Value::Null, |header| {
         json!({
@@ -185,7 +185,7 @@ pub(crate) fn header_json(header: Option<&ResponseHeader>) -> Value {
     })
 }
 
-/// A key. Bytes that are not UTF-8 come in hexadecimal, as `key_hex` and `value_hex`.
+/// Converts a key-value pair to JSON. Data that is not UTF-8 is hexadecimal, in `key_hex` and `value_hex`.
 pub(crate) fn kv_json(kv: &KeyValue) -> Value {
     let mut fields = Map::new();
     for (name, bytes) in [("key", &kv.key), ("value", &kv.value)] {

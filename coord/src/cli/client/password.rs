@@ -20,7 +20,7 @@ pub(super) fn read(prompt: &str) -> Result<String> {
     let line = next_line().context("can't read the password from stdin")?;
     let password = line.trim_end_matches(['\r', '\n']);
     if without_file_marks(password).is_empty() {
-        return Err(Failure::new("there is no password: neither on the command line nor on stdin"));
+        return Err(Failure::new("no password was given on the command line or on stdin"));
     }
     Ok(password.to_owned())
 }

@@ -1,4 +1,5 @@
-//! What a get, a put and a delete take, on the command line and within a transaction, and the requests that they become.
+//! Arguments of get, put and delete, on the command line and in a transaction, and their conversion to
+//! requests.
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt as _};
 
@@ -14,25 +15,25 @@ use super::keys::{Keys, lease_id};
 /// Write a key.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub(crate) struct PutArgs {
-    /// The key
+    /// Key
     pub(crate) key: OsString,
-    /// Its value
+    /// Value
     #[arg(
         allow_negative_numbers = true,
         required_unless_present = "ignore_value",
         conflicts_with = "ignore_value"
     )]
     pub(crate) value: Option<OsString>,
-    /// Let the key live as long as this lease
+    /// Attach the key to this lease
     #[arg(long, value_name = "ID", value_parser = lease_id, conflicts_with = "ignore_lease")]
     pub(crate) lease: Option<i64>,
-    /// Show what was there before
+    /// Print the previous key and value
     #[arg(long, visible_alias = "prev")]
     pub(crate) prev_kv: bool,
-    /// Keep the value that is there
+    /// Keep the current value
     #[arg(long)]
     pub(crate) ignore_value: bool,
-    /// Keep the lease that is there
+    /// Keep the current lease
     #[arg(long)]
     pub(crate) ignore_lease: bool,
 }
@@ -42,10 +43,10 @@ pub(crate) struct PutArgs {
 pub(crate) struct GetArgs {
     #[command(flatten)]
     pub(crate) keys: Keys,
-    /// At most so many
+    /// Maximum number of keys to return
     #[arg(long, value_name = "N", default_value = "0", hide_default_value = true)]
     pub(crate) limit: u32,
-    /// As things were at this revision
+    /// Read at this revision
     #[arg(
         long,
         value_name = "REVISION",
@@ -54,22 +55,22 @@ pub(crate) struct GetArgs {
         value_parser = clap::value_parser!(i64).range(0..)
     )]
     pub(crate) rev: i64,
-    /// Leave the values out
+    /// Print only keys
     #[arg(long)]
     pub(crate) keys_only: bool,
-    /// Only how many there are
+    /// Print only the number of keys
     #[arg(long)]
     pub(crate) count_only: bool,
-    /// What the asked node has, without asking the others: faster, maybe stale
+    /// Read the node's local state without a quorum: faster, but may be stale
     #[arg(long)]
     pub(crate) serializable: bool,
-    /// The same as etcdctl says it: "s" is serializable
+    /// etcdctl's form of --serializable: "s" is serializable
     #[arg(long, value_enum, hide = true, conflicts_with = "serializable")]
     pub(crate) consistency: Option<Consistency>,
-    /// Sort by this
+    /// Sort field
     #[arg(long, value_enum, value_name = "BY", ignore_case = true)]
     pub(crate) sort_by: Option<SortBy>,
-    /// Sort in this direction
+    /// Sort order
     #[arg(long, value_enum, ignore_case = true)]
     pub(crate) order: Option<Order>,
 }
@@ -79,46 +80,46 @@ pub(crate) struct GetArgs {
 pub(crate) struct DelArgs {
     #[command(flatten)]
     pub(crate) keys: Keys,
-    /// Show what was there before
+    /// Print the deleted keys and values
     #[arg(long, visible_alias = "prev")]
     pub(crate) prev_kv: bool,
 }
 
-/// How new an answer must be.
+/// Read consistency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Consistency {
-    /// With all that was acknowledged before
+    /// Linearizable: sees all previously acknowledged writes
     L,
-    /// What the asked node has
+    /// Serializable: reads the node's local state
     S,
 }
 
-/// What keys are sorted by.
+/// The sort field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum SortBy {
     /// The key
     Key,
-    /// How often it was written since it was created
+    /// Number of writes since creation
     Version,
-    /// When it was created
+    /// Creation revision
     Create,
-    /// When it was last written
+    /// Last modification revision
     Modify,
     /// The value
     Value,
 }
 
-/// In which direction.
+/// The sort order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Order {
     /// Smallest first
     Ascend,
-    /// Biggest first
+    /// Largest first
     Descend,
 }
 
 impl PutArgs {
-    /// As a request.
+    /// Builds the request.
     pub(crate) fn request(self) -> Put {
         Put {
             key: raw(self.key),
@@ -132,7 +133,7 @@ impl PutArgs {
 }
 
 impl GetArgs {
-    /// As a request.
+    /// Builds the request.
     pub(crate) fn request(self) -> Get {
         let (key, range_end) = self.keys.range();
         let sort_target = match self.sort_by.unwrap_or(SortBy::Key) {
@@ -163,7 +164,7 @@ impl GetArgs {
 }
 
 impl DelArgs {
-    /// As a request.
+    /// Builds the request.
     pub(crate) fn request(self) -> Delete {
         let (key, range_end) = self.keys.range();
         Delete { key, range_end, prev_kv: self.prev_kv }

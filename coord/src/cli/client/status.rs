@@ -1,4 +1,4 @@
-//! `status`: how the nodes are.
+//! `status`: the status of each node.
 
 use quorate_coord::{
     client::{Endpoint, Result as Asked},
@@ -21,7 +21,7 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = STATUS)]
 pub(crate) struct StatusCommand {
-    /// Ask every member of the cluster, as the first endpoint that answers lists them
+    /// Query all cluster members, as listed by the first endpoint that answers
     #[arg(long)]
     cluster: bool,
     #[command(flatten)]
@@ -29,7 +29,7 @@ pub(crate) struct StatusCommand {
 }
 
 impl StatusCommand {
-    /// Asks all at once.
+    /// Queries all nodes concurrently.
     pub(crate) async fn run(self) -> Result {
         let Self { cluster, common } = self;
         let answers = nodes::ask_all(&nodes::each(&common, cluster).await?, &StatusRequest {}).await;
@@ -44,7 +44,7 @@ impl StatusCommand {
             return Ok(());
         }
         Err(Failure::new(
-            "no endpoint has told its status; is the cluster running? (`quorate dev` starts one)",
+            "no endpoint returned its status; is the cluster running? (`quorate dev` starts one)",
         ))
     }
 }
@@ -102,7 +102,7 @@ fn status_json(endpoint: &Endpoint, answer: &Asked<StatusResponse>) -> Value {
     }
 }
 
-/// Bytes, for people.
+/// Formats a byte count with a unit.
 pub(crate) fn size(bytes: i64) -> String {
     let kib = bytes as f64 / 1024.0;
     match bytes {

@@ -1,9 +1,9 @@
-//! A line of text as words, with quotes: what `quorate txn` reads.
+//! Word splitting with quotes, for `quorate txn`.
 
-/// Splits a line into words. `"…"` knows `\"`, `\\`, `\n`, `\t` and `\xNN`; `'…'` takes everything as it stands.
+/// Splits a line into words. `"…"` supports `\"`, `\\`, `\n`, `\t` and `\xNN`; `'…'` is literal.
 ///
 /// # Errors
-/// If a quote is not closed or an escape is not known.
+/// If a quote is not closed or an escape is unknown.
 pub(crate) fn words(line: &str) -> Result<Vec<Vec<u8>>, String> {
     let mut words = Vec::new();
     let mut word: Option<Vec<u8>> = None;
@@ -29,7 +29,7 @@ pub(crate) fn words(line: &str) -> Result<Vec<Vec<u8>>, String> {
     Ok(words)
 }
 
-/// What stands between `"` and `"`, the first being taken already.
+/// Reads a double-quoted string, starting after the opening quote.
 fn quoted(chars: &mut std::str::Chars<'_>, word: &mut Vec<u8>) -> Result<(), String> {
     loop {
         match chars.next() {
@@ -43,13 +43,13 @@ fn quoted(chars: &mut std::str::Chars<'_>, word: &mut Vec<u8>) -> Result<(), Str
                     let mut digit =
                         || chars.next().and_then(|c| c.to_digit(16)).and_then(|d| u8::try_from(d).ok());
                     let (Some(high), Some(low)) = (digit(), digit()) else {
-                        return Err("after \\x come two hexadecimal digits".to_owned());
+                        return Err("\\x must be followed by two hexadecimal digits".to_owned());
                     };
                     word.push(high << 4 | low);
                 }
                 Some(c) => {
                     return Err(format!(
-                        "\\{} is not known; there are \\\" \\\\ \\n \\t \\xNN",
+                        "unknown escape \\{}; expected one of \\\" \\\\ \\n \\t \\xNN",
                         c.escape_debug()
                     ));
                 }

@@ -1,6 +1,6 @@
-//! The small language of `quorate txn`: etcdctl's.
+//! Parser for the input of `quorate txn`, which uses etcdctl's syntax.
 //!
-//! Comparisons, a blank line, operations if all of them hold, a blank line, operations if not.
+//! The input is comparisons, a blank line, the success operations, a blank line, and the failure operations.
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt as _};
 
@@ -21,7 +21,7 @@ use super::{
 /// Parses a transaction.
 ///
 /// # Errors
-/// Says the line, and what is wrong with it.
+/// If the syntax is invalid. The error names the line.
 pub(crate) fn parse(text: &str) -> Result<TxnRequest, String> {
     let mut txn = TxnRequest::default();
     let mut section = 0;
@@ -40,13 +40,15 @@ pub(crate) fn parse(text: &str) -> Result<TxnRequest, String> {
         }
     }
     if txn.success.is_empty() && txn.failure.is_empty() {
-        return Err("there is no operation: comparisons, a blank line, operations, a blank line, operations"
-            .to_owned());
+        return Err(
+            "there is no operation: expected comparisons, a blank line, operations, a blank line, operations"
+                .to_owned(),
+        );
     }
     Ok(txn)
 }
 
-/// `value("key") = "text"`.
+/// Parses a comparison such as `value("key") = "text"`.
 fn comparison(line: &str) -> Result<Compare, String> {
     let form = || "a comparison looks like: value(\"key\") = \"text\", or mod(\"key\") > 0".to_owned();
     let (target, rest) = line.split_once('(').ok_or_else(form)?;
@@ -60,7 +62,7 @@ fn comparison(line: &str) -> Result<Compare, String> {
     ]
     .iter()
     .find_map(|(sign, result)| Some((*result, rest.strip_prefix(sign)?)))
-    .ok_or_else(|| "after the key comes one of = != < >".to_owned())?;
+    .ok_or_else(|| "expected one of = != < > after the key".to_owned())?;
     let [operand] = <[Vec<u8>; 1]>::try_from(words(rest)?).map_err(|_| form())?;
     let number = || -> Result<i64, String> {
         let text = String::from_utf8_lossy(&operand);
@@ -73,12 +75,14 @@ fn comparison(line: &str) -> Result<Compare, String> {
         "mod" | "m" => (CompareTarget::Mod, TargetUnion::ModRevision(number()?)),
         "lease" => {
             let text = String::from_utf8_lossy(&operand);
-            // 0: it has none.
+            // 0 means no lease.
             let lease = if text == "0" { 0 } else { lease_id(&text)? };
             (CompareTarget::Lease, TargetUnion::Lease(lease))
         }
         other => {
-            return Err(format!("{other:?} can't be compared; value, version, create, mod and lease can"));
+            return Err(format!(
+                "{other:?} can't be compared; expected value, version, create, mod or lease"
+            ));
         }
     };
     Ok(Compare {
@@ -90,21 +94,21 @@ fn comparison(line: &str) -> Result<Compare, String> {
     })
 }
 
-/// The key up to the `)`, which may stand in quotes, and what follows.
+/// Returns the optionally quoted key before the `)`, and the text after it.
 fn argument(text: &str) -> Result<(Bytes, &str), String> {
-    // A `)` within quotes doesn't end it: the first one before which all is well is the one.
+    // A quoted `)` is part of the key, so use the first `)` whose preceding text parses.
     let mut error = "the ) is missing".to_owned();
     for (at, _) in text.match_indices(')') {
         match words(&text[..at]).map(<[Vec<u8>; 1]>::try_from) {
             Ok(Ok([key])) => return Ok((key.into(), &text[at + 1..])),
-            Ok(Err(_)) => return Err("between ( and ) stands one key".to_owned()),
+            Ok(Err(_)) => return Err("expected one key between ( and )".to_owned()),
             Err(why) => error = why,
         }
     }
     Err(error)
 }
 
-/// An operation, with the options that it has on the command line.
+/// An operation, with the same options as on the command line.
 #[derive(Debug, Parser)]
 #[command(no_binary_name = true, disable_help_flag = true, disable_help_subcommand = true)]
 enum Operation {
@@ -119,7 +123,7 @@ fn operation(line: &str) -> Result<RequestOp, String> {
         let text = error.render().to_string();
         let first =
             text.lines().take_while(|line| !line.is_empty()).map(str::trim).collect::<Vec<_>>().join(" ");
-        format!("{} (put, get and del are known)", first.trim_start_matches("error: "))
+        format!("{} (the operations are put, get and del)", first.trim_start_matches("error: "))
     })?;
     let request = match parsed {
         Operation::Put(put) => Request::RequestPut(put.request()),
@@ -169,15 +173,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_with_its_line() {
+    fn syntax_errors_name_their_line() {
         for (text, expected) in [
             ("put a 1", "line 1: a comparison looks like"),
             ("age(\"a\") = 1", "line 1: \"age\" can't be compared"),
             ("mod(\"a\") = x", "line 1: \"x\" is not a whole number"),
             ("mod(\"a\") = \"x\\n\"", "line 1: \"x\\n\" is not a whole number"),
-            ("mod(\"a\") ~ 1", "line 1: after the key comes one of"),
+            ("mod(\"a\") ~ 1", "line 1: expected one of = != < > after the key"),
             ("mod(\"a\" = 1", "line 1: the ) is missing"),
-            ("mod(a b) = 1", "line 1: between ( and ) stands one key"),
+            ("mod(a b) = 1", "line 1: expected one key between ( and )"),
             ("mod(a) = 1 2", "line 1: a comparison looks like"),
             ("\nput a", "line 2: the following required arguments"),
             ("\nmove a b", "line 2: unrecognized subcommand 'move'"),

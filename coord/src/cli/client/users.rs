@@ -1,4 +1,4 @@
-//! `auth`, `user` and `role`: who may do what.
+//! `auth`, `user` and `role`: authentication and access control.
 
 use clap::{Subcommand, ValueEnum};
 use quorate_coord::{
@@ -25,20 +25,20 @@ use super::{
 use crate::cli::{Result, escape::escape};
 
 const AUTH: &str = "\
-From `enable` on, every request must come from a user who may do it. There must be a
-user root with the role root first, who may do everything.
+After `enable`, every request must come from a user with permission for it. First
+create the user root with the role root, which has all permissions.
 
 Examples:
-  quorate user add root                    asks for the password
+  quorate user add root                    prompts for the password
   quorate user grant-role root root
   quorate auth enable
-  quorate auth status --user root          and so on, for all commands";
+  quorate auth status --user root          all commands now need a user";
 
 const USER: &str = "\
 Examples:
-  quorate user add ada                     asks for the password
-  echo secret | quorate user add ada       or takes it from stdin
-  quorate user add host-7 --no-password    for who comes with a certificate of that name
+  quorate user add ada                     prompts for the password
+  echo secret | quorate user add ada       reads the password from stdin
+  quorate user add host-7 --no-password    for a client certificate with this name
   quorate user grant-role ada editor
   quorate user get ada";
 
@@ -62,16 +62,16 @@ pub(crate) struct AuthCommand {
 
 #[derive(Debug, Clone, Copy, Subcommand)]
 enum Auth {
-    /// Ask who one is from now on
+    /// Enable authentication
     Enable,
-    /// Let everybody do everything again
+    /// Disable authentication, giving all clients full access
     Disable,
-    /// Show whether it is enabled
+    /// Show whether authentication is enabled
     Status,
 }
 
 impl AuthCommand {
-    /// Does it.
+    /// Runs the subcommand.
     pub(crate) async fn run(self) -> Result {
         let Self { what, common } = self;
         let (client, json) = (common.client()?, common.json);
@@ -103,47 +103,47 @@ pub(crate) struct UserCommand {
 enum User {
     /// Add a user
     Add {
-        /// The name
+        /// User name
         name: String,
-        /// Without a password: it must come with a certificate
+        /// Create the user without a password; it must authenticate with a client certificate
         #[arg(long)]
         no_password: bool,
     },
     /// Delete a user
     Delete {
-        /// The name
+        /// User name
         name: String,
     },
-    /// Show which roles a user has
+    /// Show a user's roles
     Get {
-        /// The name
+        /// User name
         name: String,
     },
-    /// Show all users
+    /// List all users
     List,
-    /// Give a user another password
+    /// Change a user's password
     Passwd {
-        /// The name
+        /// User name
         name: String,
     },
-    /// Give a user a role
+    /// Grant a role to a user
     GrantRole {
-        /// The user
+        /// User name
         user: String,
-        /// The role
+        /// Role name
         role: String,
     },
-    /// Take a role from a user
+    /// Revoke a role from a user
     RevokeRole {
-        /// The user
+        /// User name
         user: String,
-        /// The role
+        /// Role name
         role: String,
     },
 }
 
 impl UserCommand {
-    /// Does it.
+    /// Runs the subcommand.
     pub(crate) async fn run(self) -> Result {
         let Self { what, common } = self;
         let (client, json) = (common.client()?, common.json);
@@ -180,7 +180,7 @@ impl UserCommand {
 }
 
 fn new_password(name: &str) -> Result<String> {
-    let typed = password::read(&format!("New password of {name}"))?;
+    let typed = password::read(&format!("New password for {name}"))?;
     Ok(password::without_file_marks(&typed).to_owned())
 }
 
@@ -203,34 +203,34 @@ pub(crate) struct RoleCommand {
 enum Role {
     /// Add a role
     Add {
-        /// The name
+        /// Role name
         role: String,
     },
     /// Delete a role
     Delete {
-        /// The name
+        /// Role name
         role: String,
     },
-    /// Show what a role may do
+    /// Show a role's permissions
     Get {
-        /// The name
+        /// Role name
         role: String,
     },
-    /// Show all roles
+    /// List all roles
     List,
-    /// Let a role read or write keys
+    /// Grant a role access to a key or range
     GrantPermission {
-        /// The role
+        /// Role name
         role: String,
-        /// What it may do
-        #[arg(value_enum)]
-        may: May,
+        /// Access to grant
+        #[arg(value_enum, value_name = "ACCESS")]
+        may: Access,
         #[command(flatten)]
         keys: Keys,
     },
-    /// Take a permission from a role, as it was granted
+    /// Revoke a permission from a role; give the key or range exactly as it was granted
     RevokePermission {
-        /// The role
+        /// Role name
         role: String,
         #[command(flatten)]
         keys: Keys,
@@ -238,14 +238,14 @@ enum Role {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum May {
+enum Access {
     Read,
     Write,
     Readwrite,
 }
 
 impl RoleCommand {
-    /// Does it.
+    /// Runs the subcommand.
     pub(crate) async fn run(self) -> Result {
         let Self { what, common } = self;
         let (client, json) = (common.client()?, common.json);
@@ -260,9 +260,9 @@ impl RoleCommand {
             Role::GrantPermission { role, may, keys } => {
                 let (key, range_end) = keys.range();
                 let perm_type = match may {
-                    May::Read => permission::Type::Read,
-                    May::Write => permission::Type::Write,
-                    May::Readwrite => permission::Type::Readwrite,
+                    Access::Read => permission::Type::Read,
+                    Access::Write => permission::Type::Write,
+                    Access::Readwrite => permission::Type::Readwrite,
                 };
                 let perm = Some(Permission { perm_type: perm_type.into(), key, range_end });
                 client.run(AuthRoleGrantPermissionRequest { name: role, perm }).await?.header
@@ -300,7 +300,7 @@ fn may(perm: &Permission) -> &'static str {
     }
 }
 
-/// As they were said when it was granted.
+/// Formats the permission's range as `grant-permission` arguments.
 fn keys(perm: &Permission) -> String {
     let [key, end] = [&perm.key, &perm.range_end].map(escape);
     match &perm.range_end[..] {
@@ -319,7 +319,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_shown_as_they_are_said() {
+    fn ranges_are_shown_as_command_line_arguments() {
         for (request, shown) in [
             (Get::key("a"), "a"),
             (Get::prefix("a/"), "a/ --prefix"),

@@ -1,4 +1,4 @@
-//! `watch`: what happens to keys, as it happens.
+//! `watch`: streams changes to keys.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -18,18 +18,18 @@ use super::{
 use crate::cli::{Result, failure::Context as _};
 
 const EXAMPLES: &str = "\
-Prints PUT or DELETE, the key and the value, each on a line of its own; in JSON
-one object for each revision. It goes on when nodes fail, without a gap. It exits
-with code 1 if the cluster id changes, as after a restore.
+Prints PUT or DELETE, the key and the value, each on its own line; with --json, one
+object per revision. The watch survives node failures without missing events. It
+exits with code 1 if the cluster id changes, as after a restore.
 
-A command is run for each change, one after the other, with QUORATE_WATCH_EVENT
-(PUT or DELETE), _KEY, _VALUE and _REVISION in its environment, and the value on its
-stdin. What the environment can't hold (a zero byte, 100 KiB) is on stdin only. The
-first command that fails ends the watch, with its exit code.
+If a command is given, it runs once per event, in order, with QUORATE_WATCH_EVENT
+(PUT or DELETE), _KEY, _VALUE and _REVISION in its environment and the value on
+stdin. A key or value that has a zero byte or exceeds 100 KiB is left out of the
+environment. If the command fails, the watch exits with its exit code.
 
 Examples:
   quorate watch greeting
-  quorate watch user/ --prefix --rev 42    and what happened since revision 42
+  quorate watch user/ --prefix --rev 42    include changes since revision 42
   quorate watch config -- sh -c 'cat > app.conf && systemctl reload app'
   quorate watch '' --prefix --json | jq .revision";
 
@@ -39,27 +39,27 @@ Examples:
 pub(crate) struct WatchCommand {
     #[command(flatten)]
     keys: Keys,
-    /// Begin with what happened at this revision
+    /// Start at this revision
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     rev: Option<i64>,
-    /// Show with each change what was there before
+    /// Print the previous key and value with each event
     #[arg(long, visible_alias = "prev")]
     prev_kv: bool,
-    /// Say now and then how far the watch is while nothing happens
+    /// Periodically print the current revision while there are no events
     #[arg(long, visible_alias = "progress")]
     progress_notify: bool,
-    /// End after the first revision at which something happened
+    /// Exit after the first revision that has events
     #[arg(long)]
     once: bool,
     #[command(flatten)]
     common: Common,
-    /// What to run for each change
+    /// Command to run for each event
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
 impl WatchCommand {
-    /// Shows changes until it is ended.
+    /// Prints events until the watch is stopped.
     pub(crate) async fn run(self) -> Result {
         let Self { keys, rev, prev_kv, progress_notify, once, common, command } = self;
         let (key, range_end) = keys.range();
@@ -76,8 +76,8 @@ impl WatchCommand {
             } else {
                 let text =
                     if common.json { format!("{}\n", to_json(&changes)).into() } else { to_text(&changes) };
-                // Nobody reads any more: then nobody wants to know.
-                if !output::is_read(&text)? {
+                // Stop once stdout is closed.
+                if !output::try_print(&text)? {
                     break;
                 }
             }
@@ -117,7 +117,7 @@ fn to_json(changes: &Changes) -> Value {
     json!({ "revision": changes.revision, "events": events.collect::<Vec<_>>() })
 }
 
-/// More can't be in one variable on every system.
+/// The largest environment variable that all systems accept.
 const LONGEST: usize = 100 << 10;
 
 async fn run(program: &OsStr, args: &[OsString], event: &Event, revision: i64) -> Result {
@@ -137,7 +137,7 @@ async fn run(program: &OsStr, args: &[OsString], event: &Event, revision: i64) -
     }
     let mut child = command.spawn().map_err(|error| child::not_run(program, &error))?;
     if let Some(mut stdin) = child.stdin.take() {
-        // It need not read it.
+        // The command need not read its stdin.
         let _unread = stdin.write_all(event.value()).await;
     }
     child::ended(child.wait().await.context("can't wait for the command")?)

@@ -1,14 +1,14 @@
 //! The directory of a development cluster.
 //!
 //! ```text
-//! cluster.toml         what cluster this is; written last, so where it is, everything else is too
-//! lock                 held by the `quorate dev` that runs here; holds its pid
+//! cluster.toml         the cluster's settings; written last, so it marks a complete directory
+//! lock                 held by the running `quorate dev`; contains its pid
 //! ca/                  the certificate authority, with its key
-//! node-N/node.toml     for `quorate serve --config`; written anew at each start
+//! node-N/node.toml     for `quorate serve --config`; rewritten at each start
 //! node-N/*.pem, *.key  the node's certificate
 //! node-N/store/        its data
-//! node-N/log, log.1    what it has logged
-//! node-N/flight        what its core was told, with `--record`
+//! node-N/log, log.1    its logs
+//! node-N/flight        its flight recording, with `--record`
 //! ```
 
 use std::{
@@ -31,7 +31,7 @@ use crate::cli::{
     Failure, Result,
     failure::Context as _,
     node::{
-        config::{self, MOST_THREADS, Member, NodeConfig, Tls, cluster_id},
+        config::{self, MAX_THREADS, Member, NodeConfig, Tls, cluster_id},
         serve,
     },
 };
@@ -42,33 +42,33 @@ const FORMAT: u32 = 1;
 const DEFAULT_NODES: u32 = 3;
 const DEFAULT_PORT: u16 = 2379;
 
-/// How long the ports of a cluster that ran before may take to be free again.
+/// How long to wait for the ports of a previous run to be released.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// A development cluster's directory, locked for as long as this lives.
+/// A development cluster's directory, locked until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Layout {
-    /// Where it is.
+    /// The path.
     pub(crate) dir: PathBuf,
     /// Its nodes, in order of their ids.
-    pub(crate) nodes: Vec<Plan>,
-    /// Was it made just now?
+    pub(crate) nodes: Vec<DevNode>,
+    /// Whether this run created the cluster.
     pub(crate) fresh: bool,
     /// The cluster's id.
     pub(crate) cluster: u64,
     _lock: File,
 }
 
-/// One of its nodes.
+/// The directory and addresses of one node.
 #[derive(Debug, Clone)]
-pub(crate) struct Plan {
-    /// Its id.
+pub(crate) struct DevNode {
+    /// The node id.
     pub(crate) id: u64,
-    /// Its own directory.
+    /// The node's directory.
     pub(crate) dir: PathBuf,
-    /// Where it serves clients.
+    /// The client address.
     pub(crate) client: SocketAddr,
-    /// Where it tells Prometheus about itself.
+    /// The metrics address.
     pub(crate) metrics: Option<SocketAddr>,
 }
 
@@ -85,11 +85,11 @@ struct ClusterFile {
 }
 
 impl Layout {
-    /// Opens the cluster in `dir`, or makes one where there is nothing.
+    /// Opens the cluster in `dir`, or creates one if the directory is empty.
     ///
     /// # Errors
-    /// If the directory can't be used, is something else's, is in use, is of another number of nodes, or is damaged; or
-    /// if a port is in use. Nothing is changed then.
+    /// If the directory is unusable, holds other files, is locked, has a different number of nodes or is
+    /// damaged, or if a port is in use. Nothing is changed in these cases.
     pub(crate) fn open(dir: &Path, nodes: Option<u32>, base_port: Option<u16>) -> Result<Self> {
         let path = dir.join("cluster.toml");
         fs::create_dir_all(dir).map_err(|error| unwritable(dir, &error))?;
@@ -97,7 +97,7 @@ impl Layout {
             is_empty(dir)?;
         }
         let lock = lock(dir)?;
-        // Only now: another one may have been making it.
+        // Read only under the lock, because another process may have been creating the cluster.
         let found = match crate::input::file::read(&path) {
             Ok(text) => Some(config::from_toml::<ClusterFile>(&text, &path)?),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -115,7 +115,7 @@ impl Layout {
         };
         if let Some(nodes) = nodes.filter(|nodes| *nodes != file.nodes) {
             return Err(Failure::new(format!(
-                "{} holds a cluster of {} nodes, not {nodes}: leave --nodes out, or choose another directory with --data",
+                "{} holds a cluster of {} nodes, not {nodes}: omit --nodes, or choose another directory with --data",
                 dir.display(),
                 file.nodes
             )));
@@ -126,7 +126,7 @@ impl Layout {
         check_ports(&configs, if fresh { Duration::ZERO } else { LINGER })?;
         let written = if fresh { make(dir, &file, &configs) } else { resume(dir, &file, &configs, moved) };
         written?;
-        let nodes = configs.iter().map(|config| Plan {
+        let nodes = configs.iter().map(|config| DevNode {
             id: config.id,
             dir: node_dir(dir, config.id),
             client: config.listen_client,
@@ -136,7 +136,7 @@ impl Layout {
     }
 }
 
-impl Plan {
+impl DevNode {
     /// The file for `quorate serve --config`.
     pub(crate) fn config(&self) -> PathBuf {
         self.dir.join("node.toml")
@@ -144,7 +144,7 @@ impl Plan {
 }
 
 impl ClusterFile {
-    /// Each node's configuration; its paths are relative to its directory.
+    /// Returns each node's configuration, with paths relative to the node's directory.
     fn configs(&self) -> Result<Vec<NodeConfig>> {
         let local = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let port = |id: u32| {
@@ -192,18 +192,18 @@ impl ClusterFile {
     }
 
     fn write(&self, dir: &Path) -> Result {
-        let head = "# A cluster of `quorate dev`. Without this file its directory can't be used any more.\n";
+        let head = "# A `quorate dev` cluster. The directory is unusable without this file.\n";
         config::write(&dir.join("cluster.toml"), head, self)
     }
 }
 
-/// How many threads each of so many nodes has on a machine that they share. If each could use all of it, they would mostly wake threads that wait
-/// for one another.
+/// Divides the cores among the nodes. If each node had a thread per core, they would spend most of their time
+/// waking threads that wait for each other.
 fn share(cores: usize, nodes: u32) -> u16 {
-    (cores / nodes.max(1) as usize).clamp(1, MOST_THREADS.into()) as u16
+    (cores / nodes.max(1) as usize).clamp(1, MAX_THREADS.into()) as u16
 }
 
-/// The first start: everything, and `cluster.toml` last.
+/// First start: creates all files, `cluster.toml` last.
 fn make(dir: &Path, file: &ClusterFile, configs: &[NodeConfig]) -> Result {
     let pki = |error: quorate_transport_quic::pki::PkiError| Failure::new(error.to_string());
     let ca = Ca::generate(ClusterId(file.cluster)).map_err(pki)?;
@@ -218,7 +218,7 @@ fn make(dir: &Path, file: &ClusterFile, configs: &[NodeConfig]) -> Result {
     file.write(dir)
 }
 
-/// Any other start: is everything there, and of this cluster? The ports may have changed.
+/// Later starts: checks that all files exist and belong to this cluster. The ports may have changed.
 fn resume(dir: &Path, file: &ClusterFile, configs: &[NodeConfig], moved: bool) -> Result {
     let expected = quorate_storage_redb::Identity { cluster: file.cluster.into(), node: NodeId(0) };
     for config in configs {
@@ -252,11 +252,11 @@ fn node_dir(dir: &Path, id: u64) -> PathBuf {
 }
 
 fn write_config(node: &Path, config: &NodeConfig) -> Result {
-    let head = "# Written by `quorate dev` at each of its starts: to change something, take a copy.\n";
+    let head = "# `quorate dev` overwrites this file at each start. To change settings, edit a copy.\n";
     config::write(&node.join("node.toml"), head, config)
 }
 
-/// Is there nothing yet? A lock alone is left by a start that failed early.
+/// Fails unless `dir` is empty. A lone lock file, left by a start that failed early, is ignored.
 fn is_empty(dir: &Path) -> Result {
     let entries = fs::read_dir(dir).context(format_args!("can't read {}", dir.display()))?;
     let mut ours = false;
@@ -269,7 +269,7 @@ fn is_empty(dir: &Path) -> Result {
             name if name.starts_with("node-") => ours = true,
             _ => {
                 return Err(Failure::new(format!(
-                    "{} holds something else ({name}), and no cluster: choose another directory with --data",
+                    "{} holds other files ({name}) and no cluster: choose another directory with --data",
                     dir.display()
                 )));
             }
@@ -277,7 +277,7 @@ fn is_empty(dir: &Path) -> Result {
     }
     if ours {
         return Err(Failure::new(format!(
-            "{} has no cluster.toml: its first start did not come to its end, or the file was removed; put it back, or \
+            "{} has no cluster.toml: its first start did not finish, or the file was removed; put it back, or \
              delete the directory if nothing in it is needed",
             dir.display()
         )));
@@ -295,7 +295,7 @@ fn lock(dir: &Path) -> Result<File> {
             let mut pid = String::new();
             let _unknown = file.read_to_string(&mut pid);
             return Err(Failure::new(format!(
-                "another `quorate dev` (pid {}) runs in {}: stop it first, or choose another directory with --data",
+                "another `quorate dev` (pid {}) is running in {}: stop it first, or choose another directory with --data",
                 pid.trim(),
                 dir.display()
             )));
@@ -310,10 +310,10 @@ fn lock(dir: &Path) -> Result<File> {
 }
 
 fn unwritable(dir: &Path, error: &io::Error) -> Failure {
-    Failure::new(format!("can't write in {}: {error}: choose another directory with --data", dir.display()))
+    Failure::new(format!("can't write to {}: {error}: choose another directory with --data", dir.display()))
 }
 
-/// Are the ports free, or will they be within `patience`?
+/// Waits up to `patience` for all ports to be free.
 fn check_ports(configs: &[NodeConfig], patience: Duration) -> Result {
     let deadline = Instant::now() + patience;
     for config in configs {
@@ -335,7 +335,7 @@ fn check_ports(configs: &[NodeConfig], patience: Duration) -> Result {
             };
             if Instant::now() >= deadline {
                 return Err(Failure::new(format!(
-                    "{taken}: stop what runs there, or choose others with --base-port"
+                    "{taken}: stop the process that uses it, or choose other ports with --base-port"
                 )));
             }
             std::thread::sleep(Duration::from_millis(50));
@@ -349,7 +349,7 @@ fn format<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
         FORMAT => Ok(FORMAT),
         other => {
             let message =
-                format_args!("unknown format {other}; this version of quorate knows {FORMAT}").to_string();
+                format_args!("unknown format {other}; this version of quorate supports {FORMAT}").to_string();
             Err(serde::de::Error::custom(message))
         }
     }
@@ -359,7 +359,7 @@ fn format<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
 mod tests {
     use super::*;
 
-    /// A port with nothing on it, or on those after it that three nodes use.
+    /// Returns a base port whose ports for three nodes are all free.
     fn free() -> u16 {
         loop {
             let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_made_is_found_again_also_on_other_ports() {
+    fn a_cluster_is_resumed_also_on_other_ports() {
         let dir = tempfile::tempdir().unwrap();
         let dir = &dir.path().join("new/data");
         let port = free();
@@ -411,15 +411,15 @@ mod tests {
         let busy = refused(dir, None, None);
         assert!(busy.contains(&format!("another `quorate dev` (pid {})", std::process::id())), "{busy}");
         drop(made);
-        assert!(refused(dir, Some(3), None).contains("a cluster of 1 nodes, not 3: leave --nodes out"));
+        assert!(refused(dir, Some(3), None).contains("a cluster of 1 nodes, not 3: omit --nodes"));
         let file = dir.join("cluster.toml");
         let text = fs::read_to_string(&file).unwrap();
         fs::write(&file, text.replace("format = 1", "format = 2")).unwrap();
-        assert!(refused(dir, None, None).contains("unknown format 2; this version of quorate knows 1"));
+        assert!(refused(dir, None, None).contains("unknown format 2; this version of quorate supports 1"));
     }
 
     #[test]
-    fn what_is_missing_or_of_another_cluster_is_named() {
+    fn missing_and_foreign_files_are_reported() {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         for dir in &dirs {
             Layout::open(dir.path(), Some(1), Some(free())).unwrap();
@@ -436,15 +436,15 @@ mod tests {
         assert!(refused(one, None, None).contains("node.key is missing"));
         fs::remove_file(one.join("cluster.toml")).unwrap();
         assert!(refused(one, None, None).contains("has no cluster.toml"));
-        // Nothing was thrown away meanwhile.
+        // None of the failed starts deleted anything.
         assert!(one.join("node-1/node.pem").exists());
     }
 
     #[test]
-    fn a_directory_of_something_else_and_a_file_are_refused() {
+    fn an_unrelated_directory_and_a_file_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("thesis.tex"), "").unwrap();
-        assert!(refused(dir.path(), None, None).contains("holds something else (thesis.tex)"));
+        assert!(refused(dir.path(), None, None).contains("holds other files (thesis.tex)"));
         assert!(!dir.path().join("lock").exists());
         assert!(
             refused(&dir.path().join("thesis.tex"), None, None)
@@ -459,7 +459,7 @@ mod tests {
         let port = taken.local_addr().unwrap().port();
         let message = refused(dir.path(), Some(1), Some(port));
         assert!(message.contains(&format!("TCP port {port} (node 1, clients)")), "{message}");
-        assert!(message.ends_with("choose others with --base-port"), "{message}");
+        assert!(message.ends_with("choose other ports with --base-port"), "{message}");
         assert!(!dir.path().join("node-1").exists());
         assert!(refused(dir.path(), Some(3), Some(65_530)).contains("there is no port for node 2"));
     }

@@ -1,4 +1,4 @@
-//! A node's log file, bounded.
+//! A node's log file, with rotation.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -6,10 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// When a log has grown beyond this, in bytes, it becomes `log.1`, whose place it takes.
+/// The size in bytes at which the log is rotated to `log.1`, replacing the previous one.
 const MAX: u64 = 8 << 20;
 
-/// A file that is appended to, with one older file beside it.
+/// An append-only log file with one rotated predecessor.
 #[derive(Debug)]
 pub(crate) struct Log {
     path: PathBuf,
@@ -19,10 +19,10 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// Goes on with the log in `dir`.
+    /// Opens the log in `dir` for appending.
     ///
     /// # Errors
-    /// If it can't be opened.
+    /// If the file can't be opened.
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         Self::bounded(dir, MAX)
     }
@@ -34,10 +34,10 @@ impl Log {
         Ok(Self { path, file, bytes, max })
     }
 
-    /// Appends a line, with its end.
+    /// Appends a line, which includes its newline.
     ///
     /// # Errors
-    /// If it can't be written.
+    /// If the write or the rotation fails.
     pub(crate) fn line(&mut self, line: &[u8]) -> io::Result<()> {
         if self.bytes >= self.max {
             fs::rename(&self.path, self.path.with_extension("1"))?;
@@ -58,7 +58,7 @@ mod tests {
     fn two_files_hold_the_newest_lines_and_no_more() {
         let dir = tempfile::tempdir().unwrap();
         for n in 0..10 {
-            // Opened again and again, as by one start after the other.
+            // Reopen each time, as successive starts do.
             Log::bounded(dir.path(), 20).unwrap().line(format!("line {n}...\n").as_bytes()).unwrap();
         }
         let text = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();

@@ -1,4 +1,4 @@
-//! `quorate dev`: a whole cluster on this machine.
+//! `quorate dev`: runs a local cluster.
 
 mod layout;
 mod log;
@@ -13,7 +13,7 @@ use std::{
 };
 
 use layout::Layout;
-use supervisor::{Keeper, News, Order};
+use supervisor::{DesiredState, Notice, Supervisor};
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{mpsc, watch},
@@ -25,94 +25,94 @@ use super::{
     Failure, Result, client,
     escape::{escape, escape_path},
     failure::Context as _,
-    node::{recording::How, supervise::Event},
+    node::{recording::RecordOptions, supervise::Event},
 };
 
 const EXAMPLES: &str = "\
-Every node is a process of its own, so it can be killed to see what happens:
-one that has ended is started again after a second. Ctrl-C stops all of them.
-Run again on the same directory, the cluster goes on with its data.
+Each node is a separate process, so you can kill one to test failover. A node that
+exits is restarted after a second. Ctrl-C stops all nodes. Running again with the
+same directory resumes the cluster with its data.
 
-Clients are served on 127.0.0.1, ports 2379, 2389, 2399 and on, without TLS, and
-whoever they are until `quorate auth enable`; peers meet on the port after each,
-with certificates that the first start makes, and metrics are served on the port
-after that. What node N logs is in DIR/node-N/log (and log.1; 8 MiB each);
+Clients are served on 127.0.0.1, ports 2379, 2389, 2399 and so on, without TLS, and
+without authentication until `quorate auth enable`. Each node uses its client port
+plus one for peers, with certificates created at the first start, and plus two for
+metrics. Node N logs to DIR/node-N/log (rotated to log.1; 8 MiB each).
 DIR/node-N/node.toml is a configuration for `quorate serve`.
 
 Examples:
   quorate dev                              three nodes, data in ./quorate-data
   quorate dev --nodes 5 --data ./five --base-port 12379
-  quorate dev --no-restart                 what is killed stays dead
-  RUST_LOG=debug quorate dev --verbose     everything the nodes log, as it comes";
+  quorate dev --no-restart                 killed nodes stay down
+  RUST_LOG=debug quorate dev --verbose     stream the nodes' debug logs";
 
 /// `quorate dev`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// How many nodes [default: 3, or as many as the directory has]
+    /// Number of nodes [default: 3, or the number in an existing directory]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=15))]
     nodes: Option<u32>,
-    /// Where the cluster's data lies
+    /// Data directory of the cluster
     #[arg(long, value_name = "DIR", default_value = "./quorate-data")]
     data: PathBuf,
-    /// The client port of node 1; node 2 has the tenth after it, and so on [default: 2379, or as before]
+    /// Client port of node 1; each further node adds 10 [default: 2379, or the port last used]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     base_port: Option<u16>,
-    /// Leave a node that has ended as it is
+    /// Do not restart nodes that exit
     #[arg(long)]
     no_restart: bool,
-    /// Record what each node's core is told, in DIR/node-N/flight: see `quorate serve --help`
+    /// Enable each node's flight recorder, in DIR/node-N/flight (see `quorate serve --help`)
     #[arg(long)]
     record: bool,
     #[command(flatten)]
-    how: How,
-    /// Show what the nodes log
+    how: RecordOptions,
+    /// Print the nodes' logs
     #[arg(long, short)]
     verbose: bool,
 }
 
-/// How long the nodes may take to serve and to elect a leader before the table is shown without one.
-const START: Duration = Duration::from_secs(15);
+/// How long to wait for all nodes and a leader before printing the table anyway.
+const START_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How many lines of news may wait to be shown; the nodes' pipes wait for them.
-const NEWS: usize = 256;
+/// Capacity of the notification channel. When it is full, the nodes' pipes are not read.
+const NOTICE_CAPACITY: usize = 256;
 
-/// Runs the cluster until it is told to stop.
+/// Runs the cluster until it is interrupted.
 pub(crate) async fn run(args: Args) -> Result {
     let on = |kind| signal(kind).context("can't handle signals");
     let mut interrupt = on(SignalKind::interrupt())?;
     let mut terminate = on(SignalKind::terminate())?;
-    let program = std::env::current_exe().context("can't find this program's own file")?;
+    let program = std::env::current_exe().context("can't find the path of this executable")?;
     let layout = Layout::open(&args.data, args.nodes, args.base_port)?;
 
-    let (news, receive) = mpsc::channel(NEWS);
-    let (order, orders) = watch::channel(Order::Run);
-    let mut keepers = JoinSet::new();
-    let keeper = Keeper {
+    let (notices, receive) = mpsc::channel(NOTICE_CAPACITY);
+    let (set_desired, desired) = watch::channel(DesiredState::Run);
+    let mut supervisors = JoinSet::new();
+    let supervisor = Supervisor {
         program,
         restart: !args.no_restart,
         record: args.record.then(|| args.how.flags()),
         verbose: args.verbose,
-        news,
-        order: orders,
+        notices,
+        desired,
     };
     for plan in &layout.nodes {
-        keepers.spawn(keeper.clone().keep(plan.clone()));
+        supervisors.spawn(supervisor.clone().supervise(plan.clone()));
     }
-    drop(keeper);
+    drop(supervisor);
 
     let mut cluster =
-        Cluster { layout, news: receive, nodes: BTreeMap::new(), lead: None, since: Instant::now() };
+        Cluster { layout, notices: receive, nodes: BTreeMap::new(), lead: None, since: Instant::now() };
     let result = tokio::select! {
         result = cluster.watch() => result,
         _ = interrupt.recv() => Ok(()),
         _ = terminate.recv() => Ok(()),
     };
     if result.is_ok() {
-        cluster.say(format_args!("stopping the nodes (once more to kill them)"));
+        cluster.print_event(format_args!("stopping the nodes (interrupt again to kill them)"));
     }
-    order.send_replace(Order::Stop);
-    let all_ended = async { while keepers.join_next().await.is_some() {} };
+    set_desired.send_replace(DesiredState::Stop);
+    let all_ended = async { while supervisors.join_next().await.is_some() {} };
     let mut killing = false;
     tokio::pin!(all_ended);
     loop {
@@ -123,29 +123,29 @@ pub(crate) async fn run(args: Args) -> Result {
             _ = terminate.recv(), if !killing => killing = true,
         }
         if killing {
-            order.send_replace(Order::Kill);
+            set_desired.send_replace(DesiredState::Kill);
         }
     }
-    // The last of them may have said something just before it ended.
-    while let Ok((node, news)) = cluster.news.try_recv() {
-        cluster.take_last(node, news);
+    // The last node may have sent a notification just before it exited.
+    while let Ok((node, notice)) = cluster.notices.try_recv() {
+        cluster.handle_while_stopping(node, notice);
     }
     if result.is_ok() {
-        cluster.say(format_args!(
-            "stopped; `quorate dev` goes on with the data in {}",
+        cluster.print_event(format_args!(
+            "stopped; run `quorate dev` again to resume with the data in {}",
             cluster.layout.dir.display()
         ));
     }
     result
 }
 
-/// What is known of the running cluster.
+/// The observed state of the running cluster.
 struct Cluster {
     layout: Layout,
-    news: mpsc::Receiver<(u64, News)>,
-    /// Those whose process runs.
+    notices: mpsc::Receiver<(u64, Notice)>,
+    /// The nodes whose process is running.
     nodes: BTreeMap<u64, Running>,
-    /// The newest term with a leader, and who that is.
+    /// The newest term with a leader, and that leader.
     lead: Option<(u64, u64)>,
     since: Instant,
 }
@@ -156,40 +156,40 @@ struct Running {
 }
 
 impl Cluster {
-    /// Shows what happens, for as long as there is anything to show.
+    /// Prints notifications until all supervisors have finished.
     async fn watch(&mut self) -> Result {
-        // A start that takes too long is shown as it is.
-        if let Ok(failed) = timeout(START, self.start()).await {
+        // If the start times out, print the table with the current state.
+        if let Ok(failed) = timeout(START_TIMEOUT, self.start()).await {
             failed?;
         }
         self.show_table();
-        while let Some((node, news)) = self.news.recv().await {
-            self.take(node, news);
+        while let Some((node, notice)) = self.notices.recv().await {
+            self.handle(node, notice);
         }
-        Err(Failure::new("no node is left"))
+        Err(Failure::new("all nodes have exited"))
     }
 
-    /// Until all nodes serve and there is a leader.
+    /// Waits until all nodes serve clients and a leader is known.
     async fn start(&mut self) -> Result {
         let total = self.layout.nodes.len();
         while self.lead.is_none() || self.nodes.values().filter(|node| node.ready).count() < total {
-            let Some((node, news)) = self.news.recv().await else {
-                return Err(Failure::new("no node is left"));
+            let Some((node, notice)) = self.notices.recv().await else {
+                return Err(Failure::new("all nodes have exited"));
             };
-            match news {
-                News::Started { pid } => {
+            match notice {
+                Notice::Started { pid } => {
                     self.nodes.insert(node, Running { pid, ready: false });
                 }
-                News::Event(Event::Ready) => {
+                Notice::Event(Event::Ready) => {
                     if let Some(running) = self.nodes.get_mut(&node) {
                         running.ready = true;
                     }
                 }
-                News::Event(Event::Leader { term, leader }) => {
+                Notice::Event(Event::Leader { term, leader }) => {
                     self.leads(term, leader);
                 }
-                // At the first start something is wrong for good: a port, the store, a certificate.
-                News::Ended { how, .. } => {
+                // An exit during start-up has a permanent cause, such as a port, the store or a certificate.
+                Notice::Exited { how, .. } => {
                     let log = self.layout.dir.join(format!("node-{node}/log"));
                     let why =
                         if how.last_line().is_empty() { how.to_string() } else { how.last_line().to_owned() };
@@ -198,70 +198,70 @@ impl Cluster {
                         log.display()
                     )));
                 }
-                News::Failed(why) => {
+                Notice::Failed(why) => {
                     return Err(Failure::new(format!("node {node} can't be started: {why}")));
                 }
-                news @ News::Line(_) => self.take(node, news),
+                notice @ Notice::Line(_) => self.handle(node, notice),
             }
         }
         Ok(())
     }
 
-    /// Notes and shows what has happened.
-    fn take(&mut self, node: u64, news: News) {
-        match news {
-            News::Started { pid } => {
+    /// Records and prints a notification.
+    fn handle(&mut self, node: u64, notice: Notice) {
+        match notice {
+            Notice::Started { pid } => {
                 self.nodes.insert(node, Running { pid, ready: false });
             }
-            News::Event(Event::Ready) => {
+            Notice::Event(Event::Ready) => {
                 if let Some(running) = self.nodes.get_mut(&node) {
                     running.ready = true;
                     let pid = running.pid;
-                    self.say(format_args!("node {node} is back (pid {pid})"));
+                    self.print_event(format_args!("node {node} is back (pid {pid})"));
                 }
             }
-            News::Event(Event::Leader { term, leader }) => {
+            Notice::Event(Event::Leader { term, leader }) => {
                 if let Some((term, leader)) = self.leads(term, leader) {
-                    self.say(format_args!("node {leader} leads (term {term})"));
+                    self.print_event(format_args!("node {leader} leads (term {term})"));
                 }
             }
-            News::Line(line) => self.say(format_args!("node {node} | {line}")),
-            News::Ended { pid, how, again } => {
+            Notice::Line(line) => self.print_event(format_args!("node {node} | {line}")),
+            Notice::Exited { pid, how, again } => {
                 self.nodes.remove(&node);
                 let next = match again {
-                    Some(pause) => format!("; it is started again in {} s", pause.as_secs()),
-                    None if how.well() => String::new(),
+                    Some(pause) => format!("; restarting in {} s", pause.as_secs()),
+                    None if how.success() => String::new(),
                     None => "; it stays down".to_owned(),
                 };
-                self.say(format_args!("node {node} (pid {pid}) {how}{next}"));
+                self.print_event(format_args!("node {node} (pid {pid}) {how}{next}"));
             }
-            News::Failed(why) => {
+            Notice::Failed(why) => {
                 self.nodes.remove(&node);
-                self.say(format_args!("node {node} can't be started: {why}"));
+                self.print_event(format_args!("node {node} can't be started: {why}"));
             }
         }
     }
 
-    /// Shows what the nodes say while they stop, one piece of news at a time.
+    /// Handles one notification during shutdown.
     async fn drain(&mut self) {
-        match self.news.recv().await {
-            Some((node, news)) => self.take_last(node, news),
+        match self.notices.recv().await {
+            Some((node, notice)) => self.handle_while_stopping(node, notice),
             None => std::future::pending().await,
         }
     }
 
-    /// Of what comes while the nodes stop, shows only what is not as it should be.
-    fn take_last(&mut self, node: u64, news: News) {
-        match news {
-            News::Ended { pid, how, .. } if !how.well() => {
-                self.say(format_args!("node {node} (pid {pid}) {how}"));
+    /// Prints only log lines and abnormal exits, for use during shutdown.
+    fn handle_while_stopping(&mut self, node: u64, notice: Notice) {
+        match notice {
+            Notice::Exited { pid, how, .. } if !how.success() => {
+                self.print_event(format_args!("node {node} (pid {pid}) {how}"));
             }
-            news @ News::Line(_) => self.take(node, news),
-            News::Ended { .. } | News::Started { .. } | News::Event(_) | News::Failed(_) => {}
+            notice @ Notice::Line(_) => self.handle(node, notice),
+            Notice::Exited { .. } | Notice::Started { .. } | Notice::Event(_) | Notice::Failed(_) => {}
         }
     }
 
-    /// Takes in what a node says about the leader; returns it if it is news.
+    /// Records a node's view of the leader. Returns the term and leader if the term is new.
     fn leads(&mut self, term: u64, leader: Option<u64>) -> Option<(u64, u64)> {
         let new = (term, leader?);
         if self.lead.is_some_and(|(newest, _)| newest >= term) {
@@ -293,7 +293,7 @@ impl Cluster {
         let urls: Vec<String> = self.layout.nodes.iter().map(|plan| plan.client.to_string()).collect();
         let program = std::env::args().next().unwrap_or_else(|| "quorate".to_owned());
         let (what, urls) =
-            (if self.layout.fresh { "a new cluster" } else { "the cluster that was there" }, urls.join(","));
+            (if self.layout.fresh { "a new cluster" } else { "the existing cluster" }, urls.join(","));
         self.out(format_args!(
             "quorate dev: {what}, id {:016x}\n\n{}\n\
              Try:  {program} put greeting hello --endpoints {urls}\n      \
@@ -305,14 +305,14 @@ impl Cluster {
         ));
     }
 
-    /// A line, with the time since the start.
-    fn say(&self, line: fmt::Arguments<'_>) {
+    /// Prints a line, prefixed with the time since the start.
+    fn print_event(&self, line: fmt::Arguments<'_>) {
         let line = escape(line.to_string());
         self.out(format_args!("[{:8.1} s] {line}", self.since.elapsed().as_secs_f64()));
     }
 
     fn out(&self, text: fmt::Arguments<'_>) {
-        // A cluster doesn't stop because nobody looks on any more.
+        // A closed stdout must not stop the cluster.
         let mut out = io::stdout().lock();
         let _nobody = writeln!(out, "{text}").and_then(|()| out.flush());
     }

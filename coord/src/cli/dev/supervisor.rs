@@ -1,4 +1,4 @@
-//! Keeps one node running: its process, its log, and its return when it has ended.
+//! Supervises one node: runs its process, writes its log, and restarts it when it exits.
 
 use std::{
     fmt, io,
@@ -15,106 +15,106 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{layout::Plan, log::Log};
+use super::{layout::DevNode, log::Log};
 use crate::cli::node::supervise::Event;
 
-/// The pause before a node is started again; doubled each time that it doesn't hold for long.
-pub(crate) const PAUSE: Duration = Duration::from_secs(1);
-const MAX_PAUSE: Duration = Duration::from_secs(10);
+/// The initial restart delay. It doubles each time the node exits soon after starting.
+pub(crate) const RESTART_DELAY: Duration = Duration::from_secs(1);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(10);
 
-/// A node that has run for so long has held.
-const HELD: Duration = Duration::from_secs(10);
+/// A node that has run this long is stable, which resets the restart delay.
+const STABLE_AFTER: Duration = Duration::from_secs(10);
 
-/// How long a node may take to stop; then it is killed.
-const PATIENCE: Duration = Duration::from_secs(6);
+/// How long a node may take to stop before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// A longer line of a node's log is cut in two.
-const LINE: u64 = 64 << 10;
+/// Longer log lines are split.
+const MAX_LINE: u64 = 64 << 10;
 
-/// What all nodes are to do.
+/// The desired state of all nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Order {
+pub(crate) enum DesiredState {
     /// Run.
     Run,
-    /// Stop in an orderly way.
+    /// Stop gracefully.
     Stop,
-    /// Die.
+    /// Kill the process.
     Kill,
 }
 
-/// What has happened to a node.
+/// A notification from a supervisor about its node.
 #[derive(Debug)]
-pub(crate) enum News {
-    /// Its process was started.
+pub(crate) enum Notice {
+    /// The process started.
     Started {
-        /// The process.
+        /// The process id.
         pid: u32,
     },
-    /// It has said something.
+    /// The node reported an event.
     Event(Event),
-    /// It has logged a line; only if all are asked for.
+    /// The node logged a line (only with `--verbose`), or its log file can't be written.
     Line(String),
-    /// Its process has ended.
-    Ended {
-        /// The process.
+    /// The process exited.
+    Exited {
+        /// The process id.
         pid: u32,
-        /// How.
-        how: Ended,
-        /// When it is started again, if it is.
+        /// How it exited.
+        how: Exited,
+        /// The delay before the restart, if there is one.
         again: Option<Duration>,
     },
-    /// Its process can't be started, or its log can't be written.
+    /// The process can't be started, or its log file can't be opened.
     Failed(String),
 }
 
-/// How a process has ended.
+/// How a process exited.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Ended {
+pub(crate) struct Exited {
     status: ExitStatus,
     last_line: String,
 }
 
-/// How nodes are kept.
+/// Supervises a node process.
 #[derive(Debug, Clone)]
-pub(crate) struct Keeper {
-    /// This very program.
+pub(crate) struct Supervisor {
+    /// The path of this executable.
     pub(crate) program: PathBuf,
-    /// Start again what has ended?
+    /// Whether to restart a node that exits.
     pub(crate) restart: bool,
-    /// Record what each node's core is told? With these flags then.
+    /// The flight recorder flags, if recording is enabled.
     pub(crate) record: Option<Vec<String>>,
-    /// Tell every line that is logged?
+    /// Whether to forward every log line.
     pub(crate) verbose: bool,
-    /// Where news goes.
-    pub(crate) news: mpsc::Sender<(u64, News)>,
-    /// Where orders come from.
-    pub(crate) order: watch::Receiver<Order>,
+    /// Receives notifications, each with its node id.
+    pub(crate) notices: mpsc::Sender<(u64, Notice)>,
+    /// The desired state.
+    pub(crate) desired: watch::Receiver<DesiredState>,
 }
 
-impl Keeper {
-    /// Keeps `plan` running until it is ordered to stop, or it has ended and is not to be started again.
-    pub(crate) async fn keep(mut self, plan: Plan) {
-        let mut pause = PAUSE;
-        while *self.order.borrow_and_update() == Order::Run {
+impl Supervisor {
+    /// Runs the node until it is ordered to stop, or until it exits with restarts disabled.
+    pub(crate) async fn supervise(mut self, plan: DevNode) {
+        let mut pause = RESTART_DELAY;
+        while *self.desired.borrow_and_update() == DesiredState::Run {
             let started = Instant::now();
             let (pid, how) = match self.run(&plan).await {
                 Ok(ended) => ended,
-                Err(error) => return self.tell(&plan, News::Failed(error.to_string())).await,
+                Err(error) => return self.notify(&plan, Notice::Failed(error.to_string())).await,
             };
-            pause = if started.elapsed() < HELD { pause } else { PAUSE };
-            let again = (self.restart && *self.order.borrow() == Order::Run).then_some(pause);
-            self.tell(&plan, News::Ended { pid, how, again }).await;
+            pause = if started.elapsed() < STABLE_AFTER { pause } else { RESTART_DELAY };
+            let again = (self.restart && *self.desired.borrow() == DesiredState::Run).then_some(pause);
+            self.notify(&plan, Notice::Exited { pid, how, again }).await;
             let Some(wait) = again else { return };
             tokio::select! {
                 () = sleep(wait) => {}
-                _ = self.order.wait_for(|order| *order != Order::Run) => {}
+                _ = self.desired.wait_for(|desired| *desired != DesiredState::Run) => {}
             }
-            pause = (pause * 2).min(MAX_PAUSE);
+            pause = (pause * 2).min(MAX_RESTART_DELAY);
         }
     }
 
     /// Runs the process once.
-    async fn run(&mut self, plan: &Plan) -> io::Result<(u32, Ended)> {
+    async fn run(&mut self, plan: &DevNode) -> io::Result<(u32, Exited)> {
         let log = Log::open(&plan.dir)?;
         let mut command = Command::new(&self.program);
         command.args(["serve", "--supervised", "--config"]).arg(plan.config());
@@ -125,16 +125,16 @@ impl Keeper {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            // A Ctrl-C at the terminal is for the supervisor alone: it stops the nodes.
+            // Only the supervisor gets the terminal's Ctrl-C. It then stops the nodes.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()?;
         let pid = child.id().unwrap_or_default();
-        self.tell(plan, News::Started { pid }).await;
+        self.notify(plan, Notice::Started { pid }).await;
         let events = child.stdout.take().map(|out| tokio::spawn(self.clone().events(plan.clone(), out)));
         let lines = child.stderr.take().map(|err| tokio::spawn(self.clone().lines(plan.clone(), err, log)));
         let status = self.wait(&mut child).await?;
-        // Both end with the process: their other ends are closed.
+        // Both tasks end when the process exits and its pipes close.
         if let Some(events) = events {
             let _ended = events.await;
         }
@@ -142,40 +142,40 @@ impl Keeper {
             Some(lines) => lines.await.unwrap_or_default(),
             None => String::new(),
         };
-        Ok((pid, Ended { status, last_line }))
+        Ok((pid, Exited { status, last_line }))
     }
 
-    /// Waits for the end, which an order may bring about.
+    /// Waits for the process to exit, stopping or killing it when ordered to.
     async fn wait(&mut self, child: &mut Child) -> io::Result<ExitStatus> {
-        // Not left in `child`, for waiting would close it: that is what tells a node to stop.
+        // Take stdin first: `Child::wait` would close it, which tells the node to stop.
         let stdin = child.stdin.take();
         tokio::select! {
             status = child.wait() => return status,
-            _ = self.order.wait_for(|order| *order != Order::Run) => {}
+            _ = self.desired.wait_for(|desired| *desired != DesiredState::Run) => {}
         }
-        if *self.order.borrow() == Order::Stop {
+        if *self.desired.borrow() == DesiredState::Stop {
             drop(stdin);
             tokio::select! {
-                status = timeout(PATIENCE, child.wait()) => if let Ok(status) = status { return status },
-                _ = self.order.wait_for(|order| *order == Order::Kill) => {}
+                status = timeout(STOP_TIMEOUT, child.wait()) => if let Ok(status) = status { return status },
+                _ = self.desired.wait_for(|desired| *desired == DesiredState::Kill) => {}
             }
         }
         child.start_kill()?;
         child.wait().await
     }
 
-    async fn events(self, plan: Plan, out: impl AsyncRead + Unpin) {
+    async fn events(self, plan: DevNode, out: impl AsyncRead + Unpin) {
         let mut out = BufReader::new(out);
         let mut line = Vec::new();
         while next_line(&mut out, &mut line).await {
             if let Ok(event) = String::from_utf8_lossy(&line).trim_end().parse() {
-                self.tell(&plan, News::Event(event)).await;
+                self.notify(&plan, Notice::Event(event)).await;
             }
         }
     }
 
-    /// Writes the log; returns its last line.
-    async fn lines(self, plan: Plan, err: impl AsyncRead + Unpin, mut log: Log) -> String {
+    /// Copies stderr to the log file, and returns the last line.
+    async fn lines(self, plan: DevNode, err: impl AsyncRead + Unpin, mut log: Log) -> String {
         let mut err = BufReader::new(err);
         let (mut line, mut last, mut failed) = (Vec::new(), String::new(), false);
         while next_line(&mut err, &mut line).await {
@@ -183,12 +183,12 @@ impl Keeper {
                 && !std::mem::replace(&mut failed, true)
             {
                 let what = format!("its log in {} can't be written: {error}", plan.dir.display());
-                self.tell(&plan, News::Line(what)).await;
+                self.notify(&plan, Notice::Line(what)).await;
             }
             let text = String::from_utf8_lossy(&line);
             let text = text.trim_end();
             if self.verbose {
-                self.tell(&plan, News::Line(text.to_owned())).await;
+                self.notify(&plan, Notice::Line(text.to_owned())).await;
             }
             if !text.is_empty() {
                 text.trim_start_matches("error: ").clone_into(&mut last);
@@ -197,31 +197,31 @@ impl Keeper {
         last
     }
 
-    async fn tell(&self, plan: &Plan, news: News) {
-        // Nobody listens any more only when all is over.
-        let _over = self.news.send((plan.id, news)).await;
+    async fn notify(&self, plan: &DevNode, notice: Notice) {
+        // The receiver is dropped only at shutdown.
+        let _over = self.notices.send((plan.id, notice)).await;
     }
 }
 
-/// The next line with its end, or as much of it as is bearable.
+/// Reads the next line with its newline, up to [`MAX_LINE`] bytes. Returns `false` at the end of the input.
 async fn next_line(input: &mut (impl AsyncBufRead + Unpin), line: &mut Vec<u8>) -> bool {
     line.clear();
-    matches!(input.take(LINE).read_until(b'\n', line).await, Ok(1..))
+    matches!(input.take(MAX_LINE).read_until(b'\n', line).await, Ok(1..))
 }
 
-impl Ended {
-    /// Did it stop as it was told to?
-    pub(crate) fn well(&self) -> bool {
+impl Exited {
+    /// Returns whether the process exited successfully.
+    pub(crate) fn success(&self) -> bool {
         self.status.success()
     }
 
-    /// What it said last.
+    /// Returns the last line that the process logged.
     pub(crate) fn last_line(&self) -> &str {
         &self.last_line
     }
 }
 
-impl fmt::Display for Ended {
+impl fmt::Display for Exited {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.status.signal(), self.status.code()) {
             (Some(signal), _) => {
@@ -233,13 +233,13 @@ impl fmt::Display for Ended {
                     9 => "SIGKILL",
                     11 => "SIGSEGV",
                     15 => "SIGTERM",
-                    _ => return write!(f, "was ended by signal {signal}"),
+                    _ => return write!(f, "was killed by signal {signal}"),
                 };
-                write!(f, "was ended by {name} (signal {signal})")
+                write!(f, "was killed by {name} (signal {signal})")
             }
-            (None, Some(0)) => f.write_str("has stopped (code 0)"),
-            (None, Some(code)) => write!(f, "has failed (code {code}): {}", self.last_line),
-            (None, None) => f.write_str("has ended"),
+            (None, Some(0)) => f.write_str("stopped (code 0)"),
+            (None, Some(code)) => write!(f, "failed (code {code}): {}", self.last_line),
+            (None, None) => f.write_str("exited"),
         }
     }
 }
@@ -249,17 +249,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ends_are_told_with_their_code_or_signal() {
+    fn exits_are_shown_with_their_code_or_signal() {
         let ended =
-            |raw| Ended { status: ExitStatus::from_raw(raw), last_line: "no space".into() }.to_string();
-        assert_eq!(ended(9), "was ended by SIGKILL (signal 9)");
-        assert_eq!(ended(10), "was ended by signal 10");
-        assert_eq!(ended(0), "has stopped (code 0)");
-        assert_eq!(ended(1 << 8), "has failed (code 1): no space");
+            |raw| Exited { status: ExitStatus::from_raw(raw), last_line: "no space".into() }.to_string();
+        assert_eq!(ended(9), "was killed by SIGKILL (signal 9)");
+        assert_eq!(ended(10), "was killed by signal 10");
+        assert_eq!(ended(0), "stopped (code 0)");
+        assert_eq!(ended(1 << 8), "failed (code 1): no space");
     }
 
     #[tokio::test]
-    async fn lines_come_with_their_end_and_no_longer_than_bearable() {
+    async fn long_lines_are_split() {
         let long = [vec![b'x'; 65_537], b"\nlast".to_vec()].concat();
         let mut input = BufReader::new(&long[..]);
         let mut line = Vec::new();

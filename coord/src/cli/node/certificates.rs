@@ -111,7 +111,7 @@ impl Renewals {
                     else => return,
                 };
                 if ports.is_empty() {
-                    info!("SIGHUP: this node has no certificates to read again");
+                    info!("SIGHUP: this node has no certificates to reload");
                 }
                 // A slow file system must not stall the runtime.
                 let polled = spawn_blocking(move || {
@@ -147,11 +147,11 @@ impl Port {
             None => {}
             Some(Ok(())) => {
                 let cert = self.files.certificates.first().map(|(_, path)| path.display().to_string());
-                info!(%whom, cert, "{trigger}: the certificates were read again");
+                info!(%whom, cert, "{trigger}: certificates reloaded");
                 self.publish_expiry();
             }
             Some(Err(why)) => {
-                error!(%whom, %why, "{trigger}: the certificates were not taken; those from before stay in force");
+                error!(%whom, %why, "{trigger}: certificate reload failed; keeping the previous certificates");
             }
         }
         self.due.iter_mut().for_each(Due::remind);
@@ -225,7 +225,8 @@ impl Files {
         paths.map(|path| path.is_file().then(|| read_pem(path).ok()).flatten()).collect()
     }
 
-    /// Calls `reload` if that is `forced` or the files have changed, and returns the result if it is news.
+    /// Calls `reload` if `forced` is set or the files have changed. Returns the result, unless it is a
+    /// failure that was already reported.
     ///
     /// A change must be the same in two consecutive polls, because the first part of a chain or CA bundle is
     /// a valid file too. A failure is retried at each poll, because a certificate may be not valid yet.

@@ -1,4 +1,4 @@
-//! What one node is told when it starts: a TOML file, or flags that say the same.
+//! A node's configuration, from a TOML file or the equivalent flags.
 
 use std::{
     collections::BTreeSet,
@@ -27,26 +27,26 @@ use crate::{
 /// The format of the file that this version reads and writes.
 pub(crate) const FORMAT: u32 = 1;
 
-/// Where a node listens for clients, unless told otherwise: on this machine only.
+/// Default listen address for clients: loopback only.
 pub(crate) const DEFAULT_CLIENT: &str = "127.0.0.1:2379";
 
-/// Where a node listens for its peers, unless told otherwise: on this machine only.
+/// Default listen address for peers: loopback only.
 pub(crate) const DEFAULT_PEER: &str = "127.0.0.1:2380";
 
-/// Where a node tells Prometheus about itself, if it is to and no address is said: on this machine only.
+/// Listen address for `--metrics` without a value: loopback only.
 pub(crate) const DEFAULT_METRICS: &str = "127.0.0.1:2381";
 
-/// More than any machine makes use of, and few enough to be started.
-pub(crate) const MOST_THREADS: u16 = 1_024;
+/// Upper limit on `threads`: more than any machine can use, but few enough to spawn.
+pub(crate) const MAX_THREADS: u16 = 1_024;
 
 /// One node's configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct NodeConfig {
-    /// The format of this file: 1.
+    /// The file format version: 1.
     #[serde(deserialize_with = "format")]
     pub(crate) format: u32,
-    /// The node's id, from 1, never used before in this cluster.
+    /// The node id: at least 1, and never used before in this cluster.
     #[serde(deserialize_with = "node_id")]
     pub(crate) id: u64,
     /// The cluster's id: 16 hexadecimal digits.
@@ -54,45 +54,45 @@ pub(crate) struct NodeConfig {
     pub(crate) cluster: u64,
     /// The directory of the node's store.
     pub(crate) data: PathBuf,
-    /// Where clients are served (TCP).
+    /// Listen address for clients (TCP).
     #[serde(default = "default_client", deserialize_with = "listen_address")]
     pub(crate) listen_client: SocketAddr,
-    /// Where peers are met (UDP).
+    /// Listen address for peers (UDP).
     #[serde(default = "default_peer", deserialize_with = "listen_address")]
     pub(crate) listen_peer: SocketAddr,
-    /// Where Prometheus is told about it (TCP, HTTP), if it is.
+    /// Listen address for Prometheus metrics (TCP, HTTP), if enabled.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "some_listen_address")]
     pub(crate) metrics: Option<SocketAddr>,
-    /// How many threads serve clients and peers, if not one for each core. With one the node does more for the same processor time, but no
-    /// more than one core can. What waits for the disk, and the state machine, have threads beside them.
+    /// Worker threads for clients and peers; one per core by default. A single thread uses the least CPU per
+    /// request, but limits the node to one core. Disk I/O and the state machine have their own threads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) threads: Option<u16>,
-    /// Who this node is, to its peers. A node that is alone needs none.
+    /// Certificates for peer connections. A single-node cluster needs none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) tls: Option<Tls>,
-    /// Who it is to clients, and which of them it lets in. Without it they are served without TLS.
+    /// Certificates for the client port. Without them, clients are served without TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) client_tls: Option<ClientTls>,
-    /// How many bytes the state may take before writes are refused; 0: etcd's default of 2 GiB, below 0: any. As etcd's
-    /// `quota-backend-bytes`.
+    /// State size in bytes at which writes are refused. 0 selects etcd's default of 2 GiB, and a negative
+    /// value disables the quota. Same as etcd's `quota-backend-bytes`.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) quota_backend_bytes: i64,
     /// Seconds for which an unused auth token stays valid; 0 selects the default of 300, as in etcd.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) auth_token_ttl: Option<u64>,
-    /// How many members without a vote there may be. As etcd's `max-learners`.
+    /// Maximum number of learners. Same as etcd's `max-learners`.
     #[serde(default = "max_learners", skip_serializing_if = "is_max_learners")]
     pub(crate) max_learners: usize,
-    /// Which revisions are forgotten by themselves.
+    /// Automatic compaction of old revisions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) auto_compaction: Option<Compaction>,
     /// When to take snapshots, and how much of the log to keep.
     #[serde(default, skip_serializing_if = "Snapshots::is_default")]
     pub(crate) snapshots: Snapshots,
-    /// How much clients may take of this node.
+    /// Limits on the resources that clients may use on this node.
     #[serde(default, skip_serializing_if = "is_usual")]
     pub(crate) limits: Limits,
-    /// Everyone in the cluster at its beginning, this node included; for one that joins later, at least one that is there.
+    /// All initial members, including this node. A node that joins later lists at least one existing member.
     pub(crate) members: Vec<Member>,
 }
 
@@ -111,36 +111,36 @@ pub(crate) struct Tls {
     pub(crate) key: PathBuf,
 }
 
-/// Certificate files for the port for clients, in PEM.
+/// Certificate files for the client port, in PEM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ClientTls {
-    /// The certificate that clients are shown. As etcd's `cert-file`.
+    /// The server certificate. Same as etcd's `cert-file`.
     #[serde(deserialize_with = "path")]
     pub(crate) cert: PathBuf,
-    /// Its private key. As etcd's `key-file`.
+    /// Its private key. Same as etcd's `key-file`.
     #[serde(deserialize_with = "path")]
     pub(crate) key: PathBuf,
-    /// If there: each client must have a certificate of one of these authorities. As etcd's `trusted-ca-file`.
+    /// If set, clients must present a certificate from one of these CAs. Same as etcd's `trusted-ca-file`.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "some_path")]
     pub(crate) ca: Option<PathBuf>,
 }
 
 impl ClientTls {
-    /// All files that it names.
+    /// Returns all configured paths.
     pub(crate) fn files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         [&mut self.cert, &mut self.key].into_iter().chain(&mut self.ca)
     }
 }
 
-/// What of the history is kept: as etcd's `auto-compaction-mode` and `auto-compaction-retention`.
+/// History retention. Same as etcd's `auto-compaction-mode` and `auto-compaction-retention`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Compaction {
     /// `periodic` or `revision`.
     #[serde(default = "periodic")]
     pub(crate) mode: String,
-    /// A time such as `1h`, or hours; or a number of revisions. 0: all is kept.
+    /// A duration such as `1h`, a number of hours, or a number of revisions. 0 keeps all history.
     #[serde(deserialize_with = "text_or_number")]
     pub(crate) retention: String,
 }
@@ -159,34 +159,36 @@ fn text_or_number<'de, D: serde::Deserializer<'de>>(from: D) -> Result<String, D
 }
 
 impl Compaction {
-    /// The same for the node.
+    /// Converts the settings to the compaction controller's type.
     pub(crate) fn parse(&self) -> Result<Option<AutoCompaction>> {
         AutoCompaction::parse(&input::trim(&self.mode).to_ascii_lowercase(), input::trim(&self.retention))
             .map_err(|error| Failure::new(format!("auto-compaction: {error}")))
     }
 }
 
-/// When a node takes snapshots of its own accord, and what stays in its log then.
+/// When a node takes automatic snapshots, and how much of the log it keeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default, rename_all = "kebab-case")]
 pub(crate) struct Snapshots {
-    /// After so many entries since the last one; 0: never of its own accord. As etcd's `snapshot-count`.
+    /// Entries between snapshots; 0 disables automatic snapshots. Same as etcd's `snapshot-count`.
     pub(crate) entries: u64,
-    /// Or when they have so many bytes.
+    /// Bytes of entries that also trigger a snapshot.
     pub(crate) bytes: u64,
-    /// So many entries before a snapshot stay in the log, for nodes that lag a little. As etcd's `snapshot-catchup-entries`.
+    /// Entries kept before a snapshot, for slightly lagging followers. Same as etcd's
+    /// `snapshot-catchup-entries`.
     pub(crate) keep_entries: u64,
-    /// So many bytes a second are written of those taken, sent and received, each; 0: as fast as it goes, at the cost of clients.
+    /// Rate limit in bytes per second, applied separately to taking, sending and receiving snapshots. 0 is
+    /// unlimited, which can slow down clients.
     pub(crate) rate: u64,
 }
 
-/// What [`Snapshots::entries`] is unless told otherwise.
+/// Default of [`Snapshots::entries`].
 pub(crate) const SNAPSHOT_ENTRIES: u64 = 100_000;
-/// What [`Snapshots::bytes`] is unless told otherwise.
+/// Default of [`Snapshots::bytes`].
 pub(crate) const SNAPSHOT_BYTES: u64 = 64 << 20;
-/// What [`Snapshots::keep_entries`] is unless told otherwise.
+/// Default of [`Snapshots::keep_entries`].
 pub(crate) const SNAPSHOT_KEEP: u64 = 10_000;
-/// What [`Snapshots::rate`] is unless told otherwise.
+/// Default of [`Snapshots::rate`].
 pub(crate) const SNAPSHOT_RATE: u64 = 32 << 20;
 
 impl Default for Snapshots {
@@ -205,7 +207,7 @@ impl Snapshots {
         *self == Self::default()
     }
 
-    /// The same for the node.
+    /// Converts the settings to the runtime's policy.
     pub(crate) fn policy(self) -> SnapshotPolicy {
         let Self { entries, bytes, keep_entries, rate: _ } = self;
         let policy = SnapshotPolicy { keep_entries, ..SnapshotPolicy::default() };
@@ -216,7 +218,7 @@ impl Snapshots {
         }
     }
 
-    /// How much they may take of the process.
+    /// Returns the process-wide snapshot limits.
     pub(crate) fn limits(self) -> SnapshotLimits {
         let rate = NonZeroU64::new(self.rate);
         SnapshotLimits { take_rate: rate, send_rate: rate, receive_rate: rate, ..SnapshotLimits::default() }
@@ -238,13 +240,13 @@ impl Snapshots {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Member {
-    /// Its id.
+    /// The node id.
     #[serde(deserialize_with = "node_id")]
     pub(crate) id: u64,
-    /// Where its peers find it, as a `PeerAddress` is written. A name is looked up at each dial.
+    /// The peer address, in `PeerAddress` syntax. A host name is resolved on each dial.
     #[serde(deserialize_with = "host_port")]
     pub(crate) peer: String,
-    /// Where clients find it, as a URL; told to clients that ask.
+    /// The client URL advertised in the member list.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "client_url")]
     pub(crate) client: Option<String>,
 }
@@ -253,7 +255,7 @@ impl NodeConfig {
     /// Reads a file. Relative paths in it are relative to the file.
     ///
     /// # Errors
-    /// If it can't be read or is not a valid configuration: says the file, the line and the field.
+    /// If the file is unreadable or invalid. The error names the file, the line and the field.
     pub(crate) fn read(path: &Path) -> Result<Self> {
         let text = input::file::read(path).context(format_args!("can't read {}", path.display()))?;
         let mut config: Self = from_toml(&text, path)?;
@@ -274,22 +276,22 @@ impl NodeConfig {
         Ok(config)
     }
 
-    /// Rules between fields.
+    /// Checks the constraints between fields.
     pub(crate) fn validate(&self) -> Result<()> {
         let mut ids = BTreeSet::new();
         for member in &self.members {
             if !ids.insert(member.id) {
-                return Err(Failure::new(format!("members: node {} is there twice", member.id)));
+                return Err(Failure::new(format!("members: node {} is listed twice", member.id)));
             }
         }
         if !ids.contains(&self.id) {
-            return Err(Failure::new(format!("members: this node, id {}, is not among them", self.id)));
+            return Err(Failure::new(format!("members: this node, id {}, is not listed", self.id)));
         }
         if self.members.len() > 1 && self.tls.is_none() {
             return Err(Failure::new("tls: a node that has peers needs ca, cert and key"));
         }
-        if let Some(threads) = self.threads.filter(|threads| !(1..=MOST_THREADS).contains(threads)) {
-            return Err(Failure::new(format!("threads: from 1 to {MOST_THREADS}, not {threads}")));
+        if let Some(threads) = self.threads.filter(|threads| !(1..=MAX_THREADS).contains(threads)) {
+            return Err(Failure::new(format!("threads: must be from 1 to {MAX_THREADS}, not {threads}")));
         }
         self.auto_compaction.as_ref().map_or(Ok(None), Compaction::parse)?;
         self.limits.check().map_err(|error| Failure::new(format!("limits: {error}")))?;
@@ -305,7 +307,7 @@ impl NodeConfig {
         }
     }
 
-    /// How many bytes the state may take.
+    /// Returns the state size quota, in bytes.
     pub(crate) fn quota(&self) -> u64 {
         match self.quota_backend_bytes {
             0 => QUOTA_BYTES,
@@ -326,7 +328,7 @@ pub(crate) fn from_toml<T: DeserializeOwned>(text: &str, path: &Path) -> Result<
     input::file::from_toml(text).map_err(|error| Failure::new(format!("{}, {error}", path.display())))
 }
 
-/// Writes a TOML file that begins with `head`: all of it or nothing, and durable.
+/// Atomically and durably writes a TOML file that starts with `head`.
 pub(crate) fn write(path: &Path, head: &str, content: &impl Serialize) -> Result {
     let text = toml::to_string(content).context(path.display())?;
     let new = path.with_extension("new");
@@ -349,7 +351,7 @@ const fn max_learners() -> usize {
     MAX_LEARNERS
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "as serde calls it")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 const fn is_max_learners(count: &usize) -> bool {
     *count == MAX_LEARNERS
 }
@@ -358,7 +360,7 @@ fn is_usual(limits: &Limits) -> bool {
     *limits == Limits::default()
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "as serde calls it")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 const fn is_zero(quota: &i64) -> bool {
     *quota == 0
 }
@@ -376,15 +378,15 @@ fn default_peer() -> SocketAddr {
 fn format<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
     match u32::deserialize(deserializer)? {
         FORMAT => Ok(FORMAT),
-        other => {
-            Err(serde::de::Error::custom(format_args!("unknown format {other}; this version knows {FORMAT}")))
-        }
+        other => Err(serde::de::Error::custom(format_args!(
+            "unknown format {other}; this version supports {FORMAT}"
+        ))),
     }
 }
 
 fn node_id<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     match u64::deserialize(deserializer)? {
-        0 => Err(serde::de::Error::custom("node ids begin at 1")),
+        0 => Err(serde::de::Error::custom("node ids start at 1")),
         id => Ok(id),
     }
 }
@@ -427,20 +429,20 @@ pub(crate) mod cluster_id {
 
     use crate::cli::failure::{Context as _, Result as Outcome};
 
-    /// One that was never used.
+    /// Generates a random, nonzero id.
     pub(crate) fn random() -> Outcome<u64> {
         let mut bytes = [0; 8];
         let read = File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut bytes));
-        read.context("no randomness for a cluster id: /dev/urandom")?;
+        read.context("can't generate a cluster id: /dev/urandom")?;
         Ok(u64::from_ne_bytes(bytes).max(1))
     }
 
-    /// The digits of one as a store has it.
+    /// Formats a store's 128-bit cluster id.
     pub(crate) fn show_wide(id: u128) -> String {
         u64::try_from(id).map_or_else(|_| format!("{id:032x}"), show)
     }
 
-    /// Parses the digits; zero is no cluster.
+    /// Parses an id. Zero is invalid.
     pub(crate) fn parse(text: &str) -> Result<u64, String> {
         let text = crate::input::trim(text);
         let digits = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
@@ -450,7 +452,7 @@ pub(crate) mod cluster_id {
         }
     }
 
-    /// The digits.
+    /// Formats an id.
     pub(crate) fn show(id: u64) -> String {
         format!("{id:016x}")
     }
@@ -511,7 +513,7 @@ client = "http://127.0.0.1:2389"
     }
 
     #[test]
-    fn a_good_file_is_read_and_written_back() {
+    fn a_valid_file_round_trips() {
         let config = read(GOOD).unwrap();
         assert_eq!((config.id, config.cluster), (2, 0x00c0_ffee_00c0_ffee));
         assert_eq!(config.listen_peer.to_string(), DEFAULT_PEER);
@@ -527,7 +529,7 @@ client = "http://127.0.0.1:2389"
     }
 
     #[test]
-    fn snapshots_are_as_often_as_it_says() {
+    fn snapshot_settings_are_applied_and_validated() {
         let with = |text: &str| read(&GOOD.replacen("[tls]", &format!("[snapshots]\n{text}\n[tls]"), 1));
         let config = with("entries = 500\nkeep-entries = 7").unwrap();
         let policy = config.snapshots.policy();
@@ -559,7 +561,7 @@ client = "http://127.0.0.1:2389"
         );
         assert_eq!(
             refused("format = 1", "format = 7"),
-            ", line 1: unknown format 7; this version knows 1 (at `format = 7`)"
+            ", line 1: unknown format 7; this version supports 1 (at `format = 7`)"
         );
         assert!(refused("id = 2\n", "").contains("missing field `id`"));
         assert!(refused("00c0ffee00c0ffee", "c0ffee").contains("line 3: \"c0ffee\" is not a cluster id"));
@@ -572,11 +574,11 @@ client = "http://127.0.0.1:2389"
         );
         assert!(refused("127.0.0.1:2391", "2391").contains("line 6: invalid socket address"));
         for wrong in ["threads = 0", "threads = 1025"] {
-            assert!(refused("threads = 3", wrong).starts_with(": threads: from 1 to 1024, not "));
+            assert!(refused("threads = 3", wrong).starts_with(": threads: must be from 1 to 1024, not "));
         }
-        assert!(refused("id = 1", "id = 0").contains("line 20: node ids begin at 1"));
-        assert_eq!(refused("id = 1", "id = 2"), ": members: node 2 is there twice");
-        assert_eq!(refused("id = 2", "id = 3"), ": members: this node, id 3, is not among them");
+        assert!(refused("id = 1", "id = 0").contains("line 20: node ids start at 1"));
+        assert_eq!(refused("id = 1", "id = 2"), ": members: node 2 is listed twice");
+        assert_eq!(refused("id = 2", "id = 3"), ": members: this node, id 3, is not listed");
         assert!(refused("id = 2", "id = = 2").contains("line 2: "));
         assert!(refused("key = \"client/key.pem\"\n", "").contains("line 14: missing field `key`"));
         let (before, tls) = GOOD.split_once("[tls]").unwrap();

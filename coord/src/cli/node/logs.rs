@@ -1,4 +1,4 @@
-//! What a node writes about itself.
+//! Log output of a node.
 
 use std::{fmt::Debug, io};
 
@@ -21,28 +21,28 @@ use crate::{
     input,
 };
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub(crate) enum LogFormat {
-    /// For people
+    /// Human-readable text
     #[default]
     Text,
-    /// For programs: one object a line
+    /// One JSON object per line
     Json,
 }
 
-/// Logs to stderr from now on: what `RUST_LOG` asks for, or else everything from `info` up. Spans go to `otel` as well,
-/// whatever is logged.
+/// Starts logging to stderr, filtered by `RUST_LOG` (default: `info`). Spans also go to `otel`, regardless of
+/// the filter.
 ///
 /// # Errors
-/// If `RUST_LOG` can't be read.
+/// If `RUST_LOG` is invalid.
 pub(crate) fn start(format: LogFormat, otel: Option<&Otel>) -> Result {
     let wanted = std::env::var("RUST_LOG").unwrap_or_default();
     let directives: Vec<&str> = wanted.split(',').map(input::trim).collect();
     let filter =
         EnvFilter::try_new(if directives == [""] { "info".to_owned() } else { directives.join(",") })
             .map_err(|error| Failure::new(format!("RUST_LOG=\"{wanted}\": {error}")))?;
-    // Whoever reads stderr may be gone, which must not end a node: nothing is said about it there.
+    // A closed stderr must not stop the node, so write errors are not reported.
     let layer = fmt::layer::<Registry>().with_writer(io::stderr).log_internal_errors(false);
     let lines = match format {
         LogFormat::Text => {
@@ -51,7 +51,7 @@ pub(crate) fn start(format: LogFormat, otel: Option<&Otel>) -> Result {
         }
         LogFormat::Json => layer.json().flatten_event(true).boxed(),
     };
-    // The filter is that of the lines alone.
+    // The filter applies only to log lines, not to exported spans.
     let mut layers = vec![lines.with_filter(filter).boxed()];
     layers.extend(otel.map(Otel::layer));
     tracing_subscriber::registry().with(layers).init();

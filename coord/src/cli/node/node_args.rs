@@ -1,4 +1,4 @@
-//! The flags that say what one node is: for `serve` and `restore`.
+//! Node configuration flags, shared by `serve` and `restore`.
 
 use std::{net::SocketAddr, path::PathBuf};
 
@@ -10,80 +10,81 @@ use crate::cli::{
     values::{self, List},
 };
 
-/// What a node is, in a file or in flags. Whoever takes these has a flag `cluster` as well.
+/// A node's configuration, as a file or as flags. A command that uses these must also define `--cluster`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct NodeArgs {
-    /// Read everything from this file
+    /// Read the node's configuration from this file
     #[arg(long, value_name = "FILE", conflicts_with_all = ["id", "cluster", "data", "listen_client", "listen_peer",
         "threads", "peer", "client_url", "ca", "cert", "key", "client_tls_cert", "client_tls_key", "client_tls_ca",
         "snapshot_entries", "snapshot_bytes", "snapshot_keep", "snapshot_rate"])]
     pub(crate) config: Option<PathBuf>,
 
-    /// The node's id, from 1
+    /// Node id, starting at 1
     #[arg(long, value_name = "ID", required_unless_present = "config", value_parser = clap::value_parser!(u64).range(1..))]
     id: Option<u64>,
-    /// The directory of the node's store
+    /// Data directory
     #[arg(long, value_name = "DIR", required_unless_present = "config")]
     data: Option<PathBuf>,
-    /// Where to serve clients
+    /// Listen address for clients
     #[arg(long, value_name = "IP:PORT", default_value = config::DEFAULT_CLIENT, value_parser = values::listen_address)]
     listen_client: SocketAddr,
-    /// Where to meet peers
+    /// Listen address for peers
     #[arg(long, value_name = "IP:PORT", default_value = config::DEFAULT_PEER, value_parser = values::listen_address)]
     listen_peer: SocketAddr,
-    /// How many threads serve clients and peers [default: one for each core]
+    /// Worker threads for clients and peers [default: one per core]
     #[arg(long, value_name = "COUNT")]
     threads: Option<u16>,
-    /// Another node, and where it meets its peers; repeat it, or separate several with commas. A name is looked up whenever the node is dialled
+    /// Id and peer address of another node; repeat the flag or separate with commas. A host name is resolved
+    /// on each connection attempt
     #[arg(long, value_name = "ID=HOST:PORT", value_parser = values::peers, requires = "ca")]
     peer: Vec<List<(u64, String)>>,
-    /// Where a node serves clients, to be told to clients that ask; repeat it, or separate several with commas
+    /// Client URL to advertise for a node; repeat the flag or separate with commas
     #[arg(long, value_name = "ID=URL", value_parser = values::client_urls)]
     client_url: Vec<List<(u64, String)>>,
-    /// The cluster's certificate authority, PEM
+    /// CA certificate of the cluster (PEM)
     #[arg(long, value_name = "FILE", requires = "cert")]
     ca: Option<PathBuf>,
-    /// The node's certificate, PEM
+    /// Peer certificate of this node (PEM)
     #[arg(long, value_name = "FILE", requires = "key")]
     cert: Option<PathBuf>,
-    /// Its private key, PEM
+    /// Private key for --cert (PEM)
     #[arg(long, value_name = "FILE", requires = "ca")]
     key: Option<PathBuf>,
-    /// Serve clients with TLS, and show them this certificate, PEM
+    /// Serve clients over TLS with this certificate (PEM)
     #[arg(long, value_name = "FILE", requires = "client_tls_key")]
     client_tls_cert: Option<PathBuf>,
-    /// Its private key, PEM
+    /// Private key for --client-tls-cert (PEM)
     #[arg(long, value_name = "FILE", requires = "client_tls_cert")]
     client_tls_key: Option<PathBuf>,
-    /// Let in only clients with a certificate of one of these authorities, PEM
+    /// Require client certificates issued by one of these CAs (PEM)
     #[arg(long, value_name = "FILE", requires = "client_tls_cert")]
     client_tls_ca: Option<PathBuf>,
-    /// Take a snapshot after so many log entries; 0: never
+    /// Take a snapshot after this many log entries; 0 disables automatic snapshots
     #[arg(long, value_name = "COUNT", default_value_t = config::SNAPSHOT_ENTRIES)]
     snapshot_entries: u64,
-    /// Or when they have so many bytes
+    /// Also take a snapshot after this many bytes of log entries
     #[arg(long, value_name = "BYTES", default_value_t = config::SNAPSHOT_BYTES)]
     snapshot_bytes: u64,
-    /// Keep so many entries before a snapshot, for nodes that lag a little
+    /// Log entries to keep before a snapshot, for slightly lagging followers
     #[arg(long, value_name = "COUNT", default_value_t = config::SNAPSHOT_KEEP)]
     snapshot_keep: u64,
-    /// Write, send and receive so many bytes of snapshots a second; 0: as fast as it goes
+    /// Rate limit for writing, sending and receiving snapshots, in bytes per second; 0 is unlimited
     #[arg(long, value_name = "BYTES", default_value_t = config::SNAPSHOT_RATE)]
     snapshot_rate: u64,
 }
 
 impl NodeArgs {
-    /// The configuration; `cluster` is what the flag says.
+    /// Builds the configuration. `cluster` is the value of `--cluster`.
     ///
     /// # Errors
-    /// If it is none.
+    /// If the configuration is invalid.
     pub(crate) fn config(self, cluster: Option<u64>) -> Result<NodeConfig> {
         if let Some(path) = self.config {
             return NodeConfig::read(&path);
         }
-        // clap has seen to it that they are there.
+        // clap already requires these flags.
         let (Some(id), Some(cluster), Some(data)) = (self.id, cluster, self.data) else {
-            return Err(Failure::new("--id, --cluster and --data are needed, or --config"));
+            return Err(Failure::new("either --config or all of --id, --cluster and --data are required"));
         };
         let tls = match (self.ca, self.cert, self.key) {
             (Some(ca), Some(cert), Some(key)) => Some(Tls { ca, cert, key }),

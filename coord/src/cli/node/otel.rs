@@ -1,7 +1,7 @@
-//! Spans, sent to an OpenTelemetry collector.
+//! Exports spans to an OpenTelemetry collector.
 //!
-//! They are those of [`quorate_runtime_tokio::trace`] and of the services, whatever is logged; on all nodes those of one
-//! request are one trace, which the client may have begun.
+//! The spans come from [`quorate_runtime_tokio::trace`] and the services, regardless of the log filter. The
+//! spans of one request form a single trace across all nodes, which the client may have started.
 
 #[cfg(feature = "otel")]
 pub(super) use export::Otel;
@@ -33,21 +33,21 @@ mod export {
 
     use crate::cli::{Failure, Result};
 
-    /// How long a node that stops waits for the collector to take the last spans. With it an orderly stop still ends before
-    /// a supervisor loses its patience.
-    const PATIENCE: Duration = Duration::from_secs(1);
+    /// How long a stopping node waits to flush its spans. Short enough that a graceful shutdown finishes
+    /// before the supervisor's timeout.
+    const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-    /// The way to a collector.
+    /// The span exporter.
     #[derive(Debug)]
     pub(in crate::cli) struct Otel {
         provider: SdkTracerProvider,
     }
 
     impl Otel {
-        /// To the collector at `endpoint` (OTLP over gRPC), as node `id`.
+        /// Creates an exporter for node `id` that sends to `endpoint` (OTLP over gRPC).
         ///
         /// # Errors
-        /// If that is no URL.
+        /// If `endpoint` is not a URL.
         pub(in crate::cli) fn new(endpoint: &str, id: u64) -> Result<Self> {
             let exporter =
                 SpanExporter::builder().with_tonic().with_endpoint(crate::input::url(endpoint)).build();
@@ -62,7 +62,7 @@ mod export {
                 .build();
             let provider = SdkTracerProvider::builder()
                 .with_batch_exporter(exporter)
-                // What a client has begun is taken down if the client does so.
+                // A trace started by a client follows the client's sampling decision.
                 .with_sampler(Sampler::ParentBased(Box::new(Sampler::AlwaysOn)))
                 .with_resource(resource)
                 .build();
@@ -70,7 +70,7 @@ mod export {
             Ok(Self { provider })
         }
 
-        /// What hands the spans over.
+        /// Returns the layer that feeds spans to the exporter.
         pub(in crate::cli) fn layer<S>(&self) -> Box<dyn Layer<S> + Send + Sync>
         where
             S: Subscriber + for<'a> LookupSpan<'a> + Send + Sync,
@@ -80,17 +80,17 @@ mod export {
             tracing_opentelemetry::layer().with_tracer(tracer).with_filter(wanted).boxed()
         }
 
-        /// Sends what was not sent yet, if the collector takes it at once.
+        /// Flushes pending spans, with a short timeout.
         pub(in crate::cli) async fn end(self) {
-            let end = move || self.provider.shutdown_with_timeout(PATIENCE);
+            let end = move || self.provider.shutdown_with_timeout(FLUSH_TIMEOUT);
             let ended = tokio::task::spawn_blocking(end).await;
             if let Ok(Err(error)) = ended {
-                tracing::warn!(%error, "the last spans could not be sent");
+                tracing::warn!(%error, "failed to flush spans");
             }
         }
     }
 
-    /// Between OpenTelemetry's idea of a context and the runtime's.
+    /// Converts between OpenTelemetry's and the runtime's trace contexts.
     #[derive(Debug)]
     struct Contexts;
 
@@ -112,7 +112,7 @@ mod export {
                 true,
                 TraceState::NONE,
             );
-            // Only of a span that OpenTelemetry doesn't see, which needs no parent.
+            // This fails only for a span that OpenTelemetry does not track, which needs no parent.
             let _unseen = span.set_parent(Context::new().with_remote_span_context(parent));
         }
     }
@@ -125,17 +125,19 @@ mod none {
 
     use crate::cli::{Failure, Result};
 
-    /// This program was built without it.
+    /// Placeholder for builds without the `otel` feature.
     #[derive(Debug)]
     pub(in crate::cli) enum Otel {}
 
     impl Otel {
-        /// Says so.
+        /// Reports that the feature is missing.
         ///
         /// # Errors
         /// Always.
         pub(in crate::cli) fn new(_endpoint: &str, _id: u64) -> Result<Self> {
-            Err(Failure::new("--otlp: this program was built without it: build with `--features otel`"))
+            Err(Failure::new(
+                "--otlp: this binary was built without OpenTelemetry support: build with `--features otel`",
+            ))
         }
 
         pub(in crate::cli) fn layer<S: Subscriber>(&self) -> Box<dyn Layer<S> + Send + Sync> {

@@ -1,4 +1,4 @@
-//! The flight recorder's flags, and copies of what it has on request.
+//! Flight recorder flags, and dumps of the recording on SIGUSR1.
 
 use std::path::PathBuf;
 
@@ -9,52 +9,53 @@ use tracing::{error, info};
 
 use crate::cli::{Result, failure::Context as _};
 
-/// How a node is recorded.
+/// Flight recorder flags of `quorate serve`.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct RecordArgs {
-    /// Record all that the node's core is told, in this directory, for `quorate-sim flight`: see below
+    /// Record all inputs of the Raft core in this directory, for `quorate-sim flight` (see below)
     #[arg(long, value_name = "DIR")]
     record: Option<PathBuf>,
     #[command(flatten)]
-    how: How,
-    /// Record what it did as well, not only a digest of that: several times as big
+    how: RecordOptions,
+    /// Also record the core's actions instead of only their digest; several times larger
     #[arg(long, requires = "record")]
     record_actions: bool,
 }
 
-/// What `quorate dev` has as well.
+/// Flight recorder flags shared with `quorate dev`.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct How {
-    /// How many bytes of it are kept: the oldest go first
+pub(crate) struct RecordOptions {
+    /// Maximum size of the recording; the oldest data is dropped first
     #[arg(long, value_name = "BYTES", requires = "record", default_value_t = 64 << 20,
           value_parser = clap::value_parser!(u64).range(64 << 10..))]
     record_bytes: u64,
-    /// Leave out what clients have written: only how long it is
+    /// Record only the length of client data, not its contents
     #[arg(long, requires = "record")]
     record_redact: bool,
 }
 
 impl RecordArgs {
-    /// The recorder, if one is wanted.
+    /// Returns the recorder's settings, if recording is enabled.
     pub(crate) fn recording(&self) -> Option<Recording> {
-        let Self { record, how: How { record_bytes, record_redact }, record_actions } = self;
+        let Self { record, how: RecordOptions { record_bytes, record_redact }, record_actions } = self;
         let payloads = if *record_redact { Payloads::LeftOut } else { Payloads::Kept };
         let recording = Recording::to_dir(record.as_ref()?);
         Some(recording.max_bytes(*record_bytes).payloads(payloads).actions(*record_actions))
     }
 
-    /// Watches for requests of copies: from now on SIGUSR1 doesn't end the process, whether anything is recorded or not.
+    /// Starts listening for dump requests. From now on SIGUSR1 does not end the process, even without
+    /// `--record`.
     ///
     /// # Errors
-    /// If signals can't be handled.
+    /// If the signal handler can't be installed.
     pub(crate) fn requests(&self) -> Result<Requests> {
         let asked = signal(SignalKind::user_defined1()).context("can't handle signals")?;
         Ok(Requests { dir: self.record.clone(), asked })
     }
 }
 
-impl How {
-    /// The flags of `quorate serve` that say the same.
+impl RecordOptions {
+    /// Returns the equivalent flags for `quorate serve`.
     pub(crate) fn flags(&self) -> Vec<String> {
         let mut flags = vec!["--record-bytes".to_owned(), self.record_bytes.to_string()];
         flags.extend(self.record_redact.then(|| "--record-redact".to_owned()));
@@ -62,19 +63,19 @@ impl How {
     }
 }
 
-/// Somebody may want a copy: SIGUSR1.
+/// Dump requests, which arrive as SIGUSR1.
 pub(crate) struct Requests {
-    /// Where the recording is, if there is one.
+    /// The recording's directory, if recording is enabled.
     dir: Option<PathBuf>,
     asked: Signal,
 }
 
 impl Requests {
-    /// Makes one whenever it is asked for, or has been since the watch began.
+    /// Dumps the recording for each request, including one that arrived before this call.
     pub(crate) async fn serve(mut self, node: Node<Machine>) {
         while self.asked.recv().await.is_some() {
             let Some(dir) = &self.dir else {
-                info!("SIGUSR1: this node records nothing, so there is nothing to copy (see --record)");
+                info!("SIGUSR1: recording is disabled, so there is nothing to dump (see --record)");
                 continue;
             };
             let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
@@ -82,9 +83,9 @@ impl Requests {
             match node.dump_recording(&to).await {
                 Ok(dump) => {
                     let (segments, bytes) = (dump.segments, dump.bytes);
-                    info!(dir = %to.display(), segments, bytes, "the recording was copied");
+                    info!(dir = %to.display(), segments, bytes, "recording dumped");
                 }
-                Err(why) => error!(%why, "the recording was not copied"),
+                Err(why) => error!(%why, "failed to dump the recording"),
             }
         }
     }

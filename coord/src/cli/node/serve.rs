@@ -1,4 +1,4 @@
-//! `quorate serve`: one node.
+//! `quorate serve`: runs one node.
 
 use std::{
     collections::BTreeMap,
@@ -36,100 +36,100 @@ use super::{
     otel::Otel,
     recording::RecordArgs,
     supervise::{self, Event},
-    upkeep_args::{self, Begin, UpkeepArgs},
+    upkeep_args::{self, FirstStart, UpkeepArgs},
 };
 use crate::cli::{Failure, Result, failure::Context as _, values};
 
-/// Connections that may wait to be accepted.
+/// The TCP listen backlog.
 const BACKLOG: u32 = 1024;
 
-/// Bytes of the log's file that are kept in memory: only followers that are far behind read there, and they read it in order.
+/// Size of the store's page cache, in bytes. It is small because only lagging followers cause reads of the
+/// log file, and those are sequential.
 const STORE_CACHE: usize = 4 << 20;
 
 const EXAMPLES: &str = "\
-The file of --config is TOML; paths in it are relative to it:
+The --config file is TOML. Paths in it are relative to the file:
 
   format = 1
   id = 1                            # from 1, never used before in this cluster
-  cluster = \"00c0ffee00c0ffee\"      # 16 hexadecimal digits, on all nodes
-  data = \"store\"                    # the directory of the node's store
+  cluster = \"00c0ffee00c0ffee\"      # 16 hexadecimal digits, same on all nodes
+  data = \"store\"                    # data directory
   listen-client = \"127.0.0.1:2379\"  # TCP, etcd's v3 API
   listen-peer = \"127.0.0.1:2380\"    # UDP, QUIC with mutual TLS
-  metrics = \"127.0.0.1:2381\"        # TCP, HTTP, for Prometheus; none without it
-  threads = 2                       # that serve clients and peers; without it one for each core
-  quota-backend-bytes = 2147483648  # at this size of the state writes are refused
+  metrics = \"127.0.0.1:2381\"        # TCP, HTTP, for Prometheus; default: off
+  threads = 2                       # for clients and peers; default: one per core
+  quota-backend-bytes = 2147483648  # state size at which writes are refused
   auth-token-ttl = 300              # seconds until an unused token expires
-  [auto-compaction]                 # without it all revisions are kept
-  mode = \"periodic\"               # or \"revision\"
-  retention = \"1h\"                # or how many revisions
-  [limits]                          # what all clients together may have of this node; these are the defaults
-  connections = 10000
-  requests = 2048                   # for keys, and for new leases
-  streams = 50000                   # of each kind; and who waits for a lock or an election
-  watches = 100000
-  leases = 100000                   # in the whole cluster
-  snapshots = 2                     # that are sent at a time
-  answer-bytes = 268435456          # of long answers on their way
-  request-bytes = 1572864
-  request-seconds = 30              # until it must have come as a whole
-  txn-ops = 128
-  [tls]                             # a node that is alone needs none
-  ca = \"ca.pem\"
-  cert = \"node.pem\"       # for node-1.00c0ffee00c0ffee.quorate.internal
-  key = \"node.key\"
-  [client-tls]                      # without it clients are served without TLS
-  cert = \"server.pem\"     # what clients are shown, for the names that they use
-  key = \"server.key\"
-  ca = \"clients.pem\"      # if there: each client must have a certificate of it
-  [[members]]                       # all at the beginning, this node included;
-                                    # who comes later needs this only to --join
-  id = 1
-  peer = \"127.0.0.1:2380\"
-  client = \"https://127.0.0.1:2379\" # told to clients that ask
+  [auto-compaction]                 # default: keep all revisions
+    mode = \"periodic\"               # or \"revision\"
+    retention = \"1h\"                # or a number of revisions
+  [limits]                          # totals for all clients of this node; defaults shown
+    connections = 10000
+    requests = 2048                 # concurrent key requests and lease grants
+    streams = 50000                 # per kind; also lock and election waiters
+    watches = 100000
+    leases = 100000                 # in the whole cluster
+    snapshots = 2                   # concurrent snapshot downloads
+    answer-bytes = 268435456        # large responses in flight
+    request-bytes = 1572864
+    request-seconds = 30            # time to receive a whole request
+    txn-ops = 128
+  [tls]                             # for peers; a single node needs none
+    ca = \"ca.pem\"
+    cert = \"node.pem\"               # for node-1.00c0ffee00c0ffee.quorate.internal
+    key = \"node.key\"
+  [client-tls]                      # default: serve clients without TLS
+    cert = \"server.pem\"             # for the host names that clients use
+    key = \"server.key\"
+    ca = \"clients.pem\"              # optional: require client certificates of this CA
+  [[members]]                       # all initial members, including this node;
+                                    # a node added later needs them only for --join
+    id = 1
+    peer = \"127.0.0.1:2380\"
+    client = \"https://127.0.0.1:2379\" # advertised to clients
 
-A peer's HOST may be a name: it is looked up whenever that node is dialled, so
-its address may change. A certificate of [tls] is for one node of one cluster,
-whatever its address. The files of [tls] and [client-tls] (as flags: --ca,
---cert, --key, --client-tls-…) are reloaded within seconds of a change, and at
-once on SIGHUP. If they can't be used, the node logs why and keeps the previous
+A peer's HOST may be a name. It is resolved on each connection attempt, so its
+address may change. A [tls] certificate identifies one node of one cluster,
+regardless of address. The files of [tls] and [client-tls] (as flags: --ca, --cert,
+--key, --client-tls-…) are reloaded within seconds of a change, and at once on
+SIGHUP. If they can't be used, the node logs why and keeps the previous
 certificates.
 
-`quorate dev` writes such a file for each of its nodes, with certificates, and
-`quorate ca issue` for one that is to join. Who is a member after the first start
-is in the cluster's state: `quorate member`. A node whose store is lost must not be
-given a new one under its id: it would forget what it has acknowledged, and whom
-it voted for. Remove it, and add it again.
+`quorate dev` writes such a file and certificates for each of its nodes, and
+`quorate ca issue` does so for a joining node. After the first start, the
+membership is part of the replicated state: see `quorate member`. If a node loses
+its store, do not give it a new one under the same id, because it would forget its
+votes and the entries it acknowledged. Remove the member and add it again.
 
-Clients are served on this machine only and without TLS, unless told otherwise;
-who they are is looked at once `quorate auth enable` was run. At their port are etcd's HTTP/JSON gateway, too
-(/v3/kv/range and so on), and its pages /version, /health, /livez and /readyz.
-SIGTERM and SIGINT (Ctrl-C) stop the node in an orderly way: if it leads, it
-hands over first.
-Metrics, if they are served, are at http://IP:PORT/metrics for whoever asks, and
-at /metrics of the port for clients.
-RUST_LOG chooses what is logged (default: info).
+By default, clients are served on this machine only and without TLS. They are
+authenticated only after `quorate auth enable`. The client port also serves etcd's
+HTTP/JSON gateway (/v3/kv/range and so on), /version, /health, /livez and /readyz.
+SIGTERM and SIGINT (Ctrl-C) stop the node gracefully; a leader first transfers
+leadership.
 
-Each write is a trace, from the request over the leader's log to the reply, on
-all nodes the same; one that a client has begun, with the header traceparent
-(W3C Trace Context), goes on. With --otlp it is sent to a collector, if the
-program was built with `--features otel`; RUST_LOG=info,quorate::trace=debug
-shows in the log to which a line belongs.
+If metrics are enabled, they are served without authentication at
+http://IP:PORT/metrics, and also at /metrics on the client port.
 
---record DIR is a flight recorder, made to be left on. `quorate-sim flight DIR`
-replays it step by step, with the invariants that it can decide; so it is what
-to add to a report of something that should not have happened. It keeps the
-newest of what has happened, over restarts too, up to --record-bytes. SIGUSR1
-has a copy made of it, DIR/dump-N (without --record it is only logged), and an
-end that should not be leaves one in DIR/group-0/kept-N. Whatever becomes of it, the node goes on. What clients have
-written is in it, unless --record-redact leaves that out.
+RUST_LOG sets the log filter (default: info). Each write is one trace across all
+nodes, from the request through the leader's log to the response. A client can
+continue its own trace with the traceparent header (W3C Trace Context). --otlp
+exports traces to a collector, if the binary was built with `--features otel`.
+RUST_LOG=info,quorate::trace=debug shows which trace a log line belongs to.
+
+--record DIR enables the flight recorder, which is designed to stay on.
+`quorate-sim flight DIR` replays a recording step by step and checks the invariants
+that it can decide, so attach the recording to bug reports. The recorder keeps the
+newest --record-bytes, across restarts. SIGUSR1 copies the recording to DIR/dump-N
+(without --record, the signal is only logged), and an abnormal stop leaves a copy
+in DIR/group-0/kept-N. A recorder failure never stops the node. The recording
+contains client data unless --record-redact is set.
 
 Examples:
-  quorate serve --config node-1/node.toml --bootstrap    the very first start
-  quorate serve --config node-1/node.toml                ever after
-  quorate serve --config node-4/node.toml --join         the first start of a
-                                            node that was added later
+  quorate serve --config node-1/node.toml --bootstrap    first start
+  quorate serve --config node-1/node.toml                every later start
+  quorate serve --config node-4/node.toml --join         first start of an added node
   quorate serve --id 1 --cluster 00c0ffee00c0ffee --data ./one --bootstrap
-                                            a cluster of one, without peers
+                                                         a single-node cluster
   quorate serve --id 1 --cluster 00c0ffee00c0ffee --data ./n1 --bootstrap \\
       --listen-peer 10.0.0.1:2380 --peer 2=10.0.0.2:2380 --peer 3=10.0.0.3:2380 \\
       --ca ca.pem --cert n1.pem --key n1.key
@@ -143,7 +143,7 @@ Examples:
 pub(crate) struct Args {
     #[command(flatten)]
     node: NodeArgs,
-    /// The cluster's id: 16 hexadecimal digits
+    /// Cluster id (16 hexadecimal digits)
     #[arg(long, value_name = "HEX", required_unless_present = "config", value_parser = config::cluster_id::parse)]
     cluster: Option<u64>,
     /// Seconds until an unused auth token expires; overrides the file [default, and 0: 300]
@@ -151,33 +151,44 @@ pub(crate) struct Args {
     auth_token_ttl: Option<u64>,
 
     #[command(flatten)]
-    begin: Begin,
+    first_start: FirstStart,
     #[command(flatten)]
     upkeep: UpkeepArgs,
     #[command(flatten)]
     record: RecordArgs,
-    /// Serve metrics for Prometheus here [default without IP:PORT: 127.0.0.1:2381]
+    /// Serve Prometheus metrics at this address [default without IP:PORT: 127.0.0.1:2381]
     #[arg(long, value_name = "IP:PORT", num_args = 0..=1, default_missing_value = config::DEFAULT_METRICS,
           value_parser = values::listen_address)]
     metrics: Option<SocketAddr>,
-    /// Send spans to the OpenTelemetry collector there (OTLP over gRPC, such as http://127.0.0.1:4317); see below
+    /// Export spans to this OpenTelemetry collector (OTLP over gRPC, such as http://127.0.0.1:4317); see
+    /// below
     #[arg(long, value_name = "URL")]
     otlp: Option<String>,
-    /// How log lines look
+    /// Log format
     #[arg(long, value_enum, default_value = "text")]
     log_format: LogFormat,
-    /// Stop when stdin ends, and tell on stdout what happens
+    /// Stop when stdin closes, and report events on stdout
     #[arg(long, hide = true)]
     supervised: bool,
 }
 
-/// What runs a node until it is told to stop; and on how many threads, if that is said.
+/// Returns the configured thread count, if any, and a future that runs the node until it is stopped.
 ///
 /// # Errors
-/// If its configuration is not valid.
+/// If the configuration is invalid.
 pub(crate) fn prepare(args: Args) -> Result<(Option<u16>, impl Future<Output = Result>)> {
-    let Args { node, cluster, auth_token_ttl, begin, upkeep, record, metrics, otlp, log_format, supervised } =
-        args;
+    let Args {
+        node,
+        cluster,
+        auth_token_ttl,
+        first_start,
+        upkeep,
+        record,
+        metrics,
+        otlp,
+        log_format,
+        supervised,
+    } = args;
     let mut config = node.config(cluster)?;
     config.metrics = metrics.or(config.metrics);
     config.auth_token_ttl = auth_token_ttl.or(config.auth_token_ttl);
@@ -187,7 +198,7 @@ pub(crate) fn prepare(args: Args) -> Result<(Option<u16>, impl Future<Output = R
         logs::start(log_format, otel.as_ref())?;
         config.warn_of_invalid_urls();
         let stop = Stop::watch(supervised)?;
-        let served = serve(&config, begin, supervised, &record, stop).await;
+        let served = serve(&config, first_start, supervised, &record, stop).await;
         if let Some(otel) = otel {
             otel.end().await;
         }
@@ -195,23 +206,24 @@ pub(crate) fn prepare(args: Args) -> Result<(Option<u16>, impl Future<Output = R
     }))
 }
 
-/// Makes a node's store, with everyone in the configuration as its first voters.
+/// Creates a node's store, with all configured members as the initial voters.
 ///
 /// # Errors
-/// If there is one already, which is left alone, or the directory can't be written.
+/// If a store already exists, which is left unchanged, or the directory is not writable.
 pub(crate) fn bootstrap(config: &NodeConfig) -> Result {
-    make(config, Begin { bootstrap: true, join: false })
+    make(config, FirstStart { bootstrap: true, join: false })
 }
 
-fn make(config: &NodeConfig, begin: Begin) -> Result {
-    let voters = Membership::of_voters(begin.voters(config)?.into_iter().map(NodeId));
-    // What is in it is its owner's alone.
+fn make(config: &NodeConfig, first_start: FirstStart) -> Result {
+    let voters = Membership::of_voters(first_start.voters(config)?.into_iter().map(NodeId));
+    // Only the owner may read the data.
     let made = DirBuilder::new().recursive(true).mode(0o700).create(&config.data);
-    made.context(format_args!("can't make {}", config.data.display()))?;
+    made.context(format_args!("can't create {}", config.data.display()))?;
     let mark = config.data.join(NEW);
     let is_free = || matches!(RedbStore::identity_in(&config.data), Ok(None));
     if is_free() {
-        // Before the store: whatever ends this process, the next one knows. What an earlier store's node has written into it doesn't count.
+        // Create the marker before the store, so that it survives a crash in between. Truncating it discards
+        // what the node of an earlier store wrote.
         File::create(&mark).context(format_args!("can't write {}", mark.display()))?;
     }
     let store = RedbStore::create(&config.data, identity(config), &[(GroupId::default(), voters)]);
@@ -221,17 +233,18 @@ fn make(config: &NodeConfig, begin: Begin) -> Result {
     }
     made.map_err(|error| match error {
         storage::Error::AlreadyBootstrapped { .. } => {
-            let flag = if begin.join { "--join" } else { "--bootstrap" };
-            Failure::new(format!("{error} (leave {flag} out to open it)"))
+            let flag = if first_start.join { "--join" } else { "--bootstrap" };
+            Failure::new(format!("{error} (omit {flag} to open it)"))
         }
         error => Failure::new(format!("{}: {error}", config.data.display())),
     })
 }
 
-/// A file beside a store of which the cluster hasn't heard yet.
+/// Marker file for a store that the cluster does not know of yet.
 const NEW: &str = "new";
 
-/// A file beside a store that must not be used: the cluster has said that it was made for a node that had one before.
+/// Marker file for a store that must not be used, because the cluster reported that this node id had an
+/// earlier store.
 const REFUSED: &str = "refused";
 
 /// Opens a node's store.
@@ -250,25 +263,25 @@ fn open(config: &NodeConfig) -> Result<RedbStore> {
     })
 }
 
-/// Whose store it is.
+/// Returns the identity of the node's store.
 pub(crate) fn identity(config: &NodeConfig) -> storage::Identity {
     storage::Identity { cluster: config.cluster.into(), node: NodeId(config.id) }
 }
 
-/// Runs the node of this configuration.
+/// Runs the configured node.
 async fn serve(
     config: &NodeConfig,
-    begin: Begin,
+    first_start: FirstStart,
     supervised: bool,
     record: &RecordArgs,
     stop: Stop,
 ) -> Result {
     let id = NodeId(config.id);
-    // What may be wrong with the configuration comes first: a store is made only if all else is well.
+    // Do everything that can reveal a configuration error first, so that no store is created in that case.
     let refused = |error: io::Error| {
         let address = config.listen_client;
         Failure::new(format!(
-            "can't listen for clients on TCP {address}: {error}: does another node run there?"
+            "can't listen for clients on TCP {address}: {error}: is another node using this address?"
         ))
     };
     let socket = bind(config.listen_client).map_err(refused)?;
@@ -276,10 +289,10 @@ async fn serve(
     let renewals = Renewals::watch(config)?;
     let transport = transport(config, &book)?.map(Arc::new);
     let tls = config.client_tls.as_ref().map(certificates::load_clients).transpose();
-    let tls = tls.map_err(|error| Failure::new(format!("the certificates for clients: {error}")))?;
-    // Before the store is opened, which may take its time: a signal would end the process meanwhile.
+    let tls = tls.map_err(|error| Failure::new(format!("client TLS certificates: {error}")))?;
+    // Install the handler first: opening the store can be slow, and an unhandled SIGUSR1 ends the process.
     let requests = record.requests()?;
-    // Before the node: it is heard from its start on.
+    // Install the metrics recorder first, so that it sees the node's start.
     let endpoint = config.metrics.map(Endpoint::open).transpose();
     let endpoint = endpoint.map_err(|error| Failure::new(error.to_string()))?;
     let expiries = Expiries::default();
@@ -287,14 +300,14 @@ async fn serve(
     let opened = spawn_blocking({
         let config = config.clone();
         move || {
-            if begin.makes_store() {
-                make(&config, begin)?;
+            if first_start.makes_store() {
+                make(&config, first_start)?;
             }
             open(&config)
         }
     });
-    // That may take seconds, in which others ask whether this node is there.
-    let store = opened.await.context("the store can't be opened")??;
+    // Opening can take seconds, during which the transport must keep answering peers.
+    let store = opened.await.context("can't open the store")??;
     let mut builder = Node::builder(id).store(store).snapshots(config.snapshots.policy());
     builder = builder.snapshot_limits(config.snapshots.limits()).compare_state_every(COMPARE_EVERY);
     if let Some(transport) = &transport {
@@ -321,11 +334,12 @@ async fn serve(
     let options = upkeep_args::options(config, cluster.clone(), network, fresh)?;
     let upkeep = Upkeep::start(&node, options);
 
-    // Not before: whoever connected while the store is being opened would wait, instead of asking another node.
+    // Listen only now. A client that connected while the store was opening would wait instead of trying
+    // another node.
     let listener = socket.listen(BACKLOG).map_err(refused)?;
     if supervised {
-        Event::Ready.tell();
-        tokio::spawn(tell_leaders(node.leadership()));
+        Event::Ready.report();
+        tokio::spawn(report_leaders(node.leadership()));
     }
     let limits = connections(config.limits);
     info!(node = %id, address = %config.listen_client, tls = tls.is_some(), "serving clients");
@@ -358,13 +372,13 @@ async fn serve(
             if matches!(why, Expelled::Reborn { .. })
                 && let Err(error) = fs::write(config.data.join(REFUSED), format!("{why}\n"))
             {
-                warn!(%error, "this store must not be used again, which can't be written down");
+                warn!(%error, "this store must not be used again, but the marker file can't be written");
             }
             Err(Failure::new(why.to_string()))
         }
     };
     let _gone = quit.send(());
-    // Requests under way have a moment to end; then the node ends them.
+    // In-flight requests get a short grace period before the node aborts them.
     let served = served.await;
     drop((watched, upkeep));
     node.shutdown().await;
@@ -375,29 +389,30 @@ async fn serve(
     served.context("serving clients")?.context("serving clients")
 }
 
-/// Takes the port, without letting anybody connect yet.
+/// Binds the port without accepting connections yet.
 fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // As a listener does by default: what lingers of earlier connections doesn't hold the port.
+    // As `TcpListener::bind` does, so that connections in TIME_WAIT do not block the port.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     Ok(socket)
 }
 
-/// What this node knows of its cluster before the others tell it.
+/// Returns the cluster as configured, before the node learns the replicated membership.
 fn cluster(config: &NodeConfig) -> server::Cluster {
     let member = |member: &Member| server::Member {
         id: member.id,
         name: format!("node-{}", member.id),
-        // One that listens everywhere doesn't say by that where it is.
-        peer_urls: if is_somewhere(&member.peer) { vec![format!("quic://{}", member.peer)] } else { vec![] },
+        // An unspecified address is not one that peers can dial.
+        peer_urls: if is_dialable(&member.peer) { vec![format!("quic://{}", member.peer)] } else { vec![] },
         client_urls: client_url(config, member).into_iter().collect(),
     };
     let members = config.members.iter().map(member).collect();
     server::Cluster { id: config.cluster, members, quota_bytes: config.quota() }
 }
 
-/// What the configuration says; or of this node where it listens, if that is a place.
+/// Returns the member's configured client URL. For this node, falls back to its listen address if that is
+/// specific.
 fn client_url(config: &NodeConfig, member: &Member) -> Option<String> {
     let listens = || {
         let address = config.listen_client;
@@ -408,14 +423,14 @@ fn client_url(config: &NodeConfig, member: &Member) -> Option<String> {
     member.client.clone().or_else(listens)
 }
 
-fn is_somewhere(peer: &str) -> bool {
+fn is_dialable(peer: &str) -> bool {
     peer.parse().is_ok_and(
         |address| !matches!(address, PeerAddress::Socket(address) if address.ip().is_unspecified()),
     )
 }
 
-/// Lets the process have as many files as it may, and clients no more connections than leave the node what it needs itself: one that could not
-/// open a snapshot or reach its peers would be worse than one that lets nobody in.
+/// Raises the open-file limit to its maximum, and caps client connections so that the node keeps enough
+/// descriptors. Refusing clients is better than failing to open a snapshot or to reach peers.
 fn connections(limits: Limits) -> Limits {
     const OWN: u64 = 256;
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
@@ -425,13 +440,15 @@ fn connections(limits: Limits) -> Limits {
     if limits.connections > most {
         warn!(
             files,
-            "clients may have {most} connections, not {}: raise the limit on open files", limits.connections
+            "limiting client connections to {most} instead of {}: raise the limit on open files",
+            limits.connections
         );
     }
     Limits { connections: limits.connections.min(most), ..limits }
 }
 
-/// The transport, if there is anybody to reach: where the configuration says, or where they were last.
+/// Binds the peer transport, if `[tls]` is configured. Peers are dialled at their configured and last known
+/// addresses.
 fn transport(config: &NodeConfig, book: &Book) -> Result<Option<QuicTransport>> {
     let Some(tls) = &config.tls else { return Ok(None) };
     let identity = certificates::load(tls).map_err(|error| Failure::new(error.to_string()))?;
@@ -452,29 +469,29 @@ fn transport(config: &NodeConfig, book: &Book) -> Result<Option<QuicTransport>> 
     QuicTransport::bind(options).map(Some).map_err(|error| Failure::new(error.to_string()))
 }
 
-/// Where a peer is: a name is looked up when it is dialled, and so may be unknown yet. An address that can't be reached from
-/// the node's own never will be.
+/// Parses a peer's address. A host name is resolved on each dial, so it need not exist yet. An IP address of
+/// the wrong family is refused, because it can never be reached.
 fn address_of(member: &Member, own: SocketAddr) -> Result<PeerAddress> {
     let address: PeerAddress = member.peer.parse().context(format_args!("node {}", member.id))?;
     let both = own.is_ipv6() && own.ip().is_unspecified();
     match address {
         PeerAddress::Socket(peer) if !both && peer.ip().to_canonical().is_ipv4() != own.is_ipv4() => {
             Err(Failure::new(format!(
-                "peer {peer} can't be reached from {own}: one is IPv4, the other IPv6; listen-peer may be [::], for both"
+                "peer {peer} can't be reached from {own}: one is IPv4, the other IPv6; set listen-peer to [::] to use both"
             )))
         }
         address => Ok(address),
     }
 }
 
-/// Tells the supervisor who leads, now and whenever it changes.
-async fn tell_leaders(mut leadership: tokio::sync::watch::Receiver<quorate_runtime_tokio::Leadership>) {
-    let mut told = None;
+/// Reports the current leader to the supervisor, and every later change.
+async fn report_leaders(mut leadership: tokio::sync::watch::Receiver<quorate_runtime_tokio::Leadership>) {
+    let mut reported = None;
     loop {
         let now = *leadership.borrow_and_update();
         let event = Event::Leader { term: now.term.0, leader: now.leader.map(|leader| leader.0) };
-        if told.replace(event) != Some(event) {
-            event.tell();
+        if reported.replace(event) != Some(event) {
+            event.report();
         }
         if leadership.changed().await.is_err() {
             return;
@@ -482,7 +499,7 @@ async fn tell_leaders(mut leadership: tokio::sync::watch::Receiver<quorate_runti
     }
 }
 
-/// What tells a node to stop.
+/// The events that stop a node.
 struct Stop {
     terminate: tokio::signal::unix::Signal,
     interrupt: tokio::signal::unix::Signal,
@@ -502,12 +519,12 @@ impl Stop {
         })
     }
 
-    /// Waits for it; says what it was.
+    /// Waits for a stop event and returns its description.
     async fn wait(mut self) -> &'static str {
         let supervisor = async {
             match self.supervisor {
-                Some(told) => {
-                    let _sent = told.await;
+                Some(closed) => {
+                    let _sent = closed.await;
                 }
                 None => std::future::pending().await,
             }
@@ -515,7 +532,7 @@ impl Stop {
         tokio::select! {
             _ = self.terminate.recv() => "SIGTERM",
             _ = self.interrupt.recv() => "SIGINT",
-            () = supervisor => "the supervisor says so, or is gone",
+            () = supervisor => "the supervisor requested a stop or exited",
         }
     }
 }
@@ -539,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_say_what_a_file_says() {
+    fn flags_build_a_configuration() {
         let config = config(
             "--id 2 --cluster 00c0ffee00c0ffee --data d --peer 1=a:1 --peer 3=b:3 --client-url 3=http://b:4 \
              --ca ca --cert cert --key key",
@@ -559,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_that_help_shows_is_a_good_one() {
+    fn the_configuration_in_the_help_is_valid() {
         let shown = EXAMPLES.split("\n\n").find(|part| part.trim_start().starts_with("format")).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.toml");
@@ -569,19 +586,19 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_alone_needs_little() {
+    fn a_single_node_needs_no_peers_or_certificates() {
         let config = config("--id 1 --cluster 00c0ffee00c0ffee --data d").unwrap();
         assert_eq!((config.members.len(), config.tls), (1, None));
     }
 
     #[test]
-    fn what_is_missing_or_wrong_is_said() {
+    fn missing_and_invalid_flags_are_reported() {
         let base = "--id 1 --cluster 00c0ffee00c0ffee --data d";
         for (flags, expected) in [
             ("".to_owned(), "--id <ID>"),
             (format!("{base} --peer 2=a:1"), "--ca <FILE>"),
             (format!("{base} --peer 2:a"), "has no ="),
-            (format!("{base} --peer x=a:1"), "is not a node's id"),
+            (format!("{base} --peer x=a:1"), "is not a node id"),
             (format!("{base} --peer 2=a"), "is not the address of a peer"),
             (format!("{base} --client-url 7=a:1"), "no --peer has this id"),
             ("--id 0 --cluster 00c0ffee00c0ffee --data d".to_owned(), "0 is not in 1.."),
@@ -589,7 +606,7 @@ mod tests {
             (format!("{base} --config f"), "cannot be used with"),
             (
                 format!("{base} --peer 2=a:1 --peer 2=b:1 --ca a --cert b --key c"),
-                "members: node 2 is there twice",
+                "members: node 2 is listed twice",
             ),
         ] {
             let error = config(&flags).unwrap_err();

@@ -1,8 +1,8 @@
-//! What `quorate dev` and its nodes say to each other.
+//! The protocol between `quorate dev` and its node processes.
 //!
-//! A node under supervision has two pipes. On stdout it says, in lines, what happens to it ([`Event`]). Its stdin says
-//! nothing: when it ends, its supervisor wants the node to stop, or is gone itself, however it went. So no node outlives its
-//! supervisor, not even one that was ended by SIGKILL.
+//! A supervised node has two pipes. It writes one [`Event`] per line to stdout. Its stdin carries no data:
+//! end of file means that the supervisor wants the node to stop, or has exited. So no node outlives its
+//! supervisor, even one killed by SIGKILL.
 
 use std::{
     fmt,
@@ -13,28 +13,27 @@ use std::{
 
 use tokio::sync::oneshot;
 
-/// For how long a node may stop in an orderly way once its supervisor is gone.
-/// Longer than the longest orderly stop (requests 2 s, the node 1 s, its farewell 1 s, the last spans 1 s), and shorter than what the
-/// supervisor gives it (6 s).
-const PATIENCE: Duration = Duration::from_millis(5500);
+/// How long a node may take to stop gracefully after stdin closes. Longer than the slowest graceful stop
+/// (requests 2 s, node 1 s, peer notification 1 s, span flush 1 s), and shorter than the supervisor's 6 s.
+const STOP_TIMEOUT: Duration = Duration::from_millis(5500);
 
-/// What a node tells.
+/// An event that a node reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// It serves clients.
+    /// The node serves clients.
     Ready,
-    /// It has heard of a leader in a term, or has lost it.
+    /// The node learned of a leader, or lost it.
     Leader {
         /// The term.
         term: u64,
-        /// Who, if anybody is known.
+        /// The leader, if known.
         leader: Option<u64>,
     },
 }
 
 impl Event {
-    /// Says it to the supervisor. One that is gone is not this function's business.
-    pub(crate) fn tell(self) {
+    /// Writes the event to stdout. Errors are ignored, because the supervisor may have exited.
+    pub(crate) fn report(self) {
         let mut out = io::stdout().lock();
         let _gone = writeln!(out, "{self}").and_then(|()| out.flush());
     }
@@ -68,19 +67,19 @@ impl FromStr for Event {
     }
 }
 
-/// Watches stdin, on a thread of its own: is told when it ends. Should the node not have stopped in good time after that,
-/// the process is ended all the same.
+/// Watches stdin on a dedicated thread. The receiver completes when stdin closes. If the node does not stop
+/// in time after that, the thread exits the process.
 pub(crate) fn supervisor_gone() -> io::Result<oneshot::Receiver<()>> {
-    let (gone, told) = oneshot::channel();
+    let (gone, receiver) = oneshot::channel();
     std::thread::Builder::new().name("supervisor".into()).spawn(move || {
         let mut byte = [0];
-        // Neither an error nor a byte that nobody should send leaves a supervisor to speak of.
+        // A read error or an unexpected byte also counts as the supervisor's exit.
         let _ended = io::stdin().read(&mut byte);
         let _node = gone.send(());
-        std::thread::sleep(PATIENCE);
+        std::thread::sleep(STOP_TIMEOUT);
         std::process::exit(1);
     })?;
-    Ok(told)
+    Ok(receiver)
 }
 
 #[cfg(test)]
@@ -88,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_is_understood() {
+    fn events_round_trip() {
         let events = [
             Event::Ready,
             Event::Leader { term: 7, leader: Some(2) },

@@ -1,4 +1,5 @@
-//! The flags that say what a node does by itself: as etcd's. They count before the file of `--config`.
+//! Flags for the background controllers, named as in etcd, and for the first start. The former override
+//! `--config`.
 
 use quorate_coord::{
     server::Cluster,
@@ -8,29 +9,30 @@ use quorate_coord::{
 use super::config::{self, Compaction, NodeConfig};
 use crate::cli::{Failure, Result};
 
-/// What a node does by itself.
+/// Flags for the quota, auto-compaction and the learner limit.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Space and history")]
 pub(crate) struct UpkeepArgs {
-    /// Refuse writes when the state takes so many bytes; 0: 2 GiB, below 0: never
+    /// Refuse writes when the state reaches this size; 0 means 2 GiB, and a negative value disables the quota
     #[arg(long, value_name = "BYTES", allow_negative_numbers = true)]
     quota_backend_bytes: Option<i64>,
-    /// Forget old revisions by themselves: periodic or revision
+    /// Auto-compaction mode: periodic or revision
     #[arg(long, value_name = "MODE", requires = "auto_compaction_retention")]
     auto_compaction_mode: Option<String>,
-    /// What stays: a time such as 1h, or hours; of revisions their number. 0: all
-    #[arg(long, value_name = "HOW MUCH")]
+    /// History to keep: a duration such as 1h, a number of hours, or (in revision mode) of revisions; 0 keeps
+    /// all
+    #[arg(long, value_name = "RETENTION")]
     auto_compaction_retention: Option<String>,
-    /// Let so many members have no vote, beside those that are about to be given one
+    /// Maximum number of learners, excluding new voters that are still catching up
     #[arg(long, value_name = "COUNT")]
     max_learners: Option<usize>,
 }
 
 impl UpkeepArgs {
-    /// Puts them in the place of what the file says.
+    /// Overrides the settings in `config` with the flags that were given.
     ///
     /// # Errors
-    /// If the configuration is not valid then.
+    /// If the resulting configuration is invalid.
     pub(crate) fn apply(self, config: &mut NodeConfig) -> Result {
         config.quota_backend_bytes = self.quota_backend_bytes.unwrap_or(config.quota_backend_bytes);
         config.max_learners = self.max_learners.unwrap_or(config.max_learners);
@@ -43,7 +45,7 @@ impl UpkeepArgs {
     }
 }
 
-/// The same for the node.
+/// Builds the options of the background controllers.
 pub(crate) fn options(
     config: &NodeConfig,
     cluster: Cluster,
@@ -55,43 +57,42 @@ pub(crate) fn options(
     Ok(Options { fresh, max_learners, auto_compaction, ..Options::new(cluster, network) })
 }
 
-/// The file in which a node keeps where the members were last.
+/// Opens the peer address cache.
 pub(crate) fn book(config: &NodeConfig) -> Book {
     Book::open(&config.data.join("members.toml"), config.cluster)
 }
 
-/// What the program was asked to make before it starts.
+/// Flags that create a store at a node's first start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::Args)]
-pub(crate) struct Begin {
-    /// Make the node's store, as one of the first members; only at its very first start. Refused if there is one
+pub(crate) struct FirstStart {
+    /// Create the store of an initial member. First start only; fails if a store exists
     #[arg(long)]
     pub(crate) bootstrap: bool,
-    /// Make the node's store, for a member that was added to a cluster that runs; only at its very first start. Refused if
-    /// there is one
+    /// Create the store of a member added to a running cluster. First start only; fails if a store exists
     #[arg(long, conflicts_with = "bootstrap")]
     pub(crate) join: bool,
 }
 
-impl Begin {
-    /// Is there a store to be made?
+impl FirstStart {
+    /// Returns whether a store must be created.
     pub(crate) const fn makes_store(self) -> bool {
         self.bootstrap || self.join
     }
 
-    /// Who has a vote at the beginning of the store's log.
+    /// Returns the voters at the start of the new store's log.
     ///
     /// # Errors
-    /// If nobody has.
+    /// If there would be none.
     pub(crate) fn voters(self, config: &NodeConfig) -> Result<Vec<u64>> {
         let all = config.members.iter().map(|member| member.id);
         if !self.join {
             return Ok(all.collect());
         }
-        // A node that joins is in no membership but one that its leader sends.
+        // A joining node becomes a member only through a membership that the leader replicates.
         let others: Vec<u64> = all.filter(|id| *id != config.id).collect();
         if others.is_empty() {
             return Err(Failure::new(
-                "members: to join a cluster, name at least one node that is in it, beside this one",
+                "members: to join a cluster, list at least one existing member besides this node",
             ));
         }
         Ok(others)
@@ -103,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_flags_leave_out_is_as_the_file_says() {
+    fn omitted_flags_keep_the_settings_of_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("node.toml");
         let text = "format = 1\nid = 1\ncluster = \"00c0ffee00c0ffee\"\ndata = \"store\"\nlisten-client = \"127.0.0.1:1\"\n\

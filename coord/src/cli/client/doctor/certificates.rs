@@ -20,20 +20,21 @@ use tonic::{Request, Response, Status, transport::Channel};
 
 use crate::cli::client::{Common, nodes};
 
-/// One that somebody shows, or trusts.
+/// A certificate that is presented or trusted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Certificate {
     /// Which certificate it is, as in "peer certificate of http://n1:2379".
     pub(super) name: String,
-    /// When it ends, in seconds since 1970.
+    /// The expiry time, in seconds since the Unix epoch.
     pub(super) ends: i64,
 }
 
-/// Nobody is waited for longer.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Timeout for a TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the certificates of this command and of the nodes. Only the `answering` nodes are asked for theirs.
-pub(super) async fn look(
+/// Returns the certificates of this command and of the nodes. Only the `answering` nodes are asked for
+/// theirs.
+pub(super) async fn collect(
     common: &Common,
     all: &[Endpoint],
     answering: &[(Endpoint, Client)],
@@ -51,7 +52,7 @@ pub(super) async fn look(
         // A handshake also works with etcd, and with a node whose certificate has already expired.
         if node.is_tls()
             && expiries.iter().all(|(purpose, _)| *purpose != Purpose::Client)
-            && let Ok(Some(ends)) = timeout(PATIENCE, shown(node)).await
+            && let Ok(Some(ends)) = timeout(HANDSHAKE_TIMEOUT, presented_expiry(node)).await
         {
             expiries.push((Purpose::Client, ends));
         }
@@ -79,26 +80,26 @@ impl Call for ExpiryRequest {
     }
 }
 
-/// When the certificate ends that a node shows.
-async fn shown(node: &Endpoint) -> Option<i64> {
+/// Returns the earliest expiry time in the chain that a node presents.
+async fn presented_expiry(node: &Endpoint) -> Option<i64> {
     #[allow(deprecated, reason = "rustls deprecates ring for lacking post-quantum key exchange")]
     let provider = Arc::new(ring::default_provider());
     let config =
         ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions().ok()?;
-    let anyone = Arc::new(Anyone(provider));
-    let config = config.dangerous().with_custom_certificate_verifier(anyone).with_no_client_auth();
+    let verifier = Arc::new(AcceptAny(provider));
+    let config = config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
     let name = ServerName::try_from(node.host().to_owned()).ok()?;
     let stream = TcpStream::connect((node.host(), node.port())).await.ok()?;
     let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await.ok()?;
     stream.get_ref().1.peer_certificates()?.iter().filter_map(|der| expiry::of_der(der)).min()
 }
 
-/// Takes any certificate: it is only looked at, and nothing is said to whom it belongs. Whether it is to be trusted is found out
-/// by the client that asks for everything else.
+/// Accepts any certificate. The connection only inspects the certificate and sends no data. The client that
+/// makes all other requests verifies it.
 #[derive(Debug)]
-struct Anyone(Arc<CryptoProvider>);
+struct AcceptAny(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anyone {
+impl ServerCertVerifier for AcceptAny {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

@@ -1,4 +1,4 @@
-//! What is to be known of a cluster: asked for, and not judged yet.
+//! Collects facts about a cluster, without evaluating them.
 
 use std::time::{Duration, Instant};
 
@@ -10,48 +10,48 @@ use tokio::time::sleep;
 
 use super::{
     certificates::{self, Certificate},
-    metrics::{self, Told},
+    metrics::{self, Scrape},
 };
 use crate::cli::{
     Result,
     client::{Common, maintenance, nodes},
 };
 
-/// How long after the first look the second one is.
+/// The delay between the two status samples.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
 
-/// All of it.
+/// Everything collected.
 #[derive(Debug)]
 pub(super) struct Facts {
     pub(super) nodes: Vec<Node>,
-    /// Endpoints that no member has as its own.
-    pub(super) strangers: Vec<String>,
-    /// How long a read took that needs a quorum.
+    /// Endpoints that are not the client URL of any member.
+    pub(super) unknown_endpoints: Vec<String>,
+    /// The latency of a linearizable read.
     pub(super) read: Result<Duration, String>,
-    /// Of which member, and which.
+    /// The member id and name of each alarm.
     pub(super) alarms: Result<Vec<(u64, &'static str)>, String>,
-    pub(super) told: Vec<Told>,
+    pub(super) scrapes: Vec<Scrape>,
     pub(super) certificates: Vec<Certificate>,
 }
 
-/// A member, as it is seen from here.
+/// A member, as seen from this machine.
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) id: u64,
     pub(super) name: String,
     pub(super) learner: bool,
-    /// Where it says that it serves clients.
+    /// The advertised client URL.
     pub(super) endpoint: Option<String>,
-    /// How it was, and how a moment later.
+    /// Two status samples, [`PAUSE`] apart.
     pub(super) status: [Result<StatusResponse, String>; 2],
-    /// The revision of its last compaction, and the hash of what it holds up to a revision that all have.
+    /// The compaction revision, and the hash up to a revision that all members have.
     pub(super) hash: Option<(i64, u32)>,
 }
 
-/// Asks for everything.
+/// Collects the facts.
 ///
 /// # Errors
-/// If nobody can be reached, or refuses to say who the members are.
+/// If no node is reachable, or the member list is refused.
 pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts> {
     let client = common.client()?;
     let members = nodes::members(&client).await?.members;
@@ -69,13 +69,13 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
     let first = nodes::ask_all(&reached, &StatusRequest {}).await;
     let asked = Instant::now();
     let read = async { client.run(Get::all().count_only()).await.map(|_| asked.elapsed()) };
-    // Without a quorum each takes as long as it may.
+    // Run both concurrently: without a quorum, each takes the full timeout.
     let (read, alarms) = tokio::join!(read, client.run(AlarmRequest::default()));
     let (read, alarms) = (read.map_err(|error| error.to_string()), alarms.map_err(|error| error.to_string()));
     let alarms = alarms.map(|answer| {
         answer.alarms.into_iter().map(|alarm| (alarm.member_id, maintenance::name(alarm))).collect()
     });
-    // Who didn't answer is not asked again.
+    // Skip the nodes that did not answer.
     let mut answering = reached.clone();
     answering.retain(|(endpoint, _)| first.iter().any(|(at, answer)| at == endpoint && answer.is_ok()));
     sleep(PAUSE).await;
@@ -87,7 +87,7 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
     let nodes = known.into_iter().map(|(member, endpoint)| {
         let status = [&first, &second].map(|answers| {
             let answer = answers.iter().find(|(at, _)| Some(at) == endpoint.as_ref());
-            let (at, answer) = answer.ok_or("it was not asked")?;
+            let (at, answer) = answer.ok_or("not queried")?;
             answer.clone().map_err(|error| nodes::why(at, &error))
         });
         let hash = hashes.iter().find(|(at, _)| Some(at) == endpoint.as_ref());
@@ -103,14 +103,14 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
     });
     let nodes: Vec<Node> = nodes.collect();
     let is_member = |endpoint: &Endpoint| reached.iter().any(|(known, _)| known == endpoint);
-    let strangers = client.endpoints().into_iter().filter(|endpoint| !is_member(endpoint));
+    let unknown_endpoints = client.endpoints().into_iter().filter(|endpoint| !is_member(endpoint));
     let places: Vec<Endpoint> = reached.iter().map(|(endpoint, _)| endpoint.clone()).collect();
     Ok(Facts {
         nodes,
-        strangers: strangers.map(|endpoint| endpoint.to_string()).collect(),
+        unknown_endpoints: unknown_endpoints.map(|endpoint| endpoint.to_string()).collect(),
         read,
         alarms,
-        told: metrics::ask(&places, wanted).await,
-        certificates: certificates::look(common, &places, &answering).await,
+        scrapes: metrics::ask(&places, wanted).await,
+        certificates: certificates::collect(common, &places, &answering).await,
     })
 }

@@ -1,4 +1,4 @@
-//! What the facts mean. Nothing is asked here.
+//! Turns the collected facts into findings. Performs no I/O.
 
 use std::{
     collections::BTreeSet,
@@ -11,23 +11,23 @@ use serde_json::{Value, json};
 use super::facts::{Facts, Node};
 use crate::cli::client::{maintenance, size};
 
-/// How much it matters.
+/// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Level {
     Ok,
-    /// Worth knowing, or not to be found out.
+    /// Worth knowing, or could not be determined.
     Note,
     Problem,
 }
 
-/// One thing that was looked at.
+/// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Finding {
     pub(super) level: Level,
-    /// What was looked at, for programs.
+    /// The name of the check, for JSON output.
     pub(super) check: &'static str,
     pub(super) what: String,
-    /// What to do about it.
+    /// The suggested remedy.
     pub(super) advice: &'static str,
 }
 
@@ -54,30 +54,30 @@ impl Finding {
     }
 }
 
-/// Commits that take longer are felt.
+/// Commit latency above which clients notice, in seconds.
 const SLOW_COMMIT: f64 = 0.025;
 
-/// And longer than this depose leaders. Seconds.
+/// Commit latency above which leaders may be deposed, in seconds.
 const STALLED_COMMIT: f64 = 0.1;
 
-/// Clocks may differ by this much before it is said. Seconds.
+/// Tolerated clock skew, in seconds.
 const CLOCK: f64 = 2.0;
 
-/// Certificates that end so soon are spoken of, and then urgently.
+/// A certificate that expires within `SOON` is a note, and within `VERY_SOON` a problem.
 const SOON: Duration = Duration::from_secs(30 * 86_400);
 const VERY_SOON: Duration = Duration::from_secs(7 * 86_400);
 
-/// A node may be so many entries short of where the leader was a moment ago.
+/// How many entries a node may lag behind the first sample's commit index.
 const BEHIND: u64 = 100;
 
-/// All that there is to say.
+/// Runs all checks.
 pub(super) fn of(facts: &Facts) -> Vec<Finding> {
     let mut found = Found::default();
     reachable(facts, &mut found);
     agreement(facts, &mut found);
     lag(facts, &mut found);
     contents(facts, &mut found);
-    room(facts, &mut found);
+    space(facts, &mut found);
     snapshots(facts, &mut found);
     disks_and_clocks(facts, &mut found);
     certificates(facts, &mut found);
@@ -101,13 +101,13 @@ impl Found {
     }
 }
 
-fn called(node: &Node) -> String {
+fn describe(node: &Node) -> String {
     let name = if node.name.is_empty() { String::new() } else { format!(" ({})", node.name) };
     let at = node.endpoint.as_ref().map_or_else(String::new, |endpoint| format!(" at {endpoint}"));
     format!("member {}{name}{at}", node.id)
 }
 
-/// Those that answered both times, as they were then.
+/// Returns the nodes that answered twice, with both samples.
 fn answering(facts: &Facts) -> impl Iterator<Item = (&Node, &StatusResponse, &StatusResponse)> {
     facts.nodes.iter().filter_map(|node| match &node.status {
         [Ok(before), Ok(now)] => Some((node, before, now)),
@@ -123,13 +123,13 @@ fn reachable(facts: &Facts, found: &mut Found) {
             None => {}
             Some(_) if node.endpoint.is_none() => found.problem(
                 check,
-                format!("{} has not said where it serves clients", called(node)),
-                "It was never started, or its configuration has no URL for clients.",
+                format!("{} has no client URL", describe(node)),
+                "It was never started, or its configuration has no client URL.",
             ),
             Some(why) => found.problem(
                 check,
-                format!("{} does not answer: {why}", called(node)),
-                "Does it run? If so: can its address be reached from here, and is it the one that clients should use?",
+                format!("{} does not answer: {why}", describe(node)),
+                "Check that it is running, that its address is reachable from here, and that clients should use that address.",
             ),
         }
     }
@@ -137,31 +137,32 @@ fn reachable(facts: &Facts, found: &mut Found) {
     let (all, here) = (voters.clone().count(), voters.filter(|node| node.status[1].is_ok()).count());
     let spare = here.saturating_sub(all / 2 + 1);
     if here == all && facts.nodes.len() == 1 {
-        found.ok(check, "the only member answers; if it fails, there is none");
+        found.ok(check, "the only member answers; no failure can be tolerated");
     } else if here == all {
         let who = if all == facts.nodes.len() { "members" } else { "voters" };
         found.ok(check, format!("all {all} {who} answer; {spare} may fail"));
     } else if here > all / 2 {
         found.note(
             check,
-            format!("{here} of {all} voters answer, which is enough; {spare} more may fail"),
+            format!("{here} of {all} voters answer, which is a quorum; {spare} more may fail"),
             "",
         );
     }
-    for stranger in &facts.strangers {
+    for endpoint in &facts.unknown_endpoints {
         found.note(
             check,
-            format!("no member says that it serves clients at {stranger}"),
-            "Clients that learn the members from the cluster go elsewhere. Is there a proxy, or another name for it?",
+            format!("no member advertises the client URL {endpoint}"),
+            "Clients that discover members from the cluster will use other URLs. Is this a proxy or an alias?",
         );
     }
     match &facts.read {
-        Ok(took) => found
-            .ok("quorum", format!("a read that needs a quorum took {:.1} ms", took.as_secs_f64() * 1000.0)),
+        Ok(took) => {
+            found.ok("quorum", format!("a linearizable read took {:.1} ms", took.as_secs_f64() * 1000.0))
+        }
         Err(why) => found.problem(
             "quorum",
-            format!("a read that needs a quorum failed: {why}"),
-            "Nothing can be written either. More than half of the voters must run, and reach each other.",
+            format!("a linearizable read failed: {why}"),
+            "Writes fail too. A majority of voters must be running and able to reach each other.",
         ),
     }
 }
@@ -175,8 +176,8 @@ fn agreement(facts: &Facts, found: &mut Found) {
         let shown: Vec<String> = clusters.iter().map(|id| format!("{id:016x}")).collect();
         found.problem(
             "cluster",
-            format!("the members are of different clusters: {}", shown.join(", ")),
-            "Some were started anew, or restored alone. Those of the wrong one must leave; their data can't be merged.",
+            format!("the members belong to different clusters: {}", shown.join(", ")),
+            "Some were bootstrapped again or restored separately. Remove the members of the wrong cluster; their data can't be merged.",
         );
     }
     let (leaders, terms) = (set(|now| now.leader), set(|now| now.raft_term));
@@ -184,24 +185,24 @@ fn agreement(facts: &Facts, found: &mut Found) {
         (None, ..) => {}
         (Some(0), 1, _) => found.problem(
             "leader",
-            "nobody leads",
-            "More than half of the voters must run, and reach each other at the addresses that peers use.",
+            "there is no leader",
+            "A majority of voters must be running and able to reach each other at their peer addresses.",
         ),
         (Some(leader), 1, 1) => {
             let term = terms.first().copied().unwrap_or(0);
-            found.ok("leader", format!("member {leader} leads in term {term}, and all who answer agree"));
+            found.ok("leader", format!("member {leader} leads in term {term}, and all responding members agree"));
             if answering(facts).any(|(_, before, now)| before.raft_term != now.raft_term) {
                 found.note(
                     "leader",
                     "the leader has just changed",
-                    "If that goes on, a disk, a machine or the network stalls.",
+                    "If this keeps happening, a disk, a machine or the network is stalling.",
                 );
             }
         }
         _ => found.problem(
             "leader",
-            format!("the members don't agree on who leads: {}", views(facts)),
-            "Run this again: an election takes a second. If it stays so, some can't reach the others.",
+            format!("the members disagree on the leader: {}", views(facts)),
+            "Run this again: an election takes about a second. If it persists, some members can't reach the others.",
         ),
     }
     let versions: BTreeSet<_> = answering(facts).map(|(_, _, now)| now.version.as_str()).collect();
@@ -209,15 +210,15 @@ fn agreement(facts: &Facts, found: &mut Found) {
         let versions: Vec<_> = versions.into_iter().collect();
         found.note(
             "version",
-            format!("there are several versions: {}", versions.join(", ")),
+            format!("the members run different versions: {}", versions.join(", ")),
             "Finish the upgrade.",
         );
     }
     for (node, _, now) in answering(facts) {
         for error in &now.errors {
-            // Told below, or above.
+            // Other checks report these.
             if !error.contains("NOSPACE") && !error.contains("CORRUPT") && !error.contains("no leader") {
-                found.problem("status", format!("{} says: {error}", called(node)), "");
+                found.problem("status", format!("{} reports: {error}", describe(node)), "");
             }
         }
     }
@@ -226,12 +227,12 @@ fn agreement(facts: &Facts, found: &mut Found) {
 fn views(facts: &Facts) -> String {
     let view = |(node, _, now): (&Node, &StatusResponse, &StatusResponse)| match now.leader {
         0 => format!("{} knows no leader in term {}", node.id, now.raft_term),
-        leader => format!("{} says {leader} in term {}", node.id, now.raft_term),
+        leader => format!("{} reports leader {leader} in term {}", node.id, now.raft_term),
     };
     answering(facts).map(view).collect::<Vec<_>>().join(", ")
 }
 
-/// Who had not even applied at the second look what was committed at the first one is behind.
+/// A node lags if, by the second sample, it has not applied what was committed at the first.
 fn lag(facts: &Facts, found: &mut Found) {
     let committed = answering(facts).map(|(_, before, _)| before.raft_index).max().unwrap_or(0);
     let mut fine = true;
@@ -241,13 +242,13 @@ fn lag(facts: &Facts, found: &mut Found) {
             fine = false;
             found.problem(
                 "lag",
-                format!("{} is {behind} entries behind, and more than a second", called(node)),
-                "It catches up after a restart. If it doesn't, its disk, its CPU or its network is too slow.",
+                format!("{} is {behind} entries and more than a second behind", describe(node)),
+                "This is normal while it catches up after a restart. Otherwise its disk, CPU or network is too slow.",
             );
         }
     }
     if fine && answering(facts).next().is_some() {
-        found.ok("lag", "nobody who answers is more than a second behind");
+        found.ok("lag", "no responding member is more than a second behind");
     }
 }
 
@@ -256,50 +257,50 @@ fn contents(facts: &Facts, found: &mut Found) {
     if maintenance::differ(&hashes) {
         found.problem(
             "hash",
-            "the members hold different keys",
-            "`quorate hash --cluster` shows which differs. Take a backup of the others, and replace that one.",
+            "the members' data differs",
+            "`quorate hash --cluster` shows which member differs. Take a backup from the others, and replace that member.",
         );
     } else if hashes.len() > 1 && hashes.iter().all(|hash| hash.0 == hashes[0].0) {
-        found.ok("hash", format!("{} members hold the same keys", hashes.len()));
+        found.ok("hash", format!("{} members have identical data", hashes.len()));
     } else if hashes.len() > 1 {
         found.note(
             "hash",
-            "what members hold can't be compared: a compaction is under way",
+            "the members' data can't be compared while a compaction is in progress",
             "Run this again.",
         );
     }
 }
 
-fn room(facts: &Facts, found: &mut Found) {
+fn space(facts: &Facts, found: &mut Found) {
     match &facts.alarms {
         Ok(alarms) => {
             for (member, alarm) in alarms {
                 found.problem("alarm", format!("alarm {alarm} of member {member}"), match *alarm {
-                    "NOSPACE" => "Make room with `quorate compact` and `quorate defrag --cluster`, then `quorate alarm disarm`.",
-                    "CORRUPT" => "`quorate hash --cluster` shows which member differs: replace it, then `quorate alarm disarm`.",
-                    _ => "`quorate alarm disarm` ends it.",
+                    "NOSPACE" => "Free space with `quorate compact` and `quorate defrag --cluster`, then run `quorate alarm disarm`.",
+                    "CORRUPT" => "`quorate hash --cluster` shows which member differs. Replace it, then run `quorate alarm disarm`.",
+                    _ => "Clear it with `quorate alarm disarm`.",
                 });
             }
             if alarms.is_empty() {
                 found.ok("alarm", "there are no alarms");
             }
         }
-        Err(why) => found.note("alarm", format!("whether there are alarms is not known: {why}"), ""),
+        Err(why) => found.note("alarm", format!("can't list alarms: {why}"), ""),
     }
     for (node, _, now) in answering(facts) {
         let (used, quota) = (now.db_size, now.db_size_quota);
         if quota > 0 && used > quota / 5 * 4 {
             found.problem(
                 "room",
-                format!("{} holds {} of {}", called(node), size(used), size(quota)),
-                "At the limit nothing can be written. `quorate compact` forgets history; then `quorate defrag --cluster`.",
+                format!("{} uses {} of its {} quota", describe(node), size(used), size(quota)),
+                "Writes fail at the quota. Discard history with `quorate compact`, then run `quorate defrag --cluster`.",
             );
         }
     }
 }
 
 fn snapshots(facts: &Facts, found: &mut Found) {
-    for node in &facts.told {
+    for node in &facts.scrapes {
         if node.damaged {
             found.problem(
                 "snapshot",
@@ -318,37 +319,34 @@ fn snapshots(facts: &Facts, found: &mut Found) {
 }
 
 fn disks_and_clocks(facts: &Facts, found: &mut Found) {
-    let commits: Vec<_> = facts.told.iter().filter_map(|told| Some((&told.from, told.commit?))).collect();
+    let commits: Vec<_> =
+        facts.scrapes.iter().filter_map(|scrape| Some((&scrape.from, scrape.commit?))).collect();
     for (from, commit) in &commits {
-        let what =
-            format!("one commit in a hundred takes about {:.0} ms on the disk of {from}", commit * 1000.0);
+        let what = format!("p99 commit latency is about {:.0} ms on the disk of {from}", commit * 1000.0);
         if *commit > STALLED_COMMIT {
             found.problem(
                 "disk",
                 what,
-                "Every write waits for it, and a leader that stalls is deposed. Give it a disk of its own.",
+                "Every write waits for the disk, and a stalled leader is deposed. Give the node a dedicated disk.",
             );
         } else if *commit > SLOW_COMMIT {
-            found.note("disk", what, "Every write waits for it: a disk of its own makes them faster.");
+            found.note("disk", what, "Every write waits for the disk. A dedicated disk makes writes faster.");
         }
     }
     if commits.is_empty() {
-        found.note(
-            "disk",
-            "how fast the disks are is not known",
-            "--metrics says where nodes tell their metrics.",
-        );
+        found.note("disk", "disk latency is unknown", "Give the nodes' metrics endpoints with --metrics.");
     } else if commits.iter().all(|(_, commit)| *commit <= SLOW_COMMIT) {
-        found.ok("disk", "disks make commits durable in good time");
+        found.ok("disk", "disk commit latency is normal");
     }
-    let clocks: Vec<_> = facts.told.iter().filter_map(|told| Some((&told.from, told.ahead?))).collect();
+    let clocks: Vec<_> =
+        facts.scrapes.iter().filter_map(|scrape| Some((&scrape.from, scrape.ahead?))).collect();
     for (from, ahead) in &clocks {
         if ahead.abs() > CLOCK {
             let (by, way) = (ahead.abs(), if *ahead > 0.0 { "ahead of" } else { "behind" });
             found.note(
                 "clock",
-                format!("the clock of {from} is {by:.0} s {way} the one here"),
-                "The cluster does not rely on it, but certificates and whoever reads logs do. Is NTP running?",
+                format!("the clock of {from} is {by:.0} s {way} the local clock"),
+                "The cluster does not depend on clocks agreeing, but certificates and log timestamps do. Is NTP running?",
             );
         }
     }
@@ -381,7 +379,7 @@ mod tests {
     use quorate_coord::pb::etcdserverpb::ResponseHeader;
 
     use super::{
-        super::{certificates::Certificate, metrics::Told},
+        super::{certificates::Certificate, metrics::Scrape},
         *,
     };
 
@@ -407,19 +405,23 @@ mod tests {
             status: [status(1000), status(1010)],
             hash: Some((5, 99)),
         };
-        let told =
-            |from: &str| Told { from: from.into(), commit: Some(0.002), ahead: Some(0.3), ..Told::default() };
+        let scrape = |from: &str| Scrape {
+            from: from.into(),
+            commit: Some(0.002),
+            ahead: Some(0.3),
+            ..Scrape::default()
+        };
         Facts {
             nodes: (1..=3).map(node).collect(),
-            strangers: vec![],
+            unknown_endpoints: vec![],
             read: Ok(Duration::from_millis(2)),
             alarms: Ok(vec![]),
-            told: ["n1:2381", "n2:2381"].map(told).into(),
+            scrapes: ["n1:2381", "n2:2381"].map(scrape).into(),
             certificates: vec![Certificate { name: "n1".into(), ends: i64::MAX / 2 }],
         }
     }
 
-    /// What is found that is not well, when this is changed.
+    /// Applies `change` to a healthy cluster and returns the findings that are not `Ok`.
     fn found(change: impl FnOnce(&mut Facts)) -> Vec<(Level, &'static str)> {
         let mut facts = healthy();
         change(&mut facts);
@@ -438,10 +440,10 @@ mod tests {
     }
 
     #[test]
-    fn each_thing_that_can_be_wrong_is_found() {
+    fn each_kind_of_problem_is_detected() {
         use Level::{Note, Problem};
         let down = |facts: &mut Facts, node: usize| {
-            facts.nodes[node].status = [Err("refused".into()), Err("it was not asked".into())];
+            facts.nodes[node].status = [Err("refused".into()), Err("not queried".into())];
             facts.nodes[node].hash = None;
         };
         assert_eq!(found(|facts| down(facts, 2)), [(Problem, "reachable"), (Note, "reachable")]);
@@ -449,7 +451,10 @@ mod tests {
             found(|facts| [1, 2].into_iter().for_each(|node| down(facts, node))),
             [(Problem, "reachable"); 2]
         );
-        assert_eq!(found(|facts| facts.strangers.push("http://proxy:1".into())), [(Note, "reachable")]);
+        assert_eq!(
+            found(|facts| facts.unknown_endpoints.push("http://proxy:1".into())),
+            [(Note, "reachable")]
+        );
         assert_eq!(found(|facts| facts.read = Err("no leader".into())), [(Problem, "quorum")]);
         assert_eq!(
             found(|facts| now(facts, 1).header.as_mut().unwrap().cluster_id = 8),
@@ -469,12 +474,12 @@ mod tests {
             found(|facts| (now(facts, 0).db_size, now(facts, 0).db_size_quota) = (90, 100)),
             [(Problem, "room")]
         );
-        assert_eq!(found(|facts| facts.told[0].commit = Some(0.05)), [(Note, "disk")]);
-        assert_eq!(found(|facts| facts.told[0].commit = Some(0.5)), [(Problem, "disk")]);
-        assert_eq!(found(|facts| facts.told[0].repairs = 1.0), [(Note, "snapshot")]);
-        assert_eq!(found(|facts| facts.told[0].damaged = true), [(Problem, "snapshot")]);
-        assert_eq!(found(|facts| facts.told.clear()), [(Note, "disk")]);
-        assert_eq!(found(|facts| facts.told[0].ahead = Some(-9.0)), [(Note, "clock")]);
+        assert_eq!(found(|facts| facts.scrapes[0].commit = Some(0.05)), [(Note, "disk")]);
+        assert_eq!(found(|facts| facts.scrapes[0].commit = Some(0.5)), [(Problem, "disk")]);
+        assert_eq!(found(|facts| facts.scrapes[0].repairs = 1.0), [(Note, "snapshot")]);
+        assert_eq!(found(|facts| facts.scrapes[0].damaged = true), [(Problem, "snapshot")]);
+        assert_eq!(found(|facts| facts.scrapes.clear()), [(Note, "disk")]);
+        assert_eq!(found(|facts| facts.scrapes[0].ahead = Some(-9.0)), [(Note, "clock")]);
         let today = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()).unwrap();
         for (days, level) in [(-1, Problem), (3, Problem), (20, Note)] {
             let ends = |facts: &mut Facts| facts.certificates[0].ends = today + days * 86_400;
@@ -484,9 +489,13 @@ mod tests {
 
     #[test]
     fn findings_are_lines_with_advice() {
-        let finding =
-            Finding { level: Level::Problem, check: "leader", what: "nobody leads".into(), advice: "Look." };
-        assert_eq!(finding.text(), "PROBLEM  nobody leads\n         Look.\n");
+        let finding = Finding {
+            level: Level::Problem,
+            check: "leader",
+            what: "there is no leader".into(),
+            advice: "Look.",
+        };
+        assert_eq!(finding.text(), "PROBLEM  there is no leader\n         Look.\n");
         assert_eq!(finding.json()["level"], "problem");
     }
 }

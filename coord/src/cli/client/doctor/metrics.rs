@@ -1,4 +1,4 @@
-//! What nodes tell Prometheus, as far as it says how their disks and clocks are.
+//! Scrapes the nodes' Prometheus metrics for disk latency, clock skew and snapshot damage.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,13 +9,13 @@ use quorate_coord::client::Endpoint;
 use quorate_runtime_tokio::metrics::names::{SNAPSHOT_REPAIRS, SNAPSHOTS_DAMAGED};
 use tokio::{net::TcpStream, time::timeout};
 
-/// What was heard at one place.
+/// The result of scraping one endpoint.
 #[derive(Debug, Default, Clone, PartialEq)]
-pub(super) struct Told {
+pub(super) struct Scrape {
     pub(super) from: String,
-    /// Within this time 99 of 100 commits were durable, since the node was started. Seconds.
+    /// The p99 commit latency since the node started, in seconds.
     pub(super) commit: Option<f64>,
-    /// How far its clock is ahead of the one here, in seconds; it tells whole ones.
+    /// How far the node's clock is ahead of the local one, in seconds. The node reports whole seconds.
     pub(super) ahead: Option<f64>,
     /// Snapshots repaired since the node started.
     pub(super) repairs: f64,
@@ -23,34 +23,37 @@ pub(super) struct Told {
     pub(super) damaged: bool,
 }
 
-/// Nobody is waited for longer.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Timeout for one scrape.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// No node tells more, in bytes.
-const MOST: usize = 16 << 20;
+/// Maximum response size, in bytes.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
-/// The name that etcd and quorate both have for it.
+/// The commit latency histogram, which has the same name in etcd and quorate.
 const COMMIT: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{";
 
-/// Asks where it was said to; or else where nodes usually tell: at their client port, as etcd does, or two after it.
-pub(super) async fn ask(nodes: &[Endpoint], wanted: &[Endpoint]) -> Vec<Told> {
-    let mut told = Vec::new();
+/// Scrapes the `wanted` endpoints. If there are none, tries each node's client port, where etcd serves
+/// metrics, and that port plus two.
+pub(super) async fn ask(nodes: &[Endpoint], wanted: &[Endpoint]) -> Vec<Scrape> {
+    let mut scrapes = Vec::new();
     for place in wanted {
-        let heard = get(place.host(), place.port()).await;
-        told.push(heard.unwrap_or_else(|| Told { from: place.to_string(), ..Told::default() }));
+        let scrape = get(place.host(), place.port()).await;
+        scrapes.push(scrape.unwrap_or_else(|| Scrape { from: place.to_string(), ..Scrape::default() }));
     }
     for node in nodes.iter().filter(|_| wanted.is_empty()) {
-        let mut heard = Vec::new();
+        let mut candidates = Vec::new();
         for port in [Some(node.port()).filter(|_| !node.is_tls()), node.port().checked_add(2)] {
-            heard.extend(get(node.host(), port.unwrap_or(0)).await);
+            candidates.extend(get(node.host(), port.unwrap_or(0)).await);
         }
-        // Who has no metrics may tell the time yet.
-        told.extend(heard.into_iter().max_by_key(|heard| (heard.commit.is_some(), heard.ahead.is_some())));
+        // A node without metrics may still send a `Date` header.
+        scrapes.extend(
+            candidates.into_iter().max_by_key(|scrape| (scrape.commit.is_some(), scrape.ahead.is_some())),
+        );
     }
-    told
+    scrapes
 }
 
-async fn get(host: &str, port: u16) -> Option<Told> {
+async fn get(host: &str, port: u16) -> Option<Scrape> {
     let from = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
     let asked = async {
         let stream = TcpStream::connect((host, port)).await.ok()?;
@@ -62,9 +65,9 @@ async fn get(host: &str, port: u16) -> Option<Told> {
         let answer = sender.send_request(request).await.ok()?;
         let date = answer.headers().get("date").and_then(|date| date.to_str().ok()).and_then(ahead);
         let found = answer.status().is_success();
-        let body = Limited::new(answer.into_body(), MOST).collect().await.ok()?.to_bytes();
+        let body = Limited::new(answer.into_body(), MAX_RESPONSE_BYTES).collect().await.ok()?.to_bytes();
         let text = if found { String::from_utf8_lossy(&body) } else { "".into() };
-        Some(Told {
+        Some(Scrape {
             from: from.clone(),
             commit: quantile(&text, COMMIT, 0.99),
             ahead: date,
@@ -72,10 +75,11 @@ async fn get(host: &str, port: u16) -> Option<Told> {
             damaged: sum(&text, SNAPSHOTS_DAMAGED.name) > 0.0,
         })
     };
-    timeout(PATIENCE, asked).await.ok().flatten()
+    timeout(SCRAPE_TIMEOUT, asked).await.ok().flatten()
 }
 
-/// How far this date, of now, is ahead. It was cut to the second: half of one is added.
+/// Returns how far a `Date` header is ahead of the local clock. Adds half a second, because the header is
+/// truncated to seconds.
 fn ahead(date: &str) -> Option<f64> {
     let there = httpdate::parse_http_date(date).ok()? + Duration::from_millis(500);
     let here = SystemTime::now();
@@ -91,7 +95,7 @@ fn sum(text: &str, name: &str) -> f64 {
     series.filter_map(|(_, value)| value.trim().parse::<f64>().ok()).sum()
 }
 
-/// The upper bound of the bucket in which this share is reached.
+/// Returns the upper bound of the bucket that contains the quantile `share`.
 fn quantile(text: &str, name: &str, share: f64) -> Option<f64> {
     let mut buckets: Vec<(f64, f64)> = text
         .lines()

@@ -1,4 +1,4 @@
-//! `doctor`: is a cluster well? And if not, what is wrong, and what to do?
+//! `doctor`: checks a cluster's health and suggests remedies.
 
 mod certificates;
 mod facts;
@@ -13,11 +13,12 @@ use crate::cli::{Failure, Result, values};
 use findings::{Finding, Level};
 
 const EXAMPLES: &str = "\
-Asks every member, changes nothing, and takes a few seconds. It looks at: who can be
-reached from here, who leads, terms and versions, how far each is behind, whether
-all hold the same keys, alarms, room, damaged snapshots, disks and clocks (where
-nodes serve metrics: at their client port, two ports after it, or at --metrics), and
-certificates that end soon. Exits with 1 if there is a problem.
+Queries every member, changes nothing, and takes a few seconds. Checks
+reachability from here, the leader, terms, versions, replication lag, data
+consistency, alarms, quota use, damaged snapshots, certificate expiry, disks and
+clocks. Snapshots, disks and clocks are checked through the nodes' metrics: at the
+client port, at that port plus two, or at --metrics. Exits with 1 if it finds a
+problem.
 
 Examples:
   quorate doctor
@@ -29,7 +30,7 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct DoctorCommand {
-    /// Where nodes tell their metrics: URLs or HOST:PORT
+    /// Metrics endpoints of the nodes (URLs or HOST:PORT)
     #[arg(long, value_name = "A,B,C", value_parser = values::endpoints)]
     metrics: Vec<values::List<Endpoint>>,
     #[command(flatten)]
@@ -37,7 +38,7 @@ pub(crate) struct DoctorCommand {
 }
 
 impl DoctorCommand {
-    /// Looks, and says what it has found.
+    /// Runs the checks and prints the findings.
     pub(crate) async fn run(self) -> Result {
         let Self { metrics, common } = self;
         let facts = facts::gather(&common, &metrics.concat()).await?;
@@ -53,8 +54,8 @@ impl DoctorCommand {
         }
         match problems {
             0 => Ok(()),
-            1 => Err(Failure::new("there is a problem")),
-            more => Err(Failure::new(format!("there are {more} problems"))),
+            1 => Err(Failure::new("found 1 problem")),
+            more => Err(Failure::new(format!("found {more} problems"))),
         }
     }
 }
