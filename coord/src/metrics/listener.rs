@@ -1,4 +1,5 @@
-//! A small server for the one page: for few at a time, and not for long, whoever they are. What they may take is not taken from clients.
+//! A minimal HTTP server for the metrics page. It limits the number and duration of connections,
+//! independently of the client port's limits.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,48 +17,48 @@ use tracing::{debug, warn};
 
 use super::Page;
 
-/// So many at a time. Others wait until there is room.
+/// The maximum number of concurrent connections. Others wait to be accepted.
 const CONNECTIONS: usize = 16;
 
-/// So long one may take to say what it wants.
-const SILENCE: Duration = Duration::from_secs(1);
+/// The time limit for receiving the request headers.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// So long one may take for its question and the answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The time limit for the whole request and response.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to wait after nobody could be let in, for want of files perhaps.
-const PAUSE: Duration = Duration::from_millis(200);
+/// The delay before accepting again after an error, such as running out of file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
 
-/// Answers whoever comes, for as long as it is polled.
+/// Serves connections until the future is dropped.
 pub(super) async fn serve(listener: TcpListener, page: Page) {
     let free = Arc::new(Semaphore::new(CONNECTIONS));
     let mut served = JoinSet::new();
-    while let Ok(place) = free.clone().acquire_owned().await {
+    while let Ok(permit) = free.clone().acquire_owned().await {
         while served.try_join_next().is_some() {}
         match listener.accept().await {
             Ok((client, _)) => {
                 let page = page.clone();
                 served.spawn(async move {
-                    answer(client, page).await;
-                    drop(place);
+                    respond(client, page).await;
+                    drop(permit);
                 });
             }
             Err(error) => {
-                warn!(%error, "nobody can be let in who asks for metrics");
-                sleep(PAUSE).await;
+                warn!(%error, "failed to accept a metrics connection");
+                sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
-/// One question a connection: they come seconds apart.
-async fn answer(client: TcpStream, page: Page) {
+/// Serves one request and closes the connection, since scrapes are seconds apart.
+async fn respond(client: TcpStream, page: Page) {
     let service = service_fn(async |request: Request<Incoming>| {
         let text = if request.uri().path() == "/health" {
             "OK".to_owned()
         } else {
             let page = page.clone();
-            // Many series take their time, and clients wait for this thread.
+            // Rendering many series is slow, and this thread also serves clients.
             spawn_blocking(move || page.render()).await?
         };
         let mut response = Response::new(Full::<bytes::Bytes>::from(text));
@@ -65,11 +66,11 @@ async fn answer(client: TcpStream, page: Page) {
         Ok::<_, JoinError>(response)
     });
     let mut builder = http1::Builder::new();
-    builder.keep_alive(false).timer(TokioTimer::new()).header_read_timeout(SILENCE);
+    builder.keep_alive(false).timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     let served = builder.serve_connection(TokioIo::new(client), service);
-    match timeout(PATIENCE, served).await {
+    match timeout(REQUEST_TIMEOUT, served).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => debug!(%error, "somebody who asked for metrics has left"),
-        Err(_elapsed) => debug!("somebody who asked for metrics took too long"),
+        Ok(Err(error)) => debug!(%error, "metrics connection failed"),
+        Err(_elapsed) => debug!("metrics request timed out"),
     }
 }

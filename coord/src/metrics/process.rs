@@ -1,12 +1,12 @@
-//! What the process takes of its machine.
+//! The resource usage of the process, from procfs.
 
 use metrics::gauge;
 use procfs::{WithCurrentSystemInfo as _, process::Process};
 
 use super::names;
 
-/// Tells it. What can't be found out is left out.
-pub(super) fn tell() {
+/// Records the current usage, skipping values that cannot be read.
+pub(super) fn record() {
     let Ok(process) = Process::myself() else { return };
     if let Ok(stat) = process.stat() {
         let ticks = procfs::ticks_per_second() as f64;

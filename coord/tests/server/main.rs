@@ -1,4 +1,4 @@
-//! The services, by a real client over TCP.
+//! Tests of the services, through a real client over TCP.
 #![cfg(feature = "server")]
 
 mod auth;
@@ -7,6 +7,7 @@ mod gateway;
 mod http;
 mod leases;
 mod limits;
+mod locks;
 mod maintenance;
 mod members;
 mod pages;
@@ -17,5 +18,4 @@ mod snapshot_repair;
 mod stuck_commits;
 mod support;
 mod tls;
-mod turns;
 mod watches;

@@ -1,0 +1,239 @@
+//! Keeps a peer connected by dialling it with exponential backoff.
+
+use std::{
+    hash::{BuildHasher as _, RandomState},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use quinn::{Connection, Endpoint};
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+
+use crate::{
+    config::{
+        address::{Lookups, PeerAddress, reachable},
+        limits::Limits,
+    },
+    connection::link,
+    peer::{Link, Peer},
+    pki::names::node_name,
+    protocol::code::{Cause, Code},
+    state::Shared,
+    tls,
+};
+
+/// Starts the task that dials the peer whenever it has an address and no connection, unless one is running.
+pub(crate) fn start(shared: &Arc<Shared>, endpoint: &Endpoint, peer: &Arc<Peer>) {
+    if peer.needs_dialler() {
+        let dialler = Dialler {
+            shared: shared.clone(),
+            endpoint: endpoint.clone(),
+            peer: peer.clone(),
+            lookups: Lookups::default(),
+            last: None,
+        };
+        shared.tasks.spawn(dialler.keep_connected());
+    }
+}
+
+struct Dialler {
+    shared: Arc<Shared>,
+    endpoint: Endpoint,
+    peer: Arc<Peer>,
+    lookups: Lookups,
+    /// The last address that worked, which is tried first.
+    last: Option<SocketAddr>,
+}
+
+const CONNECT_FAILED: &str = "can't connect to the peer";
+
+impl Dialler {
+    /// Runs until the transport stops or the peer is evicted.
+    async fn keep_connected(mut self) {
+        let (stop, evicted) = (self.shared.stop.clone(), self.peer.evicted.clone());
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = evicted.cancelled() => {}
+            () = self.dial_forever() => {}
+        }
+    }
+
+    async fn dial_forever(&mut self) {
+        let peer = self.peer.clone();
+        let mut backoff = Backoff::new(&self.shared.limits);
+        let mut address_changes = peer.address();
+        loop {
+            peer.disconnected().await;
+            if peer.take_healthy() {
+                backoff.reset();
+            } else {
+                tokio::select! {
+                    () = peer.connected() => continue,
+                    _ = address_changes.changed() => backoff.reset(),
+                    () = sleep(backoff.pause()) => {}
+                }
+            }
+            let address = address_changes.borrow_and_update().clone();
+            let Some(address) = address else {
+                // Until the peer is in the address book, only the peer can dial.
+                let _peer_is_here = address_changes.changed().await;
+                backoff.reset();
+                continue;
+            };
+            // If the peer connects first, abandon this attempt. Never abandon a successful attempt, though:
+            // the peer may already have replaced its own connection with it, and both would be lost.
+            tokio::select! {
+                biased;
+                () = self.attempt(&address) => {}
+                () = peer.connected() => {}
+                _ = address_changes.changed() => backoff.reset(),
+            }
+        }
+    }
+
+    /// Tries each resolved address in turn, and logs failures.
+    async fn attempt(&mut self, address: &PeerAddress) {
+        if !self.shared.allows(self.peer.id) {
+            return;
+        }
+        let Some(mut addresses) = self.resolve(address).await else { return };
+        self.peer.resolved_to(addresses.clone());
+        // Try the last working address first, then follow the resolver's order.
+        addresses.sort_by_key(|&candidate| Some(candidate) != self.last);
+        let local = self.shared.local;
+        let addresses = reachable(addresses, local);
+        if addresses.is_empty() {
+            let why = format!(
+                "none of the peer's addresses can be reached from {local}: one is IPv4, the other IPv6"
+            );
+            self.peer.warn(address, CONNECT_FAILED, &why);
+        }
+        for candidate in addresses {
+            let dialled = timeout(self.shared.limits.dial_timeout, self.dial(candidate)).await;
+            match dialled {
+                Ok(Some(link)) => {
+                    self.last = Some(candidate);
+                    link::adopt(&self.shared, &self.peer, link);
+                    return;
+                }
+                Ok(None) => {}
+                Err(_) => debug!(peer = %self.peer.id, address = %candidate, "no answer"),
+            }
+        }
+    }
+
+    async fn resolve(&mut self, address: &PeerAddress) -> Option<Vec<SocketAddr>> {
+        let (resolver, max_wait) = (&self.shared.resolver, self.shared.limits.dial_timeout);
+        match self.lookups.resolve(address, resolver, max_wait).await {
+            Ok(addresses) if addresses.is_empty() => {
+                self.peer.warn(address, CONNECT_FAILED, &"the host name resolves to no address");
+                None
+            }
+            Ok(addresses) => Some(addresses),
+            Err(err) => {
+                self.peer.warn(address, CONNECT_FAILED, &err);
+                None
+            }
+        }
+    }
+
+    /// Makes one connection attempt to one address.
+    async fn dial(&self, address: SocketAddr) -> Option<Link> {
+        let (shared, peer) = (&*self.shared, &*self.peer);
+        let config = shared.credentials().client.clone();
+        let connecting = self.endpoint.connect_with(config, address, &node_name(shared.cluster, peer.id));
+        let connecting = match connecting {
+            Ok(connecting) => connecting,
+            Err(err) => {
+                peer.warn(&address, CONNECT_FAILED, &err);
+                return None;
+            }
+        };
+        let connection = match connecting.await {
+            Ok(connection) => connection,
+            Err(err) => {
+                match Cause::of(&err) {
+                    Cause::Us | Cause::Peer => {
+                        peer.warn(&address, CONNECT_FAILED, &shared.versions.hint(&err))
+                    }
+                    Cause::Nobody => debug!(peer = %peer.id, %address, "no connection: {err}"),
+                }
+                return None;
+            }
+        };
+        // TLS has checked the name, but it also accepts a certificate with several names.
+        if let Err(why) = self.check_identity(&connection) {
+            peer.warn(&address, CONNECT_FAILED, &why);
+            connection.close(Code::Identity.number(), why.as_bytes());
+            return None;
+        }
+        let Some(version) = shared.versions.agreed(&connection) else {
+            let why = shared.versions.report_mismatch(&connection, shared.limits.dial_timeout).await;
+            peer.warn(&address, CONNECT_FAILED, &why);
+            return None;
+        };
+        Some(Link::new(connection, shared.id, version, &shared.limits))
+    }
+
+    fn check_identity(&self, connection: &Connection) -> Result<(), String> {
+        match tls::peer_of(connection) {
+            Ok(found) if found == (self.shared.cluster, self.peer.id) => Ok(()),
+            Ok((cluster, node)) => {
+                Err(format!("the peer's certificate is for node {node} of cluster {cluster}"))
+            }
+            Err(err) => Err(err.to_string()),
+        }
+    }
+}
+
+/// Exponential backoff with jitter.
+#[derive(Debug)]
+struct Backoff {
+    min: Duration,
+    max: Duration,
+    next: Duration,
+    random: RandomState,
+    count: u64,
+}
+
+impl Backoff {
+    fn new(limits: &Limits) -> Self {
+        let (min, max) = (limits.backoff_min, limits.backoff_max);
+        Self { min, max, next: min, random: RandomState::new(), count: 0 }
+    }
+
+    fn reset(&mut self) {
+        self.next = self.min;
+    }
+
+    /// Returns 50 to 100% of the current delay, so that nodes that failed together do not retry together.
+    fn pause(&mut self) -> Duration {
+        let most = self.next;
+        self.next = most.saturating_mul(2).min(self.max);
+        self.count += 1;
+        let share = (self.random.hash_one(self.count) % 1024) as u32;
+        most / 2 + most / 2 * share / 1024
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_grow_to_the_limit_and_start_again() {
+        let limits = Limits::default();
+        let mut backoff = Backoff::new(&limits);
+        let mut most = limits.backoff_min;
+        for _ in 0..20 {
+            let pause = backoff.pause();
+            assert!(pause >= most / 2 && pause <= most, "{pause:?} of {most:?}");
+            most = (most * 2).min(limits.backoff_max);
+        }
+        assert_eq!(most, limits.backoff_max);
+        backoff.reset();
+        assert!(backoff.pause() <= limits.backoff_min);
+    }
+}
