@@ -11,7 +11,7 @@ use crate::{
     wire::MAX_FRAME,
 };
 
-/// The serde name by which [`pack`](super::pack) recognizes a block.
+/// The serde name by which [`pack`](super::pack()) recognizes a block.
 pub(super) const BLOCK: &str = "quorate-core:block";
 /// The variant indexes of [`Form`].
 pub(super) const PLAIN: u32 = 0;

@@ -18,7 +18,7 @@
 //! A [`Begin`] always omits payloads, and other notes may (see [`Payloads`]). A recording therefore contains
 //! only payloads that arrived while it was being made.
 //!
-//! Notes are in the [postcard](https://postcard.jamesmunns.com) format, written by [`pack`].
+//! Notes are in the [postcard](https://postcard.jamesmunns.com) format, written by [`pack()`].
 
 mod block;
 mod digest;
