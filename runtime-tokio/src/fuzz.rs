@@ -8,11 +8,7 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::{
-    compare, forward, sessions,
-    snapshots::frame::{self, Frame},
-    trace::TraceContext,
-};
+use crate::{divergence, transport::forward, sessions, snapshot::transfer::frame::{self, Frame}, telemetry::trace::TraceContext};
 
 /// Bytes as all that they could be meant as.
 ///

@@ -27,7 +27,7 @@ pub(crate) use node::NodeLog;
 use recent::LoadLog;
 pub(crate) use recent::{FromLog, Recent};
 
-use crate::{error::Stopped, transport::BoxFuture};
+use crate::{types::error::Stopped, transport::BoxFuture};
 use recent::{Place, Progress};
 
 /// How many bytes of entries one [`FeedItem`] holds at most, unless it is of one entry.

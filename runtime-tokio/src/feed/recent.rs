@@ -9,7 +9,7 @@ use std::{
 use quorate_core::{Few, Index, LogId, Run};
 use tokio::sync::watch;
 
-use crate::{error::Stopped, transport::BoxFuture};
+use crate::{types::error::Stopped, transport::BoxFuture};
 
 /// What a run costs beside its bytes.
 const RUN_OVERHEAD: usize = 128;

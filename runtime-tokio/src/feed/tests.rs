@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use quorate_core::{Membership, NodeId, Term};
 
 use super::*;
-use crate::error::StopReason;
+use crate::types::error::StopReason;
 
 /// The log of a node, and what it has applied: what feeds are held against.
 #[derive(Clone, Default)]

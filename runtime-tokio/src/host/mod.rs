@@ -16,18 +16,7 @@ use bytes::Bytes;
 use quorate_core::{GroupId, Input, Membership, Message, NodeId, Reclaimed, StateMachine, Store};
 use tokio::{runtime::Handle, sync::oneshot, task::JoinSet};
 
-use crate::{
-    builder::{Builder, StartError},
-    clock::Clock,
-    error::{GroupError, StopReason},
-    integrity::Verifier,
-    lane::{self, Kind, Runner, Use},
-    metrics::{Gauges, GroupSample, Meters, MetricsLevel, StoreMeter},
-    snapshots::{AnyReader, AnySnapshots, Desk, SnapshotCounts, SnapshotLimits, SnapshotProgress},
-    status::Counters,
-    thread::{Alive, Ended, roll_call},
-    transport::{BoxFuture, BoxStream, ForwardError, Transport},
-};
+use crate::{api::builder::Builder, types::{error::{StartError, GroupError, StopReason}, config::SnapshotLimits, status::Counters}, exec::{clock::Clock, serial::{self, Kind, Runner, Use}, thread::{Alive, Ended, roll_call}}, host::verifier::Verifier, telemetry::metrics::{Gauges, GroupSample, Meters, MetricsLevel, StoreMeter}, snapshot::{AnyReader, AnySnapshots, Desk, SnapshotCounts, SnapshotProgress}, transport::{BoxFuture, BoxStream, ForwardError, Transport}};
 
 pub(crate) use reader::{Asker, Question};
 use table::Table;

@@ -12,13 +12,7 @@ use quorate_core::{GroupId, Input, Load, Loaded, LogReader};
 use tokio::sync::oneshot;
 
 use super::Port;
-use crate::{
-    error::{STORE_BUG, StopReason, chain, panic_message},
-    lane::Worker,
-    metrics::StoreMeter,
-    status::count,
-    thread::Alive,
-};
+use crate::{types::{error::{StopReason, chain, panic_message}, status::count}, exec::{serial::Worker, thread::Alive}, telemetry::metrics::StoreMeter};
 
 /// A question to the log of a group.
 pub(crate) struct Question {

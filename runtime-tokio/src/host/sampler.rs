@@ -10,7 +10,7 @@ use quorate_core::GroupId;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{Port, Shared};
-use crate::metrics::{Gauges, GroupSample, QueueSample};
+use crate::telemetry::metrics::{Gauges, GroupSample, QueueSample};
 
 /// How often.
 const EVERY: Duration = Duration::from_secs(1);

@@ -9,13 +9,7 @@ use bytes::Bytes;
 use quorate_core::{Input, Message, NodeId, RoleKind};
 
 use super::Port;
-use crate::{
-    error::StopReason,
-    metrics::{GroupSample, QueueSample},
-    snapshots::AnyReader,
-    status::Counters,
-    transport::{BoxFuture, BoxStream, ForwardError},
-};
+use crate::{types::{error::StopReason, status::Counters}, telemetry::metrics::{GroupSample, QueueSample}, snapshot::AnyReader, transport::{BoxFuture, BoxStream, ForwardError}};
 
 /// Keeps what it is told, and counts how often it is asked.
 #[derive(Default)]

@@ -16,16 +16,8 @@ use quorate_core::{
 use tokio::sync::oneshot;
 use tracing::error;
 
-use super::Port;
-use crate::{
-    builder::StartError,
-    error::{GroupError, STORE_BUG, StopReason, chain, panic_message},
-    integrity::Update,
-    lane::Worker,
-    metrics::StoreMeter,
-    status::count,
-    thread::Alive,
-};
+use super::{Port, verifier::Update};
+use crate::{types::{error::{StartError, GroupError, StopReason, chain, panic_message}, status::count}, exec::{serial::Worker, thread::Alive}, telemetry::metrics::StoreMeter};
 
 /// Something for the store.
 pub(crate) enum Job {

@@ -15,11 +15,8 @@ use tokio::{
     time::{Instant, sleep_until, timeout_at},
 };
 
-use super::{
-    machine::Sessions,
-    wire::{Command, Reply, SessionId},
-};
-use crate::{error::ProposeError, node::Node};
+use super::{machine::Sessions, wire::{Command, Reply, SessionId}};
+use crate::{types::error::ProposeError, api::node::Node};
 
 /// Whoever proposes for a client: a node of the group, or something that reaches one from afar.
 pub trait Propose: Send + Sync {

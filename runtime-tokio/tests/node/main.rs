@@ -1,25 +1,25 @@
 //! Nodes end to end, over stores and networks in memory.
 
-mod astray;
-mod brief;
+mod divergence;
+mod inline;
 mod cluster;
 mod compaction;
-mod control;
+mod admin;
 mod failure;
 mod feed;
-mod given_up;
+mod cancelled_reads;
 mod groups;
 mod health;
-mod load;
+mod overload;
 mod metrics;
-mod opening;
+mod startup;
 mod own_storage;
 mod pause;
 mod record;
 mod sessions;
 mod single;
-mod sleep;
-mod snapshot;
+mod quiescence;
+mod freeze;
 mod snapshots;
 mod support;
-mod tidy;
+mod deferred_cleanup;

@@ -3,12 +3,7 @@ use std::sync::PoisonError;
 use quorate_core::{Action, Body, Config, Index, LogId, Message, NodeId, Raft, Run, Term};
 
 use super::*;
-use crate::{
-    host::stub::Stub,
-    memory::MemoryStore,
-    metrics::{Meters, MetricsLevel},
-    thread::roll_call,
-};
+use crate::{host::stub::Stub, MemoryStore, telemetry::metrics::{Meters, MetricsLevel}, exec::thread::roll_call};
 
 /// A follower, and the write that each of its leader's appends leads to.
 fn append(raft: &mut Raft, index: u64) -> Write {

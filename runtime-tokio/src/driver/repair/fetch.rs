@@ -1,0 +1,211 @@
+//! Fetches a snapshot from a peer for a node that cannot start without one.
+//!
+//! The node sends a `Relay` request with itself as the target, which every release serves. Only if no peer
+//! has a recent enough snapshot does it send `Prepare`. Neither needs a leader.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_core::{Index, Input, LogId, Message, NodeId, Recovered, Snapshot, StateMachine, Term};
+use tokio::{
+    sync::{mpsc, watch},
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+use tracing::warn;
+
+use crate::{types::{error::{StartError, StopReason}, status::Counters}, host::Port, telemetry::metrics::GroupSample, request::Shared, snapshot::{AnyReader, Inlet, Local, error::TransferError, transfer::{frame::{self, ANY_TERM, Frame, Reason}, send::{answer, close, moving}, serve}}, transport::{BoxFuture, BoxStream, ForwardError}};
+
+/// The pause between rounds of asking every peer.
+const PAUSE: Duration = Duration::from_millis(200);
+/// Keeps an unreachable peer from delaying the others.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Incoming streams that may wait to be served. Further ones are dropped.
+const BACKLOG: usize = 16;
+
+/// Receives the group's traffic during the fetch. It answers no Raft message.
+pub(super) struct Fetcher<S: StateMachine> {
+    shared: Arc<Shared<S>>,
+    base: LogId,
+    term: Term,
+    /// The known members, and nodes that have sent a message: the membership may have changed.
+    peers: Mutex<BTreeSet<NodeId>>,
+    streams: mpsc::Sender<(NodeId, BoxStream)>,
+    stop: watch::Sender<Option<StopReason>>,
+}
+
+type Streams = mpsc::Receiver<(NodeId, BoxStream)>;
+
+impl<S: StateMachine> Fetcher<S> {
+    pub(super) fn new(shared: Arc<Shared<S>>, recovered: &Recovered) -> (Arc<Self>, Streams) {
+        let membership = recovered.memberships.last().map_or(&recovered.base_membership, |(_, last)| last);
+        let peers =
+            Mutex::new(membership.members().iter().copied().filter(|id| *id != shared.id()).collect());
+        let (base, term) = (recovered.base, recovered.hard_state.term);
+        let (streams, incoming) = mpsc::channel(BACKLOG);
+        (Arc::new(Self { shared, base, term, peers, streams, stop: watch::Sender::new(None) }), incoming)
+    }
+
+    /// Completes when the host shuts down or fails the group.
+    pub(super) async fn stopped(&self) -> StartError {
+        let mut stop = self.stop.subscribe();
+        match stop.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()) {
+            Some(StopReason::Shutdown) | None => StartError::HostClosed,
+            Some(why) => StartError::Store(why.to_string().into()),
+        }
+    }
+
+    /// Returns a snapshot at or after the base, now published in the local store, and the peer that sent it.
+    pub(super) async fn fetch(&self, mut streams: Streams) -> Result<(NodeId, Snapshot), String> {
+        let Shared { host, group, meter, .. } = &*self.shared;
+        let ways = self.shared.ways().filter(|_| !self.peers().is_empty());
+        let local = Arc::new(Local {
+            desk: host.desk.clone(),
+            meter: meter.clone(),
+            id: host.id,
+            group: *group,
+            store: host.lanes().ok_or("the host is closed")?.snapshots,
+            inlet: Arc::new(NotStarted),
+            ways: ways.ok_or("there is no other member")?,
+        });
+        warn!(node = %host.id, %group, base = %self.base, "no intact snapshot; fetching one from a peer");
+        let mut serving = JoinSet::new();
+        let mut asking = std::pin::pin!(self.ask_until_timeout(&local));
+        let fetched = loop {
+            tokio::select! {
+                biased;
+                fetched = &mut asking => break fetched,
+                Some(_) = serving.join_next() => {}
+                Some((from, stream)) = streams.recv() => {
+                    let local = local.clone();
+                    serving.spawn(async move { serve(&local, from, stream).await });
+                }
+            }
+        };
+        serving.shutdown().await;
+        fetched
+    }
+
+    async fn ask_until_timeout(&self, local: &Local) -> Result<(NodeId, Snapshot), String> {
+        let relay = Frame::Relay { target: local.id, least: self.base.index, term: ANY_TERM };
+        let prepare = Frame::Prepare { base: self.base, term: self.term };
+        // Peers of a release without `Prepare` log a warning for each one, so they get only one.
+        let mut outdated = BTreeSet::new();
+        let mut since = Instant::now();
+        loop {
+            // Checked before the round, so that a long transfer that breaks is resumed at least once.
+            let expired = since.elapsed() >= local.desk.limits.stall_timeout;
+            let mut errors = BTreeMap::new();
+            let peers = self.peers().clone();
+            for peer in peers {
+                match self.ask(local, peer, &relay).await {
+                    Ok(snapshot) => return Ok((peer, snapshot)),
+                    Err(error) => errors.insert(peer, error),
+                };
+            }
+            for (peer, error) in &mut errors {
+                if is_refusal(error, Reason::None) && !outdated.contains(peer) {
+                    match self.ask(local, *peer, &prepare).await {
+                        Ok(snapshot) => return Ok((*peer, snapshot)),
+                        Err(latest) if is_refusal(&latest, Reason::Unreadable) => {
+                            outdated.insert(*peer);
+                        }
+                        Err(latest) => *error = latest,
+                    }
+                }
+            }
+            if errors.values().any(|error| is_refusal(error, Reason::Busy)) {
+                since = Instant::now();
+            } else if expired {
+                let errors: Vec<_> =
+                    errors.iter().map(|(peer, error)| format!("node {peer}: {error}")).collect();
+                return Err(errors.join("; "));
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    async fn ask(&self, local: &Local, peer: NodeId, request: &Frame) -> Result<Snapshot, TransferError> {
+        let stall = local.desk.limits.stall_timeout;
+        let mut stream = moving(OPEN_TIMEOUT, async { Ok(local.ways.open(peer).await?) }).await?;
+        moving(stall, frame::open(&mut stream, request)).await?;
+        let answer = answer(&mut stream, stall).await;
+        close(&mut stream).await;
+        match answer? {
+            Frame::Done(which) if which.info.snapshot.last.index >= self.base.index => {
+                Ok(which.info.snapshot)
+            }
+            other => Err(other.unexpected().into()),
+        }
+    }
+
+    fn peers(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
+        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn is_refusal(error: &TransferError, wanted: Reason) -> bool {
+    matches!(error, TransferError::Refused { reason, .. } if *reason == wanted)
+}
+
+/// A node without a state or a core.
+struct NotStarted;
+
+impl Inlet for NotStarted {
+    fn applied(&self) -> Index {
+        Index(0)
+    }
+
+    fn deliver(&self, _: NodeId, _: Message) {}
+}
+
+impl<S: StateMachine> Port for Fetcher<S> {
+    fn receive(&self, from: NodeId, _: Message) {
+        self.peers().insert(from);
+    }
+
+    fn unreachable(&self, _: NodeId) {}
+
+    fn reachable(&self, _: NodeId) {}
+
+    fn forwarded(self: Arc<Self>, _: NodeId, _: Bytes) -> BoxFuture<Result<Bytes, ForwardError>> {
+        let error =
+            ForwardError::NotDelivered { to: self.shared.id(), why: "it is fetching a snapshot".into() };
+        Box::pin(async { Err(error) })
+    }
+
+    fn opened(self: Arc<Self>, from: NodeId, stream: BoxStream) {
+        drop(self.streams.try_send((from, stream)));
+    }
+
+    fn input(&self, _: Input) {}
+
+    fn installed(&self, _: Box<dyn AnyReader>) {}
+
+    fn fail(&self, why: StopReason) {
+        // The fetch may be over already, and the node about to run.
+        self.shared.fail(why.clone());
+        self.stop.send_replace(Some(why));
+    }
+
+    fn shutdown(self: Arc<Self>) -> BoxFuture<()> {
+        self.stop.send_replace(Some(StopReason::Shutdown));
+        Box::pin(async {})
+    }
+
+    fn counters(&self) -> &Counters {
+        &self.shared.counters
+    }
+
+    fn turns(&self) -> u64 {
+        0
+    }
+
+    fn sample(self: Arc<Self>) -> BoxFuture<Option<GroupSample>> {
+        Box::pin(async { None })
+    }
+}

@@ -1,0 +1,171 @@
+//! Finds an intact snapshot for a node that is starting.
+
+use std::sync::Arc;
+
+use quorate_core::{
+    Action, Body, Config, Index, Input, Instant, LogId, Message, NodeId, Raft, Recovered, Snapshot,
+    StateMachine,
+};
+use tokio::sync::oneshot;
+
+use super::fetch::Fetcher;
+use crate::{driver::{apply, shutdown::LastWord}, types::error::StartError, host::{Job, Open, Opening, Port}, exec::serial, telemetry::metrics::RepairSource, request::Shared, snapshot::{AnyReader, News, erased::StoreError}};
+
+/// A disk that damages this many fetched snapshots in a row is given up on.
+const MAX_FETCHES: usize = 3;
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "no intact snapshot covers the log, which starts after {base} ({damage}), and none could be fetched \
+     ({reason}). The term, vote and log are intact: keep the data directory. Start a member that has the \
+     data, then start this node again. If no member has it, put back a copy of the snapshot file or, as a \
+     last resort, restore a backup into a new directory"
+)]
+struct Unrepairable {
+    base: LogId,
+    damage: String,
+    reason: String,
+}
+
+impl<S: StateMachine> Shared<S> {
+    /// Opens the snapshot to start from, repairing it first if needed, and updates `recovered` to match.
+    pub(crate) async fn open_intact_snapshot(
+        self: &Arc<Self>,
+        recovered: &mut Recovered,
+        jobs: &lane::Sender<apply::Job<S>>,
+        last_word: &LastWord<S>,
+    ) -> Result<Option<Box<dyn AnyReader>>, StartError> {
+        let (answer, applied) = oneshot::channel();
+        drop(jobs.send(apply::Job::Applied(answer)));
+        let applied = applied.await.unwrap_or_else(|_| Err("the state machine panicked".into()));
+        let at = recovered.snapshot.as_ref().map_or(recovered.base, |snapshot| snapshot.last);
+        let applied = applied.map_err(|source| StartError::Restore { at, source })?.index;
+
+        let (mut damaged, mut fetches) = (Vec::new(), 0);
+        loop {
+            // A state machine with its own storage may not need the snapshot. Any other cannot be reused
+            // after a failed restore, so the snapshot is verified first.
+            let restores = applied == Index(0) || applied < recovered.base.index;
+            let last = recovered.snapshot.as_ref().map(|snapshot| snapshot.last);
+            let reader = self.open_checked(last, restores, &mut damaged).await?;
+            if reader.is_none() && last.is_some() {
+                *recovered = self.reopen(self.clone()).await?.recovered;
+            } else if reader.is_some() || recovered.base == LogId::ZERO {
+                let from = last.map_or(Index(0), |last| last.index);
+                if fetches > 0 {
+                    self.report_repair(RepairSource::Peer);
+                } else if damaged.iter().any(|(at, _)| at.index > from) {
+                    self.report_repair(RepairSource::Log);
+                    self.inbox.news(News::FellBack);
+                } else if !damaged.is_empty() {
+                    self.report_repair(RepairSource::Newer);
+                }
+                return Ok(reader);
+            } else if !restores {
+                recovered.snapshot = Some(base_of(recovered));
+                self.inbox.news(News::Damaged);
+                return Ok(None);
+            } else if fetches == MAX_FETCHES {
+                let reason = "every fetched copy was damaged too; move the directory to a healthy disk";
+                return Err(unrepairable(recovered, &damaged, reason.to_owned()));
+            } else {
+                fetches += 1;
+                self.replace_from_peer(recovered, last_word, &mut damaged).await?;
+                *recovered = self.reopen(self.clone()).await?.recovered;
+            }
+        }
+    }
+
+    /// Opens the snapshot at `last` unless it is damaged. Adds what was quarantined to `damaged`.
+    async fn open_checked(
+        &self,
+        last: Option<LogId>,
+        verify: bool,
+        damaged: &mut Vec<(LogId, String)>,
+    ) -> Result<Option<Box<dyn AnyReader>>, StartError> {
+        let (store, group) = (self.host.lanes().ok_or(StartError::HostClosed)?.snapshots, self.group);
+        let check = move || {
+            let opened = last.map_or(Ok(None), |last| store.open(group, last));
+            let found = store.quarantine_damaged(group, last.filter(|_| verify || opened.is_err()))?;
+            Ok::<_, StoreError>((opened, found))
+        };
+        let checked = self.host.runner.blocking(check).await.map_err(|_| StartError::StorePanicked)?;
+        self.host.lanes().ok_or(StartError::HostClosed)?;
+        let (opened, found) = checked.map_err(StartError::Store)?;
+        let intact = last.filter(|last| found.iter().all(|(at, _)| at != last));
+        for (at, reason) in &found {
+            self.report_damage(*at, reason);
+        }
+        damaged.extend(found);
+        intact.map(|at| opened.map_err(StartError::Store)?.ok_or(StartError::NoSnapshot { at })).transpose()
+    }
+
+    async fn replace_from_peer(
+        self: &Arc<Self>,
+        recovered: &Recovered,
+        last_word: &LastWord<S>,
+        damaged: &mut Vec<(LogId, String)>,
+    ) -> Result<(), StartError> {
+        let _gauge = self.meter.damaged();
+        let (fetcher, streams) = Fetcher::new(self.clone(), recovered);
+        last_word.route_to(fetcher.clone()).map_err(|_| StartError::HostClosed)?;
+        let fetched = tokio::select! {
+            biased;
+            error = fetcher.stopped() => return Err(error),
+            fetched = fetcher.fetch(streams) => fetched,
+        };
+        let (peer, snapshot) = fetched.map_err(|reason| unrepairable(recovered, damaged, reason))?;
+        if self.open_checked(Some(snapshot.last), true, damaged).await?.is_some() {
+            // Receipts of this incarnation go to the fetcher, which drops them.
+            let Open { mut recovered, commit_hint } = self.reopen(fetcher).await?;
+            // The core treats applied entries as committed, and refuses a snapshot that contradicts them.
+            recovered.applied = recovered.applied.max(commit_hint);
+            self.install(recovered, peer, snapshot)?;
+        }
+        Ok(())
+    }
+
+    /// Queues the writes that make `snapshot` part of the log. A temporary core applies Raft's
+    /// InstallSnapshot rule: a log that contains the snapshot's last entry is kept, and any other is replaced.
+    /// The core's messages are discarded.
+    fn install(&self, mut recovered: Recovered, from: NodeId, snapshot: Snapshot) -> Result<(), StartError> {
+        let (at, term) = (snapshot.last, recovered.hard_state.term.max(snapshot.last.term));
+        recovered.snapshot = Some(base_of(&recovered));
+        let mut config = Config::new(self.id());
+        config.group = self.group;
+        let mut raft = Raft::new(config, recovered, Instant(0))?;
+        let message = Message { term, body: Body::InstallSnapshot { snapshot: Box::new(snapshot) } };
+        raft.step(Instant(0), Input::Receive { from, message }).map_err(|rejected| {
+            let text = format!(
+                "the snapshot at {at} from node {from} contradicts committed entries ({rejected}); keep the \
+                 data directories of both nodes and check that they belong to the same cluster"
+            );
+            StartError::Store(text.into())
+        })?;
+        raft.drain().try_for_each(|action| match action {
+            Action::Write(write) => self.submit(Job::Write(write, None)),
+            _ => Ok(()),
+        })
+    }
+
+    /// Recovers the group again, after all queued writes are durable.
+    async fn reopen(&self, port: Arc<dyn Port>) -> Result<Open, StartError> {
+        let (answer, opened) = oneshot::channel();
+        self.submit(Job::Open(Opening { group: self.group, port, answer }))?;
+        opened.await.map_err(|_| StartError::HostClosed)?
+    }
+
+    fn submit(&self, job: Job) -> Result<(), StartError> {
+        self.host.lanes().and_then(|lanes| lanes.writes.send(job).ok()).ok_or(StartError::HostClosed)
+    }
+}
+
+/// The core requires a snapshot for a compacted log. This names one at the base, without any bytes.
+fn base_of(recovered: &Recovered) -> Snapshot {
+    Snapshot { last: recovered.base, membership: recovered.base_membership.clone() }
+}
+
+fn unrepairable(recovered: &Recovered, damaged: &[(LogId, String)], reason: String) -> StartError {
+    let damage = damaged.first().map_or("the snapshot is missing", |(_, damage)| damage).to_owned();
+    StartError::Store(Box::new(Unrepairable { base: recovered.base, damage, reason }))
+}

@@ -1,0 +1,242 @@
+//! A host's side of the peer handshake. Keeps the [`History`] durable and fences the host when it is at fault.
+
+use std::{
+    collections::BTreeMap,
+    error::Error,
+    hash::{BuildHasher as _, RandomState},
+    sync::{
+        Arc, Mutex, OnceLock, Weak,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::{Duration, SystemTime},
+};
+
+use bytes::Bytes;
+use prost::Message as _;
+use quorate_core::{GroupId, NodeId, Store};
+use tokio::{sync::oneshot, time::sleep};
+use tracing::{debug, warn};
+
+use super::{Job, lock};
+use crate::{integrity::{StateMismatch, history::{History, Origin, Position}}, types::error::StopReason, transport::{forward::Kind, BoxFuture, Handshake}, host};
+
+/// A checkpoint follows a commit after this delay. An idle host takes none.
+const CHECKPOINT_DELAY: Duration = Duration::from_secs(5);
+
+/// How long a fenced host, which ignores all peers, waits before it stops. Its last message tells the peer why.
+const LINGER: Duration = Duration::from_millis(100);
+
+type BoxError = Box<dyn Error + Send + Sync>;
+
+/// Runs on the store thread. Its argument stores new metadata and returns whether that succeeded.
+pub(crate) type Update = Box<dyn FnOnce(&mut dyn FnMut(&[u8]) -> bool) + Send>;
+
+/// Verifies this host and its peers against each other's run history. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Verifier(Arc<Inner>);
+
+struct Inner {
+    id: NodeId,
+    run: u64,
+    host: OnceLock<Weak<host::Shared>>,
+    /// What is durable. `None` if the store keeps no metadata.
+    history: Option<Mutex<History>>,
+    fenced: OnceLock<StateMismatch>,
+    /// The group that the store's own origin belongs to. Only its commits confirm the origin.
+    origin_group: Option<GroupId>,
+    /// Whether an entry of that group, or without one of any group, was committed during this run.
+    confirmed: AtomicBool,
+    checkpoint_scheduled: AtomicBool,
+    /// The last refusal logged for each peer, because a refused peer keeps reconnecting.
+    reported: Mutex<BTreeMap<NodeId, StateMismatch>>,
+}
+
+impl Verifier {
+    /// Reads the history from `store`. Fails if an earlier run fenced the store.
+    pub(crate) fn load(id: NodeId, store: &impl Store) -> Result<Self, BoxError> {
+        let mut history =
+            store.metadata().map(|bytes| History::decode(&*bytes)).transpose().map_err(|error| {
+                format!(
+                    "its run history is damaged ({error}). Keep this data and replace the node under a new id"
+                )
+            })?;
+        if let Some(history) = &mut history {
+            if let Some(why) = history.fenced(id) {
+                return Err(why.into());
+            }
+            let origin = store.origin().map(|(group, fingerprint)| Origin { group: group.0, fingerprint });
+            history.origin = origin.or(history.origin);
+        }
+        Ok(Self(Arc::new(Inner {
+            id,
+            // The standard library seeds `RandomState` from the operating system.
+            run: RandomState::new().hash_one(SystemTime::now()),
+            host: OnceLock::new(),
+            history: history.map(Mutex::new),
+            fenced: OnceLock::new(),
+            origin_group: store.origin().map(|(group, _)| group),
+            confirmed: AtomicBool::new(false),
+            checkpoint_scheduled: AtomicBool::new(false),
+            reported: Mutex::default(),
+        })))
+    }
+
+    pub(crate) fn attach(&self, host: &Arc<host::Shared>) {
+        self.0.host.get_or_init(|| Arc::downgrade(host));
+    }
+
+    pub(crate) fn handshake(&self) -> Option<Arc<dyn Handshake>> {
+        self.0.history.as_ref().map(|_| Arc::new(self.clone()) as Arc<dyn Handshake>)
+    }
+
+    pub(crate) fn fenced(&self) -> Option<StateMismatch> {
+        self.0.fenced.get().copied()
+    }
+
+    /// Takes this host out of the protocol at once, records why, and stops its groups.
+    pub(crate) fn fence(&self, why: StateMismatch) {
+        let (Ok(()), Some(host)) = (self.0.fenced.set(why), self.host()) else { return };
+        host.meters.state_mismatch();
+        let this = self.clone();
+        host.runtime.spawn(async move {
+            // The groups stop even if the store cannot record it.
+            let _recorded = this.update(move |history| history.fence(why)).await;
+            sleep(LINGER).await;
+            for (_, port) in this.host().iter().flat_map(|host| host.groups.all()) {
+                port.fail(StopReason::Storage(why.to_string().into()));
+            }
+        });
+    }
+
+    /// Notes that a group's commit index advanced, and schedules a checkpoint.
+    pub(crate) fn committed(&self, group: GroupId) {
+        if !self.0.confirmed.load(Relaxed) && self.0.origin_group.is_none_or(|origin| origin == group) {
+            self.0.confirmed.store(true, Relaxed);
+        }
+        if self.0.checkpoint_scheduled.load(Relaxed) || self.0.checkpoint_scheduled.swap(true, Relaxed) {
+            return;
+        }
+        let Some(host) = self.host().filter(|host| host.transport.is_some()) else { return };
+        let this = self.clone();
+        host.runtime.spawn(async move {
+            sleep(CHECKPOINT_DELAY).await;
+            this.0.checkpoint_scheduled.store(false, Relaxed);
+            this.checkpoint().await;
+        });
+    }
+
+    async fn checkpoint(&self) -> Option<()> {
+        // Only peers that completed a handshake understand the request.
+        let peers = lock(self.0.history.as_ref()?).peers();
+        if peers.is_empty() {
+            return None;
+        }
+        let position = self.update(|history| {
+            history.checkpoint();
+            history.position()
+        });
+        let position = position.await.ok()??;
+        let request = Bytes::from([&Kind::Checkpoint.head()[..], &position.encode_to_vec()].concat());
+        let host = self.host()?;
+        let absent = host.groups.out_of_touch(peers.iter().copied());
+        for peer in peers.into_iter().filter(|peer| !absent.contains(peer)) {
+            host.runtime.spawn(host.transport.as_ref()?.forward(GroupId(0), peer, request.clone()));
+        }
+        Some(())
+    }
+
+    /// Returns a future that records the checkpoint in `request`, or `None` if the request is something else.
+    pub(crate) fn receive_checkpoint(&self, peer: NodeId, request: &[u8]) -> Option<BoxFuture<()>> {
+        let position = Position::decode(request.strip_prefix(&Kind::Checkpoint.head())?).ok()?;
+        let this = self.clone();
+        Some(Box::pin(async move {
+            let _recorded = this.update(move |history| history.advance(peer, position)).await;
+        }))
+    }
+
+    /// Applies `change` to the history, and returns its result once the history and this run are durable.
+    ///
+    /// A change without effect, such as a known run reconnecting, does not wait for the store thread.
+    async fn update<T: Send + 'static>(
+        &self,
+        change: impl Fn(&mut History) -> T + Send + 'static,
+    ) -> Result<T, BoxError> {
+        const CLOSED: &str = "the store is closed or has failed";
+        if let (result, None) = self.preview(&change).ok_or(CLOSED)? {
+            return Ok(result);
+        }
+        let (this, (answer, answered)) = (self.clone(), oneshot::channel());
+        let update: Update = Box::new(move |save| {
+            let Some(((result, changed), durable)) = this.preview(&change).zip(this.0.history.as_ref())
+            else {
+                return;
+            };
+            if let Some(changed) = changed {
+                if !save(&changed.encode_to_vec()) {
+                    return;
+                }
+                *lock(durable) = changed;
+            }
+            // Done here, because the caller may have been cancelled.
+            let fenced = lock(durable).fenced(this.0.id);
+            if let Some(why) = fenced {
+                this.fence(why);
+            }
+            let _cancelled = answer.send(result);
+        });
+        self.host().and_then(|host| host.lanes()?.writes.send(Job::Metadata(update)).ok()).ok_or(CLOSED)?;
+        Ok(answered.await.map_err(|_| CLOSED)?)
+    }
+
+    /// Applies `change` to a copy of the history. Returns the copy too if it has to be stored.
+    fn preview<T>(&self, change: &impl Fn(&mut History) -> T) -> Option<(T, Option<History>)> {
+        let mut durable = lock(self.0.history.as_ref()?);
+        // This flag needs no write of its own.
+        durable.confirmed |= self.0.confirmed.load(Relaxed);
+        let mut copy = durable.clone();
+        copy.begin(self.0.run);
+        let result = change(&mut copy);
+        Some((result, (copy != *durable).then_some(copy)))
+    }
+
+    fn report(&self, peer: NodeId, verdict: Result<(), StateMismatch>) {
+        let mut reported = lock(&self.0.reported);
+        match verdict {
+            Ok(()) => {
+                reported.remove(&peer);
+                debug!(node = %self.0.id, "admitted node {peer}");
+            }
+            // A fenced host logs the reason when it stops.
+            Err(why) if self.fenced().is_none() && reported.insert(peer, why) != Some(why) => {
+                warn!(node = %self.0.id, %peer, "refusing a peer: {why}");
+                if let Some(host) = self.host() {
+                    host.meters.state_mismatch();
+                }
+            }
+            Err(_) => {}
+        }
+    }
+
+    fn host(&self) -> Option<Arc<host::Shared>> {
+        self.0.host.get()?.upgrade()
+    }
+}
+
+impl Handshake for Verifier {
+    fn greeting(&self, peer: NodeId) -> BoxFuture<Result<Bytes, BoxError>> {
+        let this = self.clone();
+        Box::pin(
+            async move { this.update(move |history| history.greeting(peer).encode_to_vec().into()).await },
+        )
+    }
+
+    fn admit(&self, peer: NodeId, greeting: Bytes) -> BoxFuture<Result<(), BoxError>> {
+        let (this, me) = (self.clone(), self.0.id);
+        Box::pin(async move {
+            let theirs = History::decode(greeting)?;
+            let verdict = this.update(move |history| history.admit(me, peer, &theirs)).await?;
+            this.report(peer, verdict);
+            Ok(verdict?)
+        })
+    }
+}

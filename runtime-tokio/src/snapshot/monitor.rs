@@ -1,0 +1,93 @@
+//! Wraps a group's snapshot store so that any failed read leads to a check for damage.
+
+use std::sync::Arc;
+
+use quorate_core::{GroupId, LogId, Snapshot, SnapshotInfo, StateMachine};
+
+use super::{News, erased::{AnyReader, AnySnapshots, AnyWriter, StoreError}};
+use crate::request::Shared;
+
+impl<S: StateMachine> Shared<S> {
+    /// Returns a view of `store` that quarantines damaged snapshots and notifies the driver.
+    pub(crate) fn monitored(self: &Arc<Self>, store: Arc<dyn AnySnapshots>) -> Arc<dyn AnySnapshots> {
+        let shared = self.clone();
+        let on_damage = Arc::new(move |at, reason: &str| {
+            shared.report_damage(at, reason);
+            shared.inbox.news(News::Damaged);
+        });
+        Arc::new(Monitored { store, on_damage })
+    }
+}
+
+type OnDamage = dyn Fn(LogId, &str) + Send + Sync;
+type Opened = Result<Option<Box<dyn AnyReader>>, StoreError>;
+
+#[derive(Clone)]
+struct Monitored {
+    store: Arc<dyn AnySnapshots>,
+    on_damage: Arc<OnDamage>,
+}
+
+impl Monitored {
+    /// Checks the snapshot that caused `error`, and returns the error to report.
+    fn check(&self, group: GroupId, last: LogId, error: StoreError) -> StoreError {
+        let damaged = self.quarantine_damaged(group, Some(last)).unwrap_or_default();
+        damaged.into_iter().find(|(at, _)| *at == last).map_or(error, |(_, reason)| reason.into())
+    }
+
+    fn wrap(&self, group: GroupId, last: LogId, opened: Opened) -> Opened {
+        let reader = opened.map_err(|error| self.check(group, last, error))?;
+        Ok(reader.map(|reader| Box::new(Reader { reader, group, store: self.clone() }) as _))
+    }
+}
+
+impl AnySnapshots for Monitored {
+    fn list(&self, group: GroupId) -> Result<Vec<SnapshotInfo>, StoreError> {
+        self.store.list(group)
+    }
+
+    fn take(&self, group: GroupId, snapshot: &Snapshot) -> Result<Box<dyn AnyWriter>, StoreError> {
+        self.store.take(group, snapshot)
+    }
+
+    fn receive(&self, group: GroupId, info: &SnapshotInfo) -> Result<Box<dyn AnyWriter>, StoreError> {
+        self.store.receive(group, info)
+    }
+
+    fn open(&self, group: GroupId, last: LogId) -> Opened {
+        self.wrap(group, last, self.store.open(group, last))
+    }
+
+    fn open_uncached(&self, group: GroupId, last: LogId) -> Opened {
+        self.wrap(group, last, self.store.open_uncached(group, last))
+    }
+
+    fn quarantine_damaged(
+        &self,
+        group: GroupId,
+        suspect: Option<LogId>,
+    ) -> Result<Vec<(LogId, String)>, StoreError> {
+        let damaged = self.store.quarantine_damaged(group, suspect)?;
+        for (at, reason) in &damaged {
+            (self.on_damage)(*at, reason);
+        }
+        Ok(damaged)
+    }
+}
+
+struct Reader {
+    reader: Box<dyn AnyReader>,
+    group: GroupId,
+    store: Monitored,
+}
+
+impl AnyReader for Reader {
+    fn info(&self) -> &SnapshotInfo {
+        self.reader.info()
+    }
+
+    fn read_at(&mut self, offset: u64, out: &mut [u8]) -> Result<usize, StoreError> {
+        let read = self.reader.read_at(offset, out);
+        read.map_err(|error| self.store.check(self.group, self.info().snapshot.last, error))
+    }
+}

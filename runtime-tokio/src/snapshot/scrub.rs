@@ -1,0 +1,64 @@
+//! Reads stored snapshots at a low rate. The store verifies every byte that is read.
+
+use std::{num::NonZeroU64, sync::Arc, time::Duration};
+
+use quorate_core::{GroupId, LogId};
+use tokio::sync::Mutex;
+
+use super::{AnySnapshots, Desk, error::TransferError, transfer::receive::blocking, throttle::Throttle};
+
+pub(crate) const DEFAULT_SCRUB_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Bytes per second, for all groups of a host together.
+const RATE: u64 = 1 << 20;
+/// Bytes per read. A shorter read is charged as much, which also limits the files opened per second.
+const CHUNK: usize = 64 << 10;
+
+/// Lets one group of a host scrub at a time, and limits its rate.
+#[derive(Debug)]
+pub(crate) struct Scrubber(Mutex<Throttle>);
+
+impl Scrubber {
+    pub(crate) fn new() -> Self {
+        Self(Mutex::new(Throttle::new(NonZeroU64::new(RATE))))
+    }
+}
+
+/// Reads all snapshots of `group`, newest first, and returns the first error.
+pub(super) async fn scrub(
+    desk: &Desk,
+    store: &Arc<dyn AnySnapshots>,
+    group: GroupId,
+) -> Result<(), TransferError> {
+    let throttle = desk.scrubber.0.lock().await;
+    let listing = store.clone();
+    let mut result = Ok(());
+    for info in blocking(&desk.runner, move || listing.list(group)).await?.iter().rev() {
+        result = result.and(read(desk, &throttle, store, group, info.snapshot.last).await);
+    }
+    result
+}
+
+async fn read(
+    desk: &Desk,
+    throttle: &Throttle,
+    store: &Arc<dyn AnySnapshots>,
+    group: GroupId,
+    last: LogId,
+) -> Result<(), TransferError> {
+    let opening = store.clone();
+    let mut next = blocking(&desk.runner, move || opening.open_uncached(group, last)).await?;
+    let mut offset = 0;
+    while let Some(mut reader) = next {
+        throttle.pass(CHUNK).await;
+        let store = store.clone();
+        let step = move || {
+            let more = reader.read_at(offset, &mut vec![0; CHUNK])? == CHUNK;
+            // Holding a deleted snapshot open would keep its disk space in use.
+            Ok((more && store.list(group)?.contains(reader.info())).then_some(reader))
+        };
+        next = blocking(&desk.runner, step).await?;
+        offset += CHUNK as u64;
+    }
+    Ok(())
+}
