@@ -144,6 +144,8 @@ pub mod recording;
 mod recovery;
 mod replication;
 mod rng;
+#[cfg(feature = "sessions")]
+pub mod sessions;
 mod snapshot;
 mod status;
 mod store;

@@ -1,46 +1,48 @@
-//! The state machine around the caller's.
+//! The [`Sessions`] wrapper around a state machine.
+
+use alloc::boxed::Box;
 
 use bytes::Bytes;
-use quorate_core::{Entry, Frozen, LogId, Membership, Sink, Source, StateError, StateMachine};
 
 use super::{
-    table::{Found, Limits, LimitsError, Table, mix},
+    table::{Limits, LimitsError, Lookup, Table, mix},
     wire::{Command, Reply},
 };
+use crate::{Entry, Frozen, LogId, Membership, Sink, Source, StateError, StateMachine};
 
-/// A state machine whose clients may send a command again when they don't know what has become of it: see the
-/// [module](super).
+/// Wraps a state machine so that each retried command is applied once. See the [module](super).
 ///
-/// Differs from the dissertation: a client may have several commands under way, in any order, up to
-/// [`Limits::outstanding`]; therefore replies are kept until the client acknowledges them, not only the last one.
+/// Differs from the dissertation: a client may have up to [`Limits::outstanding`] commands in flight, in any
+/// order. Every reply is therefore cached until the client acknowledges it, not just the last one.
 #[derive(Clone, Debug)]
 pub struct Sessions<M> {
     machine: M,
     table: Table,
 }
 
-/// Why a state machine can't be given sessions.
+/// An error from [`Sessions::new`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SessionsError {
-    /// Its storage would be ahead of the table of sessions, which is in memory, and retries would be applied again.
+    /// The state machine is durable. It could get ahead of the in-memory session table and apply a retry
+    /// again.
     #[error(
         "the state machine keeps its state in storage of its own (applied up to {applied}): the table of \
          sessions, which is in memory, would be behind it"
     )]
     Durable {
-        /// What it says that it has applied.
+        /// The last entry that it reports as applied.
         applied: LogId,
     },
-    /// The limits are none.
+    /// The limits are invalid.
     #[error(transparent)]
     Limits(#[from] LimitsError),
 }
 
 impl<M: StateMachine> Sessions<M> {
-    /// Around a fresh state machine, with no sessions yet.
+    /// Wraps a fresh state machine. No sessions are open yet.
     ///
     /// # Errors
-    /// If the machine is durable by itself, or a limit is out of its range.
+    /// If the state machine is durable, or a limit is out of range.
     pub fn new(machine: M, limits: Limits) -> Result<Self, SessionsError> {
         limits.validate()?;
         let sessions = Self { machine, table: Table::new(limits) };
@@ -57,19 +59,19 @@ impl<M: StateMachine> Sessions<M> {
 }
 
 impl<M> Sessions<M> {
-    /// The machine within, to be read.
+    /// Returns the wrapped state machine.
     #[must_use]
     pub const fn machine(&self) -> &M {
         &self.machine
     }
 
-    /// How many sessions are open.
+    /// Returns the number of open sessions.
     #[must_use]
     pub fn open(&self) -> usize {
         self.table.len()
     }
 
-    /// The limits in force.
+    /// Returns the current limits.
     #[must_use]
     pub const fn limits(&self) -> &Limits {
         self.table.limits()
@@ -97,12 +99,12 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
             Command::Apply { session, seq, acknowledged, time, command } => {
                 self.table.advance(time);
                 match self.table.find(index, session, seq, acknowledged) {
-                    Found::UnknownSession => Reply::UnknownSession,
-                    Found::Stale => Reply::Stale,
-                    Found::TooFarAhead => Reply::TooFarAhead,
-                    Found::Full => Reply::Full,
-                    Found::Before(reply) => Reply::Applied(reply),
-                    Found::Never => {
+                    Lookup::UnknownSession => Reply::UnknownSession,
+                    Lookup::Stale => Reply::Stale,
+                    Lookup::TooFarAhead => Reply::TooFarAhead,
+                    Lookup::Full => Reply::Full,
+                    Lookup::Duplicate(reply) => Reply::Applied(reply),
+                    Lookup::New => {
                         let entry = Entry { payload: command, ..*entry };
                         let reply: Bytes = self.machine.apply(&entry).into();
                         self.table.record(session, seq, reply.clone());
@@ -118,7 +120,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
     }
 
     fn is_brief(&self, entry: &Entry) -> bool {
-        // Many sessions may end at once, with all that is kept for them.
+        // One command can expire many sessions and free all their replies.
         if self.table.limits().idle.is_some() {
             return false;
         }
@@ -140,7 +142,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
 
     fn flush(&mut self) -> Result<(), StateError> {
         self.machine.flush()?;
-        // Found out now rather than at the next start, when what the table held is lost.
+        // Fail now: at the next start, the table's contents would already be lost.
         Ok(self.check_memory()?)
     }
 
@@ -156,7 +158,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         self.machine.state_hash().map(|machine| mix(&[machine, self.table.hash()]))
     }
 
-    /// The table is copied: some 200 bytes a session, and references to its replies.
+    /// Copies the table: about 200 bytes per session, plus references to its replies.
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
         let machine = self.machine.freeze()?;
         Some(Box::new(FrozenSessions { table: self.table.clone(), machine }))
@@ -170,7 +172,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
     }
 }
 
-/// The table, in front of the machine's own state. Without it a restored replica would apply a retry again.
+/// Writes the table before the wrapped state. Without it, a restored replica would apply a retry again.
 struct FrozenSessions {
     table: Table,
     machine: Box<dyn Frozen>,

@@ -1,68 +1,71 @@
-//! The table of sessions: who has one, and what was answered in it. What is in it follows from the log alone.
+//! The session table: open sessions and their cached replies. Its contents depend only on the log.
 
-use std::{collections::BTreeMap, time::Duration};
+use alloc::{collections::BTreeMap, vec::Vec};
+use core::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_core::{Sink, Source, StateError};
 
 use super::wire::SessionId;
+use crate::{Sink, Source, StateError};
 
-/// How a snapshot with sessions begins.
+/// The first bytes of a snapshot with sessions.
 const MAGIC: &[u8; 4] = b"qses";
 
-/// The layout of snapshots that is written.
+/// The version of the snapshot format.
 const VERSION: u8 = 1;
 
-/// No limit of [`Limits::outstanding`] is beyond this, and of [`Limits::sessions`].
+/// The upper bounds of [`Limits::outstanding`] and [`Limits::sessions`].
 const MAX_OUTSTANDING: u32 = 65_536;
 const MAX_SESSIONS: u32 = 1 << 24;
 
-/// What sessions may cost. They are part of the replicated state: all nodes of a group must begin with the same ones, and
-/// keep them for as long as its log goes back to the beginning; they are changed by
-/// [`Command::Configure`](super::Command::Configure), and a snapshot brings its own.
+/// Resource limits for sessions.
+///
+/// The limits are replicated state. All nodes of a group must start with the same values, and keep starting
+/// with them while their log goes back to index 1. Change them with
+/// [`Command::Configure`](super::Command::Configure). A snapshot carries its own limits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Limits {
-    /// How many sessions there may be: beyond it, the one goes that no entry has named for longest. From 1 to 16,777,216;
-    /// default 4,096.
+    /// The maximum number of sessions; beyond it, the least recently used one is evicted. From 1 to
+    /// 16,777,216; default 4,096.
     pub sessions: u32,
-    /// How far a command may be ahead of what its client has acknowledged, and so how many replies are kept for a session.
-    /// From 1 to 65,536; default 256.
+    /// How far a sequence number may be ahead of the acknowledged one, which bounds a session's cached
+    /// replies. From 1 to 65,536; default 256.
     pub outstanding: u32,
-    /// When the replies kept for a session have this many bytes, no other command of it is applied until the client has
-    /// acknowledged some, but for the first that it waits for: so the table holds at most this and two replies more for
-    /// each. At least 1; default 1 MiB.
+    /// The size of a session's cached replies at which further commands are rejected until the client
+    /// acknowledges some. The oldest unacknowledged command is always accepted, so a session holds at most
+    /// this much plus two replies. At least 1; default 1 MiB.
     pub reply_bytes: u64,
-    /// A session that was not named for this long ends, by the time that commands carry: the latest that any of them has
-    /// said. A client whose clock is ahead by more than this ends all the sessions of others. At least 1 ms, in whole ms;
-    /// default `None`: never.
+    /// How long a session may be unused before it expires, measured by the highest timestamp in any command.
+    /// A client whose clock is ahead by more than this expires all other sessions. A whole number of
+    /// milliseconds, at least 1; default `None`, which means never.
     pub idle: Option<Duration>,
 }
 
-/// Why limits are none.
+/// A field of [`Limits`] is out of range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{field} of sessions is {value}, but must be {rule}")]
 pub struct LimitsError {
     /// The field's name.
     pub field: &'static str,
-    /// What it was: bytes, ms or a count.
+    /// Its value: bytes, milliseconds or a count.
     pub value: u64,
-    /// What it must be.
+    /// The allowed range.
     pub rule: &'static str,
 }
 
-/// Why a state is no snapshot of sessions.
+/// An error from restoring the session table from a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// It begins otherwise.
+    /// The snapshot does not start with a session table.
     #[error("it is no snapshot of a state machine with sessions")]
     Foreign,
-    /// Of another version.
+    /// The format version is unknown.
     #[error("unknown version {0} of snapshots with sessions; this release knows 1")]
     Version(u8),
-    /// It ends within the table.
+    /// The snapshot ends inside the table.
     #[error("its table of sessions is cut short")]
     Short,
-    /// Nothing that was ever written.
+    /// The table is inconsistent.
     #[error("its table of sessions is damaged: {0}")]
     Damaged(&'static str),
 }
@@ -71,13 +74,13 @@ pub enum SnapshotError {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Table {
     limits: Limits,
-    /// The latest time that any command has said.
+    /// The highest timestamp in any command.
     clock: u64,
     sessions: BTreeMap<SessionId, Session>,
-    /// Sessions by last use: an entry names one at most, so no two were used last by the same. As the clock never goes back,
-    /// whoever was used first was also seen first.
+    /// Sessions by the index of their last use. An entry names at most one session, so the keys are unique.
+    /// The clock is monotonic, so this is also the order of `seen`.
     by_use: BTreeMap<u64, SessionId>,
-    /// The sum of the hashes of all that is in `sessions`.
+    /// The sum of the hashes of all sessions and cached replies.
     sum: u64,
 }
 
@@ -87,25 +90,25 @@ struct Session {
     used: u64,
     /// The clock at that entry.
     seen: u64,
-    /// Replies up to this command are forgotten.
+    /// Replies up to this sequence number have been dropped.
     acknowledged: u64,
-    /// The others.
+    /// The cached replies, by sequence number.
     replies: BTreeMap<u64, Bytes>,
-    /// Their bytes.
+    /// The total size of `replies`.
     bytes: u64,
 }
 
-/// What there is about a command.
+/// The result of looking up a command.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) enum Found {
+pub(super) enum Lookup {
     UnknownSession,
     Stale,
     TooFarAhead,
     Full,
-    /// It was applied, and answered so.
-    Before(Bytes),
-    /// It never was: it is to be applied, and [recorded](Table::record).
-    Never,
+    /// The command was already applied, with this reply.
+    Duplicate(Bytes),
+    /// The command must be applied and then [recorded](Table::record).
+    New,
 }
 
 impl Default for Limits {
@@ -115,10 +118,10 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Is every field in its range?
+    /// Checks that every field is in range.
     ///
     /// # Errors
-    /// The first that is not, with what it must be.
+    /// The first field that is out of range.
     pub fn validate(&self) -> Result<(), LimitsError> {
         let rule = |ok: bool, field, value, rule| {
             if ok { Ok(()) } else { Err(LimitsError { field, value, rule }) }
@@ -129,11 +132,12 @@ impl Limits {
         let fits = (1..=MAX_OUTSTANDING).contains(&outstanding);
         rule(fits, "outstanding", outstanding.into(), "from 1 to 65,536")?;
         rule(self.reply_bytes > 0, "reply_bytes", self.reply_bytes, "at least 1")?;
-        let whole = self.idle.is_none_or(|idle| idle.subsec_nanos() % 1_000_000 == 0 && !idle.is_zero());
+        let whole =
+            self.idle.is_none_or(|idle| idle.subsec_nanos().is_multiple_of(1_000_000) && !idle.is_zero());
         rule(whole, "idle (ms)", self.idle_ms(), "at least 1 ms, in whole ms")
     }
 
-    /// 0 for never.
+    /// Returns 0 if sessions never expire.
     fn idle_ms(&self) -> u64 {
         self.idle.map_or(0, |idle| u64::try_from(idle.as_millis()).unwrap_or(u64::MAX))
     }
@@ -155,19 +159,19 @@ impl Table {
         &self.limits
     }
 
-    /// How many there are.
+    /// Returns the number of sessions.
     pub(super) fn len(&self) -> usize {
         self.sessions.len()
     }
 
-    /// Equal tables have equal ones.
+    /// Returns a hash that is equal for equal tables.
     pub(super) fn hash(&self) -> u64 {
         let Limits { sessions, outstanding, reply_bytes, .. } = self.limits;
         let idle = self.limits.idle_ms();
         mix(&[sessions.into(), outstanding.into(), reply_bytes, idle, self.clock, self.sum])
     }
 
-    /// An entry says that it is `time`: sessions that were idle for too long end.
+    /// Advances the clock to `time` and expires idle sessions.
     pub(super) fn advance(&mut self, time: u64) {
         if self.clock == 0 && time > 0 {
             self.begin(time);
@@ -180,38 +184,39 @@ impl Table {
         while let Some((_, first)) = self.by_use.first_key_value() {
             let first = *first;
             let seen = self.sessions.get(&first).map_or(0, |session| session.seen);
-            if self.clock - seen <= idle {
+            if self.clock.saturating_sub(seen) <= idle {
                 return;
             }
             self.end(first);
         }
     }
 
-    /// The first time that was ever said: no session was idle before it.
+    /// Handles the first timestamp in the log. Idle time counts from here.
     fn begin(&mut self, time: u64) {
         self.clock = time;
         for (id, session) in &mut self.sessions {
-            self.sum = self.sum.wrapping_sub(head(*id, session));
+            self.sum = self.sum.wrapping_sub(session_hash(*id, session));
             session.seen = time;
-            self.sum = self.sum.wrapping_add(head(*id, session));
+            self.sum = self.sum.wrapping_add(session_hash(*id, session));
         }
     }
 
-    /// The entry at `index` registers a session.
+    /// Registers a session for the entry at `index`.
     pub(super) fn register(&mut self, index: u64) -> SessionId {
         let id = SessionId(index);
         let session = Session { used: index, seen: self.clock, ..Session::default() };
-        self.sum = self.sum.wrapping_add(head(id, &session));
+        self.sum = self.sum.wrapping_add(session_hash(id, &session));
         self.sessions.insert(id, session);
         self.by_use.insert(index, id);
         self.shrink();
         id
     }
 
-    /// The entry at `index` brings a command.
-    pub(super) fn find(&mut self, index: u64, id: SessionId, seq: u64, acknowledged: u64) -> Found {
-        let Some(session) = self.sessions.get_mut(&id) else { return Found::UnknownSession };
-        self.sum = self.sum.wrapping_sub(head(id, session));
+    /// Looks up the command of the entry at `index`, marks its session as used and drops acknowledged
+    /// replies.
+    pub(super) fn find(&mut self, index: u64, id: SessionId, seq: u64, acknowledged: u64) -> Lookup {
+        let Some(session) = self.sessions.get_mut(&id) else { return Lookup::UnknownSession };
+        self.sum = self.sum.wrapping_sub(session_hash(id, session));
         self.by_use.remove(&session.used);
         self.by_use.insert(index, id);
         session.used = index;
@@ -221,47 +226,48 @@ impl Table {
             while let Some(first) = session.replies.first_entry().filter(|first| *first.key() <= acknowledged)
             {
                 let (seq, reply) = first.remove_entry();
-                session.bytes -= reply.len() as u64;
-                self.sum = self.sum.wrapping_sub(line(id, seq, &reply));
+                session.bytes = session.bytes.saturating_sub(reply.len() as u64);
+                self.sum = self.sum.wrapping_sub(reply_hash(id, seq, &reply));
             }
         }
-        self.sum = self.sum.wrapping_add(head(id, session));
+        self.sum = self.sum.wrapping_add(session_hash(id, session));
         if seq <= session.acknowledged {
-            return Found::Stale;
+            return Lookup::Stale;
         }
         if let Some(reply) = session.replies.get(&seq) {
-            return Found::Before(reply.clone());
+            return Lookup::Duplicate(reply.clone());
         }
-        if seq - session.acknowledged > u64::from(self.limits.outstanding) {
-            return Found::TooFarAhead;
+        let ahead = seq.saturating_sub(session.acknowledged);
+        if ahead > u64::from(self.limits.outstanding) {
+            return Lookup::TooFarAhead;
         }
-        // The first that the client waits for always fits: it would wait for ever, for it acknowledges in order.
-        let first = seq - session.acknowledged == 1;
-        if session.bytes >= self.limits.reply_bytes && !first {
-            return Found::Full;
+        // Always accept the oldest unacknowledged command. The client acknowledges in order, so it would
+        // otherwise be stuck.
+        if session.bytes >= self.limits.reply_bytes && ahead > 1 {
+            return Lookup::Full;
         }
-        Found::Never
+        Lookup::New
     }
 
-    /// A command that was never applied was now, and answered so.
+    /// Caches the reply to a newly applied command.
     pub(super) fn record(&mut self, id: SessionId, seq: u64, reply: Bytes) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
-        self.sum = self.sum.wrapping_add(line(id, seq, &reply));
-        session.bytes += reply.len() as u64;
+        self.sum = self.sum.wrapping_add(reply_hash(id, seq, &reply));
+        session.bytes = session.bytes.saturating_add(reply.len() as u64);
         session.replies.insert(seq, reply);
     }
 
-    /// Ends a session, if there is such a one.
+    /// Removes a session if it exists.
     pub(super) fn end(&mut self, id: SessionId) {
         let Some(session) = self.sessions.remove(&id) else { return };
         self.by_use.remove(&session.used);
-        self.sum = self.sum.wrapping_sub(head(id, &session));
+        self.sum = self.sum.wrapping_sub(session_hash(id, &session));
         for (seq, reply) in &session.replies {
-            self.sum = self.sum.wrapping_sub(line(id, *seq, reply));
+            self.sum = self.sum.wrapping_sub(reply_hash(id, *seq, reply));
         }
     }
 
-    /// From now on, other limits.
+    /// Replaces the limits and enforces them.
     pub(super) fn configure(&mut self, limits: Limits) {
         self.limits = limits;
         self.shrink();
@@ -302,7 +308,7 @@ impl Table {
         Ok(())
     }
 
-    /// What [`Table::write`] wrote; `from` is behind it then.
+    /// Reads what [`Table::write`] wrote, and leaves `from` positioned after it.
     pub(super) fn read(from: &mut dyn Source) -> Result<Self, StateError> {
         let mut from = Reader(from);
         if from.array::<4>()? != *MAGIC {
@@ -341,11 +347,11 @@ impl Table {
             let last = session.replies.last_key_value().map_or(session.acknowledged, |(last, _)| *last);
             check(seq > last, "replies out of order")?;
             let reply = from.bytes(len)?;
-            self.sum = self.sum.wrapping_add(line(id, seq, &reply));
-            session.bytes += u64::from(len);
+            self.sum = self.sum.wrapping_add(reply_hash(id, seq, &reply));
+            session.bytes = session.bytes.saturating_add(len.into());
             session.replies.insert(seq, reply);
         }
-        self.sum = self.sum.wrapping_add(head(id, &session));
+        self.sum = self.sum.wrapping_add(session_hash(id, &session));
         self.sessions.insert(id, session);
         Ok(())
     }
@@ -360,10 +366,10 @@ struct Reader<'a>(&'a mut dyn Source);
 impl Reader<'_> {
     fn fill(&mut self, out: &mut [u8]) -> Result<(), StateError> {
         let mut at = 0;
-        while at < out.len() {
-            match self.0.read(&mut out[at..])? {
+        while let Some(rest) = out.get_mut(at..).filter(|rest| !rest.is_empty()) {
+            match self.0.read(rest)? {
                 0 => return Err(SnapshotError::Short.into()),
-                read => at += read,
+                read => at = at.saturating_add(read),
             }
         }
         Ok(())
@@ -383,38 +389,38 @@ impl Reader<'_> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
-    /// Takes no more memory than what is there, whatever the length says.
+    /// Allocates in steps, so that a corrupt length cannot exhaust memory.
     fn bytes(&mut self, len: u32) -> Result<Bytes, StateError> {
         const STEP: usize = 64 << 10;
         let len = len as usize;
         let mut bytes = Vec::with_capacity(len.min(STEP));
         while bytes.len() < len {
             let at = bytes.len();
-            bytes.resize(len.min(at + STEP), 0);
-            self.fill(&mut bytes[at..])?;
+            bytes.resize(len.min(at.saturating_add(STEP)), 0);
+            self.fill(bytes.get_mut(at..).unwrap_or_default())?;
         }
         Ok(bytes.into())
     }
 }
 
-fn head(id: SessionId, session: &Session) -> u64 {
+fn session_hash(id: SessionId, session: &Session) -> u64 {
     mix(&[1, id.0, session.used, session.seen, session.acknowledged])
 }
 
-fn line(id: SessionId, seq: u64, reply: &[u8]) -> u64 {
+fn reply_hash(id: SessionId, seq: u64, reply: &[u8]) -> u64 {
     let (chunks, rest) = reply.as_chunks::<8>();
     let mut last = [0; 8];
-    last[..rest.len()].copy_from_slice(rest);
+    last.iter_mut().zip(rest).for_each(|(to, byte)| *to = *byte);
     let text = chunks.iter().fold(0, |hash, chunk| step(hash, u64::from_le_bytes(*chunk)));
     mix(&[2, id.0, seq, reply.len() as u64, text, u64::from_le_bytes(last)])
 }
 
-/// A hash of these numbers in this order, the same on every platform and in every release.
+/// Hashes a sequence of numbers. The result is stable across platforms and releases.
 pub(super) fn mix(numbers: &[u64]) -> u64 {
     numbers.iter().fold(0, |hash, number| step(hash, *number))
 }
 
-/// As in splitmix64, whose finaliser lets each bit of its input change each bit of its output.
+/// Uses the splitmix64 finalizer, in which every input bit affects every output bit.
 const fn step(hash: u64, number: u64) -> u64 {
     let mut z = (hash ^ number).wrapping_add(0x9E37_79B9_7F4A_7C15);
     z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);

@@ -1,4 +1,4 @@
-//! What clients with sessions send and hear: a version, a kind, and the rest. All numbers are little-endian.
+//! The encoding of session commands and replies: a version, a kind and a body. Numbers are little-endian.
 //!
 //! | command | reply |
 //! | --- | --- |
@@ -7,19 +7,19 @@
 //! | `1`, `2` (apply), session, seq, acknowledged, time, the inner command | `1`, then one of: `2` (expired), `3` (unknown session), `4` (stale), `5` (too far ahead), `6` (full), `7` (configured), `8` (malformed) |
 //! | `1`, `3` (configure), sessions (4), outstanding (4), bytes, idle in ms | |
 
-use std::{fmt, time::Duration};
+use core::{fmt, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::table::Limits;
 
-/// The version that is written.
+/// The version of the encoding.
 const VERSION: u8 = 1;
 
-/// In front of an inner command: version, kind, session, seq, acknowledged, time.
+/// The bytes before an inner command: version, kind, session, seq, acknowledged and time.
 const APPLY_HEADER: usize = 2 + 4 * 8;
 
-/// The name of a session: the index of the entry that registered it, and so never used twice.
+/// Identifies a session. It is the index of the entry that registered the session, so it is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SessionId(pub u64);
 
@@ -29,93 +29,92 @@ impl fmt::Display for SessionId {
     }
 }
 
-/// What [`Sessions`](super::Sessions) applies. [`Client`](super::Client) makes these; whoever needs no session to list the
-/// limits or to clean up after a client may, too.
+/// A command for [`Sessions`](super::Sessions).
 ///
-/// Each but `Configure` says what time it is, in ms since any epoch that all clients share; 0 says nothing. It is looked at
-/// only if [`Limits::idle`] is set.
+/// Every command except `Configure` carries a timestamp in milliseconds since an epoch that all clients
+/// share, or 0 for none. Timestamps matter only if [`Limits::idle`] is set.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Command {
-    /// Opens a session. To register twice does no harm: a session that nobody uses goes first.
+    /// Opens a session. Registering twice is harmless, because unused sessions are evicted first.
     Register {
-        /// The time.
+        /// The client's timestamp.
         time: u64,
     },
     /// Ends a session.
     Expire {
-        /// Which.
+        /// The session.
         session: SessionId,
-        /// The time.
+        /// The client's timestamp.
         time: u64,
     },
-    /// A command of a session.
+    /// Applies a command, unless it is a duplicate.
     Apply {
-        /// Of which.
+        /// The session.
         session: SessionId,
-        /// Which of the session's, from 1. A retry has the same; no other command ever has.
+        /// The sequence number, from 1. A retry reuses it, and no other command may.
         seq: u64,
-        /// The client has done with all commands up to this one: their replies are forgotten. Below the lowest `seq`
-        /// that it still waits for.
+        /// The client needs no more replies up to this sequence number. Must be below every `seq` that it
+        /// still waits for.
         acknowledged: u64,
-        /// The time.
+        /// The client's timestamp.
         time: u64,
-        /// For the machine within.
+        /// The command for the wrapped state machine.
         command: Bytes,
     },
-    /// From now on, other limits. Sessions beyond them end.
+    /// Replaces the limits. Sessions that exceed them end.
     Configure(Limits),
 }
 
-/// What a [`Command`] is answered with.
+/// The reply to a [`Command`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Reply {
-    /// The reply of the machine within, now or when the command came first.
+    /// The wrapped state machine's reply, which is the cached one for a retry.
     Applied(Bytes),
     /// The session is open.
     Registered {
-        /// Its name.
+        /// The new session.
         session: SessionId,
         /// How far a `seq` may be ahead of `acknowledged`.
         outstanding: u32,
     },
-    /// The session has ended, as was asked for, or there was none.
+    /// The session was ended on request, or did not exist.
     Expired,
-    /// There is no such session: it was never registered, or has expired. The command was not applied now and never will be
-    /// from now on. Whether it was applied before that, if it had been sent before, nobody knows any more.
+    /// The session was never registered or has expired. The command was not applied now and will not be
+    /// later. Whether an earlier attempt was applied is unknown.
     UnknownSession,
-    /// The client has acknowledged this command, so that its reply is gone. It was not applied now.
+    /// The client already acknowledged this command, so its reply is gone. It was not applied again.
     Stale,
-    /// So far ahead of what the client has acknowledged that its reply could not be kept. It has not been applied.
+    /// The sequence number is too far ahead of the acknowledged one. The command was not applied.
     TooFarAhead,
-    /// The replies that the client has not acknowledged have too many bytes. It has not been applied.
+    /// The session's unacknowledged replies are too large. The command was not applied.
     Full,
-    /// The limits are in force.
+    /// The new limits are in effect.
     Configured,
-    /// It was no command of this version. Not applied.
+    /// The entry could not be decoded, and was not applied.
     Malformed,
 }
 
-/// Why bytes are no [`Command`], or no [`Reply`].
+/// An error from decoding a [`Command`] or a [`Reply`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WireError {
-    /// Cut short.
+    /// The input is truncated.
     #[error("it is empty or cut short")]
     Short,
-    /// Longer than it should be.
+    /// The input has trailing bytes.
     #[error("{0} bytes are left over")]
     Long(usize),
-    /// Of another version.
+    /// The version is unknown.
     #[error("unknown version {0} of session commands; this release knows 1")]
     Version(u8),
-    /// Of another kind.
+    /// The kind is unknown.
     #[error("unknown kind {found}; this release knows {known}")]
     Kind {
         /// The kind found.
         found: u8,
-        /// Those that are known.
+        /// The known kinds.
         known: &'static str,
     },
-    /// Limits that are none.
+    /// The limits are invalid.
     #[error("{0}")]
     Limits(#[from] super::table::LimitsError),
 }
@@ -135,7 +134,7 @@ impl From<Command> for Bytes {
                 out.put_u64_le(time);
             }
             Command::Apply { session, seq, acknowledged, time, command } => {
-                out.reserve(APPLY_HEADER + command.len());
+                out.reserve(APPLY_HEADER.saturating_add(command.len()));
                 out.put_u8(2);
                 for number in [session.0, seq, acknowledged, time] {
                     out.put_u64_le(number);
@@ -195,7 +194,7 @@ impl From<Reply> for Bytes {
     fn from(reply: Reply) -> Self {
         match reply {
             Reply::Applied(inner) => {
-                let mut out = BytesMut::with_capacity(2 + inner.len());
+                let mut out = BytesMut::with_capacity(inner.len().saturating_add(2));
                 out.put_slice(&[VERSION, 0]);
                 out.put_slice(&inner);
                 out.freeze()

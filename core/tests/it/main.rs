@@ -21,5 +21,6 @@ mod quiesce;
 mod quorum;
 mod regressions;
 mod scripts;
+mod sessions;
 mod start;
 mod wire;

@@ -1,9 +1,10 @@
-//! The machine, case by case.
+//! Example-based tests of the session state machine.
 
 use std::time::Duration;
 
+use quorate_core::sessions::{LimitsError, SessionsError, SnapshotError};
+
 use super::*;
-use crate::sessions::{LimitsError, SessionsError, SnapshotError};
 
 const REGISTER: Command = Command::Register { time: 0 };
 

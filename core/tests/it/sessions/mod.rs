@@ -1,17 +1,19 @@
-//! What sessions promise (X1).
+//! Client sessions apply each command once (X1).
 
-mod client;
 mod machine;
 mod model;
 
-use bytes::Bytes;
-use quorate_core::{Entry, EntryKind, Frozen, Index, LogId, Sink, Source, StateError, StateMachine, Term};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
-use super::{Command, Limits, Reply, SessionId, Sessions};
+use bytes::Bytes;
+use quorate_core::{
+    Entry, EntryKind, Frozen, Index, LogId, Sink, Source, StateError, StateMachine, Term,
+    sessions::{Command, Limits, Reply, SessionId, Sessions},
+};
 
 /// Keeps every command, in order. The reply to one tells how often and when it was applied: `<command>#<place>`.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub(super) struct Tally(pub(super) Vec<Bytes>);
+struct Tally(Vec<Bytes>);
 
 impl StateMachine for Tally {
     type Command = Bytes;
@@ -27,7 +29,7 @@ impl StateMachine for Tally {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        Some(self.0.iter().fold(7, |hash, word| u64::from(crc32c::crc32c(word)) ^ hash.wrapping_mul(31)))
+        Some(BuildHasherDefault::<DefaultHasher>::default().hash_one(&self.0))
     }
 
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
@@ -48,7 +50,7 @@ impl StateMachine for Tally {
     }
 }
 
-pub(super) fn reply_to(command: &[u8], place: usize) -> Bytes {
+fn reply_to(command: &[u8], place: usize) -> Bytes {
     [command, b"#", place.to_string().as_bytes()].concat().into()
 }
 
@@ -60,30 +62,30 @@ impl Frozen for FrozenTally {
     }
 }
 
-pub(super) fn small() -> Limits {
+fn small() -> Limits {
     Limits { sessions: 3, outstanding: 4, reply_bytes: 1000, idle: None }
 }
 
-pub(super) fn sessions(limits: Limits) -> Sessions<Tally> {
+fn sessions(limits: Limits) -> Sessions<Tally> {
     Sessions::new(Tally::default(), limits).unwrap()
 }
 
-pub(super) fn entry(index: u64, command: impl Into<Bytes>) -> Entry {
+fn entry(index: u64, command: impl Into<Bytes>) -> Entry {
     let id = LogId::new(Term(1), Index(index));
     Entry { id, kind: EntryKind::Command, payload: command.into() }
 }
 
-pub(super) fn apply(session: u64, seq: u64, acknowledged: u64, text: &'static str) -> Command {
+fn apply(session: u64, seq: u64, acknowledged: u64, text: &'static str) -> Command {
     let command = Bytes::from_static(text.as_bytes());
     Command::Apply { session: SessionId(session), seq, acknowledged, time: 0, command }
 }
 
-pub(super) fn applied(text: &'static str) -> Reply {
+fn applied(text: &'static str) -> Reply {
     Reply::Applied(Bytes::from_static(text.as_bytes()))
 }
 
 /// Another replica, from this one's snapshot.
-pub(super) fn replica(machine: &Sessions<Tally>) -> Sessions<Tally> {
+fn replica(machine: &Sessions<Tally>) -> Sessions<Tally> {
     let mut bytes = Vec::new();
     machine.freeze().unwrap().write(&mut bytes).unwrap();
     // Its own limits are those of the snapshot then.

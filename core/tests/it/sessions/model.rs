@@ -1,4 +1,4 @@
-//! The machine against a naive model: everything that was ever said is kept, and looked up.
+//! Compares the session state machine with a naive model that keeps its whole history.
 
 use std::{collections::BTreeMap, time::Duration};
 
