@@ -3,7 +3,7 @@
 
 # Prints the published crates, one per line.
 product_crates() {
-    printf 'quorate-%s\n' core storage-redb runtime-tokio transport-quic sim coord
+    printf 'quorate-%s\n' core storage-memory storage-redb runtime-tokio transport-quic sim coord
 }
 
 # target_dir NAME: creates a directory under cargo's target directory and prints its absolute path.

@@ -1,4 +1,4 @@
-//! The snapshots of a store in memory.
+//! Snapshot storage for [`MemoryStore`].
 
 use std::{
     collections::BTreeMap,
@@ -14,7 +14,7 @@ const KEPT: usize = 2;
 
 /// The snapshots of one group.
 #[derive(Debug, Default)]
-pub(super) struct Shelf {
+pub(super) struct Catalog {
     published: BTreeMap<LogId, Published>,
     /// What is left of a transfer that was cut short.
     partial: Option<(SnapshotInfo, Vec<u8>)>,
@@ -46,7 +46,7 @@ struct Published {
     bytes: Arc<[u8]>,
 }
 
-impl Shelf {
+impl Catalog {
     /// The newest published snapshot that fits into the log.
     pub(super) fn newest(&self, fits: impl Fn(LogId) -> bool) -> Option<&Snapshot> {
         self.published.values().rev().map(|published| &published.info.snapshot).find(|it| fits(it.last))
@@ -84,18 +84,18 @@ impl Snapshots for MemorySnapshots {
     type Reader = MemorySnapshotReader;
 
     fn list(&self, group: GroupId) -> Result<Vec<SnapshotInfo>, MemoryStoreError> {
-        self.0.shelf(group, |shelf| Ok(shelf.published.values().map(|it| it.info.clone()).collect()))
+        self.0.catalog(group, |catalog| Ok(catalog.published.values().map(|it| it.info.clone()).collect()))
     }
 
     fn take(&self, group: GroupId, snapshot: &Snapshot) -> Result<MemorySnapshotWriter, MemoryStoreError> {
-        let held = self.0.shelf(group, |shelf| {
-            if shelf.taking.is_under_way() {
+        let held = self.0.catalog(group, |catalog| {
+            if catalog.taking.is_under_way() {
                 return Err(MemoryStoreError::Busy);
             }
-            if let Some(newest) = shelf.latest().filter(|newest| newest.index >= snapshot.last.index) {
+            if let Some(newest) = catalog.latest().filter(|newest| newest.index >= snapshot.last.index) {
                 return Err(MemoryStoreError::Newer { newest, found: snapshot.last });
             }
-            Ok(shelf.taking.begin())
+            Ok(catalog.taking.begin())
         })?;
         Ok(MemorySnapshotWriter {
             store: self.0.clone(),
@@ -110,16 +110,16 @@ impl Snapshots for MemorySnapshots {
     }
 
     fn receive(&self, group: GroupId, info: &SnapshotInfo) -> Result<MemorySnapshotWriter, MemoryStoreError> {
-        let (bytes, held) = self.0.shelf(group, |shelf| {
-            if shelf.receiving.is_under_way() {
+        let (bytes, held) = self.0.catalog(group, |catalog| {
+            if catalog.receiving.is_under_way() {
                 return Err(MemoryStoreError::Busy);
             }
             let last = info.snapshot.last;
-            if let Some(newest) = shelf.latest().filter(|newest| newest.index > last.index) {
+            if let Some(newest) = catalog.latest().filter(|newest| newest.index > last.index) {
                 return Err(MemoryStoreError::Newer { newest, found: last });
             }
-            let partial = shelf.partial.take().filter(|(of, _)| of == info);
-            Ok((partial.map_or_else(Vec::new, |(_, bytes)| bytes), shelf.receiving.begin()))
+            let partial = catalog.partial.take().filter(|(of, _)| of == info);
+            Ok((partial.map_or_else(Vec::new, |(_, bytes)| bytes), catalog.receiving.begin()))
         })?;
         Ok(MemorySnapshotWriter {
             store: self.0.clone(),
@@ -134,7 +134,7 @@ impl Snapshots for MemorySnapshots {
     }
 
     fn open(&self, group: GroupId, last: LogId) -> Result<Option<MemorySnapshotReader>, MemoryStoreError> {
-        self.0.shelf(group, |shelf| Ok(shelf.published.get(&last).cloned().map(MemorySnapshotReader)))
+        self.0.catalog(group, |catalog| Ok(catalog.published.get(&last).cloned().map(MemorySnapshotReader)))
     }
 }
 
@@ -190,8 +190,8 @@ impl SnapshotWriter for MemorySnapshotWriter {
             self.synced = 0;
             return Err(MemoryStoreError::OtherBytes { expected, found });
         }
-        self.store.publish(self.group, |shelf| {
-            shelf.published.insert(info.snapshot.last, Published { info: info.clone(), bytes });
+        self.store.publish(self.group, |catalog| {
+            catalog.published.insert(info.snapshot.last, Published { info: info.clone(), bytes });
         })?;
         self.synced = 0;
         Ok(info)
@@ -201,7 +201,7 @@ impl SnapshotWriter for MemorySnapshotWriter {
 impl MemorySnapshotWriter {
     /// It can't go on once its group was removed.
     fn check_here(&self) -> Result<(), MemoryStoreError> {
-        self.store.shelf(self.group, |_| Ok(()))
+        self.store.catalog(self.group, |_| Ok(()))
     }
 
     fn check_excess(&self) -> Result<(), MemoryStoreError> {
@@ -221,8 +221,8 @@ impl Drop for MemorySnapshotWriter {
         bytes.truncate(self.synced);
         if !bytes.is_empty() {
             // A store that fails, or whose group is gone, keeps nothing of it.
-            let _kept = self.store.shelf(self.group, |shelf| {
-                shelf.partial = Some((info, bytes));
+            let _kept = self.store.catalog(self.group, |catalog| {
+                catalog.partial = Some((info, bytes));
                 Ok(())
             });
         }

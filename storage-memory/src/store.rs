@@ -1,4 +1,4 @@
-//! A store in memory.
+//! An in-memory [`Store`].
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use super::snapshots::{MemorySnapshots, Shelf};
+use super::snapshots::{Catalog, MemorySnapshots};
 use quorate_core::{
     Few, GroupId, HardState, Incarnation, Index, Load, Loaded, LogId, LogReader, Membership, Rebase,
     Recovered, Run, Snapshot, Store, TermStart, Write, WriteSeq,
@@ -46,7 +46,7 @@ struct Group {
     base: Snapshot,
     /// Right above the base, without a gap.
     log: Vec<Run>,
-    snapshots: Shelf,
+    snapshots: Catalog,
 }
 
 /// Why a [`MemoryStore`] refuses.
@@ -200,10 +200,10 @@ impl MemoryStore {
     }
 
     /// Does something with the snapshots of a group.
-    pub(super) fn shelf<T>(
+    pub(super) fn catalog<T>(
         &self,
         id: GroupId,
-        act: impl FnOnce(&mut Shelf) -> Result<T, MemoryStoreError>,
+        act: impl FnOnce(&mut Catalog) -> Result<T, MemoryStoreError>,
     ) -> Result<T, MemoryStoreError> {
         let mut inner = self.lock();
         inner.check()?;
@@ -214,7 +214,7 @@ impl MemoryStore {
     pub(super) fn publish(
         &self,
         id: GroupId,
-        publish: impl FnOnce(&mut Shelf),
+        publish: impl FnOnce(&mut Catalog),
     ) -> Result<(), MemoryStoreError> {
         let mut inner = self.lock();
         inner.check()?;
@@ -305,7 +305,7 @@ impl Store for MemoryStore {
         inner.check()?;
         // Of a write that comes too late nothing is left, nor of those beside it: see `refused`.
         for write in writes {
-            inner.group(write.receipt().group())?.check_life(write)?;
+            inner.group(write.receipt().group())?.check_incarnation(write)?;
         }
         for write in writes {
             inner.group(write.receipt().group())?.write(write)?;
@@ -406,7 +406,7 @@ impl Group {
             hard_state: HardState::default(),
             base: Snapshot { last: LogId::ZERO, membership },
             log: Vec::new(),
-            snapshots: Shelf::default(),
+            snapshots: Catalog::default(),
         }
     }
 
@@ -465,7 +465,7 @@ impl Group {
     }
 
     /// Is it of the life that the group is in?
-    fn check_life(&self, write: &Write) -> Result<(), MemoryStoreError> {
+    fn check_incarnation(&self, write: &Write) -> Result<(), MemoryStoreError> {
         let (found, current) = (write.receipt().incarnation(), self.incarnation);
         if found == current {
             return Ok(());
@@ -584,7 +584,7 @@ mod tests {
             hard_state: HardState::default(),
             base: at(0, 0),
             log: runs.iter().map(run).collect(),
-            snapshots: Shelf::default(),
+            snapshots: Catalog::default(),
         }
     }
 

@@ -1,4 +1,4 @@
-//! What a store does and what it refuses, without any faults.
+//! Checks what a store must accept and reject, without faults.
 
 use quorate_core::{
     GroupId, HardState, Incarnation, Index, Load, LoadId, LogId, NodeId, Rebase, Run as Entries, Snapshot,

@@ -1,4 +1,4 @@
-//! Crashes: at every I/O, with all kinds of what they leave.
+//! Crashes the store at every I/O operation, with each kind of data loss.
 
 use std::{
     collections::BTreeMap,

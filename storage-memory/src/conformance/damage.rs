@@ -1,4 +1,4 @@
-//! Disks that rot.
+//! Checks that a store detects corrupted bytes.
 
 use super::{
     Disk, Harness, Rng,

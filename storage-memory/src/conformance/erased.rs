@@ -1,4 +1,4 @@
-//! A store whose types are not known: so that the suite is compiled once, optimised, and not for every store anew.
+//! A type-erased store, so that the suite is compiled once rather than for every store.
 
 use std::{error::Error, fmt};
 

@@ -1,4 +1,4 @@
-//! Disks that fail: at every I/O, once or for good, or because they are full.
+//! Injects transient errors, permanent errors and a full disk at every I/O operation.
 
 use std::{collections::BTreeMap, fmt, io, sync::Arc};
 

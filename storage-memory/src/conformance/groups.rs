@@ -1,4 +1,4 @@
-//! Groups: created, listed, recovered many at once, and removed for good.
+//! Checks creating, listing, recovering and removing groups.
 
 use std::collections::BTreeMap;
 

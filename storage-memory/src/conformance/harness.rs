@@ -1,4 +1,4 @@
-//! Where the stores under test come from.
+//! The traits through which the suite creates and opens the store under test.
 
 use std::{fmt, marker::PhantomData};
 
@@ -76,7 +76,7 @@ pub trait Harness: Sync {
 /// dropped. The place is dropped last.
 ///
 /// ```
-/// # use quorate_runtime_tokio::{MemoryStore, conformance::{self, Closures}};
+/// # use quorate_storage_memory::{MemoryStore, conformance::{self, Closures}};
 /// let memory = Closures::new(
 ///     |groups| {
 ///         let add = |store: MemoryStore, (group, membership)| store.with_group(group, membership);

@@ -1,4 +1,4 @@
-//! A process that is killed in the middle of its work.
+//! Checks a store after its process was killed during a workload.
 
 use std::collections::BTreeMap;
 

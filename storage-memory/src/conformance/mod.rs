@@ -1,28 +1,30 @@
-//! What any [`Store`](quorate_core::Store) is held against: for authors of stores, in the tests of their crates (feature `conformance`).
+//! A test suite for implementations of [`Store`](quorate_core::Store). Requires the feature `conformance`.
 //!
-//! A [`Harness`] says how a store is made and opened on a [`Disk`], a directory in memory with faults. Then [`all`] runs
-//! everything there is:
+//! Implement [`Harness`] to create and open the store on a [`Disk`], an in-memory directory with fault
+//! injection. Then call [`all`], which checks:
 //!
-//! - *the contract*, without faults: round trips against a model, new incarnations, what must be refused, truncations,
-//!   compactions and installations, groups, sizes, readers beside the writer, snapshots, and cores that run over the store;
-//! - *crashes* after every I/O of random workloads, with all kinds of what a crash leaves ([`crash_points`]);
-//! - *errors* of every I/O, once and for good, and a full disk ([`io_errors`], [`full_disk`]);
-//! - *damage*: bytes that change behind the store's back ([`notices_damage`]).
+//! * the contract without faults: round trips against a model, incarnations, invalid writes, truncation,
+//!   compaction, snapshot installation, groups, sizes, concurrent readers, snapshots, and Raft nodes on the
+//!   store;
+//! * crashes after every I/O operation of random workloads ([`crash_points`]);
+//! * transient and permanent errors of every operation, and a full disk ([`io_errors`], [`full_disk`]);
+//! * corrupted bytes ([`notices_damage`]).
 //!
-//! A store whose I/O can't be put on a [`Disk`] has the contract alone, with [`Closures`] and [`without_faults`]. Each check is a function of its
-//! own, too, and panics with what it has found: the seed, the point, what was acknowledged, what was there.
+//! If the store cannot run on a [`Disk`], check the contract alone with [`Closures`] and [`without_faults`].
+//! Each check is also a function. A failure panics with the seed, the crash point, and what was acknowledged
+//! and found.
 //!
-//! # What a disk is taken to be
+//! # The disk model
 //!
-//! Bytes of a file are durable once the file is synced, names once the directory is; a rename is atomic; a sector of 512 bytes is
-//! written whole or not at all. What is not synced may be there or not after a crash, in any order, and a sync that fails
-//! leaves some of it, and no later one makes up for that, though reading goes on showing all. Who reads a store after a crash of its
-//! process alone sees all that it wrote.
+//! A file's bytes are durable once the file is synced, and its name once the directory is synced. Renames and
+//! writes of a 512-byte sector are atomic. Unsynced writes may or may not survive a crash, in any order. A
+//! failed sync persists only some of the data, and a later sync does not make up for it, although reads still
+//! return everything. If only the process crashes, all its writes stay visible.
 //!
 //! # What is not checked
 //!
-//! Time: how long a call takes, and whether staging or reading a snapshot holds up a commit on another thread. Errors of reads. Disks that lie
-//! about a sync. Two processes that open one store.
+//! Latency, including whether snapshot I/O delays a commit on another thread; read errors; disks that
+//! acknowledge a sync without performing it; and two processes that open the same store.
 
 mod contract;
 mod crashes;

@@ -1,4 +1,4 @@
-//! What a store should hold, and what one was found to hold.
+//! The model of what a store should contain, and what one actually contains.
 
 use std::sync::Arc;
 

@@ -1,5 +1,4 @@
-//! A workload from thin air: what is to be done, and what must be there after it. It is made from a seed alone, so that it
-//! is the same whatever the store does.
+//! Generates a workload and its expected results from a seed alone, independently of the store.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

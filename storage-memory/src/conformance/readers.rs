@@ -1,4 +1,4 @@
-//! Readers of the log beside its writer.
+//! Checks log readers that run concurrently with the writer.
 
 use std::{
     panic::resume_unwind,

@@ -1,4 +1,4 @@
-//! Randomness that is a seed's, or a fuzzer's.
+//! Randomness from a seed or from a fuzzer's input.
 
 use std::vec;
 

@@ -1,4 +1,4 @@
-//! Does what a plan says to a store.
+//! Runs a planned workload against a store.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 

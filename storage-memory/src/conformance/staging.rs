@@ -1,4 +1,4 @@
-//! Snapshots: staged, published, listed, read, resumed and removed.
+//! Checks staging, publishing, listing, reading, resuming and removing snapshots.
 
 use quorate_core::{GroupId, Index, LogId, Snapshot, Term};
 

@@ -1,4 +1,4 @@
-//! A store with one group to look at, and what that should hold.
+//! A store with one group under test, and that group's expected contents.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! All of it.
+//! Runs all checks.
 
 use std::fmt;
 

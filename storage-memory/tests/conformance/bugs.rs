@@ -1,4 +1,4 @@
-//! The conformance suite can fail: each bug that is planted in a store is caught, and by the check that is there for it.
+//! Checks that the suite catches each bug planted in a store, with the check that is meant for it.
 
 #[path = "journal/mod.rs"]
 mod journal;
@@ -9,7 +9,7 @@ use std::{
 };
 
 use journal::{Bug, Journals};
-use quorate_runtime_tokio::conformance::{self, Check};
+use quorate_storage_memory::conformance::{self, Check};
 
 /// All checks, those with faults as large as they need be.
 fn checks() -> Vec<Check<Journals>> {

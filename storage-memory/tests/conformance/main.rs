@@ -1,10 +1,10 @@
-//! The conformance suite, held against stores that are right.
+//! Runs the conformance suite against correct stores.
 
 #[path = "journal/mod.rs"]
 mod journal;
 
 use journal::Journals;
-use quorate_runtime_tokio::{
+use quorate_storage_memory::{
     MemoryStore,
     conformance::{self, Closures, Summary},
 };

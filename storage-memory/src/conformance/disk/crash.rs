@@ -1,4 +1,4 @@
-//! What a crash leaves, at any point of a trace.
+//! Computes what survives a crash at any point of an I/O trace.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,4 @@
-//! A directory of files in memory that can fail, fill up, and crash.
+//! An in-memory directory of files that can fail, fill up and crash.
 
 mod crash;
 mod pages;

@@ -1,4 +1,4 @@
-//! What a file holds, in pages that copies share until one of them is written.
+//! File contents as copy-on-write pages.
 
 use std::{io, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! The disk is what it says it is: a suite on one that loses nothing would find nothing.
+//! Checks that the simulated disk loses data as documented. Otherwise the suite would find nothing.
 
 use std::{collections::BTreeSet, io};
 

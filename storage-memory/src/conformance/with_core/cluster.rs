@@ -1,4 +1,4 @@
-//! Three nodes on a network that loses messages.
+//! Runs three nodes on the store, over a lossy network.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,4 +1,4 @@
-//! A follower whose leader is the test.
+//! Runs a follower on the store, with the test as its leader.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The core over the store: what it writes is what the store takes, and what it finds again is what it had.
+//! Runs the Raft core on the store: the store must accept its writes and recover its state.
 
 mod cluster;
 mod follower;

@@ -1,4 +1,4 @@
-//! What can be wrong with a store.
+//! The bugs that can be planted in the store.
 
 /// A mistake that a store's author could make. Each is planted in [`Journal`](super::Journal), to be caught.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

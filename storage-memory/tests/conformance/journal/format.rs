@@ -1,4 +1,4 @@
-//! How things are written down: little-endian numbers, lengths before bytes, a checksum before each record.
+//! The record format: little-endian numbers, length-prefixed bytes and a checksum per record.
 
 use bytes::Bytes;
 use quorate_core::{

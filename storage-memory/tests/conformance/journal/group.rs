@@ -1,4 +1,4 @@
-//! One group of a journal, in memory.
+//! The in-memory state of one group.
 
 use quorate_core::{
     Few, HardState, Incarnation, Index, Load, Loaded, LogId, Rebase, Recovered, Run, Snapshot, TermStart,

@@ -1,8 +1,7 @@
-//! A small, honest, durable store on a [`Disk`], and what it would be with a [`Bug`] in it.
+//! A small durable store on a [`Disk`], which is correct unless it is given a [`Bug`].
 //!
-//! The journal is a list of records with checksums, one for each commit and for each recovery: appended and synced. A
-//! commit that lets a log begin later writes the journal anew, with all that is left. What is in it is held in
-//! memory as well, and that is what is read. Snapshots are files beside it.
+//! Each commit and each recovery appends a checksummed record to a journal and syncs it. Compaction rewrites
+//! the journal. Reads are served from a copy in memory. Snapshots are separate files.
 
 #![allow(dead_code, unreachable_pub, reason = "two tests share it, and each uses a part")]
 
@@ -23,7 +22,7 @@ use quorate_core::{
     GroupId, HardState, Incarnation, Load, Loaded, LogId, LogReader, Membership, Recovered, Snapshot, Store,
     Write,
 };
-use quorate_runtime_tokio::conformance::{Disk, DiskFile, Harness};
+use quorate_storage_memory::conformance::{Disk, DiskFile, Harness};
 
 pub use bug::Bug;
 use snapshots::JournalSnapshots;

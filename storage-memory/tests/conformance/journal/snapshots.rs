@@ -1,7 +1,7 @@
-//! Snapshots beside a journal: a file each.
+//! Stores each snapshot in its own file.
 //!
-//! Two slots, in turn, say how much of a transfer is durable; a header says which snapshot it is; the bytes follow. A
-//! file gets the name of a snapshot once all of it is durable.
+//! A file holds two alternating slots with the durable length of a transfer, a header that identifies the
+//! snapshot, and the data. It gets its final name once it is completely durable.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +9,7 @@ use std::{
 };
 
 use quorate_core::{GroupId, LogId, Snapshot, SnapshotInfo, SnapshotReader, SnapshotWriter, Snapshots};
-use quorate_runtime_tokio::conformance::{Disk, DiskFile};
+use quorate_storage_memory::conformance::{Disk, DiskFile};
 
 use super::{
     Bug, Error, Group, Inner, Shared,
