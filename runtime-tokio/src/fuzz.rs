@@ -8,7 +8,12 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::{divergence, transport::forward, sessions, snapshot::transfer::frame::{self, Frame}, telemetry::trace::TraceContext};
+use crate::{
+    divergence, sessions,
+    snapshot::transfer::frame::{self, Frame},
+    telemetry::trace::TraceContext,
+    transport::forward,
+};
 
 /// Bytes as all that they could be meant as.
 ///
@@ -23,8 +28,8 @@ pub fn peer(bytes: &[u8]) {
     if let Ok(answer) = forward::decode_answer(request.clone()) {
         assert!(forward::decode_answer(forward::encode_answer(answer)).is_ok());
     }
-    if let Ok(report) = compare::Report::decode(bytes) {
-        assert!(compare::Report::is_one(bytes));
+    if let Ok(report) = divergence::Report::decode(bytes) {
+        assert!(divergence::Report::is_report(bytes));
         assert_eq!(report.encode(), request);
     }
     if let Ok(command) = sessions::Command::try_from(request.clone()) {

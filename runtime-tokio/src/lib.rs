@@ -126,79 +126,68 @@
 //! [`Transport`] that carries no streams none are sent, and who lags too far can't be helped. A snapshot is written
 //! whole each time: there are no incremental ones.
 
-mod admission;
-mod alarm;
-mod answer;
-mod apply;
-mod background;
-mod builder;
-mod clock;
-mod compare;
-mod config;
-#[cfg(feature = "conformance")]
-pub mod conformance;
-mod consistency;
-mod control;
-mod driver;
-mod error;
-mod feed;
-mod first_vote;
-mod forward;
+// Layers, from the top. A module imports only from modules in later groups; `.ci/layers` checks this.
 #[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
-mod health;
-mod host;
-mod inbox;
-mod integrity;
-mod lane;
-mod last_word;
-mod memory;
-pub mod metrics;
-mod node;
-mod pace;
-#[cfg(all(test, feature = "shuttle"))]
-mod races;
-#[cfg(feature = "record")]
-mod record;
-mod recorded;
-pub mod sessions;
-mod shared;
-mod snapshot;
-mod snapshots;
-mod status;
-mod sync;
-mod thread;
-pub mod trace;
-mod transport;
-mod waiters;
 
-pub use crate::metrics::MetricsLevel;
-pub use builder::{Builder, StartError};
-pub use compare::Divergence;
-pub use config::{LimitsConfig, NodeConfig, NodeConfigError};
-pub use consistency::Consistency;
-pub use error::{
-    ControlError, FreezeError, GroupError, ProposeError, ReadError, SnapshotError, StopReason, Stopped,
-};
+pub mod sessions;
+
+mod api;
+
+mod driver;
+
+mod request;
+
+mod divergence;
+mod feed;
+
+mod host;
+
+mod integrity;
+mod snapshot;
+
+mod transport;
+
+mod telemetry;
+
+mod exec;
+mod types;
+
+pub use api::{Builder, Node};
+pub use divergence::Divergence;
+#[cfg(feature = "virtual-time")]
+pub use exec::serial::Kind as WorkKind;
 pub use feed::{DEFAULT_BATCH_BYTES, Feed, FeedEntries, FeedError, FeedItem};
 pub use host::{Host, HostBuilder};
 pub use integrity::StateMismatch;
-#[cfg(feature = "virtual-time")]
-pub use lane::Kind as WorkKind;
-pub use memory::{
-    MemoryNetwork, MemorySnapshotReader, MemorySnapshotWriter, MemorySnapshots, MemoryStore,
-    MemoryStoreError, MemoryStoreReader,
-};
-pub use node::Node;
 #[cfg(feature = "record")]
 pub use quorate_core::recording::Payloads;
-#[cfg(feature = "record")]
-pub use record::{DumpError, Recording, RecordingDump, RecordingEnded, RecordingStatus};
-pub use snapshot::SnapshotSource;
-pub use snapshots::{
-    SnapshotActivity, SnapshotConfigError, SnapshotCounts, SnapshotLimits, SnapshotPolicy, SnapshotProgress,
-    SnapshotSourcing,
+#[cfg(feature = "conformance")]
+pub use quorate_storage_memory::conformance;
+pub use quorate_storage_memory::{
+    MemorySnapshotReader, MemorySnapshotWriter, MemorySnapshots, MemoryStore, MemoryStoreError,
+    MemoryStoreReader,
 };
-pub use status::{Counts, Leadership, NodeStatus, Progress};
-pub use transport::{BoxFuture, BoxStream, ForwardError, Handshake, Inbound, Stream, Transport};
+pub use snapshot::{SnapshotActivity, SnapshotCounts, SnapshotProgress, SnapshotSource};
+#[cfg(feature = "record")]
+pub use telemetry::record::{DumpError, Recording, RecordingDump, RecordingEnded, RecordingStatus};
+pub use telemetry::{
+    metrics::{self, MetricsLevel},
+    trace,
+};
+pub use transport::{
+    BoxFuture, BoxStream, ForwardError, Handshake, Inbound, Stream, Transport, memory::MemoryNetwork,
+};
+pub use types::{
+    config::{
+        LimitsConfig, NodeConfig, NodeConfigError, SnapshotConfigError, SnapshotLimits, SnapshotPolicy,
+        SnapshotSourcing,
+    },
+    consistency::Consistency,
+    error::{
+        ControlError, FreezeError, GroupError, ProposeError, ReadError, SnapshotError, StartError,
+        StopReason, Stopped,
+    },
+    status::{Counts, Leadership, NodeStatus, Progress},
+};

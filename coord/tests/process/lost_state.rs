@@ -53,7 +53,7 @@ async fn count(node: &Node) -> i64 {
 /// Starts a node with an empty log file, and waits until it listens or has ended.
 async fn start(node: &mut Node, flags: &[&str]) {
     fs::write(node.log(), "").unwrap();
-    (node.started, node.says) = (true, Some("info,quorate_runtime_tokio::integrity=debug"));
+    (node.started, node.says) = (true, Some("info,quorate_runtime_tokio::host::verifier=debug"));
     node.start_with(flags);
     until("the node starts", LONG, async || !node.runs() || node.status().await.is_some()).await;
 }

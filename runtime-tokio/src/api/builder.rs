@@ -1,8 +1,7 @@
-//! Puts a node together.
+//! [`Builder`]: validates a node's settings, recovers its group and starts its driver.
 
 use std::{
-    collections::BTreeSet,
-    fmt, io,
+    fmt,
     marker::PhantomData,
     num::NonZeroU64,
     sync::{
@@ -12,16 +11,38 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{
-    Config, ConfigError, GroupId, Index, LogId, NodeId, Raft, Snapshot, StateError, StateMachine, Store,
-};
+use quorate_core::{Config, GroupId, Index, NodeId, Raft, Snapshot, StateMachine, Store};
 use tokio::{runtime::Handle, sync::oneshot};
 use tracing::{info, warn};
 
+use super::node::Node;
 #[cfg(feature = "record")]
 use crate::telemetry::record::Recording;
-use super::node::Node;
-use crate::{driver::{apply, admin::Controls, Driver, Lanes, Reads, brief_each, first_vote::FirstVote, disk_health::DiskHealth, shutdown::LastWord, batching::Pace, recorded::Recorded, snapshot_manager::Keeper, waiters::Waiters}, divergence::{Online, Origin, Stride}, types::{config::{NodeConfig, NodeConfigError, validate_driver, SnapshotConfigError, SnapshotLimits, SnapshotPolicy}, error::StopReason, status::{Leadership, Progress}}, host::{self, Host, HostBuilder, NoPlace, Open, Opening, Place}, request::{inbox::Limits, Shared}, integrity::{CommitHint, Regressions, VoteGate}, exec::{serial::{Kind, Use}, thread::{Alive, roll_call}}, telemetry::metrics::MetricsLevel, snapshot::DEFAULT_SCRUB_INTERVAL, transport::Transport};
+use crate::{
+    divergence::{DivergenceDetector, Origin, Stride},
+    driver::{
+        Driver, Parts, Queues, apply, recorded::RecordedRaft, shutdown::ShutdownGuard,
+        snapshot_manager::SnapshotManager,
+    },
+    exec::{
+        serial::{Kind, ThreadUse},
+        thread::{Alive, track_threads},
+    },
+    host::{self, GroupSlot, Host, HostBuilder, Open, Opening, SlotError},
+    integrity::VoteGate,
+    request::{Shared, inbox::Limits},
+    snapshot::scrub::DEFAULT_SCRUB_INTERVAL,
+    telemetry::metrics::MetricsLevel,
+    transport::Transport,
+    types::{
+        config::{
+            DEFAULT_FEED_BYTES, DEFAULT_MAX_PENDING, DEFAULT_REQUEST_TIMEOUT, DEFAULT_SHUTDOWN_TIMEOUT,
+            NodeConfig, NodeConfigError, SnapshotLimits, SnapshotPolicy, validate_driver,
+        },
+        error::{StartError, StopReason},
+        status::{Leadership, Progress},
+    },
+};
 
 /// A node to be: made by [`Node::builder`] or [`Host::group`], ended by [`Builder::start`]. Only the store has no default.
 #[must_use = "a builder starts nothing before `start` is called"]
@@ -37,17 +58,11 @@ pub struct Builder<S> {
     feed_bytes: usize,
     compare_state_every: Option<NonZeroU64>,
     /// What was wrong with the settings in [`Builder::with_config`].
-    wrong: Option<NodeConfigError>,
+    config_error: Option<NodeConfigError>,
     machine: PhantomData<fn(S)>,
     #[cfg(feature = "record")]
     recording: Option<Recording>,
 }
-
-// The defaults of [`NodeConfig`] as well.
-pub(crate) const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-pub(crate) const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-pub(crate) const DEFAULT_MAX_PENDING: usize = 65_536;
-pub(crate) const DEFAULT_FEED_BYTES: usize = 1 << 20;
 
 /// Where a node is to live.
 enum Home {
@@ -59,83 +74,12 @@ enum Home {
 
 type OpenStore = Box<dyn FnOnce(HostBuilder) -> Result<Host, StartError> + Send>;
 
-/// Why a node can't start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The configuration is not valid.
-    #[error("the configuration: {0}")]
-    Config(#[from] ConfigError),
-    /// A setting of the builder's own is not valid, or one that [`Builder::with_config`] was given.
-    #[error("the settings: {0}")]
-    NodeConfig(#[from] NodeConfigError),
-    /// What was said about snapshots is not valid.
-    #[error(transparent)]
-    Snapshots(#[from] SnapshotConfigError),
-    /// It was given no store.
-    #[error("a node needs a store: Builder::store gives it one")]
-    NoStore,
-    /// The store can't be opened.
-    #[error("the store can't be opened: {0}")]
-    Store(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// The store panicked.
-    #[error("the store panicked while it was being opened. {STORE_BUG}")]
-    StorePanicked,
-    /// The store names a snapshot that it does not hold.
-    #[error(
-        "the store names a snapshot at {at} and does not hold it. Keep the data, and replace the node under a new id"
-    )]
-    NoSnapshot {
-        /// Which.
-        at: LogId,
-    },
-    /// The state machine can't take the state that the snapshot holds.
-    #[error("the state machine can't be restored from the snapshot at {at}: {source}. {WRONG_VERSION}")]
-    Restore {
-        /// Which.
-        at: LogId,
-        /// Why not.
-        source: StateError,
-    },
-    /// The state machine has applied what is not in the log: it belongs to another log, or this one has lost something.
-    #[error(
-        "the state machine has applied up to {applied}, which the log up to {last} does not hold. Check that both \
-         belong to this node; if the log was lost, keep the data and replace the node under a new id"
-    )]
-    Foreign {
-        /// What it has applied.
-        applied: LogId,
-        /// Where the log ends.
-        last: LogId,
-    },
-    /// What the store holds is not what a node can start from.
-    #[error("can't start from what the store holds: {0}. Keep the data and replace the node under a new id")]
-    Core(#[from] quorate_core::StartError),
-    /// There are others in the group, and no way to reach them.
-    #[error("the group has {members} members, but the node was given no transport to reach the others")]
-    NoTransport {
-        /// How many there are.
-        members: usize,
-    },
-    /// The group is open at this host, or is being opened or removed.
-    #[error("group {0} is open at this host, or is being opened or removed")]
-    AlreadyOpen(GroupId),
-    /// The host has been shut down, or its store has failed.
-    #[error("the host has been shut down, or its store has failed")]
-    HostClosed,
-    /// One of the node's threads can't be started.
-    #[error("a thread can't be started: {0}")]
-    Thread(#[from] io::Error),
-    /// Not within a tokio runtime.
-    #[error("a node runs on a tokio runtime with its timers on: start it within one")]
-    NoRuntime,
-}
-
 impl<S: StateMachine> Builder<S> {
     pub(crate) fn new(id: NodeId) -> Self {
         Self::at(id, GroupId(0), Home::Own { host: HostBuilder::new(id), store: None })
     }
 
-    pub(crate) fn on(host: Host, group: GroupId) -> Self {
+    fn on(host: Host, group: GroupId) -> Self {
         Self::at(host.id(), group, Home::Host(host))
     }
 
@@ -153,7 +97,7 @@ impl<S: StateMachine> Builder<S> {
             disk_stall_timeout: None,
             feed_bytes: DEFAULT_FEED_BYTES,
             compare_state_every: None,
-            wrong: None,
+            config_error: None,
             machine: PhantomData,
             #[cfg(feature = "record")]
             recording: None,
@@ -206,7 +150,7 @@ impl<S: StateMachine> Builder<S> {
             Home::Host(_) => config.validate_at_host(),
             Home::Own { .. } => Ok(()),
         });
-        self.wrong = valid.err();
+        self.config_error = valid.err();
         config.apply_to(&mut self.config);
         // What is the core's was applied.
         let NodeConfig {
@@ -338,8 +282,8 @@ impl<S: StateMachine> Builder<S> {
 
     /// Where what is durable lies. A node of a [`Host`] has that one's.
     pub fn store(mut self, store: impl Store) -> Self {
-        if let Home::Own { store: place, .. } = &mut self.home {
-            *place = Some(Box::new(|host| host.start(store)));
+        if let Home::Own { store: slot, .. } = &mut self.home {
+            *slot = Some(Box::new(|host| host.start(store)));
         }
         self
     }
@@ -385,8 +329,8 @@ impl<S: StateMachine> Builder<S> {
     /// If the configuration or what the store holds is not valid, or the store or a thread fails.
     pub async fn start(mut self, machine: S) -> Result<Node<S>, StartError> {
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
-        if let Some(wrong) = self.wrong.take() {
-            return Err(wrong.into());
+        if let Some(config_error) = self.config_error.take() {
+            return Err(config_error.into());
         }
         self.config.validate()?;
         let stall = self.disk_stall_timeout.unwrap_or(self.config.election_timeout);
@@ -399,7 +343,7 @@ impl<S: StateMachine> Builder<S> {
             Home::Host(host) => (host, false),
             Home::Own { host, store } => (store.ok_or(StartError::NoStore)?(host)?, true),
         };
-        let (alive, mut ended) = roll_call();
+        let (alive, mut ended) = track_threads();
         match self.assemble(&host, own, machine, alive).await {
             Ok((shared, driver)) => {
                 tokio::spawn(Box::new(driver).run(ended));
@@ -424,22 +368,22 @@ impl<S: StateMachine> Builder<S> {
         alive: Alive,
     ) -> Result<(Arc<Shared<S>>, Driver<S>), StartError> {
         let (id, group) = (host.id(), self.config.group);
-        let place = Place::take(&host.shared, group).map_err(|why| match why {
-            NoPlace::Taken => StartError::AlreadyOpen(group),
-            NoPlace::Closed => StartError::HostClosed,
+        let slot = GroupSlot::take(&host.shared, group).map_err(|why| match why {
+            SlotError::Taken => StartError::AlreadyOpen(group),
+            SlotError::Closed => StartError::HostClosed,
         })?;
-        let lanes = host.shared.lanes().ok_or(StartError::HostClosed)?;
+        let queues = host.shared.queues().ok_or(StartError::HostClosed)?;
         let (requests, feeds) = (self.request_timeout, self.feed_bytes);
         let shared = Shared::new(group, self.limits(), host.shared.clone(), requests, feeds);
 
         // From here on the group may be open in the store's thread, until this is dropped: also if nobody waits any more for
         // this to end.
-        let mut last_word = LastWord::new(shared.clone(), place, own.then(|| host.clone()));
+        let mut guard = ShutdownGuard::new(shared.clone(), slot, own.then(|| host.clone()));
         let (answer, opened) = oneshot::channel();
-        let job = host::Job::Open(Opening { group, port: shared.clone(), answer });
-        lanes.writes.send(job).map_err(|_| StartError::HostClosed)?;
+        let job = host::Job::Open(Opening { group, handle: shared.clone(), answer });
+        queues.writes.send(job).map_err(|_| StartError::HostClosed)?;
         // Whoever closes the host waits until nobody has these, and this may not go on for long, or ever.
-        drop(lanes);
+        drop(queues);
         // Dropped, if the store has failed before it came to this.
         let Open { mut recovered, commit_hint } = opened.await.map_err(|_| StartError::HostClosed)??;
 
@@ -457,19 +401,19 @@ impl<S: StateMachine> Builder<S> {
         let worker = apply::Applier::new(machine, base, shared.clone(), quit.clone(), alive.clone());
         let name = || format!("quorate-{id}-apply-{group}");
         // Alone, it is worth a thread of its own; of thousands of groups most have nothing to do.
-        let usage = if own { Use::Steady } else { Use::Now };
-        let jobs = host.shared.runner.lane(name, Kind::Apply, usage, worker)?;
-        let snapshot = Box::pin(shared.open_intact_snapshot(&mut recovered, &jobs, &last_word)).await?;
+        let usage = if own { ThreadUse::Dedicated } else { ThreadUse::Pooled };
+        let jobs = host.shared.runner.spawn_serial(name, Kind::Apply, usage, worker)?;
+        let snapshot = Box::pin(shared.open_intact_snapshot(&mut recovered, &jobs, &guard)).await?;
         let snapshot_bytes = snapshot.as_ref().map_or(0, |reader| reader.info().bytes);
-        let (answer, begun) = oneshot::channel();
-        let begin = apply::Begin { recovered: recovered.clone(), snapshot, answer };
-        // A lane that has just been started takes it.
-        drop(jobs.send(apply::Job::Begin(Box::new(begin))));
-        let at = begun.await.map_err(|_| StartError::Restore {
+        let (answer, started) = oneshot::channel();
+        let start = apply::Start { recovered: recovered.clone(), snapshot, answer };
+        // The worker has just started, so the send succeeds.
+        drop(jobs.send(apply::Job::Start(Box::new(start))));
+        let at = started.await.map_err(|_| StartError::Restore {
             at: recovered.snapshot.as_ref().map_or(recovered.base, |snapshot| snapshot.last),
             source: "the state machine panicked".into(),
         })??;
-        let lanes = host.shared.lanes().ok_or(StartError::HostClosed)?;
+        let queues = host.shared.queues().ok_or(StartError::HostClosed)?;
         recovered.applied = at.last.index;
         shared.applied.store(at.last.index.0, Relaxed);
         if let Some(every) = self.compare_state_every {
@@ -478,11 +422,13 @@ impl<S: StateMachine> Builder<S> {
             let (host, meter, found) =
                 (host.shared.clone(), shared.meter.clone(), shared.divergences.clone());
             let members = at.membership.members();
-            let online = Online::new(group, Stride::new(every), origin, members, host, meter, found);
-            shared.online.get_or_init(|| online);
+            let detector =
+                DivergenceDetector::new(group, Stride::new(every), origin, members, host, meter, found);
+            shared.detector.get_or_init(|| detector);
         }
-        let snapshots = Keeper::new(self.snapshots, &shared, &lanes, alive, &recovered, snapshot_bytes)
-            .scrub_every(self.scrub_interval);
+        let snapshots =
+            SnapshotManager::new(self.snapshots, &shared, &queues, alive, &recovered, snapshot_bytes)
+                .scrub_every(self.scrub_interval);
         info!(
             node = %id, %group, members,
             incarnation = %recovered.incarnation, last = %recovered.last, applied = %recovered.applied,
@@ -490,8 +436,6 @@ impl<S: StateMachine> Builder<S> {
         );
 
         let stall = self.disk_stall_timeout.unwrap_or(self.config.election_timeout);
-        let beat = u64::try_from(self.config.heartbeat_interval.as_micros() / 4).unwrap_or(1).max(1);
-        let batch_bytes = self.config.max_append_bytes.min(self.config.max_uncommitted_bytes);
         let now = host.shared.clock.now();
         #[cfg(feature = "record")]
         let origin = self.recording.map(|recording| (recording, self.config.clone(), recovered.clone()));
@@ -500,51 +444,35 @@ impl<S: StateMachine> Builder<S> {
         // Not before the core has found what was recovered to be in order.
         #[cfg(feature = "record")]
         let recorder = origin.map(|(recording, config, recovered)| {
-            let (recorder, tape) = recording.start(&config, &recovered, now, snapshots.alive());
-            shared.tape.get_or_init(|| tape);
+            let (recorder, record_queue) = recording.start(&config, &recovered, now, snapshots.alive());
+            shared.record_queue.get_or_init(|| record_queue);
             recorder
         });
         shared.leadership.send_replace(Leadership::of(&raft));
         shared.progress.send_replace(Progress::of(&raft, at.last.index));
 
-        last_word.open().map_err(|_closed| StartError::HostClosed)?;
+        guard.open().map_err(|_closed| StartError::HostClosed)?;
         // Checked after the group is open, so that a concurrent fence cannot miss it.
         if let Some(why) = host.shared.verifier.fenced() {
             shared.inbox.stop(StopReason::Storage(why.to_string().into()));
         }
-        let commit_hint = CommitHint::new(commit_hint.max(raft.commit()));
-        let first_vote = FirstVote::in_term(raft.term());
-        let driver = Driver {
-            last_word,
-            raft: Recorded::new(
+        let driver = Driver::new(Parts {
+            guard,
+            raft: RecordedRaft::new(
                 raft,
                 #[cfg(feature = "record")]
                 recorder,
             ),
             shared: shared.clone(),
-            lanes: Lanes { store: lanes, jobs, quit },
+            queues: Queues { store: queues, jobs, quit },
             snapshots,
-            installed: None,
-            batch_bytes,
-            drain_timeout: self.shutdown_timeout,
-            proposals: Waiters::new(),
-            reads: Reads::new(),
-            controls: Controls::new(),
-            lost: BTreeSet::new(),
-            disk: DiskHealth::new(stall),
-            beat,
-            first_vote,
-            commit_hint,
             vote_gate,
-            regressions: Regressions::default(),
-            now,
-            handed: at.last.index,
+            commit_hint,
             applied: at.last.index,
-            pace: Pace::default(),
-            brief_each: brief_each(),
-            brief: 0,
-            stopping: None,
-        };
+            now,
+            shutdown_timeout: self.shutdown_timeout,
+            disk_stall_timeout: stall,
+        });
         Ok((shared, driver))
     }
 
@@ -554,6 +482,13 @@ impl<S: StateMachine> Builder<S> {
             proposal_bytes: self.config.max_uncommitted_bytes,
             message_bytes: self.config.max_unpersisted_bytes,
         }
+    }
+}
+
+impl Host {
+    /// Begins to open `group`, which is in the store: [`Builder::start`] does it.
+    pub fn group<S: StateMachine>(&self, group: GroupId) -> Builder<S> {
+        Builder::on(self.clone(), group)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The handle: what a program does with its node.
+//! [`Node`]: the application's handle to a running replica.
 
 use std::{fmt, sync::Arc};
 
@@ -9,14 +9,30 @@ use quorate_core::{
 use tokio::sync::watch;
 
 use super::builder::Builder;
-use crate::{divergence::Divergence, types::{consistency::Consistency, error::{ControlError, FreezeError, GroupError, ProposeError, ReadError, SnapshotError, StopReason, Stopped}, status::{Leadership, NodeStatus, Progress}}, request::{pending::Wish, inbox::Look, Shared}, feed::Feed, snapshot::{SnapshotCounts, SnapshotProgress}};
+#[cfg(feature = "record")]
+use crate::telemetry::record::{DumpError, RecordingDump, RecordingStatus};
+use crate::{
+    divergence::Divergence,
+    feed::Feed,
+    integrity::StateMismatch,
+    request::{Shared, inbox::DriverStatus, pending::AdminOp},
+    snapshot::{SnapshotCounts, SnapshotProgress},
+    types::{
+        consistency::Consistency,
+        error::{
+            ControlError, FreezeError, GroupError, ProposeError, ReadError, SnapshotError, StopReason,
+            Stopped,
+        },
+        status::{Leadership, NodeStatus, Progress},
+    },
+};
 
 /// A running node of one group: a handle, cheap to clone. When the last one is dropped the node stops.
 ///
 /// Every call may be given up by dropping its future. What it was to change may happen all the same: a proposal, another
 /// membership or leader, a campaign, a snapshot, a shutdown. Else nothing is left behind.
 pub struct Node<S: StateMachine> {
-    handle: Arc<Handle<S>>,
+    inner: Arc<NodeInner<S>>,
 }
 
 impl<S: StateMachine> Node<S> {
@@ -128,7 +144,7 @@ impl<S: StateMachine> Node<S> {
     /// The snapshots of this group that are being taken, sent and received; the oldest first.
     #[must_use]
     pub fn snapshot_progress(&self) -> Vec<SnapshotProgress> {
-        let mut progress = self.shared().host.desk.board.progress();
+        let mut progress = self.shared().host.scheduler.tracker.progress();
         progress.retain(|entry| entry.group == self.group());
         progress
     }
@@ -136,7 +152,7 @@ impl<S: StateMachine> Node<S> {
     /// What has become of snapshots since the host was started: of all the groups that it has.
     #[must_use]
     pub fn snapshot_counts(&self) -> SnapshotCounts {
-        self.shared().host.desk.board.counts()
+        self.shared().host.scheduler.tracker.counts()
     }
 
     /// Changes who is a member, in one step, and returns where in the log the final membership is (or the joint one, if it
@@ -146,7 +162,7 @@ impl<S: StateMachine> Node<S> {
     /// As [`ControlError`] says. Giving the call up, or its timeout ([`Builder::request_timeout`]), doesn't take the change
     /// back.
     pub async fn change_membership(&self, change: MembershipChange) -> Result<Index, ControlError> {
-        match self.shared().control(Wish::Change(change)).await? {
+        match self.shared().admin(AdminOp::Change(change)).await? {
             Some(Outcome::Changed { index }) => Ok(index),
             other => Err(unexpected(other)),
         }
@@ -168,7 +184,7 @@ impl<S: StateMachine> Node<S> {
     /// # Errors
     /// As [`ControlError`] says.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, ControlError> {
-        match self.shared().control(Wish::Transfer(to)).await? {
+        match self.shared().admin(AdminOp::Transfer(to)).await? {
             Some(Outcome::Transferred { to }) => Ok(to),
             other => Err(unexpected(other)),
         }
@@ -180,7 +196,7 @@ impl<S: StateMachine> Node<S> {
     /// # Errors
     /// As [`ControlError`] says.
     pub async fn campaign(&self) -> Result<(), ControlError> {
-        self.shared().control(Wish::Campaign).await.map(drop)
+        self.shared().admin(AdminOp::Campaign).await.map(drop)
     }
 
     /// What the node knows and does.
@@ -189,8 +205,8 @@ impl<S: StateMachine> Node<S> {
     /// If it has stopped.
     pub async fn status(&self) -> Result<NodeStatus, Stopped> {
         let shared = self.shared();
-        let Look { raft, answering, .. } = shared.look().await?;
-        Ok(NodeStatus { raft, answering, counts: shared.counters.look() })
+        let DriverStatus { raft, live_peers: answering, .. } = shared.driver_status().await?;
+        Ok(NodeStatus { raft, answering, counts: shared.counters.load() })
     }
 
     /// Who leads, and how that changes.
@@ -313,22 +329,22 @@ impl<S: StateMachine> Node<S> {
     /// How its recording is: nothing if it is none of [`Builder::record`]'s.
     #[cfg(feature = "record")]
     #[must_use]
-    pub fn recording(&self) -> Option<crate::RecordingStatus> {
-        self.shared().tape.get().map(|tape| tape.status())
+    pub fn recording(&self) -> Option<RecordingStatus> {
+        self.shared().record_queue.get().map(|record_queue| record_queue.status())
     }
 
     /// Copies the ring of its recording, with all that has happened so far, into a directory that isn't there yet, while the
     /// node goes on.
     ///
     /// # Errors
-    /// As [`DumpError`](crate::DumpError) says.
+    /// As [`DumpError`] says.
     #[cfg(feature = "record")]
     pub async fn dump_recording(
         &self,
         dir: impl Into<std::path::PathBuf>,
-    ) -> Result<crate::RecordingDump, crate::DumpError> {
-        let tape = self.shared().tape.get().ok_or(crate::DumpError::NotRecorded)?;
-        tape.dump(dir.into()).await
+    ) -> Result<RecordingDump, DumpError> {
+        let record_queue = self.shared().record_queue.get().ok_or(DumpError::NotRecorded)?;
+        record_queue.dump(dir.into()).await
     }
 
     /// Stops the node: takes no more requests, lets those under way end, hands leadership over if it leads and another voter
@@ -343,7 +359,7 @@ impl<S: StateMachine> Node<S> {
     /// Returns the mismatch if this node stops because its store is wiped, stale or from the wrong backup.
     /// Restarting such a node does not help.
     #[must_use]
-    pub fn state_mismatch(&self) -> Option<crate::StateMismatch> {
+    pub fn state_mismatch(&self) -> Option<StateMismatch> {
         self.shared().host.verifier.fenced()
     }
 
@@ -358,17 +374,17 @@ impl<S: StateMachine> Node<S> {
     }
 
     pub(crate) fn new(shared: Arc<Shared<S>>) -> Self {
-        Self { handle: Arc::new(Handle { shared }) }
+        Self { inner: Arc::new(NodeInner { shared }) }
     }
 
     fn shared(&self) -> &Arc<Shared<S>> {
-        &self.handle.shared
+        &self.inner.shared
     }
 }
 
 impl<S: StateMachine> Clone for Node<S> {
     fn clone(&self) -> Self {
-        Self { handle: self.handle.clone() }
+        Self { inner: self.inner.clone() }
     }
 }
 
@@ -390,11 +406,11 @@ fn unexpected(outcome: Option<Outcome>) -> ControlError {
 }
 
 /// What all clones of a handle share; its end is the node's.
-struct Handle<S: StateMachine> {
+struct NodeInner<S: StateMachine> {
     shared: Arc<Shared<S>>,
 }
 
-impl<S: StateMachine> Drop for Handle<S> {
+impl<S: StateMachine> Drop for NodeInner<S> {
     fn drop(&mut self) {
         self.shared.inbox.stop(StopReason::Dropped);
     }

@@ -1,5 +1,5 @@
-//! A [`Comparison`] at work: hashes come from the apply lane, reports go over the transport and come from there, and what is
-//! found is told.
+//! Connects a [`Comparison`] to the apply worker and the transport, and publishes the divergences that it
+//! finds.
 
 use std::{
     collections::BTreeSet,
@@ -13,13 +13,18 @@ use tokio::{sync::watch, time::timeout};
 use tracing::{error, warn};
 
 use super::{Comparison, Divergence, Origin, Report, Stride, accepted};
-use crate::{types::error::Refusal, transport::{forward, BoxFuture, ForwardError}, host, telemetry::metrics::Meter};
+use crate::{
+    host,
+    telemetry::metrics::Meter,
+    transport::{BoxFuture, ForwardError, forward},
+    types::error::Refusal,
+};
 
 /// How long a report may be under way. Whatever became of it, the next one says the same and more.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Compares one replica with the others of its group.
-pub(crate) struct Online {
+pub(crate) struct DivergenceDetector {
     group: GroupId,
     stride: Stride,
     host: Arc<host::Shared>,
@@ -39,7 +44,7 @@ struct State {
     stopped: bool,
 }
 
-impl Online {
+impl DivergenceDetector {
     /// For the replica of `group` at `host`, whose state comes from `origin`.
     pub(crate) fn new(
         group: GroupId,
@@ -66,8 +71,8 @@ impl Online {
     pub(crate) fn own(self: &Arc<Self>, index: Index, hash: u64) {
         let mut state = self.lock();
         let found = state.comparison.own(index, hash);
-        let idle = state.due_news();
-        self.alarm(state, &found);
+        let idle = state.mark_all_behind();
+        self.publish(state, &found);
         if self.host.transport.is_some() {
             for to in idle {
                 drop(self.host.runtime.spawn(send(Arc::downgrade(self), to)));
@@ -95,13 +100,13 @@ impl Online {
         self.lock().stopped = true;
     }
 
-    /// Takes a [report](Report::is_one) of another node, and answers it.
+    /// Takes a [report](Report::is_report) of another node, and answers it.
     pub(crate) fn take(&self, from: NodeId, request: &[u8]) -> Bytes {
         match Report::decode(request) {
             Ok(report) => {
                 let mut state = self.lock();
                 let found = state.comparison.report(from, &report);
-                self.alarm(state, found.as_slice());
+                self.publish(state, found.as_slice());
                 accepted()
             }
             Err(error) => {
@@ -114,17 +119,17 @@ impl Online {
     }
 
     /// Tells what was found; and what is known by now of what was found before.
-    fn alarm(&self, state: MutexGuard<'_, State>, found: &[Divergence]) {
+    fn publish(&self, state: MutexGuard<'_, State>, found: &[Divergence]) {
         // Before it is told: who hears of it finds it counted.
         found.iter().for_each(|_| self.meter.diverged());
         let all = state.comparison.divergences();
         if !all.is_empty() {
-            self.found.send_if_modified(|told| {
-                let news = told != all;
-                if news {
-                    all.clone_into(told);
+            self.found.send_if_modified(|published| {
+                let changed = published != all;
+                if changed {
+                    all.clone_into(published);
                 }
-                news
+                changed
             });
         }
         drop(state);
@@ -160,7 +165,7 @@ impl Online {
 
 impl State {
     /// All the others are to be told the newest. Returns those whom nobody is just telling something.
-    fn due_news(&mut self) -> Vec<NodeId> {
+    fn mark_all_behind(&mut self) -> Vec<NodeId> {
         let Self { others, busy, behind, stopped, .. } = self;
         if *stopped {
             return Vec::new();
@@ -171,8 +176,8 @@ impl State {
 }
 
 /// Tells one of them the newest until it has it. Holds nothing while it waits.
-async fn send(online: Weak<Online>, to: NodeId) {
-    while let Some(sending) = online.upgrade().and_then(|online| online.next(to)) {
+async fn send(detector: Weak<DivergenceDetector>, to: NodeId) {
+    while let Some(sending) = detector.upgrade().and_then(|detector| detector.next(to)) {
         let _whatever_became_of_it = timeout(SEND_TIMEOUT, sending).await;
     }
 }

@@ -1,20 +1,19 @@
-//! Online comparison of replicas: those that should be the same say what their states hash to, and whoever finds two that
-//! differ raises an alarm.
+//! Detects replicas that have applied the same entries and have different states.
 //!
-//! Every replica hashes its state after each entry whose index is a multiple of the same N ([`Stride`]), if it has a hash then, and tells all
-//! the others ([`Report`]); so nothing depends on who leads, and each of them can raise the alarm. A report repeats the
-//! last few hashes: one that is lost does no harm, and the first index that differs is found although it came with the next.
+//! Each replica hashes its state after every Nth entry ([`Stride`]), if its state machine provides a hash,
+//! and sends a [`Report`] to all other members. Detection therefore works on every node, whoever leads. A
+//! report repeats the latest hashes, so a lost report does not hide the first index that differs.
 //!
-//! | who | does |
+//! | where | what happens |
 //! | --- | --- |
-//! | the apply lane | stops at [`Stride::next`], asks for `state_hash`, hands it on |
-//! | [`Online`] | [`Comparison::own`], then sends [`Comparison::to_send`] to each other member: one at a time to each |
-//! | whoever takes a forwarded request that [`Report::is_one`] | [`Online::take`] |
+//! | the apply worker | calls `state_hash` at [`Stride::next`] and passes the hash on |
+//! | [`DivergenceDetector`] | calls [`Comparison::own`], then sends [`Comparison::to_send`] to each peer, one report at a time |
+//! | `request::inbound` | passes incoming reports to [`DivergenceDetector::take`] |
 //!
-//! What it can't find: replicas that differ in what they don't hash; and a difference that came in a snapshot which all have
-//! been restored from.
+//! It cannot detect differences in state that is not hashed, or an error in a snapshot from which all
+//! replicas were restored.
 
-mod online;
+mod detector;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -23,7 +22,7 @@ use std::{collections::BTreeMap, fmt, iter, num::NonZeroU64};
 
 use quorate_core::{Incarnation, Index, NodeId};
 
-pub(crate) use online::Online;
+pub(crate) use detector::DivergenceDetector;
 pub(crate) use wire::{Report, accepted};
 
 /// So many hashes of each replica are kept to be compared: one that lags by more is not compared.

@@ -1,4 +1,4 @@
-//! Replicas that tell each other what they are.
+//! Tests of replicas that exchange state hashes.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -48,9 +48,9 @@ fn the_first_difference_is_alarmed_once_with_its_range_and_who_is_alone_with_it(
     assert_eq!(one.report(NodeId(9), &report(&[(30, 77)])), None, "who is no member is not listened to");
     // The third one tells who it is.
     assert_eq!(one.report(THREE, &report(&[(30, 30), (40, 40)])), None);
-    let [told] = one.divergences() else { panic!("{one:?}") };
-    assert_eq!((range(told), &told.minority[..]), ((2, 20, 30), &[TWO][..]));
-    assert!(told.to_string().ends_with("; node 2 is alone with it"), "{told}");
+    let [published] = one.divergences() else { panic!("{one:?}") };
+    assert_eq!((range(published), &published.minority[..]), ((2, 20, 30), &[TWO][..]));
+    assert!(published.to_string().ends_with("; node 2 is alone with it"), "{published}");
 }
 
 #[test]
@@ -182,14 +182,14 @@ proptest! {
                 Some((who, _)) if who == me => (0..3).filter(|other| *other != me).collect(),
                 Some((who, _)) => vec![who],
             };
-            let mut alarmed: Vec<_> = alarms.iter().map(|alarm| alarm.node.0 as usize - 1).collect();
+            let mut alarmed: Vec<_> = alarms.iter().map(|publish| publish.node.0 as usize - 1).collect();
             alarmed.sort_unstable();
             expected.sort_unstable();
             prop_assert_eq!(&alarmed, &expected, "at node {}", me + 1);
             let Some((who, since)) = wrong else { continue };
-            for alarm in replicas[me].divergences() {
-                prop_assert!(alarm.last_equal.0 < since && since <= alarm.first_different.0, "{}", alarm);
-                prop_assert!(alarm.minority.is_empty() || alarm.minority == [ids[who]], "{}", alarm);
+            for publish in replicas[me].divergences() {
+                prop_assert!(publish.last_equal.0 < since && since <= publish.first_different.0, "{}", publish);
+                prop_assert!(publish.minority.is_empty() || publish.minority == [ids[who]], "{}", publish);
             }
         }
     }

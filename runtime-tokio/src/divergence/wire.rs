@@ -1,4 +1,4 @@
-//! A report as a forwarded request, beside [`forward`](crate::transport::forward): a version, a kind, and the rest. All numbers are
+//! The encoding of a report, which travels as a [forwarded request](crate::transport::forward). Numbers are
 //! little-endian.
 //!
 //! | request | answer |
@@ -38,7 +38,7 @@ pub(crate) enum ReportError {
 
 impl Report {
     /// Is this forwarded request a report, whatever is in it?
-    pub(crate) fn is_one(request: &[u8]) -> bool {
+    pub(crate) fn is_report(request: &[u8]) -> bool {
         request.starts_with(&Kind::Report.head())
     }
 
@@ -86,7 +86,7 @@ pub(crate) fn accepted() -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{transport::forward::encode_request, telemetry::trace::TraceContext};
+    use crate::{telemetry::trace::TraceContext, transport::forward::encode_request};
 
     #[test]
     fn reports_come_back_as_they_were_and_only_whole() {
@@ -94,7 +94,7 @@ mod tests {
         for hashes in [vec![], vec![(Index(80), 1)], vec![(Index(80), 1), (Index(90), u64::MAX)]] {
             let report = Report { origin, hashes };
             let bytes = report.encode();
-            assert!(Report::is_one(&bytes));
+            assert!(Report::is_report(&bytes));
             assert_eq!(Report::decode(&bytes), Ok(report));
             for len in 0..bytes.len() {
                 assert!(Report::decode(&bytes[..len]).is_err(), "{len} bytes");
@@ -112,7 +112,7 @@ mod tests {
         assert_eq!(Report::decode(&[2, 2]), Err(ReportError::Foreign));
         // Nor is a proposal taken for one, whatever is in it: it would be answered as done, and never be.
         for trace in [None, Some(TraceContext::random())] {
-            assert!(!Report::is_one(&encode_request(&[Kind::Report as u8; 2], trace)), "{trace:?}");
+            assert!(!Report::is_report(&encode_request(&[Kind::Report as u8; 2], trace)), "{trace:?}");
         }
     }
 }

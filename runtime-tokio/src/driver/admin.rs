@@ -1,182 +1,110 @@
-//! Requests about the cluster itself: who leads, who is a member. And how a leader that is shut down hands over first.
+//! Tracks admin requests (leadership transfers, membership changes and campaigns) until they have an outcome.
 
 use std::{collections::BTreeMap, mem};
 
-use quorate_core::{Input, MembershipChange, NodeId, Outcome, Rejected, RoleKind, StateMachine, Token};
+use quorate_core::{Input, NodeId, Outcome, Rejected, Token};
 use tokio::sync::oneshot;
-use tracing::{debug, info};
 
-use super::Driver;
-use crate::types::error::{ControlError, StopReason};
+use crate::{
+    request::pending::{AdminOp, AdminRequest, AdminResult},
+    types::error::ControlError,
+};
 
-/// What is asked for.
-#[derive(Clone, Debug)]
-pub(crate) enum Wish {
-    Transfer(Option<NodeId>),
-    Change(MembershipChange),
-    Campaign,
+/// The admin requests in progress. The core allows one transfer and one membership change at a time.
+#[derive(Default)]
+pub(super) struct AdminRequests {
+    waiting: BTreeMap<Token, oneshot::Sender<AdminResult>>,
 }
 
-/// How it ended: with the core's outcome, where it has one.
-pub(crate) type Verdict = Result<Option<Outcome>, ControlError>;
-
-/// What is asked for, and who waits for it.
-pub(crate) struct Control {
-    pub(crate) wish: Wish,
-    pub(crate) answer: oneshot::Sender<Verdict>,
-}
-
-/// Who waits for the end of such a request. The core has at most one transfer and one membership change under way, so
-/// there are at most two.
-pub(crate) type Controls = BTreeMap<Token, oneshot::Sender<Verdict>>;
-
-/// A leader that is to stop hands over first.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Handover {
-    /// Once the requests under way have ended.
-    Due,
-    /// To this node; `None` if somebody else had asked for it.
-    UnderWay(Option<NodeId>),
-    /// Done, or there is nothing to hand over, or nobody to take it.
-    Over,
-}
-
-impl Handover {
-    /// What a node that stops for this reason owes the others.
-    pub(crate) fn before(why: &StopReason) -> Self {
-        if *why == StopReason::Shutdown { Self::Due } else { Self::Over }
-    }
-}
-
-impl<S: StateMachine> Driver<S> {
-    pub(crate) fn control(&mut self, Control { wish, answer }: Control) {
-        let token = self.reads.take_token();
-        let (input, at_once) = match wish {
-            Wish::Transfer(to) => (Input::TransferLeadership { token, to }, false),
-            Wish::Change(change) => (Input::ChangeMembership { token, change }, false),
-            Wish::Campaign => (Input::Campaign, true),
+impl AdminRequests {
+    /// Passes the request's input to `step`. Answers a campaign or a rejected request at once.
+    pub(super) fn submit(
+        &mut self,
+        token: Token,
+        AdminRequest { op, answer }: AdminRequest,
+        step: impl FnOnce(Input) -> Result<(), Rejected>,
+    ) {
+        let (input, has_outcome) = match op {
+            AdminOp::Transfer(to) => (Input::TransferLeadership { token, to }, true),
+            AdminOp::Change(change) => (Input::ChangeMembership { token, change }, true),
+            AdminOp::Campaign => (Input::Campaign, false),
         };
-        let verdict = match self.raft.step(self.now, input) {
-            Ok(()) if at_once => Ok(None),
-            Ok(()) => {
-                self.controls.insert(token, answer);
-                return;
-            }
-            Err(rejected) => Err(rejected.into()),
-        };
-        let _gone = answer.send(verdict);
-    }
-
-    /// A request about the cluster is at its end.
-    pub(crate) fn conclude(&mut self, token: Token, outcome: Outcome) {
-        let (node, group) = (self.shared.id(), self.shared.group);
-        if let Outcome::Transferred { to } = outcome {
-            info!(%node, %group, %to, "leadership handed over");
+        match step(input) {
+            Ok(()) if has_outcome => drop(self.waiting.insert(token, answer)),
+            result => drop(answer.send(result.map(|()| None).map_err(Into::into))),
         }
-        let Some(answer) = self.controls.remove(&token) else { return };
-        let verdict = match outcome {
+    }
+
+    /// Answers the request with this token, if there is one. `me` is the local node.
+    pub(super) fn resolve(&mut self, token: Token, outcome: Outcome, me: NodeId) {
+        let Some(answer) = self.waiting.remove(&token) else { return };
+        let result = match outcome {
             Outcome::Changed { .. } | Outcome::Transferred { .. } => Ok(Some(outcome)),
-            Outcome::Refused { leader } if leader == Some(node) => Err(ControlError::GivenUp),
+            Outcome::Refused { leader } if leader == Some(me) => Err(ControlError::GivenUp),
             Outcome::Refused { leader } => Err(ControlError::NotLeader { leader }),
-            // No such request ends with a read index; if one did, this would still be true.
+            // An admin request never ends in `Read`, but "unknown" would be safe if it did.
             Outcome::Unknown | Outcome::Read { .. } => Err(ControlError::Unknown {
                 why: "leadership was lost meanwhile, or another leads now".into(),
             }),
         };
-        let _gone = answer.send(verdict);
+        let _gone = answer.send(result);
     }
 
-    /// Goes on with handing over, if the node is to stop.
-    pub(crate) fn hand_over(&mut self) {
-        let drained = self.is_drained();
-        let Some(stopping) = &mut self.stopping else { return };
-        if stopping.handover != Handover::Due || !drained {
-            return;
-        }
-        stopping.handover = Handover::Over;
-        if self.raft.role() != RoleKind::Leader {
-            return;
-        }
-        let Some(to) = self.successor() else {
-            return debug!(node = %self.shared.id(), group = %self.shared.group, "nobody to hand leadership over to");
-        };
-        let token = self.reads.take_token();
-        let next = match self.raft.step(self.now, Input::TransferLeadership { token, to: Some(to) }) {
-            Ok(()) => Handover::UnderWay(Some(to)),
-            Err(Rejected::Transferring { .. }) => Handover::UnderWay(None),
-            Err(_) => Handover::Over,
-        };
-        if let Some(stopping) = &mut self.stopping {
-            stopping.handover = next;
-        }
-        self.act();
-    }
-
-    /// The voter that has most of the log, of those that are in touch.
-    pub(crate) fn successor(&self) -> Option<NodeId> {
-        let membership = self.raft.membership();
-        let peers = self.raft.progress().filter(|peer| membership.is_voter(peer.id));
-        let reachable = peers.filter(|peer| !self.lost.contains(&peer.id));
-        reachable.max_by_key(|peer| peer.match_index).map(|peer| peer.id)
-    }
-
-    /// A transfer has ended, one way or another: if this node still leads, the next one is asked.
-    pub(crate) fn transfer_ended(&mut self) {
-        let Some(stopping) = &mut self.stopping else { return };
-        if let Handover::UnderWay(to) = stopping.handover {
-            self.lost.extend(to);
-            stopping.handover = Handover::Due;
-        }
-    }
-
-    /// The group ends here, and its process lives on: no transport notices. If this node leads, those who sleep by its leave are
-    /// woken, and learn from its silence what has become of it. Those that are awake hear nothing of this.
-    ///
-    /// Nothing has to be durable for it, so it is said by a leader whose store has failed, too.
-    pub(crate) fn resign(&mut self) {
-        if self.raft.role() == RoleKind::Leader && !self.raft.config().quiesce_after.is_zero() {
-            self.step(Input::StepDown);
-            self.act();
-        }
-    }
-
-    /// The group begins here, or others are members now: with whom there is no touch already, that won't be said again. Else a
-    /// leader would wait for them to sleep.
-    ///
-    /// What the transport says from now on waits in the inbox, behind this: so the last word is the true one.
-    pub(crate) fn miss_absent(&mut self) {
-        let me = self.shared.id();
-        let others = self.raft.membership().members().into_iter().filter(|peer| *peer != me);
-        for peer in self.shared.host.groups.out_of_touch(others) {
-            self.lost_touch(peer);
-        }
-    }
-
-    /// The transport has lost touch with a peer.
-    pub(crate) fn lost_touch(&mut self, peer: NodeId) {
-        self.lost.insert(peer);
-        self.step(Input::Unreachable { peer });
-        let waits_for = self.stopping.as_ref().map(|stopping| stopping.handover);
-        if waits_for == Some(Handover::UnderWay(Some(peer))) {
-            self.step(Input::AbortTransfer);
-        }
-    }
-
-    /// The transport is in touch with a peer, or the peer was heard.
-    pub(crate) fn in_touch(&mut self, peer: NodeId) {
-        self.lost.remove(&peer);
-        self.step(Input::Reachable { peer });
-    }
-
-    /// Nobody waits for anything but the state machine; or for an index, which may not come before another leads.
-    pub(crate) fn is_drained(&self) -> bool {
-        self.proposals.is_empty() && self.reads.is_drained() && self.controls.is_empty()
-    }
-
-    /// Nobody is left waiting.
-    pub(crate) fn abandon_controls(&mut self, why: &str) {
-        for answer in mem::take(&mut self.controls).into_values() {
+    /// Fails all requests with an unknown outcome.
+    pub(super) fn abandon(&mut self, why: &str) {
+        for answer in mem::take(&mut self.waiting).into_values() {
             let _gone = answer.send(Err(ControlError::Unknown { why: why.to_owned() }));
         }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ME: NodeId = NodeId(1);
+    const PEER: NodeId = NodeId(2);
+    const TOKEN: Token = Token(7);
+
+    fn submit(op: AdminOp, stepped: Result<(), Rejected>) -> (AdminRequests, oneshot::Receiver<AdminResult>) {
+        let (mut requests, (answer, result)) = (AdminRequests::default(), oneshot::channel());
+        requests.submit(TOKEN, AdminRequest { op, answer }, |_| stepped);
+        (requests, result)
+    }
+
+    #[test]
+    fn campaigns_and_rejected_requests_are_answered_at_once() {
+        let (requests, mut result) = submit(AdminOp::Campaign, Ok(()));
+        assert_eq!((requests.is_empty(), result.try_recv()), (true, Ok(Ok(None))));
+        let rejected = Rejected::Transferring { to: PEER };
+        let (requests, mut result) = submit(AdminOp::Transfer(None), Err(rejected));
+        assert_eq!((requests.is_empty(), result.try_recv()), (true, Ok(Err(rejected.into()))));
+    }
+
+    #[test]
+    fn a_transfer_waits_for_its_own_outcome() {
+        let transferred = Outcome::Transferred { to: PEER };
+        for (outcome, expected) in [
+            (transferred, Ok(Some(transferred))),
+            (Outcome::Refused { leader: Some(ME) }, Err(ControlError::GivenUp)),
+            (Outcome::Refused { leader: Some(PEER) }, Err(ControlError::NotLeader { leader: Some(PEER) })),
+        ] {
+            let (mut requests, mut result) = submit(AdminOp::Transfer(Some(PEER)), Ok(()));
+            requests.resolve(Token(8), Outcome::Unknown, ME);
+            assert!(!requests.is_empty());
+            requests.resolve(TOKEN, outcome, ME);
+            assert_eq!((requests.is_empty(), result.try_recv()), (true, Ok(expected)));
+        }
+    }
+
+    #[test]
+    fn an_abandoned_request_has_an_unknown_outcome() {
+        let (mut requests, mut result) = submit(AdminOp::Transfer(None), Ok(()));
+        requests.abandon("stopped");
+        assert_eq!(result.try_recv(), Ok(Err(ControlError::Unknown { why: "stopped".into() })));
     }
 }

@@ -1,8 +1,8 @@
-//! The apply lane: it owns the state machine, applies what is committed, answers proposers and runs reads.
+//! The apply worker. It owns the state machine, applies committed entries, answers proposers and runs reads.
 //!
-//! On a thread for work that blocks, not in a task: a state machine is the user's code and may be slow, or wait for
-//! something, and on a worker of the runtime it would hold up what else runs there, heartbeats included. What says of itself that it
-//! is brief is done by the driver, if nothing waits before it: to wake a thread takes longer.
+//! It runs on a blocking thread, because the state machine is user code: on a tokio worker, a slow call would
+//! delay heartbeats. Work that is marked as brief runs inline on the driver task if the queue is empty, since
+//! waking a thread would take longer than the work.
 
 use std::{
     any::Any,
@@ -24,160 +24,86 @@ use quorate_core::{
 };
 use tokio::sync::oneshot;
 
-use crate::{request::{pending::Answer, Shared}, types::{error::{StartError, Refusal, StopReason, chain, panic_message}, status::count}, divergence::Online, exec::{serial::Worker, sync::atomic::AtomicUsize, thread::Alive}, telemetry::metrics::{SnapshotKind, SnapshotMeter}, snapshot::{AnyReader, AnySnapshots, AnySource, News}};
+use crate::{
+    divergence::DivergenceDetector,
+    exec::{serial::Worker, thread::Alive},
+    request::{
+        Shared,
+        pending::{PendingRead, Responder},
+    },
+    snapshot::{AnyReader, AnySnapshots, AnySource, SnapshotEvent},
+    telemetry::metrics::{SnapshotKind, SnapshotMeter},
+    types::{
+        error::{StartError, StopReason, chain, panic_message},
+        status::count,
+    },
+};
 
-/// Something for the state machine, in order. The queue is bounded by the core's `max_applying_bytes` and by the
-/// driver's bound on reads.
+/// A job for the state machine. Jobs run in order. The core's `max_applying_bytes` and the limit on pending
+/// reads bound the queue.
 pub(crate) enum Job<S: StateMachine> {
     /// Ask the state machine what it has applied durably. This is the first job.
     Applied(oneshot::Sender<Result<LogId, StateError>>),
     /// Restore the state machine if needed. This is the second job.
-    Begin(Box<Begin>),
-    /// Apply these.
+    Start(Box<Start>),
+    /// Apply entries.
     Apply {
         /// Committed entries.
         entries: Few<Run>,
-        /// Who waits for which of them, in order.
-        waiting: Vec<(Index, Answer<S::Reply>)>,
-        /// When they were handed over.
-        handed: Instant,
+        /// The proposers, in index order.
+        waiting: Vec<(Index, Responder<S::Reply>)>,
+        /// When the driver queued the job.
+        submitted: Instant,
     },
-    /// Take on the state that this snapshot holds.
+    /// Replace the state with a snapshot from the leader.
     Restore {
         snapshot: Box<Snapshot>,
-        /// Its bytes. A newer one may have taken its place in the store by the time that this is done.
+        /// The snapshot, opened in advance because a newer one may replace it in the store before this job
+        /// runs.
         opened: Option<Box<dyn AnyReader>>,
-        /// Where it is to be found, if it could not be opened yet.
+        /// The store to open it from otherwise.
         store: Arc<dyn AnySnapshots>,
     },
-    /// Look at the state: what was handed over before is applied by then.
-    Read(Box<dyn Reading<S>>),
-    /// Tidy up a little. It goes by way of the driver, and so behind all that has come meanwhile.
-    Tidy,
+    /// Run a read, after all earlier jobs.
+    Read(Box<dyn PendingRead<S>>),
+    /// Run one step of deferred cleanup. The driver queues it, so it runs behind the work that has arrived
+    /// since.
+    Cleanup,
 }
 
-/// From where the state machine begins, and who waits to hear it.
-pub(crate) struct Begin {
+/// What the state machine starts from, and the channel for the position that it reaches.
+pub(crate) struct Start {
     pub(crate) recovered: Recovered,
     /// The bytes of the snapshot that `recovered` names.
     pub(crate) snapshot: Option<Box<dyn AnyReader>>,
     pub(crate) answer: oneshot::Sender<Result<Snapshot, StartError>>,
 }
 
-/// Who waits for which entry, in order, as far as not answered yet.
-type Waiting<R> = Peekable<vec::IntoIter<(Index, Answer<R>)>>;
+/// The proposers that are still unanswered, in index order.
+type Waiting<R> = Peekable<vec::IntoIter<(Index, Responder<R>)>>;
 
-/// A read that waits, whatever it returns.
-pub(crate) trait Reading<S>: Send {
-    /// Runs it. `at` is how far the state machine is.
-    fn run(self: Box<Self>, machine: &S, at: &Snapshot);
-    /// Gives it back unread.
-    fn refuse(self: Box<Self>, refusal: Refusal);
-    /// Nobody waits any more.
-    fn is_closed(&self) -> bool;
-    /// Whoever asks says that it takes next to no time.
-    fn is_brief(&self) -> bool;
-}
-
-/// How a read ended.
-pub(crate) enum Read<F, R> {
-    /// With this.
-    Done(R),
-    /// Not at all: here it is again, to be tried once more.
-    Refused(F, Refusal),
-    /// With a panic.
-    Panicked(String),
-}
-
-/// The usual [`Reading`]: a closure, and who waits for what it returns.
-pub(crate) struct Closure<F, R> {
-    pub(crate) read: F,
-    pub(crate) answer: oneshot::Sender<Read<F, R>>,
-    /// `None`: it is the node's own, and takes nobody's place.
-    pub(crate) ticket: Option<Ticket>,
-    /// See [`Node::glance`](crate::Node::glance).
-    pub(crate) brief: bool,
-}
-
-/// Counts a read, or the bytes of a command, for as long as it waits, wherever it is, also when nobody waits for it
-/// any more.
-pub(crate) struct Ticket {
-    waiting: Arc<AtomicUsize>,
-    weight: usize,
-}
-
-impl Ticket {
-    /// As much more, if no more than `bound` waits then.
-    pub(crate) fn take(waiting: &Arc<AtomicUsize>, weight: usize, bound: usize) -> Option<Self> {
-        // Counted before it is looked at: two at once can't both be the last.
-        let ticket = Self { waiting: waiting.clone(), weight };
-        (waiting.fetch_add(weight, Relaxed).saturating_add(weight) <= bound).then_some(ticket)
-    }
-}
-
-impl Drop for Ticket {
-    fn drop(&mut self) {
-        self.waiting.fetch_sub(self.weight, Relaxed);
-    }
-}
-
-impl<S, F, R> Reading<S> for Closure<F, R>
-where
-    F: FnOnce(&S, &Snapshot) -> R + Send,
-    R: Send,
-{
-    fn run(self: Box<Self>, machine: &S, at: &Snapshot) {
-        let Self { read, answer, ticket, .. } = *self;
-        if answer.is_closed() {
-            return;
-        }
-        // A read can't leave the state half changed: it has a shared reference only.
-        let read = match catch_unwind(AssertUnwindSafe(|| read(machine, at))) {
-            Ok(result) => Read::Done(result),
-            Err(panic) => Read::Panicked(panic_message(&*panic)),
-        };
-        // Who has the answer finds room for the next read.
-        drop(ticket);
-        let _gone = answer.send(read);
-    }
-
-    fn refuse(self: Box<Self>, refusal: Refusal) {
-        let Self { read, answer, ticket, .. } = *self;
-        drop(ticket);
-        let _gone = answer.send(Read::Refused(read, refusal));
-    }
-
-    fn is_closed(&self) -> bool {
-        self.answer.is_closed()
-    }
-
-    fn is_brief(&self) -> bool {
-        self.brief
-    }
-}
-
-/// Owns the state machine. `at` is where that is: the last entry that is in its state, and the membership in force there.
+/// Owns the state machine. `at` is its last applied entry and the membership at that entry.
 pub(crate) struct Applier<S: StateMachine> {
     machine: S,
     at: Snapshot,
     shared: Arc<Shared<S>>,
-    /// Set when the driver doesn't want what waits to be done any more.
+    /// Set by the driver to abandon the queued jobs.
     quit: Arc<AtomicBool>,
-    /// Jobs that the driver has not heard of yet.
+    /// Completed jobs that have not been reported to the driver.
     unreported: u32,
-    /// A [`Job::Tidy`] was asked for, and has not come yet.
-    tidying: bool,
+    /// A [`Job::Cleanup`] has been requested and has not run yet.
+    cleanup_queued: bool,
     _alive: Alive,
 }
 
-/// How many jobs are done before the driver hears of it, if more are waiting.
+/// While the queue is not empty, progress is reported after this many jobs.
 const REPORT_EVERY: u32 = 64;
 
 impl<S: StateMachine> Worker<Job<S>> for Applier<S> {
     fn work(&mut self, jobs: &mut VecDeque<Job<S>>) -> ControlFlow<()> {
-        // What somebody waits for is guarded where it is called. This is for whatever else is not ours: tidying, a store's snapshots, and
-        // what reads hold and return, as it is dropped.
-        let done = catch_unwind(AssertUnwindSafe(|| self.work_off(jobs)));
+        // Calls with a waiting caller catch their own panics. This catches the rest: cleanup, the store's
+        // snapshots, and the destructors of reads and their results.
+        let done = catch_unwind(AssertUnwindSafe(|| self.run_jobs(jobs)));
         done.unwrap_or_else(|panic| {
             let message = panic_message(&*panic).into();
             self.shared.inbox.stop(StopReason::Panicked { at: self.at.last, message });
@@ -185,28 +111,28 @@ impl<S: StateMachine> Worker<Job<S>> for Applier<S> {
         })
     }
 
-    fn is_brief(&self, job: &Job<S>) -> bool {
+    fn can_run_inline(&self, job: &Job<S>) -> bool {
         match job {
-            Job::Apply { entries, .. } => self.are_brief(entries),
-            Job::Read(read) => read.is_brief(),
-            Job::Applied(_) | Job::Begin(_) | Job::Restore { .. } | Job::Tidy => false,
+            Job::Apply { entries, .. } => self.are_inline(entries),
+            Job::Read(read) => read.is_inline(),
+            Job::Applied(_) | Job::Start(_) | Job::Restore { .. } | Job::Cleanup => false,
         }
     }
 }
 
 impl<S: StateMachine> Applier<S> {
-    fn are_brief(&self, runs: &Few<Run>) -> bool {
-        let online = self.shared.online.get();
-        let brief = |entry: &Entry| {
-            // It may take long to hash the state.
-            let hashed = online.is_some_and(|online| online.is_due(entry.id.index));
+    fn are_inline(&self, runs: &Few<Run>) -> bool {
+        let detector = self.shared.detector.get();
+        let inline = |entry: &Entry| {
+            // Hashing the state may be slow.
+            let hashed = detector.is_some_and(|detector| detector.is_due(entry.id.index));
             match entry.kind {
                 EntryKind::Noop => !hashed,
                 EntryKind::Command => !hashed && self.machine.is_brief(entry),
                 EntryKind::Membership => false,
             }
         };
-        runs.iter().flat_map(Run::entries).all(|entry| brief(&entry))
+        runs.iter().flat_map(Run::entries).all(|entry| inline(&entry))
     }
 
     pub(crate) const fn new(
@@ -216,11 +142,12 @@ impl<S: StateMachine> Applier<S> {
         quit: Arc<AtomicBool>,
         alive: Alive,
     ) -> Self {
-        Self { machine, at, shared, quit, unreported: 0, tidying: false, _alive: alive }
+        Self { machine, at, shared, quit, unreported: 0, cleanup_queued: false, _alive: alive }
     }
 
-    fn work_off(&mut self, jobs: &mut VecDeque<Job<S>>) -> ControlFlow<()> {
-        // One by one: if one panics the others are dropped after that was told, so that those who wait learn why.
+    fn run_jobs(&mut self, jobs: &mut VecDeque<Job<S>>) -> ControlFlow<()> {
+        // Pop one at a time. After a panic the remaining jobs are dropped only once the stop reason is set,
+        // so their callers see it.
         while let Some(job) = jobs.pop_front() {
             match job {
                 Job::Applied(answer) => {
@@ -228,39 +155,39 @@ impl<S: StateMachine> Applier<S> {
                     let applied = applied.inspect(|applied| self.at.last = *applied);
                     let _gone = answer.send(applied.map_err(|panic| panicked(&*panic)));
                 }
-                Job::Begin(begin) => self.begin(*begin)?,
+                Job::Start(start) => self.start(*start)?,
                 Job::Read(read) => read.run(&self.machine, &self.at),
-                Job::Apply { entries, waiting, handed } => self.apply(&entries, waiting, handed)?,
+                Job::Apply { entries, waiting, submitted } => self.apply(&entries, waiting, submitted)?,
                 Job::Restore { snapshot, opened, store } => self.restore(*snapshot, opened, &*store)?,
-                Job::Tidy => {
-                    self.tidying = false;
-                    // A command or a snapshot may have seen to it meanwhile.
+                Job::Cleanup => {
+                    self.cleanup_queued = false;
+                    // A command or a restore may have done the cleanup already.
                     if !self.machine.is_tidy() {
                         self.machine.tidy();
                     }
                 }
             }
         }
-        // One report for all that was waiting: it makes room, and nobody is in a hurry for it.
+        // One report covers all jobs. It only frees capacity, so it is not urgent.
         self.report()?;
-        if !self.tidying && !self.machine.is_tidy() {
-            self.tidying = true;
-            self.shared.inbox.untidy();
+        if !self.cleanup_queued && !self.machine.is_tidy() {
+            self.cleanup_queued = true;
+            self.shared.inbox.request_cleanup();
         }
         ControlFlow::Continue(())
     }
 
-    fn begin(&mut self, Begin { recovered, snapshot, answer }: Begin) -> ControlFlow<()> {
-        let begun = self.start_from(&recovered, snapshot);
-        let go_on = begun.is_ok();
-        if let Ok(at) = &begun {
+    fn start(&mut self, Start { recovered, snapshot, answer }: Start) -> ControlFlow<()> {
+        let started = self.start_from(&recovered, snapshot);
+        let go_on = started.is_ok();
+        if let Ok(at) = &started {
             self.at = at.clone();
             self.shared.recent.restored(at.last);
         }
-        if answer.send(begun).is_ok() && go_on { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if answer.send(started).is_ok() && go_on { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     }
 
-    /// Brings the state machine to where the log can go on from, and says where that is.
+    /// Brings the state machine to a position from which the log continues, and returns that position.
     fn start_from(
         &mut self,
         recovered: &Recovered,
@@ -288,29 +215,29 @@ impl<S: StateMachine> Applier<S> {
             let meter = self.shared.meter.snapshot(SnapshotKind::Restored, None);
             self.restore_from(Metered { source, meter }).map_err(failed)?;
         }
-        // Without a snapshot the log is there from its beginning, which is its base.
-        let begin = || Snapshot { last: recovered.base, membership: recovered.base_membership.clone() };
-        Ok(recovered.snapshot.clone().unwrap_or_else(begin))
+        // Without a snapshot, the log is complete from its base.
+        let start = || Snapshot { last: recovered.base, membership: recovered.base_membership.clone() };
+        Ok(recovered.snapshot.clone().unwrap_or_else(start))
     }
 
     fn apply(
         &mut self,
         entries: &Few<Run>,
-        waiting: Vec<(Index, Answer<S::Reply>)>,
-        handed: Instant,
+        waiting: Vec<(Index, Responder<S::Reply>)>,
+        submitted: Instant,
     ) -> ControlFlow<()> {
-        let newest = waiting.iter().filter_map(|(_, answer)| answer.came).max();
-        // Dropped after a panic was told, so that those in it learn why they have no answer.
+        let newest = waiting.iter().filter_map(|(_, answer)| answer.arrival).max();
+        // After a panic, these are dropped only once the stop reason is set, so their callers see it.
         let mut waiting = waiting.into_iter().peekable();
         let Self { machine, at, quit, shared, .. } = self;
-        let online = shared.online.get();
-        // If it panics the state machine is never used again.
-        match catch_unwind(AssertUnwindSafe(|| apply(machine, entries, &mut waiting, quit, at, online))) {
+        let detector = shared.detector.get();
+        // After a panic, the state machine is never used again.
+        match catch_unwind(AssertUnwindSafe(|| apply(machine, entries, &mut waiting, quit, at, detector))) {
             Ok(Some(applied)) => {
                 if let Some(newest) = newest {
                     shared.admission.answered(newest);
                 }
-                let after = Duration::from_micros(self.shared.host.clock.now().since(handed));
+                let after = Duration::from_micros(self.shared.host.clock.now().since(submitted));
                 self.shared.recent.push(entries);
                 self.shared.meter.applied(after, applied);
                 count(&self.shared.counters.applied, applied);
@@ -326,7 +253,7 @@ impl<S: StateMachine> Applier<S> {
         if self.unreported == REPORT_EVERY { self.report() } else { ControlFlow::Continue(()) }
     }
 
-    /// A leader's snapshot takes the place of the state.
+    /// Replaces the state with a snapshot from the leader.
     fn restore(
         &mut self,
         snapshot: Snapshot,
@@ -351,15 +278,15 @@ impl<S: StateMachine> Applier<S> {
             Ok(bytes) => {
                 self.at = snapshot;
                 self.shared.recent.restored(at);
-                if let Some(online) = self.shared.online.get() {
-                    online.restored(at.index, self.at.membership.members());
+                if let Some(detector) = self.shared.detector.get() {
+                    detector.restored(at.index, self.at.membership.members());
                 }
                 self.unreported += 1;
-                self.shared.inbox.news(News::Restored { at: at.index, bytes });
+                self.shared.inbox.snapshot_event(SnapshotEvent::Restored { at: at.index, bytes });
                 self.report()
             }
             Err(error) => {
-                // Half restored, maybe: it is never used again.
+                // The state may be partly restored, so it is never used again.
                 let message = chain(&*error).into();
                 self.shared.inbox.stop(StopReason::Restore { at, message });
                 ControlFlow::Break(())
@@ -367,11 +294,11 @@ impl<S: StateMachine> Applier<S> {
         }
     }
 
-    /// Puts what a snapshot holds into the state machine.
+    /// Restores the state machine on a low-priority thread.
     fn restore_from(&mut self, mut snapshot: Metered) -> Result<(), StateError> {
         let Self { machine, shared, .. } = self;
         let name = format!("quorate-{}-restore", shared.id());
-        shared.host.desk.runner.giving_way(&name, || {
+        shared.host.scheduler.runner.at_low_priority(&name, || {
             let restore = AssertUnwindSafe(|| machine.restore(&mut snapshot));
             catch_unwind(restore).unwrap_or_else(|panic| Err(panicked(&*panic)))
         })?;
@@ -379,7 +306,7 @@ impl<S: StateMachine> Applier<S> {
         Ok(())
     }
 
-    /// Tells the driver how far the state machine is.
+    /// Flushes the state machine and reports its applied index to the driver.
     fn report(&mut self) -> ControlFlow<()> {
         if self.unreported == 0 {
             return ControlFlow::Continue(());
@@ -402,7 +329,7 @@ impl<S: StateMachine> Applier<S> {
     }
 }
 
-/// A snapshot that is being read.
+/// Counts the bytes that are read from a snapshot.
 struct Metered {
     source: Box<dyn Source + Send>,
     meter: SnapshotMeter,
@@ -418,7 +345,7 @@ fn panicked(panic: &(dyn Any + Send)) -> StateError {
     format!("it panicked: {}", panic_message(panic)).into()
 }
 
-/// The term of an entry that was recovered.
+/// Returns the term of a recovered entry.
 fn term_at(recovered: &Recovered, index: Index) -> Option<Term> {
     if index == recovered.base.index {
         return Some(recovered.base.term);
@@ -427,14 +354,14 @@ fn term_at(recovered: &Recovered, index: Index) -> Option<Term> {
     before.filter(|_| index <= recovered.last).map(|start| start.term)
 }
 
-/// Applies `runs` and says how many entries that were; `None` if it was told to quit.
+/// Applies `runs`. Returns the number of entries, or `None` if `quit` was set.
 fn apply<S: StateMachine>(
     machine: &mut S,
     runs: &Few<Run>,
     waiting: &mut Waiting<S::Reply>,
     quit: &AtomicBool,
     at: &mut Snapshot,
-    online: Option<&Arc<Online>>,
+    detector: Option<&Arc<DivergenceDetector>>,
 ) -> Option<usize> {
     let mut applied = 0;
     for entry in runs.iter().flat_map(Run::entries) {
@@ -443,7 +370,7 @@ fn apply<S: StateMachine>(
         }
         at.last = entry.id;
         applied += 1;
-        let mut one = |heard| apply_one(machine, &entry, &mut at.membership, heard);
+        let mut one = |has_waiter| apply_one(machine, &entry, &mut at.membership, has_waiter);
         let reply = match waiting.peek() {
             Some((index, answer)) if *index == entry.id.index => answer.stages.within(|| one(true)),
             Some(_) | None => one(false),
@@ -453,50 +380,52 @@ fn apply<S: StateMachine>(
         {
             answer.send(Ok(reply));
         }
-        if let Some(online) = online {
-            compare(machine, &entry, &at.membership, online);
+        if let Some(detector) = detector {
+            compare(machine, &entry, &at.membership, detector);
         }
     }
     Some(applied)
 }
 
-/// Has the state compared with that of the others, where all do that.
-fn compare<S: StateMachine>(machine: &S, applied: &Entry, in_force: &Membership, online: &Arc<Online>) {
+/// Passes the state hash to the divergence detector if one is due at this index.
+fn compare<S: StateMachine>(
+    machine: &S,
+    applied: &Entry,
+    current: &Membership,
+    detector: &Arc<DivergenceDetector>,
+) {
     if applied.kind == EntryKind::Membership {
-        online.members(in_force.members());
+        detector.members(current.members());
     }
     let index = applied.id.index;
-    if online.is_due(index)
+    if detector.is_due(index)
         && let Some(hash) = machine.state_hash()
     {
-        online.own(index, hash);
+        detector.own(index, hash);
     }
 }
 
-/// `heard`: somebody waits for the reply.
+/// Applies one entry. Returns a reply only for a command that a proposer waits for.
 fn apply_one<S: StateMachine>(
     machine: &mut S,
     entry: &Entry,
-    in_force: &mut Membership,
-    heard: bool,
+    current: &mut Membership,
+    has_waiter: bool,
 ) -> Option<S::Reply> {
     match entry.kind {
         EntryKind::Noop => {}
-        EntryKind::Command if heard => return Some(machine.apply(entry)),
+        EntryKind::Command if has_waiter => return Some(machine.apply(entry)),
         EntryKind::Command => machine.apply_unheard(entry),
         EntryKind::Membership => {
-            // Whatever made the run has looked at its memberships, so this is one.
+            // Membership entries were validated when the run was built.
             if let Ok(membership) = Membership::decode(&entry.payload) {
                 machine.membership(entry.id, &membership);
-                *in_force = membership;
+                *current = membership;
             }
         }
     }
     None
 }
-
-#[cfg(all(test, feature = "shuttle"))]
-mod races;
 
 #[cfg(test)]
 mod tests {
@@ -506,11 +435,11 @@ mod tests {
 
     use crate::telemetry::trace::Stages;
 
-    /// Writes down what it is told.
+    /// Records every call.
     #[derive(Default)]
-    struct Notes(Vec<String>);
+    struct Log(Vec<String>);
 
-    impl StateMachine for Notes {
+    impl StateMachine for Log {
         type Command = Bytes;
         type Reply = Bytes;
 
@@ -546,11 +475,11 @@ mod tests {
 
     #[test]
     fn applies_each_kind_in_order_and_answers_whom_it_concerns() {
-        let mut notes = Notes::default();
+        let mut log = Log::default();
         let (waiting, mut answers): (Vec<_>, Vec<_>) = [3, 4, 6]
             .map(|index| {
                 let (answer, outcome) = oneshot::channel();
-                ((Index(index), Answer::new(answer, Stages::none())), outcome)
+                ((Index(index), Responder::new(answer, Stages::none())), outcome)
             })
             .into_iter()
             .unzip();
@@ -558,12 +487,12 @@ mod tests {
         drop(gone);
         let mut at = start();
         let mut waiting = waiting.into_iter().peekable();
-        let applied = apply(&mut notes, &runs(), &mut waiting, &AtomicBool::new(false), &mut at, None);
+        let applied = apply(&mut log, &runs(), &mut waiting, &AtomicBool::new(false), &mut at, None);
         let (last, membership) =
             (LogId::new(Term(2), Index(6)), Membership::of_voters([NodeId(1), NodeId(2)]));
         assert_eq!((applied, at), (Some(6), Snapshot { last, membership }));
         assert_eq!(
-            notes.0,
+            log.0,
             ["b\"a\" for nobody", "b\"b\" at 3@T1", "b\"c\" at 4@T1", "[n1, n2] at 5@T2", "b\"d\" at 6@T2"]
         );
         let replies: Vec<_> = answers.into_iter().map(|mut answer| answer.try_recv()).collect();
@@ -572,10 +501,10 @@ mod tests {
 
     #[test]
     fn stops_between_two_entries_when_told_to() {
-        let mut notes = Notes::default();
+        let mut log = Log::default();
         let mut at = start();
         let mut nobody = Vec::new().into_iter().peekable();
-        assert_eq!(apply(&mut notes, &runs(), &mut nobody, &AtomicBool::new(true), &mut at, None), None);
-        assert_eq!((notes.0, at), (Vec::new(), start()));
+        assert_eq!(apply(&mut log, &runs(), &mut nobody, &AtomicBool::new(true), &mut at, None), None);
+        assert_eq!((log.0, at), (Vec::new(), start()));
     }
 }

@@ -1,140 +1,125 @@
-//! When to take up what waits: a batch costs as much as a hundred commands in it, so few and large ones are wanted, and nobody is to wait
-//! for them in vain. See `docs/decisions/0021-adaptive-batching.md`.
+//! Adaptive batching: decides when proposals and reads wait in the inbox for a larger batch.
+//!
+//! A batch's fixed cost equals that of about a hundred commands, so few large batches are best. Requests are
+//! held only while they could not make progress anyway. See
+//! `docs/decisions/0021-adaptive-batching.md`.
 
-use quorate_core::{RoleKind, StateMachine};
+use quorate_core::ENTRY_HEADER;
 use tokio::task::yield_now;
 
-use super::Driver;
+use crate::{
+    exec::clock::Clock,
+    request::hold::{Backlog, Hold, HoldProposals},
+};
 
-/// While a commit takes no longer than so many writes, what comes meanwhile waits for it.
-const WRITES: u64 = 4;
+/// Proposals wait for the previous commit only while a commit takes at most this many local writes.
+const MAX_WRITES_PER_COMMIT: u64 = 4;
 
-/// So many commands, or bytes of them, wait for no others: while the followers write one batch, the leader can write the next.
-const ENOUGH: usize = 128;
-const ENOUGH_BYTES: usize = 64 << 10;
+/// Bounds on yielding to callers before a batch. The time limit, in µs, keeps heartbeats on schedule.
+const MAX_YIELDS: usize = 3;
+const MAX_YIELD_TIME: u64 = 1_000;
 
-/// So often others may have their turn before a batch is proposed, if each time more of them have something to propose; and no more often
-/// once that has taken so long, in µs: this node may owe others a sign of life.
-const TURNS: usize = 3;
-const TURNS_TIME: u64 = 1_000;
-
-/// What gathers in the inbox until it is of use, and wakes nobody meanwhile: so that more of it travels together.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(crate) struct Gathering {
-    pub(crate) proposals: Until,
-    /// Linearizable ones.
-    pub(crate) reads: bool,
+/// What the node has in progress.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct Pipeline {
+    pub(super) is_leader: bool,
+    /// The log has entries that are not durable yet. Compaction does not count: it keeps the store busy for
+    /// long periods.
+    pub(super) appending: bool,
+    /// Some proposals are not committed yet.
+    pub(super) committing: bool,
+    /// A read index request is outstanding.
+    pub(super) reading: bool,
 }
 
-/// Until when proposals gather.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(crate) enum Until {
-    /// They don't.
-    #[default]
-    Now,
-    /// Until the driver says otherwise, or they are worth a batch of their own.
-    Enough,
-    /// Until the driver says otherwise.
-    Called,
-}
-
-impl Until {
-    /// Do so many go on gathering?
-    pub(crate) const fn holds(self, proposals: usize, bytes: usize) -> bool {
-        match self {
-            Self::Now => false,
-            Self::Enough => proposals < ENOUGH && bytes < ENOUGH_BYTES,
-            Self::Called => true,
-        }
-    }
-}
-
-/// How many requests of a kind there are at a time.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(crate) struct Crowd {
-    pub(crate) proposals: usize,
-    /// Linearizable ones.
-    pub(crate) reads: usize,
-}
-
-/// What has been seen of late.
+/// Recent latencies and batch sizes.
 #[derive(Default, Debug)]
-pub(crate) struct Pace {
-    /// Of a write here, in µs; the latest ones count most.
+pub(super) struct Batching {
+    /// The moving average of local write latency, in µs.
     write: u64,
-    /// The same, of a leader's proposals: from taking them up until they are handed to the state machine.
+    /// The moving average of the time from proposing to committing, in µs.
     commit: u64,
-    /// As many were taken up together last.
-    pub(crate) together: Crowd,
+    /// The sizes of the latest batches.
+    last: Backlog,
 }
 
-impl Pace {
-    pub(crate) fn wrote(&mut self, took: u64) {
-        // Of several that are told together only the first says something.
+impl Batching {
+    pub(super) fn wrote(&mut self, took: u64) {
+        // When several receipts arrive together, only the first has a latency.
         if took > 0 {
-            learn(&mut self.write, took);
+            update_average(&mut self.write, took);
         }
     }
 
-    pub(crate) fn committed(&mut self, took: u64) {
-        learn(&mut self.commit, took);
+    pub(super) fn committed(&mut self, took: u64) {
+        update_average(&mut self.commit, took);
     }
 
-    /// Does it pay to wait until the last batch is committed before the next is proposed? Not where the way to the others takes long: then
-    /// several have to be on it.
-    pub(crate) const fn waits_for_commit(&self) -> bool {
-        self.commit <= self.write.saturating_mul(WRITES)
+    pub(super) const fn proposed(&mut self, count: usize) {
+        self.last.proposals = count;
     }
 
-    /// Some wait, but fewer than were taken up together last. Those have been answered, and may be about to ask again.
-    pub(crate) fn expects_more(&self, waiting: Crowd) -> bool {
-        let Crowd { proposals, reads } = self.together;
+    pub(super) const fn read(&mut self, count: usize) {
+        self.last.reads = count;
+    }
+
+    /// Decides which requests stay in the inbox.
+    ///
+    /// While the leader's store is appending, neither it nor the followers' stores could start on another
+    /// proposal, and any number of proposals cost one write and one message per follower. New proposals cannot
+    /// commit before earlier ones, so they also wait for that commit unless it is slow. One read index request
+    /// serves all reads that arrived since the previous request was sent.
+    pub(super) const fn hold(&self, pipeline: Pipeline) -> Hold {
+        let proposals = match pipeline {
+            Pipeline { is_leader: true, appending: true, .. } => HoldProposals::UntilReleased,
+            Pipeline { is_leader: true, committing: true, .. } if self.waits_for_commit() => {
+                HoldProposals::UntilFull
+            }
+            _ => HoldProposals::No,
+        };
+        Hold { proposals, reads: pipeline.reading }
+    }
+
+    /// Yields to other tasks for as long as that grows the batch. Callers that were answered together send their
+    /// next requests at about the same time, but not all at once.
+    pub(super) async fn yield_to_callers(&self, clock: Clock, backlog: impl Fn() -> Backlog) {
+        let mut waiting = backlog();
+        let began = clock.now();
+        for _ in 0..MAX_YIELDS {
+            if !self.expects_more(waiting) {
+                return;
+            }
+            yield_now().await;
+            let before = std::mem::replace(&mut waiting, backlog());
+            if waiting == before || clock.now().since(began) > MAX_YIELD_TIME {
+                return;
+            }
+        }
+    }
+
+    /// On a high-latency network, several batches must be in flight at once.
+    const fn waits_for_commit(&self) -> bool {
+        self.commit <= self.write.saturating_mul(MAX_WRITES_PER_COMMIT)
+    }
+
+    /// Returns whether some requests are waiting, but fewer than the last batch had.
+    fn expects_more(&self, waiting: Backlog) -> bool {
+        let Backlog { proposals, reads } = self.last;
         (1..proposals).contains(&waiting.proposals) || (1..reads).contains(&waiting.reads)
     }
 }
 
-impl<S: StateMachine> Driver<S> {
-    /// What is of no use yet.
-    ///
-    /// While a leader's store appends it could do nothing with another proposal, and neither could its followers' stores, which
-    /// got the same a moment later: together they cost one commit and one message to each, however many they are. None of them can be
-    /// committed before those that went ahead, so they wait for these, too, unless that takes long. And the next question for a read
-    /// index serves all the reads that have come since the last one left.
-    pub(crate) fn gathering(&self) -> Gathering {
-        let goes_on = self.stopping.is_none();
-        let leads = goes_on && self.raft.role() == RoleKind::Leader;
-        // Not whether the store is at work at all: while the log is cut it always is, for as long as all pieces take.
-        let appending = self.raft.durable() < self.raft.last().index;
-        let committing = !self.proposals.is_empty() && self.pace.waits_for_commit();
-        Gathering {
-            proposals: match (leads, appending) {
-                (true, true) => Until::Called,
-                (true, false) if committing => Until::Enough,
-                _ => Until::Now,
-            },
-            reads: goes_on && self.reads.asked.is_some(),
-        }
-    }
-
-    /// Those who were answered together ask again at about the same time, but not all at once. Whoever of them can run has a turn
-    /// before the next batch is proposed, for as long as that brings more of them.
-    pub(crate) async fn let_in(&mut self) {
-        let (mut waiting, clock) = (self.shared.inbox.crowd(), self.shared.host.clock);
-        let began = clock.now();
-        for _ in 0..TURNS {
-            if !self.pace.expects_more(waiting) {
-                return;
-            }
-            yield_now().await;
-            let before = std::mem::replace(&mut waiting, self.shared.inbox.crowd());
-            if waiting == before || clock.now().since(began) > TURNS_TIME {
-                return;
-            }
-        }
-    }
+/// Returns how many of `commands` fit into a batch of `max_bytes`, but at least one.
+pub(super) fn batch_len(commands: &[impl AsRef<[u8]>], max_bytes: usize) -> usize {
+    let mut bytes = 0;
+    let fits = commands.iter().take_while(|command| {
+        bytes += ENTRY_HEADER + command.as_ref().len();
+        bytes <= max_bytes
+    });
+    fits.count().max(1)
 }
 
-fn learn(average: &mut u64, new: u64) {
+fn update_average(average: &mut u64, new: u64) {
     *average = if *average == 0 { new } else { average.saturating_mul(7).saturating_add(new) / 8 };
 }
 
@@ -142,43 +127,59 @@ fn learn(average: &mut u64, new: u64) {
 mod tests {
     use super::*;
 
+    const COMMITTING: Pipeline =
+        Pipeline { is_leader: true, appending: false, committing: true, reading: false };
+
     #[test]
-    fn who_is_far_away_is_not_waited_for() {
-        let mut pace = Pace::default();
-        assert!(pace.waits_for_commit());
-        for (write, commit, waits) in [(300, 700, true), (300, 50_000, false), (20_000, 50_000, true)] {
+    fn only_a_busy_leader_holds_proposals() {
+        let held = |pipeline| Batching::default().hold(pipeline).proposals;
+        assert_eq!(held(Pipeline { appending: true, ..COMMITTING }), HoldProposals::UntilReleased);
+        assert_eq!(held(COMMITTING), HoldProposals::UntilFull);
+        assert_eq!(held(Pipeline { committing: false, ..COMMITTING }), HoldProposals::No);
+        assert_eq!(held(Pipeline { is_leader: false, appending: true, ..COMMITTING }), HoldProposals::No);
+    }
+
+    #[test]
+    fn any_node_holds_reads_behind_a_read_index_request() {
+        let held = |reading| Batching::default().hold(Pipeline { reading, ..Pipeline::default() }).reads;
+        assert_eq!([held(false), held(true)], [false, true]);
+    }
+
+    #[test]
+    fn proposals_do_not_wait_for_distant_followers() {
+        let mut batching = Batching::default();
+        let waits = |batching: &Batching| batching.hold(COMMITTING).proposals == HoldProposals::UntilFull;
+        for (write, commit, expected) in [(300, 700, true), (300, 50_000, false), (20_000, 50_000, true)] {
             for _ in 0..50 {
-                pace.wrote(write);
-                pace.committed(commit);
+                batching.wrote(write);
+                batching.committed(commit);
             }
-            assert_eq!(pace.waits_for_commit(), waits, "{write} µs, {commit} µs");
+            assert_eq!(waits(&batching), expected, "{write} µs, {commit} µs");
         }
-        pace.committed(1_000_000);
-        assert!(!pace.waits_for_commit(), "it is noticed at once");
+        batching.committed(1_000_000);
+        assert!(!waits(&batching), "one very slow commit is enough");
     }
 
     #[test]
-    fn many_and_long_ones_wait_for_no_commit() {
-        let enough = |proposals, bytes| !Until::Enough.holds(proposals, bytes);
-        assert_eq!(
-            [enough(1, 100), enough(127, 10_000), enough(128, 10_000), enough(1, 70_000)],
-            [false, false, true, true]
-        );
-    }
-
-    #[test]
-    fn one_alone_expects_nobody() {
-        let mut pace = Pace::default();
-        let crowd = |proposals, reads| Crowd { proposals, reads };
-        for (together, waiting, expected) in [
-            (crowd(1, 1), crowd(1, 1), false),
-            (crowd(9, 0), crowd(0, 3), false),
-            (crowd(9, 0), crowd(1, 0), true),
-            (crowd(0, 9), crowd(3, 8), true),
-            (crowd(9, 9), crowd(9, 10), false),
+    fn expects_more_only_below_the_last_batch_size() {
+        let mut batching = Batching::default();
+        for ((proposed, read), (proposals, reads), expected) in [
+            ((1, 1), (1, 1), false),
+            ((9, 0), (0, 3), false),
+            ((9, 0), (1, 0), true),
+            ((0, 9), (3, 8), true),
+            ((9, 9), (9, 10), false),
         ] {
-            pace.together = together;
-            assert_eq!(pace.expects_more(waiting), expected, "{waiting:?} after {together:?}");
+            batching.proposed(proposed);
+            batching.read(read);
+            let waiting = Backlog { proposals, reads };
+            assert_eq!(batching.expects_more(waiting), expected, "{waiting:?} after {batching:?}");
         }
+    }
+
+    #[test]
+    fn a_batch_respects_the_byte_limit_but_is_never_empty() {
+        let (commands, each) = ([[0_u8; 10]; 3], ENTRY_HEADER + 10);
+        assert_eq!([1, 2 * each - 1, 2 * each, 9 * each].map(|max| batch_len(&commands, max)), [1, 1, 2, 3]);
     }
 }

@@ -1,105 +1,135 @@
-//! A leader's disk is part of its health: one that makes no progress is no reason to lead on. Its followers would go on
-//! committing what it sends, for its appends don't wait for its own disk; but it could promise nothing new after a restart, and
-//! whoever asks for what rests on it would wait for ever.
+//! Detects a leader whose store has stalled, so that another node can take over.
+//!
+//! A leader sends appends without waiting for its own disk, so its followers would keep committing and never
+//! start an election. But the leader can make nothing durable, and whatever depends on that would wait forever.
 
 use std::time::Duration;
 
-use quorate_core::{Input, Instant, RoleKind, StateMachine, WriteSeq};
-use tracing::{error, warn};
+use quorate_core::{Instant, Membership, RoleKind, WriteSeq};
 
-use super::Driver;
-use crate::types::status::count;
-
-/// Watches over the writes that are under way.
+/// Tracks whether outstanding writes make progress.
 #[derive(Debug)]
-pub(crate) struct DiskHealth {
-    /// So long nothing may become durable while something waits to, at a leader.
+pub(super) struct DiskHealth {
+    /// How long a leader's store may make no progress, in µs.
     timeout: u64,
     /// The newest write that was sent to the store.
     sent: WriteSeq,
-    /// Since when something waits and nothing has become durable.
+    /// Since when writes have been outstanding without progress.
     since: Option<Instant>,
-    remedy: Remedy,
+    response: Response,
 }
 
-/// What was done about it.
+/// How the current stall has been handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Remedy {
+enum Response {
     None,
-    /// Leadership is being handed over.
-    Transfer,
-    /// It was given up.
-    StepDown,
+    Transferring,
+    /// The node has stepped down, or is the only voter.
+    Done,
 }
 
 impl DiskHealth {
-    pub(crate) fn new(timeout: Duration) -> Self {
+    pub(super) fn new(timeout: Duration) -> Self {
         let timeout = u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX);
-        Self { timeout, sent: WriteSeq(0), since: None, remedy: Remedy::None }
+        Self { timeout, sent: WriteSeq(0), since: None, response: Response::None }
     }
 
-    /// A write goes to the store.
-    pub(crate) fn sent(&mut self, seq: WriteSeq, now: Instant) {
+    /// Records that a write was sent to the store.
+    pub(super) fn sent(&mut self, seq: WriteSeq, now: Instant) {
         self.sent = seq;
         self.since.get_or_insert(now);
     }
 
-    /// Everything up to this one is durable. Says after how many µs, if anything waited for it.
-    pub(crate) fn persisted(&mut self, seq: WriteSeq, now: Instant) -> Option<u64> {
-        self.remedy = Remedy::None;
+    /// Records that all writes up to `seq` are durable. Returns the wait in µs, if writes were outstanding.
+    pub(super) fn persisted(&mut self, seq: WriteSeq, now: Instant) -> Option<u64> {
+        self.response = Response::None;
         let before = std::mem::replace(&mut self.since, (seq < self.sent).then_some(now));
         before.map(|since| now.since(since))
     }
 
-    /// When it has waited for too long.
-    fn due(&self) -> Option<Instant> {
-        self.since.filter(|_| self.remedy == Remedy::None).map(|since| since.plus(self.timeout))
+    /// Returns when the store will count as stalled.
+    pub(super) fn deadline(&self, role: RoleKind) -> Option<Instant> {
+        let watching = self.response == Response::None && role == RoleKind::Leader;
+        self.since.filter(|_| watching).map(|since| since.plus(self.timeout))
+    }
+
+    /// Returns the length of the stall if the caller must transfer leadership now. Reports each stall once.
+    pub(super) fn poll(&mut self, now: Instant, role: RoleKind, membership: &Membership) -> Option<Duration> {
+        self.deadline(role).filter(|deadline| *deadline <= now)?;
+        if membership.voters().len() < 2 {
+            self.response = Response::Done;
+            return None;
+        }
+        self.response = Response::Transferring;
+        self.since.map(|since| Duration::from_micros(now.since(since)))
+    }
+
+    /// Records that a transfer has ended or could not start. Returns `true` if the caller must step down.
+    pub(super) fn transfer_ended(&mut self, role: RoleKind) -> bool {
+        let failed = self.response == Response::Transferring && role == RoleKind::Leader;
+        if failed {
+            self.response = Response::Done;
+        }
+        failed
     }
 }
 
-impl<S: StateMachine> Driver<S> {
-    /// When the store will have made no progress for too long.
-    pub(crate) fn stall_due(&self) -> Option<Instant> {
-        self.disk.due().filter(|_| self.raft.role() == RoleKind::Leader)
+#[cfg(test)]
+mod tests {
+    use quorate_core::{
+        NodeId,
+        RoleKind::{Follower, Leader},
+    };
+
+    use super::*;
+
+    /// Two writes have been outstanding since time 0, with a timeout of 100 µs.
+    fn writing() -> DiskHealth {
+        let mut disk = DiskHealth::new(Duration::from_micros(100));
+        disk.sent(WriteSeq(1), Instant(0));
+        disk.sent(WriteSeq(2), Instant(10));
+        disk
     }
 
-    /// If it has, somebody else is to lead.
-    pub(crate) fn watch_disk(&mut self) {
-        if self.stall_due().is_none_or(|due| self.now < due) {
-            return;
-        }
-        let voters = self.raft.membership().voters().len();
-        if voters < 2 {
-            // Nobody else could.
-            self.disk.remedy = Remedy::StepDown;
-            return;
-        }
-        let (node, group) = (self.shared.id(), self.shared.group);
-        let stalled = Duration::from_micros(self.disk.since.map_or(0, |since| self.now.since(since)));
-        count(&self.shared.counters.disk_stalls, 1);
-        let to = self.successor();
-        let token = self.reads.take_token();
-        match self.raft.step(self.now, Input::TransferLeadership { token, to }) {
-            Ok(()) => {
-                warn!(%node, %group, ?stalled, ?to, "the store makes no progress: handing leadership over");
-                self.disk.remedy = Remedy::Transfer;
-            }
-            Err(why) => self.step_down(&why),
-        }
-        self.act();
+    fn voters(count: u64) -> Membership {
+        Membership::of_voters((1..=count).map(NodeId))
     }
 
-    /// A transfer has ended. If it was made for the disk's sake and this node still leads, then nobody could take it.
-    pub(crate) fn transfer_for_health_ended(&mut self) {
-        if self.disk.remedy == Remedy::Transfer && self.raft.role() == RoleKind::Leader {
-            self.step_down(&"the others have not caught up");
-        }
+    #[test]
+    fn progress_restarts_the_timeout() {
+        let mut disk = writing();
+        assert_eq!(disk.deadline(Leader), Some(Instant(100)));
+        assert_eq!(disk.persisted(WriteSeq(1), Instant(60)), Some(60));
+        assert_eq!(disk.deadline(Leader), Some(Instant(160)));
+        assert_eq!(disk.persisted(WriteSeq(2), Instant(70)), Some(10));
+        assert_eq!(disk.deadline(Leader), None);
     }
 
-    fn step_down(&mut self, why: &dyn std::fmt::Display) {
-        let (node, group) = (self.shared.id(), self.shared.group);
-        error!(%node, %group, %why, "the store makes no progress, and leadership can't be handed over: stepping down");
-        self.disk.remedy = Remedy::StepDown;
-        self.step(Input::StepDown);
+    #[test]
+    fn a_stalled_leader_transfers_once_and_steps_down_if_that_fails() {
+        let mut disk = writing();
+        assert_eq!(disk.poll(Instant(99), Leader, &voters(3)), None);
+        assert!(!disk.transfer_ended(Leader), "an unrelated transfer");
+        assert_eq!(disk.poll(Instant(100), Leader, &voters(3)), Some(Duration::from_micros(100)));
+        assert_eq!(disk.poll(Instant(500), Leader, &voters(3)), None);
+        assert!(!disk.transfer_ended(Follower), "the transfer succeeded");
+        assert!(disk.transfer_ended(Leader));
+        assert!(!disk.transfer_ended(Leader));
+    }
+
+    #[test]
+    fn a_leader_stays_if_its_store_recovers_during_the_transfer() {
+        let mut disk = writing();
+        assert!(disk.poll(Instant(100), Leader, &voters(3)).is_some());
+        disk.persisted(WriteSeq(1), Instant(110));
+        assert!(!disk.transfer_ended(Leader));
+    }
+
+    #[test]
+    fn followers_and_sole_voters_do_nothing() {
+        let mut disk = writing();
+        assert_eq!(disk.poll(Instant(500), Follower, &voters(3)), None);
+        assert_eq!(disk.poll(Instant(500), Leader, &voters(1)), None);
+        assert_eq!(disk.deadline(Leader), None, "an expired deadline would make the driver spin");
     }
 }

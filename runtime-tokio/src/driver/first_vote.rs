@@ -1,110 +1,157 @@
-//! The first election after a start, which waits for no timeout.
+//! Starts the first election after startup without waiting for an election timeout.
+//!
+//! The timeout gives an existing leader time to be heard (paper §5.2), but a cluster that has just started has
+//! none. So one voter campaigns as soon as it can reach a quorum, and the next follows shortly in case the first
+//! one's log is too short. Once there is a leader or a higher term, the randomized timeouts take over.
+//!
+//! Differs from the paper, and is safe: the campaign is a pre-vote (dissertation 9.6). A node that rejoins a
+//! cluster with a leader is rejected by every node that hears that leader, and disrupts nothing.
+
+use std::collections::BTreeSet;
 
 use quorate_core::{
-    GroupId, Input, Instant, Membership, NodeId, StateMachine, Term,
+    Config, GroupId, Instant, Membership, NodeId, Term,
     quorum::{VoteOutcome, vote_outcome},
 };
 
-use super::Driver;
+/// What [`FirstVote`] needs to know about the node.
+#[derive(Clone, Copy)]
+pub(super) struct NodeView<'a> {
+    pub(super) config: &'a Config,
+    pub(super) membership: &'a Membership,
+    pub(super) unreachable: &'a BTreeSet<NodeId>,
+    pub(super) term: Term,
+    pub(super) has_leader: bool,
+    pub(super) stopping: bool,
+}
 
-/// When this node asks for votes though no timeout has passed.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct FirstVote {
-    /// The term in which it started.
+/// Schedules this node's early campaigns.
+#[derive(Debug)]
+pub(super) struct FirstVote {
+    /// The term in which the node started.
     term: Term,
-    /// `None` while it is not in touch with a quorum.
-    at: Option<Instant>,
-    over: bool,
+    /// The time between two voters' campaigns, in µs.
+    stagger: u64,
+    /// `None` while no quorum is reachable.
+    deadline: Option<Instant>,
+    finished: bool,
 }
 
 impl FirstVote {
-    pub(crate) const fn in_term(term: Term) -> Self {
-        Self { term, at: None, over: false }
+    /// `stagger` should be long enough for one election.
+    pub(super) const fn new(term: Term, stagger: u64) -> Self {
+        Self { term, stagger, deadline: None, finished: false }
     }
 
-    pub(crate) const fn at(&self) -> Option<Instant> {
-        self.at
+    pub(super) const fn deadline(&self) -> Option<Instant> {
+        self.deadline
     }
-}
 
-impl<S: StateMachine> Driver<S> {
-    /// An election timeout gives a leader the time to be heard (paper §5.2). A cluster that has just been started has none: one of its
-    /// voters asks as soon as it is in touch with a quorum, and the next a moment later, if that one's log was too short. Once
-    /// somebody stands, or leads, timeouts decide again: they are random, so that not all stand at once for ever.
-    ///
-    /// Differs from the paper, and is safe: it is a pre-vote (dissertation 9.6), so a node that comes back to a cluster with a leader is
-    /// refused by all who hear that one, and disturbs nobody.
-    pub(crate) fn vote_early(&mut self) {
-        if self.first_vote.over {
-            return;
-        }
-        if self.raft.leader().is_some() || self.raft.term() > self.first_vote.term {
-            self.first_vote = FirstVote { at: None, over: true, ..self.first_vote };
-            return;
-        }
-        let config = self.raft.config();
-        // Who would rather not lead leaves it to the timeouts. And without check-quorum a leader that is well would help whoever asks.
-        let polite = config.pre_vote && config.check_quorum;
-        let willing = polite && config.priority == u8::MAX && self.stopping.is_none();
-        let in_touch = |peer| peer == config.id || !self.lost.contains(&peer);
-        let turn = turn(self.raft.membership(), config.group, config.id, in_touch).filter(|_| willing);
+    /// Returns `true` if the node should campaign now.
+    pub(super) fn poll(&mut self, now: Instant, node: NodeView<'_>) -> bool {
+        self.finished |= node.has_leader || node.term > self.term;
+        let config = node.config;
+        // Without check-quorum, a healthy leader would grant the pre-vote.
+        let harmless = config.pre_vote && config.check_quorum;
+        // A node with a lower priority leaves the election to the timeouts.
+        let eligible = !self.finished && harmless && config.priority == u8::MAX && !node.stopping;
+        let reachable = |peer| peer == config.id || !node.unreachable.contains(&peer);
+        let turn = if eligible { turn(node.membership, config.group, config.id, reachable) } else { None };
         let Some(turn) = turn else {
-            self.first_vote.at = None;
-            return;
+            self.deadline = None;
+            return false;
         };
-        let pause = self.beat.saturating_mul(BEATS);
-        let at = *self.first_vote.at.get_or_insert(self.now.plus(pause.saturating_mul(turn)));
-        if at <= self.now {
-            // Whoever was asked may not have been there yet.
-            let voters = self.raft.membership().voters().len() as u64;
-            self.first_vote.at = Some(self.now.plus(pause.saturating_mul(voters)));
-            self.step(Input::Campaign);
-            self.act();
+        let due = *self.deadline.get_or_insert(now.plus(self.stagger.saturating_mul(turn))) <= now;
+        if due {
+            // Try again after every voter has had a turn, because the peers may not have been ready.
+            let voters = node.membership.voters().len() as u64;
+            self.deadline = Some(now.plus(self.stagger.saturating_mul(voters)));
         }
+        due
     }
 }
 
-/// A heartbeat interval, in which an election is over.
-const BEATS: u64 = 4;
-
-/// After how many others this node asks, as far as it can tell: they ask in their order, beginning with another one in each group, so
-/// that many groups that begin together are not all led by one node. `None` if it has no vote, or is not in touch with a quorum.
+/// Returns how many reachable voters campaign before `me`, or `None` if `me` is not a voter or cannot reach a
+/// quorum. The order starts at a different voter in each group, which spreads the leaders over the nodes.
 fn turn(
     membership: &Membership,
     group: GroupId,
     me: NodeId,
-    in_touch: impl Fn(NodeId) -> bool,
+    reachable: impl Fn(NodeId) -> bool,
 ) -> Option<u64> {
-    if vote_outcome(membership, |id| in_touch(id).then_some(true)) != VoteOutcome::Won {
+    if vote_outcome(membership, |id| reachable(id).then_some(true)) != VoteOutcome::Won {
         return None;
     }
     let voters = membership.voters();
     let first = usize::try_from(group.0 % (voters.len() as u64).max(1)).unwrap_or(0);
     let (before, from) = voters.split_at_checked(first)?;
-    let place = from.iter().chain(before).filter(|id| in_touch(**id)).position(|id| *id == me)?;
-    Some(place as u64)
+    let position = from.iter().chain(before).filter(|id| reachable(**id)).position(|id| *id == me)?;
+    Some(position as u64)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The turns of nodes 1 to 4, of which three are voters, when these are in touch with each other.
-    fn turns(group: u64, in_touch: &[u64]) -> [Option<u64>; 4] {
+    /// Returns the turns of nodes 1 to 4, of which 1 to 3 are voters.
+    fn turns(group: u64, reachable: &[u64]) -> [Option<u64>; 4] {
         let membership = Membership::of_voters([1, 2, 3].map(NodeId));
-        [1, 2, 3, 4].map(|me| turn(&membership, GroupId(group), NodeId(me), |id| in_touch.contains(&id.0)))
+        [1, 2, 3, 4].map(|me| turn(&membership, GroupId(group), NodeId(me), |id| reachable.contains(&id.0)))
     }
 
     #[test]
-    fn voters_ask_one_after_the_other_and_in_each_group_another_one_first() {
+    fn the_order_of_voters_rotates_by_group() {
         assert_eq!(turns(0, &[1, 2, 3]), [Some(0), Some(1), Some(2), None]);
         assert_eq!(turns(1, &[1, 2, 3]), [Some(2), Some(0), Some(1), None]);
         assert_eq!(turns(3, &[1, 2, 3]), turns(0, &[1, 2, 3]));
-        assert_eq!(turns(0, &[2, 3]), [None, Some(0), Some(1), None], "nobody waits for who is not there");
+        assert_eq!(turns(0, &[2, 3]), [None, Some(0), Some(1), None], "unreachable voters are skipped");
+    }
+
+    /// Polls a node of a three-voter group, after `change` has adjusted its view.
+    fn poll(vote: &mut FirstVote, now: u64, config: &Config, change: impl Fn(&mut NodeView<'_>)) -> bool {
+        let (membership, unreachable) = (&Membership::of_voters([1, 2, 3].map(NodeId)), &BTreeSet::new());
+        let mut node =
+            NodeView { config, membership, unreachable, term: Term(5), has_leader: false, stopping: false };
+        change(&mut node);
+        vote.poll(Instant(now), node)
     }
 
     #[test]
-    fn nobody_asks_without_a_quorum() {
+    fn campaigns_in_its_turn_of_every_round() {
+        let (mut vote, config) = (FirstVote::new(Term(5), 10), Config::new(NodeId(2)));
+        let campaigns: Vec<_> = (0..80).filter(|now| poll(&mut vote, *now, &config, |_| {})).collect();
+        assert_eq!(campaigns, [10, 40, 70]);
+        assert_eq!(vote.deadline(), Some(Instant(100)));
+    }
+
+    #[test]
+    fn a_leader_or_a_higher_term_ends_it_for_good() {
+        let changes: [fn(&mut NodeView<'_>); 2] = [|node| node.has_leader = true, |node| node.term = Term(6)];
+        for change in changes {
+            let (mut vote, config) = (FirstVote::new(Term(5), 10), Config::new(NodeId(2)));
+            assert!(!poll(&mut vote, 0, &config, |_| {}));
+            assert!(!poll(&mut vote, 10, &config, change));
+            assert!(!poll(&mut vote, 20, &config, |_| {}));
+            assert_eq!(vote.deadline(), None);
+        }
+    }
+
+    #[test]
+    fn does_not_campaign_if_that_could_disrupt_or_is_unwanted() {
+        let campaigns = |change: fn(&mut Config), stopping| {
+            let mut config = Config::new(NodeId(1));
+            change(&mut config);
+            poll(&mut FirstVote::new(Term(5), 10), 0, &config, |node| node.stopping = stopping)
+        };
+        assert!(campaigns(|_| {}, false));
+        assert!(!campaigns(|_| {}, true));
+        assert!(!campaigns(|config| config.pre_vote = false, false));
+        assert!(!campaigns(|config| config.check_quorum = false, false));
+        assert!(!campaigns(|config| config.priority = 1, false));
+    }
+
+    #[test]
+    fn nobody_campaigns_without_a_quorum() {
         assert_eq!([turns(0, &[1]), turns(0, &[3]), turns(0, &[])], [[None; 4]; 3]);
     }
 }

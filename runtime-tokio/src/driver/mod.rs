@@ -1,7 +1,37 @@
-//! The one task that owns a `Raft`: it takes up all that waits, steps, does what the core asks for, and sleeps.
+//! The driver: the one task that owns a group's `Raft`. It drains the inbox, steps the core and dispatches the
+//! core's actions to the transport, the store and the apply worker. It never blocks.
+//!
+//! Every step of the core is in this file. The other modules own their state, and the driver acts on what they
+//! return.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `batching` | decides when proposals and reads wait for a larger batch |
+//! | `waiters`, `reads`, `admin` | track proposals, reads and admin requests until they have an outcome |
+//! | `apply` | the worker that owns the state machine |
+//! | `snapshot_manager`, `repair` | trigger snapshots, log compaction and sends; replace damaged snapshots |
+//! | `disk_health` | detects a leader whose store has stalled |
+//! | `first_vote` | starts the first election early |
+//! | `timer`, `shutdown` | wake the driver; publish its end |
+//! | `events`, `recorded` | feed logs, metrics and the flight recorder |
+
+mod admin;
+pub(crate) mod apply;
+mod batching;
+mod disk_health;
+mod events;
+mod first_vote;
+mod reads;
+pub(crate) mod recorded;
+mod repair;
+pub(crate) mod shutdown;
+pub(crate) mod snapshot_manager;
+mod timer;
+mod waiters;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
+    fmt::Display,
     future::poll_fn,
     sync::{
         Arc,
@@ -13,143 +43,230 @@ use std::{
 };
 
 use quorate_core::{
-    Action, Apply, Batch, Body, ENTRY_HEADER, Event, Index, Input, Instant, Loss, Message, NodeId, Outcome,
-    PeerStatus, Proposal, ReadKind, Reason, Rejected, RoleKind, Run, StateMachine, Token, Tokens,
+    Action, Apply, Batch, Body, Event, Index, Input, Instant, Loss, Message, NodeId, Outcome, PeerStatus,
+    Proposal, ReadKind, Reason, Rejected, RoleKind, Run, StateMachine, Token, Tokens,
 };
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
     sync::watch,
 };
-use tracing::{debug, info, warn};
+use tracing::{debug, error, info, warn};
 
-use crate::{driver::{timer::Alarm, apply::Job, admin::{Controls, Handover}, first_vote::FirstVote, disk_health::DiskHealth, shutdown::LastWord, batching::Pace, recorded::Recorded, snapshot_manager::Keeper, waiters::Waiters}, request::{pending::{Answer, Reading}, inbox::{Inbox, Look, Proposed, Touch, Work}, hold::Gathering, Shared}, types::{error::{Refusal, StopReason, Stopped}, status::{Leadership, Progress, count}}, host, integrity::{CommitHint, Regressions, StateMismatch, VoteGate}, exec::{serial, thread::Ended}, snapshot::AnyReader};
+use self::{
+    admin::AdminRequests,
+    apply::Job,
+    batching::{Batching, Pipeline, batch_len},
+    disk_health::DiskHealth,
+    first_vote::{FirstVote, NodeView},
+    reads::{ReadBatch, Reads},
+    recorded::RecordedRaft,
+    shutdown::ShutdownGuard,
+    snapshot_manager::SnapshotManager,
+    timer::Timer,
+    waiters::Waiters,
+};
+use crate::{
+    exec::{serial, thread::Ended},
+    host,
+    integrity::{CommitHint, Regressions, StateMismatch, VoteGate},
+    request::{
+        Shared,
+        hold::Hold,
+        inbox::{DriverStatus, Inbox, PendingProposal, Reachability, Work},
+        pending::{PendingRead, Responder},
+    },
+    snapshot::{AnyReader, SnapshotEvent, Taken},
+    types::{
+        error::{Refusal, STORE_BUG, StopReason, Stopped},
+        status::{Leadership, Progress, count},
+    },
+};
 
-/// Tokens of reads and of requests about the cluster are from here on, those of proposals below: no node lives to see
-/// 2⁶³ of them.
-const FIRST_READ: u64 = 1 << 63;
+/// Reads and admin requests use tokens from here on, and proposals those below. No node reaches 2⁶³ proposals.
+const FIRST_REQUEST_TOKEN: u64 = 1 << 63;
 
-/// So many messages are stepped before what they led to is done: far fewer than the core's queue of actions holds.
-const MESSAGES_AT_ONCE: usize = 64;
+/// Actions are run after this many messages, long before the core's action queue fills.
+const MESSAGES_PER_FLUSH: usize = 64;
 
-/// Of commands and reads that are brief so many are done by the driver at each turn, if the commands have no more bytes than these. More are
-/// worth a thread: there are other things to do.
-const BRIEF: usize = 16;
-const BRIEF_BYTES: usize = 64 << 10;
-/// The same where one thread runs all tasks: there it takes a call to the system to wake one of them from the thread of the state machine.
-const BRIEF_ALONE: usize = 64;
+/// The commands and reads that may run inline in one iteration, and the largest inline batch. More work than
+/// this is worth waking the apply thread.
+const INLINE_OPS: usize = 16;
+const INLINE_BYTES: usize = 64 << 10;
+/// The budget on a current-thread runtime, where waking a task from the apply thread costs a system call.
+const INLINE_OPS_CURRENT_THREAD: usize = 64;
 
-/// How often a node that stops looks whether other nodes have answered what it has handed on, in µs.
-const LOOK: u64 = 5_000;
+/// How often a stopping node checks whether its forwarded proposals have been answered, in µs.
+const FORWARD_POLL_INTERVAL: u64 = 5_000;
 
-/// Woken later than this, the process was paused (or starved), and what arrived meanwhile may still lie in the
-/// sockets; so it is given [`GRACE`] to come in before the core learns that time has passed. Else every pause would
-/// depose a leader whose heartbeats have long been there.
+/// The points of the heartbeat grid per heartbeat interval.
+const GRID_POINTS: u64 = 4;
+
+/// A wakeup later than this means that the process was paused or starved, and messages may still be in the
+/// sockets. They get [`GRACE`] to arrive before the core sees the time. Otherwise every pause would depose a
+/// leader whose heartbeats had already been delivered.
 const LATE: Duration = Duration::from_millis(20);
 const GRACE: Duration = Duration::from_millis(5);
 
-/// What runs a node.
+/// Runs one group on one node.
 pub(crate) struct Driver<S: StateMachine> {
-    /// Dropped first, so that whoever then finds his answer dropped can learn why.
-    pub(crate) last_word: LastWord<S>,
-    pub(crate) raft: Recorded,
-    pub(crate) shared: Arc<Shared<S>>,
-    pub(crate) lanes: Lanes<S>,
-    pub(crate) snapshots: Keeper,
-    /// The snapshot that the log begins with, until the state machine is told to take it on.
-    pub(crate) installed: Option<Box<dyn AnyReader>>,
-    /// A batch of proposals is at most this big, unless it is of one.
-    pub(crate) batch_bytes: usize,
-    /// How long a shutdown waits for requests under way.
-    pub(crate) drain_timeout: Duration,
-    pub(crate) proposals: Waiters<Answer<S::Reply>>,
-    pub(crate) reads: Reads<S>,
-    pub(crate) controls: Controls,
-    /// Peers that the transport has lost touch with, and that have not been heard since.
-    pub(crate) lost: BTreeSet<NodeId>,
-    pub(crate) disk: DiskHealth,
-    /// With many groups, heartbeats are due at multiples of this, in µs.
-    pub(crate) beat: u64,
-    pub(crate) first_vote: FirstVote,
-    pub(crate) commit_hint: CommitHint,
+    /// Dropped first, so that a caller whose reply channel closes finds the stop reason.
+    guard: ShutdownGuard<S>,
+    raft: RecordedRaft,
+    shared: Arc<Shared<S>>,
+    queues: Queues<S>,
+    snapshots: SnapshotManager,
+    /// A snapshot that the store has installed, until the core asks to restore it.
+    installed: Option<Box<dyn AnyReader>>,
+    /// The maximum size of a batch of more than one proposal.
+    batch_bytes: usize,
+    /// How long a shutdown waits for pending requests.
+    drain_timeout: Duration,
+    proposals: Waiters<Responder<S::Reply>>,
+    reads: Reads<S>,
+    admin: AdminRequests,
+    /// The last token given to a read or an admin request.
+    last_token: Token,
+    /// Peers that the transport has lost and that have sent nothing since.
+    unreachable: BTreeSet<NodeId>,
+    disk: DiskHealth,
+    /// On a host with several groups, heartbeats are due at multiples of this, in µs.
+    heartbeat_grid: u64,
+    first_vote: FirstVote,
+    commit_hint: CommitHint,
     /// Present until a leader has made this node a member.
-    pub(crate) vote_gate: Option<VoteGate>,
-    pub(crate) regressions: Regressions,
-    /// When the last work was taken up.
-    pub(crate) now: Instant,
-    /// The last index handed to apply, and the last applied.
-    pub(crate) handed: Index,
-    pub(crate) applied: Index,
-    pub(crate) pace: Pace,
-    /// How many brief things may be done here at each turn, and how many may still be.
-    pub(crate) brief_each: usize,
-    pub(crate) brief: usize,
-    pub(crate) stopping: Option<Stopping>,
+    vote_gate: Option<VoteGate>,
+    regressions: Regressions,
+    /// The time of the last drain of the inbox.
+    now: Instant,
+    /// The last index submitted to the apply worker.
+    submitted: Index,
+    applied: Index,
+    batching: Batching,
+    /// The operations that may run inline per iteration, and those left in this one.
+    inline_limit: usize,
+    inline_budget: usize,
+    stopping: Option<Stopping>,
 }
 
-/// The queues of those who do what the core asks for.
-pub(crate) struct Lanes<S: StateMachine> {
-    /// Those of the host.
-    pub(crate) store: host::Lanes,
-    /// That of the state machine, which ends when this is let go of.
-    pub(crate) jobs: lane::Sender<Job<S>>,
-    /// Tells it not to finish what it has.
+/// What a [`Driver`] is built from.
+pub(crate) struct Parts<S: StateMachine> {
+    pub(crate) guard: ShutdownGuard<S>,
+    pub(crate) raft: RecordedRaft,
+    pub(crate) shared: Arc<Shared<S>>,
+    pub(crate) queues: Queues<S>,
+    pub(crate) snapshots: SnapshotManager,
+    pub(crate) vote_gate: Option<VoteGate>,
+    /// The commit index that the store remembered.
+    pub(crate) commit_hint: Index,
+    pub(crate) applied: Index,
+    /// The time at which the core was created.
+    pub(crate) now: Instant,
+    pub(crate) shutdown_timeout: Duration,
+    pub(crate) disk_stall_timeout: Duration,
+}
+
+/// The queues of the workers that carry out the core's actions.
+pub(crate) struct Queues<S: StateMachine> {
+    pub(crate) store: host::StoreQueues,
+    /// The apply worker ends when this is dropped.
+    pub(crate) jobs: serial::Sender<Job<S>>,
+    /// Tells the apply worker to abandon its queued jobs.
     pub(crate) quit: Arc<AtomicBool>,
 }
 
-/// Reads that wait for a read index. Those that came together wait together.
-pub(crate) struct Reads<S> {
-    next: u64,
-    /// The latest question for a read index, until what it asks for is here: also if nobody waits for that any more.
-    pub(crate) asked: Option<Token>,
-    waiting: Waiting<S>,
-    /// Those that wait for an index, which may never come.
-    at_least: Waiting<S>,
+/// A stop in progress.
+struct Stopping {
+    why: StopReason,
+    /// The deadline for pending requests and the handover.
+    until: Instant,
+    handover: Handover,
 }
 
-type Waiting<S> = BTreeMap<Token, Vec<Box<dyn Reading<S>>>>;
-
-/// The node is to stop.
-pub(crate) struct Stopping {
-    why: StopReason,
-    /// Requests under way may still end until then, and leadership be handed over.
-    until: Instant,
-    pub(crate) handover: Handover,
+/// The leadership transfer that precedes a graceful shutdown.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Handover {
+    /// Starts once the pending requests have ended.
+    Due,
+    /// The target, or `None` if a caller had already started a transfer.
+    Running(Option<NodeId>),
+    /// Completed, unnecessary or impossible.
+    Done,
 }
 
 impl<S: StateMachine> Driver<S> {
-    /// Runs until the node stops, and then until its threads have ended.
-    // In a box: a future has room for what it was given and for what it has made of that, and this is some KiB for each group.
+    /// Must be called within the runtime that will run the driver.
+    pub(crate) fn new(parts: Parts<S>) -> Self {
+        let config = parts.raft.config();
+        let heartbeat_grid = config.heartbeat_interval.as_micros() / u128::from(GRID_POINTS);
+        let heartbeat_grid = u64::try_from(heartbeat_grid).unwrap_or(1).max(1);
+        Self {
+            batch_bytes: config.max_append_bytes.min(config.max_uncommitted_bytes),
+            // One heartbeat interval is enough for an election.
+            first_vote: FirstVote::new(parts.raft.term(), heartbeat_grid.saturating_mul(GRID_POINTS)),
+            commit_hint: CommitHint::new(parts.commit_hint.max(parts.raft.commit())),
+            guard: parts.guard,
+            raft: parts.raft,
+            shared: parts.shared,
+            queues: parts.queues,
+            snapshots: parts.snapshots,
+            installed: None,
+            drain_timeout: parts.shutdown_timeout,
+            proposals: Waiters::new(),
+            reads: Reads::new(),
+            admin: AdminRequests::default(),
+            last_token: Token(FIRST_REQUEST_TOKEN),
+            unreachable: BTreeSet::new(),
+            disk: DiskHealth::new(parts.disk_stall_timeout),
+            heartbeat_grid,
+            vote_gate: parts.vote_gate,
+            regressions: Regressions::default(),
+            now: parts.now,
+            submitted: parts.applied,
+            applied: parts.applied,
+            batching: Batching::default(),
+            inline_limit: match Handle::current().runtime_flavor() {
+                RuntimeFlavor::CurrentThread => INLINE_OPS_CURRENT_THREAD,
+                _ => INLINE_OPS,
+            },
+            inline_budget: 0,
+            stopping: None,
+        }
+    }
+
+    /// Runs until the node stops and its threads have ended.
+    // Boxed because the future would otherwise store the driver twice, which costs a few KiB per group.
     pub(crate) async fn run(mut self: Box<Self>, mut ended: Ended) {
-        let mut alarm = Alarm::new(self.shared.host.clock);
+        let mut timer = Timer::new(self.shared.host.clock);
         let mut work = Work::new();
-        self.miss_absent();
-        self.act();
+        self.sync_unreachable();
+        self.run_actions();
         let why = loop {
-            self.hand_over();
-            self.vote_early();
+            self.advance_handover();
+            self.poll_first_vote();
             self.publish();
-            if let Some(why) = self.is_over() {
+            if let Some(why) = self.finished() {
                 break why;
             }
-            alarm.set(self.wake_at());
-            wait(&self.shared.inbox, self.gathering(), &mut alarm).await;
-            self.let_in().await;
-            self.take_up(&mut work);
+            timer.set(self.wake_at());
+            wait(&self.shared.inbox, self.hold(), &mut timer).await;
+            let (inbox, clock) = (&self.shared.inbox, self.shared.host.clock);
+            self.batching.yield_to_callers(clock, || inbox.backlog()).await;
+            self.process(&mut work);
             if let Some(late) = self.due() {
                 if late > LATE {
                     tokio::time::sleep(GRACE).await;
-                    self.take_up(&mut work);
+                    self.process(&mut work);
                 }
                 if self.due().is_some() {
-                    self.shared.turned();
+                    self.shared.bump_version();
                     self.step(Input::Tick);
-                    self.act();
+                    self.run_actions();
                 }
             }
-            self.watch_disk();
+            self.poll_disk_health();
             self.update_commit_hint();
             self.report_regressions();
-            // A node with much to do lets others on its worker run as well.
+            // Let other tasks on this worker run.
             tokio::task::coop::consume_budget().await;
         };
         let hint = self.commit_hint.take();
@@ -158,60 +275,60 @@ impl<S: StateMachine> Driver<S> {
         self.resign();
         #[cfg(feature = "record")]
         self.raft.stopped(&why);
-        self.last_word.why = why;
-        self.last_word.say();
-        let last_word = self.dissolve();
+        self.guard.why = why;
+        self.guard.announce();
+        let guard = self.into_guard();
         ended.wait().await;
-        last_word.let_go().await;
+        guard.release().await;
     }
 
-    /// Lets go of the threads' queues, which ends them.
-    fn dissolve(self) -> LastWord<S> {
-        self.last_word
+    /// Drops the workers' queues, which ends the workers.
+    fn into_guard(self) -> ShutdownGuard<S> {
+        self.guard
     }
 
     fn wake_at(&self) -> Option<Instant> {
-        // Nobody says when the last command that is with another node has its answer.
-        let until = self.stopping.as_ref().map(|stopping| match self.shared.has_elsewhere() {
-            true => stopping.until.min(self.now.plus(LOOK)),
+        // Nothing wakes the driver when a forwarded proposal is answered, so it polls.
+        let until = self.stopping.as_ref().map(|stopping| match self.shared.is_forwarding() {
+            true => stopping.until.min(self.now.plus(FORWARD_POLL_INTERVAL)),
             false => stopping.until,
         });
         let snapshot = self.snapshots.wake_at(self.now);
         let others = [
             until,
-            self.stall_due(),
+            self.disk.deadline(self.raft.role()),
             snapshot,
-            self.first_vote.at(),
+            self.first_vote.deadline(),
             self.commit_hint.due(),
             self.regressions.due(),
         ];
         self.deadline().into_iter().chain(others.into_iter().flatten()).min()
     }
 
-    /// When the core is to hear that time has passed. Of many groups at one host the heartbeats are due at the same moments,
-    /// so that those to one peer travel together.
+    /// Returns when the core needs its next tick. On a host with several groups, heartbeats are aligned so
+    /// that those to one peer are sent together.
     fn deadline(&self) -> Option<Instant> {
         let (at, reason) = self.raft.deadline()?;
         if reason != Reason::Heartbeat || !self.shared.host.groups.many() {
             return Some(at);
         }
-        Some(Instant(at.0.div_ceil(self.beat).saturating_mul(self.beat)))
+        Some(Instant(at.0.div_ceil(self.heartbeat_grid).saturating_mul(self.heartbeat_grid)))
     }
 
-    /// By how much that has passed, if it has.
+    /// Returns how late the tick is, if it is due.
     fn due(&self) -> Option<Duration> {
         let deadline = self.deadline()?;
         (deadline <= self.now).then(|| Duration::from_micros(self.now.since(deadline)))
     }
 
-    /// Takes up all that waits, and does what follows from it.
-    fn take_up(&mut self, work: &mut Work<S>) {
+    /// Drains the inbox and handles its contents.
+    fn process(&mut self, work: &mut Work<S>) {
         self.shared.inbox.take(work);
-        self.brief = self.brief_each;
+        self.inline_budget = self.inline_limit;
         if !work.changes_nothing() {
-            self.shared.turned();
+            self.shared.bump_version();
         }
-        // After taking it up, never before: no message may seem to come earlier than it did.
+        // Read the clock after draining, so that no message appears to arrive earlier than it did.
         self.now = self.shared.host.clock.now();
         if work.installed.is_some() {
             self.installed = work.installed.take();
@@ -221,7 +338,7 @@ impl<S: StateMachine> Driver<S> {
             if let Some(seq) = durable
                 && let Some(took) = self.disk.persisted(seq, self.now)
             {
-                self.pace.wrote(took);
+                self.batching.wrote(took);
             }
             self.step(input);
             if let Some(seq) = durable {
@@ -234,30 +351,32 @@ impl<S: StateMachine> Driver<S> {
             self.shared.applied.store(up_to.0, Relaxed);
             self.snapshots.applied(up_to);
         }
-        for news in work.news.drain(..) {
-            self.hear(news);
+        for event in work.snapshot_events.drain(..) {
+            self.snapshot_event(event);
         }
         count(&self.shared.counters.messages, work.messages.len());
         for (n, (from, message)) in work.messages.drain(..).enumerate() {
             self.receive(from, message);
-            if n % MESSAGES_AT_ONCE == MESSAGES_AT_ONCE - 1 {
-                self.act();
+            if n % MESSAGES_PER_FLUSH == MESSAGES_PER_FLUSH - 1 {
+                self.run_actions();
             }
         }
-        // After the messages, for those of a link that was lost came before its loss. Were that told first, then an old word of
-        // the leader would count as touch with it, and let this node sleep by the leave of one that is gone: nobody would
-        // say so again. A message that came by a new link is taken for an older one here. No harm: the transport has said,
-        // or will say, that there is touch, and so does the next message. Nor does it matter that touch is told after what came
-        // by it: whoever was lost and is heard is in touch by that.
-        for (peer, touch) in std::mem::take(&mut work.touch) {
-            if touch != Touch::Found {
-                self.lost_touch(peer);
+        // Handle reachability after messages, because a lost connection's messages preceded its loss. In the
+        // other order, an old message would mark a dead leader as reachable, and this node could stay
+        // quiescent forever.
+        //
+        // A message from a new connection is treated as older than the loss. That is harmless: the
+        // transport's report or the next message marks the peer as reachable again. A late report of a
+        // reconnect is harmless too, since any message from the peer has the same effect.
+        for (peer, change) in std::mem::take(&mut work.reachability) {
+            if change != Reachability::Reachable {
+                self.peer_unreachable(peer);
             }
-            if touch != Touch::Lost {
-                self.in_touch(peer);
+            if change != Reachability::Unreachable {
+                self.peer_reachable(peer);
             }
         }
-        // Whoever has given up by now wants nothing any more.
+        // Skip proposals whose callers have gone.
         work.proposals.retain(|proposed| !proposed.answer.is_closed());
         self.propose(work.proposals.drain(..));
         self.read(ReadKind::Linearizable, &mut work.reads);
@@ -265,42 +384,43 @@ impl<S: StateMachine> Driver<S> {
         for (index, mut reads) in std::mem::take(&mut work.reads_at) {
             self.read(ReadKind::AtLeast(index), &mut reads);
         }
-        if std::mem::take(&mut work.given_up) {
-            self.give_up_reads();
+        if std::mem::take(&mut work.read_cancelled) {
+            self.cancel_reads();
         }
-        for control in work.controls.drain(..) {
-            self.control(control);
+        for request in work.admin_requests.drain(..) {
+            let token = self.next_token();
+            self.admin.submit(token, request, |input| self.raft.step(self.now, input));
         }
-        self.read_here(work.stale_reads.drain(..));
+        self.run_reads(work.stale_reads.drain(..));
         if let Some(why) = work.stop.take() {
             self.stop(why);
         }
-        self.snapshots.asked(work.snapshots.drain(..));
-        self.act();
-        self.keep_snapshots();
-        if std::mem::take(&mut work.untidy) {
-            self.hand_to_apply(Job::Tidy, false);
+        self.snapshots.request(work.snapshots.drain(..));
+        self.run_actions();
+        self.poll_snapshots();
+        if std::mem::take(&mut work.cleanup_requested) {
+            self.submit_job(Job::Cleanup, false);
         }
-        for question in work.questions.drain(..) {
-            let (raft, answering, apply) = (self.raft.status(), self.answering(), self.lanes.jobs.len());
-            let _gone = question.send(Look { raft, answering, apply });
+        for request in work.status_requests.drain(..) {
+            let (raft, live_peers, apply) = (self.raft.status(), self.live_peers(), self.queues.jobs.len());
+            let _gone = request.send(DriverStatus { raft, live_peers, apply });
         }
     }
 
-    /// Of a leader: the others that have answered it, and not longer than an election timeout ago.
-    fn answering(&self) -> Vec<NodeId> {
-        let patience = u64::try_from(self.raft.config().election_timeout.as_micros()).unwrap_or(u64::MAX);
+    /// On a leader, returns the peers that have responded within an election timeout.
+    fn live_peers(&self) -> Vec<NodeId> {
+        let timeout = u64::try_from(self.raft.config().election_timeout.as_micros()).unwrap_or(u64::MAX);
         let answers = |peer: &PeerStatus| {
-            // A new leader counts silence from its election on, but has no match before an answer.
-            peer.match_index > Index(0) && self.now.since(peer.heard) < patience
+            // A new leader initializes `heard` at its election, but `match_index` only on a response.
+            peer.match_index > Index(0) && self.now.since(peer.heard) < timeout
         };
         self.raft.progress().filter(answers).map(|peer| peer.id).collect()
     }
 
     fn receive(&mut self, from: NodeId, message: Message) {
-        // Lookup only: nearly always there is nobody in it.
-        if !self.lost.is_empty() && self.lost.contains(&from) {
-            self.in_touch(from);
+        // Fast path: the set is almost always empty.
+        if !self.unreachable.is_empty() && self.unreachable.contains(&from) {
+            self.peer_reachable(from);
         }
         self.shared.meter.received(message.class());
         if let Some((from, message)) = self.screen(from, message)
@@ -350,7 +470,7 @@ impl<S: StateMachine> Driver<S> {
 
     fn store_hint(&self, hint: Option<Index>) {
         if let Some(hint) = hint {
-            drop(self.lanes.store.writes.send(host::Job::Hint(self.shared.group, hint)));
+            drop(self.queues.store.writes.send(host::Job::Hint(self.shared.group, hint)));
         }
     }
 
@@ -374,9 +494,10 @@ impl<S: StateMachine> Driver<S> {
         }
     }
 
-    /// An input of the driver's own, which the core has no reason to refuse but these: it has stopped, nobody waits for
-    /// those entries any more, a leader may have a lease, or the store has answered with others than the log's.
-    pub(crate) fn step(&mut self, input: Input) {
+    /// Steps the core with an input that the driver generated. The expected rejections are a stopped core, a
+    /// stale load or send, and a campaign during a leader's lease. A load that contradicts the log stops the
+    /// node.
+    fn step(&mut self, input: Input) {
         let Err(rejected) = self.raft.step(self.now, input) else { return };
         if rejected == Rejected::BadLoad {
             self.stop(StopReason::Storage(format!("{rejected}. {STORE_BUG}").into()));
@@ -388,10 +509,10 @@ impl<S: StateMachine> Driver<S> {
         }
     }
 
-    /// Proposes what came together together: consecutive tokens, one block, one write.
-    fn propose(&mut self, mut proposals: Drain<'_, Proposed<S::Reply>>) {
+    /// Proposes the drained commands in batches. Each batch has consecutive tokens, one block and one write.
+    fn propose(&mut self, mut proposals: Drain<'_, PendingProposal<S::Reply>>) {
         if !proposals.as_slice().is_empty() {
-            self.pace.together.proposals = proposals.as_slice().len();
+            self.batching.proposed(proposals.as_slice().len());
         }
         while !proposals.as_slice().is_empty() {
             let n = batch_len(proposals.as_slice(), self.batch_bytes);
@@ -401,17 +522,17 @@ impl<S: StateMachine> Driver<S> {
             let before = self.raft.last().index;
             match self.raft.step(self.now, Input::Propose(proposal)) {
                 Ok(()) => {
-                    let (term, taken) = (self.raft.term(), self.now);
-                    self.proposals.extend(answers.zip(1..).map(|(mut answer, place)| {
-                        answer.taken = taken;
-                        answer.stages.appended(term, before.plus(place));
+                    let (term, proposed_at) = (self.raft.term(), self.now);
+                    self.proposals.extend(answers.zip(1..).map(|(mut answer, offset)| {
+                        answer.proposed_at = proposed_at;
+                        answer.stages.appended(term, before.plus(offset));
                         answer
                     }));
                     self.shared.meter.proposed(n);
                     count(&self.shared.counters.proposals, n);
                     count(&self.shared.counters.batches, 1);
-                    // Its write is on its way, and counts, before the next batch is looked at.
-                    self.act();
+                    // Dispatch the write now, so that it counts against the limits for the next batch.
+                    self.run_actions();
                 }
                 Err(rejected) => {
                     for answer in answers {
@@ -422,76 +543,76 @@ impl<S: StateMachine> Driver<S> {
         }
     }
 
-    /// One read index serves all the reads of a kind that came together.
-    fn read(&mut self, kind: ReadKind, reads: &mut Vec<Box<dyn Reading<S>>>) {
-        // As of proposals.
+    /// Submits all drained reads of one kind under a single token.
+    fn read(&mut self, kind: ReadKind, reads: &mut ReadBatch<S>) {
+        // Skip reads whose callers have gone.
         reads.retain(|read| !read.is_closed());
         if reads.is_empty() {
             return;
         }
-        let token = self.reads.take_token();
+        let token = self.next_token();
         match self.raft.step(self.now, Input::Read { token, kind }) {
             Ok(()) => {
-                self.shared.meter.asked(reads.len());
+                self.shared.meter.reads_requested(reads.len());
                 count(&self.shared.counters.reads, reads.len());
                 count(&self.shared.counters.read_batches, 1);
-                let at_least = matches!(kind, ReadKind::AtLeast(_));
                 if kind == ReadKind::Linearizable {
-                    self.reads.asked = Some(token);
-                    self.pace.together.reads = reads.len();
+                    self.batching.read(reads.len());
                 }
-                let Reads { waiting, at_least: patient, .. } = &mut self.reads;
-                let waiting = if at_least { patient } else { waiting };
-                waiting.insert(token, std::mem::take(reads));
+                self.reads.insert(token, kind, std::mem::take(reads));
             }
             Err(rejected) => reads.drain(..).for_each(|read| read.refuse(rejected.into())),
         }
     }
 
-    /// Lets go of the reads that nobody waits for any more. Else those that never come to see what they must would fill the
-    /// core's bound and ours, until no read is taken any more.
-    fn give_up_reads(&mut self) {
-        self.shared.inbox.let_go();
-        for token in self.reads.let_go() {
-            // Its outcome clears away what is left of it, whether it comes of this or was on its way already.
+    /// Drops the reads whose callers have gone. Reads that wait for an unreachable index would otherwise fill
+    /// the limits of the core and the inbox.
+    fn cancel_reads(&mut self) {
+        self.shared.inbox.drop_cancelled_reads();
+        for token in self.reads.drop_cancelled() {
+            // The token's outcome removes its entry, whether or not the cancellation caused that outcome.
             self.step(Input::CancelRead { token });
         }
     }
 
-    /// Does what the core asks for. All of it is only handed on: nothing here waits.
-    pub(crate) fn act(&mut self) {
+    /// Dispatches the core's pending actions without waiting for any of them.
+    fn run_actions(&mut self) {
         while let Some(action) = self.raft.poll() {
             match action {
                 Action::Send { to, message } => self.shared.send(to, message),
-                // A lane that has ended has said why, and the node is about to stop.
+                // If a worker has ended, it has already asked the node to stop.
                 Action::Write(write) => {
                     self.snapshots.writing(&write);
                     self.disk.sent(write.seq(), self.now);
-                    drop(self.lanes.store.writes.send(host::Job::Write(write, self.commit_hint.take())));
+                    drop(self.queues.store.writes.send(host::Job::Write(write, self.commit_hint.take())));
                 }
                 Action::Load(load) => {
-                    let (group, port) = (self.shared.group, self.shared.clone());
-                    let question = host::Question { group, load, port, asker: host::Asker::Core };
-                    drop(self.lanes.store.loads.send(question));
+                    let (group, handle) = (self.shared.group, self.shared.clone());
+                    let request = host::LoadRequest { group, load, handle, requester: host::Requester::Core };
+                    drop(self.queues.store.loads.send(request));
                 }
                 Action::Apply(apply) => self.apply(apply),
                 Action::Restore(snapshot) => {
-                    self.handed = snapshot.last.index;
+                    self.submitted = snapshot.last.index;
                     let opened = self.installed.take_if(|it| it.info().snapshot.last == snapshot.last);
-                    let store = self.lanes.store.snapshots.clone();
-                    self.hand_to_apply(Job::Restore { snapshot, opened, store }, false);
+                    let store = self.queues.store.snapshots.clone();
+                    self.submit_job(Job::Restore { snapshot, opened, store }, false);
                 }
-                Action::SendSnapshot(send) => self.send_snapshot(send),
+                Action::SendSnapshot(send) => {
+                    let id = send.id;
+                    if !self.snapshots.send(&self.shared, &self.raft, send) {
+                        self.step(Input::SnapshotSent { id, arrived: false });
+                    }
+                }
                 Action::Resolve { tokens, outcome } => self.resolve(tokens, outcome),
                 Action::Event(event) => {
-                    self.tell(&event);
+                    events::report(self.shared.id(), self.shared.group, &self.shared.meter, &event);
                     self.snapshots.event(&event);
                     if matches!(event, Event::Membership { .. }) {
-                        self.miss_absent();
+                        self.sync_unreachable();
                     }
                     if matches!(event, Event::Transfer { to: None }) {
                         self.transfer_ended();
-                        self.transfer_for_health_ended();
                     }
                 }
             }
@@ -499,59 +620,60 @@ impl<S: StateMachine> Driver<S> {
     }
 
     fn apply(&mut self, apply: Apply) {
-        self.handed = apply.last();
+        self.submitted = apply.last();
         let bytes = apply.entries.iter().map(Run::bytes).sum();
-        self.snapshots.handed(apply.last(), bytes);
+        self.snapshots.submitted(apply.last(), bytes);
         let mut waiting = Vec::new();
         for done in &apply.done {
-            self.proposals.take(done.tokens, |place, mut answer| {
+            self.proposals.take(done.tokens, |offset, mut answer| {
                 answer.stages.committed();
-                waiting.push((done.first.plus(place), answer));
+                waiting.push((done.first.plus(offset), answer));
             });
         }
-        // Those that were proposed together have waited equally long.
-        for together in waiting.chunk_by(|(_, a), (_, b)| a.taken == b.taken) {
-            let taken = together.first().map_or(self.now, |(_, answer)| answer.taken);
-            let after = self.now.since(taken);
-            self.pace.committed(after);
-            self.shared.meter.committed(Duration::from_micros(after), together.len());
+        // Proposals of one batch have the same latency.
+        for batch in waiting.chunk_by(|(_, a), (_, b)| a.proposed_at == b.proposed_at) {
+            let proposed_at = batch.first().map_or(self.now, |(_, answer)| answer.proposed_at);
+            let after = self.now.since(proposed_at);
+            self.batching.committed(after);
+            self.shared.meter.committed(Duration::from_micros(after), batch.len());
         }
-        // If the thread has ended the job is dropped, and whoever waits for it asks why.
         let count = apply.entries.iter().map(Run::count).sum::<u64>();
-        let here = bytes <= BRIEF_BYTES && self.may_do(usize::try_from(count).unwrap_or(usize::MAX));
-        self.hand_to_apply(Job::Apply { entries: apply.entries, waiting, handed: self.now }, here);
+        let inline =
+            bytes <= INLINE_BYTES && self.take_inline_budget(usize::try_from(count).unwrap_or(usize::MAX));
+        self.submit_job(Job::Apply { entries: apply.entries, waiting, submitted: self.now }, inline);
     }
 
-    /// So many things more, if they are brief?
-    fn may_do(&mut self, count: usize) -> bool {
-        self.brief.checked_sub(count).inspect(|left| self.brief = *left).is_some()
+    /// Takes `count` operations from this iteration's inline budget. Returns `false`, leaving the budget
+    /// unchanged, if too few remain.
+    fn take_inline_budget(&mut self, count: usize) -> bool {
+        self.inline_budget.checked_sub(count).inspect(|left| self.inline_budget = *left).is_some()
     }
 
-    /// `here`: it may be done by this task.
-    fn hand_to_apply(&self, job: Job<S>, here: bool) {
-        // If the thread has ended the job is dropped, and whoever waits for it asks why.
-        drop(if here { self.lanes.jobs.send_or_do(job) } else { self.lanes.jobs.send(job) });
+    /// Queues a job for the apply worker. With `inline`, the job may run on this task instead.
+    fn submit_job(&self, job: Job<S>, inline: bool) {
+        // If the worker has ended, the job is dropped and its callers look up the stop reason.
+        drop(if inline { self.queues.jobs.send_or_run(job) } else { self.queues.jobs.send(job) });
     }
 
-    /// What these want to see is here, or they don't mind.
-    fn read_here(&mut self, reads: impl ExactSizeIterator<Item = Box<dyn Reading<S>>>) {
-        let few = self.may_do(reads.len());
+    /// Runs reads whose consistency requirement is met.
+    fn run_reads(&mut self, reads: impl ExactSizeIterator<Item = Box<dyn PendingRead<S>>>) {
+        let within_budget = self.take_inline_budget(reads.len());
         for read in reads {
-            let here = few && read.is_brief();
-            self.hand_to_apply(Job::Read(read), here);
+            let inline = within_budget && read.is_inline();
+            self.submit_job(Job::Read(read), inline);
         }
     }
 
     fn resolve(&mut self, tokens: Tokens, outcome: Outcome) {
-        if tokens.first.0 >= FIRST_READ {
+        if tokens.first.0 >= FIRST_REQUEST_TOKEN {
             for token in tokens.iter() {
                 let Some(reads) = self.reads.remove(token) else {
-                    self.conclude(token, outcome);
+                    self.resolve_admin(token, outcome);
                     continue;
                 };
                 let leader = match outcome {
                     Outcome::Read { .. } => {
-                        self.read_here(reads.into_iter());
+                        self.run_reads(reads.into_iter());
                         continue;
                     }
                     Outcome::Refused { leader } => leader,
@@ -567,7 +689,7 @@ impl<S: StateMachine> Driver<S> {
                 Outcome::Refused { leader } => Refusal::NotLeader(leader),
                 Outcome::Unknown if storage => Refusal::Unknown("the leader's store failed".into()),
                 Outcome::Unknown => Refusal::Unknown("leadership was lost after it was appended".into()),
-                // No proposal ends so; if one did, this would still be true.
+                // A proposal never ends this way, but "unknown" would be safe if it did.
                 Outcome::Read { .. } | Outcome::Changed { .. } | Outcome::Transferred { .. } => {
                     Refusal::Unknown("the core answered it as something else".into())
                 }
@@ -576,165 +698,275 @@ impl<S: StateMachine> Driver<S> {
         });
     }
 
-    fn tell(&self, event: &Event) {
-        let (node, group, meter) = (self.shared.id(), self.shared.group, &self.shared.meter);
-        match event {
-            Event::Role { role: RoleKind::Candidate, .. } => meter.stood(),
-            Event::Role { role: RoleKind::Leader, .. } => meter.won(),
-            Event::Leader { leader: Some(_), .. } => meter.led(),
-            _ => {}
+    fn resolve_admin(&mut self, token: Token, outcome: Outcome) {
+        let (node, group) = (self.shared.id(), self.shared.group);
+        if let Outcome::Transferred { to } = outcome {
+            info!(%node, %group, %to, "leadership handed over");
         }
+        self.admin.resolve(token, outcome, node);
+    }
+
+    const fn next_token(&mut self) -> Token {
+        self.last_token.0 += 1;
+        self.last_token
+    }
+
+    /// Decides which requests stay in the inbox for a larger batch. A stopping node holds none.
+    fn hold(&self) -> Hold {
+        if self.stopping.is_some() {
+            return Hold::default();
+        }
+        self.batching.hold(Pipeline {
+            is_leader: self.raft.role() == RoleKind::Leader,
+            appending: self.raft.durable() < self.raft.last().index,
+            committing: !self.proposals.is_empty(),
+            reading: self.reads.has_read_index_request(),
+        })
+    }
+
+    /// Compacts the log and starts a snapshot or a scrub, if any is due.
+    fn poll_snapshots(&mut self) {
+        if self.stopping.is_some() {
+            return;
+        }
+        if self.snapshots.take_compaction_check(&self.raft) {
+            self.compact();
+        }
+        self.snapshots.poll(&self.shared, self.now, self.applied);
+    }
+
+    fn snapshot_event(&mut self, event: SnapshotEvent) {
         match event {
-            Event::Role { term, role } => debug!(%node, %group, %term, ?role, "this node plays another part"),
-            Event::Leader { term, leader: Some(leader) } => {
-                info!(%node, %group, %term, %leader, "leader elected");
+            SnapshotEvent::Taken(taken) => {
+                let waiting = self.snapshots.taken(&self.shared, self.now, &taken);
+                if matches!(taken, Ok(Taken { bytes: Some(_), .. })) {
+                    self.compact();
+                }
+                for answer in waiting {
+                    let _gone = answer.send(taken.as_ref().map(|taken| taken.last).map_err(Clone::clone));
+                }
             }
-            Event::Leader { term, leader: None } => {
-                info!(%node, %group, %term, "no leader is known any more");
+            SnapshotEvent::Sent { id, arrived } => {
+                self.snapshots.sent(id, arrived);
+                self.step(Input::SnapshotSent { id, arrived: arrived.is_some() });
             }
-            Event::Truncated { from, last } => {
-                info!(%node, %group, %from, %last, "the end of the log was replaced by the leader's");
-            }
-            Event::Membership { index, membership } => {
-                let (voters, learners) = (membership.voters(), membership.learners());
-                info!(%node, %group, %index, ?voters, ?learners, joint = membership.is_joint(), "another membership is in force");
-            }
-            Event::Compacted { base } => debug!(%node, %group, %base, "the log was compacted"),
-            Event::Installed { last } => info!(%node, %group, %last, "a snapshot was installed"),
-            Event::Peer { id, mode } => {
-                debug!(%node, %group, peer = %id, ?mode, "a peer is sent to in another way");
-            }
-            Event::Transfer { to: Some(to) } => info!(%node, %group, %to, "handing leadership over"),
-            // How it ended is told with its outcome.
-            Event::Transfer { to: None } => {}
-            Event::Asleep => debug!(%node, %group, "the group sleeps"),
-            Event::Awake => debug!(%node, %group, "the group is awake"),
-            // The reason is told when the node stops.
-            Event::Stopped => {}
+            SnapshotEvent::Restored { at, bytes } => self.snapshots.restored(at, bytes),
+            SnapshotEvent::Damaged => self.snapshots.damaged(self.now, &self.shared.meter),
+            SnapshotEvent::FellBack => self.snapshots.fell_back(),
+            SnapshotEvent::Scrubbed => self.snapshots.scrubbed(),
         }
     }
 
-    /// Tells those who watch what has changed.
+    /// Runs the next step of log compaction, if one is possible.
+    fn compact(&mut self) {
+        let Some(input) = self.snapshots.next_compaction(&self.raft, self.applied) else { return };
+        if let Err(rejected) = self.raft.step(self.now, input) {
+            // A newer snapshot was installed.
+            debug!(node = %self.shared.id(), group = %self.shared.group, %rejected, "the log is not cut yet");
+        }
+        self.run_actions();
+    }
+
+    fn poll_first_vote(&mut self) {
+        let node = NodeView {
+            config: self.raft.config(),
+            membership: self.raft.membership(),
+            unreachable: &self.unreachable,
+            term: self.raft.term(),
+            has_leader: self.raft.leader().is_some(),
+            stopping: self.stopping.is_some(),
+        };
+        if self.first_vote.poll(self.now, node) {
+            self.step(Input::Campaign);
+            self.run_actions();
+        }
+    }
+
+    /// Gives up leadership if the store has stalled.
+    fn poll_disk_health(&mut self) {
+        let Some(stalled) = self.disk.poll(self.now, self.raft.role(), self.raft.membership()) else {
+            return;
+        };
+        count(&self.shared.counters.disk_stalls, 1);
+        let (to, token) = (self.successor(), self.next_token());
+        match self.raft.step(self.now, Input::TransferLeadership { token, to }) {
+            Ok(()) => {
+                let (node, group) = (self.shared.id(), self.shared.group);
+                warn!(%node, %group, ?stalled, ?to, "the store makes no progress: handing leadership over");
+            }
+            Err(why) => self.step_down_if_stalled(&why),
+        }
+        self.run_actions();
+    }
+
+    /// Steps down if the transfer that ended was caused by a stalled store and this node still leads.
+    fn step_down_if_stalled(&mut self, why: &dyn Display) {
+        if self.disk.transfer_ended(self.raft.role()) {
+            let (node, group) = (self.shared.id(), self.shared.group);
+            error!(%node, %group, %why, "the store makes no progress, and leadership can't be handed over: stepping down");
+            self.step(Input::StepDown);
+        }
+    }
+
+    /// Returns the reachable voter with the longest matching log.
+    fn successor(&self) -> Option<NodeId> {
+        let membership = self.raft.membership();
+        let peers = self.raft.progress().filter(|peer| membership.is_voter(peer.id));
+        let reachable = peers.filter(|peer| !self.unreachable.contains(&peer.id));
+        reachable.max_by_key(|peer| peer.match_index).map(|peer| peer.id)
+    }
+
+    fn transfer_ended(&mut self) {
+        // If this node still leads afterwards, the handover tries the next candidate.
+        if let Some(stopping) = &mut self.stopping
+            && let Handover::Running(to) = stopping.handover
+        {
+            self.unreachable.extend(to);
+            stopping.handover = Handover::Due;
+        }
+        self.step_down_if_stalled(&"the others have not caught up");
+    }
+
+    /// Reports the members that are already unreachable, at startup and after a membership change. The transport
+    /// does not repeat such reports, and a leader would wait for those peers before it quiesces. Later reports
+    /// are queued in the inbox, so the newest one wins.
+    fn sync_unreachable(&mut self) {
+        let me = self.shared.id();
+        let others = self.raft.membership().members().into_iter().filter(|peer| *peer != me);
+        for peer in self.shared.host.groups.unreachable_among(others) {
+            self.peer_unreachable(peer);
+        }
+    }
+
+    fn peer_unreachable(&mut self, peer: NodeId) {
+        self.unreachable.insert(peer);
+        self.step(Input::Unreachable { peer });
+        let handover = self.stopping.as_ref().map(|stopping| stopping.handover);
+        if handover == Some(Handover::Running(Some(peer))) {
+            self.step(Input::AbortTransfer);
+        }
+    }
+
+    fn peer_reachable(&mut self, peer: NodeId) {
+        self.unreachable.remove(&peer);
+        self.step(Input::Reachable { peer });
+    }
+
+    /// Publishes changes of leadership and progress to their watchers.
     fn publish(&self) {
         let leadership = Leadership::of(&self.raft);
         if update(&self.shared.leadership, leadership) {
-            self.shared.led.notify_waiters();
+            self.shared.leader_changed.notify_waiters();
         }
         update(&self.shared.progress, Progress::of(&self.raft, self.applied));
     }
 
-    /// A shutdown waits for what is under way; everything else is over at once.
+    /// Begins to stop. A graceful shutdown waits for pending requests; any other reason stops the node at
+    /// once.
     fn stop(&mut self, why: StopReason) {
         let drain = if why == StopReason::Shutdown { self.drain_timeout } else { Duration::ZERO };
         let until = self.now.plus(u64::try_from(drain.as_micros()).unwrap_or(u64::MAX));
         let failed = matches!(why, StopReason::Storage(_) | StopReason::Restore { .. });
-        let handover = Handover::before(&why);
+        let handover = if why == StopReason::Shutdown { Handover::Due } else { Handover::Done };
         match &mut self.stopping {
-            // Dropping the handle hurries a shutdown that nobody waits for, and does not rename it.
+            // Dropping the last handle cuts a shutdown short only if no caller awaits it. The reason stays
+            // the same.
             Some(_) if why == StopReason::Dropped && self.shared.ended.receiver_count() > 0 => {}
             Some(stopping) if why == StopReason::Dropped => stopping.until = until,
-            // Asked again, it takes no longer, and goes on with handing over; and what has failed meanwhile is why.
+            // A repeated shutdown changes nothing: not the deadline, the handover or an earlier failure.
             Some(_) if why == StopReason::Shutdown => {}
             stopping => *stopping = Some(Stopping { why, until, handover }),
         }
         if failed {
-            // While it can still speak.
+            // Resign first, because a failed core sends nothing.
             self.resign();
             self.step(Input::StorageFailed);
         }
     }
 
-    fn is_over(&self) -> Option<StopReason> {
+    /// Starts the handover of a stopping leader once its requests have drained.
+    fn advance_handover(&mut self) {
+        let due = self.stopping.as_ref().is_some_and(|stopping| stopping.handover == Handover::Due);
+        if !due || !self.is_drained() {
+            return;
+        }
+        self.set_handover(Handover::Done);
+        if self.raft.role() != RoleKind::Leader {
+            return;
+        }
+        let Some(to) = self.successor() else {
+            return debug!(node = %self.shared.id(), group = %self.shared.group, "nobody to hand leadership over to");
+        };
+        let token = self.next_token();
+        match self.raft.step(self.now, Input::TransferLeadership { token, to: Some(to) }) {
+            Ok(()) => self.set_handover(Handover::Running(Some(to))),
+            Err(Rejected::Transferring { .. }) => self.set_handover(Handover::Running(None)),
+            Err(_) => {}
+        }
+        self.run_actions();
+    }
+
+    const fn set_handover(&mut self, handover: Handover) {
+        if let Some(stopping) = &mut self.stopping {
+            stopping.handover = handover;
+        }
+    }
+
+    /// Wakes quiescent followers before a leader stops, so that they time out and elect another. The process may
+    /// live on, in which case no transport would report the loss. Active followers are not affected.
+    ///
+    /// This needs no durable write, so it also works after the store has failed.
+    fn resign(&mut self) {
+        if self.raft.role() == RoleKind::Leader && !self.raft.config().quiesce_after.is_zero() {
+            self.step(Input::StepDown);
+            self.run_actions();
+        }
+    }
+
+    /// Returns whether no request waits for the core. Reads that wait for a given index do not count, because
+    /// that index may be reached only under the next leader.
+    fn is_drained(&self) -> bool {
+        self.proposals.is_empty() && self.reads.is_drained() && self.admin.is_empty()
+    }
+
+    /// Returns the stop reason once a stopping node is idle or out of time.
+    fn finished(&self) -> Option<StopReason> {
         let stopping = self.stopping.as_ref()?;
-        let here = self.is_drained() && self.reads.at_least.is_empty() && self.handed <= self.applied;
-        let answered = here && !self.shared.has_elsewhere();
-        let idle = answered && stopping.handover == Handover::Over;
+        let local = self.is_drained() && self.reads.is_empty() && self.submitted <= self.applied;
+        let answered = local && !self.shared.is_forwarding();
+        let idle = answered && stopping.handover == Handover::Done;
         (idle || stopping.until <= self.now).then(|| stopping.why.clone())
     }
 
-    /// Nobody is left waiting.
+    /// Fails every pending request.
     fn resolve_all(&mut self, why: &StopReason) {
         let stopped = Stopped { why: why.clone() };
         for answer in self.proposals.take_all() {
             answer.send(Err(Refusal::Unknown(stopped.to_string())));
         }
-        self.abandon_controls(&stopped.to_string());
-        let Reads { waiting, at_least, .. } = &mut self.reads;
-        for read in [waiting, at_least].into_iter().flat_map(std::mem::take).flat_map(|(_, reads)| reads) {
+        self.admin.abandon(&stopped.to_string());
+        for read in self.reads.take_all() {
             read.refuse(Refusal::Stopped(stopped.clone()));
         }
         self.snapshots.stop(&stopped);
-        self.lanes.quit.store(true, Relaxed);
+        self.queues.quit.store(true, Relaxed);
     }
 }
 
-impl<S> Reads<S> {
-    pub(crate) const fn new() -> Self {
-        Self { next: FIRST_READ, asked: None, waiting: BTreeMap::new(), at_least: BTreeMap::new() }
-    }
-
-    pub(crate) const fn take_token(&mut self) -> Token {
-        self.next += 1;
-        Token(self.next)
-    }
-
-    /// None waits but for an index.
-    pub(crate) fn is_drained(&self) -> bool {
-        self.waiting.is_empty()
-    }
-
-    fn remove(&mut self, token: Token) -> Option<Vec<Box<dyn Reading<S>>>> {
-        self.asked.take_if(|asked| *asked == token);
-        self.waiting.remove(&token).or_else(|| self.at_least.remove(&token))
-    }
-
-    /// Drops those that nobody waits for. Returns the names of questions that may wait for ever and have none left. Those for a
-    /// read index go on without: the next would have to wait for as much, and the answer of this one finds nobody.
-    fn let_go(&mut self) -> Vec<Token> {
-        self.waiting.retain(|_, reads| {
-            reads.retain(|read| !read.is_closed());
-            !reads.is_empty()
-        });
-        let left = self.at_least.iter_mut().filter_map(|(token, reads)| {
-            reads.retain(|read| !read.is_closed());
-            reads.is_empty().then_some(*token)
-        });
-        left.collect()
-    }
-}
-
-/// How many brief things a driver may do at each turn in the runtime that this is called in.
-pub(crate) fn brief_each() -> usize {
-    match Handle::current().runtime_flavor() {
-        RuntimeFlavor::CurrentThread => BRIEF_ALONE,
-        _ => BRIEF,
-    }
-}
-
-/// Sleeps until something waits in the inbox or the alarm rings.
-async fn wait<S: StateMachine>(inbox: &Inbox<S>, gathering: Gathering, alarm: &mut Alarm) {
-    poll_fn(|context| match inbox.poll(context, gathering) {
+/// Waits until the inbox has work or the timer fires.
+async fn wait<S: StateMachine>(inbox: &Inbox<S>, hold: Hold, timer: &mut Timer) {
+    poll_fn(|context| match inbox.poll(context, hold) {
         Poll::Ready(()) => Poll::Ready(()),
-        Poll::Pending => alarm.poll(context),
+        Poll::Pending => timer.poll(context),
     })
     .await;
 }
 
-/// Tells those who watch, if it is something new; says whether it is.
+/// Sends `now` if it differs from the current value. Returns whether it did.
 fn update<T: PartialEq>(watched: &watch::Sender<T>, now: T) -> bool {
     watched.send_if_modified(|before| {
         let changed = *before != now;
         *before = now;
         changed
     })
-}
-
-/// How many of these go into one batch.
-fn batch_len<R>(proposals: &[Proposed<R>], max_bytes: usize) -> usize {
-    let mut bytes = 0;
-    let fits = proposals.iter().take_while(|proposed| {
-        bytes += ENTRY_HEADER + proposed.command.len();
-        bytes <= max_bytes
-    });
-    fits.count().max(1)
 }

@@ -1,4 +1,4 @@
-//! The core as the driver holds it: with whoever takes down what it is told and when it is asked.
+//! Wraps the core so that the flight recorder sees every input and poll.
 
 use std::ops::Deref;
 
@@ -7,14 +7,14 @@ use quorate_core::{Action, Input, Instant, Raft, Rejected};
 #[cfg(feature = "record")]
 use crate::telemetry::record::Recorder;
 
-/// A [`Raft`], and maybe a recorder. All that changes the core, or that depends on when it is done, goes through here.
-pub(crate) struct Recorded {
+/// A [`Raft`] with an optional recorder. Every mutation of the core goes through this type.
+pub(crate) struct RecordedRaft {
     raft: Raft,
     #[cfg(feature = "record")]
     recorder: Option<Recorder>,
 }
 
-impl Recorded {
+impl RecordedRaft {
     pub(crate) const fn new(raft: Raft, #[cfg(feature = "record")] recorder: Option<Recorder>) -> Self {
         Self {
             raft,
@@ -23,7 +23,7 @@ impl Recorded {
         }
     }
 
-    // Inlined as the core's own is: so only the code for that input is run.
+    // Inlined like `Raft::step`, so that each call site keeps only the code for its input.
     #[inline(always)]
     pub(crate) fn step(&mut self, now: Instant, input: Input) -> Result<(), Rejected> {
         #[cfg(feature = "record")]
@@ -33,7 +33,7 @@ impl Recorded {
         self.raft.step(now, input)
     }
 
-    /// The next thing to do.
+    /// Returns the core's next action.
     #[inline]
     pub(crate) fn poll(&mut self) -> Option<Action> {
         let action = self.raft.poll();
@@ -49,8 +49,8 @@ impl Recorded {
 }
 
 #[cfg(feature = "record")]
-impl Recorded {
-    /// The node has come to its end: what there is of an end that should not be is kept.
+impl RecordedRaft {
+    /// Tells the recorder why the node stopped, so that it keeps the recording of a failure.
     pub(crate) const fn stopped(&mut self, why: &crate::types::error::StopReason) {
         if let Some(recorder) = &mut self.recorder {
             recorder.stopped(why);
@@ -58,8 +58,8 @@ impl Recorded {
     }
 }
 
-/// Looks change nothing.
-impl Deref for Recorded {
+/// Read-only access needs no recording.
+impl Deref for RecordedRaft {
     type Target = Raft;
 
     fn deref(&self) -> &Raft {

@@ -1,43 +1,47 @@
-//! What is said and given back when a node's driver ends.
+//! The shutdown guard: publishes why a node stopped and releases its group.
 
 use std::sync::Arc;
 
 use quorate_core::StateMachine;
 use tracing::{error, info};
 
-use crate::{types::error::{StopReason, Stopped}, host::{self, Host, NoPlace, Place}, request::Shared};
+use crate::{
+    host::{self, GroupSlot, Host, SlotError},
+    request::Shared,
+    types::error::{StopReason, Stopped},
+};
 
-/// Says that the node has stopped, however its driver ends: also when its runtime drops it, before it ever ran even. And
-/// gives back what it had at its host.
-pub(crate) struct LastWord<S: StateMachine> {
+/// Publishes the stop reason and releases the group's slot at the host, however the driver ends. That
+/// includes the runtime dropping the driver before it has run.
+pub(crate) struct ShutdownGuard<S: StateMachine> {
     shared: Arc<Shared<S>>,
-    pub(crate) why: StopReason,
-    /// It was a node, for a while.
+    pub(super) why: StopReason,
+    /// Whether startup completed.
     opened: bool,
-    /// What arrives finds it there.
-    place: Option<Place>,
-    /// The host, if it is there for this node alone.
+    /// The group's entry in the host's table.
+    slot: Option<GroupSlot>,
+    /// The host, if it was created for this node alone.
     own: Option<Host>,
 }
 
-impl<S: StateMachine> LastWord<S> {
-    pub(crate) const fn new(shared: Arc<Shared<S>>, place: Place, own: Option<Host>) -> Self {
-        Self { shared, why: StopReason::Died, opened: false, place: Some(place), own }
+impl<S: StateMachine> ShutdownGuard<S> {
+    pub(crate) const fn new(shared: Arc<Shared<S>>, slot: GroupSlot, own: Option<Host>) -> Self {
+        Self { shared, why: StopReason::Died, opened: false, slot: Some(slot), own }
     }
 
-    /// What arrives is taken in from now on.
-    pub(crate) fn open(&mut self) -> Result<(), NoPlace> {
-        self.place.as_ref().ok_or(NoPlace::Closed)?.open(self.shared.clone())?;
+    /// Starts routing the group's traffic to the node.
+    pub(crate) fn open(&mut self) -> Result<(), SlotError> {
+        self.slot.as_ref().ok_or(SlotError::Closed)?.open(self.shared.clone())?;
         self.opened = true;
         Ok(())
     }
 
-    /// Routes the group's traffic to `port` until the node opens.
-    pub(crate) fn route_to(&self, port: Arc<dyn host::Port>) -> Result<(), NoPlace> {
-        self.place.as_ref().ok_or(NoPlace::Closed)?.open(port)
+    /// Routes the group's traffic to `handle` until the node opens.
+    pub(super) fn route_to(&self, handle: Arc<dyn host::GroupHandle>) -> Result<(), SlotError> {
+        self.slot.as_ref().ok_or(SlotError::Closed)?.open(handle)
     }
 
-    pub(crate) fn say(&self) {
+    pub(super) fn announce(&self) {
         let stopped = Stopped { why: self.why.clone() };
         let (node, group, why) = (self.shared.id(), self.shared.group, &self.why);
         self.shared.inbox.close(&stopped);
@@ -46,14 +50,14 @@ impl<S: StateMachine> LastWord<S> {
             let stopped = known.get_or_insert(stopped);
             if first {
                 self.shared.recent.stop(stopped.clone());
-                if let Some(online) = self.shared.online.get() {
-                    online.stop();
+                if let Some(detector) = self.shared.detector.get() {
+                    detector.stop();
                 }
             }
             first
         });
         match why {
-            // Why a start has failed, whoever wanted it learns.
+            // A startup error is returned to the caller instead of logged.
             _ if !first || !self.opened => {}
             StopReason::Shutdown | StopReason::Dropped => info!(%node, %group, %why, "stopped"),
             StopReason::Storage(_)
@@ -66,19 +70,19 @@ impl<S: StateMachine> LastWord<S> {
         }
     }
 
-    /// Nothing of this life is written or delivered any more.
+    /// Stops writes and deliveries for this incarnation.
     fn leave(&mut self) {
-        if let Some(place) = self.place.take() {
-            if let Some(lanes) = self.shared.host.lanes() {
-                drop(lanes.writes.send(host::Job::Close { group: self.shared.group }));
+        if let Some(slot) = self.slot.take() {
+            if let Some(queues) = self.shared.host.queues() {
+                drop(queues.writes.send(host::Job::Close { group: self.shared.group }));
             }
-            // After that: another life, if there is one, begins behind it.
-            drop(place);
+            // Free the slot last, so that the next incarnation's `Open` is queued behind the `Close`.
+            drop(slot);
         }
     }
 
-    /// Its threads have ended. Ends the host as well, if that is its own.
-    pub(crate) async fn let_go(mut self) {
+    /// Releases the group after its threads have ended, and closes the host if the node owns it.
+    pub(super) async fn release(mut self) {
         self.leave();
         if let Some(host) = self.own.take() {
             host.shared.close().await;
@@ -86,9 +90,9 @@ impl<S: StateMachine> LastWord<S> {
     }
 }
 
-impl<S: StateMachine> Drop for LastWord<S> {
+impl<S: StateMachine> Drop for ShutdownGuard<S> {
     fn drop(&mut self) {
-        self.say();
+        self.announce();
         self.leave();
         self.shared.ended.send_replace(true);
     }

@@ -1,4 +1,4 @@
-//! Wakes the driver when the core wants to hear that time has passed.
+//! Wakes the driver at its next deadline.
 
 use std::{
     future::Future,
@@ -12,20 +12,20 @@ use tokio::time::{self, Sleep};
 
 use crate::exec::clock::Clock;
 
-/// One timer, set anew only when it must ring earlier or has rung: a follower's deadline moves away with every message,
-/// and to ring once too early costs less than to move the timer each time.
-pub(crate) struct Alarm {
+/// A timer that is reset only if it has fired or must fire earlier. A follower's deadline moves later with
+/// every message, and one early wakeup is cheaper than a reset per message.
+pub(crate) struct Timer {
     clock: Clock,
     sleep: Pin<Box<Sleep>>,
     set_for: Option<Instant>,
 }
 
-impl Alarm {
+impl Timer {
     pub(crate) fn new(clock: Clock) -> Self {
         Self { clock, sleep: Box::pin(time::sleep(Duration::ZERO)), set_for: None }
     }
 
-    /// Rings at `deadline`, or before.
+    /// Makes the timer fire at `deadline` or earlier.
     pub(crate) fn set(&mut self, deadline: Option<Instant>) {
         let Some(deadline) = deadline else { return };
         if self.set_for.is_none_or(|set_for| deadline < set_for) {
@@ -35,7 +35,7 @@ impl Alarm {
         }
     }
 
-    /// Ready when it rings.
+    /// Returns `Ready` when the timer fires.
     pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.set_for.is_none() || self.sleep.as_mut().poll(context).is_pending() {
             return Poll::Pending;

@@ -1,12 +1,11 @@
-//! Who waits for which token.
+//! Maps proposal tokens to their proposers.
 
 use std::collections::VecDeque;
 
 use quorate_core::{Token, Tokens};
 
-/// The proposers that wait, by token. Tokens are given out in order and proposals are resolved in the order of the
-/// log, so a queue does what a map would: the front is what is oldest. It is as long as there are proposals without
-/// an outcome.
+/// Waiting proposers by token. Tokens are consecutive and proposals resolve in log order, so a queue replaces
+/// a map. Its length is bounded by the number of pending proposals.
 #[derive(Debug)]
 pub(crate) struct Waiters<W> {
     first: u64,
@@ -22,17 +21,18 @@ impl<W> Waiters<W> {
         self.slots.is_empty()
     }
 
-    /// The token that the next one gets.
+    /// Returns the token of the next waiter.
     pub(crate) fn next(&self) -> Token {
         Token(self.first + self.slots.len() as u64)
     }
 
-    /// Adds these, with tokens from [`Waiters::next`] on.
+    /// Appends waiters, with consecutive tokens from [`Waiters::next`].
     pub(crate) fn extend(&mut self, waiters: impl IntoIterator<Item = W>) {
         self.slots.extend(waiters.into_iter().map(Some));
     }
 
-    /// Hands those with these tokens to `each`, with their place in `tokens`; whoever isn't there is passed over.
+    /// Removes the waiters for `tokens` and passes each to `each` with its offset in `tokens`. Skips missing
+    /// ones.
     pub(crate) fn take(&mut self, tokens: Tokens, mut each: impl FnMut(u64, W)) {
         for (place, token) in tokens.iter().enumerate() {
             let Some(at) = token.0.checked_sub(self.first) else { continue };
@@ -47,7 +47,7 @@ impl<W> Waiters<W> {
         }
     }
 
-    /// All of them; nobody waits any more.
+    /// Removes all waiters.
     pub(crate) fn take_all(&mut self) -> impl Iterator<Item = W> {
         self.first += self.slots.len() as u64;
         std::mem::take(&mut self.slots).into_iter().flatten()

@@ -1,4 +1,4 @@
-//! Work that takes long and that nobody waits for but the group itself: it gives way to all else on the machine.
+//! Runs long, CPU-bound work on a low-priority thread.
 
 use std::thread;
 
@@ -15,7 +15,7 @@ impl Runner {
     /// that can be said of one thread. Commits go on beside it, of other groups and of other nodes on this machine.
     ///
     /// A thread can't take its old priority back without privileges: so none is lent for this that has other things to do.
-    pub(crate) fn giving_way<T: Send>(&self, name: &str, mut work: impl FnMut() -> T + Send) -> T {
+    pub(crate) fn at_low_priority<T: Send>(&self, name: &str, mut work: impl FnMut() -> T + Send) -> T {
         let runtime = match self {
             Self::Threads(runtime) => runtime,
             #[cfg(feature = "virtual-time")]
@@ -26,7 +26,7 @@ impl Runner {
             let builder = thread::Builder::new().name(name.to_owned());
             let started = builder.spawn_scoped(scope, || {
                 let _as_the_caller = runtime.enter();
-                give_way();
+                lower_priority();
                 done = Some(work());
             });
             if let Err(error) = started {
@@ -38,7 +38,7 @@ impl Runner {
 }
 
 /// Elsewhere than on Linux it would be the whole process that does.
-fn give_way() {
+fn lower_priority() {
     #[cfg(target_os = "linux")]
     {
         use rustix::process::{getpriority_process, setpriority_process};
@@ -59,7 +59,7 @@ mod tests {
         let runner = Runner::Threads(tokio::runtime::Handle::current());
         let (caller, before) = (thread::current().id(), nice());
         let mut done = 0;
-        let there = runner.giving_way("gives-way", || {
+        let there = runner.at_low_priority("gives-way", || {
             done += 1;
             tokio::runtime::Handle::current().spawn(async {});
             (thread::current().id(), nice())

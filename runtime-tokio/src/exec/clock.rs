@@ -1,4 +1,4 @@
-//! The driver's clock.
+//! The driver's monotonic clock.
 
 use quorate_core::Instant;
 use rustix::time::{ClockId, clock_gettime};

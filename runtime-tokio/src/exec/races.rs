@@ -1,12 +1,11 @@
-//! What threads do to each other, in many orders. Each test in the modules of this name is a few threads that shuttle runs one
-//! at a time, in orders drawn from a seed, changing over wherever one touches what they share ([`crate::exec::sync`]). If all of
-//! them wait that is a failure, too: so a wake-up that is lost is seen.
+//! The harness for the concurrency tests in the `races` modules.
 //!
-//! What this can't see: the orders that weak memory adds. All that matters here is shared under locks, or is one atomic
-//! number by itself.
+//! Shuttle runs a test's threads one at a time in seeded random orders, and switches at every use of
+//! [`crate::exec::sync`]. A deadlock fails the test, so lost wakeups are found. Weak memory orderings are not
+//! modelled; the state under test is behind locks or in single atomics.
 //!
-//! A failure prints its schedule, for `shuttle::replay`. With `RACES=100000` in the environment so many orders are tried
-//! instead of those of every day, and others each time.
+//! A failure prints its schedule for `shuttle::replay`. Set `RACES=100000` to try that many fresh orders
+//! instead of the fixed ones.
 
 use shuttle::{
     Config, Runner,

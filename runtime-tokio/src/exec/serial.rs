@@ -1,5 +1,5 @@
-//! Queues that are worked off in order, each by one worker at a time: on a thread of its own, on the runtime's threads for
-//! work that blocks, or on the runtime itself.
+//! Serial executors: FIFO queues with one worker each. The worker runs on a dedicated thread, on tokio's
+//! blocking pool, or as a task in virtual time.
 
 use std::{
     collections::VecDeque,
@@ -19,37 +19,37 @@ use tokio::{
 
 use super::sync::{Condvar, Mutex, MutexGuard, thread};
 
-/// Works off what is in a lane.
+/// Runs the jobs of one executor.
 pub(crate) trait Worker<J>: Send + 'static {
-    /// Does all of these, in order. `Break`: it is at its end, and nothing more is taken.
+    /// Runs all of `jobs` in order. `Break` ends the executor.
     fn work(&mut self, jobs: &mut VecDeque<J>) -> ControlFlow<()>;
 
-    /// Is this done in less time than it takes to wake a thread for it? See [`Sender::send_or_do`].
-    fn is_brief(&self, _job: &J) -> bool {
+    /// Returns whether `job` takes less time than waking a thread. See [`Sender::send_or_run`].
+    fn can_run_inline(&self, _job: &J) -> bool {
         false
     }
 
-    /// For how long nothing must have come before [`Worker::rest`]; `None`: it never rests. In a lane that borrows its threads
-    /// none does.
-    fn quiet(&self) -> Option<Duration> {
+    /// How long the queue must be empty before [`Worker::on_idle`] is called; `None` for never. Pooled
+    /// executors never call it.
+    fn idle_after(&self) -> Option<Duration> {
         None
     }
 
-    /// Nothing has come for a while.
-    fn rest(&mut self) -> ControlFlow<()> {
+    /// Called once after the queue has been empty for [`Worker::idle_after`].
+    fn on_idle(&mut self) -> ControlFlow<()> {
         ControlFlow::Continue(())
     }
 }
 
-/// Where the work is done.
+/// Where blocking work runs.
 #[derive(Clone)]
 pub(crate) enum Runner {
     /// On threads.
     Threads(Handle),
-    /// As tasks of the runtime: for tests in which time is virtual and chance is a seed. How long something takes is asked of
-    /// this.
+    /// As tasks, for deterministic tests in virtual time. The function gives the duration of each piece of
+    /// work.
     #[cfg(feature = "virtual-time")]
-    Inline(Handle, Pace),
+    Inline(Handle, WorkDuration),
 }
 
 impl fmt::Debug for Runner {
@@ -62,39 +62,39 @@ impl fmt::Debug for Runner {
     }
 }
 
-/// How long the next piece of work of this kind takes.
+/// Returns how long the next piece of work of a kind takes.
 #[cfg(feature = "virtual-time")]
-pub(crate) type Pace = Arc<dyn Fn(Kind) -> Duration + Send + Sync>;
+pub(crate) type WorkDuration = Arc<dyn Fn(Kind) -> Duration + Send + Sync>;
 
-/// What is done in a lane.
+/// A kind of blocking work.
 #[cfg_attr(
     not(feature = "virtual-time"),
-    expect(unreachable_pub, reason = "told to whoever sets a pace alone")
+    expect(unreachable_pub, reason = "exported with virtual time only")
 )]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Kind {
     /// Commits of the store.
     Store,
-    /// Questions to the log.
+    /// Reads of the log.
     Read,
     /// The state machine's commands and reads.
     Apply,
 }
 
-/// How much a lane is used.
+/// Which thread an executor runs on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Use {
-    /// Nearly always: it has a thread of its own.
-    Steady,
-    /// Now and then, as one of very many: it borrows a thread.
-    Now,
+pub(crate) enum ThreadUse {
+    /// Its own thread, for an executor that is almost always busy.
+    Dedicated,
+    /// A thread from the blocking pool, for one of many executors that are mostly idle.
+    Pooled,
 }
 
 impl Runner {
-    /// Does something that blocks, and waits for it. Given up, it is done all the same.
+    /// Runs blocking work and waits for it. The work completes even if the future is dropped.
     ///
     /// # Errors
-    /// If it panics, or the runtime is being shut down: says so.
+    /// If the work panics or the runtime is shutting down.
     pub(crate) async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -106,62 +106,68 @@ impl Runner {
         }
     }
 
-    /// Starts a lane. The worker is dropped when all of its senders have been, after what they sent was done; or at its end.
-    pub(crate) fn lane<J: Send + 'static>(
+    /// Starts a serial executor. The worker is dropped when it returns `Break`, or when all senders are gone
+    /// and their jobs have run.
+    pub(crate) fn spawn_serial<J: Send + 'static>(
         &self,
         name: impl FnOnce() -> String,
-        #[cfg_attr(not(feature = "virtual-time"), expect(unused_variables, reason = "only for its pace"))]
+        #[cfg_attr(
+            not(feature = "virtual-time"),
+            expect(unused_variables, reason = "only used in virtual time")
+        )]
         kind: Kind,
-        usage: Use,
+        usage: ThreadUse,
         worker: impl Worker<J>,
     ) -> io::Result<Sender<J>> {
         match (self, usage) {
-            (Self::Threads(_), Use::Steady) => {
-                let lane = Own::new(worker);
-                let own = lane.clone();
+            (Self::Threads(_), ThreadUse::Dedicated) => {
+                let executor = Dedicated::new(worker);
+                let own = executor.clone();
                 thread::Builder::new().name(name()).spawn(move || own.run())?;
-                Ok(Sender::new(lane))
+                Ok(Sender::new(executor))
             }
-            (Self::Threads(runtime), Use::Now) => Ok(Sender::new(Borrowed::new(worker, runtime.clone()))),
+            (Self::Threads(runtime), ThreadUse::Pooled) => {
+                Ok(Sender::new(Pooled::new(worker, runtime.clone())))
+            }
             #[cfg(feature = "virtual-time")]
-            (Self::Inline(runtime, pace), _) => {
-                let lane = Arc::new(Task { queue: Queue::new(), arrived: Notify::new() });
-                runtime.spawn(lane.clone().run(worker, kind, pace.clone()));
-                Ok(Sender::new(lane))
+            (Self::Inline(runtime, duration), _) => {
+                let executor = Arc::new(Task { queue: Queue::new(), arrived: Notify::new() });
+                runtime.spawn(executor.clone().run(worker, kind, duration.clone()));
+                Ok(Sender::new(executor))
             }
         }
     }
 }
 
-/// Puts jobs into a lane. When the last clone is dropped, the lane ends.
-pub(crate) struct Sender<J: Send + 'static>(Arc<Way<J>>);
+/// Submits jobs to an executor. Dropping the last clone ends the executor.
+pub(crate) struct Sender<J: Send + 'static>(Arc<SenderInner<J>>);
 
-struct Way<J: Send + 'static> {
-    lane: Arc<dyn Lane<J>>,
+struct SenderInner<J: Send + 'static> {
+    executor: Arc<dyn Executor<J>>,
 }
 
 impl<J: Send + 'static> Sender<J> {
-    fn new(lane: Arc<dyn Lane<J>>) -> Self {
-        Self(Arc::new(Way { lane }))
+    fn new(executor: Arc<dyn Executor<J>>) -> Self {
+        Self(Arc::new(SenderInner { executor }))
     }
 
-    /// Puts a job in; gives it back if the lane is at its end.
+    /// Queues a job, or returns it if the executor has ended.
     pub(crate) fn send(&self, job: J) -> Result<(), J> {
-        self.0.lane.clone().push(job)
+        self.0.executor.clone().push(job)
     }
 
-    /// The same; but a [brief](Worker::is_brief) job is done here and now, if the lane has nothing else to do. That saves waking its thread,
-    /// and waking whoever waits for it from there.
-    pub(crate) fn send_or_do(&self, job: J) -> Result<(), J> {
-        match self.0.lane.clone().stand_in(job) {
+    /// Like [`Sender::send`], but runs a [short](Worker::can_run_inline) job on the calling thread if the
+    /// executor is idle. That saves waking the worker, and the worker waking the caller.
+    pub(crate) fn send_or_run(&self, job: J) -> Result<(), J> {
+        match self.0.executor.clone().try_inline(job) {
             Some(job) => self.send(job),
             None => Ok(()),
         }
     }
 
-    /// How many jobs wait.
+    /// Returns the number of queued jobs.
     pub(crate) fn len(&self) -> usize {
-        self.0.lane.queue().lock().jobs.len()
+        self.0.executor.queue().lock().jobs.len()
     }
 }
 
@@ -171,73 +177,74 @@ impl<J: Send + 'static> Clone for Sender<J> {
     }
 }
 
-impl<J: Send + 'static> Drop for Way<J> {
+impl<J: Send + 'static> Drop for SenderInner<J> {
     fn drop(&mut self) {
-        self.lane.clone().close();
+        self.executor.clone().close();
     }
 }
 
-trait Lane<J>: Send + Sync {
+trait Executor<J>: Send + Sync {
     fn queue(&self) -> &Queue<J>;
     fn push(self: Arc<Self>, job: J) -> Result<(), J>;
-    /// Does a brief job in the worker's place, or gives it back.
-    fn stand_in(self: Arc<Self>, job: J) -> Option<J>;
-    /// Nothing more will come.
+    /// Runs a short job on the calling thread, or returns it.
+    fn try_inline(self: Arc<Self>, job: J) -> Option<J>;
+    /// Signals that no more jobs will be sent.
     fn close(self: Arc<Self>);
 }
 
-/// What waits in a lane.
+/// An executor's job queue.
 struct Queue<J> {
     state: Mutex<State<J>>,
 }
 
 struct State<J> {
     jobs: VecDeque<J>,
-    /// Somebody may still send.
+    /// At least one sender exists.
     open: bool,
-    /// The worker is gone, or has nothing more to do than to go.
-    over: bool,
-    /// The worker is at work, or will be in a moment; or somebody in its place.
+    /// The worker has ended or is about to.
+    ended: bool,
+    /// A job is running, or the worker has been woken.
     busy: bool,
-    /// Somebody is at work in the worker's place, which takes nothing meanwhile: what comes later is done later.
-    stood_in: bool,
+    /// A sender is running a job inline. The worker takes no jobs meanwhile, which preserves their order.
+    running_inline: bool,
 }
 
 impl<J> Queue<J> {
     fn new() -> Self {
-        let state = State { jobs: VecDeque::new(), open: true, over: false, busy: false, stood_in: false };
+        let state =
+            State { jobs: VecDeque::new(), open: true, ended: false, busy: false, running_inline: false };
         Self { state: Mutex::new(state) }
     }
 
     fn lock(&self) -> MutexGuard<'_, State<J>> {
-        // Nothing under the lock leaves the state half changed, even if it panics.
+        // A panic under the lock cannot leave the state inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Puts a job in. Says whether the worker has to be woken for it.
+    /// Queues a job. Returns whether the worker must be woken.
     fn push(&self, job: J) -> Result<bool, J> {
         let mut state = self.lock();
-        if state.over {
+        if state.ended {
             return Err(job);
         }
         state.jobs.push_back(job);
         Ok(!mem::replace(&mut state.busy, true))
     }
 
-    /// Says whether the worker has to be woken, to leave.
+    /// Returns whether the worker must be woken so that it can exit.
     fn close(&self) -> bool {
         let mut state = self.lock();
         state.open = false;
-        !state.over && !mem::replace(&mut state.busy, true)
+        !state.ended && !mem::replace(&mut state.busy, true)
     }
 
-    /// Takes all that waits into `jobs`, which is empty.
+    /// Moves all queued jobs into `jobs`, which must be empty.
     fn take(&self, jobs: &mut VecDeque<J>) -> Taken {
         let mut state = self.lock();
-        if state.over {
+        if state.ended {
             return Taken::End;
         }
-        if state.stood_in {
+        if state.running_inline {
             return Taken::Nothing;
         }
         if !state.jobs.is_empty() {
@@ -248,47 +255,49 @@ impl<J> Queue<J> {
         if state.open {
             Taken::Nothing
         } else {
-            state.over = true;
+            state.ended = true;
             Taken::End
         }
     }
 
-    /// Does a brief job in the place of the worker, which is kept here, if that has nothing to do; else gives the job back. Says as well
-    /// whether the worker has to be woken now.
-    fn stand_in<W: Worker<J>>(&self, worker: &Mutex<Option<W>>, job: J) -> (Option<J>, bool) {
+    /// Runs a short job inline if the executor is idle, and otherwise returns it. Also returns whether the
+    /// worker must be woken.
+    fn try_inline<W: Worker<J>>(&self, worker: &Mutex<Option<W>>, job: J) -> (Option<J>, bool) {
         let mut state = self.lock();
-        if state.busy || state.over {
+        if state.busy || state.ended {
             return (Some(job), false);
         }
-        (state.busy, state.stood_in) = (true, true);
+        (state.busy, state.running_inline) = (true, true);
         drop(state);
-        let (job, ended) = do_brief(worker, job);
+        let (job, ended) = run_inline(worker, job);
         let mut state = self.lock();
-        state.stood_in = false;
-        state.over |= ended;
-        // For what has come meanwhile, or to go.
-        state.busy = state.over || !state.open || !state.jobs.is_empty();
+        state.running_inline = false;
+        state.ended |= ended;
+        // Wake the worker for jobs that arrived meanwhile, or so that it can exit.
+        state.busy = state.ended || !state.open || !state.jobs.is_empty();
         (job, state.busy)
     }
 
-    /// The worker is at its end. What waits is dropped, outside of the lock: whoever waits for it may do anything then.
+    /// Ends the queue. Jobs are dropped outside the lock, because their destructors may run arbitrary code.
     fn end(&self) {
         let mut state = self.lock();
-        state.over = true;
+        state.ended = true;
         let waiting = mem::take(&mut state.jobs);
         drop(state);
         drop(waiting);
     }
 }
 
-/// Gives the job back if it isn't brief, or if the worker's thread has not let go of it yet; and says whether the worker is at its end.
-fn do_brief<J, W: Worker<J>>(worker: &Mutex<Option<W>>, job: J) -> (Option<J>, bool) {
+/// Returns the job if it is not short or the worker's thread still holds the worker. Also returns whether the
+/// worker has ended.
+fn run_inline<J, W: Worker<J>>(worker: &Mutex<Option<W>>, job: J) -> (Option<J>, bool) {
     let Ok(mut slot) = worker.try_lock() else { return (Some(job), false) };
     let Some(worker) = slot.as_mut() else { return (Some(job), false) };
-    // As on the worker's thread, a panic is that of the worker, and not of whoever sends.
-    // One that rests has to know when it had something to do.
-    let brief = catch_unwind(AssertUnwindSafe(|| worker.quiet().is_none() && worker.is_brief(&job)));
-    if !brief.unwrap_or_default() {
+    // A panic belongs to the worker, not to the sender. A worker with an idle callback never runs inline,
+    // because its thread must see every job.
+    let inline =
+        catch_unwind(AssertUnwindSafe(|| worker.idle_after().is_none() && worker.can_run_inline(&job)));
+    if !inline.unwrap_or_default() {
         return (Some(job), false);
     }
     let mut jobs = VecDeque::from([job]);
@@ -302,46 +311,46 @@ enum Taken {
     End,
 }
 
-/// Ends its queue with the worker, also when that panics.
-struct Ends<'a, J>(&'a Queue<J>);
+/// Ends the queue when the worker exits or panics.
+struct QueueGuard<'a, J>(&'a Queue<J>);
 
-impl<J> Drop for Ends<'_, J> {
+impl<J> Drop for QueueGuard<'_, J> {
     fn drop(&mut self) {
         self.0.end();
     }
 }
 
-/// Drops a worker, also when it panics: on its own thread, for that may take long.
-struct Goes<'a, W>(&'a Mutex<Option<W>>);
+/// Drops the worker when it exits or panics. This happens on the worker's thread, because it may be slow.
+struct WorkerGuard<'a, W>(&'a Mutex<Option<W>>);
 
-impl<W> Drop for Goes<'_, W> {
+impl<W> Drop for WorkerGuard<'_, W> {
     fn drop(&mut self) {
         drop(locked(self.0).take());
     }
 }
 
-/// One that has panicked is used for nothing more than to be dropped.
+/// A worker that has panicked is only ever dropped.
 fn locked<W>(worker: &Mutex<Option<W>>) -> MutexGuard<'_, Option<W>> {
     worker.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A lane with a thread of its own.
-struct Own<J, W> {
+/// An executor with its own thread.
+struct Dedicated<J, W> {
     queue: Queue<J>,
     worker: Mutex<Option<W>>,
     arrived: Condvar,
 }
 
-impl<J: Send, W: Worker<J>> Own<J, W> {
+impl<J: Send, W: Worker<J>> Dedicated<J, W> {
     fn new(worker: W) -> Arc<Self> {
         Arc::new(Self { queue: Queue::new(), worker: Mutex::new(Some(worker)), arrived: Condvar::new() })
     }
 
     fn run(&self) {
-        let _goes = Goes(&self.worker);
-        let _ends = Ends(&self.queue);
+        let _worker_guard = WorkerGuard(&self.worker);
+        let _queue_guard = QueueGuard(&self.queue);
         let mut jobs = VecDeque::new();
-        let mut rested = true;
+        let mut idle = true;
         loop {
             let taken = self.queue.take(&mut jobs);
             let mut slot = locked(&self.worker);
@@ -349,17 +358,17 @@ impl<J: Send, W: Worker<J>> Own<J, W> {
             let done = match taken {
                 Taken::End => return,
                 Taken::Jobs => {
-                    rested = false;
+                    idle = false;
                     worker.work(&mut jobs)
                 }
                 Taken::Nothing => {
-                    let quiet = worker.quiet().filter(|_| !rested);
+                    let idle_after = worker.idle_after().filter(|_| !idle);
                     drop(slot);
-                    if self.wait(quiet) {
+                    if self.wait(idle_after) {
                         continue;
                     }
-                    rested = true;
-                    locked(&self.worker).as_mut().map_or(ControlFlow::Break(()), W::rest)
+                    idle = true;
+                    locked(&self.worker).as_mut().map_or(ControlFlow::Break(()), W::on_idle)
                 }
             };
             if done.is_break() {
@@ -368,21 +377,22 @@ impl<J: Send, W: Worker<J>> Own<J, W> {
         }
     }
 
-    /// Until something has come, or for so long; says whether something has.
-    fn wait(&self, quiet: Option<Duration>) -> bool {
-        let waits =
-            |state: &mut State<J>| state.stood_in || (state.jobs.is_empty() && state.open && !state.over);
+    /// Waits for a job, for at most `idle_after`. Returns `false` on timeout.
+    fn wait(&self, idle_after: Option<Duration>) -> bool {
+        let waits = |state: &mut State<J>| {
+            state.running_inline || (state.jobs.is_empty() && state.open && !state.ended)
+        };
         let state = self.queue.lock();
-        let Some(quiet) = quiet else {
+        let Some(idle_after) = idle_after else {
             drop(self.arrived.wait_while(state, waits));
             return true;
         };
-        let waited = self.arrived.wait_timeout_while(state, quiet, waits);
+        let waited = self.arrived.wait_timeout_while(state, idle_after, waits);
         waited.is_ok_and(|(_, elapsed)| !elapsed.timed_out())
     }
 }
 
-impl<J: Send, W: Worker<J>> Lane<J> for Own<J, W> {
+impl<J: Send, W: Worker<J>> Executor<J> for Dedicated<J, W> {
     fn queue(&self) -> &Queue<J> {
         &self.queue
     }
@@ -394,8 +404,8 @@ impl<J: Send, W: Worker<J>> Lane<J> for Own<J, W> {
         Ok(())
     }
 
-    fn stand_in(self: Arc<Self>, job: J) -> Option<J> {
-        let (job, wake) = self.queue.stand_in(&self.worker, job);
+    fn try_inline(self: Arc<Self>, job: J) -> Option<J> {
+        let (job, wake) = self.queue.try_inline(&self.worker, job);
         if wake {
             self.arrived.notify_one();
         }
@@ -408,42 +418,42 @@ impl<J: Send, W: Worker<J>> Lane<J> for Own<J, W> {
     }
 }
 
-/// Lends threads.
-trait Lender: Clone + Send + Sync + 'static {
-    /// Does this on a thread, and doesn't wait for it. Dropped undone if there are none any more.
-    fn lend(&self, work: impl FnOnce() + Send + 'static);
+/// A source of threads.
+trait ThreadPool: Clone + Send + Sync + 'static {
+    /// Runs `work` on some thread without waiting for it. Drops it if the pool has shut down.
+    fn execute(&self, work: impl FnOnce() + Send + 'static);
 }
 
-impl Lender for Handle {
-    fn lend(&self, work: impl FnOnce() + Send + 'static) {
+impl ThreadPool for Handle {
+    fn execute(&self, work: impl FnOnce() + Send + 'static) {
         drop(self.spawn_blocking(work));
     }
 }
 
-/// A lane that borrows a thread while there is something to do.
-struct Borrowed<J, W, L> {
+/// An executor that uses a pool thread while it has jobs.
+struct Pooled<J, W, L> {
     queue: Queue<J>,
     worker: Mutex<Option<W>>,
-    lender: L,
+    pool: L,
 }
 
-impl<J: Send + 'static, W: Worker<J>, L: Lender> Borrowed<J, W, L> {
-    fn new(worker: W, lender: L) -> Arc<Self> {
-        Arc::new(Self { queue: Queue::new(), worker: Mutex::new(Some(worker)), lender })
+impl<J: Send + 'static, W: Worker<J>, L: ThreadPool> Pooled<J, W, L> {
+    fn new(worker: W, pool: L) -> Arc<Self> {
+        Arc::new(Self { queue: Queue::new(), worker: Mutex::new(Some(worker)), pool })
     }
 
     fn run(&self) {
         let mut slot = locked(&self.worker);
         let Some(mut worker) = slot.take() else { return };
-        // Put back unless it is at its end: so it is dropped if it panics, too.
-        let ends = Ends(&self.queue);
+        // The worker is put back only when the queue is empty, so it is dropped if it ends or panics.
+        let queue_guard = QueueGuard(&self.queue);
         let mut jobs = VecDeque::new();
         loop {
             match self.queue.take(&mut jobs) {
                 Taken::End => return,
                 Taken::Nothing => {
                     *slot = Some(worker);
-                    mem::forget(ends);
+                    mem::forget(queue_guard);
                     return;
                 }
                 Taken::Jobs => {
@@ -456,13 +466,13 @@ impl<J: Send + 'static, W: Worker<J>, L: Lender> Borrowed<J, W, L> {
     }
 
     fn wake(self: Arc<Self>) {
-        let lender = self.lender.clone();
-        // If the runtime is being shut down nothing is done any more: what waits is dropped with the lane.
-        lender.lend(move || self.run());
+        let pool = self.pool.clone();
+        // If the runtime is shutting down, the queued jobs are dropped with the executor.
+        pool.execute(move || self.run());
     }
 }
 
-impl<J: Send + 'static, W: Worker<J>, L: Lender> Lane<J> for Borrowed<J, W, L> {
+impl<J: Send + 'static, W: Worker<J>, L: ThreadPool> Executor<J> for Pooled<J, W, L> {
     fn queue(&self) -> &Queue<J> {
         &self.queue
     }
@@ -474,8 +484,8 @@ impl<J: Send + 'static, W: Worker<J>, L: Lender> Lane<J> for Borrowed<J, W, L> {
         Ok(())
     }
 
-    fn stand_in(self: Arc<Self>, job: J) -> Option<J> {
-        let (job, wake) = self.queue.stand_in(&self.worker, job);
+    fn try_inline(self: Arc<Self>, job: J) -> Option<J> {
+        let (job, wake) = self.queue.try_inline(&self.worker, job);
         if wake {
             self.wake();
         }
@@ -489,7 +499,7 @@ impl<J: Send + 'static, W: Worker<J>, L: Lender> Lane<J> for Borrowed<J, W, L> {
     }
 }
 
-/// A lane that is a task.
+/// An executor that runs as a task in virtual time.
 #[cfg(feature = "virtual-time")]
 struct Task<J> {
     queue: Queue<J>,
@@ -498,22 +508,22 @@ struct Task<J> {
 
 #[cfg(feature = "virtual-time")]
 impl<J: Send> Task<J> {
-    async fn run(self: Arc<Self>, mut worker: impl Worker<J>, kind: Kind, pace: Pace) {
-        let _ends = Ends(&self.queue);
+    async fn run(self: Arc<Self>, mut worker: impl Worker<J>, kind: Kind, duration: WorkDuration) {
+        let _queue_guard = QueueGuard(&self.queue);
         let mut jobs = VecDeque::new();
-        let mut rested = true;
+        let mut idle = true;
         loop {
             let done = match self.queue.take(&mut jobs) {
                 Taken::End => return,
                 Taken::Jobs => {
-                    rested = false;
-                    sleep(pace(kind)).await;
+                    idle = false;
+                    sleep(duration(kind)).await;
                     worker.work(&mut jobs)
                 }
-                Taken::Nothing => match worker.quiet().filter(|_| !rested) {
-                    Some(quiet) if timeout(quiet, self.arrived.notified()).await.is_err() => {
-                        rested = true;
-                        worker.rest()
+                Taken::Nothing => match worker.idle_after().filter(|_| !idle) {
+                    Some(idle_after) if timeout(idle_after, self.arrived.notified()).await.is_err() => {
+                        idle = true;
+                        worker.on_idle()
                     }
                     Some(_) => continue,
                     None => {
@@ -531,7 +541,7 @@ impl<J: Send> Task<J> {
 }
 
 #[cfg(feature = "virtual-time")]
-impl<J: Send> Lane<J> for Task<J> {
+impl<J: Send> Executor<J> for Task<J> {
     fn queue(&self) -> &Queue<J> {
         &self.queue
     }
@@ -543,8 +553,8 @@ impl<J: Send> Lane<J> for Task<J> {
         Ok(())
     }
 
-    /// How long it takes is a matter of its pace.
-    fn stand_in(self: Arc<Self>, job: J) -> Option<J> {
+    /// Never runs inline, because every job must take its simulated time.
+    fn try_inline(self: Arc<Self>, job: J) -> Option<J> {
         Some(job)
     }
 

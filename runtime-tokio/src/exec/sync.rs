@@ -1,7 +1,7 @@
-//! What threads share, of which there are two kinds: that of `std`; and, in unit tests with the feature `shuttle`, that of
-//! shuttle, under which threads take turns in orders drawn from a seed. See `races`.
+//! Synchronization primitives: those of `std`, or shuttle's in unit tests with the feature `shuttle`. See
+//! `races`.
 //!
-//! `Arc` is not among it: shuttle has no other than that of `std`.
+//! `Arc` is not included, because shuttle uses the one from `std`.
 
 #[cfg(not(all(test, feature = "shuttle")))]
 pub(crate) use std::{

@@ -1,4 +1,4 @@
-//! The node's own threads.
+//! Spawns named threads and waits for all of a node's threads to end.
 
 #[cfg(feature = "record")]
 use std::{io, thread};
@@ -14,7 +14,7 @@ pub(crate) type Alive = mpsc::Sender<()>;
 pub(crate) struct Ended(mpsc::Receiver<()>);
 
 /// A pair to wait for threads with.
-pub(crate) fn roll_call() -> (Alive, Ended) {
+pub(crate) fn track_threads() -> (Alive, Ended) {
     let (alive, ended) = mpsc::channel(1);
     (alive, Ended(ended))
 }

@@ -1,11 +1,10 @@
 //! A feed of what is committed: [`Feed`], and where it comes from.
 //!
-//! The apply lane [pushes](Recent::push) what it has applied into a ring that is bounded in bytes and holds references to
+//! The apply worker [pushes](Recent::push) what it has applied into a ring that is bounded in bytes and holds references to
 //! the runs of the log, not copies. Each [`Feed`] has a position of its own: as long as that is in the ring it reads there;
 //! behind it, it asks for the log ([`LoadLog`]); and where the log has been compacted it says so and goes on after the gap.
 //! Nobody waits for a feed: a slow one only falls back to the log, and then maybe over a gap.
 
-mod node;
 mod recent;
 #[cfg(test)]
 mod tests;
@@ -22,13 +21,10 @@ use futures_core::{Stream, stream::FusedStream};
 use quorate_core::{Entry, Few, Index, LogId, Run};
 use tokio::sync::watch;
 
-pub(crate) use node::NodeLog;
-#[cfg(test)]
-use recent::LoadLog;
-pub(crate) use recent::{FromLog, Recent};
+pub(crate) use recent::{FromLog, LoadLog, Recent};
 
-use crate::{types::error::Stopped, transport::BoxFuture};
-use recent::{Place, Progress};
+use crate::{transport::BoxFuture, types::error::Stopped};
+use recent::{Position, Progress};
 
 /// How many bytes of entries one [`FeedItem`] holds at most, unless it is of one entry.
 pub const DEFAULT_BATCH_BYTES: usize = 256 << 10;
@@ -150,14 +146,16 @@ impl Feed {
                     let stopped = progress.borrow_and_update().stopped.clone();
                     let mut progress = progress.clone();
                     self.state = match (self.recent.at(self.next, self.max_bytes), stopped) {
-                        (Place::Here(runs), _) => return Poll::Ready(Ok(self.tell(runs))),
+                        (Position::Here(runs), _) => return Poll::Ready(Ok(self.deliver(runs))),
                         // What has stopped has no log either.
-                        (Place::InLog { .. } | Place::Ahead, Some(stopped)) => State::Ended(stopped.into()),
-                        (Place::InLog { last }, None) => {
+                        (Position::InLog { .. } | Position::Ahead, Some(stopped)) => {
+                            State::Ended(stopped.into())
+                        }
+                        (Position::InLog { last }, None) => {
                             let load = self.recent.load(self.next, last, self.max_bytes);
                             State::Loading(progress, load)
                         }
-                        (Place::Ahead, None) => State::Waiting(Box::pin(async move {
+                        (Position::Ahead, None) => State::Waiting(Box::pin(async move {
                             // The sender is in `self.recent`, and lives as long as this.
                             let _changed = progress.changed().await;
                             progress
@@ -168,7 +166,7 @@ impl Feed {
         }
     }
 
-    fn tell(&mut self, runs: Few<Run>) -> FeedItem {
+    fn deliver(&mut self, runs: Few<Run>) -> FeedItem {
         self.next = runs.last().map_or(self.next, |run| run.last().next());
         FeedItem::Entries(FeedEntries(runs))
     }
@@ -184,7 +182,7 @@ impl Feed {
         if runs.is_empty() {
             return Err(FeedError::Missing { wanted, found: None });
         }
-        Ok(self.tell(runs))
+        Ok(self.deliver(runs))
     }
 
     /// Everything up to `base` is gone.

@@ -9,7 +9,7 @@ use std::{
 use quorate_core::{Few, Index, LogId, Run};
 use tokio::sync::watch;
 
-use crate::{types::error::Stopped, transport::BoxFuture};
+use crate::{transport::BoxFuture, types::error::Stopped};
 
 /// What a run costs beside its bytes.
 const RUN_OVERHEAD: usize = 128;
@@ -33,7 +33,7 @@ pub(crate) enum FromLog {
 
 /// The runs that were applied last, by reference, up to a bound in bytes; and how far that is.
 ///
-/// Without feeds it holds nothing, and costs the apply lane a look at a counter.
+/// Without feeds it holds nothing, and costs the apply worker a look at a counter.
 pub(crate) struct Recent {
     ring: Mutex<Ring>,
     progress: watch::Sender<Progress>,
@@ -58,7 +58,7 @@ struct Ring {
 
 /// Where an index is.
 #[derive(Debug)]
-pub(super) enum Place {
+pub(super) enum Position {
     /// In the ring: these.
     Here(Few<Run>),
     /// Before the ring. This is the last that has to come from the log.
@@ -118,13 +118,15 @@ impl Recent {
         self.log.load(first, last, max_bytes)
     }
 
-    pub(super) fn at(&self, next: Index, max_bytes: usize) -> Place {
+    pub(super) fn at(&self, next: Index, max_bytes: usize) -> Position {
         let whole = {
             let ring = self.lock();
             match ring.runs.front() {
-                _ if next > ring.last => return Place::Ahead,
+                _ if next > ring.last => return Position::Ahead,
                 Some(front) if front.first() <= next => ring.from(next, max_bytes),
-                front => return Place::InLog { last: front.map_or(ring.last, |front| front.first().prev()) },
+                front => {
+                    return Position::InLog { last: front.map_or(ring.last, |front| front.first().prev()) };
+                }
             }
         };
         // Not under the lock: to cut a run is to look through it.
@@ -141,7 +143,7 @@ impl Recent {
             }
             break;
         }
-        Place::Here(runs)
+        Position::Here(runs)
     }
 
     #[cfg(test)]

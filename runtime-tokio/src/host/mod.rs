@@ -5,6 +5,7 @@ mod sampler;
 #[cfg(test)]
 mod stub;
 mod table;
+mod verifier;
 mod writer;
 
 use std::{
@@ -13,14 +14,29 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{GroupId, Input, Membership, Message, NodeId, Reclaimed, StateMachine, Store};
+use quorate_core::{GroupId, Input, Membership, Message, NodeId, Reclaimed, Store};
 use tokio::{runtime::Handle, sync::oneshot, task::JoinSet};
 
-use crate::{api::builder::Builder, types::{error::{StartError, GroupError, StopReason}, config::SnapshotLimits, status::Counters}, exec::{clock::Clock, serial::{self, Kind, Runner, Use}, thread::{Alive, Ended, roll_call}}, host::verifier::Verifier, telemetry::metrics::{Gauges, GroupSample, Meters, MetricsLevel, StoreMeter}, snapshot::{AnyReader, AnySnapshots, Desk, SnapshotCounts, SnapshotProgress}, transport::{BoxFuture, BoxStream, ForwardError, Transport}};
+use crate::{
+    exec::{
+        clock::Clock,
+        serial::{self, Kind, Runner, ThreadUse},
+        thread::{Alive, Ended, track_threads},
+    },
+    snapshot::{AnyReader, AnySnapshots, SnapshotCounts, SnapshotProgress, SnapshotScheduler},
+    telemetry::metrics::{Gauges, GroupSample, Meters, MetricsLevel, StoreMeter},
+    transport::{BoxFuture, BoxStream, ForwardError, Transport},
+    types::{
+        config::SnapshotLimits,
+        error::{GroupError, StartError, StopReason},
+        status::Counters,
+    },
+};
 
-pub(crate) use reader::{Asker, Question};
-use table::Table;
-pub(crate) use table::{NoPlace, Place};
+pub(crate) use reader::{LoadRequest, Requester};
+use table::GroupTable;
+pub(crate) use table::{GroupSlot, SlotError};
+use verifier::Verifier;
 pub(crate) use writer::{Job, Open, Opening};
 
 /// A process's part in the groups that it has replicas of: they share its store, which makes what all of them write durable
@@ -65,7 +81,7 @@ pub struct HostBuilder {
     metrics: MetricsLevel,
     snapshots: SnapshotLimits,
     #[cfg(feature = "virtual-time")]
-    pace: Option<lane::Pace>,
+    duration: Option<serial::WorkDuration>,
 }
 
 impl HostBuilder {
@@ -76,7 +92,7 @@ impl HostBuilder {
             metrics: MetricsLevel::PerHost,
             snapshots: SnapshotLimits::standard(),
             #[cfg(feature = "virtual-time")]
-            pace: None,
+            duration: None,
         }
     }
 
@@ -99,15 +115,15 @@ impl HostBuilder {
     }
 
     /// Lives in the time of its tokio runtime, and starts no threads: all that would be done on one is done by the runtime
-    /// after as long as `pace` says. On a current-thread runtime whose clock is paused, with a store in memory and a network
+    /// after as long as `duration` says. On a current-thread runtime whose clock is paused, with a store in memory and a network
     /// whose chances come from a seed, a run is the same whenever that seed is taken again, and takes no longer than its
     /// processor time.
     #[cfg(feature = "virtual-time")]
     pub fn in_virtual_time(
         mut self,
-        pace: impl Fn(lane::Kind) -> std::time::Duration + Send + Sync + 'static,
+        duration: impl Fn(serial::Kind) -> std::time::Duration + Send + Sync + 'static,
     ) -> Self {
-        self.pace = Some(Arc::new(pace));
+        self.duration = Some(Arc::new(duration));
         self
     }
 
@@ -120,33 +136,33 @@ impl HostBuilder {
         let runtime = Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         self.snapshots.validate()?;
         let verifier = Verifier::load(self.id, &store).map_err(StartError::Store)?;
-        let (alive, ended) = roll_call();
+        let (alive, ended) = track_threads();
         let (runner, clock) = (Runner::Threads(runtime.clone()), Clock::Boot);
         #[cfg(feature = "virtual-time")]
-        let (runner, clock) = match self.pace {
-            Some(pace) => (Runner::Inline(runtime.clone(), pace), Clock::in_virtual_time()),
+        let (runner, clock) = match self.duration {
+            Some(duration) => (Runner::Inline(runtime.clone(), duration), Clock::in_virtual_time()),
             None => (runner, clock),
         };
         let meters = Meters::new(self.id, self.metrics);
-        let lanes = start_lanes(self.id, &runner, store, &alive, meters.store())?;
+        let queues = start_workers(self.id, &runner, store, &alive, meters.store())?;
         let shared = Arc::new(Shared {
             id: self.id,
             transport: self.transport,
             clock,
-            desk: Desk::new(self.snapshots, runner.clone()),
+            scheduler: SnapshotScheduler::new(self.snapshots, runner.clone()),
             runner,
             runtime,
-            groups: Table::default(),
+            groups: GroupTable::default(),
             meters,
             verifier,
-            lanes: Mutex::new(Some(lanes)),
+            queues: Mutex::new(Some(queues)),
             alive: Mutex::new(Some(alive)),
             ended: tokio::sync::Mutex::new(ended),
         });
         shared.verifier.attach(&shared);
         // Before any group is opened: nothing is sent before the transport has started.
         if let Some(transport) = &shared.transport {
-            transport.start(Arc::new(table::Entrance::new(&shared)));
+            transport.start(Arc::new(table::Dispatcher::new(&shared)));
         }
         if self.metrics != MetricsLevel::Off {
             shared.runtime.spawn(sampler::run(Arc::downgrade(&shared), Gauges::new(self.id, self.metrics)));
@@ -187,9 +203,9 @@ impl Host {
     /// # Errors
     /// As [`GroupError`] says: also if it is open.
     pub async fn remove(&self, group: GroupId) -> Result<(), GroupError> {
-        let _reserved = Place::take(&self.shared, group).map_err(|why| match why {
-            NoPlace::Taken => GroupError::Open(group),
-            NoPlace::Closed => GroupError::Closed,
+        let _reserved = GroupSlot::take(&self.shared, group).map_err(|why| match why {
+            SlotError::Taken => GroupError::Open(group),
+            SlotError::Closed => GroupError::Closed,
         })?;
         self.shared.ask(|answer| Job::Remove { group, answer }).await
     }
@@ -217,21 +233,16 @@ impl Host {
         self.shared.groups.open()
     }
 
-    /// Begins to open `group`, which is in the store: [`Builder::start`] does it.
-    pub fn group<S: StateMachine>(&self, group: GroupId) -> Builder<S> {
-        Builder::on(self.clone(), group)
-    }
-
     /// The snapshots that are being taken, sent and received, of all groups; the oldest first.
     #[must_use]
     pub fn snapshot_progress(&self) -> Vec<SnapshotProgress> {
-        self.shared.desk.board.progress()
+        self.shared.scheduler.tracker.progress()
     }
 
     /// What has become of snapshots since the host was started, of all groups.
     #[must_use]
     pub fn snapshot_counts(&self) -> SnapshotCounts {
-        self.shared.desk.board.counts()
+        self.shared.scheduler.tracker.counts()
     }
 
     /// Which node this is.
@@ -245,8 +256,8 @@ impl Host {
     /// [`StartError::HostClosed`].
     pub async fn shutdown(&self) {
         let mut stopping = JoinSet::new();
-        for port in self.shared.groups.close() {
-            stopping.spawn(port.shutdown());
+        for handle in self.shared.groups.close() {
+            stopping.spawn(handle.shutdown());
         }
         while stopping.join_next().await.is_some() {}
         self.shared.close().await;
@@ -269,55 +280,57 @@ pub(crate) struct Shared {
     pub(crate) transport: Option<Arc<dyn Transport>>,
     pub(crate) clock: Clock,
     /// What the snapshots of all groups share.
-    pub(crate) desk: Arc<Desk>,
+    pub(crate) scheduler: Arc<SnapshotScheduler>,
     pub(crate) runner: Runner,
     pub(crate) runtime: Handle,
-    pub(crate) groups: Table,
+    pub(crate) groups: GroupTable,
     pub(crate) meters: Meters,
     pub(crate) verifier: Verifier,
     /// Until the host is shut down.
-    lanes: Mutex<Option<Lanes>>,
+    queues: Mutex<Option<StoreQueues>>,
     alive: Mutex<Option<Alive>>,
     ended: tokio::sync::Mutex<Ended>,
 }
 
 /// The way to the store's threads.
 #[derive(Clone)]
-pub(crate) struct Lanes {
+pub(crate) struct StoreQueues {
     /// To the one that writes. The core bounds what it has there by `max_unpersisted_bytes`: beyond it a follower drops
     /// appends and a leader refuses proposals.
-    pub(crate) writes: lane::Sender<Job>,
+    pub(crate) writes: serial::Sender<Job>,
     /// To the one that reads the log beside it. A core asks at most one question at a time for each peer, and one for apply; a
     /// feed asks one.
-    pub(crate) loads: lane::Sender<Question>,
+    pub(crate) loads: serial::Sender<LoadRequest>,
     /// The bytes of snapshots, for whoever may wait for the disk.
     pub(crate) snapshots: Arc<dyn AnySnapshots>,
 }
 
-fn start_lanes<St: Store>(
+fn start_workers<St: Store>(
     id: NodeId,
     runner: &Runner,
     store: St,
     alive: &Alive,
     meter: &Arc<StoreMeter>,
-) -> io::Result<Lanes> {
+) -> io::Result<StoreQueues> {
     let reader = reader::Reader::new(store.reader(), alive.clone(), meter.clone());
-    let loads = runner.lane(|| format!("quorate-{id}-read"), Kind::Read, Use::Steady, reader)?;
+    let loads =
+        runner.spawn_serial(|| format!("quorate-{id}-read"), Kind::Read, ThreadUse::Dedicated, reader)?;
     let snapshots: Arc<dyn AnySnapshots> = Arc::new(store.snapshots());
     let writer = writer::Writer::new(store, alive.clone(), meter.clone());
-    let writes = runner.lane(|| format!("quorate-{id}-store"), Kind::Store, Use::Steady, writer)?;
-    Ok(Lanes { writes, loads, snapshots })
+    let writes =
+        runner.spawn_serial(|| format!("quorate-{id}-store"), Kind::Store, ThreadUse::Dedicated, writer)?;
+    Ok(StoreQueues { writes, loads, snapshots })
 }
 
 impl Shared {
     /// The way to the store's threads, unless the host has been shut down.
-    pub(crate) fn lanes(&self) -> Option<Lanes> {
-        lock(&self.lanes).clone()
+    pub(crate) fn queues(&self) -> Option<StoreQueues> {
+        lock(&self.queues).clone()
     }
 
     /// How many jobs wait for the store.
     fn store_queue(&self) -> usize {
-        self.lanes().map_or(0, |lanes| lanes.writes.len())
+        self.queues().map_or(0, |queues| queues.writes.len())
     }
 
     pub(crate) async fn reclaim(&self) -> Result<Option<Reclaimed>, GroupError> {
@@ -329,9 +342,9 @@ impl Shared {
         job: impl FnOnce(oneshot::Sender<Result<T, GroupError>>) -> Job,
     ) -> Result<T, GroupError> {
         let (answer, answered) = oneshot::channel();
-        let lanes = self.lanes().ok_or(GroupError::Closed)?;
-        lanes.writes.send(job(answer)).map_err(|_| GroupError::Closed)?;
-        drop(lanes);
+        let queues = self.queues().ok_or(GroupError::Closed)?;
+        queues.writes.send(job(answer)).map_err(|_| GroupError::Closed)?;
+        drop(queues);
         answered.await.unwrap_or(Err(GroupError::Closed))
     }
 
@@ -340,7 +353,7 @@ impl Shared {
         if let Some(transport) = &self.transport {
             transport.shutdown().await;
         }
-        drop(lock(&self.lanes).take());
+        drop(lock(&self.queues).take());
         drop(lock(&self.alive).take());
         self.ended.lock().await.wait().await;
     }
@@ -349,7 +362,7 @@ impl Shared {
 /// Nobody has shut it down: there is nobody left who could wait for it.
 impl Drop for Shared {
     fn drop(&mut self) {
-        let open = lock(&self.lanes).is_some();
+        let open = lock(&self.queues).is_some();
         if let Some(transport) = self.transport.take().filter(|_| open) {
             drop(self.runtime.spawn(transport.shutdown()));
         }
@@ -361,7 +374,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// An open group, as the host's threads and the transport see it.
-pub(crate) trait Port: Send + Sync {
+pub(crate) trait GroupHandle: Send + Sync {
     /// A message has come.
     fn receive(&self, from: NodeId, message: Message);
     /// Touch with a peer is lost.
@@ -383,7 +396,7 @@ pub(crate) trait Port: Send + Sync {
     /// Its account.
     fn counters(&self) -> &Counters;
     /// Goes up whenever something is different.
-    fn turns(&self) -> u64;
+    fn version(&self) -> u64;
     /// How it is, unless it is stopping.
     fn sample(self: Arc<Self>) -> BoxFuture<Option<GroupSample>>;
 }

@@ -11,19 +11,26 @@ use std::{
 use quorate_core::{GroupId, Input, Load, Loaded, LogReader};
 use tokio::sync::oneshot;
 
-use super::Port;
-use crate::{types::{error::{StopReason, chain, panic_message}, status::count}, exec::{serial::Worker, thread::Alive}, telemetry::metrics::StoreMeter};
+use super::GroupHandle;
+use crate::{
+    exec::{serial::Worker, thread::Alive},
+    telemetry::metrics::StoreMeter,
+    types::{
+        error::{STORE_BUG, StopReason, chain, panic_message},
+        status::count,
+    },
+};
 
 /// A question to the log of a group.
-pub(crate) struct Question {
+pub(crate) struct LoadRequest {
     pub(crate) group: GroupId,
     pub(crate) load: Load,
-    pub(crate) port: Arc<dyn Port>,
-    pub(crate) asker: Asker,
+    pub(crate) handle: Arc<dyn GroupHandle>,
+    pub(crate) requester: Requester,
 }
 
 /// Who asks. If the log can't be read the group stops, whoever it was.
-pub(crate) enum Asker {
+pub(crate) enum Requester {
     /// The group's core.
     Core,
     /// A feed. If the log can't be read this is dropped, after the group was told why it has to stop.
@@ -43,27 +50,27 @@ impl<R: LogReader> Reader<R> {
     }
 }
 
-impl<R: LogReader> Worker<Question> for Reader<R> {
-    fn work(&mut self, questions: &mut VecDeque<Question>) -> ControlFlow<()> {
-        for Question { group, load, port, asker } in questions.drain(..) {
-            if matches!(&asker, Asker::Feed(answer) if answer.is_closed()) {
+impl<R: LogReader> Worker<LoadRequest> for Reader<R> {
+    fn work(&mut self, requests: &mut VecDeque<LoadRequest>) -> ControlFlow<()> {
+        for LoadRequest { group, load, handle, requester } in requests.drain(..) {
+            if matches!(&requester, Requester::Feed(answer) if answer.is_closed()) {
                 continue;
             }
-            count(&port.counters().loads, 1);
+            count(&handle.counters().loads, 1);
             let begun = Instant::now();
             let why = match catch_unwind(AssertUnwindSafe(|| self.reader.load(group, &load))) {
                 Ok(Ok(result)) => {
                     self.meter.loaded(begun.elapsed());
-                    match asker {
-                        Asker::Core => port.input(Input::Loaded { id: load.id, result }),
-                        Asker::Feed(answer) => drop(answer.send(result)),
+                    match requester {
+                        Requester::Core => handle.input(Input::Loaded { id: load.id, result }),
+                        Requester::Feed(answer) => drop(answer.send(result)),
                     }
                     continue;
                 }
                 Ok(Err(error)) => chain(&error),
                 Err(panic) => format!("it panicked: {}. {STORE_BUG}", panic_message(&*panic)),
             };
-            port.fail(StopReason::Storage(why.into()));
+            handle.fail(StopReason::Storage(why.into()));
         }
         ControlFlow::Continue(())
     }

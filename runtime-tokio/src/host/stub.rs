@@ -8,21 +8,26 @@ use std::sync::{
 use bytes::Bytes;
 use quorate_core::{Input, Message, NodeId, RoleKind};
 
-use super::Port;
-use crate::{types::{error::StopReason, status::Counters}, telemetry::metrics::{GroupSample, QueueSample}, snapshot::AnyReader, transport::{BoxFuture, BoxStream, ForwardError}};
+use super::GroupHandle;
+use crate::{
+    snapshot::AnyReader,
+    telemetry::metrics::{GroupSample, QueueSample},
+    transport::{BoxFuture, BoxStream, ForwardError},
+    types::{error::StopReason, status::Counters},
+};
 
 /// Keeps what it is told, and counts how often it is asked.
 #[derive(Default)]
 pub(super) struct Stub {
     pub(super) inputs: Mutex<Vec<Input>>,
-    pub(super) turns: AtomicU64,
+    pub(super) version: AtomicU64,
     pub(super) asked: AtomicU64,
     /// Reads that wait.
     pub(super) reads: AtomicU64,
     pub(super) counters: Counters,
 }
 
-impl Port for Stub {
+impl GroupHandle for Stub {
     fn receive(&self, _: NodeId, _: Message) {}
 
     fn unreachable(&self, _: NodeId) {}
@@ -53,8 +58,8 @@ impl Port for Stub {
         &self.counters
     }
 
-    fn turns(&self) -> u64 {
-        self.turns.load(Relaxed)
+    fn version(&self) -> u64 {
+        self.version.load(Relaxed)
     }
 
     fn sample(self: Arc<Self>) -> BoxFuture<Option<GroupSample>> {

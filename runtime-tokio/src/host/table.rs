@@ -9,44 +9,44 @@ use bytes::Bytes;
 use quorate_core::{GroupId, Message, NodeId};
 use tracing::debug;
 
-use super::{Port, Shared};
+use super::{GroupHandle, Shared};
 use crate::transport::{BoxFuture, BoxStream, ForwardError, Handshake, Inbound};
 
 /// The open groups, and those that are being opened or removed; and who is in touch with them.
 #[derive(Default)]
-pub(crate) struct Table {
+pub(crate) struct GroupTable {
     state: RwLock<State>,
 }
 
 #[derive(Default)]
 struct State {
-    groups: BTreeMap<GroupId, Option<Arc<dyn Port>>>,
+    groups: BTreeMap<GroupId, Option<Arc<dyn GroupHandle>>>,
     /// The nodes with which there is touch: the transport has said so, or they were heard, and it has not lost them since.
-    in_touch: BTreeSet<NodeId>,
+    reachable: BTreeSet<NodeId>,
     /// No group is opened any more.
     closed: bool,
 }
 
 impl State {
-    fn ports(&self) -> Vec<Arc<dyn Port>> {
+    fn handles(&self) -> Vec<Arc<dyn GroupHandle>> {
         self.groups.values().flatten().cloned().collect()
     }
 
-    fn of(&self, group: GroupId) -> Option<Arc<dyn Port>> {
+    fn of(&self, group: GroupId) -> Option<Arc<dyn GroupHandle>> {
         self.groups.get(&group).cloned().flatten()
     }
 }
 
-impl Table {
+impl GroupTable {
     /// Those that are open, in order.
     pub(super) fn open(&self) -> Vec<GroupId> {
         let state = self.read();
-        state.groups.iter().filter(|(_, port)| port.is_some()).map(|(group, _)| *group).collect()
+        state.groups.iter().filter(|(_, handle)| handle.is_some()).map(|(group, _)| *group).collect()
     }
 
     /// The same, with their ports.
-    pub(crate) fn all(&self) -> Vec<(GroupId, Arc<dyn Port>)> {
-        self.read().groups.iter().filter_map(|(group, port)| Some((*group, port.clone()?))).collect()
+    pub(crate) fn all(&self) -> Vec<(GroupId, Arc<dyn GroupHandle>)> {
+        self.read().groups.iter().filter_map(|(group, handle)| Some((*group, handle.clone()?))).collect()
     }
 
     /// More than one group is here.
@@ -55,38 +55,38 @@ impl Table {
     }
 
     /// Opens none any more. Says which are open: no other will be.
-    pub(super) fn close(&self) -> Vec<Arc<dyn Port>> {
+    pub(super) fn close(&self) -> Vec<Arc<dyn GroupHandle>> {
         let mut state = self.write();
         state.closed = true;
-        state.ports()
+        state.handles()
     }
 
-    /// Those of these nodes with which there is no touch. Who asks is told by its port of what changes from now on.
-    pub(crate) fn out_of_touch(&self, nodes: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
+    /// Returns those of `nodes` that are unreachable. Later changes reach a group through its handle.
+    pub(crate) fn unreachable_among(&self, nodes: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
         let state = self.read();
-        nodes.filter(|node| !state.in_touch.contains(node)).collect()
+        nodes.filter(|node| !state.reachable.contains(node)).collect()
     }
 
     /// Whom to give what has come from this node. Of transports that say nothing of touch this is how it is known.
-    fn heard(&self, from: NodeId, group: GroupId) -> Option<Arc<dyn Port>> {
+    fn route_from(&self, from: NodeId, group: GroupId) -> Option<Arc<dyn GroupHandle>> {
         let state = self.read();
-        let (port, known) = (state.of(group), state.in_touch.contains(&from));
+        let (handle, known) = (state.of(group), state.reachable.contains(&from));
         drop(state);
         if !known {
-            self.write().in_touch.insert(from);
+            self.write().reachable.insert(from);
         }
-        port
+        handle
     }
 
     /// There is touch with a node, or none any more: says who is to be told.
-    fn touch(&self, peer: NodeId, lost: bool) -> Vec<Arc<dyn Port>> {
+    fn set_unreachable(&self, peer: NodeId, lost: bool) -> Vec<Arc<dyn GroupHandle>> {
         let mut state = self.write();
         if lost {
-            state.in_touch.remove(&peer);
+            state.reachable.remove(&peer);
         } else {
-            state.in_touch.insert(peer);
+            state.reachable.insert(peer);
         }
-        state.ports()
+        state.handles()
     }
 
     fn read(&self) -> RwLockReadGuard<'_, State> {
@@ -100,7 +100,7 @@ impl Table {
 
 /// Why a group has no place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum NoPlace {
+pub(crate) enum SlotError {
     /// Somebody has it.
     Taken,
     /// The host is being shut down.
@@ -108,20 +108,20 @@ pub(crate) enum NoPlace {
 }
 
 /// A group's place at its host: nobody else opens or removes it meanwhile. Given back when dropped.
-pub(crate) struct Place {
+pub(crate) struct GroupSlot {
     host: Weak<Shared>,
     group: GroupId,
 }
 
-impl Place {
+impl GroupSlot {
     /// Takes it, if it is to be had.
-    pub(crate) fn take(host: &Arc<Shared>, group: GroupId) -> Result<Self, NoPlace> {
+    pub(crate) fn take(host: &Arc<Shared>, group: GroupId) -> Result<Self, SlotError> {
         let mut state = host.groups.write();
         if state.closed {
-            return Err(NoPlace::Closed);
+            return Err(SlotError::Closed);
         }
         if state.groups.contains_key(&group) {
-            return Err(NoPlace::Taken);
+            return Err(SlotError::Taken);
         }
         state.groups.insert(group, None);
         Ok(Self { host: Arc::downgrade(host), group })
@@ -129,47 +129,47 @@ impl Place {
 
     /// What arrives for the group goes there from now on, unless the host is being shut down: then whoever does that doesn't
     /// know of this group, and waits for it in vain.
-    pub(crate) fn open(&self, port: Arc<dyn Port>) -> Result<(), NoPlace> {
-        let host = self.host.upgrade().ok_or(NoPlace::Closed)?;
+    pub(crate) fn open(&self, handle: Arc<dyn GroupHandle>) -> Result<(), SlotError> {
+        let host = self.host.upgrade().ok_or(SlotError::Closed)?;
         let mut state = host.groups.write();
         if state.closed {
-            return Err(NoPlace::Closed);
+            return Err(SlotError::Closed);
         }
-        state.groups.insert(self.group, Some(port));
+        state.groups.insert(self.group, Some(handle));
         Ok(())
     }
 }
 
-impl Drop for Place {
+impl Drop for GroupSlot {
     fn drop(&mut self) {
         if let Some(host) = self.host.upgrade() {
-            let port = host.groups.write().groups.remove(&self.group);
+            let handle = host.groups.write().groups.remove(&self.group);
             // Outside of the lock: it may be the last that knows the group.
-            drop(port);
+            drop(handle);
         }
     }
 }
 
 /// Where the transport delivers, for all groups.
-pub(super) struct Entrance(Weak<Shared>);
+pub(super) struct Dispatcher(Weak<Shared>);
 
-impl Entrance {
+impl Dispatcher {
     pub(super) fn new(host: &Arc<Shared>) -> Self {
         Self(Arc::downgrade(host))
     }
 
-    fn port(&self, group: GroupId) -> Option<Arc<dyn Port>> {
+    fn handle(&self, group: GroupId) -> Option<Arc<dyn GroupHandle>> {
         self.0.upgrade()?.groups.read().of(group)
     }
 }
 
-impl Inbound for Entrance {
+impl Inbound for Dispatcher {
     fn receive(&self, group: GroupId, from: NodeId, message: Message) {
         let Some(host) = self.0.upgrade() else { return };
-        match host.groups.heard(from, group) {
-            Some(port) => port.receive(from, message),
+        match host.groups.route_from(from, group) {
+            Some(handle) => handle.receive(from, message),
             None => {
-                host.meters.message_astray();
+                host.meters.message_unroutable();
                 debug!(%group, %from, "message dropped: its group is not open here");
             }
         }
@@ -177,15 +177,15 @@ impl Inbound for Entrance {
 
     fn unreachable(&self, peer: NodeId) {
         let Some(host) = self.0.upgrade() else { return };
-        for port in host.groups.touch(peer, true) {
-            port.unreachable(peer);
+        for handle in host.groups.set_unreachable(peer, true) {
+            handle.unreachable(peer);
         }
     }
 
     fn reachable(&self, peer: NodeId) {
         let Some(host) = self.0.upgrade() else { return };
-        for port in host.groups.touch(peer, false) {
-            port.reachable(peer);
+        for handle in host.groups.set_unreachable(peer, false) {
+            handle.reachable(peer);
         }
     }
 
@@ -203,8 +203,8 @@ impl Inbound for Entrance {
                 Ok(Bytes::new())
             });
         }
-        if let Some(port) = self.port(group) {
-            return port.forwarded(from, request);
+        if let Some(handle) = self.handle(group) {
+            return handle.forwarded(from, request);
         }
         let to = self.0.upgrade().map_or(NodeId(0), |host| host.id);
         let why = format!("group {group} is not open on that node");
@@ -216,8 +216,8 @@ impl Inbound for Entrance {
     }
 
     fn opened(&self, group: GroupId, from: NodeId, stream: BoxStream) {
-        match self.port(group) {
-            Some(port) => port.opened(from, stream),
+        match self.handle(group) {
+            Some(handle) => handle.opened(from, stream),
             None => debug!(%group, %from, "stream dropped: its group is not open here"),
         }
     }

@@ -18,7 +18,15 @@ use tokio::{sync::oneshot, time::sleep};
 use tracing::{debug, warn};
 
 use super::{Job, lock};
-use crate::{integrity::{StateMismatch, history::{History, Origin, Position}}, types::error::StopReason, transport::{forward::Kind, BoxFuture, Handshake}, host};
+use crate::{
+    host,
+    integrity::{
+        StateMismatch,
+        history::{History, Origin, Position},
+    },
+    transport::{BoxFuture, Handshake, forward::Kind},
+    types::error::StopReason,
+};
 
 /// A checkpoint follows a commit after this delay. An idle host takes none.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(5);
@@ -102,8 +110,8 @@ impl Verifier {
             // The groups stop even if the store cannot record it.
             let _recorded = this.update(move |history| history.fence(why)).await;
             sleep(LINGER).await;
-            for (_, port) in this.host().iter().flat_map(|host| host.groups.all()) {
-                port.fail(StopReason::Storage(why.to_string().into()));
+            for (_, handle) in this.host().iter().flat_map(|host| host.groups.all()) {
+                handle.fail(StopReason::Storage(why.to_string().into()));
             }
         });
     }
@@ -138,7 +146,7 @@ impl Verifier {
         let position = position.await.ok()??;
         let request = Bytes::from([&Kind::Checkpoint.head()[..], &position.encode_to_vec()].concat());
         let host = self.host()?;
-        let absent = host.groups.out_of_touch(peers.iter().copied());
+        let absent = host.groups.unreachable_among(peers.iter().copied());
         for peer in peers.into_iter().filter(|peer| !absent.contains(peer)) {
             host.runtime.spawn(host.transport.as_ref()?.forward(GroupId(0), peer, request.clone()));
         }
@@ -184,7 +192,7 @@ impl Verifier {
             }
             let _cancelled = answer.send(result);
         });
-        self.host().and_then(|host| host.lanes()?.writes.send(Job::Metadata(update)).ok()).ok_or(CLOSED)?;
+        self.host().and_then(|host| host.queues()?.writes.send(Job::Metadata(update)).ok()).ok_or(CLOSED)?;
         Ok(answered.await.map_err(|_| CLOSED)?)
     }
 

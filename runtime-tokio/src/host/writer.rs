@@ -16,8 +16,15 @@ use quorate_core::{
 use tokio::sync::oneshot;
 use tracing::error;
 
-use super::{Port, verifier::Update};
-use crate::{types::{error::{StartError, GroupError, StopReason, chain, panic_message}, status::count}, exec::{serial::Worker, thread::Alive}, telemetry::metrics::StoreMeter};
+use super::{GroupHandle, verifier::Update};
+use crate::{
+    exec::{serial::Worker, thread::Alive},
+    telemetry::metrics::StoreMeter,
+    types::{
+        error::{GroupError, STORE_BUG, StartError, StopReason, chain, panic_message},
+        status::count,
+    },
+};
 
 /// Something for the store.
 pub(crate) enum Job {
@@ -54,7 +61,7 @@ pub(crate) enum Job {
 /// A group that is to be opened.
 pub(crate) struct Opening {
     pub(crate) group: GroupId,
-    pub(crate) port: Arc<dyn Port>,
+    pub(crate) handle: Arc<dyn GroupHandle>,
     pub(crate) answer: oneshot::Sender<Result<Open, StartError>>,
 }
 
@@ -72,7 +79,7 @@ const QUIET: Duration = Duration::from_millis(50);
 pub(super) struct Writer<St> {
     store: St,
     /// Who is told of what is durable.
-    ports: BTreeMap<GroupId, (Incarnation, Arc<dyn Port>)>,
+    handles: BTreeMap<GroupId, (Incarnation, Arc<dyn GroupHandle>)>,
     /// What is to be committed next, and who is to be opened next: one of the two is empty.
     batch: Vec<Write>,
     opening: Vec<Opening>,
@@ -86,7 +93,7 @@ struct Failed(String);
 impl<St: Store> Writer<St> {
     pub(super) fn new(store: St, alive: Alive, meter: Arc<StoreMeter>) -> Self {
         let (batch, opening) = (Vec::new(), Vec::new());
-        Self { store, ports: BTreeMap::new(), batch, opening, meter, _alive: alive }
+        Self { store, handles: BTreeMap::new(), batch, opening, meter, _alive: alive }
     }
 
     fn job(&mut self, job: Job) -> Result<(), Failed> {
@@ -123,7 +130,7 @@ impl<St: Store> Writer<St> {
             }
             Job::Close { group } => {
                 // The host may end before the store is idle, which would lose the last commit hints.
-                if self.ports.remove(&group).is_some() && self.ports.is_empty() {
+                if self.handles.remove(&group).is_some() && self.handles.is_empty() {
                     self.fatal(Store::settle)?;
                 }
             }
@@ -171,13 +178,13 @@ impl<St: Store> Writer<St> {
             Ok(together) => (together.map(Vec::into_iter), None),
             Err(failed) => (None, Some(failed)),
         };
-        for Opening { group, port, answer } in opening {
+        for Opening { group, handle, answer } in opening {
             if failed.is_none() {
                 let known = recovered.as_mut().and_then(Iterator::next);
                 match self.guarded(|writer| writer.open(group, known)) {
                     Ok(result) => {
                         if let Ok(open) = &result {
-                            self.ports.insert(group, (open.recovered.incarnation, port));
+                            self.handles.insert(group, (open.recovered.incarnation, handle));
                         }
                         // Whoever has gone meanwhile closes it, behind this.
                         let _gone = answer.send(result);
@@ -227,14 +234,14 @@ impl<St: Store> Writer<St> {
                 Some((writes, before)) => match before.merge(receipt) {
                     Ok(both) => (writes + 1, both),
                     Err((before, receipt)) => {
-                        hand_in(&self.ports, writes, before);
+                        hand_in(&self.handles, writes, before);
                         (1, receipt)
                     }
                 },
             });
         }
         if let Some((writes, receipt)) = merged {
-            hand_in(&self.ports, writes, receipt);
+            hand_in(&self.handles, writes, receipt);
         }
         Ok(())
     }
@@ -250,8 +257,8 @@ impl<St: Store> Writer<St> {
         for (group, last) in installed {
             // If it can't be opened, whoever wants to read it finds out why.
             let opened = self.guarded(|writer| writer.store.snapshots().open(group, last))?;
-            if let (Ok(Some(reader)), Some((_, port))) = (opened, self.ports.get(&group)) {
-                port.installed(Box::new(reader));
+            if let (Ok(Some(reader)), Some((_, handle))) = (opened, self.handles.get(&group)) {
+                handle.installed(Box::new(reader));
             }
         }
         Ok(())
@@ -264,32 +271,36 @@ impl<St: Store> Writer<St> {
         if self.batch.len() == before {
             return Err(Failed(format!("it refuses what it was not given: {}. {STORE_BUG}", chain(why))));
         }
-        if let Some((_, port)) = self.ports.remove(&group) {
-            port.fail(StopReason::Storage(chain(why).into()));
+        if let Some((_, handle)) = self.handles.remove(&group) {
+            handle.fail(StopReason::Storage(chain(why).into()));
         }
         Ok(())
     }
 
     /// Nobody's writes may be called durable any more: the receipts of the batch are dropped.
     fn fail(&self, Failed(why): Failed) -> ControlFlow<()> {
-        if self.ports.is_empty() {
+        if self.handles.is_empty() {
             error!(%why, "the store failed while no group was open");
         }
         let why: Arc<str> = why.into();
-        for (_, port) in self.ports.values() {
-            port.fail(StopReason::Storage(why.clone()));
+        for (_, handle) in self.handles.values() {
+            handle.fail(StopReason::Storage(why.clone()));
         }
         ControlFlow::Break(())
     }
 }
 
-fn hand_in(ports: &BTreeMap<GroupId, (Incarnation, Arc<dyn Port>)>, writes: usize, receipt: Receipt) {
+fn hand_in(
+    handles: &BTreeMap<GroupId, (Incarnation, Arc<dyn GroupHandle>)>,
+    writes: usize,
+    receipt: Receipt,
+) {
     // Lookup only. Of a life that is over nobody waits to hear.
-    let port = ports.get(&receipt.group()).filter(|(current, _)| *current == receipt.incarnation());
-    if let Some((_, port)) = port {
-        count(&port.counters().commits, 1);
-        count(&port.counters().writes, writes);
-        port.input(Input::Persisted(receipt));
+    let handle = handles.get(&receipt.group()).filter(|(current, _)| *current == receipt.incarnation());
+    if let Some((_, handle)) = handle {
+        count(&handle.counters().commits, 1);
+        count(&handle.counters().writes, writes);
+        handle.input(Input::Persisted(receipt));
     }
 }
 
@@ -302,11 +313,11 @@ impl<St: Store> Worker<Job> for Writer<St> {
         }
     }
 
-    fn quiet(&self) -> Option<Duration> {
+    fn idle_after(&self) -> Option<Duration> {
         Some(QUIET)
     }
 
-    fn rest(&mut self) -> ControlFlow<()> {
+    fn on_idle(&mut self) -> ControlFlow<()> {
         match self.fatal(Store::settle) {
             Ok(()) => ControlFlow::Continue(()),
             Err(failed) => self.fail(failed),

@@ -15,7 +15,7 @@ const MAX_RUNS: usize = 256;
 
 /// A position in one store's history.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub(super) struct Position {
+pub(crate) struct Position {
     /// The id of the store's first run.
     #[prost(fixed64, tag = "1")]
     store: u64,
@@ -31,11 +31,11 @@ pub(super) struct Position {
 
 /// The state that a group started from: see [`Store::origin`](quorate_core::Store::origin).
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub(super) struct Origin {
+pub(crate) struct Origin {
     #[prost(uint64, tag = "1")]
-    pub(super) group: u64,
+    pub(crate) group: u64,
     #[prost(fixed64, tag = "2")]
-    pub(super) fingerprint: u64,
+    pub(crate) fingerprint: u64,
 }
 
 /// Why a store must not be used again.
@@ -51,7 +51,7 @@ struct Fence {
 
 /// Stored as the store's metadata. With `peers` reduced to the receiver, it is also the handshake's greeting.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(super) struct History {
+pub(crate) struct History {
     /// The last position of each run, oldest first.
     #[prost(message, repeated, tag = "1")]
     runs: Vec<Position>,
@@ -59,17 +59,17 @@ pub(super) struct History {
     #[prost(btree_map = "uint64, message", tag = "2")]
     peers: BTreeMap<u64, Position>,
     #[prost(message, optional, tag = "3")]
-    pub(super) origin: Option<Origin>,
+    pub(crate) origin: Option<Origin>,
     /// Whether this node has seen an entry commit, which means that a quorum shares its origin.
     #[prost(bool, tag = "4")]
-    pub(super) confirmed: bool,
+    pub(crate) confirmed: bool,
     #[prost(message, optional, tag = "5")]
     fence: Option<Fence>,
 }
 
 impl History {
     /// Appends `run`, unless it is already the current run.
-    pub(super) fn begin(&mut self, run: u64) {
+    pub(crate) fn begin(&mut self, run: u64) {
         let (store, number) = match self.position() {
             Some(last) if last.run == run => return,
             Some(last) => (last.store, last.number.saturating_add(1)),
@@ -79,35 +79,35 @@ impl History {
         self.runs.drain(..self.runs.len().saturating_sub(MAX_RUNS));
     }
 
-    pub(super) fn position(&self) -> Option<Position> {
+    pub(crate) fn position(&self) -> Option<Position> {
         self.runs.last().copied()
     }
 
-    pub(super) fn checkpoint(&mut self) {
+    pub(crate) fn checkpoint(&mut self) {
         if let Some(position) = self.runs.last_mut() {
             position.checkpoint = position.checkpoint.saturating_add(1);
         }
     }
 
     /// Records a checkpoint of a peer's admitted run. Checkpoints may arrive late or out of order.
-    pub(super) fn advance(&mut self, peer: NodeId, position: Position) {
+    pub(crate) fn advance(&mut self, peer: NodeId, position: Position) {
         if let Some(seen) = self.peers.get_mut(&peer.0).filter(|seen| seen.run == position.run) {
             seen.checkpoint = seen.checkpoint.max(position.checkpoint);
         }
     }
 
-    pub(super) fn peers(&self) -> Vec<NodeId> {
+    pub(crate) fn peers(&self) -> Vec<NodeId> {
         self.peers.keys().copied().map(NodeId).collect()
     }
 
-    pub(super) fn greeting(&self, peer: NodeId) -> Self {
+    pub(crate) fn greeting(&self, peer: NodeId) -> Self {
         let mut greeting = self.clone();
         greeting.peers.retain(|id, _| *id == peer.0);
         greeting
     }
 
     /// Marks the store as unusable. The first reason is kept.
-    pub(super) fn fence(&mut self, why: StateMismatch) {
+    pub(crate) fn fence(&mut self, why: StateMismatch) {
         let (witness, origin, incomplete_leader) = match why {
             StateMismatch::Lost { witness, .. } => (witness, false, false),
             StateMismatch::Origin { witness, .. } => (witness, true, false),
@@ -117,7 +117,7 @@ impl History {
     }
 
     /// Why `node`, the owner of this history, is fenced.
-    pub(super) fn fenced(&self, node: NodeId) -> Option<StateMismatch> {
+    pub(crate) fn fenced(&self, node: NodeId) -> Option<StateMismatch> {
         let Fence { witness, origin, incomplete_leader } = self.fence?;
         let witness = NodeId(witness);
         Some(if origin {
@@ -131,7 +131,7 @@ impl History {
 
     /// Checks a peer's greeting. Records the peer's position if both nodes are intact, and fences this node if
     /// it alone is at fault.
-    pub(super) fn admit(&mut self, me: NodeId, peer: NodeId, theirs: &Self) -> Result<(), StateMismatch> {
+    pub(crate) fn admit(&mut self, me: NodeId, peer: NodeId, theirs: &Self) -> Result<(), StateMismatch> {
         if let Some(why) = self.fenced(me).or_else(|| theirs.fenced(peer)) {
             return Err(why);
         }

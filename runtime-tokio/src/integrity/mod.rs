@@ -3,25 +3,23 @@
 //! | module | job |
 //! | --- | --- |
 //! | `history` | the durable record of this node's runs and its peers' runs, and the rules for comparing them |
-//! | `verifier` | runs the peer handshake for a host, and fences the host when its own state is at fault |
 //! | `commit_hint` | decides when a group's commit index goes to the store |
 //! | `join` | withholds the vote of a node that is not yet a member |
 //! | `regression` | lets a leader notice a follower whose log has shrunk |
 //!
+//! `host::verifier` runs the peer handshake with these rules, and fences the host when it is at fault.
 //! See `docs/decisions/0034-detecting-lost-state.md`.
 
 mod commit_hint;
-mod history;
+pub(crate) mod history;
 mod join;
 mod regression;
-mod verifier;
 
 use quorate_core::NodeId;
 
 pub(crate) use commit_hint::CommitHint;
 pub(crate) use join::VoteGate;
 pub(crate) use regression::Regressions;
-pub(crate) use verifier::{Update, Verifier};
 
 /// A node's durable state is not what the cluster knows of it.
 ///

@@ -1,15 +1,14 @@
-//! Whether one more proposal would be answered in time.
+//! Admission control: sheds new proposals when queued ones have waited too long.
 //!
-//! The bounds on what waits are in numbers and bytes, so that memory is bounded whatever happens. How *long* what waits is
-//! going to wait follows from them only if it is known how much a second gets done. A slow disk, or small commands, and a
-//! queue that is far from full is longer than callers have patience: all of them would time out, none knowing whether it
-//! was done, and the work done for them would be in vain. So the age of the oldest is looked at, too: while they have waited
-//! for long, though somebody leads, no more are taken in.
+//! The count and byte limits bound memory, but not latency. With a slow disk or small commands, a queue that
+//! is far from full can outlast the request timeout. Every caller would then time out with an unknown
+//! outcome, and the work would be wasted. So while a leader is known, new proposals are rejected if the
+//! oldest ones have waited for more than a quarter of the timeout.
 //!
-//! A caller is gone when he has looked at his answer, and he may have it for long by then: one that polls his future once and
-//! then does something else would be the oldest for as long as he likes. So those that came before the newest that this node
-//! has answered don't count. Of what is with another node that isn't known: so a few of the oldest tell nothing, nor does any
-//! that has been there for longer than anybody waits.
+//! A proposal leaves the set only when its caller polls the result, so an idle caller could look like a stuck
+//! proposal. Proposals older than the newest one that this node has answered are therefore ignored. Forwarded
+//! proposals give no such signal, so the oldest few are skipped as well, and so are any older than the
+//! timeout.
 
 use std::{
     collections::BTreeSet,
@@ -23,43 +22,42 @@ use tokio::time::Instant;
 
 use crate::exec::sync::{Mutex, MutexGuard};
 
-/// So few may always wait: one that is held up by something else than those before it tells nothing.
-const FEW: usize = 256;
+/// Below this many pending proposals none is rejected, because a few slow ones do not indicate overload.
+const MIN_WAITING: usize = 256;
 
-/// When a proposal came, and a number that no other has.
+/// A proposal's arrival time and a unique number.
 pub(crate) type Arrival = (Instant, u64);
 
-/// The proposals of a node that have no outcome yet.
+/// Tracks a node's pending proposals.
 pub(crate) struct Admission {
-    /// No caller waits for longer.
-    patience: Duration,
+    /// The request timeout.
+    timeout: Duration,
     state: Mutex<State>,
 }
 
 struct State {
     waiting: BTreeSet<Arrival>,
     count: u64,
-    /// The newest that this node has answered.
+    /// The newest proposal that this node has answered.
     answered: Option<Arrival>,
-    /// Who leads, and since when that is known here: what was waited for somebody to lead is no sign of overload.
+    /// The leader, and since when it is known. Time spent waiting for a leader does not indicate overload.
     leader: (Option<NodeId>, Instant),
 }
 
-/// One of them; until it is dropped.
+/// Keeps a proposal in the pending set until dropped.
 pub(crate) struct Admitted {
     admission: Arc<Admission>,
-    pub(crate) came: Arrival,
+    pub(crate) arrival: Arrival,
 }
 
 impl Admission {
-    /// With callers that wait for no longer than `patience`.
-    pub(crate) fn new(patience: Duration) -> Arc<Self> {
+    pub(crate) fn new(timeout: Duration) -> Arc<Self> {
         let leader = (None, Instant::now());
         let state = State { waiting: BTreeSet::new(), count: 0, answered: None, leader };
-        Arc::new(Self { patience, state: Mutex::new(state) })
+        Arc::new(Self { timeout, state: Mutex::new(state) })
     }
 
-    /// Takes one in, unless those before it have been waiting for too long: for how long is the error.
+    /// Admits a proposal, or returns how long earlier ones have waited if that is too long.
     pub(crate) fn admit(self: &Arc<Self>, leader: Option<NodeId>) -> Result<Admitted, Duration> {
         self.admit_at(Instant::now(), leader)
     }
@@ -70,21 +68,21 @@ impl Admission {
             state.leader = (leader, now);
         }
         if leader.is_some()
-            && state.waiting.len() >= FEW
-            && let Some(waited) = state.waited_for_long(now, self.patience)
+            && state.waiting.len() >= MIN_WAITING
+            && let Some(waited) = state.excessive_wait(now, self.timeout)
         {
             return Err(waited);
         }
         state.count += 1;
-        let came = (now, state.count);
-        state.waiting.insert(came);
-        Ok(Admitted { admission: self.clone(), came })
+        let arrival = (now, state.count);
+        state.waiting.insert(arrival);
+        Ok(Admitted { admission: self.clone(), arrival })
     }
 
-    /// It has an answer, whether its caller looks or not.
-    pub(crate) fn answered(&self, came: Arrival) {
+    /// Records that a proposal was answered, whether or not its caller has polled.
+    pub(crate) fn answered(&self, arrival: Arrival) {
         let mut state = self.state();
-        state.answered = state.answered.max(Some(came));
+        state.answered = state.answered.max(Some(arrival));
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -93,25 +91,25 @@ impl Admission {
 }
 
 impl State {
-    /// For how long the oldest have been waiting, but for a few, if that is too long.
-    fn waited_for_long(&self, now: Instant, patience: Duration) -> Option<Duration> {
-        let earliest = (now.checked_sub(patience).unwrap_or(now), 0);
+    /// Returns how long the oldest proposals have waited, skipping a few, if that is too long.
+    fn excessive_wait(&self, now: Instant, timeout: Duration) -> Option<Duration> {
+        let earliest = (now.checked_sub(timeout).unwrap_or(now), 0);
         let after = self.answered.map_or(earliest, |answered| answered.max(earliest));
         let mut waiting = self.waiting.range((Bound::Excluded(after), Bound::Unbounded));
-        let mut next = |passed_over| {
-            let (came, _) = waiting.nth(passed_over)?;
-            let waited = now.saturating_duration_since((*came).max(self.leader.1));
-            (waited > patience / 4).then_some(waited)
+        let mut next = |skip| {
+            let (arrival, _) = waiting.nth(skip)?;
+            let waited = now.saturating_duration_since((*arrival).max(self.leader.1));
+            (waited > timeout / 4).then_some(waited)
         };
-        // Mostly not even the first has: then there is nothing to count.
+        // Fast path: usually even the oldest proposal is recent.
         next(0)?;
-        next(FEW / 2)
+        next(MIN_WAITING / 2)
     }
 }
 
 impl Drop for Admitted {
     fn drop(&mut self) {
-        self.admission.state().waiting.remove(&self.came);
+        self.admission.state().waiting.remove(&self.arrival);
     }
 }
 
@@ -122,22 +120,22 @@ mod races;
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(4);
+    const TIMEOUT: Duration = Duration::from_secs(4);
     const LONG: Duration = Duration::from_millis(1_001);
     const LEADER: Option<NodeId> = Some(NodeId(2));
 
     fn many(admission: &Arc<Admission>, now: Instant, leader: Option<NodeId>) -> Vec<Admitted> {
-        (0..FEW).map(|_| admission.admit_at(now, leader).ok().unwrap()).collect()
+        (0..MIN_WAITING).map(|_| admission.admit_at(now, leader).ok().unwrap()).collect()
     }
 
     #[test]
-    fn none_is_taken_in_while_the_oldest_of_many_has_waited_for_long() {
-        let (admission, start) = (Admission::new(PATIENCE), Instant::now());
+    fn rejects_while_many_proposals_have_waited_too_long() {
+        let (admission, start) = (Admission::new(TIMEOUT), Instant::now());
         let mut waiting = many(&admission, start, LEADER);
         assert!(admission.admit_at(start, LEADER).is_ok(), "they have not waited at all");
         let later = start + LONG;
         assert_eq!(admission.admit_at(later, LEADER).err(), Some(LONG));
-        // One of few is taken in, however long the others have waited.
+        // Below the threshold a proposal is admitted, however long the others have waited.
         let last = waiting.pop();
         drop(last);
         assert!(admission.admit_at(later, LEADER).is_ok());
@@ -149,24 +147,24 @@ mod tests {
     }
 
     #[test]
-    fn whoever_does_not_look_whether_he_has_an_answer_is_in_nobodys_way() {
-        let (admission, start) = (Admission::new(PATIENCE), Instant::now());
+    fn idle_callers_do_not_block_admission() {
+        let (admission, start) = (Admission::new(TIMEOUT), Instant::now());
         let idle = admission.admit_at(start, LEADER);
-        // The last of them finds as many as may always wait.
+        // The last of these arrives when the threshold is reached.
         let waiting = many(&admission, start + LONG, LEADER);
         assert!(admission.admit_at(start + LONG, LEADER).is_ok());
         drop((idle, waiting));
-        // So many may well have no answer yet, unless it is known that they have, or they can't be waiting any more.
+        // This many old proposals indicate overload, unless they were answered or have timed out.
         let idle = many(&admission, start, LEADER);
         assert_eq!(admission.admit_at(start + LONG, LEADER).err(), Some(LONG));
-        assert!(admission.admit_at(start + PATIENCE + LONG, LEADER).is_ok());
-        admission.answered(idle[FEW - 1].came);
+        assert!(admission.admit_at(start + TIMEOUT + LONG, LEADER).is_ok());
+        admission.answered(idle[MIN_WAITING - 1].arrival);
         assert!(admission.admit_at(start + LONG, LEADER).is_ok());
     }
 
     #[test]
-    fn what_was_waited_for_a_leader_does_not_count() {
-        let (admission, start) = (Admission::new(PATIENCE), Instant::now());
+    fn waiting_for_a_leader_is_not_overload() {
+        let (admission, start) = (Admission::new(TIMEOUT), Instant::now());
         let _waiting = many(&admission, start, None);
         assert!(admission.admit_at(start + LONG, None).is_ok(), "nobody leads");
         assert!(admission.admit_at(start + LONG, LEADER).is_ok(), "somebody has only just begun to");

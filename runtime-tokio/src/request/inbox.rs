@@ -1,4 +1,4 @@
-//! What waits for the driver: a lane for each kind of thing, taken up all at once.
+//! The driver's inbox: one queue per kind of work, drained all at once.
 
 use std::{
     collections::BTreeMap,
@@ -11,22 +11,34 @@ use bytes::Bytes;
 use quorate_core::{Body, ENTRY_HEADER, Index, Input, Message, NodeId, Run, StateMachine, Status};
 use tokio::sync::oneshot;
 
-use super::{pending::{Answer, Reading, Control, SnapshotAnswer}, hold::{Crowd, Gathering}};
-use crate::{types::{consistency::Consistency, error::{Refusal, StopReason, Stopped}}, snapshot::{AnyReader, News}, exec::sync::{Mutex, MutexGuard}};
+use super::{
+    hold::{Backlog, Hold},
+    pending::{AdminRequest, PendingRead, Responder, SnapshotResponder},
+};
+use crate::{
+    exec::sync::{Mutex, MutexGuard},
+    snapshot::{AnyReader, SnapshotEvent},
+    types::{
+        consistency::Consistency,
+        error::{Refusal, StopReason, Stopped},
+    },
+};
 
-/// How much may wait for the driver, or for an outcome.
+/// Bounds on queued and pending work.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// Proposals without an outcome; and reads without an answer, which whoever puts them in counts.
+    /// The maximum number of pending proposals, and of each other kind of request. Reads are counted by
+    /// `Shared::read`.
     pub(crate) pending: usize,
-    /// Bytes of proposals that wait to be taken up.
+    /// The maximum bytes of queued proposals.
     pub(crate) proposal_bytes: usize,
-    /// Bytes of messages that wait to be taken up.
+    /// The maximum bytes of queued messages.
     pub(crate) message_bytes: usize,
 }
 
 impl Limits {
-    /// How big a command is in the log. One that is never taken, however empty the queue, is refused: the core would say the same.
+    /// Returns a command's size in the log. Rejects one that would not fit even into an empty queue, as the
+    /// core would.
     pub(crate) fn size_of(&self, command: &Bytes) -> Result<usize, Refusal> {
         let (size, bound) = (ENTRY_HEADER + command.len(), self.proposal_bytes);
         if size > bound {
@@ -36,130 +48,123 @@ impl Limits {
     }
 }
 
-/// So many messages may wait to be taken up, however small they are.
+/// The maximum number of queued messages.
 const MAX_MESSAGES: usize = 16_384;
 
-/// What a message is taken to weigh beside its entries.
+/// The bytes charged for a message in addition to its entries.
 const MESSAGE_OVERHEAD: usize = 128;
 
-/// A command, and who waits for its reply.
-pub(crate) struct Proposed<R> {
+/// A queued command and the channel for its reply.
+pub(crate) struct PendingProposal<R> {
     pub(crate) command: Bytes,
-    pub(crate) answer: Answer<R>,
+    pub(crate) answer: Responder<R>,
 }
 
-impl<R> AsRef<[u8]> for Proposed<R> {
+impl<R> AsRef<[u8]> for PendingProposal<R> {
     fn as_ref(&self) -> &[u8] {
         &self.command
     }
 }
 
-/// A look at a node.
-pub(crate) struct Look {
+/// The driver's reply to a status request.
+pub(crate) struct DriverStatus {
     pub(crate) raft: Status,
-    /// Of a leader: who answers it.
-    pub(crate) answering: Vec<NodeId>,
-    /// How many jobs wait for the state machine.
+    /// On a leader, the peers that have responded recently.
+    pub(crate) live_peers: Vec<NodeId>,
+    /// The length of the apply queue.
     pub(crate) apply: usize,
 }
 
-/// How much waits to be taken up, and for an outcome.
+/// Queue depths, for metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Depth {
-    /// Proposals without an outcome.
+    /// Proposals without an outcome, whether queued or not.
     pub(crate) proposals: usize,
-    /// Bytes of those that wait to be taken up.
+    /// The bytes of queued proposals.
     pub(crate) proposal_bytes: usize,
     pub(crate) messages: usize,
     pub(crate) message_bytes: usize,
 }
 
-/// What has become of touch with a peer since the driver last looked.
+/// How a peer's reachability changed since the last drain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Touch {
-    /// It is lost.
-    Lost,
-    /// It is there.
-    Found,
-    /// It was lost, and is there again: the peer may have been started anew meanwhile, and not lead any more.
-    LostMeanwhile,
+pub(crate) enum Reachability {
+    Unreachable,
+    Reachable,
+    /// The connection was lost and restored. The peer may have restarted and lost its leadership.
+    Reconnected,
 }
 
-/// All that has been waiting at one moment.
+/// The contents of the inbox.
 pub(crate) struct Work<S: StateMachine> {
-    /// From this node's own threads. As many as the core has asked for: its bounds are theirs.
+    /// Results from the store's workers. The core bounds how many it requests.
     pub(crate) inputs: Vec<Input>,
-    /// How far the state machine has come.
+    /// The state machine's latest applied index.
     pub(crate) applied: Option<Index>,
-    /// It wants a turn to tidy up.
-    pub(crate) untidy: bool,
+    /// The state machine has deferred cleanup to do.
+    pub(crate) cleanup_requested: bool,
     pub(crate) messages: Vec<(NodeId, Message)>,
-    pub(crate) proposals: Vec<Proposed<S::Reply>>,
-    pub(crate) reads: Vec<Box<dyn Reading<S>>>,
-    pub(crate) lease_reads: Vec<Box<dyn Reading<S>>>,
-    /// By the index that they must see.
-    pub(crate) reads_at: BTreeMap<Index, Vec<Box<dyn Reading<S>>>>,
-    pub(crate) stale_reads: Vec<Box<dyn Reading<S>>>,
-    /// Somebody has given up a read.
-    pub(crate) given_up: bool,
-    pub(crate) questions: Vec<oneshot::Sender<Look>>,
-    pub(crate) controls: Vec<Control>,
-    /// Who wants a snapshot to be taken.
-    pub(crate) snapshots: Vec<SnapshotAnswer>,
-    /// What has become of snapshots. As many as are under way.
-    pub(crate) news: Vec<News>,
-    /// The snapshot that the log begins with, if it is a leader's and has come since.
+    pub(crate) proposals: Vec<PendingProposal<S::Reply>>,
+    pub(crate) reads: Vec<Box<dyn PendingRead<S>>>,
+    pub(crate) lease_reads: Vec<Box<dyn PendingRead<S>>>,
+    /// Reads by the index that must be applied first.
+    pub(crate) reads_at: BTreeMap<Index, Vec<Box<dyn PendingRead<S>>>>,
+    pub(crate) stale_reads: Vec<Box<dyn PendingRead<S>>>,
+    /// A caller has abandoned a read.
+    pub(crate) read_cancelled: bool,
+    pub(crate) status_requests: Vec<oneshot::Sender<DriverStatus>>,
+    pub(crate) admin_requests: Vec<AdminRequest>,
+    /// Requests to take a snapshot.
+    pub(crate) snapshots: Vec<SnapshotResponder>,
+    /// Results of snapshot tasks, bounded by the number of tasks.
+    pub(crate) snapshot_events: Vec<SnapshotEvent>,
+    /// A snapshot from the leader that the store has just installed.
     pub(crate) installed: Option<Box<dyn AnyReader>>,
-    /// Peers of which the transport has said something.
-    pub(crate) touch: BTreeMap<NodeId, Touch>,
-    /// Somebody wants the node to stop.
+    /// Peers whose reachability has changed.
+    pub(crate) reachability: BTreeMap<NodeId, Reachability>,
+    /// A request to stop the node.
     pub(crate) stop: Option<StopReason>,
     proposal_bytes: usize,
     message_bytes: usize,
 }
 
-/// The driver's inbox. Whoever puts something in wakes the driver if it was asleep; the driver takes up everything
-/// with one exchange of buffers, so nobody holds the lock for long.
+/// The driver's inbox. Adding work wakes the driver, which drains everything by swapping buffers, so the lock
+/// is held only briefly.
 pub(crate) struct Inbox<S: StateMachine> {
     limits: Limits,
-    /// Each answer that is owed has one of these, beside the one here: so their count is kept by the `Arc` itself, for one
-    /// addition and one subtraction each. Cloned under the lock alone, so two can't both be the last that there is room for.
-    owed: Arc<()>,
+    /// Each pending proposal holds a clone, so the reference count is the number in flight. It is cloned only
+    /// under the lock, so two proposals cannot both take the last slot.
+    in_flight: Arc<()>,
     state: Mutex<State<S>>,
 }
 
 struct State<S: StateMachine> {
     work: Work<S>,
-    gathering: Gathering,
+    hold: Hold,
     waker: Option<Waker>,
-    /// No requests are taken any more.
+    /// Set once new requests are rejected.
     closed: Option<Stopped>,
-    /// Nothing at all is taken any more.
-    over: bool,
+    /// Set once the driver has ended and nothing is accepted.
+    finished: bool,
 }
 
 impl<S: StateMachine> Inbox<S> {
     pub(crate) fn new(limits: Limits) -> Self {
-        let state = State {
-            work: Work::new(),
-            gathering: Gathering::default(),
-            waker: None,
-            closed: None,
-            over: false,
-        };
-        Self { limits, owed: Arc::new(()), state: Mutex::new(state) }
+        let state =
+            State { work: Work::new(), hold: Hold::default(), waker: None, closed: None, finished: false };
+        Self { limits, in_flight: Arc::new(()), state: Mutex::new(state) }
     }
 
     pub(crate) const fn limits(&self) -> &Limits {
         &self.limits
     }
 
-    /// Puts a command in, or gives the reason why not.
-    pub(crate) fn propose(&self, command: Bytes, mut answer: Answer<S::Reply>) -> Result<(), Refusal> {
+    /// Queues a command, unless a bound is reached or the node is stopping.
+    pub(crate) fn propose(&self, command: Bytes, mut answer: Responder<S::Reply>) -> Result<(), Refusal> {
         let mut state = self.open()?;
         let Limits { pending, proposal_bytes, .. } = self.limits;
         let size = self.limits.size_of(&command)?;
-        if self.owed() >= pending {
+        if self.in_flight() >= pending {
             return Err(Refusal::Overloaded(format!(
                 "overloaded: pending proposals would pass their bound of {pending}"
             )));
@@ -171,76 +176,77 @@ impl<S: StateMachine> Inbox<S> {
             )));
         }
         state.work.proposal_bytes = bytes;
-        answer.count(self.owed.clone());
-        state.work.proposals.push(Proposed { command, answer });
-        if !state.work.gathers(state.gathering) {
+        answer.track(self.in_flight.clone());
+        state.work.proposals.push(PendingProposal { command, answer });
+        if !state.work.holds_proposals(state.hold) {
             wake(state);
         }
         Ok(())
     }
 
-    /// Puts a read in, or refuses it.
-    pub(crate) fn read(&self, read: Box<dyn Reading<S>>, consistency: Consistency) {
+    /// Queues a read, or refuses it if the node is stopping.
+    pub(crate) fn read(&self, read: Box<dyn PendingRead<S>>, consistency: Consistency) {
         let mut state = match self.open() {
             Ok(state) => state,
             Err(refusal) => return read.refuse(refusal),
         };
         let work = &mut state.work;
-        let lane = match consistency {
+        let queue = match consistency {
             Consistency::Linearizable => &mut work.reads,
             Consistency::Lease => &mut work.lease_reads,
             Consistency::AtLeast(index) => work.reads_at.entry(index).or_default(),
             Consistency::Stale => &mut work.stale_reads,
         };
-        lane.push(read);
-        if consistency != Consistency::Linearizable || !state.gathering.reads {
+        queue.push(read);
+        if consistency != Consistency::Linearizable || !state.hold.reads {
             wake(state);
         }
     }
 
-    /// Nobody waits any more for some read: it can be let go of.
-    pub(crate) fn given_up(&self) {
+    /// Tells the driver that a caller has abandoned a read.
+    pub(crate) fn cancel_read(&self) {
         let mut state = self.lock();
-        if !state.over {
-            state.work.given_up = true;
+        if !state.finished {
+            state.work.read_cancelled = true;
             wake(state);
         }
     }
 
-    /// Lets go of the reads that have gathered here and that nobody waits for any more. For the driver, which takes up nothing meanwhile.
-    pub(crate) fn let_go(&self) {
+    /// Drops held reads whose callers have gone. Only the driver may call this, so that no drain runs
+    /// concurrently.
+    pub(crate) fn drop_cancelled_reads(&self) {
         let mut reads = mem::take(&mut self.lock().work.reads);
-        // Outside of the lock: one of them may hold the node's last handle, which wants it.
+        // Drop outside the lock: a read may own the node's last handle, whose destructor takes it.
         reads.retain(|read| !read.is_closed());
         let mut state = self.lock();
         reads.append(&mut state.work.reads);
         state.work.reads = reads;
     }
 
-    /// Asks for the protocol's state.
-    pub(crate) fn ask(&self, question: oneshot::Sender<Look>) -> Result<(), Refusal> {
+    /// Queues a status request.
+    pub(crate) fn request_status(&self, request: oneshot::Sender<DriverStatus>) -> Result<(), Refusal> {
         let mut state = self.open()?;
-        if state.work.questions.len() >= self.limits.pending {
+        if state.work.status_requests.len() >= self.limits.pending {
             return Err(Refusal::Overloaded("overloaded: too many questions for the status".into()));
         }
-        state.work.questions.push(question);
+        state.work.status_requests.push(request);
         wake(state);
         Ok(())
     }
 
-    /// Puts in a request about the cluster itself, or gives the reason why not.
-    pub(crate) fn control(&self, control: Control) -> Result<(), Refusal> {
+    /// Queues an admin request.
+    pub(crate) fn admin(&self, request: AdminRequest) -> Result<(), Refusal> {
         let mut state = self.open()?;
-        if state.work.controls.len() >= self.limits.pending {
+        if state.work.admin_requests.len() >= self.limits.pending {
             return Err(Refusal::Overloaded("overloaded: too many requests about the cluster".into()));
         }
-        state.work.controls.push(control);
+        state.work.admin_requests.push(request);
         wake(state);
         Ok(())
     }
 
-    /// Asks for a snapshot, or gives the reason why not.
-    pub(crate) fn snapshot(&self, answer: SnapshotAnswer) -> Result<(), Refusal> {
+    /// Queues a request to take a snapshot.
+    pub(crate) fn snapshot(&self, answer: SnapshotResponder) -> Result<(), Refusal> {
         let mut state = self.open()?;
         if state.work.snapshots.len() >= self.limits.pending {
             return Err(Refusal::Overloaded("overloaded: too many wait for a snapshot".into()));
@@ -250,44 +256,44 @@ impl<S: StateMachine> Inbox<S> {
         Ok(())
     }
 
-    /// Something has become of a snapshot.
-    pub(crate) fn news(&self, news: News) {
+    /// Queues the result of a snapshot task.
+    pub(crate) fn snapshot_event(&self, event: SnapshotEvent) {
         let mut state = self.lock();
-        if !state.over {
-            state.work.news.push(news);
+        if !state.finished {
+            state.work.snapshot_events.push(event);
             wake(state);
         }
     }
 
-    /// The log begins with this snapshot from now on. Nobody is woken for it: that it is durable comes next.
+    /// Passes on a snapshot that the store has installed. The receipt that follows wakes the driver.
     pub(crate) fn installed(&self, snapshot: Box<dyn AnyReader>) {
         let mut state = self.lock();
-        if !state.over {
+        if !state.finished {
             state.work.installed = Some(snapshot);
         }
     }
 
-    /// The transport has lost touch with a peer, or is in touch with it.
-    pub(crate) fn touch(&self, peer: NodeId, lost: bool) {
+    /// Records that the transport has lost or regained a peer.
+    pub(crate) fn set_unreachable(&self, peer: NodeId, unreachable: bool) {
         let mut state = self.lock();
-        if !state.over {
-            let told = match state.work.touch.get(&peer) {
-                _ if lost => Touch::Lost,
-                Some(Touch::Lost | Touch::LostMeanwhile) => Touch::LostMeanwhile,
-                Some(Touch::Found) | None => Touch::Found,
+        if !state.finished {
+            let reachability = match state.work.reachability.get(&peer) {
+                _ if unreachable => Reachability::Unreachable,
+                Some(Reachability::Unreachable | Reachability::Reconnected) => Reachability::Reconnected,
+                Some(Reachability::Reachable) | None => Reachability::Reachable,
             };
-            state.work.touch.insert(peer, told);
+            state.work.reachability.insert(peer, reachability);
             wake(state);
         }
     }
 
-    /// A message has come. Says whether there was room for it: if not it is lost, as messages may be.
+    /// Queues a message. Returns `false` if it was dropped, which Raft tolerates.
     pub(crate) fn receive(&self, from: NodeId, message: Message) -> bool {
         let weight = weight(&message);
         let mut state = self.lock();
         let bytes = state.work.message_bytes.saturating_add(weight);
         let room = state.work.messages.is_empty() || bytes <= self.limits.message_bytes;
-        if state.over || !room || state.work.messages.len() >= MAX_MESSAGES {
+        if state.finished || !room || state.work.messages.len() >= MAX_MESSAGES {
             return false;
         }
         state.work.message_bytes = bytes;
@@ -296,10 +302,10 @@ impl<S: StateMachine> Inbox<S> {
         true
     }
 
-    /// One of this node's threads has done something.
+    /// Queues a result from a store worker.
     pub(crate) fn input(&self, input: Input) {
         let mut state = self.lock();
-        if !state.over {
+        if !state.finished {
             state.work.inputs.push(input);
             wake(state);
         }
@@ -308,25 +314,25 @@ impl<S: StateMachine> Inbox<S> {
     /// The state machine has applied everything up to `index`.
     pub(crate) fn applied(&self, index: Index) {
         let mut state = self.lock();
-        if !state.over {
+        if !state.finished {
             state.work.applied = Some(index);
             wake(state);
         }
     }
 
-    /// The state machine has something to tidy up.
-    pub(crate) fn untidy(&self) {
+    /// Asks the driver to schedule a step of deferred cleanup.
+    pub(crate) fn request_cleanup(&self) {
         let mut state = self.lock();
-        state.work.untidy = true;
+        state.work.cleanup_requested = true;
         wake(state);
     }
 
-    /// Takes no requests from now on, and asks the driver to stop. The first reason counts.
+    /// Rejects new requests and asks the driver to stop. Rejections carry the first reason given.
     pub(crate) fn stop(&self, why: StopReason) {
         let mut state = self.lock();
-        if !state.over {
+        if !state.finished {
             state.closed.get_or_insert_with(|| Stopped { why: why.clone() });
-            // A failure overtakes a shutdown that is under way: it ends it at once.
+            // A failure overrides a pending shutdown and ends it at once.
             let failure = |why: &StopReason| {
                 matches!(
                     why,
@@ -336,7 +342,7 @@ impl<S: StateMachine> Inbox<S> {
                         | StopReason::Panicked { .. }
                 )
             };
-            // And dropping the last handle is no reason not to end a shutdown in good order.
+            // Dropping the last handle does not cut a graceful shutdown short.
             let stays = |before: &StopReason| {
                 failure(before) || *before == StopReason::Shutdown && why == StopReason::Dropped
             };
@@ -347,10 +353,10 @@ impl<S: StateMachine> Inbox<S> {
         }
     }
 
-    /// The end: nothing is taken any more, and requests that were never taken up are refused.
+    /// Stops accepting anything, and rejects the requests that are still queued.
     pub(crate) fn close(&self, stopped: &Stopped) {
         let mut state = self.lock();
-        state.over = true;
+        state.finished = true;
         state.closed = Some(stopped.clone());
         let work = mem::replace(&mut state.work, Work::new());
         drop(state);
@@ -361,35 +367,34 @@ impl<S: StateMachine> Inbox<S> {
         for read in work.reads.into_iter().chain(work.lease_reads).chain(reads_at).chain(work.stale_reads) {
             read.refuse(Refusal::Stopped(stopped.clone()));
         }
-        for control in work.controls {
-            let _gone = control.answer.send(Err(stopped.clone().into()));
+        for request in work.admin_requests {
+            let _gone = request.answer.send(Err(stopped.clone().into()));
         }
         for answer in work.snapshots {
             let _gone = answer.send(Err(stopped.clone().into()));
         }
     }
 
-    /// How much waits.
     pub(crate) fn depth(&self) -> Depth {
         let state = self.lock();
         Depth {
-            proposals: self.owed(),
+            proposals: self.in_flight(),
             proposal_bytes: state.work.proposal_bytes,
             messages: state.work.messages.len(),
             message_bytes: state.work.message_bytes,
         }
     }
 
-    /// Why no requests are taken, if so.
+    /// Returns why requests are rejected, if they are.
     pub(crate) fn closed(&self) -> Option<Stopped> {
         self.lock().closed.clone()
     }
 
-    /// Ready as soon as anything waits but what is `gathering`.
-    pub(crate) fn poll(&self, context: &Context<'_>, gathering: Gathering) -> Poll<()> {
+    /// Returns `Ready` if there is work that `hold` does not cover.
+    pub(crate) fn poll(&self, context: &Context<'_>, hold: Hold) -> Poll<()> {
         let mut state = self.lock();
-        state.gathering = gathering;
-        if state.work.is_empty_but_for(gathering) {
+        state.hold = hold;
+        if state.work.is_empty_but_for(hold) {
             if !state.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
                 state.waker = Some(context.waker().clone());
             }
@@ -398,37 +403,37 @@ impl<S: StateMachine> Inbox<S> {
         Poll::Ready(())
     }
 
-    /// Takes up all that waits, into `work`, which is empty. What is gathering stays, unless the node is to be shut down: then
-    /// nothing more comes that it could wait for.
+    /// Moves the queued work into `work`, which must be empty. Held requests stay, except on shutdown, when
+    /// no more can arrive to join them.
     pub(crate) fn take(&self, work: &mut Work<S>) {
         let mut state = self.lock();
         if state.work.stop == Some(StopReason::Shutdown) {
-            state.gathering = Gathering::default();
+            state.hold = Hold::default();
         }
         mem::swap(&mut state.work, work);
-        if work.gathers(state.gathering) {
+        if work.holds_proposals(state.hold) {
             mem::swap(&mut state.work.proposals, &mut work.proposals);
             state.work.proposal_bytes = work.proposal_bytes;
         }
-        if state.gathering.reads {
+        if state.hold.reads {
             mem::swap(&mut state.work.reads, &mut work.reads);
         }
         drop(state);
         (work.proposal_bytes, work.message_bytes) = (0, 0);
     }
 
-    /// What would be taken up now.
-    pub(crate) fn crowd(&self) -> Crowd {
-        let State { work, gathering, .. } = &*self.lock();
-        Crowd {
-            proposals: if work.gathers(*gathering) { 0 } else { work.proposals.len() },
-            reads: if gathering.reads { 0 } else { work.reads.len() },
+    /// Counts the proposals and reads that a drain would return now.
+    pub(crate) fn backlog(&self) -> Backlog {
+        let State { work, hold, .. } = &*self.lock();
+        Backlog {
+            proposals: if work.holds_proposals(*hold) { 0 } else { work.proposals.len() },
+            reads: if hold.reads { 0 } else { work.reads.len() },
         }
     }
 
-    /// How many proposals have no outcome, wherever they are.
-    fn owed(&self) -> usize {
-        Arc::strong_count(&self.owed) - 1
+    /// Returns the number of proposals without an outcome.
+    fn in_flight(&self) -> usize {
+        Arc::strong_count(&self.in_flight) - 1
     }
 
     fn open(&self) -> Result<MutexGuard<'_, State<S>>, Refusal> {
@@ -440,7 +445,7 @@ impl<S: StateMachine> Inbox<S> {
     }
 
     fn lock(&self) -> MutexGuard<'_, State<S>> {
-        // Nothing under the lock leaves the state half changed, even if it panics.
+        // A panic under the lock cannot leave the state inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -450,60 +455,59 @@ impl<S: StateMachine> Work<S> {
         Self {
             inputs: Vec::new(),
             applied: None,
-            untidy: false,
+            cleanup_requested: false,
             messages: Vec::new(),
             proposals: Vec::new(),
             reads: Vec::new(),
             lease_reads: Vec::new(),
             reads_at: BTreeMap::new(),
             stale_reads: Vec::new(),
-            given_up: false,
-            questions: Vec::new(),
-            controls: Vec::new(),
+            read_cancelled: false,
+            status_requests: Vec::new(),
+            admin_requests: Vec::new(),
             snapshots: Vec::new(),
-            news: Vec::new(),
+            snapshot_events: Vec::new(),
             installed: None,
-            touch: BTreeMap::new(),
+            reachability: BTreeMap::new(),
             stop: None,
             proposal_bytes: 0,
             message_bytes: 0,
         }
     }
 
-    fn is_empty_but_for(&self, gathering: Gathering) -> bool {
-        self.changes_nothing_but_for(gathering) && self.questions.is_empty()
+    fn is_empty_but_for(&self, hold: Hold) -> bool {
+        self.changes_nothing_but_for(hold) && self.status_requests.is_empty()
     }
 
-    /// It is nothing, or only questions.
+    /// Returns whether the work is empty apart from status requests.
     pub(crate) fn changes_nothing(&self) -> bool {
-        self.changes_nothing_but_for(Gathering::default())
+        self.changes_nothing_but_for(Hold::default())
     }
 
-    /// Do the proposals go on gathering?
-    fn gathers(&self, gathering: Gathering) -> bool {
-        gathering.proposals.holds(self.proposals.len(), self.proposal_bytes)
+    fn holds_proposals(&self, hold: Hold) -> bool {
+        hold.proposals.holds(self.proposals.len(), self.proposal_bytes)
     }
 
-    fn changes_nothing_but_for(&self, gathering: Gathering) -> bool {
+    fn changes_nothing_but_for(&self, hold: Hold) -> bool {
         self.inputs.is_empty()
             && self.applied.is_none()
-            && !self.untidy
+            && !self.cleanup_requested
             && self.messages.is_empty()
-            && (self.proposals.is_empty() || self.gathers(gathering))
-            && (gathering.reads || self.reads.is_empty())
+            && (self.proposals.is_empty() || self.holds_proposals(hold))
+            && (hold.reads || self.reads.is_empty())
             && self.lease_reads.is_empty()
             && self.reads_at.is_empty()
             && self.stale_reads.is_empty()
-            && !self.given_up
-            && self.controls.is_empty()
+            && !self.read_cancelled
+            && self.admin_requests.is_empty()
             && self.snapshots.is_empty()
-            && self.news.is_empty()
-            && self.touch.is_empty()
+            && self.snapshot_events.is_empty()
+            && self.reachability.is_empty()
             && self.stop.is_none()
     }
 }
 
-/// Lets go of the lock, and wakes the driver if it sleeps.
+/// Releases the lock and wakes the driver.
 fn wake<S: StateMachine>(mut state: MutexGuard<'_, State<S>>) {
     let waker = state.waker.take();
     drop(state);
@@ -527,7 +531,7 @@ mod races;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{request::hold::Until, telemetry::trace::Stages};
+    use crate::{request::hold::HoldProposals, telemetry::trace::Stages};
     use quorate_core::{Entry, LogId, Term};
 
     struct Nothing;
@@ -554,12 +558,12 @@ mod tests {
     fn propose(inbox: &Inbox<Nothing>, bytes: usize) -> Result<(), Refusal> {
         inbox.propose(
             Bytes::from(vec![0; bytes - ENTRY_HEADER]),
-            Answer::new(oneshot::channel().0, Stages::none()),
+            Responder::new(oneshot::channel().0, Stages::none()),
         )
     }
 
     #[test]
-    fn drops_messages_beyond_its_bounds_until_they_are_taken_up() {
+    fn drops_messages_beyond_its_bounds_until_drained() {
         let (inbox, from) = (inbox(), NodeId(2));
         assert!(inbox.receive(from, append(5000)), "a single one always has room, or it would never come");
         assert!(!inbox.receive(from, append(5)));
@@ -577,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_proposals_beyond_its_bounds_and_counts_those_taken_up() {
+    fn drained_proposals_count_against_the_bound() {
         let inbox = inbox();
         assert_eq!(propose(&inbox, 101), Err(Refusal::TooBig { bytes: 101, bound: 100 }));
         assert_eq!(propose(&inbox, 60), Ok(()));
@@ -589,7 +593,7 @@ mod tests {
         assert_eq!(propose(&inbox, 40), Ok(()));
         assert!(matches!(propose(&inbox, 40), Err(Refusal::Overloaded(_))), "two are held, one waits");
         assert_eq!(inbox.depth().proposals, 3);
-        // Answered or given up: whoever is told so finds room, though nothing more was taken up.
+        // A slot is free as soon as its proposal is answered or dropped, without another drain.
         let [first, second] = <[_; 2]>::try_from(work.proposals).ok().unwrap();
         first.answer.send(Ok(Bytes::new()));
         assert_eq!((inbox.depth().proposals, propose(&inbox, 30)), (2, Ok(())));
@@ -599,39 +603,39 @@ mod tests {
     }
 
     #[test]
-    fn what_gathers_wakes_nobody_and_waits_until_it_is_wanted() {
+    fn held_requests_do_not_wake_the_driver() {
         let inbox = inbox();
         let context = Context::from_waker(Waker::noop());
-        let gathering = Gathering { proposals: Until::Called, reads: true };
-        assert!(inbox.poll(&context, gathering).is_pending());
+        let hold = Hold { proposals: HoldProposals::UntilReleased, reads: true };
+        assert!(inbox.poll(&context, hold).is_pending());
         assert_eq!(propose(&inbox, 60), Ok(()));
-        assert!(inbox.poll(&context, gathering).is_pending());
+        assert!(inbox.poll(&context, hold).is_pending());
         inbox.applied(Index(1));
-        assert!(inbox.poll(&context, gathering).is_ready());
+        assert!(inbox.poll(&context, hold).is_ready());
         let mut work = Work::new();
         inbox.take(&mut work);
-        assert!(work.proposals.is_empty() && inbox.crowd() == Crowd::default());
+        assert!(work.proposals.is_empty() && inbox.backlog() == Backlog::default());
         assert!(matches!(propose(&inbox, 41), Err(Refusal::Overloaded(_))), "its bytes still wait");
-        assert!(inbox.poll(&context, Gathering::default()).is_ready());
-        assert_eq!(inbox.crowd(), Crowd { proposals: 1, reads: 0 });
+        assert!(inbox.poll(&context, Hold::default()).is_ready());
+        assert_eq!(inbox.backlog(), Backlog { proposals: 1, reads: 0 });
         inbox.take(&mut work);
         assert_eq!((work.proposals.len(), propose(&inbox, 41)), (1, Ok(())));
     }
 
     #[test]
-    fn what_is_worth_a_batch_of_its_own_wakes_the_driver() {
+    fn a_full_batch_wakes_the_driver() {
         let inbox = Inbox::<Nothing>::new(Limits { proposal_bytes: 1 << 20, ..inbox().limits });
-        let gathering = Gathering { proposals: Until::Enough, reads: false };
-        assert!(inbox.poll(&Context::from_waker(Waker::noop()), gathering).is_pending());
+        let hold = Hold { proposals: HoldProposals::UntilFull, reads: false };
+        assert!(inbox.poll(&Context::from_waker(Waker::noop()), hold).is_pending());
         let wakes = |size| propose(&inbox, size).is_ok() && inbox.lock().waker.is_none();
         assert_eq!([wakes(100), wakes(70_000)], [false, true]);
     }
 
     #[test]
-    fn takes_no_requests_once_it_stops_and_nothing_at_all_once_it_is_over() {
+    fn rejects_requests_after_stop_and_messages_after_close() {
         let inbox = inbox();
         let (answer, mut outcome) = oneshot::channel();
-        assert_eq!(inbox.propose(Bytes::new(), Answer::new(answer, Stages::none())), Ok(()));
+        assert_eq!(inbox.propose(Bytes::new(), Responder::new(answer, Stages::none())), Ok(()));
         inbox.stop(StopReason::Shutdown);
         let stopped = Stopped { why: StopReason::Shutdown };
         assert_eq!(propose(&inbox, 10), Err(Refusal::Stopped(stopped.clone())));
@@ -645,19 +649,19 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_is_told_though_the_peer_is_back() {
-        let told = |said: &[bool]| {
+    fn a_disconnect_is_reported_after_a_reconnect() {
+        let reachability = |events: &[bool]| {
             let inbox = inbox();
-            said.iter().for_each(|lost| inbox.touch(NodeId(2), *lost));
-            inbox.lock().work.touch[&NodeId(2)]
+            events.iter().for_each(|unreachable| inbox.set_unreachable(NodeId(2), *unreachable));
+            inbox.lock().work.reachability[&NodeId(2)]
         };
-        assert_eq!(told(&[true]), Touch::Lost);
-        assert_eq!(told(&[false]), Touch::Found);
-        assert_eq!(told(&[false, false]), Touch::Found);
-        assert_eq!(told(&[false, true]), Touch::Lost);
-        assert_eq!(told(&[true, false]), Touch::LostMeanwhile);
-        assert_eq!(told(&[true, false, false]), Touch::LostMeanwhile);
-        assert_eq!(told(&[true, false, true]), Touch::Lost);
+        assert_eq!(reachability(&[true]), Reachability::Unreachable);
+        assert_eq!(reachability(&[false]), Reachability::Reachable);
+        assert_eq!(reachability(&[false, false]), Reachability::Reachable);
+        assert_eq!(reachability(&[false, true]), Reachability::Unreachable);
+        assert_eq!(reachability(&[true, false]), Reachability::Reconnected);
+        assert_eq!(reachability(&[true, false, false]), Reachability::Reconnected);
+        assert_eq!(reachability(&[true, false, true]), Reachability::Unreachable);
     }
 
     #[test]

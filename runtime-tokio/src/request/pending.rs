@@ -1,45 +1,136 @@
-//! The way back to whoever has proposed something.
+//! Requests in flight, each with the channel back to its caller.
 
-use std::sync::Arc;
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+};
 
-use quorate_core::Instant;
+use quorate_core::{Instant, LogId, MembershipChange, NodeId, Outcome, Snapshot};
 use tokio::sync::oneshot;
 
-use super::admission::Arrival;
-use crate::{types::error::Refusal, telemetry::trace::Stages};
+use super::{admission::Arrival, permit::Permit};
+use crate::{
+    telemetry::trace::Stages,
+    types::error::{ControlError, Refusal, SnapshotError, panic_message},
+};
 
-/// Where a proposal's outcome goes, and what is known of it on its way there.
-pub(crate) struct Answer<R> {
-    /// Counts for as long as this lives, wherever it is. The first field, and so dropped before `sender`: whoever learns that he gets no
-    /// answer finds room for another proposal.
-    owed: Option<Arc<()>>,
+/// The channel for a proposal's outcome, with its timing and trace spans.
+pub(crate) struct Responder<R> {
+    /// Counts against `max_pending` until dropped. Declared before `sender`, so that a caller who sees the
+    /// channel close finds room for a retry.
+    in_flight: Option<Arc<()>>,
     sender: oneshot::Sender<Result<R, Refusal>>,
     pub(crate) stages: Stages,
-    /// When it came, if its caller is this node's own.
-    pub(crate) came: Option<Arrival>,
-    /// When the core took it.
-    pub(crate) taken: Instant,
+    /// When the proposal was admitted, if its caller is local.
+    pub(crate) arrival: Option<Arrival>,
+    /// When the core accepted the proposal.
+    pub(crate) proposed_at: Instant,
 }
 
-impl<R> Answer<R> {
+impl<R> Responder<R> {
     pub(crate) const fn new(sender: oneshot::Sender<Result<R, Refusal>>, stages: Stages) -> Self {
-        Self { owed: None, sender, stages, came: None, taken: Instant(0) }
+        Self { in_flight: None, sender, stages, arrival: None, proposed_at: Instant(0) }
     }
 
-    /// It is owed from now on: `one` more in the count of those that are.
-    pub(crate) fn count(&mut self, one: Arc<()>) {
-        self.owed = Some(one);
+    /// Starts counting the proposal as in flight.
+    pub(crate) fn track(&mut self, token: Arc<()>) {
+        self.in_flight = Some(token);
     }
 
-    /// Nobody waits any more.
+    /// Returns whether the caller has gone.
     pub(crate) fn is_closed(&self) -> bool {
         self.sender.is_closed()
     }
 
-    /// Gives it to whoever waits, who may have gone: nobody minds.
+    /// Sends the outcome, if the caller is still waiting.
     pub(crate) fn send(self, outcome: Result<R, Refusal>) {
-        // Its last stage is over, and its place free, before anybody can know that it is.
-        drop((self.stages, self.owed));
+        // Close the span and free the slot before the caller can see the outcome.
+        drop((self.stages, self.in_flight));
         let _gone = self.sender.send(outcome);
     }
 }
+
+/// A queued read with its result type erased.
+pub(crate) trait PendingRead<S>: Send {
+    /// Runs the read. `at` is the state machine's position in the log.
+    fn run(self: Box<Self>, machine: &S, at: &Snapshot);
+    /// Returns the read to its caller without running it.
+    fn refuse(self: Box<Self>, refusal: Refusal);
+    /// Returns whether the caller has gone.
+    fn is_closed(&self) -> bool;
+    /// Returns whether the caller allows the read to run on the driver task.
+    fn is_inline(&self) -> bool;
+}
+
+/// The result of one attempt to read.
+pub(crate) enum ReadOutcome<F, R> {
+    Done(R),
+    /// The closure did not run, and is returned for a retry.
+    Refused(F, Refusal),
+    Panicked(String),
+}
+
+/// A [`PendingRead`] that runs a closure.
+pub(crate) struct ClosureRead<F, R> {
+    pub(crate) read: F,
+    pub(crate) answer: oneshot::Sender<ReadOutcome<F, R>>,
+    /// `None` for internal reads, which do not count against `max_pending`.
+    pub(crate) permit: Option<Permit>,
+    /// See [`Node::glance`](crate::Node::glance).
+    pub(crate) inline: bool,
+}
+
+impl<S, F, R> PendingRead<S> for ClosureRead<F, R>
+where
+    F: FnOnce(&S, &Snapshot) -> R + Send,
+    R: Send,
+{
+    fn run(self: Box<Self>, machine: &S, at: &Snapshot) {
+        let Self { read, answer, permit, .. } = *self;
+        if answer.is_closed() {
+            return;
+        }
+        // A read has only a shared reference, so a panic cannot corrupt the state.
+        let read = match catch_unwind(AssertUnwindSafe(|| read(machine, at))) {
+            Ok(result) => ReadOutcome::Done(result),
+            Err(panic) => ReadOutcome::Panicked(panic_message(&*panic)),
+        };
+        // Release first, so that the caller finds room for its next read.
+        drop(permit);
+        let _gone = answer.send(read);
+    }
+
+    fn refuse(self: Box<Self>, refusal: Refusal) {
+        let Self { read, answer, permit, .. } = *self;
+        drop(permit);
+        let _gone = answer.send(ReadOutcome::Refused(read, refusal));
+    }
+
+    fn is_closed(&self) -> bool {
+        self.answer.is_closed()
+    }
+
+    fn is_inline(&self) -> bool {
+        self.inline
+    }
+}
+
+/// An operation on the cluster rather than on the state machine.
+#[derive(Clone, Debug)]
+pub(crate) enum AdminOp {
+    Transfer(Option<NodeId>),
+    Change(MembershipChange),
+    Campaign,
+}
+
+/// The result of an [`AdminOp`]. A campaign has no outcome.
+pub(crate) type AdminResult = Result<Option<Outcome>, ControlError>;
+
+/// An [`AdminOp`] and the channel for its result.
+pub(crate) struct AdminRequest {
+    pub(crate) op: AdminOp,
+    pub(crate) answer: oneshot::Sender<AdminResult>,
+}
+
+/// The channel for the result of a snapshot request.
+pub(crate) type SnapshotResponder = oneshot::Sender<Result<LogId, SnapshotError>>;

@@ -1,19 +1,48 @@
-//! Takes a snapshot for a peer whose log starts after all snapshots of this node.
+//! Connects a group to the snapshot code: snapshot requests, streams to peers and damage reports.
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
-use quorate_core::{Body, LogId, Message, NodeId, StateMachine, Term};
-use tokio::time::timeout;
+use quorate_core::{Body, GroupId, Index, LogId, Message, NodeId, StateMachine, Term};
+use tokio::{sync::oneshot, time::timeout};
+use tracing::warn;
 
 use super::Shared;
-use crate::snapshot::Inlet;
+use crate::{
+    snapshot::{AnySnapshots, Connector, Recipient, SnapshotEvent, monitor},
+    telemetry::metrics::RepairSource,
+    transport::{BoxFuture, BoxStream, ForwardError, Transport},
+    types::error::{Refusal, SnapshotError},
+};
 
-/// How long to wait for the state machine. The peer asks again if this is not enough.
+/// How long `snapshot_for` waits for the state machine. The peer asks again if this is not enough.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl<S: StateMachine> Shared<S> {
-    /// Implements [`Inlet::prepare`].
-    pub(crate) async fn snapshot_for(&self, peer: NodeId, term: Term, base: LogId) -> Result<(), String> {
+    /// Returns a connector to the group's other nodes, if there is a transport.
+    pub(crate) fn connector(&self) -> Option<Arc<dyn Connector>> {
+        let transport = self.host.transport.clone()?;
+        Some(Arc::new(GroupConnector { transport, group: self.group }))
+    }
+
+    /// Implements [`Node::snapshot`](crate::Node::snapshot).
+    pub(crate) async fn snapshot(&self) -> Result<LogId, SnapshotError> {
+        let (answer, outcome) = oneshot::channel();
+        self.inbox.snapshot(answer).map_err(|refusal| match refusal {
+            Refusal::Stopped(stopped) => SnapshotError::Stopped(stopped),
+            Refusal::Overloaded(what) => {
+                self.overloaded();
+                SnapshotError::Overloaded { what }
+            }
+            refusal => SnapshotError::Failed { why: format!("{refusal:?}") },
+        })?;
+        outcome.await.unwrap_or_else(|_dropped| Err(SnapshotError::Stopped(self.why())))
+    }
+
+    /// Takes a snapshot for a peer whose log starts after all snapshots of this node.
+    async fn snapshot_for(&self, peer: NodeId, term: Term, base: LogId) -> Result<(), String> {
         let mut progress = self.progress.subscribe();
         let now = *progress.borrow();
         if now.last < base.index {
@@ -30,5 +59,53 @@ impl<S: StateMachine> Shared<S> {
             return Err(format!("it has not applied index {}", base.index));
         }
         self.snapshot().await.map(drop).map_err(|error| error.to_string())
+    }
+
+    /// Returns a view of `store` that quarantines damaged snapshots and notifies the driver.
+    pub(crate) fn monitored(self: &Arc<Self>, store: Arc<dyn AnySnapshots>) -> Arc<dyn AnySnapshots> {
+        let shared = self.clone();
+        monitor::monitored(store, move |at, reason| {
+            shared.report_damage(at, reason);
+            shared.inbox.snapshot_event(SnapshotEvent::Damaged);
+        })
+    }
+
+    pub(crate) fn report_damage(&self, at: LogId, reason: &str) {
+        warn!(node = %self.id(), group = %self.group, %at, %reason, "quarantined a damaged snapshot");
+    }
+
+    pub(crate) fn report_repair(&self, source: RepairSource) {
+        self.meter.repaired(source);
+        let (node, group, source) = (self.id(), self.group, source.name());
+        warn!(%node, %group, %source, "repaired a damaged snapshot; check this node's disk");
+    }
+}
+
+impl<S: StateMachine> Recipient for Shared<S> {
+    fn applied(&self) -> Index {
+        Index(self.applied.load(Relaxed))
+    }
+
+    fn prepare(self: Arc<Self>, peer: NodeId, term: Term, base: LogId) -> BoxFuture<Result<(), String>> {
+        Box::pin(async move { self.snapshot_for(peer, term, base).await })
+    }
+
+    fn deliver(&self, from: NodeId, message: Message) {
+        if !self.inbox.receive(from, message) {
+            // The leader notices on its next probe, and offers the snapshot again.
+            self.message_dropped();
+        }
+    }
+}
+
+/// Opens streams over the transport for one group.
+struct GroupConnector {
+    transport: Arc<dyn Transport>,
+    group: GroupId,
+}
+
+impl Connector for GroupConnector {
+    fn open(&self, to: NodeId) -> BoxFuture<Result<BoxStream, ForwardError>> {
+        self.transport.open(self.group, to)
     }
 }

@@ -15,8 +15,8 @@ use tokio::{
     time::{Instant, sleep_until, timeout_at},
 };
 
-use super::{machine::Sessions, wire::{Command, Reply, SessionId}};
-use crate::{types::error::ProposeError, api::node::Node};
+use super::{Command, Reply, SessionId, Sessions};
+use crate::{api::Node, types::error::ProposeError};
 
 /// Whoever proposes for a client: a node of the group, or something that reaches one from afar.
 pub trait Propose: Send + Sync {
@@ -222,8 +222,8 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
         let command: Bytes = command.into().into();
         let mut attempts = Attempts::new(self.timeout);
         loop {
-            let place = self.place(&mut attempts).await?;
-            if let Some(reply) = self.apply(&place, &command, &mut attempts).await? {
+            let slot = self.slot(&mut attempts).await?;
+            if let Some(reply) = self.apply(&slot, &command, &mut attempts).await? {
                 return M::Reply::try_from(reply)
                     .map_err(|error| SessionError::Unreadable { why: error.to_string() });
             }
@@ -273,12 +273,12 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
     }
 
     /// A place for a command, as soon as there is one.
-    async fn place(&self, attempts: &mut Attempts) -> Result<Place<'_>, SessionError<P::Error>> {
+    async fn slot(&self, attempts: &mut Attempts) -> Result<Slot<'_>, SessionError<P::Error>> {
         loop {
             // Before it is looked: what becomes free from here on is heard.
             let free: Notified<'_> = self.room.notified();
             match self.try_place() {
-                Ok(Some(place)) => return Ok(place),
+                Ok(Some(slot)) => return Ok(slot),
                 Ok(None) => {
                     attempts.last = "other commands of the session are in the way".to_owned();
                     if timeout_at(attempts.deadline, free).await.is_err() {
@@ -292,7 +292,7 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
         }
     }
 
-    fn try_place(&self) -> Result<Option<Place<'_>>, NoSession> {
+    fn try_place(&self) -> Result<Option<Slot<'_>>, NoSession> {
         let mut state = self.lock();
         let open = state.session.as_mut().ok_or(NoSession)?;
         let seq = open.next;
@@ -305,23 +305,23 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
         if open.next - open.acknowledged() <= open.outstanding {
             self.room.notify_one();
         }
-        Ok(Some(Place { state: &self.state, room: &self.room, session: open.id, seq }))
+        Ok(Some(Slot { state: &self.state, room: &self.room, session: open.id, seq }))
     }
 
     /// Sends the command at this place until its reply comes; nothing if the session has expired and it was not applied.
     async fn apply(
         &self,
-        place: &Place<'_>,
+        slot: &Slot<'_>,
         command: &Bytes,
         attempts: &mut Attempts,
     ) -> Result<Option<Bytes>, SessionError<P::Error>> {
-        let (session, seq) = (place.session, place.seq);
+        let (session, seq) = (slot.session, slot.seq);
         let mut maybe_applied = false;
         loop {
             let apply = || Command::Apply {
                 session,
                 seq,
-                acknowledged: place.acknowledged(),
+                acknowledged: slot.acknowledged(),
                 time: (self.clock)(),
                 command: command.clone(),
             };
@@ -417,14 +417,14 @@ impl<M, P> fmt::Debug for Client<M, P> {
 struct NoSession;
 
 /// A command's place in its session: as long as it lives, nothing from there on is acknowledged.
-struct Place<'a> {
+struct Slot<'a> {
     state: &'a Mutex<State>,
     room: &'a Notify,
     session: SessionId,
     seq: u64,
 }
 
-impl Place<'_> {
+impl Slot<'_> {
     fn acknowledged(&self) -> u64 {
         match &lock(self.state).session {
             Some(open) if open.id == self.session => open.acknowledged(),
@@ -434,7 +434,7 @@ impl Place<'_> {
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Slot<'_> {
     fn drop(&mut self) {
         if let Some(open) = &mut lock(self.state).session
             && open.id == self.session

@@ -1,4 +1,4 @@
-//! The client, before a cluster that loses, repeats and delays what it is sent.
+//! Tests the client against a cluster that drops, duplicates and delays proposals.
 
 use std::{
     collections::BTreeSet,
@@ -9,8 +9,32 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
+use quorate_core::{Entry, EntryKind, Index, LogId, StateMachine, Term};
+
 use super::*;
-use crate::sessions::{Client, Failure, Propose, SessionError};
+
+/// Records every command, and replies with `<command>#<position>`.
+#[derive(Default, Debug)]
+struct Tally(Vec<Bytes>);
+
+impl StateMachine for Tally {
+    type Command = Bytes;
+    type Reply = Bytes;
+
+    fn apply(&mut self, entry: &Entry) -> Bytes {
+        self.0.push(entry.payload.clone());
+        reply_to(&entry.payload, self.0.len())
+    }
+}
+
+fn reply_to(command: &[u8], position: usize) -> Bytes {
+    [command, b"#", position.to_string().as_bytes()].concat().into()
+}
+
+fn small() -> Limits {
+    Limits { sessions: 3, outstanding: 4, reply_bytes: 1000, idle: None }
+}
 
 /// What becomes of one proposal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,7 +71,8 @@ struct Line(Arc<Mutex<Cluster>>);
 impl Cluster {
     fn apply(&mut self, command: Command) -> Reply {
         self.index += 1;
-        self.machine.apply(&entry(self.index, command))
+        let id = LogId::new(Term(1), Index(self.index));
+        self.machine.apply(&Entry { id, kind: EntryKind::Command, payload: command.into() })
     }
 
     fn fate(&mut self) -> Fate {
@@ -94,7 +119,7 @@ impl Propose for Line {
 impl Line {
     fn new(limits: Limits) -> Self {
         let (later, script) = (Vec::new(), Vec::new());
-        let machine = sessions(limits);
+        let machine = Sessions::new(Tally::default(), limits).unwrap();
         Self(Arc::new(Mutex::new(Cluster { machine, index: 0, later, script, seed: None })))
     }
 

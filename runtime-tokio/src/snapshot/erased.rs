@@ -1,4 +1,4 @@
-//! The snapshots of a store whose type is not known, so that nothing above it is generic over stores.
+//! Object-safe versions of the store's snapshot traits, so that the runtime is not generic over stores.
 
 use quorate_core::{
     GroupId, LogId, Snapshot, SnapshotInfo, SnapshotReader, SnapshotWriter, Snapshots, Source, StateError,

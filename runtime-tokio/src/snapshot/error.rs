@@ -1,4 +1,4 @@
-//! Why a snapshot was not taken, or did not get to its goal.
+//! Errors from taking and transferring snapshots.
 
 use std::{io, time::Duration};
 

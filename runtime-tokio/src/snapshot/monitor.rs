@@ -2,21 +2,16 @@
 
 use std::sync::Arc;
 
-use quorate_core::{GroupId, LogId, Snapshot, SnapshotInfo, StateMachine};
+use quorate_core::{GroupId, LogId, Snapshot, SnapshotInfo};
 
-use super::{News, erased::{AnyReader, AnySnapshots, AnyWriter, StoreError}};
-use crate::request::Shared;
+use super::erased::{AnyReader, AnySnapshots, AnyWriter, StoreError};
 
-impl<S: StateMachine> Shared<S> {
-    /// Returns a view of `store` that quarantines damaged snapshots and notifies the driver.
-    pub(crate) fn monitored(self: &Arc<Self>, store: Arc<dyn AnySnapshots>) -> Arc<dyn AnySnapshots> {
-        let shared = self.clone();
-        let on_damage = Arc::new(move |at, reason: &str| {
-            shared.report_damage(at, reason);
-            shared.inbox.news(News::Damaged);
-        });
-        Arc::new(Monitored { store, on_damage })
-    }
+/// Returns a view of `store` that quarantines damaged snapshots and reports each one to `on_damage`.
+pub(crate) fn monitored(
+    store: Arc<dyn AnySnapshots>,
+    on_damage: impl Fn(LogId, &str) + Send + Sync + 'static,
+) -> Arc<dyn AnySnapshots> {
+    Arc::new(Monitored { store, on_damage: Arc::new(on_damage) })
 }
 
 type OnDamage = dyn Fn(LogId, &str) + Send + Sync;

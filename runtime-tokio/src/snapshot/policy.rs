@@ -1,98 +1,12 @@
-//! When to take a snapshot, and how much of the log to keep: pure arithmetic over what was applied.
+//! Decides when to take a snapshot and how much of the log to keep. No I/O.
 
 use std::{collections::VecDeque, time::Duration};
 
 use quorate_core::Index;
 
-#[cfg(feature = "serde")]
-use crate::types::config::text;
-
-/// When a node takes snapshots by itself, and what stays in its log then.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(
-    feature = "serde",
-    derive(serde::Serialize, serde::Deserialize),
-    serde(default, deny_unknown_fields)
-)]
-pub struct SnapshotPolicy {
-    /// Take any at all? Off, only [`Node::snapshot`](crate::Node) takes one. Default on.
-    pub automatic: bool,
-    /// One is due when so many entries have been applied since the last one, at least 1. Default 100,000.
-    pub entries: u64,
-    /// Or when they have so many bytes, at least 1. Default 64 MiB.
-    #[cfg_attr(feature = "serde", serde(with = "text::bytes"))]
-    pub bytes: u64,
-    /// But not before those entries have so many hundredths of the last snapshot's bytes, so that a big state is not written
-    /// over and over for a few changes. 0: it doesn't matter how big it was; nor does it if some of them were applied before the
-    /// node was started, for nobody knows how many bytes those have. Default 50.
-    pub size_percent: u32,
-    /// Nor sooner than this after the last one has begun, or failed. Default 10 s.
-    #[cfg_attr(feature = "serde", serde(with = "text::duration"))]
-    pub min_pause: Duration,
-    /// So many of the entries before a snapshot stay in the log, for followers that lag a little. Default 10,000.
-    pub keep_entries: u64,
-    /// But only as many as have no more bytes than this. Default 16 MiB.
-    #[cfg_attr(feature = "serde", serde(with = "text::bytes"))]
-    pub keep_bytes: u64,
-    /// While a snapshot is on its way to a follower, what comes after it stays in the log, or the follower would need the next
-    /// one at once; unless that is more than so many bytes. Default 1 GiB.
-    #[cfg_attr(feature = "serde", serde(with = "text::bytes"))]
-    pub hold_bytes: u64,
-    /// The log is cut by this many bytes at a time, for commits wait while it is; or by twice as many as it has grown since the last piece, if
-    /// that is more. At least 1, default 1 MiB.
-    #[cfg_attr(feature = "serde", serde(with = "text::bytes"))]
-    pub piece_bytes: u64,
-}
-
-impl Default for SnapshotPolicy {
-    fn default() -> Self {
-        Self {
-            automatic: true,
-            entries: 100_000,
-            bytes: 64 << 20,
-            size_percent: 50,
-            min_pause: Duration::from_secs(10),
-            keep_entries: 10_000,
-            keep_bytes: 16 << 20,
-            hold_bytes: 1 << 30,
-            piece_bytes: 1 << 20,
-        }
-    }
-}
-
-/// Why a [`SnapshotPolicy`] or [`SnapshotLimits`](crate::SnapshotLimits) is not valid.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("snapshots: {field} must be {must}, not {found}")]
-pub struct SnapshotConfigError {
-    /// Which field.
-    pub field: &'static str,
-    /// What it must be.
-    pub must: &'static str,
-    /// What it is.
-    pub found: u64,
-}
+use crate::types::config::SnapshotPolicy;
 
 impl SnapshotPolicy {
-    /// None are taken but those that are asked for.
-    #[must_use]
-    pub fn manual() -> Self {
-        Self { automatic: false, ..Self::default() }
-    }
-
-    /// Is it possible?
-    ///
-    /// # Errors
-    /// If a number is 0 that must not be.
-    pub fn validate(&self) -> Result<(), SnapshotConfigError> {
-        let zero = |field| Err(SnapshotConfigError { field, must: "at least 1", found: 0 });
-        match self {
-            Self { entries: 0, .. } => zero("entries"),
-            Self { bytes: 0, .. } => zero("bytes"),
-            Self { piece_bytes: 0, .. } => zero("piece_bytes"),
-            _ => Ok(()),
-        }
-    }
-
     /// From when on one is due, if the log is big enough for it.
     pub(crate) fn due_at(&self, log: &LogSize) -> Option<Duration> {
         if !self.automatic {
@@ -184,7 +98,7 @@ impl LogSize {
     }
 
     /// Entries up to `last`, of so many bytes, were handed to apply, after those before.
-    pub(crate) fn handed(&mut self, last: Index, bytes: u64) {
+    pub(crate) fn submitted(&mut self, last: Index, bytes: u64) {
         let Some(newest) = self.marks.back().copied().filter(|newest| newest.index < last) else { return };
         let mark = Mark { index: last, bytes: newest.bytes.saturating_add(bytes) };
         let before = self.marks.len().checked_sub(2).and_then(|at| self.marks.get(at));
@@ -347,7 +261,7 @@ mod tests {
         let end = log.applied.0 + entries;
         while log.applied.0 < end {
             let last = Index((log.applied.0 + 10).min(end));
-            log.handed(last, (last.0 - log.applied.0) * size);
+            log.submitted(last, (last.0 - log.applied.0) * size);
             log.applied(last);
         }
     }
@@ -376,7 +290,7 @@ mod tests {
     #[test]
     fn what_was_handed_over_and_is_not_applied_yet_does_not_count() {
         let mut log = LogSize::new(Index(0), Index(0), 0, Index(0));
-        log.handed(Index(5_000), 5 << 20);
+        log.submitted(Index(5_000), 5 << 20);
         log.applied(Index(999));
         assert!(!policy().is_due(&log, SECOND));
         log.applied(Index(1_000));
@@ -469,8 +383,8 @@ mod tests {
         assert_eq!(log.base(), to);
         assert!((15..=17).contains(&pieces), "{pieces} pieces");
         // One that is bigger than a piece is cut all the same.
-        log.handed(Index(2_001), 100 << 20);
-        log.handed(Index(2_002), 1);
+        log.submitted(Index(2_001), 100 << 20);
+        log.submitted(Index(2_002), 1);
         log.applied(Index(2_002));
         log.published(Index(2_002), 1);
         while let Some(next) = policy.next_piece(&log, Index(2_002)) {
@@ -505,7 +419,7 @@ mod tests {
     fn remembers_a_long_log_in_little_room() {
         let mut log = LogSize::new(Index(0), Index(0), 0, Index(0));
         for n in 1..=100_000_u64 {
-            log.handed(Index(n * 10), 64 << 10);
+            log.submitted(Index(n * 10), 64 << 10);
         }
         log.applied(Index(1_000_000));
         assert!(log.marks.len() <= MARKS);

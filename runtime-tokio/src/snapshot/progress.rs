@@ -1,4 +1,4 @@
-//! What is going on with snapshots, for whoever looks.
+//! Progress and counters of snapshot work.
 
 use std::{
     collections::BTreeMap,
@@ -83,7 +83,7 @@ pub struct SnapshotCounts {
 
 /// Keeps count of all that is going on in one process.
 #[derive(Debug, Default)]
-pub(crate) struct Board {
+pub(crate) struct ProgressTracker {
     active: Mutex<Active>,
     pub(crate) taken: AtomicU64,
     pub(crate) taken_bytes: AtomicU64,
@@ -114,18 +114,18 @@ pub(crate) struct Meter {
     started: Instant,
 }
 
-/// Something that is on the board for as long as this lives. Dropped before it is [finished](Listed::finish), it came to
+/// Something that is on the board for as long as this lives. Dropped before it is [finished](ProgressGuard::finish), it came to
 /// nothing, as far as metrics are concerned.
 #[derive(Debug)]
-pub(crate) struct Listed {
-    board: Arc<Board>,
+pub(crate) struct ProgressGuard {
+    tracker: Arc<ProgressTracker>,
     number: u64,
     meter: Arc<Meter>,
     /// None for what another node does, and counts.
     metrics: Option<SnapshotMeter>,
 }
 
-impl Board {
+impl ProgressTracker {
     /// Lists something that begins now, and tells the group's metrics of it.
     pub(crate) fn list(
         self: &Arc<Self>,
@@ -134,7 +134,7 @@ impl Board {
         activity: SnapshotActivity,
         last: LogId,
         total: Option<u64>,
-    ) -> Listed {
+    ) -> ProgressGuard {
         let started = Instant::now();
         let meter = Arc::new(Meter { group, activity, last, done: AtomicU64::new(0), total, started });
         let mut active = self.active.lock().unwrap_or_else(PoisonError::into_inner);
@@ -148,7 +148,7 @@ impl Board {
             SnapshotActivity::Relaying { .. } => None,
         };
         let metrics = kind.map(|kind| metrics.snapshot(kind, total));
-        Listed { board: self.clone(), number, meter, metrics }
+        ProgressGuard { tracker: self.clone(), number, meter, metrics }
     }
 
     /// What is going on, the oldest first.
@@ -192,7 +192,7 @@ impl Meter {
     }
 }
 
-impl Listed {
+impl ProgressGuard {
     /// So many bytes are done now.
     pub(crate) fn set(&self, done: u64) {
         self.meter.done.store(done, Relaxed);
@@ -222,9 +222,9 @@ impl Listed {
     }
 }
 
-impl Drop for Listed {
+impl Drop for ProgressGuard {
     fn drop(&mut self) {
-        let mut active = self.board.active.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut active = self.tracker.active.lock().unwrap_or_else(PoisonError::into_inner);
         active.entries.remove(&self.number);
     }
 }

@@ -5,7 +5,9 @@ use std::{num::NonZeroU64, sync::Arc, time::Duration};
 use quorate_core::{GroupId, LogId};
 use tokio::sync::Mutex;
 
-use super::{AnySnapshots, Desk, error::TransferError, transfer::receive::blocking, throttle::Throttle};
+use super::{
+    AnySnapshots, SnapshotScheduler, error::TransferError, throttle::Throttle, transfer::receive::blocking,
+};
 
 pub(crate) const DEFAULT_SCRUB_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -25,29 +27,29 @@ impl Scrubber {
 }
 
 /// Reads all snapshots of `group`, newest first, and returns the first error.
-pub(super) async fn scrub(
-    desk: &Desk,
+pub(crate) async fn scrub(
+    scheduler: &SnapshotScheduler,
     store: &Arc<dyn AnySnapshots>,
     group: GroupId,
 ) -> Result<(), TransferError> {
-    let throttle = desk.scrubber.0.lock().await;
+    let throttle = scheduler.scrubber.0.lock().await;
     let listing = store.clone();
     let mut result = Ok(());
-    for info in blocking(&desk.runner, move || listing.list(group)).await?.iter().rev() {
-        result = result.and(read(desk, &throttle, store, group, info.snapshot.last).await);
+    for info in blocking(&scheduler.runner, move || listing.list(group)).await?.iter().rev() {
+        result = result.and(read(scheduler, &throttle, store, group, info.snapshot.last).await);
     }
     result
 }
 
 async fn read(
-    desk: &Desk,
+    scheduler: &SnapshotScheduler,
     throttle: &Throttle,
     store: &Arc<dyn AnySnapshots>,
     group: GroupId,
     last: LogId,
 ) -> Result<(), TransferError> {
     let opening = store.clone();
-    let mut next = blocking(&desk.runner, move || opening.open_uncached(group, last)).await?;
+    let mut next = blocking(&scheduler.runner, move || opening.open_uncached(group, last)).await?;
     let mut offset = 0;
     while let Some(mut reader) = next {
         throttle.pass(CHUNK).await;
@@ -57,7 +59,7 @@ async fn read(
             // Holding a deleted snapshot open would keep its disk space in use.
             Ok((more && store.list(group)?.contains(reader.info())).then_some(reader))
         };
-        next = blocking(&desk.runner, step).await?;
+        next = blocking(&scheduler.runner, step).await?;
         offset += CHUNK as u64;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! What a snapshot holds, read in order.
+//! Reads a stored snapshot sequentially.
 
 use quorate_core::{SnapshotReader, Source, StateError};
 

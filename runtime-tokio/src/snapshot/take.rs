@@ -1,4 +1,4 @@
-//! Writes a state that is held still into the store, on a thread that may wait.
+//! Writes a point-in-time view of the state to the store, on a blocking thread.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -12,8 +12,13 @@ use std::{
 
 use quorate_core::{Frozen, GroupId, Sink, Snapshot, SnapshotInfo, StateError};
 
-use super::{scheduler::Desk, erased::{AnySnapshots, AnyWriter}, error::TakeError, progress::{Listed, SnapshotActivity, add}};
-use crate::{types::error::panic_message, telemetry::metrics::Meter};
+use super::{
+    erased::{AnySnapshots, AnyWriter},
+    error::TakeError,
+    progress::{ProgressGuard, SnapshotActivity, add},
+    scheduler::SnapshotScheduler,
+};
+use crate::{telemetry::metrics::Meter, types::error::panic_message};
 
 /// Tells whoever writes a snapshot to give it up.
 #[derive(Clone, Debug, Default)]
@@ -32,12 +37,12 @@ impl Cancel {
 /// So long is slept at a time while the throttle has to be waited for: a snapshot that is given up ends soon.
 const SLICE: Duration = Duration::from_millis(20);
 
-/// Writes and publishes the snapshot. The caller holds [`Desk::taking`].
+/// Writes and publishes the snapshot. The caller holds [`SnapshotScheduler::taking`].
 ///
 /// # Errors
 /// If it is given up, or the store or the state machine fails. Nothing is left of it then.
 pub(crate) fn take(
-    desk: &Desk,
+    scheduler: &SnapshotScheduler,
     store: &dyn AnySnapshots,
     metrics: &Meter,
     group: GroupId,
@@ -45,31 +50,31 @@ pub(crate) fn take(
     frozen: &dyn Frozen,
     cancel: &Cancel,
 ) -> Result<SnapshotInfo, TakeError> {
-    let listed = desk.board.list(metrics, group, SnapshotActivity::Taking, snapshot.last, None);
-    let taken = write(desk, store, group, snapshot, frozen, cancel, &listed);
+    let listed = scheduler.tracker.list(metrics, group, SnapshotActivity::Taking, snapshot.last, None);
+    let taken = write(scheduler, store, group, snapshot, frozen, cancel, &listed);
     match &taken {
         Ok(info) => {
             listed.finish();
-            add(&desk.board.taken, 1);
-            add(&desk.board.taken_bytes, info.bytes);
+            add(&scheduler.tracker.taken, 1);
+            add(&scheduler.tracker.taken_bytes, info.bytes);
         }
-        Err(_) => add(&desk.board.takes_failed, 1),
+        Err(_) => add(&scheduler.tracker.takes_failed, 1),
     }
     taken
 }
 
 fn write(
-    desk: &Desk,
+    scheduler: &SnapshotScheduler,
     store: &dyn AnySnapshots,
     group: GroupId,
     snapshot: &Snapshot,
     frozen: &dyn Frozen,
     cancel: &Cancel,
-    listed: &Listed,
+    listed: &ProgressGuard,
 ) -> Result<SnapshotInfo, TakeError> {
     cancel.check()?;
     let writer = store.take(group, snapshot).map_err(TakeError::Store)?;
-    let mut out = Out { desk, cancel, writer, listed, unsynced: 0, failed: None };
+    let mut out = Out { scheduler, cancel, writer, listed, unsynced: 0, failed: None };
     let written = catch_unwind(AssertUnwindSafe(|| frozen.write(&mut out)));
     // What the sink has said is why; the state machine may have wrapped it, or have passed over it.
     if let Some(failed) = out.failed {
@@ -86,17 +91,17 @@ fn write(
 
 /// Where the state machine writes to.
 struct Out<'a> {
-    desk: &'a Desk,
+    scheduler: &'a SnapshotScheduler,
     cancel: &'a Cancel,
     writer: Box<dyn AnyWriter>,
-    listed: &'a Listed,
+    listed: &'a ProgressGuard,
     unsynced: u64,
     failed: Option<TakeError>,
 }
 
 impl Sink for Out<'_> {
     fn put(&mut self, bytes: &[u8]) -> Result<(), StateError> {
-        for chunk in bytes.chunks(self.desk.limits.chunk_bytes) {
+        for chunk in bytes.chunks(self.scheduler.limits.chunk_bytes) {
             if self.failed.is_none() {
                 self.failed = self.write(chunk).err();
             }
@@ -110,7 +115,7 @@ impl Sink for Out<'_> {
 
 impl Out<'_> {
     fn write(&mut self, chunk: &[u8]) -> Result<(), TakeError> {
-        let mut wait = self.desk.take_throttle.delay(chunk.len());
+        let mut wait = self.scheduler.take_throttle.delay(chunk.len());
         while !wait.is_zero() {
             self.cancel.check()?;
             let slice = wait.min(SLICE);
@@ -121,7 +126,7 @@ impl Out<'_> {
         self.writer.write(chunk).map_err(TakeError::Store)?;
         self.listed.set(self.writer.staged());
         self.unsynced += chunk.len() as u64;
-        if self.unsynced >= self.desk.limits.sync_bytes {
+        if self.unsynced >= self.scheduler.limits.sync_bytes {
             self.unsynced = 0;
             self.writer.sync().map_err(TakeError::Store)?;
         }

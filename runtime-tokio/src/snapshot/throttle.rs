@@ -1,4 +1,4 @@
-//! So many bytes a second, whoever they are of.
+//! A rate limiter, in bytes per second, that its users share.
 
 use std::{
     num::NonZeroU64,

@@ -1,23 +1,23 @@
-//! How a proposal travels to the leader and its reply back: a version, a [kind](Kind), and the rest. All numbers are
-//! little-endian.
+//! The wire format of forwarded proposals and their responses: a version, a [kind](Kind) and a body. Numbers
+//! are little-endian.
 //!
-//! | request | answer |
+//! | request | response |
 //! | --- | --- |
 //! | `1`, `1` (propose), the command | `1`, then one of: |
-//! | `1`, `2` (propose in a trace), the [`TraceContext`] in 25 bytes, the command | `0` (done), the reply |
+//! | `1`, `2` (traced propose), the [`TraceContext`] in 25 bytes, the command | `0` (done), the reply |
 //! | | `1` (not the leader), the leader's id in 8 bytes, 0 if unknown |
 //! | | `2` (overloaded), text |
-//! | | `3` (too big), bytes and bound in 8 bytes each |
+//! | | `3` (too big), size and limit in 8 bytes each |
 //! | | `4` (refused), text |
 //! | | `5` (unknown), text |
 //!
-//! Kind `3` is a [report](crate::divergence) of what a state hashes to. Kind `4` is a checkpoint of the
-//! sender's [run history](crate::integrity).
+//! Request kind `3` is a report of state hashes; see `divergence`. Kind `4` is a checkpoint of the sender's
+//! run history; see `integrity`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_core::NodeId;
 
-use crate::{types::error::Refusal, telemetry::trace::TraceContext};
+use crate::{telemetry::trace::TraceContext, types::error::Refusal};
 
 /// The version that is written.
 pub(crate) const VERSION: u8 = 1;
@@ -29,7 +29,7 @@ pub(crate) enum Kind {
     Propose = 1,
     /// The same, with the trace that it belongs to. Written only if there is one.
     ProposeTraced = 2,
-    /// What a replica's state hashed to: see [`compare`](crate::divergence).
+    /// What a replica's state hashed to: see [`divergence`](crate::divergence).
     Report = 3,
     /// A position in the sender's run history. The host handles it, whatever group it names.
     Checkpoint = 4,
@@ -49,7 +49,7 @@ const MAX_TEXT: usize = 1024;
 
 /// Why bytes are no request, or no answer.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub(crate) enum ForwardedError {
+pub(crate) enum DecodeError {
     #[error("it is empty or cut short")]
     Short,
     #[error("unknown version {0} of forwarded requests; this node knows 1")]
@@ -75,18 +75,18 @@ pub(crate) fn encode_request(command: &[u8], trace: Option<TraceContext>) -> Byt
 }
 
 /// The command in a request, and the trace that it belongs to.
-pub(crate) fn decode_request(mut request: Bytes) -> Result<(Bytes, Option<TraceContext>), ForwardedError> {
+pub(crate) fn decode_request(mut request: Bytes) -> Result<(Bytes, Option<TraceContext>), DecodeError> {
     let kind = take_head(&mut request)?;
     match Kind::ALL.into_iter().find(|known| *known as u8 == kind) {
         Some(Kind::Propose) => Ok((request, None)),
         Some(Kind::ProposeTraced) => {
-            let trace = request.first_chunk().ok_or(ForwardedError::Short)?;
-            let trace = TraceContext::from_bytes(trace).ok_or(ForwardedError::Trace)?;
+            let trace = request.first_chunk().ok_or(DecodeError::Short)?;
+            let trace = TraceContext::from_bytes(trace).ok_or(DecodeError::Trace)?;
             Ok((request.split_off(TraceContext::BYTES), Some(trace)))
         }
         // Reports and checkpoints do not come here.
         Some(Kind::Report | Kind::Checkpoint) | None => {
-            Err(ForwardedError::Kind(kind, "1 (propose), 2 (propose in a trace) and 3 (report)"))
+            Err(DecodeError::Kind(kind, "1 (propose), 2 (propose in a trace) and 3 (report)"))
         }
     }
 }
@@ -117,7 +117,7 @@ pub(crate) fn encode_answer(answer: Result<Bytes, Refusal>) -> Bytes {
 }
 
 /// The outcome in an answer.
-pub(crate) fn decode_answer(mut answer: Bytes) -> Result<Result<Bytes, Refusal>, ForwardedError> {
+pub(crate) fn decode_answer(mut answer: Bytes) -> Result<Result<Bytes, Refusal>, DecodeError> {
     Ok(Err(match take_head(&mut answer)? {
         0 => return Ok(Ok(answer)),
         1 => {
@@ -128,24 +128,24 @@ pub(crate) fn decode_answer(mut answer: Bytes) -> Result<Result<Bytes, Refusal>,
         3 => Refusal::TooBig { bytes: take_u64(&mut answer)?, bound: take_u64(&mut answer)? },
         4 => Refusal::Other(text(&answer)),
         5 => Refusal::Unknown(text(&answer)),
-        kind => return Err(ForwardedError::Kind(kind, "0 to 5")),
+        kind => return Err(DecodeError::Kind(kind, "0 to 5")),
     }))
 }
 
-fn take_head(bytes: &mut Bytes) -> Result<u8, ForwardedError> {
+fn take_head(bytes: &mut Bytes) -> Result<u8, DecodeError> {
     match bytes.as_ref() {
         [VERSION, kind, ..] => {
             let kind = *kind;
             let _head = bytes.split_to(2);
             Ok(kind)
         }
-        [VERSION] | [] => Err(ForwardedError::Short),
-        [version, ..] => Err(ForwardedError::Version(*version)),
+        [VERSION] | [] => Err(DecodeError::Short),
+        [version, ..] => Err(DecodeError::Version(*version)),
     }
 }
 
-fn take_u64(bytes: &mut Bytes) -> Result<u64, ForwardedError> {
-    let number = bytes.first_chunk::<8>().copied().ok_or(ForwardedError::Short)?;
+fn take_u64(bytes: &mut Bytes) -> Result<u64, DecodeError> {
+    let number = bytes.first_chunk::<8>().copied().ok_or(DecodeError::Short)?;
     let _taken = bytes.split_to(8);
     Ok(u64::from_le_bytes(number))
 }
@@ -198,19 +198,19 @@ mod tests {
 
     #[test]
     fn refuses_what_it_does_not_know_and_what_is_cut_short() {
-        assert_eq!(decode_request(Bytes::new()), Err(ForwardedError::Short));
-        assert_eq!(decode_request(Bytes::from_static(&[2, 1])), Err(ForwardedError::Version(2)));
-        assert!(matches!(decode_request(Bytes::from_static(&[1, 9])), Err(ForwardedError::Kind(9, _))));
+        assert_eq!(decode_request(Bytes::new()), Err(DecodeError::Short));
+        assert_eq!(decode_request(Bytes::from_static(&[2, 1])), Err(DecodeError::Version(2)));
+        assert!(matches!(decode_request(Bytes::from_static(&[1, 9])), Err(DecodeError::Kind(9, _))));
         let traced = encode_request(b"", Some(TraceContext::random()));
         for len in 0..traced.len() {
-            assert_eq!(decode_request(traced.slice(..len)), Err(ForwardedError::Short), "{len} bytes");
+            assert_eq!(decode_request(traced.slice(..len)), Err(DecodeError::Short), "{len} bytes");
         }
         let zeros = [&[1, 2][..], &[0; TraceContext::BYTES]].concat();
-        assert_eq!(decode_request(zeros.into()), Err(ForwardedError::Trace));
-        assert!(matches!(decode_answer(Bytes::from_static(&[1, 6])), Err(ForwardedError::Kind(6, _))));
+        assert_eq!(decode_request(zeros.into()), Err(DecodeError::Trace));
+        assert!(matches!(decode_answer(Bytes::from_static(&[1, 6])), Err(DecodeError::Kind(6, _))));
         let whole = encode_answer(Err(Refusal::TooBig { bytes: 1, bound: 2 }));
         for len in 0..whole.len() {
-            assert_eq!(decode_answer(whole.slice(..len)), Err(ForwardedError::Short), "{len} bytes");
+            assert_eq!(decode_answer(whole.slice(..len)), Err(DecodeError::Short), "{len} bytes");
         }
     }
 }

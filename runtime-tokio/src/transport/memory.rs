@@ -1,4 +1,4 @@
-//! A network in memory.
+//! An in-memory network with injectable faults, for tests and examples.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

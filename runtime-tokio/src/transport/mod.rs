@@ -1,4 +1,7 @@
-//! How nodes reach each other: what the driver asks of a transport, and what a transport brings in.
+//! The [`Transport`] trait for reaching peers, and the [`Inbound`] trait through which a transport delivers.
+
+pub(crate) mod forward;
+pub(crate) mod memory;
 
 use std::{error::Error, fmt::Debug, future::Future, pin::Pin, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! What a read promises.
+//! The consistency levels of reads.
 
 use quorate_core::Index;
 

@@ -1,8 +1,81 @@
-//! What a call to a [`Node`](crate::Node) can end in, other than its answer.
+//! The errors of starting a [`Node`](crate::Node) and of calls to it.
 
-use std::{sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
-use quorate_core::{ChangeError, GroupId, LogId, NodeId, Rejected};
+use quorate_core::{ChangeError, ConfigError, GroupId, LogId, NodeId, Rejected, StateError};
+
+use super::config::{NodeConfigError, SnapshotConfigError};
+
+/// Why a node can't start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The configuration is not valid.
+    #[error("the configuration: {0}")]
+    Config(#[from] ConfigError),
+    /// A setting of the builder's own is not valid, or one that [`Builder::with_config`] was given.
+    #[error("the settings: {0}")]
+    NodeConfig(#[from] NodeConfigError),
+    /// What was said about snapshots is not valid.
+    #[error(transparent)]
+    Snapshots(#[from] SnapshotConfigError),
+    /// It was given no store.
+    #[error("a node needs a store: Builder::store gives it one")]
+    NoStore,
+    /// The store can't be opened.
+    #[error("the store can't be opened: {0}")]
+    Store(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// The store panicked.
+    #[error("the store panicked while it was being opened. {STORE_BUG}")]
+    StorePanicked,
+    /// The store names a snapshot that it does not hold.
+    #[error(
+        "the store names a snapshot at {at} and does not hold it. Keep the data, and replace the node under a new id"
+    )]
+    NoSnapshot {
+        /// Which.
+        at: LogId,
+    },
+    /// The state machine can't take the state that the snapshot holds.
+    #[error("the state machine can't be restored from the snapshot at {at}: {source}. {WRONG_VERSION}")]
+    Restore {
+        /// Which.
+        at: LogId,
+        /// Why not.
+        source: StateError,
+    },
+    /// The state machine has applied what is not in the log: it belongs to another log, or this one has lost something.
+    #[error(
+        "the state machine has applied up to {applied}, which the log up to {last} does not hold. Check that both \
+         belong to this node; if the log was lost, keep the data and replace the node under a new id"
+    )]
+    Foreign {
+        /// What it has applied.
+        applied: LogId,
+        /// Where the log ends.
+        last: LogId,
+    },
+    /// What the store holds is not what a node can start from.
+    #[error("can't start from what the store holds: {0}. Keep the data and replace the node under a new id")]
+    Core(#[from] quorate_core::StartError),
+    /// There are others in the group, and no way to reach them.
+    #[error("the group has {members} members, but the node was given no transport to reach the others")]
+    NoTransport {
+        /// How many there are.
+        members: usize,
+    },
+    /// The group is open at this host, or is being opened or removed.
+    #[error("group {0} is open at this host, or is being opened or removed")]
+    AlreadyOpen(GroupId),
+    /// The host has been shut down, or its store has failed.
+    #[error("the host has been shut down, or its store has failed")]
+    HostClosed,
+    /// One of the node's threads can't be started.
+    #[error("a thread can't be started: {0}")]
+    Thread(#[from] io::Error),
+    /// Not within a tokio runtime.
+    #[error("a node runs on a tokio runtime with its timers on: start it within one")]
+    NoRuntime,
+}
 
 /// Why a proposal has no reply.
 ///

@@ -1,4 +1,4 @@
-//! A look at a node from outside.
+//! A node's status, progress and counters.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -75,7 +75,7 @@ macro_rules! counters {
         }
 
         impl Counters {
-            pub(crate) fn look(&self) -> Counts {
+            pub(crate) fn load(&self) -> Counts {
                 Counts { $($name: self.$name.load(Relaxed),)* }
             }
         }

@@ -1,4 +1,4 @@
-//! Who leads and who is a member, changed on request; and what a leader does before it stops.
+//! Leadership transfers, membership changes and the handover at shutdown.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Reads that must see what does not come, and those who wait for them no longer.
+//! Reads whose callers give up while waiting for an index.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! What a command leaves for later is done between other commands, and when none come.
+//! Deferred cleanup runs between commands and when the node is idle.
 
 use std::sync::{
     Arc,

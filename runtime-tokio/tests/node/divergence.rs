@@ -1,4 +1,4 @@
-//! A replica that goes astray: what online comparison is to find.
+//! Detection of replicas whose states diverge.
 
 use std::{
     num::NonZeroU64,
@@ -28,12 +28,12 @@ struct Sums {
     /// Set, it does so with the next one.
     nudge: Arc<AtomicBool>,
     /// At which entry it did.
-    astray: Option<Index>,
+    diverged_at: Option<Index>,
 }
 
 impl Sums {
     fn new(wrong_after: Option<u64>) -> Self {
-        Self { sum: 0, commands: 0, wrong_after, nudge: Arc::default(), astray: None }
+        Self { sum: 0, commands: 0, wrong_after, nudge: Arc::default(), diverged_at: None }
     }
 }
 
@@ -46,7 +46,7 @@ impl StateMachine for Sums {
         self.sum += entry.payload.iter().map(|byte| u64::from(*byte)).sum::<u64>();
         if self.wrong_after == Some(self.commands) || self.nudge.swap(false, SeqCst) {
             self.sum += 1;
-            self.astray = Some(entry.id.index);
+            self.diverged_at = Some(entry.id.index);
         }
         Bytes::new()
     }
@@ -77,7 +77,7 @@ impl Frozen for FrozenSum {
     }
 }
 
-/// Three nodes, of which `wrong` goes astray after so many commands.
+/// Three nodes, of which `wrong` diverges after so many commands.
 async fn start(
     wrong: NodeId,
     after: u64,
@@ -100,11 +100,11 @@ async fn run(nodes: &[Node<Sums>], commands: u64) -> Index {
     for n in 0..commands {
         within(nodes[0].propose(vec![n as u8, 1])).await.unwrap();
     }
-    let mut astray = None;
+    let mut diverged_at = None;
     for node in nodes {
-        astray = astray.or(within(node.read(|sums| sums.astray)).await.unwrap());
+        diverged_at = diverged_at.or(within(node.read(|sums| sums.diverged_at)).await.unwrap());
     }
-    astray.expect("one of them goes astray")
+    diverged_at.expect("one of them diverges")
 }
 
 /// What node `me` is to say about `wrong`, which went astray at `since`, when all hash after every `every` entries.
@@ -119,7 +119,7 @@ fn assert_found(me: NodeId, found: &Divergence, wrong: NodeId, since: Index, eve
 
 /// The machine does what it is for: all hash to the same before it, and one to something else after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_of_three_goes_astray_and_its_hash_shows_it() {
+async fn one_of_three_diverges_and_its_hash_shows_it() {
     let wrong = NodeId(2);
     let nodes = start(wrong, 20, |builder| builder).await;
     for (commands, differs) in [(19, false), (5, true)] {
@@ -137,7 +137,7 @@ async fn one_of_three_goes_astray_and_its_hash_shows_it() {
 
 /// Everybody finds it, also the one that went astray itself; and says where, once for each.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_of_three_goes_astray_and_everybody_finds_that() {
+async fn one_of_three_diverges_and_everybody_finds_that() {
     let (wrong, every) = (NodeId(2), 8);
     let nodes =
         start(wrong, 20, |builder| builder.compare_state_every(NonZeroU64::new(every).unwrap())).await;
@@ -279,7 +279,7 @@ async fn restarts_snapshots_and_other_leaders_alarm_nobody() {
         }
         assert_eq!(divergences(&trio.nodes), [], "in round {round}");
     }
-    // All the while they were compared: one that goes astray is found.
+    // All the while they were compared: one that diverges is found.
     let (wrong, mut last) = (1, Index(0));
     for time in 0..2 {
         trio.nudge[wrong].store(true, SeqCst);
@@ -288,7 +288,7 @@ async fn restarts_snapshots_and_other_leaders_alarm_nobody() {
         };
         found(&trio.nodes, |all| all.iter().any(news)).await;
         last = trio.nodes[0].divergences().borrow()[0].first_different;
-        // Restored, it is the same again; and if it goes astray once more, that is found once more.
+        // Restored, it is the same again; and if it diverges once more, that is found once more.
         if time == 0 {
             trio.leave_behind(wrong).await;
             trio.agree().await;
@@ -301,7 +301,7 @@ async fn restarts_snapshots_and_other_leaders_alarm_nobody() {
 
 /// Who joins later is compared from then on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_that_goes_astray_is_found() {
+async fn a_learner_that_diverges_is_found() {
     let trio = Trio::start(&Trio::IDS[..2]).await;
     let learner = Trio::IDS[2];
     let leader = within(trio.nodes[0].until_led()).await.unwrap();

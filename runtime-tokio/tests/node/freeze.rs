@@ -1,4 +1,4 @@
-//! States that are held still, and nodes that start from a snapshot.
+//! Point-in-time views of the state, and nodes that start from a snapshot.
 
 use bytes::Bytes;
 use quorate_core::{

@@ -1,4 +1,4 @@
-//! What is brief is done without a thread of its own, and all else is not.
+//! Brief commands and reads run inline on the driver task, and all others on the apply thread.
 
 use std::thread;
 

@@ -1,25 +1,26 @@
 //! Nodes end to end, over stores and networks in memory.
 
-mod divergence;
-mod inline;
+mod admin;
+mod cancelled_reads;
 mod cluster;
 mod compaction;
-mod admin;
+mod deferred_cleanup;
+mod divergence;
 mod failure;
 mod feed;
-mod cancelled_reads;
+mod freeze;
 mod groups;
 mod health;
-mod overload;
+mod inline;
 mod metrics;
-mod startup;
+mod overload;
 mod own_storage;
 mod pause;
+mod quiescence;
 mod record;
+mod reexports;
 mod sessions;
 mod single;
-mod quiescence;
-mod freeze;
 mod snapshots;
+mod startup;
 mod support;
-mod deferred_cleanup;

@@ -1,4 +1,4 @@
-//! More than a node can do.
+//! Behaviour under overload.
 
 use std::{
     sync::mpsc,

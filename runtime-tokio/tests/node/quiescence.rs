@@ -1,4 +1,4 @@
-//! Groups that sleep, and what nobody but their drivers can tell them.
+//! Quiescent groups, and the events that their drivers must report to wake them.
 
 use std::{
     fmt,

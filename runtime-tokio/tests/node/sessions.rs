@@ -17,7 +17,7 @@ use quorate_runtime_tokio::{
 };
 
 use crate::{
-    snapshot::publish,
+    freeze::publish,
     support::{ELECTION, LONG, Words, alone, within},
 };
 

@@ -30,7 +30,7 @@ use tokio::{
 };
 
 use crate::{
-    load::hold,
+    overload::hold,
     support::{Cluster, ELECTION, GROUP, Place, Words, alone, start_alone, until, within},
 };
 

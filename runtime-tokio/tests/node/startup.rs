@@ -1,4 +1,4 @@
-//! Starts that nobody waits for any more, or that come too late.
+//! Starts that are cancelled or race with the host's shutdown.
 
 use std::{
     future::poll_fn,

@@ -18,7 +18,25 @@ use tokio::{
 };
 use tracing::warn;
 
-use crate::{types::{error::{StartError, StopReason}, status::Counters}, host::Port, telemetry::metrics::GroupSample, request::Shared, snapshot::{AnyReader, Inlet, Local, error::TransferError, transfer::{frame::{self, ANY_TERM, Frame, Reason}, send::{answer, close, moving}, serve}}, transport::{BoxFuture, BoxStream, ForwardError}};
+use crate::{
+    host::GroupHandle,
+    request::Shared,
+    snapshot::{
+        AnyReader, Recipient, ServeContext,
+        error::TransferError,
+        transfer::{
+            frame::{self, ANY_TERM, Frame, Reason},
+            send::{answer, close, with_stall_timeout},
+            serve::serve,
+        },
+    },
+    telemetry::metrics::GroupSample,
+    transport::{BoxFuture, BoxStream, ForwardError},
+    types::{
+        error::{StartError, StopReason},
+        status::Counters,
+    },
+};
 
 /// The pause between rounds of asking every peer.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -62,27 +80,27 @@ impl<S: StateMachine> Fetcher<S> {
     /// Returns a snapshot at or after the base, now published in the local store, and the peer that sent it.
     pub(super) async fn fetch(&self, mut streams: Streams) -> Result<(NodeId, Snapshot), String> {
         let Shared { host, group, meter, .. } = &*self.shared;
-        let ways = self.shared.ways().filter(|_| !self.peers().is_empty());
-        let local = Arc::new(Local {
-            desk: host.desk.clone(),
+        let connector = self.shared.connector().filter(|_| !self.peers().is_empty());
+        let context = Arc::new(ServeContext {
+            scheduler: host.scheduler.clone(),
             meter: meter.clone(),
             id: host.id,
             group: *group,
-            store: host.lanes().ok_or("the host is closed")?.snapshots,
-            inlet: Arc::new(NotStarted),
-            ways: ways.ok_or("there is no other member")?,
+            store: host.queues().ok_or("the host is closed")?.snapshots,
+            recipient: Arc::new(NotStarted),
+            connector: connector.ok_or("there is no other member")?,
         });
         warn!(node = %host.id, %group, base = %self.base, "no intact snapshot; fetching one from a peer");
         let mut serving = JoinSet::new();
-        let mut asking = std::pin::pin!(self.ask_until_timeout(&local));
+        let mut asking = std::pin::pin!(self.ask_until_timeout(&context));
         let fetched = loop {
             tokio::select! {
                 biased;
                 fetched = &mut asking => break fetched,
                 Some(_) = serving.join_next() => {}
                 Some((from, stream)) = streams.recv() => {
-                    let local = local.clone();
-                    serving.spawn(async move { serve(&local, from, stream).await });
+                    let context = context.clone();
+                    serving.spawn(async move { serve(&context, from, stream).await });
                 }
             }
         };
@@ -90,26 +108,26 @@ impl<S: StateMachine> Fetcher<S> {
         fetched
     }
 
-    async fn ask_until_timeout(&self, local: &Local) -> Result<(NodeId, Snapshot), String> {
-        let relay = Frame::Relay { target: local.id, least: self.base.index, term: ANY_TERM };
+    async fn ask_until_timeout(&self, context: &ServeContext) -> Result<(NodeId, Snapshot), String> {
+        let relay = Frame::Relay { target: context.id, least: self.base.index, term: ANY_TERM };
         let prepare = Frame::Prepare { base: self.base, term: self.term };
         // Peers of a release without `Prepare` log a warning for each one, so they get only one.
         let mut outdated = BTreeSet::new();
         let mut since = Instant::now();
         loop {
             // Checked before the round, so that a long transfer that breaks is resumed at least once.
-            let expired = since.elapsed() >= local.desk.limits.stall_timeout;
+            let expired = since.elapsed() >= context.scheduler.limits.stall_timeout;
             let mut errors = BTreeMap::new();
             let peers = self.peers().clone();
             for peer in peers {
-                match self.ask(local, peer, &relay).await {
+                match self.ask(context, peer, &relay).await {
                     Ok(snapshot) => return Ok((peer, snapshot)),
                     Err(error) => errors.insert(peer, error),
                 };
             }
             for (peer, error) in &mut errors {
                 if is_refusal(error, Reason::None) && !outdated.contains(peer) {
-                    match self.ask(local, *peer, &prepare).await {
+                    match self.ask(context, *peer, &prepare).await {
                         Ok(snapshot) => return Ok((*peer, snapshot)),
                         Err(latest) if is_refusal(&latest, Reason::Unreadable) => {
                             outdated.insert(*peer);
@@ -129,15 +147,21 @@ impl<S: StateMachine> Fetcher<S> {
         }
     }
 
-    async fn ask(&self, local: &Local, peer: NodeId, request: &Frame) -> Result<Snapshot, TransferError> {
-        let stall = local.desk.limits.stall_timeout;
-        let mut stream = moving(OPEN_TIMEOUT, async { Ok(local.ways.open(peer).await?) }).await?;
-        moving(stall, frame::open(&mut stream, request)).await?;
+    async fn ask(
+        &self,
+        context: &ServeContext,
+        peer: NodeId,
+        request: &Frame,
+    ) -> Result<Snapshot, TransferError> {
+        let stall = context.scheduler.limits.stall_timeout;
+        let mut stream =
+            with_stall_timeout(OPEN_TIMEOUT, async { Ok(context.connector.open(peer).await?) }).await?;
+        with_stall_timeout(stall, frame::open(&mut stream, request)).await?;
         let answer = answer(&mut stream, stall).await;
         close(&mut stream).await;
         match answer? {
-            Frame::Done(which) if which.info.snapshot.last.index >= self.base.index => {
-                Ok(which.info.snapshot)
+            Frame::Done(header) if header.info.snapshot.last.index >= self.base.index => {
+                Ok(header.info.snapshot)
             }
             other => Err(other.unexpected().into()),
         }
@@ -155,7 +179,7 @@ fn is_refusal(error: &TransferError, wanted: Reason) -> bool {
 /// A node without a state or a core.
 struct NotStarted;
 
-impl Inlet for NotStarted {
+impl Recipient for NotStarted {
     fn applied(&self) -> Index {
         Index(0)
     }
@@ -163,7 +187,7 @@ impl Inlet for NotStarted {
     fn deliver(&self, _: NodeId, _: Message) {}
 }
 
-impl<S: StateMachine> Port for Fetcher<S> {
+impl<S: StateMachine> GroupHandle for Fetcher<S> {
     fn receive(&self, from: NodeId, _: Message) {
         self.peers().insert(from);
     }
@@ -201,7 +225,7 @@ impl<S: StateMachine> Port for Fetcher<S> {
         &self.shared.counters
     }
 
-    fn turns(&self) -> u64 {
+    fn version(&self) -> u64 {
         0
     }
 

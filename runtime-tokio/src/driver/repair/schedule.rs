@@ -6,7 +6,11 @@ use quorate_core::{Instant, StateMachine};
 use tokio::task::AbortHandle;
 use tracing::warn;
 
-use crate::{snapshot::{scrub::scrub, AnySnapshots, News}, telemetry::metrics::{DamageGuard, Meter}, request::Shared};
+use crate::{
+    request::Shared,
+    snapshot::{AnySnapshots, SnapshotEvent, scrub::scrub},
+    telemetry::metrics::{DamageGuard, Meter},
+};
 
 /// The pause after the first failed repair, in microseconds. It doubles up to `MAX_BACKOFF`.
 const BACKOFF: u64 = 250_000;
@@ -96,10 +100,10 @@ impl Repairs {
             Scrub::Due(at) if at <= now => {
                 let (runtime, shared, store) = (&shared.host.runtime, shared.clone(), store.clone());
                 let task = runtime.spawn(async move {
-                    if let Err(error) = scrub(&shared.host.desk, &store, shared.group).await {
+                    if let Err(error) = scrub(&shared.host.scheduler, &store, shared.group).await {
                         warn!(node = %shared.id(), group = %shared.group, %error, "scrub could not read a snapshot");
                     }
-                    shared.inbox.news(News::Scrubbed);
+                    shared.inbox.snapshot_event(SnapshotEvent::Scrubbed);
                 });
                 self.scrub = Scrub::Running(task.abort_handle());
             }

@@ -9,7 +9,15 @@ use quorate_core::{
 use tokio::sync::oneshot;
 
 use super::fetch::Fetcher;
-use crate::{driver::{apply, shutdown::LastWord}, types::error::StartError, host::{Job, Open, Opening, Port}, exec::serial, telemetry::metrics::RepairSource, request::Shared, snapshot::{AnyReader, News, erased::StoreError}};
+use crate::{
+    driver::{apply, shutdown::ShutdownGuard},
+    exec::serial,
+    host::{GroupHandle, Job, Open, Opening},
+    request::Shared,
+    snapshot::{AnyReader, SnapshotEvent, erased::StoreError},
+    telemetry::metrics::RepairSource,
+    types::error::StartError,
+};
 
 /// A disk that damages this many fetched snapshots in a row is given up on.
 const MAX_FETCHES: usize = 3;
@@ -32,8 +40,8 @@ impl<S: StateMachine> Shared<S> {
     pub(crate) async fn open_intact_snapshot(
         self: &Arc<Self>,
         recovered: &mut Recovered,
-        jobs: &lane::Sender<apply::Job<S>>,
-        last_word: &LastWord<S>,
+        jobs: &serial::Sender<apply::Job<S>>,
+        guard: &ShutdownGuard<S>,
     ) -> Result<Option<Box<dyn AnyReader>>, StartError> {
         let (answer, applied) = oneshot::channel();
         drop(jobs.send(apply::Job::Applied(answer)));
@@ -56,21 +64,21 @@ impl<S: StateMachine> Shared<S> {
                     self.report_repair(RepairSource::Peer);
                 } else if damaged.iter().any(|(at, _)| at.index > from) {
                     self.report_repair(RepairSource::Log);
-                    self.inbox.news(News::FellBack);
+                    self.inbox.snapshot_event(SnapshotEvent::FellBack);
                 } else if !damaged.is_empty() {
                     self.report_repair(RepairSource::Newer);
                 }
                 return Ok(reader);
             } else if !restores {
                 recovered.snapshot = Some(base_of(recovered));
-                self.inbox.news(News::Damaged);
+                self.inbox.snapshot_event(SnapshotEvent::Damaged);
                 return Ok(None);
             } else if fetches == MAX_FETCHES {
                 let reason = "every fetched copy was damaged too; move the directory to a healthy disk";
                 return Err(unrepairable(recovered, &damaged, reason.to_owned()));
             } else {
                 fetches += 1;
-                self.replace_from_peer(recovered, last_word, &mut damaged).await?;
+                self.replace_from_peer(recovered, guard, &mut damaged).await?;
                 *recovered = self.reopen(self.clone()).await?.recovered;
             }
         }
@@ -83,14 +91,14 @@ impl<S: StateMachine> Shared<S> {
         verify: bool,
         damaged: &mut Vec<(LogId, String)>,
     ) -> Result<Option<Box<dyn AnyReader>>, StartError> {
-        let (store, group) = (self.host.lanes().ok_or(StartError::HostClosed)?.snapshots, self.group);
+        let (store, group) = (self.host.queues().ok_or(StartError::HostClosed)?.snapshots, self.group);
         let check = move || {
             let opened = last.map_or(Ok(None), |last| store.open(group, last));
             let found = store.quarantine_damaged(group, last.filter(|_| verify || opened.is_err()))?;
             Ok::<_, StoreError>((opened, found))
         };
         let checked = self.host.runner.blocking(check).await.map_err(|_| StartError::StorePanicked)?;
-        self.host.lanes().ok_or(StartError::HostClosed)?;
+        self.host.queues().ok_or(StartError::HostClosed)?;
         let (opened, found) = checked.map_err(StartError::Store)?;
         let intact = last.filter(|last| found.iter().all(|(at, _)| at != last));
         for (at, reason) in &found {
@@ -103,12 +111,12 @@ impl<S: StateMachine> Shared<S> {
     async fn replace_from_peer(
         self: &Arc<Self>,
         recovered: &Recovered,
-        last_word: &LastWord<S>,
+        guard: &ShutdownGuard<S>,
         damaged: &mut Vec<(LogId, String)>,
     ) -> Result<(), StartError> {
         let _gauge = self.meter.damaged();
         let (fetcher, streams) = Fetcher::new(self.clone(), recovered);
-        last_word.route_to(fetcher.clone()).map_err(|_| StartError::HostClosed)?;
+        guard.route_to(fetcher.clone()).map_err(|_| StartError::HostClosed)?;
         let fetched = tokio::select! {
             biased;
             error = fetcher.stopped() => return Err(error),
@@ -149,14 +157,14 @@ impl<S: StateMachine> Shared<S> {
     }
 
     /// Recovers the group again, after all queued writes are durable.
-    async fn reopen(&self, port: Arc<dyn Port>) -> Result<Open, StartError> {
+    async fn reopen(&self, handle: Arc<dyn GroupHandle>) -> Result<Open, StartError> {
         let (answer, opened) = oneshot::channel();
-        self.submit(Job::Open(Opening { group: self.group, port, answer }))?;
+        self.submit(Job::Open(Opening { group: self.group, handle, answer }))?;
         opened.await.map_err(|_| StartError::HostClosed)?
     }
 
     fn submit(&self, job: Job) -> Result<(), StartError> {
-        self.host.lanes().and_then(|lanes| lanes.writes.send(job).ok()).ok_or(StartError::HostClosed)
+        self.host.queues().and_then(|queues| queues.writes.send(job).ok()).ok_or(StartError::HostClosed)
     }
 }
 

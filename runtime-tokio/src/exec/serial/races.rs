@@ -1,3 +1,5 @@
+//! Concurrency tests of the serial executors, under shuttle.
+
 use std::{
     iter,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
@@ -18,7 +20,7 @@ const SENDERS: usize = 3;
 const EACH: usize = 3;
 
 /// What a job is told to do.
-enum What {
+enum Behavior {
     Work,
     Break,
     Panic,
@@ -29,14 +31,14 @@ enum What {
 }
 
 /// A panic that is no failure.
-struct ToldTo;
+struct PlannedPanic;
 
 struct Job {
     sender: usize,
     number: usize,
-    what: What,
+    behavior: Behavior,
     /// Whoever sends it may do it.
-    brief: bool,
+    inline: bool,
     _counted: Counted,
 }
 
@@ -57,74 +59,74 @@ impl Drop for Counted {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Heard {
+enum Event {
     /// The job of this sender and number is done.
     Done(usize, usize),
-    Rested,
+    Idle,
     Gone,
 }
 
 /// The name of threads that the worker may be on.
-const ITS: &str = "worker";
+const WORKER_THREAD: &str = "worker";
 
 /// Tells what it does. Each time it tells something others may get their turn.
-struct Teller {
-    heard: mpsc::Sender<Heard>,
+struct Reporter {
+    events: mpsc::Sender<Event>,
     inside: AtomicBool,
-    quiet: Option<Duration>,
+    idle_after: Option<Duration>,
     /// It is at its end when it has rested once.
-    rests_once: bool,
+    ends_on_idle: bool,
     /// It is on its own threads alone, and dropped there, for that may take long: never on that of whoever sends.
     on_its_own: bool,
 }
 
-impl Teller {
+impl Reporter {
     fn alone<T>(&self, anywhere: bool, within: impl FnOnce() -> T) -> T {
         assert!(!self.inside.swap(true, Relaxed), "on two threads at once");
-        let elsewhere = self.on_its_own && !anywhere && current().name() != Some(ITS);
+        let elsewhere = self.on_its_own && !anywhere && current().name() != Some(WORKER_THREAD);
         assert!(!elsewhere, "on a thread of somebody else");
         let result = within();
         self.inside.store(false, Relaxed);
         result
     }
 
-    fn tell(&self, heard: Heard, anywhere: bool) {
-        self.alone(anywhere, || self.heard.send(heard).expect("somebody listens to the end"));
+    fn report(&self, event: Event, anywhere: bool) {
+        self.alone(anywhere, || self.events.send(event).expect("somebody listens to the end"));
     }
 }
 
-impl Worker<Job> for Teller {
+impl Worker<Job> for Reporter {
     fn work(&mut self, jobs: &mut VecDeque<Job>) -> ControlFlow<()> {
         assert!(!jobs.is_empty(), "woken for nothing");
-        for Job { sender, number, what, brief, .. } in jobs.drain(..) {
-            self.tell(Heard::Done(sender, number), brief);
-            match what {
-                What::Work => {}
-                What::Break => return ControlFlow::Break(()),
-                What::Panic => resume_unwind(Box::new(ToldTo)),
-                What::LetGo { _sender } => drop(_sender),
+        for Job { sender, number, behavior, inline, .. } in jobs.drain(..) {
+            self.report(Event::Done(sender, number), inline);
+            match behavior {
+                Behavior::Work => {}
+                Behavior::Break => return ControlFlow::Break(()),
+                Behavior::Panic => resume_unwind(Box::new(PlannedPanic)),
+                Behavior::LetGo { _sender } => drop(_sender),
             }
         }
         ControlFlow::Continue(())
     }
 
-    fn is_brief(&self, job: &Job) -> bool {
-        self.alone(true, || job.brief)
+    fn can_run_inline(&self, job: &Job) -> bool {
+        self.alone(true, || job.inline)
     }
 
-    fn quiet(&self) -> Option<Duration> {
-        self.quiet
+    fn idle_after(&self) -> Option<Duration> {
+        self.idle_after
     }
 
-    fn rest(&mut self) -> ControlFlow<()> {
-        self.tell(Heard::Rested, false);
-        if self.rests_once { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    fn on_idle(&mut self) -> ControlFlow<()> {
+        self.report(Event::Idle, false);
+        if self.ends_on_idle { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 }
 
-impl Drop for Teller {
+impl Drop for Reporter {
     fn drop(&mut self) {
-        self.tell(Heard::Gone, false);
+        self.report(Event::Gone, false);
     }
 }
 
@@ -148,8 +150,8 @@ impl Threads {
     }
 }
 
-impl Lender for Threads {
-    fn lend(&self, work: impl FnOnce() + Send + 'static) {
+impl ThreadPool for Threads {
+    fn execute(&self, work: impl FnOnce() + Send + 'static) {
         if !self.none {
             let at_work = Counted::new(&self.at_work);
             // One that is about to give it back, and the next.
@@ -166,64 +168,65 @@ impl Lender for Threads {
 fn on_its_thread(work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
     // Threads of shuttle must not panic, unless something is wrong.
     let work = || match catch_unwind(AssertUnwindSafe(work)) {
-        Err(panic) if !panic.is::<ToldTo>() => resume_unwind(panic),
+        Err(panic) if !panic.is::<PlannedPanic>() => resume_unwind(panic),
         Ok(()) | Err(_) => {}
     };
-    Builder::new().name(ITS.into()).spawn(work).unwrap()
+    Builder::new().name(WORKER_THREAD.into()).spawn(work).unwrap()
 }
 
-/// A lane, and what is heard of it.
+/// An executor, and what is heard of it.
 struct Rig {
     sender: Sender<Job>,
-    heard: mpsc::Receiver<Heard>,
+    events: mpsc::Receiver<Event>,
     /// Jobs that are not dropped.
     jobs: Arc<AtomicUsize>,
     threads: Threads,
     /// Some jobs may be done by whoever sends them.
-    brief: bool,
+    inline: bool,
 }
 
 impl Rig {
-    fn new(usage: Use, quiet: Option<Duration>, rests_once: bool, threads: Threads) -> Self {
-        let (tell, heard) = mpsc::channel();
+    fn new(usage: ThreadUse, idle_after: Option<Duration>, ends_on_idle: bool, threads: Threads) -> Self {
+        let (report, events) = mpsc::channel();
         let inside = AtomicBool::new(false);
-        let teller = Teller { heard: tell, inside, quiet, rests_once, on_its_own: !threads.none };
+        let reporter =
+            Reporter { events: report, inside, idle_after, ends_on_idle, on_its_own: !threads.none };
         let sender = match usage {
-            Use::Steady => {
-                let lane = Own::new(teller);
-                let own = lane.clone();
+            ThreadUse::Dedicated => {
+                let executor = Dedicated::new(reporter);
+                let own = executor.clone();
                 on_its_thread(move || own.run());
-                Sender::new(lane)
+                Sender::new(executor)
             }
-            Use::Now => Sender::new(Borrowed::new(teller, threads.clone())),
+            ThreadUse::Pooled => Sender::new(Pooled::new(reporter, threads.clone())),
         };
-        Self { sender, heard, jobs: Arc::default(), threads, brief: quiet.is_some() }
+        Self { sender, events, jobs: Arc::default(), threads, inline: idle_after.is_some() }
     }
 
     fn own() -> Self {
-        Self::new(Use::Steady, None, false, Threads::default())
+        Self::new(ThreadUse::Dedicated, None, false, Threads::default())
     }
 
     fn borrowed() -> Self {
-        Self::new(Use::Now, None, false, Threads::default())
+        Self::new(ThreadUse::Pooled, None, false, Threads::default())
     }
 
-    fn job(&self, sender: usize, number: usize, what: What) -> Job {
-        let brief = self.brief && thread_rng().gen_bool(0.5);
-        Job { sender, number, what, brief, _counted: Counted::new(&self.jobs) }
+    fn job(&self, sender: usize, number: usize, behavior: Behavior) -> Job {
+        let inline = self.inline && thread_rng().gen_bool(0.5);
+        Job { sender, number, behavior, inline, _counted: Counted::new(&self.jobs) }
     }
 
-    /// Threads that send what `what` says. Each returns how many were taken, which were the first.
-    fn send(&self, what: fn(usize, usize) -> What) -> Vec<JoinHandle<usize>> {
+    /// Threads that send what `behavior` says. Each returns how many were taken, which were the first.
+    fn send(&self, behavior: fn(usize, usize) -> Behavior) -> Vec<JoinHandle<usize>> {
         let send = |sender| {
             let jobs: Vec<_> =
-                (0..EACH).map(|number| self.job(sender, number, what(sender, number))).collect();
-            let lane = self.sender.clone();
+                (0..EACH).map(|number| self.job(sender, number, behavior(sender, number))).collect();
+            let executor = self.sender.clone();
             thread::spawn(move || {
                 let mut taken = 0;
                 for job in jobs {
                     let number = job.number;
-                    match lane.send_or_do(job) {
+                    match executor.send_or_run(job) {
                         Ok(()) => {
                             assert_eq!(taken, number, "taken after one that was not");
                             taken += 1;
@@ -238,12 +241,12 @@ impl Rig {
     }
 
     /// What is heard until all senders are dropped and the worker is gone, which is the last.
-    fn end(self) -> Vec<Heard> {
-        let Self { sender, heard, jobs, threads, .. } = self;
+    fn end(self) -> Vec<Event> {
+        let Self { sender, events, jobs, threads, .. } = self;
         drop(sender);
-        let mut all: Vec<_> = heard.iter().collect();
-        assert_eq!(all.pop(), Some(Heard::Gone));
-        assert!(!all.contains(&Heard::Gone), "dropped twice");
+        let mut all: Vec<_> = events.iter().collect();
+        assert_eq!(all.pop(), Some(Event::Gone));
+        assert!(!all.contains(&Event::Gone), "dropped twice");
         threads.come_back();
         assert_eq!(jobs.load(Relaxed), 0, "jobs are left over");
         all
@@ -251,81 +254,81 @@ impl Rig {
 }
 
 /// The numbers of one sender's jobs that were done, in the order in which they were.
-fn done(heard: &[Heard], by: usize) -> Vec<usize> {
-    let number = |heard: &Heard| match heard {
-        Heard::Done(sender, number) if *sender == by => Some(*number),
+fn done(events: &[Event], by: usize) -> Vec<usize> {
+    let number = |events: &Event| match events {
+        Event::Done(sender, number) if *sender == by => Some(*number),
         _ => None,
     };
-    heard.iter().filter_map(number).collect()
+    events.iter().filter_map(number).collect()
 }
 
 fn numbers(end: usize) -> Vec<usize> {
     (0..end).collect()
 }
 
-const LANES: [fn() -> Rig; 2] = [Rig::own, Rig::borrowed];
+const EXECUTORS: [fn() -> Rig; 2] = [Rig::own, Rig::borrowed];
 
-fn a_lane() -> Rig {
-    let lane = LANES[thread_rng().gen_range(0..LANES.len())]();
-    Rig { brief: thread_rng().gen_bool(0.5), ..lane }
+fn an_executor() -> Rig {
+    let executor = EXECUTORS[thread_rng().gen_range(0..EXECUTORS.len())]();
+    Rig { inline: thread_rng().gen_bool(0.5), ..executor }
 }
 
 #[test]
 fn each_job_is_done_once_and_in_order_though_nobody_sends_any_more() {
     check(|| {
-        let lane = a_lane();
-        let senders = lane.send(|_, _| What::Work);
+        let executor = an_executor();
+        let senders = executor.send(|_, _| Behavior::Work);
         // As long as there is a sender nobody else wakes the worker up.
-        let heard: Vec<_> = iter::from_fn(|| lane.heard.recv().ok()).take(SENDERS * EACH).collect();
+        let events: Vec<_> = iter::from_fn(|| executor.events.recv().ok()).take(SENDERS * EACH).collect();
         for (by, sender) in senders.into_iter().enumerate() {
             assert_eq!(sender.join().unwrap(), EACH);
-            assert_eq!(done(&heard, by), numbers(EACH));
+            assert_eq!(done(&events, by), numbers(EACH));
         }
-        assert_eq!(lane.sender.len(), 0);
-        assert_eq!(lane.end(), []);
+        assert_eq!(executor.sender.len(), 0);
+        assert_eq!(executor.end(), []);
     });
 }
 
 #[test]
 fn the_worker_is_dropped_once_all_that_was_sent_is_done() {
     check(|| {
-        let lane = a_lane();
-        let senders = lane.send(|_, _| What::Work);
+        let executor = an_executor();
+        let senders = executor.send(|_, _| Behavior::Work);
         // Any of them may be the last to let go.
-        let heard = lane.end();
+        let events = executor.end();
         for (by, sender) in senders.into_iter().enumerate() {
             assert_eq!(sender.join().unwrap(), EACH);
-            assert_eq!(done(&heard, by), numbers(EACH));
+            assert_eq!(done(&events, by), numbers(EACH));
         }
     });
 }
 
 #[test]
-fn a_lane_without_a_job_ends_too() {
-    check(|| assert_eq!(a_lane().end(), []));
+fn a_executor_without_a_job_ends_too() {
+    check(|| assert_eq!(an_executor().end(), []));
 }
 
 #[test]
 fn the_worker_itself_may_let_go_of_the_last_sender() {
     check(|| {
-        let lane = a_lane();
-        let what = What::LetGo { _sender: lane.sender.clone() };
-        lane.sender.send(lane.job(0, 0, what)).ok().unwrap();
-        assert_eq!(lane.end(), [Heard::Done(0, 0)]);
+        let executor = an_executor();
+        let behavior = Behavior::LetGo { _sender: executor.sender.clone() };
+        executor.sender.send(executor.job(0, 0, behavior)).ok().unwrap();
+        assert_eq!(executor.end(), [Event::Done(0, 0)]);
     });
 }
 
-/// The second job of the second sender ends the lane.
-fn ends_early(what: fn(usize, usize) -> What) {
-    let lane = a_lane();
-    let senders = lane.send(what);
-    let late = lane.sender.clone();
-    let job = lane.job(9, 9, What::Work);
-    let jobs = lane.jobs.clone();
-    let Rig { sender, heard, threads, .. } = lane;
-    let mut all: Vec<_> = heard.iter().collect();
-    assert_eq!(all.pop(), Some(Heard::Gone));
-    assert_eq!(all.last(), Some(&Heard::Done(1, 1)), "something was done after the end");
+/// The second job of the second sender ends the executor.
+fn ends_early(behavior: fn(usize, usize) -> Behavior) {
+    let executor = an_executor();
+    let senders = executor.send(behavior);
+    let late = executor.sender.clone();
+    let job = executor.job(9, 9, Behavior::Work);
+    let jobs = executor.jobs.clone();
+    let Rig { sender, events, threads, .. } = executor;
+    let mut all: Vec<_> = events.iter().collect();
+    assert_eq!(all.pop(), Some(Event::Gone));
+    assert_eq!(all.last(), Some(&Event::Done(1, 1)), "something was done after the end");
     // Once it is gone nothing is taken.
     assert_eq!(late.send(job).map_err(|job| (job.sender, job.number)), Err((9, 9)));
     for (by, sender) in senders.into_iter().enumerate() {
@@ -343,51 +346,56 @@ fn ends_early(what: fn(usize, usize) -> What) {
 #[test]
 fn nothing_is_done_or_taken_or_kept_once_the_worker_has_broken_off() {
     check(|| {
-        ends_early(|sender, number| if (sender, number) == (1, 1) { What::Break } else { What::Work });
+        ends_early(
+            |sender, number| if (sender, number) == (1, 1) { Behavior::Break } else { Behavior::Work },
+        );
     });
 }
 
 #[test]
 fn nothing_is_done_or_taken_or_kept_once_the_worker_has_panicked() {
     check(|| {
-        ends_early(|sender, number| if (sender, number) == (1, 1) { What::Panic } else { What::Work });
+        ends_early(
+            |sender, number| if (sender, number) == (1, 1) { Behavior::Panic } else { Behavior::Work },
+        );
     });
 }
 
 #[test]
 fn rests_once_each_time_that_nothing_comes_for_a_while() {
     check(|| {
-        let lane = Rig::new(Use::Steady, Some(Duration::from_secs(1)), false, Threads::default());
-        let senders = lane.send(|_, _| What::Work);
-        let mut heard = Vec::new();
+        let executor =
+            Rig::new(ThreadUse::Dedicated, Some(Duration::from_secs(1)), false, Threads::default());
+        let senders = executor.send(|_, _| Behavior::Work);
+        let mut events = Vec::new();
         // It rests after the last, whenever that is.
-        while heard.iter().filter(|heard| **heard != Heard::Rested).count() < SENDERS * EACH
-            || heard.last() != Some(&Heard::Rested)
+        while events.iter().filter(|events| **events != Event::Idle).count() < SENDERS * EACH
+            || events.last() != Some(&Event::Idle)
         {
-            heard.push(lane.heard.recv().unwrap());
+            events.push(executor.events.recv().unwrap());
         }
-        assert_ne!(heard[0], Heard::Rested, "nothing was done yet");
-        assert!(heard.windows(2).all(|two| two != [Heard::Rested; 2]), "{heard:?}");
+        assert_ne!(events[0], Event::Idle, "nothing was done yet");
+        assert!(events.windows(2).all(|two| two != [Event::Idle; 2]), "{events:?}");
         for (by, sender) in senders.into_iter().enumerate() {
             assert_eq!(sender.join().unwrap(), EACH);
-            assert_eq!(done(&heard, by), numbers(EACH));
+            assert_eq!(done(&events, by), numbers(EACH));
         }
-        assert_eq!(lane.end(), []);
+        assert_eq!(executor.end(), []);
     });
 }
 
 #[test]
 fn may_end_with_a_rest() {
     check(|| {
-        let lane = Rig::new(Use::Steady, Some(Duration::from_secs(1)), true, Threads::default());
-        let senders = lane.send(|_, _| What::Work);
-        let late = lane.sender.clone();
+        let executor = Rig::new(ThreadUse::Dedicated, Some(Duration::from_secs(1)), true, Threads::default());
+        let senders = executor.send(|_, _| Behavior::Work);
+        let late = executor.sender.clone();
         let taken: Vec<_> = senders.into_iter().map(|sender| sender.join().unwrap()).collect();
-        let heard = lane.end();
-        assert_eq!(heard.last(), Some(&Heard::Rested));
-        assert_eq!(heard.iter().filter(|heard| **heard == Heard::Rested).count(), 1);
+        let events = executor.end();
+        assert_eq!(events.last(), Some(&Event::Idle));
+        assert_eq!(events.iter().filter(|events| **events == Event::Idle).count(), 1);
         for (by, taken) in taken.into_iter().enumerate() {
-            let done = done(&heard, by);
+            let done = done(&events, by);
             assert_eq!(done, numbers(done.len()));
             assert!(done.len() <= taken);
         }
@@ -398,32 +406,32 @@ fn may_end_with_a_rest() {
 #[test]
 fn what_is_borrowed_is_given_back_and_borrowed_anew() {
     check(|| {
-        let lane = Rig::borrowed();
+        let executor = Rig::borrowed();
         for round in 0..2 {
-            let senders = lane.send(|_, _| What::Work);
+            let senders = executor.send(|_, _| Behavior::Work);
             for sender in senders {
                 assert_eq!(sender.join().unwrap(), EACH);
             }
-            let lent = lane.threads.lent.lock().unwrap().len();
+            let lent = executor.threads.lent.lock().unwrap().len();
             assert!(0 < lent && lent <= SENDERS * EACH, "{lent} threads in round {round}");
             // Each of them is somebody else's to use while there is nothing to do.
-            lane.threads.come_back();
-            let heard: Vec<_> = lane.heard.try_iter().collect();
+            executor.threads.come_back();
+            let events: Vec<_> = executor.events.try_iter().collect();
             for by in 0..SENDERS {
-                assert_eq!(done(&heard, by), numbers(EACH), "all is done when the threads are back");
+                assert_eq!(done(&events, by), numbers(EACH), "all is done when the threads are back");
             }
         }
-        assert_eq!(lane.end(), []);
+        assert_eq!(executor.end(), []);
     });
 }
 
 #[test]
-fn without_threads_to_borrow_all_is_dropped_with_the_lane() {
+fn without_threads_to_borrow_all_is_dropped_with_the_executor() {
     check(|| {
         let threads = Threads { none: true, ..Threads::default() };
-        let lane = Rig::new(Use::Now, None, false, threads);
-        let senders = lane.send(|_, _| What::Work);
-        assert_eq!(lane.end(), [], "nothing is done");
+        let executor = Rig::new(ThreadUse::Pooled, None, false, threads);
+        let senders = executor.send(|_, _| Behavior::Work);
+        assert_eq!(executor.end(), [], "nothing is done");
         for sender in senders {
             assert_eq!(sender.join().unwrap(), EACH);
         }

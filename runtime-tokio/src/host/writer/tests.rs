@@ -3,7 +3,12 @@ use std::sync::PoisonError;
 use quorate_core::{Action, Body, Config, Index, LogId, Message, NodeId, Raft, Run, Term};
 
 use super::*;
-use crate::{host::stub::Stub, MemoryStore, telemetry::metrics::{Meters, MetricsLevel}, exec::thread::roll_call};
+use crate::{
+    MemoryStore,
+    exec::thread::track_threads,
+    host::stub::Stub,
+    telemetry::metrics::{Meters, MetricsLevel},
+};
 
 /// A follower, and the write that each of its leader's appends leads to.
 fn append(raft: &mut Raft, index: u64) -> Write {
@@ -23,29 +28,29 @@ fn append(raft: &mut Raft, index: u64) -> Write {
 
 #[test]
 fn a_group_hears_of_a_commit_once_whosever_writes_lie_between_its_own() {
-    let (alive, _ended) = roll_call();
+    let (alive, _ended) = track_threads();
     let meters = Meters::new(NodeId(1), MetricsLevel::Off);
     let mut writer = Writer::new(MemoryStore::default(), alive, meters.store().clone());
     let (groups, membership) = ([GroupId(1), GroupId(2)], Membership::of_voters([1, 2, 3].map(NodeId)));
-    let (mut ports, mut rafts) = (Vec::new(), Vec::new());
+    let (mut handles, mut rafts) = (Vec::new(), Vec::new());
     for group in groups {
         writer.store.create(group, &membership).unwrap();
-        let (port, (answer, mut opened)) = (Arc::new(Stub::default()), oneshot::channel());
-        let mut jobs = VecDeque::from([Job::Open(Opening { group, port: port.clone(), answer })]);
+        let (handle, (answer, mut opened)) = (Arc::new(Stub::default()), oneshot::channel());
+        let mut jobs = VecDeque::from([Job::Open(Opening { group, handle: handle.clone(), answer })]);
         assert!(writer.work(&mut jobs).is_continue());
         let mut config = Config::new(NodeId(1));
         config.group = group;
         let recovered = opened.try_recv().unwrap().unwrap().recovered;
         rafts.push(Raft::new(config, recovered, quorate_core::Instant(0)).unwrap());
-        ports.push(port);
+        handles.push(handle);
     }
-    let turns = [(0, 1), (1, 1), (0, 2), (1, 2), (0, 3)];
-    let mut jobs = turns.map(|(group, index)| Job::Write(append(&mut rafts[group], index), None)).into();
+    let order = [(0, 1), (1, 1), (0, 2), (1, 2), (0, 3)];
+    let mut jobs = order.map(|(group, index)| Job::Write(append(&mut rafts[group], index), None)).into();
     assert!(writer.work(&mut jobs).is_continue());
-    for (port, writes) in ports.iter().zip([3, 2]) {
-        let counts = port.counters.look();
+    for (handle, writes) in handles.iter().zip([3, 2]) {
+        let counts = handle.counters.load();
         assert_eq!((counts.commits, counts.writes), (1, writes));
-        let inputs = port.inputs.lock().unwrap_or_else(PoisonError::into_inner);
+        let inputs = handle.inputs.lock().unwrap_or_else(PoisonError::into_inner);
         let [Input::Persisted(receipt)] = &inputs[..] else { panic!("{inputs:?}") };
         assert_eq!(receipt.seq().0, writes);
     }

@@ -1,19 +1,21 @@
+//! Concurrency tests of admission control, under shuttle.
+
 use shuttle::thread;
 
 use super::*;
 use crate::exec::races::check;
 
 #[test]
-fn whoever_is_taken_in_is_counted_until_he_goes() {
+fn a_proposal_is_counted_until_dropped() {
     check(|| {
-        // They come at the same moment, and are several all the same.
+        // Proposals that arrive at the same instant are still counted separately.
         let (admission, now) = (Admission::new(Duration::from_secs(4)), Instant::now());
         let coming = [(); 3].map(|()| {
             let admission = admission.clone();
             thread::spawn(move || {
                 for stays in [false, true] {
                     let admitted = admission.admit_at(now, None).ok().unwrap();
-                    assert!(admission.state().waiting.contains(&admitted.came));
+                    assert!(admission.state().waiting.contains(&admitted.arrival));
                     if stays {
                         return admitted;
                     }

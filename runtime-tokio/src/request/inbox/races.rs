@@ -1,3 +1,5 @@
+//! Concurrency tests of the inbox, under shuttle.
+
 use std::{
     future::poll_fn,
     sync::{
@@ -14,7 +16,7 @@ use shuttle::{
 };
 
 use super::*;
-use crate::{request::pending::Wish, exec::races::check, telemetry::trace::Stages};
+use crate::{exec::races::check, request::pending::AdminOp, telemetry::trace::Stages};
 
 const SENDERS: usize = 3;
 const PENDING: usize = 2;
@@ -36,7 +38,7 @@ fn inbox(pending: usize) -> Shared {
     Arc::new(Inbox::new(Limits { pending, proposal_bytes: 1 << 20, message_bytes: 1 << 20 }))
 }
 
-/// Counts how reads have ended.
+/// Counts read outcomes.
 #[derive(Clone, Default)]
 struct Reads {
     run: Arc<AtomicUsize>,
@@ -55,7 +57,7 @@ impl Read {
     }
 }
 
-impl Reading<Nothing> for Read {
+impl PendingRead<Nothing> for Read {
     fn run(mut self: Box<Self>, _: &Nothing, _: &Snapshot) {
         self.ended = true;
         self.reads.run.fetch_add(1, Relaxed);
@@ -70,7 +72,7 @@ impl Reading<Nothing> for Read {
         false
     }
 
-    fn is_brief(&self) -> bool {
+    fn is_inline(&self) -> bool {
         false
     }
 }
@@ -83,17 +85,17 @@ impl Drop for Read {
     }
 }
 
-/// Sleeps until something waits, and takes it up.
+/// Waits for work and drains it.
 fn next(inbox: &Inbox<Nothing>, work: &mut Work<Nothing>) {
-    block_on(poll_fn(|context| inbox.poll(context, Gathering::default())));
+    block_on(poll_fn(|context| inbox.poll(context, Hold::default())));
     inbox.take(work);
-    assert!(!work.is_empty_but_for(Gathering::default()), "woken for nothing");
+    assert!(!work.is_empty_but_for(Hold::default()), "woken for nothing");
 }
 
-/// Puts a command in, and waits for its outcome.
+/// Queues a command and waits for its outcome.
 fn propose(inbox: &Inbox<Nothing>) -> Result<Bytes, Refusal> {
     let (answer, outcome) = oneshot::channel();
-    inbox.propose(Bytes::new(), Answer::new(answer, Stages::none()))?;
+    inbox.propose(Bytes::new(), Responder::new(answer, Stages::none()))?;
     block_on(outcome).expect("whoever is taken in gets an outcome")
 }
 
@@ -101,7 +103,7 @@ fn stopped() -> Stopped {
     Stopped { why: StopReason::Shutdown }
 }
 
-/// Each puts in something of another kind, and nobody comes after the last: each has to wake the driver by itself.
+/// Each sender queues a different kind of work and nothing follows, so every kind must wake the driver.
 #[test]
 fn the_driver_hears_of_all_that_is_put_in() {
     check(|| {
@@ -112,19 +114,19 @@ fn the_driver_hears_of_all_that_is_put_in() {
         };
         let all: [fn(&Inbox<Nothing>); 11] = [
             |inbox| {
-                let answer = Answer::new(oneshot::channel().0, Stages::none());
+                let answer = Responder::new(oneshot::channel().0, Stages::none());
                 assert_eq!(inbox.propose(Bytes::new(), answer), Ok(()));
             },
             |inbox| inbox.read(Read::new(&Reads::default()), Consistency::Linearizable),
             |inbox| inbox.read(Read::new(&Reads::default()), Consistency::AtLeast(Index(1))),
-            |inbox| assert_eq!(inbox.ask(oneshot::channel().0), Ok(())),
+            |inbox| assert_eq!(inbox.request_status(oneshot::channel().0), Ok(())),
             |inbox| {
-                let control = Control { wish: Wish::Campaign, answer: oneshot::channel().0 };
-                assert_eq!(inbox.control(control), Ok(()));
+                let request = AdminRequest { op: AdminOp::Campaign, answer: oneshot::channel().0 };
+                assert_eq!(inbox.admin(request), Ok(()));
             },
             |inbox| assert_eq!(inbox.snapshot(oneshot::channel().0), Ok(())),
-            |inbox| inbox.news(News::Restored { at: Index(1), bytes: 0 }),
-            |inbox| inbox.touch(NodeId(2), true),
+            |inbox| inbox.snapshot_event(SnapshotEvent::Restored { at: Index(1), bytes: 0 }),
+            |inbox| inbox.set_unreachable(NodeId(2), true),
             |inbox| {
                 let body = Body::TimeoutNow;
                 assert!(inbox.receive(NodeId(2), Message { term: quorate_core::Term(1), body }));
@@ -132,7 +134,7 @@ fn the_driver_hears_of_all_that_is_put_in() {
             |inbox| inbox.applied(Index(1)),
             |inbox| inbox.input(Input::Campaign),
         ];
-        // Few at a time: more threads, and it would be rarer that two of them meet.
+        // With more threads, any two would interleave less often.
         let mut missing = 3;
         let first = thread_rng().gen_range(0..all.len());
         let putting: Vec<_> = (first..first + missing).map(|which| put(all[which % all.len()])).collect();
@@ -142,11 +144,11 @@ fn the_driver_hears_of_all_that_is_put_in() {
             missing -= work.proposals.len()
                 + work.reads.len()
                 + work.reads_at.len()
-                + work.questions.len()
-                + work.controls.len()
+                + work.status_requests.len()
+                + work.admin_requests.len()
                 + work.snapshots.len()
-                + work.news.len()
-                + work.touch.len()
+                + work.snapshot_events.len()
+                + work.reachability.len()
                 + work.messages.len()
                 + usize::from(work.applied.is_some())
                 + work.inputs.len();
@@ -155,7 +157,7 @@ fn the_driver_hears_of_all_that_is_put_in() {
     });
 }
 
-/// As when the driver's task moves, or what it waits with is made anew.
+/// The waker changes when the driver's task moves or its future is recreated.
 #[test]
 fn whoever_polls_last_is_woken() {
     check(|| {
@@ -163,7 +165,7 @@ fn whoever_polls_last_is_woken() {
         let early = inbox.clone();
         let once = thread::spawn(move || {
             block_on(poll_fn(|context| {
-                let _nothing_or_something = early.poll(context, Gathering::default());
+                let _nothing_or_something = early.poll(context, Hold::default());
                 Poll::Ready(())
             }));
         });
@@ -177,8 +179,8 @@ fn whoever_polls_last_is_woken() {
     });
 }
 
-/// Answers what it takes up, so many times and until it is told to stop at most, and closes then. Says how many proposals
-/// that were.
+/// Answers requests for at most `times` drains or until told to stop, then closes the inbox. Returns the
+/// number of proposals.
 fn drive(inbox: &Inbox<Nothing>, times: usize) -> usize {
     let mut answered = 0;
     for _ in 0..times {
@@ -208,7 +210,7 @@ fn each_request_is_taken_up_or_refused_once_also_while_it_closes() {
     check(|| {
         let (inbox, reads) = (inbox(99), Reads::default());
         let driver = inbox.clone();
-        // By itself, as when it fails; or when it is told to, which is before.
+        // The driver ends by itself, as on a failure, or earlier on request.
         let by_itself = thread_rng().r#gen();
         let times = if by_itself { thread_rng().gen_range(0..3) } else { usize::MAX };
         let driver = thread::spawn(move || drive(&driver, times));
@@ -237,7 +239,7 @@ fn each_request_is_taken_up_or_refused_once_also_while_it_closes() {
             [&reads.run, &reads.refused, &reads.dropped].map(|count| count.load(Relaxed));
         assert_eq!((run + refused, dropped), (2 * SENDERS, 0));
         assert!(!inbox.receive(NodeId(2), Message { term: quorate_core::Term(1), body: Body::TimeoutNow }));
-        assert!(inbox.lock().work.is_empty_but_for(Gathering::default()), "nothing is kept");
+        assert!(inbox.lock().work.is_empty_but_for(Hold::default()), "nothing is kept");
     });
 }
 
@@ -274,7 +276,7 @@ fn no_more_proposals_than_its_bound_are_without_an_outcome() {
                 assert!(held.len() + waiting <= PENDING, "{} held, {waiting} waiting", held.len());
                 let known = driver.depth().proposals;
                 assert!((held.len() + waiting..=PENDING).contains(&known), "{known} are known");
-                // Some of them, and the rest when others have come, or have not.
+                // Answer some now, and the rest after more may have arrived.
                 for proposed in held.drain(..thread_rng().gen_range(0..=held.len())) {
                     proposed.answer.send(Ok(Bytes::new()));
                     answered += 1;

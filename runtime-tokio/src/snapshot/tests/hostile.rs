@@ -1,4 +1,4 @@
-//! Peers that say what no correct node says.
+//! Transfers with peers that violate the protocol.
 
 use std::sync::Arc;
 
@@ -7,7 +7,18 @@ use quorate_core::{LogId, NodeId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
 use super::support::*;
-use crate::{snapshot::{error::TransferError, transfer::{frame::{self, Frame, Reason, Which}, serve::serve}}, telemetry::metrics::Meter};
+use crate::{
+    snapshot::{
+        SnapshotActivity,
+        error::TransferError,
+        transfer::{
+            frame::{self, Frame, Reason, SnapshotHeader},
+            send::{Purpose, send},
+            serve::serve,
+        },
+    },
+    telemetry::metrics::Meter,
+};
 
 /// A stream to node 2, which serves it.
 fn to_node_2(world: &Arc<World>) -> DuplexStream {
@@ -60,12 +71,12 @@ async fn frames_that_do_not_fit_end_the_transfer_and_publish_nothing() {
         assert!(matches!(reason, Reason::Unreadable | Reason::Store), "{what}: {reason}, {text}");
         assert_eq!(stream.read(&mut [0]).await.unwrap(), 0, "{what}: and the stream ends");
         world.idle().await;
-        assert_eq!((world.has(2, GROUP), world.told(2, GROUP)), (vec![], vec![]), "{what}");
-        assert_eq!(world.desks[&NodeId(2)].board.counts().receives_failed, 1, "{what}");
-        assert_eq!(world.desks[&NodeId(2)].receiving.available_permits(), 2, "{what}");
+        assert_eq!((world.has(2, GROUP), world.delivered(2, GROUP)), (vec![], vec![]), "{what}");
+        assert_eq!(world.schedulers[&NodeId(2)].tracker.counts().receives_failed, 1, "{what}");
+        assert_eq!(world.schedulers[&NodeId(2)].receiving.available_permits(), 2, "{what}");
         // And an honest one gets through, whatever was staged.
         let honest = world.publish(1, GROUP, 100, &bytes);
-        world.errand(2, GROUP, &honest, &[]).run().await.unwrap();
+        world.outgoing(2, GROUP, &honest, &[]).run().await.unwrap();
         assert_eq!(world.bytes(2, GROUP, honest.info.snapshot.last), bytes, "{what}");
     }
 }
@@ -108,7 +119,7 @@ async fn silent_streams_are_bounded_and_given_up() {
     for stream in &mut silent {
         assert_eq!(stream.read(&mut [0]).await.unwrap(), 0);
     }
-    assert_eq!(world.desks[&NodeId(2)].opening.available_permits(), 64);
+    assert_eq!(world.schedulers[&NodeId(2)].opening.available_permits(), 64);
 }
 
 #[tokio::test(start_paused = true)]
@@ -124,17 +135,17 @@ async fn only_what_is_held_can_be_adopted() {
     other.info.snapshot = snapshot(130);
     frame::write(&mut stream, &Frame::Adopt(other)).await.unwrap();
     assert!(matches!(answer(&mut stream).await, Frame::Refused { reason: Reason::Unreadable, .. }));
-    assert_eq!(world.told(2, GROUP), []);
+    assert_eq!(world.delivered(2, GROUP), []);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_receiver_that_claims_nonsense_is_not_believed() {
     let world = World::new(&limits());
-    let which = world.publish(1, GROUP, 100, &state(SIZE, 2));
+    let header = world.publish(1, GROUP, 100, &state(SIZE, 2));
     let with = |index: u64, term: u64| {
-        let mut other = which.clone();
+        let mut other = header.clone();
         other.info.snapshot.last = LogId::new(quorate_core::Term(3), quorate_core::Index(index));
-        Which { term: quorate_core::Term(term), ..other }
+        SnapshotHeader { term: quorate_core::Term(term), ..other }
     };
     for lie in [
         Frame::Accept { offset: SIZE as u64 + 1 },
@@ -152,11 +163,11 @@ async fn a_receiver_that_claims_nonsense_is_not_believed() {
             frame::write(&mut theirs, &said).await.unwrap();
             theirs
         });
-        let desk = &world.desks[&NodeId(1)];
-        let activity = super::super::progress::SnapshotActivity::Sending { to: NodeId(2) };
-        let listed = desk.board.list(&Meter::off(), GROUP, activity, which.info.snapshot.last, None);
-        let purpose = super::super::send::Purpose::Install;
-        let sent = super::super::send::send(desk, Box::new(mine), purpose, &which, None, &listed).await;
+        let scheduler = &world.schedulers[&NodeId(1)];
+        let activity = SnapshotActivity::Sending { to: NodeId(2) };
+        let listed = scheduler.tracker.list(&Meter::off(), GROUP, activity, header.info.snapshot.last, None);
+        let purpose = Purpose::Install;
+        let sent = send(scheduler, Box::new(mine), purpose, &header, None, &listed).await;
         assert!(matches!(sent, Err(TransferError::Frame(_))), "{lie:?}: {sent:?}");
         drop(liar.await.unwrap());
     }

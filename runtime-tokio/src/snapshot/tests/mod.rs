@@ -1,4 +1,4 @@
-//! Transfers over streams that break, lie and dawdle.
+//! Tests of snapshot transfers over broken, corrupt and slow streams.
 
 mod hostile;
 mod relayed;

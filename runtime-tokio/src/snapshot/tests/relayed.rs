@@ -8,14 +8,20 @@ use std::{
 use quorate_core::{GroupId, Index, LogId, NodeId, Snapshot, SnapshotInfo, Store as _};
 
 use super::support::*;
-use crate::{types::config::{SnapshotLimits, SnapshotSourcing}, snapshot::{erased::{AnyReader, AnySnapshots, AnyWriter, StoreError}, progress::SnapshotActivity}};
+use crate::{
+    snapshot::{
+        erased::{AnyReader, AnySnapshots, AnyWriter, StoreError},
+        progress::SnapshotActivity,
+    },
+    types::config::{SnapshotLimits, SnapshotSourcing},
+};
 
 fn always() -> SnapshotLimits {
     SnapshotLimits { source: SnapshotSourcing::Always, ..limits() }
 }
 
 fn applied(world: &World, id: u64, index: u64) {
-    world.ears[&(NodeId(id), GROUP)].applied.store(index, SeqCst);
+    world.recorders[&(NodeId(id), GROUP)].applied.store(index, SeqCst);
 }
 
 #[tokio::test(start_paused = true)]
@@ -27,14 +33,14 @@ async fn another_sends_its_own_and_the_core_hears_of_it_from_the_leader() {
         let bytes = state(SIZE, index);
         let other = world.publish(3, GROUP, index, &bytes);
         applied(&world, 3, 140);
-        let arrived = world.errand(2, GROUP, &own, &[3]).run().await.unwrap();
+        let arrived = world.outgoing(2, GROUP, &own, &[3]).run().await.unwrap();
         assert_eq!(arrived, Index(index), "the log must go on from there");
         assert_eq!(world.has(2, GROUP), std::slice::from_ref(&other.info));
         assert_eq!(world.bytes(2, GROUP, other.info.snapshot.last), bytes);
-        assert_eq!(world.told(2, GROUP), [(NodeId(1), other.message())]);
-        let leader = world.desks[&NodeId(1)].board.counts();
+        assert_eq!(world.delivered(2, GROUP), [(NodeId(1), other.message())]);
+        let leader = world.schedulers[&NodeId(1)].tracker.counts();
         assert_eq!((leader.sent, leader.relayed, leader.sent_bytes), (1, 1, 0));
-        assert_eq!(world.desks[&NodeId(3)].board.counts().sent_bytes, SIZE as u64);
+        assert_eq!(world.schedulers[&NodeId(3)].tracker.counts().sent_bytes, SIZE as u64);
     }
 }
 
@@ -46,9 +52,9 @@ async fn only_what_helps_and_is_applied_is_sent_for_another() {
         let own = world.publish(1, GROUP, 100, b"the leader's");
         world.publish(3, GROUP, index, b"of no use");
         applied(&world, 3, applied_up_to);
-        world.errand(2, GROUP, &own, &[3]).run().await.unwrap();
-        assert_eq!(world.told(2, GROUP), [(NodeId(1), own.message())]);
-        assert_eq!(world.desks[&NodeId(1)].board.counts().relayed, 0);
+        world.outgoing(2, GROUP, &own, &[3]).run().await.unwrap();
+        assert_eq!(world.delivered(2, GROUP), [(NodeId(1), own.message())]);
+        assert_eq!(world.schedulers[&NodeId(1)].tracker.counts().relayed, 0);
     }
 }
 
@@ -59,26 +65,26 @@ async fn whoever_can_not_help_is_passed_over_and_in_the_end_the_leader_sends_its
     let other = world.publish(4, GROUP, 100, b"the other's");
     applied(&world, 4, 100);
     // The target itself is not asked, 3 has none.
-    world.errand(2, GROUP, &own, &[2, 3, 4]).run().await.unwrap();
-    assert_eq!(world.told(2, GROUP), [(NodeId(1), other.message())]);
+    world.outgoing(2, GROUP, &own, &[2, 3, 4]).run().await.unwrap();
+    assert_eq!(world.delivered(2, GROUP), [(NodeId(1), other.message())]);
 
     // One that breaks off in the middle, and one that is not there.
     let world = World::new(&always());
     let own = world.publish(1, GROUP, 100, b"the leader's");
     world.publish(3, GROUP, 100, &state(SIZE, 1));
     applied(&world, 3, 100);
-    world.flawed(3, 2, [Flaw::CutThere(SIZE / 2)]);
-    world.flawed(1, 4, [Flaw::Refused]);
-    world.errand(2, GROUP, &own, &[3, 4]).run().await.unwrap();
-    assert_eq!(world.told(2, GROUP), [(NodeId(1), own.message())]);
+    world.inject(3, 2, [Fault::CutThere(SIZE / 2)]);
+    world.inject(1, 4, [Fault::Refused]);
+    world.outgoing(2, GROUP, &own, &[3, 4]).run().await.unwrap();
+    assert_eq!(world.delivered(2, GROUP), [(NodeId(1), own.message())]);
     assert_eq!(world.bytes(2, GROUP, own.info.snapshot.last), b"the leader's");
 
     // Or that hears the request and never answers.
     let world = World::new(&always());
     let own = world.publish(1, GROUP, 100, b"the leader's");
-    world.flawed(1, 3, [Flaw::Deaf]);
-    world.errand(2, GROUP, &own, &[3]).run().await.unwrap();
-    assert_eq!(world.told(2, GROUP), [(NodeId(1), own.message())]);
+    world.inject(1, 3, [Fault::Deaf]);
+    world.outgoing(2, GROUP, &own, &[3]).run().await.unwrap();
+    assert_eq!(world.delivered(2, GROUP), [(NodeId(1), own.message())]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,10 +93,10 @@ async fn others_are_asked_only_when_the_leader_sends_as_many_as_it_may() {
     let own = world.publish(1, GROUP, 100, b"the leader's");
     let other = world.publish(3, GROUP, 100, b"the other's");
     applied(&world, 3, 100);
-    world.errand(2, GROUP, &own, &[3]).run().await.unwrap();
+    world.outgoing(2, GROUP, &own, &[3]).run().await.unwrap();
     assert_eq!(world.bytes(2, GROUP, own.info.snapshot.last), b"the leader's");
-    let _busy = world.desks[&NodeId(1)].sending.clone().acquire_owned().await.unwrap();
-    world.errand(4, GROUP, &own, &[3]).run().await.unwrap();
+    let _busy = world.schedulers[&NodeId(1)].sending.clone().acquire_owned().await.unwrap();
+    world.outgoing(4, GROUP, &own, &[3]).run().await.unwrap();
     assert_eq!(world.bytes(4, GROUP, other.info.snapshot.last), b"the other's");
 
     // Never: it waits.
@@ -99,12 +105,12 @@ async fn others_are_asked_only_when_the_leader_sends_as_many_as_it_may() {
     let own = world.publish(1, GROUP, 100, b"the leader's");
     world.publish(3, GROUP, 100, b"the other's");
     applied(&world, 3, 100);
-    let busy = world.desks[&NodeId(1)].sending.clone().acquire_owned().await.unwrap();
-    let errand = tokio::spawn(world.errand(2, GROUP, &own, &[3]).run());
+    let busy = world.schedulers[&NodeId(1)].sending.clone().acquire_owned().await.unwrap();
+    let outgoing = tokio::spawn(world.outgoing(2, GROUP, &own, &[3]).run());
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert!(!errand.is_finished() && world.opened.lock().unwrap().is_empty());
+    assert!(!outgoing.is_finished() && world.opened.lock().unwrap().is_empty());
     drop(busy);
-    errand.await.unwrap().unwrap();
+    outgoing.await.unwrap().unwrap();
     assert_eq!(world.bytes(2, GROUP, own.info.snapshot.last), b"the leader's");
 }
 
@@ -142,7 +148,7 @@ async fn another_sends_its_own_if_the_leaders_can_not_be_read() {
         let own = world.publish(1, GROUP, 100, b"the leader's");
         world.publish(3, GROUP, 100, b"the other's");
         applied(&world, 3, 100);
-        let sent = world.errand(2, GROUP, &own, &[3]).run().await;
+        let sent = world.outgoing(2, GROUP, &own, &[3]).run().await;
         assert_eq!(
             sent.map_err(|error| error.to_string()),
             match helps {
@@ -160,14 +166,14 @@ async fn a_leader_that_is_deposed_meanwhile_ends_what_it_has_asked_for() {
     let own = world.publish(1, GROUP, 100, b"the leader's");
     world.publish(3, GROUP, 100, &state(SIZE, 1));
     applied(&world, 3, 100);
-    let errand = tokio::spawn(world.errand(2, GROUP, &own, &[3]).run());
-    while world.desks[&NodeId(2)].board.counts().received_bytes == 0 {
+    let outgoing = tokio::spawn(world.outgoing(2, GROUP, &own, &[3]).run());
+    while world.schedulers[&NodeId(2)].tracker.counts().received_bytes == 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let activity = world.desks[&NodeId(1)].board.progress().remove(0).activity;
+    let activity = world.schedulers[&NodeId(1)].tracker.progress().remove(0).activity;
     assert_eq!(activity, SnapshotActivity::Relaying { to: NodeId(2), source: NodeId(3) });
-    errand.abort();
+    outgoing.abort();
     world.idle().await;
-    assert_eq!(world.told(2, GROUP), []);
-    assert!(world.desks[&NodeId(3)].board.counts().sent_bytes < SIZE as u64);
+    assert_eq!(world.delivered(2, GROUP), []);
+    assert!(world.schedulers[&NodeId(3)].tracker.counts().sent_bytes < SIZE as u64);
 }

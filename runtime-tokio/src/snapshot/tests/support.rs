@@ -1,4 +1,4 @@
-//! Nodes that have nothing but snapshots, and streams between them that can be made to fail.
+//! Test nodes that only store snapshots, connected by streams with injectable faults.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,9 +16,28 @@ use quorate_core::{
     Body, GroupId, Index, LogId, Membership, Message, NodeId, Snapshot, SnapshotInfo, SnapshotReader as _,
     SnapshotWriter as _, Snapshots, Store as _, Term,
 };
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    runtime::Handle,
+};
 
-use crate::{snapshot::{scheduler::Desk, erased::AnySnapshots, transfer::{frame::Which, outgoing::{Errand, Ways}, receive::Inlet, serve::{Local, serve}}}, types::config::SnapshotLimits, MemoryStore, exec::serial::Runner, telemetry::metrics::Meter, transport::{BoxFuture, BoxStream, ForwardError}};
+use crate::{
+    MemoryStore,
+    exec::serial::Runner,
+    snapshot::{
+        erased::AnySnapshots,
+        scheduler::SnapshotScheduler,
+        transfer::{
+            frame::SnapshotHeader,
+            outgoing::{Connector, OutgoingSnapshot},
+            receive::Recipient,
+            serve::{ServeContext, serve},
+        },
+    },
+    telemetry::metrics::Meter,
+    transport::{BoxFuture, BoxStream, ForwardError},
+    types::config::SnapshotLimits,
+};
 
 pub(super) const GROUP: GroupId = GroupId(0);
 pub(super) const OTHER: GroupId = GroupId(1);
@@ -42,17 +61,17 @@ pub(super) fn limits() -> SnapshotLimits {
 /// Nodes 1 to 4, each with two groups.
 pub(super) struct World {
     pub(super) stores: BTreeMap<NodeId, MemoryStore>,
-    pub(super) ears: BTreeMap<(NodeId, GroupId), Arc<Ear>>,
-    pub(super) desks: BTreeMap<NodeId, Arc<Desk>>,
-    locals: Mutex<BTreeMap<(NodeId, GroupId), Arc<Local>>>,
-    flaws: Mutex<BTreeMap<(NodeId, NodeId), VecDeque<Flaw>>>,
+    pub(super) recorders: BTreeMap<(NodeId, GroupId), Arc<Recorder>>,
+    pub(super) schedulers: BTreeMap<NodeId, Arc<SnapshotScheduler>>,
+    locals: Mutex<BTreeMap<(NodeId, GroupId), Arc<ServeContext>>>,
+    faults: Mutex<BTreeMap<(NodeId, NodeId), VecDeque<Fault>>>,
     /// Streams opened, in order.
     pub(super) opened: Mutex<Vec<(NodeId, NodeId)>>,
 }
 
 /// What is wrong with a stream.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Flaw {
+pub(super) enum Fault {
     Nothing,
     /// It can't be opened.
     Refused,
@@ -67,14 +86,14 @@ pub(super) enum Flaw {
 }
 
 /// What a core was told.
-pub(super) struct Ear {
+pub(super) struct Recorder {
     store: MemoryStore,
     group: GroupId,
     pub(super) applied: AtomicU64,
-    pub(super) told: Mutex<Vec<(NodeId, Message)>>,
+    pub(super) delivered: Mutex<Vec<(NodeId, Message)>>,
 }
 
-impl Inlet for Ear {
+impl Recipient for Recorder {
     fn applied(&self) -> Index {
         Index(self.applied.load(SeqCst))
     }
@@ -83,7 +102,7 @@ impl Inlet for Ear {
         let Body::InstallSnapshot { snapshot } = &message.body else { panic!("{message:?}") };
         let staged = listed(&self.store, self.group).iter().any(|info| info.snapshot == **snapshot);
         assert!(staged || self.applied() >= snapshot.last.index, "told before it was published");
-        self.told.lock().unwrap().push((from, message));
+        self.delivered.lock().unwrap().push((from, message));
     }
 }
 
@@ -101,95 +120,99 @@ impl World {
         let store = || MemoryStore::new(membership()).with_group(OTHER, membership());
         let stores: BTreeMap<_, _> = ids().map(|id| (id, store())).collect();
         let places = || ids().flat_map(|id| [(id, GROUP), (id, OTHER)]);
-        let ear = |(id, group): (NodeId, GroupId)| {
-            let ear =
-                Ear { store: stores[&id].clone(), group, applied: AtomicU64::new(0), told: Mutex::default() };
-            ((id, group), Arc::new(ear))
+        let recorder = |(id, group): (NodeId, GroupId)| {
+            let recorder = Recorder {
+                store: stores[&id].clone(),
+                group,
+                applied: AtomicU64::new(0),
+                delivered: Mutex::default(),
+            };
+            ((id, group), Arc::new(recorder))
         };
         let world = Arc::new(Self {
-            ears: places().map(ear).collect(),
-            desks: ids()
-                .map(|id| (id, Desk::new(limits.clone(), Runner::Threads(tokio::runtime::Handle::current()))))
+            recorders: places().map(recorder).collect(),
+            schedulers: ids()
+                .map(|id| (id, SnapshotScheduler::new(limits.clone(), Runner::Threads(Handle::current()))))
                 .collect(),
             stores,
             locals: Mutex::default(),
-            flaws: Mutex::default(),
+            faults: Mutex::default(),
             opened: Mutex::default(),
         });
         for (id, group) in places() {
-            let local = Local {
-                desk: world.desks[&id].clone(),
+            let local = ServeContext {
+                scheduler: world.schedulers[&id].clone(),
                 meter: Arc::new(Meter::off()),
                 id,
                 group,
                 store: wrap(id, &world.stores[&id]),
-                inlet: world.ears[&(id, group)].clone(),
-                ways: world.ways(id, group),
+                recipient: world.recorders[&(id, group)].clone(),
+                connector: world.connector(id, group),
             };
             world.locals.lock().unwrap().insert((id, group), Arc::new(local));
         }
         world
     }
 
-    pub(super) fn ways(self: &Arc<Self>, id: NodeId, group: GroupId) -> Arc<dyn Ways> {
-        Arc::new(Road { world: Arc::downgrade(self), id, group })
+    pub(super) fn connector(self: &Arc<Self>, id: NodeId, group: GroupId) -> Arc<dyn Connector> {
+        Arc::new(TestConnector { world: Arc::downgrade(self), id, group })
     }
 
-    pub(super) fn local(&self, id: NodeId, group: GroupId) -> Arc<Local> {
+    pub(super) fn local(&self, id: NodeId, group: GroupId) -> Arc<ServeContext> {
         self.locals.lock().unwrap()[&(id, group)].clone()
     }
 
     /// The next streams from one node to another have these flaws; those after them none.
-    pub(super) fn flawed(&self, from: u64, to: u64, flaws: impl IntoIterator<Item = Flaw>) {
-        self.flaws.lock().unwrap().entry((NodeId(from), NodeId(to))).or_default().extend(flaws);
+    pub(super) fn inject(&self, from: u64, to: u64, faults: impl IntoIterator<Item = Fault>) {
+        self.faults.lock().unwrap().entry((NodeId(from), NodeId(to))).or_default().extend(faults);
     }
 
     /// Opens a stream, and lets the other serve it.
     pub(super) fn open(&self, from: NodeId, to: NodeId, group: GroupId) -> Result<BoxStream, ForwardError> {
         self.opened.lock().unwrap().push((from, to));
-        let flaw = self.flaws.lock().unwrap().get_mut(&(from, to)).and_then(VecDeque::pop_front);
+        let fault = self.faults.lock().unwrap().get_mut(&(from, to)).and_then(VecDeque::pop_front);
         let (mine, theirs) = tokio::io::duplex(8 << 10);
-        match flaw.unwrap_or(Flaw::Nothing) {
-            Flaw::Refused => Err(ForwardError::NotDelivered { to, why: "no way".into() }),
-            Flaw::Deaf => {
+        match fault.unwrap_or(Fault::Nothing) {
+            Fault::Refused => Err(ForwardError::NotDelivered { to, why: "no way".into() }),
+            Fault::Deaf => {
                 tokio::spawn(async move {
                     tokio::time::sleep(Duration::from_secs(86_400)).await;
                     drop(theirs);
                 });
                 Ok(Box::new(mine))
             }
-            flaw => {
+            fault => {
                 let local = self.local(to, group);
                 tokio::spawn(async move { serve(&local, from, Box::new(theirs)).await });
-                Ok(Box::new(Flawed { inner: mine, flaw, sent: 0, heard: 0 }))
+                Ok(Box::new(Flawed { inner: mine, fault, sent: 0, heard: 0 }))
             }
         }
     }
 
     /// Node 1 leads, and sends what it has at `last` to `to`.
-    pub(super) fn errand(
+    pub(super) fn outgoing(
         self: &Arc<Self>,
         to: u64,
         group: GroupId,
-        which: &Which,
+        header: &SnapshotHeader,
         helpers: &[u64],
-    ) -> Errand {
-        Errand {
-            desk: self.desks[&NodeId(1)].clone(),
+    ) -> OutgoingSnapshot {
+        OutgoingSnapshot {
+            scheduler: self.schedulers[&NodeId(1)].clone(),
             meter: Arc::new(Meter::off()),
             id: NodeId(1),
             group,
             store: self.local(NodeId(1), group).store.clone(),
-            ways: self.ways(NodeId(1), group),
+            connector: self.connector(NodeId(1), group),
             to: NodeId(to),
-            message: which.message(),
+            message: header.message(),
             least: Index(50),
             helpers: helpers.iter().copied().map(NodeId).collect(),
         }
     }
 
-    pub(super) fn told(&self, id: u64, group: GroupId) -> Vec<(NodeId, Message)> {
-        self.ears[&(NodeId(id), group)].told.lock().unwrap().clone()
+    pub(super) fn delivered(&self, id: u64, group: GroupId) -> Vec<(NodeId, Message)> {
+        self.recorders[&(NodeId(id), group)].delivered.lock().unwrap().clone()
     }
 
     pub(super) fn has(&self, id: u64, group: GroupId) -> Vec<SnapshotInfo> {
@@ -206,29 +229,29 @@ impl World {
     }
 
     /// Puts a snapshot into a node's store, as taken there.
-    pub(super) fn publish(&self, id: u64, group: GroupId, index: u64, bytes: &[u8]) -> Which {
+    pub(super) fn publish(&self, id: u64, group: GroupId, index: u64, bytes: &[u8]) -> SnapshotHeader {
         let mut writer =
             Snapshots::take(&self.stores[&NodeId(id)].snapshots(), group, &snapshot(index)).unwrap();
         writer.write(bytes).unwrap();
         let info = writer.publish().unwrap();
-        Which { term: TERM, info }
+        SnapshotHeader { term: TERM, info }
     }
 
     /// Nothing is going on any more, anywhere.
     pub(super) async fn idle(&self) {
-        while self.desks.values().any(|desk| !desk.board.progress().is_empty()) {
+        while self.schedulers.values().any(|scheduler| !scheduler.tracker.progress().is_empty()) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 }
 
-struct Road {
+struct TestConnector {
     world: std::sync::Weak<World>,
     id: NodeId,
     group: GroupId,
 }
 
-impl Ways for Road {
+impl Connector for TestConnector {
     fn open(&self, to: NodeId) -> BoxFuture<Result<BoxStream, ForwardError>> {
         let world = self.world.upgrade().unwrap();
         let (id, group) = (self.id, self.group);
@@ -260,7 +283,7 @@ pub(super) fn state(len: usize, seed: u64) -> Vec<u8> {
 
 struct Flawed {
     inner: tokio::io::DuplexStream,
-    flaw: Flaw,
+    fault: Fault,
     sent: usize,
     heard: usize,
 }
@@ -275,9 +298,9 @@ impl AsyncRead for Flawed {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let most = match self.flaw {
-            Flaw::CutBack(most) => most - self.heard,
-            Flaw::CutThere(most) if self.sent >= most => 0,
+        let most = match self.fault {
+            Fault::CutBack(most) => most - self.heard,
+            Fault::CutThere(most) if self.sent >= most => 0,
             _ => usize::MAX,
         };
         if most == 0 {
@@ -295,9 +318,9 @@ impl AsyncRead for Flawed {
 impl AsyncWrite for Flawed {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let mut out = buf.to_vec();
-        match self.flaw {
-            Flaw::CutThere(most) => out.truncate(most - self.sent),
-            Flaw::Flip(bit) => {
+        match self.fault {
+            Fault::CutThere(most) => out.truncate(most - self.sent),
+            Fault::Flip(bit) => {
                 if let Some(at) = (bit / 8).checked_sub(self.sent)
                     && let Some(byte) = out.get_mut(at)
                 {

@@ -1,11 +1,21 @@
-//! States that are written out.
+//! Tests of writing snapshots.
 
 use std::{num::NonZeroU64, sync::Arc, time::Duration};
 
 use quorate_core::{Frozen, Sink, StateError, Store as _};
 
 use super::support::*;
-use crate::{snapshot::{scheduler::Desk, error::TakeError, take::{Cancel, take}}, types::config::SnapshotLimits, MemoryStore, exec::serial::Runner, telemetry::metrics::Meter};
+use crate::{
+    MemoryStore,
+    exec::serial::Runner,
+    snapshot::{
+        error::TakeError,
+        scheduler::SnapshotScheduler,
+        take::{Cancel, take},
+    },
+    telemetry::metrics::Meter,
+    types::config::SnapshotLimits,
+};
 
 /// Writes this, in pieces, and does something before each.
 struct State<F: Fn(usize) -> Result<(), StateError> + Send>(Vec<u8>, F);
@@ -20,19 +30,19 @@ impl<F: Fn(usize) -> Result<(), StateError> + Send> Frozen for State<F> {
     }
 }
 
-fn world(limits: SnapshotLimits) -> (Arc<Desk>, MemoryStore) {
+fn world(limits: SnapshotLimits) -> (Arc<SnapshotScheduler>, MemoryStore) {
     (
-        Desk::new(limits, Runner::Threads(tokio::runtime::Handle::current())),
+        SnapshotScheduler::new(limits, Runner::Threads(tokio::runtime::Handle::current())),
         MemoryStore::new(membership()).with_group(OTHER, membership()),
     )
 }
 
 #[tokio::test]
 async fn is_published_whole_or_not_at_all() {
-    let (desk, store) = world(limits());
+    let (scheduler, store) = world(limits());
     let bytes = state(100_000, 1);
     let go = |at: u64, frozen: &dyn Frozen, cancel: &Cancel| {
-        take(&desk, &store.snapshots(), &Meter::off(), GROUP, &snapshot(at), frozen, cancel)
+        take(&scheduler, &store.snapshots(), &Meter::off(), GROUP, &snapshot(at), frozen, cancel)
     };
     let none = || Cancel::default();
     let found =
@@ -66,9 +76,9 @@ async fn is_published_whole_or_not_at_all() {
         matches!(&found, Err(TakeError::Store(error)) if error.to_string().contains("of no use")),
         "{found:?}"
     );
-    let counts = desk.board.counts();
+    let counts = scheduler.tracker.counts();
     assert_eq!((counts.taken, counts.taken_bytes, counts.takes_failed), (1, 100_000, 4));
-    assert_eq!(desk.board.progress(), []);
+    assert_eq!(scheduler.tracker.progress(), []);
 }
 
 /// Doesn't look at what the sink says.
@@ -85,12 +95,19 @@ impl Frozen for Careless {
 
 #[tokio::test]
 async fn a_machine_that_passes_over_errors_publishes_nothing() {
-    let (desk, store) = world(limits());
+    let (scheduler, store) = world(limits());
     let cancel = Cancel::default();
     cancel.cancel();
     let snapshots = store.snapshots();
-    let found =
-        take(&desk, &snapshots, &Meter::off(), GROUP, &snapshot(10), &Careless(state(10_000, 2)), &cancel);
+    let found = take(
+        &scheduler,
+        &snapshots,
+        &Meter::off(),
+        GROUP,
+        &snapshot(10),
+        &Careless(state(10_000, 2)),
+        &cancel,
+    );
     assert!(matches!(found, Err(TakeError::Cancelled)), "{found:?}");
 
     // The store fails in the middle.
@@ -101,7 +118,8 @@ async fn a_machine_that_passes_over_errors_publishes_nothing() {
         Ok(())
     });
     // A store in memory fails only when it publishes.
-    let found = take(&desk, &snapshots, &Meter::off(), GROUP, &snapshot(10), &failing, &Cancel::default());
+    let found =
+        take(&scheduler, &snapshots, &Meter::off(), GROUP, &snapshot(10), &failing, &Cancel::default());
     assert!(
         matches!(&found, Err(TakeError::Store(error)) if error.to_string() == "the disk is full"),
         "{found:?}"
@@ -114,26 +132,26 @@ async fn a_machine_that_passes_over_errors_publishes_nothing() {
 async fn is_given_up_while_it_waits_for_its_rate() {
     // At this rate each chunk would take an hour.
     let slow = SnapshotLimits { take_rate: NonZeroU64::new(1), ..limits() };
-    let (desk, store) = world(slow);
+    let (scheduler, store) = world(slow);
     let cancel = Cancel::default();
     let (given_up, snapshots) = (cancel.clone(), store.snapshots());
     let (answer, ended) = std::sync::mpsc::channel();
     std::thread::spawn({
-        let desk = desk.clone();
+        let scheduler = scheduler.clone();
         move || {
             let state = State(state(1 << 20, 4), |_| Ok(()));
             answer
-                .send(take(&desk, &snapshots, &Meter::off(), GROUP, &snapshot(10), &state, &given_up))
+                .send(take(&scheduler, &snapshots, &Meter::off(), GROUP, &snapshot(10), &state, &given_up))
                 .is_ok()
         }
     });
-    while desk.board.progress().first().is_none_or(|entry| entry.done == 0) {
+    while scheduler.tracker.progress().first().is_none_or(|entry| entry.done == 0) {
         std::thread::sleep(Duration::from_millis(1));
     }
-    let entry = desk.board.progress().remove(0);
+    let entry = scheduler.tracker.progress().remove(0);
     assert_eq!((entry.group, entry.total, entry.last), (GROUP, None, snapshot(10).last));
     cancel.cancel();
     let found = ended.recv_timeout(Duration::from_secs(60)).unwrap();
     assert!(matches!(found, Err(TakeError::Cancelled)), "{found:?}");
-    assert_eq!((listed(&store, GROUP), desk.board.progress()), (vec![], vec![]));
+    assert_eq!((listed(&store, GROUP), scheduler.tracker.progress()), (vec![], vec![]));
 }

@@ -1,31 +1,31 @@
-//! How a snapshot travels on a stream. All numbers are little-endian.
+//! The wire format of snapshot streams. Numbers are little-endian, and sizes are in bytes.
 //!
-//! Whoever opens a stream says first `QSNP` and the version, `1`, in one byte. Then both sides send frames:
+//! The side that opens a stream first sends `QSNP` and a version byte, `1`. Then both sides send frames:
 //!
-//! | bytes | |
+//! | size | field |
 //! | --- | --- |
 //! | 1 | kind |
-//! | 4 | length of the body, at most 1 MiB and 64 bytes |
+//! | 4 | length of the body, at most 1 MiB + 64 |
 //! | … | body |
-//! | 4 | CRC-32C of all that |
+//! | 4 | CRC-32C of the preceding fields |
 //!
-//! | kind | from | body | |
+//! | kind | from | body | meaning |
 //! | --- | --- | --- | --- |
-//! | `1` install | sender | which | the leader offers its snapshot: the message is handed to the receiver's core once the bytes are there |
-//! | `2` stage | sender | which | another node offers its own on the leader's behalf: it is only to be staged |
-//! | `3` relay | leader, or a node without an intact snapshot | target 8, least index 8, term 8 | "send your newest snapshot to that node for me, if it is at that index or later" |
-//! | `4` chunk | sender | offset 8, bytes | |
-//! | `5` end | sender | | that was all |
-//! | `6` adopt | sender | which | the receiver has it already: this message is to be handed to its core |
-//! | `7` prepare | a node without an intact snapshot | base index 8, base term 8, term 8 | "my base is committed: take a snapshot that includes it and send it to me"; older releases refuse it as unreadable |
-//! | `16` accept | receiver | offset 8 | bytes from there on are wanted |
-//! | `17` holds | receiver | which | it has this one already, which is the one offered, or later |
-//! | `18` alive | receiver | bytes 8 | it waits or works, and has so many |
-//! | `19` done | receiver | which | it has this one, durably, and its core was told |
-//! | `20` refused | receiver | reason 1, text | in any version |
+//! | `1` install | sender | header | the leader offers its snapshot; the receiver's core gets the message once the bytes have arrived |
+//! | `2` stage | sender | header | another node offers its snapshot for the leader; it is only staged |
+//! | `3` relay | leader, or a node without an intact snapshot | target 8, minimum index 8, term 8 | send your newest snapshot to the target, if it reaches that index |
+//! | `4` chunk | sender | offset 8, data | |
+//! | `5` end | sender | | all chunks were sent |
+//! | `6` adopt | sender | header | pass this message to your core, since you have the snapshot |
+//! | `7` prepare | a node without an intact snapshot | base index 8, base term 8, term 8 | my base is committed: take a snapshot that includes it and send it to me; older releases refuse this as unreadable |
+//! | `16` accept | receiver | offset 8 | send the bytes from this offset |
+//! | `17` holds | receiver | header | it already has this snapshot, which is the offered one or newer |
+//! | `18` alive | receiver | byte count 8 | keepalive, with the bytes received so far |
+//! | `19` done | receiver | header | the snapshot is durable and the core was notified |
+//! | `20` refused | receiver | reason 1, text | the same in every version |
 //!
-//! "Which" is: length of the snapshot 8, CRC-32C of the whole of it 4, and an InstallSnapshot message as between the cores, which says the leader's
-//! term, the snapshot's last entry and the membership there.
+//! A header holds the snapshot's length (8), its CRC-32C (4), and an InstallSnapshot message in the core's
+//! encoding, with the leader's term, the last included entry and the membership at that entry.
 
 use std::fmt;
 
@@ -33,13 +33,14 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_core::{Body, Index, LogId, Message, NodeId, SnapshotInfo, Term, wire};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::snapshot::error::{FrameError, TransferError};
+use crate::{
+    snapshot::error::{FrameError, TransferError},
+    types::config::MAX_CHUNK,
+};
 
 const MAGIC: &[u8; 4] = b"QSNP";
 const VERSION: u8 = 1;
 
-/// The most bytes of a snapshot in one frame.
-pub(crate) const MAX_CHUNK: usize = 1 << 20;
 const MAX_BODY: usize = MAX_CHUNK + 64;
 const HEAD: usize = 5;
 const SUM: usize = 4;
@@ -53,12 +54,12 @@ const MAX_TEXT: usize = 1024;
 
 /// A snapshot, and the term of the leader for whom it is sent.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Which {
+pub(crate) struct SnapshotHeader {
     pub(crate) term: Term,
     pub(crate) info: SnapshotInfo,
 }
 
-impl Which {
+impl SnapshotHeader {
     /// What is handed to the receiver's core.
     pub(crate) fn message(&self) -> Message {
         let snapshot = Box::new(self.info.snapshot.clone());
@@ -69,17 +70,17 @@ impl Which {
 /// One thing said.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Frame {
-    Install(Which),
-    Stage(Which),
+    Install(SnapshotHeader),
+    Stage(SnapshotHeader),
     Relay { target: NodeId, least: Index, term: Term },
     Chunk { offset: u64, bytes: Bytes },
     End,
-    Adopt(Which),
+    Adopt(SnapshotHeader),
     Prepare { base: LogId, term: Term },
     Accept { offset: u64 },
-    Holds(Which),
+    Holds(SnapshotHeader),
     Alive { bytes: u64 },
-    Done(Which),
+    Done(SnapshotHeader),
     Refused { reason: Reason, text: String },
 }
 
@@ -212,14 +213,14 @@ impl Frame {
         out.put_u8(self.kind());
         out.put_u32_le(0);
         match self {
-            Self::Install(which)
-            | Self::Stage(which)
-            | Self::Adopt(which)
-            | Self::Holds(which)
-            | Self::Done(which) => {
-                out.put_u64_le(which.info.bytes);
-                out.put_u32_le(which.info.checksum);
-                out.put_slice(&wire::encode(&which.message()).into_bytes());
+            Self::Install(header)
+            | Self::Stage(header)
+            | Self::Adopt(header)
+            | Self::Holds(header)
+            | Self::Done(header) => {
+                out.put_u64_le(header.info.bytes);
+                out.put_u32_le(header.info.checksum);
+                out.put_slice(&wire::encode(&header.message()).into_bytes());
             }
             Self::Relay { target, least, term } => {
                 out.put_u64_le(target.0);
@@ -254,8 +255,8 @@ impl Frame {
         let exactly =
             |body: &Bytes, len: usize| if body.len() == len { Ok(()) } else { Err(FrameError::Size(kind)) };
         let frame = match kind {
-            1 => Self::Install(which(kind, body)?),
-            2 => Self::Stage(which(kind, body)?),
+            1 => Self::Install(header(kind, body)?),
+            2 => Self::Stage(header(kind, body)?),
             3 => {
                 exactly(&body, 24)?;
                 let (target, least, term) = (body.get_u64_le(), body.get_u64_le(), body.get_u64_le());
@@ -269,7 +270,7 @@ impl Frame {
                 exactly(&body, 0)?;
                 Self::End
             }
-            6 => Self::Adopt(which(kind, body)?),
+            6 => Self::Adopt(header(kind, body)?),
             7 => {
                 exactly(&body, 24)?;
                 let (index, base_term, term) = (body.get_u64_le(), body.get_u64_le(), body.get_u64_le());
@@ -279,12 +280,12 @@ impl Frame {
                 exactly(&body, 8)?;
                 Self::Accept { offset: body.get_u64_le() }
             }
-            17 => Self::Holds(which(kind, body)?),
+            17 => Self::Holds(header(kind, body)?),
             18 => {
                 exactly(&body, 8)?;
                 Self::Alive { bytes: body.get_u64_le() }
             }
-            19 => Self::Done(which(kind, body)?),
+            19 => Self::Done(header(kind, body)?),
             20 if !body.is_empty() => {
                 let reason = Reason::from_code(body.get_u8());
                 let text = String::from_utf8_lossy(&body[..body.len().min(MAX_TEXT)]).into_owned();
@@ -297,14 +298,14 @@ impl Frame {
     }
 }
 
-fn which(kind: u8, mut body: Bytes) -> Result<Which, FrameError> {
+fn header(kind: u8, mut body: Bytes) -> Result<SnapshotHeader, FrameError> {
     if body.len() < 12 {
         return Err(FrameError::Size(kind));
     }
     let (bytes, checksum) = (body.get_u64_le(), body.get_u32_le());
     let message = wire::decode(&body)?;
     let Body::InstallSnapshot { snapshot } = message.body else { return Err(FrameError::NotInstall) };
-    Ok(Which { term: message.term, info: SnapshotInfo { snapshot: *snapshot, bytes, checksum } })
+    Ok(SnapshotHeader { term: message.term, info: SnapshotInfo { snapshot: *snapshot, bytes, checksum } })
 }
 
 /// Says what kind of stream this is, and the first frame.
@@ -362,26 +363,29 @@ mod tests {
     use super::*;
     use quorate_core::{LogId, Membership, Snapshot};
 
-    fn which() -> Which {
+    fn header() -> SnapshotHeader {
         let membership = Membership::of_voters([NodeId(1), NodeId(2)]);
         let snapshot = Snapshot { last: LogId::new(Term(3), Index(70)), membership };
-        Which { term: Term(4), info: SnapshotInfo { snapshot, bytes: 1 << 40, checksum: 0xdead_beef } }
+        SnapshotHeader {
+            term: Term(4),
+            info: SnapshotInfo { snapshot, bytes: 1 << 40, checksum: 0xdead_beef },
+        }
     }
 
     fn all() -> Vec<Frame> {
         vec![
-            Frame::Install(which()),
-            Frame::Stage(which()),
+            Frame::Install(header()),
+            Frame::Stage(header()),
             Frame::Relay { target: NodeId(3), least: Index(5), term: Term(4) },
             Frame::Prepare { base: LogId::new(Term(3), Index(5)), term: Term(4) },
             Frame::Chunk { offset: 1 << 33, bytes: Bytes::from(vec![7; MAX_CHUNK]) },
             Frame::Chunk { offset: 0, bytes: Bytes::from_static(b"x") },
             Frame::End,
-            Frame::Adopt(which()),
+            Frame::Adopt(header()),
             Frame::Accept { offset: 9 },
-            Frame::Holds(which()),
+            Frame::Holds(header()),
             Frame::Alive { bytes: 10 },
-            Frame::Done(which()),
+            Frame::Done(header()),
             Frame::Refused { reason: Reason::Busy, text: "two already".into() },
             Frame::Refused { reason: Reason::Other(99), text: String::new() },
         ]

@@ -1,4 +1,5 @@
-//! Brings a snapshot to a peer, whatever it takes: over several streams, and from another node when this one is busy.
+//! The leader's side of a transfer. Retries on new streams, and delegates to another node when the leader is
+//! busy.
 
 use std::{
     sync::{Arc, Mutex},
@@ -13,23 +14,37 @@ use tokio::{
 };
 use tracing::{debug, info};
 
-use super::{frame::{self, Frame, Reason, Which}, receive::blocking, send::{self, Bytestore, Purpose, answer, moving}};
-use crate::{snapshot::{scheduler::Desk, erased::AnySnapshots, error::TransferError, progress::{Listed, SnapshotActivity, add}}, types::config::SnapshotSourcing, telemetry::metrics::Meter, transport::{BoxFuture, BoxStream, ForwardError}};
+use super::{
+    frame::{self, Frame, Reason, SnapshotHeader},
+    receive::blocking,
+    send::{self, Purpose, SharedReader, answer, with_stall_timeout},
+};
+use crate::{
+    snapshot::{
+        erased::AnySnapshots,
+        error::TransferError,
+        progress::{ProgressGuard, SnapshotActivity, add},
+        scheduler::SnapshotScheduler,
+    },
+    telemetry::metrics::Meter,
+    transport::{BoxFuture, BoxStream, ForwardError},
+    types::config::SnapshotSourcing,
+};
 
 /// Opens streams to the other nodes of a group.
-pub(crate) trait Ways: Send + Sync + 'static {
+pub(crate) trait Connector: Send + Sync + 'static {
     /// One to this node.
     fn open(&self, to: NodeId) -> BoxFuture<Result<BoxStream, ForwardError>>;
 }
 
 /// A snapshot that a leader's core wants a peer to have.
-pub(crate) struct Errand {
-    pub(crate) desk: Arc<Desk>,
+pub(crate) struct OutgoingSnapshot {
+    pub(crate) scheduler: Arc<SnapshotScheduler>,
     pub(crate) meter: Arc<Meter>,
     pub(crate) id: NodeId,
     pub(crate) group: GroupId,
     pub(crate) store: Arc<dyn AnySnapshots>,
-    pub(crate) ways: Arc<dyn Ways>,
+    pub(crate) connector: Arc<dyn Connector>,
     pub(crate) to: NodeId,
     /// What its core is to be told, of this node's own newest snapshot.
     pub(crate) message: Message,
@@ -47,7 +62,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(5);
 /// So many others are asked.
 const HELPERS: usize = 2;
 
-impl Errand {
+impl OutgoingSnapshot {
     /// Runs until the peer has it (and its core was told), or it is given up. Returns the last entry that it includes: another
     /// node's own snapshot may end elsewhere than this one's. To be dropped when it is not wanted any more: when this node leads no
     /// longer, or the peer has got what it lacked otherwise.
@@ -55,24 +70,24 @@ impl Errand {
         let (node, group, to) = (self.id, self.group, self.to);
         let result = self.bring().await;
         match &result {
-            Ok(which) => {
-                add(&self.desk.board.sent, 1);
-                info!(%node, %group, %to, last = %which.info.snapshot.last, "a snapshot was sent");
+            Ok(header) => {
+                add(&self.scheduler.tracker.sent, 1);
+                info!(%node, %group, %to, last = %header.info.snapshot.last, "a snapshot was sent");
             }
             Err(error) => {
-                add(&self.desk.board.sends_failed, 1);
+                add(&self.scheduler.tracker.sends_failed, 1);
                 info!(%node, %group, %to, %error, "a snapshot could not be sent");
                 // The core asks again as soon as it hears of it, which should not be at once.
                 sleep(MAX_PAUSE / 5).await;
             }
         }
-        result.map(|which| which.info.snapshot.last.index)
+        result.map(|header| header.info.snapshot.last.index)
     }
 
-    async fn bring(&self) -> Result<Which, TransferError> {
-        let source = self.desk.limits.source;
+    async fn bring(&self) -> Result<SnapshotHeader, TransferError> {
+        let source = self.scheduler.limits.source;
         let permit = match source {
-            SnapshotSourcing::WhenBusy => self.desk.sending.clone().try_acquire_owned().ok(),
+            SnapshotSourcing::WhenBusy => self.scheduler.sending.clone().try_acquire_owned().ok(),
             SnapshotSourcing::Never | SnapshotSourcing::Always => None,
         };
         let ask = match source {
@@ -80,13 +95,13 @@ impl Errand {
             SnapshotSourcing::WhenBusy => permit.is_none(),
             SnapshotSourcing::Always => true,
         };
-        if ask && let Some(which) = self.ask_others().await {
-            return Ok(which);
+        if ask && let Some(header) = self.ask_others().await {
+            return Ok(header);
         }
         let permit = match permit {
             Some(permit) => permit,
             None => self
-                .desk
+                .scheduler
                 .sending
                 .clone()
                 .acquire_owned()
@@ -104,12 +119,12 @@ impl Errand {
         }
     }
 
-    async fn ask_others(&self) -> Option<Which> {
+    async fn ask_others(&self) -> Option<SnapshotHeader> {
         for helper in self.helpers.iter().copied().filter(|helper| *helper != self.to).take(HELPERS) {
             match self.ask(helper).await {
-                Ok(which) => {
-                    add(&self.desk.board.relayed, 1);
-                    return Some(which);
+                Ok(header) => {
+                    add(&self.scheduler.tracker.relayed, 1);
+                    return Some(header);
                 }
                 Err(error) => {
                     debug!(node = %self.id, group = %self.group, to = %self.to, %helper, %error, "no help with a snapshot");
@@ -120,43 +135,43 @@ impl Errand {
     }
 
     /// Asks another node to send its newest snapshot, and then tells the peer's core of it.
-    async fn ask(&self, helper: NodeId) -> Result<Which, TransferError> {
-        let stall = self.desk.limits.stall_timeout;
+    async fn ask(&self, helper: NodeId) -> Result<SnapshotHeader, TransferError> {
+        let stall = self.scheduler.limits.stall_timeout;
         let activity = SnapshotActivity::Relaying { to: self.to, source: helper };
         let last = self.last()?;
-        let listed = self.desk.board.list(&self.meter, self.group, activity, last, None);
-        let (mut from, mut to) = split(moving(stall, self.open(helper)).await?);
+        let listed = self.scheduler.tracker.list(&self.meter, self.group, activity, last, None);
+        let (mut from, mut to) = split(with_stall_timeout(stall, self.open(helper)).await?);
         let relay = Frame::Relay { target: self.to, least: self.least, term: self.message.term };
-        moving(stall, frame::open(&mut to, &relay)).await?;
-        let which = match answer(&mut from, stall).await? {
-            Frame::Done(which) if which.term == self.message.term => which,
+        with_stall_timeout(stall, frame::open(&mut to, &relay)).await?;
+        let header = match answer(&mut from, stall).await? {
+            Frame::Done(header) if header.term == self.message.term => header,
             other => return Err(other.unexpected().into()),
         };
-        if which.info.snapshot.last.index < self.least {
-            return Err(Frame::Done(which).unexpected().into());
+        if header.info.snapshot.last.index < self.least {
+            return Err(Frame::Done(header).unexpected().into());
         }
         let _best_effort = to.shutdown().await;
-        let stream = moving(stall, self.open(self.to)).await?;
-        send::send(&self.desk, stream, Purpose::Install, &which, None, &listed).await
+        let stream = with_stall_timeout(stall, self.open(self.to)).await?;
+        send::send(&self.scheduler, stream, Purpose::Install, &header, None, &listed).await
     }
 
-    async fn send_own(&self, _permit: OwnedSemaphorePermit) -> Result<Which, TransferError> {
+    async fn send_own(&self, _permit: OwnedSemaphorePermit) -> Result<SnapshotHeader, TransferError> {
         let last = self.last()?;
         let (store, group) = (self.store.clone(), self.group);
-        let listed = blocking(&self.desk.runner, move || store.list(group)).await?;
+        let listed = blocking(&self.scheduler.runner, move || store.list(group)).await?;
         let info =
             listed.into_iter().find(|info| info.snapshot.last == last).ok_or(TransferError::Gone(last))?;
-        let bytes = open_snapshot(&self.desk, &self.store, group, &info).await?;
+        let bytes = open_snapshot(&self.scheduler, &self.store, group, &info).await?;
         let activity = SnapshotActivity::Sending { to: self.to };
-        let listed = self.desk.board.list(&self.meter, group, activity, last, Some(info.bytes));
-        let which = Which { term: self.message.term, info };
+        let listed = self.scheduler.tracker.list(&self.meter, group, activity, last, Some(info.bytes));
+        let header = SnapshotHeader { term: self.message.term, info };
         let (mut failures, mut pause) = (0, PAUSE);
         loop {
             let before = listed.done();
-            let error = match self.attempt(&which, &bytes, &listed).await {
-                Ok(which) => {
+            let error = match self.attempt(&header, &bytes, &listed).await {
+                Ok(header) => {
                     listed.finish();
-                    return Ok(which);
+                    return Ok(header);
                 }
                 Err(error) => error,
             };
@@ -176,16 +191,16 @@ impl Errand {
 
     async fn attempt(
         &self,
-        which: &Which,
-        bytes: &Bytestore,
-        listed: &Listed,
-    ) -> Result<Which, TransferError> {
-        let stream = moving(self.desk.limits.stall_timeout, self.open(self.to)).await?;
-        send::send(&self.desk, stream, Purpose::Install, which, Some(bytes), listed).await
+        header: &SnapshotHeader,
+        bytes: &SharedReader,
+        listed: &ProgressGuard,
+    ) -> Result<SnapshotHeader, TransferError> {
+        let stream = with_stall_timeout(self.scheduler.limits.stall_timeout, self.open(self.to)).await?;
+        send::send(&self.scheduler, stream, Purpose::Install, header, Some(bytes), listed).await
     }
 
     async fn open(&self, to: NodeId) -> Result<BoxStream, TransferError> {
-        Ok(self.ways.open(to).await?)
+        Ok(self.connector.open(to).await?)
     }
 
     /// Which one the core means.
@@ -201,14 +216,14 @@ impl Errand {
 }
 
 /// Opens one for reading.
-pub(super) async fn open_snapshot(
-    desk: &Desk,
+pub(crate) async fn open_snapshot(
+    scheduler: &SnapshotScheduler,
     store: &Arc<dyn AnySnapshots>,
     group: GroupId,
     info: &SnapshotInfo,
-) -> Result<Bytestore, TransferError> {
+) -> Result<SharedReader, TransferError> {
     let (store, wanted) = (store.clone(), info.clone());
-    let opened = blocking(&desk.runner, move || {
+    let opened = blocking(&scheduler.runner, move || {
         // Another with other bytes may have taken its place since the look.
         Ok(store.open(group, wanted.snapshot.last)?.filter(|reader| *reader.info() == wanted))
     });

@@ -1,4 +1,4 @@
-//! Stages a snapshot that a peer sends.
+//! Receives a snapshot from a peer, stages it and publishes it.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -13,11 +13,24 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval_at, timeout},
 };
 
-use super::{frame::{self, Frame, Reason, Which}, send::{Purpose, moving}};
-use crate::{snapshot::{scheduler::{Desk, Turn}, erased::{AnySnapshots, AnyWriter, StoreError}, error::{FrameError, TransferError}, progress::{Listed, SnapshotActivity, add}}, exec::serial::Runner, telemetry::metrics::Meter, transport::BoxFuture};
+use super::{
+    frame::{self, Frame, Reason, SnapshotHeader},
+    send::{Purpose, with_stall_timeout},
+};
+use crate::{
+    exec::serial::Runner,
+    snapshot::{
+        erased::{AnySnapshots, AnyWriter, StoreError},
+        error::{FrameError, TransferError},
+        progress::{ProgressGuard, SnapshotActivity, add},
+        scheduler::{SnapshotScheduler, StagingClaim},
+    },
+    telemetry::metrics::Meter,
+    transport::BoxFuture,
+};
 
 /// The node that a snapshot is for, as whoever stages it sees it.
-pub(crate) trait Inlet: Send + Sync + 'static {
+pub(crate) trait Recipient: Send + Sync + 'static {
     /// Up to here its state machine is: what a snapshot includes up to there it needs no bytes of.
     fn applied(&self) -> Index;
 
@@ -31,41 +44,37 @@ pub(crate) trait Inlet: Send + Sync + 'static {
 }
 
 /// What a transfer is about, at the receiver.
-pub(super) struct Offered<'a> {
-    pub(super) desk: &'a Arc<Desk>,
+pub(super) struct Offer<'a> {
+    pub(super) scheduler: &'a Arc<SnapshotScheduler>,
     pub(super) meter: &'a Meter,
     pub(super) store: &'a Arc<dyn AnySnapshots>,
-    pub(super) inlet: &'a dyn Inlet,
+    pub(super) recipient: &'a dyn Recipient,
     pub(super) group: GroupId,
     pub(super) from: NodeId,
     pub(super) purpose: Purpose,
-    pub(super) which: Which,
+    pub(super) header: SnapshotHeader,
 }
 
 /// Takes what is offered. When this returns without an error the snapshot is published, its core has been told if that is
 /// the purpose, and then the sender.
-pub(super) async fn receive<R, W>(
-    offered: Offered<'_>,
-    stream: &mut R,
-    to: &mut W,
-) -> Result<(), TransferError>
+pub(super) async fn receive<R, W>(offered: Offer<'_>, stream: &mut R, to: &mut W) -> Result<(), TransferError>
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    let (desk, which) = (offered.desk, &offered.which);
+    let (scheduler, header) = (offered.scheduler, &offered.header);
     if let Some(held) = offered.alive(to, None, offered.held()).await?? {
         return offered.hand_over(held, stream, to).await;
     }
-    let Some(turn) = desk.take_turn(offered.group, which.term) else {
+    let Some(claim) = scheduler.claim_staging(offered.group, header.term) else {
         return Err(refusing(Reason::Stale, "another leader's snapshot of a later term is under way"));
     };
     let activity = SnapshotActivity::Receiving { from: offered.from };
-    let (last, bytes) = (which.info.snapshot.last, which.info.bytes);
-    let listed = desk.board.list(offered.meter, offered.group, activity, last, Some(bytes));
+    let (last, bytes) = (header.info.snapshot.last, header.info.bytes);
+    let listed = scheduler.tracker.list(offered.meter, offered.group, activity, last, Some(bytes));
     let staging = tokio::select! {
-        staging = offered.begin(&turn, to) => staging?,
-        () = turn.superseded() => return Err(TransferError::Superseded),
+        staging = offered.begin(&claim, to) => staging?,
+        () = claim.superseded() => return Err(TransferError::Superseded),
     };
     // Another may have brought it while this one waited.
     if let Some(held) = offered.alive(to, None, offered.held()).await?? {
@@ -74,22 +83,22 @@ where
     }
     let ended = tokio::select! {
         ended = offered.stage(&staging, &listed, stream, to) => ended,
-        () = turn.superseded() => Err(TransferError::Superseded),
+        () = claim.superseded() => Err(TransferError::Superseded),
     };
     // If it was cut short, whoever comes next goes on from here.
     staging.close().await;
     ended.inspect(|()| listed.finish())
 }
 
-impl Offered<'_> {
+impl Offer<'_> {
     /// What it has of this or a later one.
     async fn held(&self) -> Result<Option<Held>, TransferError> {
-        let (last, group, store) = (self.which.info.snapshot.last, self.group, self.store.clone());
-        if self.inlet.applied() >= last.index {
+        let (last, group, store) = (self.header.info.snapshot.last, self.group, self.store.clone());
+        if self.recipient.applied() >= last.index {
             return Ok(Some(Held::Applied));
         }
         // One that is damaged may be what this one is to take the place of: then it is as if there were none.
-        let offered = self.which.info.clone();
+        let offered = self.header.info.clone();
         let find = move || {
             for info in store.list(group).unwrap_or_default().into_iter().rev() {
                 let at = info.snapshot.last;
@@ -102,9 +111,9 @@ impl Offered<'_> {
             }
             Ok(None)
         };
-        let held = blocking(&self.desk.runner, find).await?;
+        let held = blocking(&self.scheduler.runner, find).await?;
         match held {
-            Some(held) if held.snapshot.last.term > self.which.term => {
+            Some(held) if held.snapshot.last.term > self.header.term => {
                 Err(refusing(Reason::Stale, "it holds a snapshot of a later term"))
             }
             held => Ok(held.map(Held::Published)),
@@ -116,73 +125,73 @@ impl Offered<'_> {
         R: AsyncRead + Unpin,
         W: AsyncWrite + Unpin,
     {
-        let stall = self.desk.limits.stall_timeout;
+        let stall = self.scheduler.limits.stall_timeout;
         let info = match held {
             // The core needs nothing of the store then.
             Held::Applied => return self.conclude(to).await,
             Held::Published(info) => info,
         };
-        let held = Which { term: self.which.term, info };
-        moving(stall, frame::write(to, &Frame::Holds(held.clone()))).await?;
+        let held = SnapshotHeader { term: self.header.term, info };
+        with_stall_timeout(stall, frame::write(to, &Frame::Holds(held.clone()))).await?;
         if self.purpose == Purpose::Stage {
             return Ok(());
         }
-        match moving(stall, frame::read(stream)).await? {
+        match with_stall_timeout(stall, frame::read(stream)).await? {
             Frame::Adopt(adopted) if adopted == held => {}
             other => return Err(other.unexpected().into()),
         }
-        self.inlet.deliver(self.from, held.message());
-        moving(stall, frame::write(to, &Frame::Done(held))).await
+        self.recipient.deliver(self.from, held.message());
+        with_stall_timeout(stall, frame::write(to, &Frame::Done(held))).await
     }
 
     /// It is there: the core is told, then the sender.
     async fn conclude<W: AsyncWrite + Unpin>(&self, to: &mut W) -> Result<(), TransferError> {
         if self.purpose == Purpose::Install {
-            self.inlet.deliver(self.from, self.which.message());
+            self.recipient.deliver(self.from, self.header.message());
         }
-        let done = Frame::Done(self.which.clone());
-        moving(self.desk.limits.stall_timeout, frame::write(to, &done)).await
+        let done = Frame::Done(self.header.clone());
+        with_stall_timeout(self.scheduler.limits.stall_timeout, frame::write(to, &done)).await
     }
 
     /// Waits its turn, and opens the store.
     async fn begin<W: AsyncWrite + Unpin>(
         &self,
-        turn: &Turn,
+        claim: &StagingClaim,
         to: &mut W,
     ) -> Result<Arc<Staging>, TransferError> {
-        let desk = self.desk;
+        let scheduler = self.scheduler;
         let waiting = async {
-            let permit = desk.receiving.clone().acquire_owned().await;
-            let slot = turn.staging.clone().lock_owned().await;
+            let permit = scheduler.receiving.clone().acquire_owned().await;
+            let slot = claim.staging.clone().lock_owned().await;
             permit.map(|permit| (permit, slot))
         };
-        let waiting = timeout(desk.limits.queue_timeout, waiting);
+        let waiting = timeout(scheduler.limits.queue_timeout, waiting);
         let (permit, slot) = match self.alive(to, None, waiting).await? {
             Ok(Ok(both)) => both,
             Ok(Err(_closed)) => return Err(refusing(Reason::Stopping, "the node stops")),
             Err(_elapsed) => {
-                let waited = desk.limits.queue_timeout;
+                let waited = scheduler.limits.queue_timeout;
                 return Err(refusing(
                     Reason::Busy,
                     &format!("no room for another snapshot within {waited:?}"),
                 ));
             }
         };
-        let (store, group, info) = (self.store.clone(), self.group, self.which.info.clone());
-        let runner = desk.runner.clone();
+        let (store, group, info) = (self.store.clone(), self.group, self.header.info.clone());
+        let runner = scheduler.runner.clone();
         // Within the closure, so that they are let go of when the writer is, and not before.
         let open = move || {
             let writer = store.receive(group, &info)?;
             Ok(Staging { runner, writer: Mutex::new(Some(writer)), _slot: slot, _permit: permit })
         };
-        self.alive(to, None, blocking(&desk.runner, open)).await?.map(Arc::new)
+        self.alive(to, None, blocking(&scheduler.runner, open)).await?.map(Arc::new)
     }
 
     /// From the first byte that is missing to the publication.
     async fn stage<R, W>(
         &self,
         staging: &Arc<Staging>,
-        listed: &Listed,
+        listed: &ProgressGuard,
         stream: &mut R,
         to: &mut W,
     ) -> Result<(), TransferError>
@@ -190,30 +199,30 @@ impl Offered<'_> {
         R: AsyncRead + Unpin,
         W: AsyncWrite + Unpin,
     {
-        let (desk, total) = (self.desk, self.which.info.bytes);
-        let stall = desk.limits.stall_timeout;
+        let (scheduler, total) = (self.scheduler, self.header.info.bytes);
+        let stall = scheduler.limits.stall_timeout;
         let mut expected = staging.staged();
         let mut unsynced = 0;
         let mut signed = Instant::now();
         listed.resume(expected);
-        moving(stall, frame::write(to, &Frame::Accept { offset: expected })).await?;
+        with_stall_timeout(stall, frame::write(to, &Frame::Accept { offset: expected })).await?;
         loop {
-            match moving(stall, frame::read(stream)).await? {
+            match with_stall_timeout(stall, frame::read(stream)).await? {
                 Frame::Chunk { offset, bytes } => {
                     let len = bytes.len() as u64;
                     if offset != expected || len > total - expected {
                         return Err(FrameError::Offset { expected, found: offset, total }.into());
                     }
-                    desk.receive_throttle.pass(bytes.len()).await;
+                    scheduler.receive_throttle.pass(bytes.len()).await;
                     unsynced += len;
-                    let sync = unsynced >= desk.limits.sync_bytes;
+                    let sync = unsynced >= scheduler.limits.sync_bytes;
                     staging.write(bytes, sync).await?;
                     if sync {
                         unsynced = 0;
                     }
                     expected += len;
                     listed.set(expected);
-                    add(&desk.board.received_bytes, len);
+                    add(&scheduler.tracker.received_bytes, len);
                 }
                 Frame::End if expected == total => break,
                 other => return Err(other.unexpected().into()),
@@ -221,17 +230,17 @@ impl Offered<'_> {
             // The sender may have sent all there is, and wait while it lies in the stream.
             if signed.elapsed() >= stall / 4 {
                 signed = Instant::now();
-                moving(stall, frame::write(to, &Frame::Alive { bytes: expected })).await?;
+                with_stall_timeout(stall, frame::write(to, &Frame::Alive { bytes: expected })).await?;
             }
             // The log has brought what the snapshot would.
-            if self.inlet.applied() >= self.which.info.snapshot.last.index {
+            if self.recipient.applied() >= self.header.info.snapshot.last.index {
                 return self.conclude(to).await;
             }
         }
         // The whole is looked at and synced, which may take a while.
         let info = self.alive(to, Some(listed), staging.publish()).await??;
-        debug_assert_eq!(info, self.which.info, "the store has compared length and checksum");
-        add(&desk.board.received, 1);
+        debug_assert_eq!(info, self.header.info, "the store has compared length and checksum");
+        add(&scheduler.tracker.received, 1);
         self.conclude(to).await
     }
 
@@ -239,15 +248,21 @@ impl Offered<'_> {
     async fn alive<W: AsyncWrite + Unpin, T>(
         &self,
         to: &mut W,
-        listed: Option<&Listed>,
+        listed: Option<&ProgressGuard>,
         work: impl Future<Output = T>,
     ) -> Result<T, TransferError> {
-        signs_of_life(to, self.desk.limits.stall_timeout, || listed.map_or(0, Listed::done), work).await
+        with_keepalive(
+            to,
+            self.scheduler.limits.stall_timeout,
+            || listed.map_or(0, ProgressGuard::done),
+            work,
+        )
+        .await
     }
 }
 
 /// Says now and then that this end is alive, while something takes its time.
-pub(super) async fn signs_of_life<W: AsyncWrite + Unpin, T>(
+pub(super) async fn with_keepalive<W: AsyncWrite + Unpin, T>(
     to: &mut W,
     stall: Duration,
     done: impl Fn() -> u64,
@@ -261,7 +276,7 @@ pub(super) async fn signs_of_life<W: AsyncWrite + Unpin, T>(
         tokio::select! {
             biased;
             result = &mut work => return Ok(result),
-            _ = ticks.tick() => moving(stall, frame::write(to, &Frame::Alive { bytes: done() })).await?,
+            _ = ticks.tick() => with_stall_timeout(stall, frame::write(to, &Frame::Alive { bytes: done() })).await?,
         }
     }
 }
@@ -336,7 +351,7 @@ pub(super) fn refusing(reason: Reason, text: &str) -> TransferError {
 }
 
 /// Does something with the store, on a thread that may wait for the disk.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     runner: &Runner,
     work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, TransferError> {

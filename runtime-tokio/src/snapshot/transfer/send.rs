@@ -15,11 +15,19 @@ use tokio::{
     time::timeout,
 };
 
-use super::frame::{self, Frame, Which};
-use crate::{snapshot::{scheduler::Desk, erased::{AnyReader, StoreError}, error::TransferError, progress::{Listed, add}}, transport::BoxStream};
+use super::frame::{self, Frame, SnapshotHeader};
+use crate::{
+    snapshot::{
+        erased::{AnyReader, StoreError},
+        error::TransferError,
+        progress::{ProgressGuard, add},
+        scheduler::SnapshotScheduler,
+    },
+    transport::BoxStream,
+};
 
 /// A snapshot's bytes, for one transfer and those that go on with it.
-pub(crate) type Bytestore = Arc<Mutex<Box<dyn AnyReader>>>;
+pub(crate) type SharedReader = Arc<Mutex<Box<dyn AnyReader>>>;
 
 /// How a snapshot is offered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -30,47 +38,47 @@ pub(crate) enum Purpose {
     Stage,
 }
 
-/// Offers `which` and sends as much of it as the receiver lacks. Returns what the receiver has then, durably: it may be a later
+/// Offers `header` and sends as much of it as the receiver lacks. Returns what the receiver has then, durably: it may be a later
 /// one. Its core has been told, if that is the purpose.
 ///
 /// # Errors
 /// If it has not got there. What did is not lost: the next attempt goes on from it.
 pub(crate) async fn send(
-    desk: &Desk,
+    scheduler: &SnapshotScheduler,
     stream: BoxStream,
     purpose: Purpose,
-    which: &Which,
-    bytes: Option<&Bytestore>,
-    listed: &Listed,
-) -> Result<Which, TransferError> {
-    let stall = desk.limits.stall_timeout;
+    header: &SnapshotHeader,
+    bytes: Option<&SharedReader>,
+    listed: &ProgressGuard,
+) -> Result<SnapshotHeader, TransferError> {
+    let stall = scheduler.limits.stall_timeout;
     let (mut from, mut to) = split(stream);
     let first = match purpose {
-        Purpose::Install => Frame::Install(which.clone()),
-        Purpose::Stage => Frame::Stage(which.clone()),
+        Purpose::Install => Frame::Install(header.clone()),
+        Purpose::Stage => Frame::Stage(header.clone()),
     };
-    moving(stall, frame::open(&mut to, &first)).await?;
+    with_stall_timeout(stall, frame::open(&mut to, &first)).await?;
     let offset = match answer(&mut from, stall).await? {
-        Frame::Accept { offset } if offset <= which.info.bytes => offset,
-        Frame::Holds(held) => return adopt(&mut from, &mut to, stall, purpose, which, held).await,
-        Frame::Done(done) => return checked(which, done),
+        Frame::Accept { offset } if offset <= header.info.bytes => offset,
+        Frame::Holds(held) => return adopt(&mut from, &mut to, stall, purpose, header, held).await,
+        Frame::Done(done) => return checked(header, done),
         other => return Err(other.unexpected().into()),
     };
     let bytes = bytes.ok_or(TransferError::Lost)?;
     // Whatever it says from here on is its last word: it may come before all is sent.
     let signs = AtomicU64::new(0);
-    let mut last_word = pin!(last_word(&mut from, &signs));
+    let mut guard = pin!(guard(&mut from, &signs));
     let sent = tokio::select! {
         biased;
-        early = &mut last_word => return done(which, early?),
-        sent = chunks(desk, &mut to, which, bytes, offset, listed) => sent,
+        early = &mut guard => return done(header, early?),
+        sent = chunks(scheduler, &mut to, header, bytes, offset, listed) => sent,
     };
     match sent {
         Ok(()) => {}
         // The other may have said why before it hung up.
         Err(error @ (TransferError::Broken(_) | TransferError::Stalled(_))) => {
-            return match timeout(Duration::from_secs(1), last_word).await {
-                Ok(Ok(frame)) => done(which, frame),
+            return match timeout(Duration::from_secs(1), guard).await {
+                Ok(Ok(frame)) => done(header, frame),
                 Ok(Err(refused @ TransferError::Refused { .. })) => Err(refused),
                 Ok(Err(_)) | Err(_) => Err(error),
             };
@@ -79,8 +87,8 @@ pub(crate) async fn send(
     }
     loop {
         let before = signs.load(Relaxed);
-        match timeout(stall, &mut last_word).await {
-            Ok(last) => return done(which, last?),
+        match timeout(stall, &mut guard).await {
+            Ok(last) => return done(header, last?),
             Err(_) if signs.load(Relaxed) > before => {}
             Err(_) => return Err(TransferError::Stalled(stall)),
         }
@@ -93,33 +101,33 @@ async fn adopt<R, W>(
     to: &mut W,
     stall: Duration,
     purpose: Purpose,
-    which: &Which,
-    held: Which,
-) -> Result<Which, TransferError>
+    header: &SnapshotHeader,
+    held: SnapshotHeader,
+) -> Result<SnapshotHeader, TransferError>
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    let held = checked(which, held)?;
+    let held = checked(header, held)?;
     if purpose == Purpose::Stage {
         return Ok(held);
     }
-    moving(stall, frame::write(to, &Frame::Adopt(held.clone()))).await?;
+    with_stall_timeout(stall, frame::write(to, &Frame::Adopt(held.clone()))).await?;
     let last = answer(from, stall).await?;
     done(&held, last)
 }
 
-fn done(which: &Which, frame: Frame) -> Result<Which, TransferError> {
+fn done(header: &SnapshotHeader, frame: Frame) -> Result<SnapshotHeader, TransferError> {
     match frame {
-        Frame::Done(done) => checked(which, done),
+        Frame::Done(done) => checked(header, done),
         other => Err(other.unexpected().into()),
     }
 }
 
 /// What the receiver has must be of the same term's leader, and no earlier than what it was offered.
-fn checked(which: &Which, found: Which) -> Result<Which, TransferError> {
-    let (offered, last) = (which.info.snapshot.last, found.info.snapshot.last);
-    if found.term == which.term && (last == offered || last.index > offered.index) {
+fn checked(header: &SnapshotHeader, found: SnapshotHeader) -> Result<SnapshotHeader, TransferError> {
+    let (offered, last) = (header.info.snapshot.last, found.info.snapshot.last);
+    if found.term == header.term && (last == offered || last.index > offered.index) {
         Ok(found)
     } else {
         Err(Frame::Done(found).unexpected().into())
@@ -127,31 +135,36 @@ fn checked(which: &Which, found: Which) -> Result<Which, TransferError> {
 }
 
 async fn chunks<W: AsyncWrite + Unpin>(
-    desk: &Desk,
+    scheduler: &SnapshotScheduler,
     to: &mut W,
-    which: &Which,
-    bytes: &Bytestore,
+    header: &SnapshotHeader,
+    bytes: &SharedReader,
     mut offset: u64,
-    listed: &Listed,
+    listed: &ProgressGuard,
 ) -> Result<(), TransferError> {
-    let (total, stall) = (which.info.bytes, desk.limits.stall_timeout);
+    let (total, stall) = (header.info.bytes, scheduler.limits.stall_timeout);
     listed.resume(offset);
     while offset < total {
         let left = usize::try_from(total - offset).unwrap_or(usize::MAX);
-        let len = left.min(desk.limits.chunk_bytes);
-        let chunk = read(desk, bytes, offset, len).await?;
-        desk.send_throttle.pass(len).await;
+        let len = left.min(scheduler.limits.chunk_bytes);
+        let chunk = read(scheduler, bytes, offset, len).await?;
+        scheduler.send_throttle.pass(len).await;
         let frame = Frame::Chunk { offset, bytes: chunk };
-        moving(stall, frame::write(to, &frame)).await?;
+        with_stall_timeout(stall, frame::write(to, &frame)).await?;
         offset += len as u64;
         listed.set(offset);
-        add(&desk.board.sent_bytes, len as u64);
+        add(&scheduler.tracker.sent_bytes, len as u64);
     }
-    moving(stall, frame::write(to, &Frame::End)).await
+    with_stall_timeout(stall, frame::write(to, &Frame::End)).await
 }
 
 /// Reads from the store, on a thread that may wait for the disk.
-async fn read(desk: &Desk, bytes: &Bytestore, offset: u64, len: usize) -> Result<Bytes, TransferError> {
+async fn read(
+    scheduler: &SnapshotScheduler,
+    bytes: &SharedReader,
+    offset: u64,
+    len: usize,
+) -> Result<Bytes, TransferError> {
     let bytes = bytes.clone();
     let read = move || -> Result<Bytes, StoreError> {
         let mut reader = bytes.lock().unwrap_or_else(PoisonError::into_inner);
@@ -163,23 +176,23 @@ async fn read(desk: &Desk, bytes: &Bytestore, offset: u64, len: usize) -> Result
         }
         Ok(out.into())
     };
-    desk.runner.blocking(read).await.map_err(TransferError::Abandoned)?.map_err(TransferError::Store)
+    scheduler.runner.blocking(read).await.map_err(TransferError::Abandoned)?.map_err(TransferError::Store)
 }
 
 /// The next thing said that is more than a sign of life.
-pub(super) async fn answer<R: AsyncRead + Unpin>(
+pub(crate) async fn answer<R: AsyncRead + Unpin>(
     from: &mut R,
     stall: Duration,
 ) -> Result<Frame, TransferError> {
     loop {
-        if let Some(frame) = more(moving(stall, frame::read(from)).await?)? {
+        if let Some(frame) = more(with_stall_timeout(stall, frame::read(from)).await?)? {
             return Ok(frame);
         }
     }
 }
 
 /// The same, however long it takes; signs of life are counted.
-async fn last_word<R: AsyncRead + Unpin>(from: &mut R, signs: &AtomicU64) -> Result<Frame, TransferError> {
+async fn guard<R: AsyncRead + Unpin>(from: &mut R, signs: &AtomicU64) -> Result<Frame, TransferError> {
     loop {
         match more(frame::read(from).await?)? {
             Some(frame) => return Ok(frame),
@@ -198,7 +211,7 @@ fn more(frame: Frame) -> Result<Option<Frame>, TransferError> {
 }
 
 /// Not for longer than this.
-pub(super) async fn moving<T>(
+pub(crate) async fn with_stall_timeout<T>(
     stall: Duration,
     future: impl Future<Output = Result<T, TransferError>>,
 ) -> Result<T, TransferError> {
@@ -206,6 +219,6 @@ pub(super) async fn moving<T>(
 }
 
 /// Ends a stream in good order, so that what was said last is not lost with it.
-pub(super) async fn close<W: AsyncWrite + Unpin>(to: &mut W) {
+pub(crate) async fn close<W: AsyncWrite + Unpin>(to: &mut W) {
     let _best_effort = timeout(Duration::from_secs(1), to.shutdown()).await;
 }

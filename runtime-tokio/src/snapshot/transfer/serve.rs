@@ -1,4 +1,4 @@
-//! What a node does with a stream that a peer has opened.
+//! Serves a snapshot stream that a peer has opened.
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,48 +6,62 @@ use quorate_core::{GroupId, Index, NodeId, Term};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, split};
 use tracing::{debug, warn};
 
-use super::{frame::{self, ANY_TERM, Frame, Reason, Which}, outgoing::{Ways, open_snapshot}, receive::{Inlet, Offered, blocking, receive, refusal, refusing, signs_of_life}, send::{self, Purpose, close, moving}};
-use crate::{snapshot::{scheduler::Desk, erased::AnySnapshots, error::TransferError, progress::{SnapshotActivity, add}}, telemetry::metrics::Meter, transport::BoxStream};
+use super::{
+    frame::{self, ANY_TERM, Frame, Reason, SnapshotHeader},
+    outgoing::{Connector, open_snapshot},
+    receive::{Offer, Recipient, blocking, receive, refusal, refusing, with_keepalive},
+    send::{self, Purpose, close, with_stall_timeout},
+};
+use crate::{
+    snapshot::{
+        erased::AnySnapshots,
+        error::TransferError,
+        progress::{SnapshotActivity, add},
+        scheduler::SnapshotScheduler,
+    },
+    telemetry::metrics::Meter,
+    transport::BoxStream,
+};
 
 /// A node, as far as snapshots of one of its groups are concerned.
-pub(crate) struct Local {
-    pub(crate) desk: Arc<Desk>,
+pub(crate) struct ServeContext {
+    pub(crate) scheduler: Arc<SnapshotScheduler>,
     pub(crate) meter: Arc<Meter>,
     pub(crate) id: NodeId,
     pub(crate) group: GroupId,
     pub(crate) store: Arc<dyn AnySnapshots>,
-    pub(crate) inlet: Arc<dyn Inlet>,
+    pub(crate) recipient: Arc<dyn Recipient>,
     /// How to reach others.
-    pub(crate) ways: Arc<dyn Ways>,
+    pub(crate) connector: Arc<dyn Connector>,
 }
 
 /// Serves a stream to its end: stages what is offered, or sends a snapshot on another's behalf. To be dropped when the node stops.
-pub(crate) async fn serve(local: &Local, from: NodeId, stream: BoxStream) {
-    let (node, group) = (local.id, local.group);
+pub(crate) async fn serve(context: &ServeContext, from: NodeId, stream: BoxStream) {
+    let (node, group) = (context.id, context.group);
     // Bounded: who opens streams without end is not listened to.
-    let Ok(opening) = local.desk.opening.clone().try_acquire_owned() else {
+    let Ok(opening) = context.scheduler.opening.clone().try_acquire_owned() else {
         return debug!(%node, %group, %from, "stream dropped: too many are being opened");
     };
     let (mut stream, mut to) = split(stream);
-    let stall = local.desk.limits.stall_timeout;
-    let first = moving(stall, frame::read_opening(&mut stream)).await;
+    let stall = context.scheduler.limits.stall_timeout;
+    let first = with_stall_timeout(stall, frame::read_opening(&mut stream)).await;
     drop(opening);
     let receiving = matches!(first, Ok(Frame::Install(_) | Frame::Stage(_)));
     let ended = match first {
-        Ok(Frame::Install(which)) => {
-            receive(local.offered(from, Purpose::Install, which), &mut stream, &mut to).await
+        Ok(Frame::Install(header)) => {
+            receive(context.offered(from, Purpose::Install, header), &mut stream, &mut to).await
         }
-        Ok(Frame::Stage(which)) => {
-            receive(local.offered(from, Purpose::Stage, which), &mut stream, &mut to).await
+        Ok(Frame::Stage(header)) => {
+            receive(context.offered(from, Purpose::Stage, header), &mut stream, &mut to).await
         }
         Ok(Frame::Relay { target, least, term }) => {
-            report(local.relay(target, least, term), &mut stream, &mut to, stall).await
+            report(context.relay(target, least, term), &mut stream, &mut to, stall).await
         }
         Ok(Frame::Prepare { base, term }) => {
             let relay = async {
-                let prepared = local.inlet.clone().prepare(from, term, base).await;
+                let prepared = context.recipient.clone().prepare(from, term, base).await;
                 prepared.map_err(|why| refusing(Reason::None, &why))?;
-                local.relay(from, base.index, ANY_TERM).await
+                context.relay(from, base.index, ANY_TERM).await
             };
             report(relay, &mut stream, &mut to, stall).await
         }
@@ -56,7 +70,7 @@ pub(crate) async fn serve(local: &Local, from: NodeId, stream: BoxStream) {
     };
     if let Err(error) = &ended {
         if receiving {
-            add(&local.desk.board.receives_failed, 1);
+            add(&context.scheduler.tracker.receives_failed, 1);
         }
         match error {
             // A bug, an attack, or damage that TLS would have noticed.
@@ -65,29 +79,29 @@ pub(crate) async fn serve(local: &Local, from: NodeId, stream: BoxStream) {
             _ => debug!(%node, %group, %from, %error, "a transfer has ended early"),
         }
         if let Some(frame) = refusal(error) {
-            let _best_effort = moving(stall, frame::write(&mut to, &frame)).await;
+            let _best_effort = with_stall_timeout(stall, frame::write(&mut to, &frame)).await;
         }
     }
     close(&mut to).await;
 }
 
-impl Local {
-    fn offered(&self, from: NodeId, purpose: Purpose, which: Which) -> Offered<'_> {
-        let Self { desk, meter, store, inlet, group, .. } = self;
-        Offered { desk, meter, store, inlet: &**inlet, group: *group, from, purpose, which }
+impl ServeContext {
+    fn offered(&self, from: NodeId, purpose: Purpose, header: SnapshotHeader) -> Offer<'_> {
+        let Self { scheduler, meter, store, recipient, group, .. } = self;
+        Offer { scheduler, meter, store, recipient: &**recipient, group: *group, from, purpose, header }
     }
 
     /// Sends the newest snapshot that there is to `target`, for the leader of `term`.
-    async fn relay(&self, target: NodeId, least: Index, term: Term) -> Result<Which, TransferError> {
+    async fn relay(&self, target: NodeId, least: Index, term: Term) -> Result<SnapshotHeader, TransferError> {
         if target == self.id {
             return Err(refusing(Reason::None, "it is the target itself"));
         }
         // Whoever asks has others to ask: no queue here.
-        let Ok(_permit) = self.desk.sending.clone().try_acquire_owned() else {
+        let Ok(_permit) = self.scheduler.sending.clone().try_acquire_owned() else {
             return Err(refusing(Reason::Busy, "it sends as many snapshots as it may"));
         };
-        let (store, group, applied) = (self.store.clone(), self.group, self.inlet.applied());
-        let listed = blocking(&self.desk.runner, move || store.list(group)).await?;
+        let (store, group, applied) = (self.store.clone(), self.group, self.recipient.applied());
+        let listed = blocking(&self.scheduler.runner, move || store.list(group)).await?;
         // One that was received and not installed may be beyond what is here: it is not this node's to vouch for.
         let info = listed.into_iter().rev().find(|info| {
             let last = info.snapshot.last;
@@ -97,33 +111,34 @@ impl Local {
             let why = format!("it has no snapshot from index {least} on");
             return Err(refusing(Reason::None, &why));
         };
-        let bytes = open_snapshot(&self.desk, &self.store, group, &info).await?;
+        let bytes = open_snapshot(&self.scheduler, &self.store, group, &info).await?;
         let activity = SnapshotActivity::Sending { to: target };
-        let listed = self.desk.board.list(&self.meter, group, activity, info.snapshot.last, Some(info.bytes));
-        let which = Which { term, info };
+        let listed =
+            self.scheduler.tracker.list(&self.meter, group, activity, info.snapshot.last, Some(info.bytes));
+        let header = SnapshotHeader { term, info };
         let sent = async {
-            let stream = self.ways.open(target).await?;
-            send::send(&self.desk, stream, Purpose::Stage, &which, Some(&bytes), &listed).await
+            let stream = self.connector.open(target).await?;
+            send::send(&self.scheduler, stream, Purpose::Stage, &header, Some(&bytes), &listed).await
         };
         let sent = sent.await.inspect(|_which| listed.finish());
-        let board = &self.desk.board;
-        add(if sent.is_ok() { &board.sent } else { &board.sends_failed }, 1);
+        let tracker = &self.scheduler.tracker;
+        add(if sent.is_ok() { &tracker.sent } else { &tracker.sends_failed }, 1);
         sent
     }
 }
 
 /// Runs a requested transfer and reports its completion. The requester cancels it by closing the stream.
 async fn report<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
-    relay: impl Future<Output = Result<Which, TransferError>>,
+    relay: impl Future<Output = Result<SnapshotHeader, TransferError>>,
     from: &mut R,
     to: &mut W,
     stall: Duration,
 ) -> Result<(), TransferError> {
-    let which = tokio::select! {
-        sent = signs_of_life(to, stall, || 0, relay) => sent??,
+    let header = tokio::select! {
+        sent = with_keepalive(to, stall, || 0, relay) => sent??,
         gone = hung_up(from) => return Err(gone),
     };
-    moving(stall, frame::write(to, &Frame::Done(which))).await
+    with_stall_timeout(stall, frame::write(to, &Frame::Done(header))).await
 }
 
 /// Returns when the other end has closed, or says something that it has no reason to say.

@@ -1,11 +1,14 @@
-//! What is a state, not an event: looked at now and then, and told as it is.
+//! Gauges, which are set from periodic samples of each group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use metrics::gauge;
 use quorate_core::{GroupId, Mode, NodeId, RoleKind, Status};
 
-use super::{meter::{MetricsLevel, labels, with}, names};
+use super::{
+    meter::{MetricsLevel, labels, with},
+    names,
+};
 
 /// How one group is.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -159,7 +162,7 @@ impl Gauges {
 
     /// Tells how the groups of this node are now: all of them, for what isn't among them is told as gone. `store` jobs wait
     /// for the store that they share.
-    pub(crate) fn tell<'a>(
+    pub(crate) fn publish<'a>(
         &mut self,
         groups: impl IntoIterator<Item = (GroupId, &'a GroupSample)>,
         store: u64,
@@ -290,7 +293,7 @@ mod tests {
             let mut c = sample(RoleKind::Candidate, 5, 5);
             c.has_leader = false;
             let mut gauges = Gauges::new(NodeId(1), MetricsLevel::PerHost);
-            gauges.tell([(GroupId(1), &a), (GroupId(2), &b), (GroupId(3), &c)], 7);
+            gauges.publish([(GroupId(1), &a), (GroupId(2), &b), (GroupId(3), &c)], 7);
             let now = seen(&snapshotter);
             for (series, value) in [
                 ("quorate_groups{node=1,role=leader}", 2.0),
@@ -313,10 +316,10 @@ mod tests {
             }
 
             // Once more, for what was looked at is forgotten. It leads no more, and a group has gone: nobody is shown as lagging for ever.
-            gauges.tell([(GroupId(1), &a), (GroupId(2), &b), (GroupId(3), &c)], 7);
+            gauges.publish([(GroupId(1), &a), (GroupId(2), &b), (GroupId(3), &c)], 7);
             a.peers.clear();
             a.role = RoleKind::Follower;
-            gauges.tell([(GroupId(1), &a)], 0);
+            gauges.publish([(GroupId(1), &a)], 0);
             let now = seen(&snapshotter);
             for (series, value) in [
                 ("quorate_groups{node=1,role=leader}", 0.0),
@@ -337,15 +340,15 @@ mod tests {
         let snapshotter = recorder.snapshotter();
         metrics::with_local_recorder(&recorder, || {
             let (a, b) = (sample(RoleKind::Leader, 10, 7), sample(RoleKind::Follower, 20, 19));
-            Gauges::new(NodeId(1), MetricsLevel::Off).tell([(GroupId(1), &a)], 0);
+            Gauges::new(NodeId(1), MetricsLevel::Off).publish([(GroupId(1), &a)], 0);
             assert!(seen(&snapshotter).is_empty());
             let mut gauges = Gauges::new(NodeId(1), MetricsLevel::PerGroup);
-            gauges.tell([(GroupId(1), &a), (GroupId(2), &b)], 0);
+            gauges.publish([(GroupId(1), &a), (GroupId(2), &b)], 0);
             let now = seen(&snapshotter);
             assert_eq!(now.get("quorate_commit_index{node=1,group=1}"), Some(&10.0));
             assert_eq!(now.get("quorate_commit_index{node=1,group=2}"), Some(&20.0));
-            gauges.tell([(GroupId(1), &a), (GroupId(2), &b)], 0);
-            gauges.tell([(GroupId(2), &b)], 0);
+            gauges.publish([(GroupId(1), &a), (GroupId(2), &b)], 0);
+            gauges.publish([(GroupId(2), &b)], 0);
             let now = seen(&snapshotter);
             assert_eq!(now.get("quorate_groups{node=1,group=1,role=leader}"), Some(&0.0));
             assert_eq!(now.get("quorate_commit_index{node=1,group=2}"), Some(&20.0));

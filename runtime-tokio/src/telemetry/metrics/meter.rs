@@ -1,4 +1,4 @@
-//! What happens often is told through handles that are had once.
+//! Counters and histograms, registered once so that recording needs no lookup.
 
 use std::{
     sync::{
@@ -37,7 +37,7 @@ pub(crate) struct Meters {
     host: Arc<Meter>,
     store: Arc<StoreMeter>,
     /// Of a group that is not here. Never by group: which of them others speak of is not this node's choice.
-    astray: Counter,
+    unroutable: Counter,
     mismatches: Counter,
 }
 
@@ -54,14 +54,14 @@ impl Meters {
             MetricsLevel::PerHost | MetricsLevel::PerGroup => StoreMeter::new(&labels(node, None)),
             MetricsLevel::Off => StoreMeter::off(),
         };
-        let [astray, mismatches] =
+        let [unroutable, mismatches] =
             [names::MESSAGES_REFUSED, names::STATE_MISMATCHES].map(|metric| match level {
                 MetricsLevel::PerHost | MetricsLevel::PerGroup => {
                     counter!(metric.name, labels(node, None))
                 }
                 MetricsLevel::Off => Counter::noop(),
             });
-        Self { node, level, host: Arc::new(host), store: Arc::new(store), astray, mismatches }
+        Self { node, level, host: Arc::new(host), store: Arc::new(store), unroutable, mismatches }
     }
 
     pub(crate) fn state_mismatch(&self) {
@@ -69,8 +69,8 @@ impl Meters {
     }
 
     /// A message has come for a group that is not open here.
-    pub(crate) fn message_astray(&self) {
-        self.astray.increment(1);
+    pub(crate) fn message_unroutable(&self) {
+        self.unroutable.increment(1);
     }
 
     pub(crate) const fn store(&self) -> &Arc<StoreMeter> {
@@ -373,13 +373,13 @@ impl Meter {
     }
 
     /// A core took a question for `reads`.
-    pub(crate) fn asked(&self, reads: usize) {
+    pub(crate) fn reads_requested(&self, reads: usize) {
         self.reads.increment(reads as u64);
         self.read_batches.increment(1);
     }
 
     /// A read was answered.
-    pub(crate) fn answered(&self, after: Duration) {
+    pub(crate) fn read_completed(&self, after: Duration) {
         self.read_seconds.record(after);
     }
 
@@ -389,7 +389,7 @@ impl Meter {
     }
 
     /// This node asks for votes in a new term.
-    pub(crate) fn stood(&self) {
+    pub(crate) fn campaigned(&self) {
         self.elections.increment(1);
     }
 
@@ -399,7 +399,7 @@ impl Meter {
     }
 
     /// Somebody leads who didn't.
-    pub(crate) fn led(&self) {
+    pub(crate) fn leader_elected(&self) {
         self.leader_changes.increment(1);
     }
 

@@ -1,9 +1,8 @@
-//! What a node tells the [`metrics`] facade: its [names], and the handles through which they are told.
+//! The metrics that a node reports to the [`metrics`] facade. [`names`] lists them.
 //!
-//! Any recorder takes them: install one (`metrics::set_global_recorder`) *before* a node is started, for that is when the
-//! node gets its handles. They are had once; what happens often is then told without looking anything up, and without a
-//! recorder a call is a check for nothing. What is a state rather than an event (indexes, queues, lags) is looked at once a
-//! second.
+//! Install a recorder with `metrics::set_global_recorder` *before* starting a node, because the node
+//! registers its metrics once, at startup. Recording then needs no lookup, and costs one branch if there is
+//! no recorder. Gauges (indexes, queue depths and lag) are sampled once per second.
 
 mod gauges;
 mod meter;

@@ -1,4 +1,4 @@
-//! The metrics by name. `docs/metrics.md` shows the same; a test of `coord` holds the two together.
+//! The names of all metrics. A test in `coord` keeps `docs/metrics.md` consistent with them.
 
 use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
 

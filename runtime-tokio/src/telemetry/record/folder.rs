@@ -1,4 +1,4 @@
-//! A ring on the disk: segments, of which the oldest are removed, and what was kept of it.
+//! The ring of segment files on disk, and saved copies of it.
 
 use std::{
     collections::VecDeque,

@@ -1,20 +1,22 @@
-//! The flight recorder: takes down all that a node's core is told, so that `quorate-sim flight` can replay it step by step
-//! and hold every invariant against it. It is made to be left on.
+//! The flight recorder. It records every input of a node's core, so that `quorate-sim flight` can replay the
+//! run and check all invariants. It is cheap enough to leave on.
 //!
-//! What is taken down is what the core's contract makes sufficient: where the core stood, and then each input with its time, and
-//! when the queue of actions was polled. Of the actions there is a running digest; a replay must come to the same, and the first
-//! step that doesn't is found.
+//! The core is deterministic, so a recording needs only the initial state, each input with its time, and the
+//! points at which actions were polled. A running digest of the actions lets a replay find the first step
+//! that differs.
 //!
-//! It is a ring: segments, a file each, of which the oldest are removed. Each begins with the whole core (at the start of a life:
-//! with what that is made from), so that a replay can begin with any. `quorate_core::recording` says what is in them.
+//! A recording is a ring of segment files, of which the oldest are deleted. Each segment starts with the
+//! core's full state, or at startup with what the core is built from, so a replay can start at any segment.
+//! `quorate_core::recording` defines the format.
 //!
-//! The driver packs an input into a buffer in memory, and a thread of the recorder's own writes that to the disk, some times a
-//! second. The node never waits: when the disk can't keep up, a whole stretch is left out, and the recording goes on with a
-//! segment that says so. When it can't be written at all it ends, says so in the log and in
-//! [`Node::recording`](crate::Node::recording), and the node goes on without it. Nothing is synced: what a killed process
-//! has handed to the operating system is there (all but the last few milliseconds), and after a loss of power the end may be missing.
+//! The driver encodes inputs into a memory buffer, which a dedicated thread writes several times per second.
+//! The node never waits. If the disk is too slow, a range of inputs is dropped and the next segment says so.
+//! If writing fails, recording ends, the log and [`Node::recording`](crate::Node::recording) report it, and
+//! the node continues. Nothing is synced: a killed process loses the last few milliseconds, and a power loss
+//! may lose more.
 //!
-//! Payloads are in it: a recording is as confidential as the log, unless they are left out ([`Recording::payloads`]).
+//! A recording contains payloads and is as confidential as the log, unless [`Recording::payloads`] omits
+//! them.
 
 mod folder;
 mod queue;
@@ -36,7 +38,7 @@ use quorate_core::{
     recording::{Head, Payloads},
 };
 
-pub(crate) use queue::Tape;
+pub(crate) use queue::RecordQueue;
 pub(crate) use recorder::Recorder;
 
 use crate::exec::{clock, thread::Alive};
@@ -109,7 +111,7 @@ impl Recording {
         recovered: &Recovered,
         now: Instant,
         alive: &Alive,
-    ) -> (Recorder, Arc<Tape>) {
+    ) -> (Recorder, Arc<RecordQueue>) {
         let head = Head {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             node: config.id,
@@ -121,11 +123,12 @@ impl Recording {
             now,
             payloads: self.payloads,
         };
-        let tape = Arc::new(Tape::default());
+        let record_queue = Arc::new(RecordQueue::default());
         let (max_bytes, actions) = (self.max_bytes, self.actions);
-        let recorder = Recorder::new(head.clone(), config, recovered, tape.clone(), max_bytes, actions);
-        writer::start(self, head, &tape, alive);
-        (recorder, tape)
+        let recorder =
+            Recorder::new(head.clone(), config, recovered, record_queue.clone(), max_bytes, actions);
+        writer::start(self, head, &record_queue, alive);
+        (recorder, record_queue)
     }
 }
 

@@ -1,4 +1,4 @@
-//! What lies between the driver, which must never wait, and the thread that writes.
+//! The non-blocking queue between the driver and the recorder's thread.
 
 use std::{
     mem,
@@ -25,7 +25,7 @@ const REST: Duration = Duration::from_millis(5);
 
 /// What the driver's side, the writer's and onlookers share.
 #[derive(Default, Debug)]
-pub(crate) struct Tape {
+pub(crate) struct RecordQueue {
     waiting: Mutex<Waiting>,
     wake: Condvar,
 }
@@ -60,7 +60,7 @@ pub(super) struct Over {
     pub(super) keep: bool,
 }
 
-impl Tape {
+impl RecordQueue {
     pub(crate) fn status(&self) -> RecordingStatus {
         self.lock().status.clone()
     }

@@ -1,4 +1,4 @@
-//! The driver's side of the recorder: packs what happens into a buffer, and never waits for anything.
+//! The driver's side of the recorder. Encodes steps into a buffer without blocking.
 
 use std::{mem, sync::Arc, thread};
 
@@ -7,14 +7,14 @@ use quorate_core::{
     recording::{Digest, Ended, Head, NoteRef, Origin, Payloads, Polled, pack},
 };
 
-use super::queue::{Tape, Waiting};
+use super::queue::{RecordQueue, Waiting};
 use crate::{exec::clock, types::error::StopReason};
 
 /// Takes down what happens to one core.
 pub(crate) struct Recorder {
     /// Of the present segment.
     head: Head,
-    tape: Arc<Tape>,
+    record_queue: Arc<RecordQueue>,
     /// Bytes that the ring may have.
     max_bytes: u64,
     /// Are actions wanted?
@@ -43,13 +43,13 @@ impl Recorder {
         head: Head,
         config: &Config,
         recovered: &Recovered,
-        tape: Arc<Tape>,
+        record_queue: Arc<RecordQueue>,
         max_bytes: u64,
         actions: bool,
     ) -> Self {
         let mut recorder = Self {
             head,
-            tape,
+            record_queue,
             max_bytes,
             actions,
             ended: false,
@@ -128,7 +128,7 @@ impl Recorder {
         let inputs = self.bytes - self.begin_bytes;
         let full = self.bytes >= self.max_bytes / 4 && inputs >= self.begin_bytes.max(self.max_bytes / 8);
         // Cores that wait for the writer take room as well; and without any the next stretch would be lost, too.
-        if (full || self.lost) && self.tape.lock().has_room() {
+        if (full || self.lost) && self.record_queue.lock().has_room() {
             let origin = if mem::take(&mut self.lost) { Origin::Gap(raft) } else { Origin::Full(raft) };
             self.begin(origin);
         }
@@ -162,8 +162,8 @@ impl Recorder {
     /// Adds notes, unless too much waits already.
     fn put(&mut self, put: impl FnOnce(&dyn Fn(&NoteRef<'_>, &mut Waiting), &mut Waiting)) {
         let payloads = self.head.payloads;
-        let tape = &*self.tape;
-        let mut waiting = tape.lock();
+        let record_queue = &*self.record_queue;
+        let mut waiting = record_queue.lock();
         if waiting.status.ended.is_some() {
             self.ended = true;
             return;
@@ -175,11 +175,11 @@ impl Recorder {
             self.lost = true;
             waiting.status.gaps += 1;
         }
-        tape.added(waiting);
+        record_queue.added(waiting);
     }
 
     fn miss(&mut self) {
-        self.tape.lock().status.missing += 1;
+        self.record_queue.lock().status.missing += 1;
     }
 }
 
@@ -197,6 +197,6 @@ impl Drop for Recorder {
                 note(&NoteRef::End(Ended::Stopped), waiting);
             });
         }
-        self.tape.over(self.failed || thread::panicking());
+        self.record_queue.over(self.failed || thread::panicking());
     }
 }

@@ -1,4 +1,4 @@
-//! Whatever becomes of the disk, the node goes on: disks that are slow, or full.
+//! Checks that a node keeps running when the recorder's disk is slow or full.
 
 use std::{
     fs, io,

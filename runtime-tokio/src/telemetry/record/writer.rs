@@ -1,36 +1,40 @@
-//! The recorder's thread: brings to the disk what waits.
+//! The recorder's thread, which writes queued data to disk.
 
 use std::{io, sync::Arc};
 
 use quorate_core::recording::Head;
 
-use super::{Recording, RecordingEnded, folder::Folder, queue::{Taken, Tape}};
+use super::{
+    Recording, RecordingEnded,
+    folder::Folder,
+    queue::{RecordQueue, Taken},
+};
 use crate::exec::thread::{Alive, spawn};
 
 /// Starts the thread. Whatever fails ends the recording, and nothing else.
-pub(super) fn start(recording: Recording, head: Head, tape: &Arc<Tape>, alive: &Alive) {
+pub(super) fn start(recording: Recording, head: Head, record_queue: &Arc<RecordQueue>, alive: &Alive) {
     let node = head.node;
     let run = {
-        let tape = tape.clone();
+        let record_queue = record_queue.clone();
         move || {
-            let why = match write(recording, &head, &tape) {
+            let why = match write(recording, &head, &record_queue) {
                 Ok(()) => RecordingEnded::Stopped,
                 Err(error) => RecordingEnded::Failed { why: error.to_string().into() },
             };
-            tape.end(node, why);
+            record_queue.end(node, why);
         }
     };
     if let Err(error) = spawn(node, "record", alive, run) {
-        tape.end(node, RecordingEnded::Failed { why: error.to_string().into() });
+        record_queue.end(node, RecordingEnded::Failed { why: error.to_string().into() });
     }
 }
 
-fn write(recording: Recording, head: &Head, tape: &Tape) -> io::Result<()> {
+fn write(recording: Recording, head: &Head, record_queue: &RecordQueue) -> io::Result<()> {
     let Recording { dir, max_bytes, put, .. } = recording;
     let mut folder = Folder::open(&dir, head, max_bytes, put)?;
     let mut buffer = Vec::new();
     loop {
-        let Taken { notes, begins, dumps, over } = tape.take(buffer);
+        let Taken { notes, begins, dumps, over } = record_queue.take(buffer);
         let mut from = 0;
         for begin in begins {
             folder.add(&notes[from..begin])?;
@@ -39,7 +43,7 @@ fn write(recording: Recording, head: &Head, tape: &Tape) -> io::Result<()> {
         }
         folder.add(&notes[from..])?;
         {
-            let status = &mut tape.lock().status;
+            let status = &mut record_queue.lock().status;
             (status.bytes, status.on_disk, status.segments) = folder.sizes();
         }
         for dump in dumps {

@@ -1,4 +1,4 @@
-//! W3C Trace Context: which trace a request belongs to, as a header, as bytes, and as what a task runs in.
+//! W3C Trace Context, as an HTTP header, as bytes and as a task-local scope.
 
 use std::{
     cell::Cell,

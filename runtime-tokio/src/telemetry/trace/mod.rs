@@ -1,26 +1,26 @@
-//! Spans from a proposal to its reply, over all the nodes that have a part in it.
+//! Tracing spans that follow a proposal across nodes, from the call to the reply.
 //!
-//! | span | on | from, to | fields |
+//! | span | node | from, to | fields |
 //! | --- | --- | --- | --- |
-//! | `propose` | the node asked | call, reply | `node`, `group`, `bytes`, `trace_id`, `outcome` |
-//! | `forward` | the same, if it doesn't lead | request, answer | `node`, `group`, `leader` |
-//! | `serve` | the leader | request, answer | `node`, `group`, `from`, `bytes`, `trace_id` |
-//! | `append` | the leader | taken in, in the log | `node`, `group`, `term`, `index` |
-//! | `commit` | the leader | in the log, committed | `node`, `group`, `term`, `index` |
-//! | `apply` | the leader | committed, applied | `node`, `group`, `term`, `index` |
+//! | `propose` | the caller's | call, reply | `node`, `group`, `bytes`, `trace_id`, `outcome` |
+//! | `forward` | the caller's, if it is not the leader | request, response | `node`, `group`, `leader` |
+//! | `serve` | leader | request, response | `node`, `group`, `from`, `bytes`, `trace_id` |
+//! | `append` | leader | queued, appended | `node`, `group`, `term`, `index` |
+//! | `commit` | leader | appended, committed | `node`, `group`, `term`, `index` |
+//! | `apply` | leader | committed, applied | `node`, `group`, `term`, `index` |
 //!
-//! `forward` is within `propose`; `append`, `commit` and `apply` are within `propose` or `serve`, one after the other. What a
-//! state machine logs while it applies a command is within `apply`. `trace_id` is the same on all nodes: a request that is
-//! forwarded carries its [`TraceContext`] along.
+//! `forward` is a child of `propose`. `append`, `commit` and `apply` are consecutive children of `propose` or
+//! `serve`. Whatever a state machine logs while applying a command is inside `apply`. A forwarded request
+//! carries its [`TraceContext`], so `trace_id` is the same on all nodes.
 //!
-//! Spans have the target [`TARGET`] and the level DEBUG: with `tracing-subscriber`'s `EnvFilter`,
-//! `info,quorate::trace=debug` has them without the rest of what is logged at that level. If nobody wants them they cost a
-//! look at a number or two for each proposal.
+//! All spans have the target [`TARGET`] and the level DEBUG. With `tracing-subscriber`'s `EnvFilter`,
+//! `info,quorate::trace=debug` enables them without other debug output. Disabled spans cost one or two checks
+//! per proposal.
 //!
 //! # Where the trace comes from
 //!
-//! In this order: from the [`Propagator`], if there is one and somebody wants the span; from the
-//! [scope](TraceContext::scope) that the caller runs in; or else it is a new one, made only if somebody wants the span.
+//! The first of these that applies: the [`Propagator`], if one is set and the span is enabled; the caller's
+//! [scope](TraceContext::scope); a new trace, if the span is enabled.
 
 mod context;
 mod proposal;

@@ -1,16 +1,23 @@
-//! All settings of a node in one value that can be read from a file.
+//! [`NodeConfig`]: all settings of a node in one value, which can be read from a file.
 
+mod snapshots;
 #[cfg(all(test, feature = "serde"))]
 mod tests;
 #[cfg(feature = "serde")]
-pub(crate) mod text;
+mod text;
 
 use std::{fmt, time::Duration};
 
 use quorate_core::{Config, NodeId};
 
-use super::config::{DEFAULT_FEED_BYTES, SnapshotConfigError, SnapshotLimits, SnapshotPolicy};
-use crate::api::builder::{DEFAULT_MAX_PENDING, DEFAULT_REQUEST_TIMEOUT, DEFAULT_SHUTDOWN_TIMEOUT};
+pub(crate) use snapshots::MAX_CHUNK;
+pub use snapshots::{SnapshotConfigError, SnapshotLimits, SnapshotPolicy, SnapshotSourcing};
+
+// Defaults shared by `NodeConfig` and `Builder`.
+pub(crate) const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const DEFAULT_MAX_PENDING: usize = 65_536;
+pub(crate) const DEFAULT_FEED_BYTES: usize = 1 << 20;
 
 /// The settings of a node, but for those that say who it is (id, group, store, transport) and how it is looked at (metrics, a
 /// recording): [`Builder::with_config`](crate::Builder::with_config) takes them. [`NodeConfig::default`] has the defaults of

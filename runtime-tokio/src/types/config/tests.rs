@@ -1,11 +1,11 @@
-//! Settings from files, and which are refused.
+//! Tests of parsing and validating settings.
 
 use std::{num::NonZeroU64, time::Duration};
 
 use quorate_core::{Config, GroupId, Membership, NodeId};
 
 use super::*;
-use crate::{Host, MemoryStore, SnapshotSourcing, StartError};
+use crate::{Host, MemoryStore, StartError};
 
 struct Never;
 

@@ -1,4 +1,4 @@
-//! How durations and sizes are written.
+//! Serde formats for durations, sizes and rates.
 
 /// A duration that must be there: `"150ms"`, `"1h 30m"`.
 pub(crate) mod duration {

@@ -1,0 +1,7 @@
+//! The entry points: [`Builder`] starts a node, and [`Node`] is the handle to it.
+
+mod builder;
+mod node;
+
+pub use builder::Builder;
+pub use node::Node;

@@ -1,0 +1,74 @@
+//! Tracks reads that wait for the core to confirm them. Reads that arrived together share one token.
+
+use std::{collections::BTreeMap, mem};
+
+use quorate_core::{ReadKind, Token};
+
+use crate::request::pending::PendingRead;
+
+pub(super) type ReadBatch<S> = Vec<Box<dyn PendingRead<S>>>;
+
+/// Pending reads by token.
+pub(super) struct Reads<S> {
+    /// The latest read index request until it resolves, even if all of its callers have gone.
+    outstanding: Option<Token>,
+    /// Linearizable and lease reads.
+    waiting: BTreeMap<Token, ReadBatch<S>>,
+    /// Reads that wait for a given index, which may never be reached.
+    at_least: BTreeMap<Token, ReadBatch<S>>,
+}
+
+impl<S> Reads<S> {
+    pub(super) const fn new() -> Self {
+        Self { outstanding: None, waiting: BTreeMap::new(), at_least: BTreeMap::new() }
+    }
+
+    pub(super) fn insert(&mut self, token: Token, kind: ReadKind, reads: ReadBatch<S>) {
+        if kind == ReadKind::Linearizable {
+            self.outstanding = Some(token);
+        }
+        let map = if matches!(kind, ReadKind::AtLeast(_)) { &mut self.at_least } else { &mut self.waiting };
+        map.insert(token, reads);
+    }
+
+    pub(super) fn remove(&mut self, token: Token) -> Option<ReadBatch<S>> {
+        self.outstanding.take_if(|outstanding| *outstanding == token);
+        self.waiting.remove(&token).or_else(|| self.at_least.remove(&token))
+    }
+
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = Box<dyn PendingRead<S>>> {
+        mem::take(&mut self.waiting)
+            .into_values()
+            .chain(mem::take(&mut self.at_least).into_values())
+            .flatten()
+    }
+
+    /// Drops the reads whose callers have gone, and returns the tokens to cancel in the core.
+    ///
+    /// Only reads that wait for a given index are cancelled. A read index request keeps running, because its
+    /// replacement would have to wait just as long.
+    pub(super) fn drop_cancelled(&mut self) -> Vec<Token> {
+        self.waiting.retain(|_, reads| {
+            reads.retain(|read| !read.is_closed());
+            !reads.is_empty()
+        });
+        let unwanted = self.at_least.iter_mut().filter_map(|(token, reads)| {
+            reads.retain(|read| !read.is_closed());
+            reads.is_empty().then_some(*token)
+        });
+        unwanted.collect()
+    }
+
+    pub(super) const fn has_read_index_request(&self) -> bool {
+        self.outstanding.is_some()
+    }
+
+    /// Returns whether no linearizable or lease read is waiting.
+    pub(super) fn is_drained(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.is_drained() && self.at_least.is_empty()
+    }
+}

@@ -1,0 +1,140 @@
+//! Accepts what the host delivers to a group: messages, forwarded requests, streams and store results.
+
+use std::sync::{Arc, atomic::Ordering::Relaxed};
+
+use bytes::Bytes;
+use quorate_core::{Body, Input, Message, NodeId, StateMachine};
+use tokio::{sync::oneshot, time::Instant};
+use tracing::{Instrument as _, debug, warn};
+
+use super::Shared;
+use crate::{
+    divergence::{Report, accepted},
+    host::GroupHandle,
+    snapshot::{self, AnyReader, ServeContext},
+    telemetry::{
+        metrics::{GroupSample, QueueSample},
+        trace::Request,
+    },
+    transport::{BoxFuture, BoxStream, ForwardError, forward},
+    types::{
+        error::{Refusal, StopReason},
+        status::{Counters, count},
+    },
+};
+
+impl<S: StateMachine> GroupHandle for Shared<S> {
+    fn receive(&self, from: NodeId, message: Message) {
+        if matches!(message.body, Body::InstallSnapshot { .. }) {
+            // The core may see InstallSnapshot only after the bytes are staged, so a valid one arrives on the
+            // snapshot's stream.
+            count(&self.counters.messages_refused, 1);
+            self.meter.message_refused();
+            let (node, group) = (self.id(), self.group);
+            return warn!(%node, %group, %from, "a message that announces a snapshot without its bytes");
+        }
+        if !self.inbox.receive(from, message) {
+            self.message_dropped();
+        }
+    }
+
+    fn unreachable(&self, peer: NodeId) {
+        self.inbox.set_unreachable(peer, true);
+    }
+
+    fn reachable(&self, peer: NodeId) {
+        self.inbox.set_unreachable(peer, false);
+    }
+
+    fn forwarded(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<Result<Bytes, ForwardError>> {
+        Box::pin(async move {
+            if Report::is_report(&request) {
+                // A node with comparison disabled accepts and ignores reports.
+                return Ok(self
+                    .detector
+                    .get()
+                    .map_or_else(accepted, |detector| detector.take(from, &request)));
+            }
+            let answer = match forward::decode_request(request) {
+                Ok((command, trace)) => {
+                    // A proposal is never forwarded twice. The sender gets a leader hint and retries there.
+                    let deadline = Instant::now() + self.request_timeout;
+                    let request = Request::serve(self.id(), self.group, from, command.len(), trace);
+                    let span = request.span.clone();
+                    let here = self.propose_locally(&request, command, None, deadline).instrument(span);
+                    here.await.map(Into::into)
+                }
+                Err(error) => {
+                    warn!(node = %self.id(), group = %self.group, %from, %error, "forwarded request refused");
+                    Err(Refusal::Other(format!("node {} can't read the request: {error}", self.id())))
+                }
+            };
+            Ok(forward::encode_answer(answer))
+        })
+    }
+
+    fn opened(self: Arc<Self>, from: NodeId, stream: BoxStream) {
+        let (Some(queues), Some(connector)) = (self.host.queues(), self.connector()) else {
+            return debug!(node = %self.id(), group = %self.group, %from, "stream dropped: the host is closed");
+        };
+        let context = ServeContext {
+            scheduler: self.host.scheduler.clone(),
+            meter: self.meter.clone(),
+            id: self.id(),
+            group: self.group,
+            store: self.monitored(queues.snapshots),
+            recipient: self.clone(),
+            connector,
+        };
+        let mut stopped = self.stopped.subscribe();
+        drop(self.host.runtime.spawn(async move {
+            tokio::select! {
+                () = snapshot::serve(&context, from, stream) => {}
+                _stopped = stopped.wait_for(Option::is_some) => {}
+            }
+        }));
+    }
+
+    fn input(&self, input: Input) {
+        self.inbox.input(input);
+    }
+
+    fn installed(&self, snapshot: Box<dyn AnyReader>) {
+        self.inbox.installed(snapshot);
+    }
+
+    fn fail(&self, why: StopReason) {
+        self.inbox.stop(why);
+    }
+
+    fn shutdown(self: Arc<Self>) -> BoxFuture<()> {
+        Box::pin(async move { self.stop_and_wait().await })
+    }
+
+    fn counters(&self) -> &Counters {
+        &self.counters
+    }
+
+    fn version(&self) -> u64 {
+        self.version.load(Relaxed)
+    }
+
+    fn sample(self: Arc<Self>) -> BoxFuture<Option<GroupSample>> {
+        Box::pin(async move {
+            let (request, answer) = oneshot::channel();
+            // Skip this sample if the group is stopping or overloaded.
+            self.inbox.request_status(request).ok()?;
+            let status = answer.await.ok()?;
+            let depth = self.inbox.depth();
+            let queues = QueueSample {
+                proposals: depth.proposals as u64,
+                proposal_bytes: depth.proposal_bytes as u64,
+                reads: self.reads.load(Relaxed) as u64,
+                messages: depth.messages as u64,
+                message_bytes: depth.message_bytes as u64,
+                apply: status.apply as u64,
+            };
+            Some(GroupSample::new(&status.raft, queues))
+        })
+    }
+}

@@ -1,0 +1,30 @@
+//! The path of a request from a caller or a peer to the driver, and back.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `propose` | routes a proposal: to the local driver, or forwarded to the leader |
+//! | `read`, `admin`, `snapshots` | submit reads, admin requests and snapshot requests |
+//! | `inbound` | accepts messages, forwarded proposals and streams from peers |
+//! | `retry` | backoff between attempts |
+//! | `admission`, `permit` | overload protection |
+//! | `inbox`, `hold`, `pending` | the queue that the driver drains, and the requests in it |
+//! | `feed_log` | reads the log for feeds that lag |
+//! | `state` | [`Shared`], the per-group state that all of these use |
+//!
+//! This code runs on the caller's task. It reaches the driver only through the inbox.
+
+mod admin;
+mod admission;
+mod feed_log;
+pub(crate) mod hold;
+mod inbound;
+pub(crate) mod inbox;
+pub(crate) mod pending;
+mod permit;
+mod propose;
+mod read;
+mod retry;
+mod snapshots;
+mod state;
+
+pub(crate) use state::Shared;

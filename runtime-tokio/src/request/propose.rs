@@ -1,0 +1,217 @@
+//! Routes a proposal to the leader: into the local inbox, or over the transport.
+//!
+//! A proposal is retried only if it is certain that it was not appended.
+
+use bytes::Bytes;
+use quorate_core::{NodeId, StateMachine};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout_at},
+};
+use tracing::{Instrument as _, warn};
+
+use super::{Shared, admission::Arrival, pending::Responder, permit::Permit, retry::Attempts};
+use crate::{
+    telemetry::{metrics::Failure, trace::Request},
+    transport::{ForwardError, forward},
+    types::{
+        error::{ProposeError, Refusal},
+        status::count,
+    },
+};
+
+impl<S: StateMachine> Shared<S> {
+    /// Implements [`Node::propose`](crate::Node::propose).
+    pub(crate) async fn propose(&self, command: &Bytes) -> Result<S::Reply, ProposeError> {
+        let begun = Instant::now();
+        let request = Request::propose(self.id(), self.group, command.len());
+        let result = self.route(&request, command).instrument(request.span.clone()).await;
+        match &result {
+            Ok(_) => {
+                self.meter.replied(begun.elapsed());
+                request.ended("done");
+            }
+            Err(error) => {
+                let failure = Failure::from(error);
+                self.meter.failed(failure);
+                request.ended(failure.name());
+            }
+        }
+        result
+    }
+
+    async fn route(&self, request: &Request, command: &Bytes) -> Result<S::Reply, ProposeError> {
+        // A command that can never fit is rejected here, whichever node leads.
+        self.inbox.limits().size_of(command).map_err(|refusal| self.propose_error(refusal))?;
+        let leader = self.leadership.borrow().leader;
+        let admitted = self.admission.admit(leader).map_err(|waited| {
+            count(&self.counters.overloaded, 1);
+            let what = format!("overloaded: the oldest proposal has been waiting for {waited:?}");
+            ProposeError::Overloaded { what }
+        })?;
+        let mut attempts = Attempts::new(self.request_timeout);
+        let mut hint = None;
+        let mut permit = None;
+        loop {
+            let leader = hint.take().or_else(|| self.leadership.borrow().leader);
+            let remote = leader.filter(|leader| *leader != self.id());
+            // The inbox bounds local proposals. The permit bounds those that are forwarded or wait for a
+            // leader.
+            if (remote.is_some() || leader.is_none()) && permit.is_none() {
+                permit = Some(self.reserve(command.len())?);
+            }
+            let result = match remote {
+                Some(leader) => match self.forward(request, leader, command, attempts.deadline).await {
+                    Ok(reply) => return read_reply(reply),
+                    Err(refusal) => Err(refusal),
+                },
+                None => {
+                    let arrival = Some(admitted.arrival);
+                    let here = self.propose_locally(request, command.clone(), arrival, attempts.deadline);
+                    here.await.map_err(Failed::Refused)
+                }
+            };
+            let last = match result {
+                Ok(reply) => return Ok(reply),
+                Err(Failed::Refused(Refusal::NotLeader(other))) => {
+                    let asked = remote.unwrap_or(self.id());
+                    hint = other.filter(|other| *other != asked);
+                    format!("node {asked} does not lead")
+                }
+                // The target is not the leader yet, so it is no useful hint.
+                Err(Failed::Refused(Refusal::Transferring(to))) => {
+                    format!("leadership is being handed over to node {to}")
+                }
+                Err(Failed::NotDelivered(why)) => why,
+                Err(Failed::Refused(refusal)) => return Err(self.propose_error(refusal)),
+            };
+            if !attempts.backoff(hint.is_some(), &self.leader_changed).await {
+                return Err(ProposeError::NoLeader { waited: self.request_timeout, last });
+            }
+        }
+    }
+
+    /// Reserves memory for a command that may have to wait for another node.
+    fn reserve(&self, bytes: usize) -> Result<Permit, ProposeError> {
+        // A small command costs more in overhead than in payload.
+        let weight = bytes.max(512);
+        let bound = self.inbox.limits().proposal_bytes.max(512);
+        Permit::take(&self.forwarding, weight, bound).ok_or_else(|| {
+            count(&self.counters.overloaded, 1);
+            let what = format!("overloaded: bytes waiting for the leader would pass their bound of {bound}");
+            ProposeError::Overloaded { what }
+        })
+    }
+
+    /// Proposes to the local core and waits for the reply.
+    pub(super) async fn propose_locally(
+        &self,
+        request: &Request,
+        command: Bytes,
+        arrival: Option<Arrival>,
+        deadline: Instant,
+    ) -> Result<S::Reply, Refusal> {
+        let (sender, outcome) = oneshot::channel();
+        let mut answer = Responder::new(sender, request.replicate());
+        answer.arrival = arrival;
+        self.inbox.propose(command, answer)?;
+        let refusal = match timeout_at(deadline, outcome).await {
+            Ok(Ok(Ok(reply))) => return Ok(reply),
+            Ok(Ok(Err(refusal))) => refusal,
+            Ok(Err(_dropped)) => Refusal::Unknown(self.why().to_string()),
+            Err(_elapsed) => Refusal::Unknown(format!(
+                "node {} had not applied it after {:?}",
+                self.id(),
+                self.request_timeout
+            )),
+        };
+        Err(refusal)
+    }
+
+    /// Forwards a command to the leader and waits for the encoded reply.
+    async fn forward(
+        &self,
+        request: &Request,
+        leader: NodeId,
+        command: &[u8],
+        deadline: Instant,
+    ) -> Result<Bytes, Failed> {
+        if let Some(stopped) = self.inbox.closed() {
+            return Err(Refusal::Stopped(stopped).into());
+        }
+        let Some(transport) = &self.host.transport else {
+            return Err(Failed::NotDelivered(format!("no transport to reach node {leader} with")));
+        };
+        let (span, trace) = request.forward(leader);
+        let request = forward::encode_request(command, trace);
+        let (bytes, bound) = (request.len(), transport.longest_request());
+        if bytes > bound {
+            return Err(Refusal::TooBig { bytes: bytes as u64, bound: bound as u64 }.into());
+        }
+        count(&self.counters.forwarded, 1);
+        self.meter.forwarded();
+        let answer = transport.forward(self.group, leader, request).instrument(span);
+        let answer = match timeout_at(deadline, answer).await {
+            Ok(Ok(answer)) => answer,
+            Ok(Err(error @ ForwardError::NotDelivered { .. })) => {
+                // In a quiescent group, nothing else would notice that the leader is gone.
+                self.inbox.set_unreachable(leader, true);
+                return Err(Failed::NotDelivered(error.to_string()));
+            }
+            // The leader is reachable but overloaded, so do not retry.
+            Ok(Err(error @ ForwardError::Busy { .. })) => {
+                return Err(Refusal::Overloaded(format!("overloaded: {error}")).into());
+            }
+            Ok(Err(error @ ForwardError::Unknown { .. })) => {
+                return Err(Refusal::Unknown(error.to_string()).into());
+            }
+            Err(_elapsed) => {
+                let why = format!("node {leader} had not answered after {:?}", self.request_timeout);
+                return Err(Refusal::Unknown(why).into());
+            }
+        };
+        match forward::decode_answer(answer) {
+            Ok(Ok(reply)) => Ok(reply),
+            Ok(Err(refusal)) => Err(refusal.into()),
+            Err(error) => {
+                warn!(node = %self.id(), group = %self.group, %leader, %error, "unreadable answer to a proposal");
+                Err(Refusal::Unknown(format!("the answer of node {leader} can't be read: {error}")).into())
+            }
+        }
+    }
+
+    fn propose_error(&self, refusal: Refusal) -> ProposeError {
+        match refusal {
+            // Unreachable in practice, because `route` retries these.
+            Refusal::NotLeader(_) | Refusal::Transferring(_) => {
+                ProposeError::NoLeader { waited: self.request_timeout, last: "not the leader".into() }
+            }
+            Refusal::Overloaded(what) => {
+                count(&self.counters.overloaded, 1);
+                ProposeError::Overloaded { what }
+            }
+            Refusal::TooBig { bytes, bound } => ProposeError::TooBig { bytes, bound },
+            Refusal::Other(why) => ProposeError::Refused { why },
+            Refusal::Stopped(stopped) => ProposeError::Stopped(stopped),
+            Refusal::Unknown(why) => ProposeError::Unknown { why },
+        }
+    }
+}
+
+/// Why one attempt to propose failed.
+enum Failed {
+    /// The target rejected the command, or its outcome is unknown.
+    Refused(Refusal),
+    /// The target was unreachable.
+    NotDelivered(String),
+}
+
+impl From<Refusal> for Failed {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
+}
+
+fn read_reply<R: TryFrom<Bytes, Error: std::fmt::Display>>(reply: Bytes) -> Result<R, ProposeError> {
+    R::try_from(reply).map_err(|error| ProposeError::Reply { why: error.to_string() })
+}

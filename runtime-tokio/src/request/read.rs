@@ -1,0 +1,118 @@
+//! Submits reads to the driver, and retries them across leader changes.
+
+use quorate_core::{Snapshot, StateMachine};
+use tokio::{
+    sync::oneshot,
+    time::{self, Instant, timeout_at},
+};
+
+use super::{
+    Shared,
+    inbox::Inbox,
+    pending::{ClosureRead, ReadOutcome},
+    permit::Permit,
+    retry::Attempts,
+};
+use crate::types::{
+    consistency::Consistency,
+    error::{ReadError, Refusal},
+};
+
+impl<S: StateMachine> Shared<S> {
+    /// Implements [`Node::read_with`](crate::Node::read_with), or [`Node::glance`](crate::Node::glance) if
+    /// `inline` is set. `read` also receives the state machine's position in the log.
+    pub(crate) async fn read<F, R>(
+        &self,
+        mut read: F,
+        consistency: Consistency,
+        inline: bool,
+    ) -> Result<R, ReadError>
+    where
+        F: FnOnce(&S, &Snapshot) -> R + Send + 'static,
+        R: Send + 'static,
+    {
+        let mut attempts = Attempts::new(self.request_timeout);
+        let begun = Instant::now();
+        let no_leader =
+            |last: &str| ReadError::NoLeader { waited: self.request_timeout, last: last.to_owned() };
+        loop {
+            let bound = self.inbox.limits().pending;
+            let Some(permit) = Permit::take(&self.reads, 1, bound) else {
+                self.overloaded();
+                let what = format!("overloaded: pending reads would pass their bound of {bound}");
+                return Err(ReadError::Overloaded { what });
+            };
+            // Declared before the channel, so that it is dropped after it: the driver must find the channel
+            // closed when it hears of the cancellation.
+            let mut cancel = CancelOnDrop((consistency != Consistency::Stale).then_some(&self.inbox));
+            let (answer, outcome) = oneshot::channel();
+            self.inbox
+                .read(Box::new(ClosureRead { read, answer, permit: Some(permit), inline }), consistency);
+            let outcome = timeout_at(attempts.deadline, outcome).await;
+            if outcome.is_ok() {
+                cancel.0 = None;
+            }
+            let refusal = match outcome {
+                Ok(Ok(ReadOutcome::Done(result))) => {
+                    self.meter.read_completed(begun.elapsed());
+                    return Ok(result);
+                }
+                Ok(Ok(ReadOutcome::Panicked(message))) => return Err(ReadError::Panicked { message }),
+                Ok(Ok(ReadOutcome::Refused(unread, refusal))) => {
+                    read = unread;
+                    refusal
+                }
+                Ok(Err(_dropped)) => return Err(ReadError::Stopped(self.why())),
+                Err(_elapsed) if consistency == Consistency::Stale => {
+                    return Err(ReadError::Behind { waited: self.request_timeout });
+                }
+                Err(_elapsed) => return Err(no_leader("no quorum, or a state machine that lags")),
+            };
+            match refusal {
+                // A read has no effects, so it is always safe to retry.
+                Refusal::NotLeader(_) | Refusal::Transferring(_) | Refusal::Unknown(_) => {}
+                Refusal::Overloaded(what) => {
+                    self.overloaded();
+                    return Err(ReadError::Overloaded { what });
+                }
+                Refusal::Stopped(stopped) => return Err(ReadError::Stopped(stopped)),
+                Refusal::TooBig { .. } => return Err(ReadError::Refused { why: "too big".into() }),
+                Refusal::Other(why) => return Err(ReadError::Refused { why }),
+            }
+            if !attempts.backoff(false, &self.leader_changed).await {
+                return Err(no_leader("no leader is known"));
+            }
+        }
+    }
+
+    /// Runs a stale read for the node itself. It does not count against `max_pending`, and waits for `factor`
+    /// times the request timeout.
+    pub(crate) async fn read_internal<F, R>(&self, factor: u32, read: F) -> Result<R, ReadError>
+    where
+        F: FnOnce(&S, &Snapshot) -> R + Send + 'static,
+        R: Send + 'static,
+    {
+        let (answer, outcome) = oneshot::channel();
+        self.inbox
+            .read(Box::new(ClosureRead { read, answer, permit: None, inline: false }), Consistency::Stale);
+        let waited = self.request_timeout.saturating_mul(factor);
+        match time::timeout(waited, outcome).await {
+            Ok(Ok(ReadOutcome::Done(result))) => Ok(result),
+            Ok(Ok(ReadOutcome::Panicked(message))) => Err(ReadError::Panicked { message }),
+            Ok(Ok(ReadOutcome::Refused(..)) | Err(_)) => Err(ReadError::Stopped(self.why())),
+            Err(_elapsed) => Err(ReadError::Behind { waited }),
+        }
+    }
+}
+
+/// Tells the driver when a caller abandons a read, because the index that the read waits for may never
+/// arrive.
+struct CancelOnDrop<'a, S: StateMachine>(Option<&'a Inbox<S>>);
+
+impl<S: StateMachine> Drop for CancelOnDrop<'_, S> {
+    fn drop(&mut self) {
+        if let Some(inbox) = self.0 {
+            inbox.cancel_read();
+        }
+    }
+}

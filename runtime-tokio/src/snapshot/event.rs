@@ -1,0 +1,28 @@
+//! The notifications that snapshot tasks send to the driver.
+
+use quorate_core::{Index, LogId, SendId};
+
+use crate::types::error::SnapshotError;
+
+/// The outcome of background work on a snapshot.
+pub(crate) enum SnapshotEvent {
+    /// An attempt to take a snapshot has ended.
+    Taken(Result<Taken, SnapshotError>),
+    /// A transfer has ended. `arrived` is the last index of the snapshot that the peer now has.
+    Sent { id: SendId, arrived: Option<Index> },
+    /// The state machine was restored from an installed snapshot.
+    Restored { at: Index, bytes: u64 },
+    /// A snapshot was quarantined, or the node started without one.
+    Damaged,
+    /// The node started from before a damaged snapshot, and should take a new one soon.
+    FellBack,
+    /// A scrub has finished.
+    Scrubbed,
+}
+
+/// A durable snapshot.
+pub(crate) struct Taken {
+    pub(crate) last: LogId,
+    /// `None` if the snapshot already existed.
+    pub(crate) bytes: Option<u64>,
+}
