@@ -1,25 +1,26 @@
 //! Nodes end to end, over stores and networks in memory.
 
-mod astray;
-mod brief;
+mod admin;
+mod cancelled_reads;
 mod cluster;
 mod compaction;
-mod control;
+mod deferred_cleanup;
+mod divergence;
 mod failure;
 mod feed;
-mod given_up;
+mod freeze;
 mod groups;
 mod health;
-mod load;
+mod inline;
 mod metrics;
-mod opening;
+mod overload;
 mod own_storage;
 mod pause;
+mod quiescence;
 mod record;
+mod reexports;
 mod sessions;
 mod single;
-mod sleep;
-mod snapshot;
 mod snapshots;
+mod startup;
 mod support;
-mod tidy;

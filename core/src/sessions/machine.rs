@@ -1,0 +1,186 @@
+//! The [`Sessions`] wrapper around a state machine.
+
+use alloc::boxed::Box;
+
+use bytes::Bytes;
+
+use super::{
+    table::{Limits, LimitsError, Lookup, Table, mix},
+    wire::{Command, Reply},
+};
+use crate::{Entry, Frozen, LogId, Membership, Sink, Source, StateError, StateMachine};
+
+/// Wraps a state machine so that each retried command is applied once. See the [module](super).
+///
+/// Differs from the dissertation: a client may have up to [`Limits::outstanding`] commands in flight, in any
+/// order. Every reply is therefore cached until the client acknowledges it, not just the last one.
+#[derive(Clone, Debug)]
+pub struct Sessions<M> {
+    machine: M,
+    table: Table,
+}
+
+/// An error from [`Sessions::new`].
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum SessionsError {
+    /// The state machine is durable. It could get ahead of the in-memory session table and apply a retry
+    /// again.
+    #[error(
+        "the state machine keeps its state in storage of its own (applied up to {applied}): the table of \
+         sessions, which is in memory, would be behind it"
+    )]
+    Durable {
+        /// The last entry that it reports as applied.
+        applied: LogId,
+    },
+    /// The limits are invalid.
+    #[error(transparent)]
+    Limits(#[from] LimitsError),
+}
+
+impl<M: StateMachine> Sessions<M> {
+    /// Wraps a fresh state machine. No sessions are open yet.
+    ///
+    /// # Errors
+    /// If the state machine is durable, or a limit is out of range.
+    pub fn new(machine: M, limits: Limits) -> Result<Self, SessionsError> {
+        limits.validate()?;
+        let sessions = Self { machine, table: Table::new(limits) };
+        sessions.check_memory()?;
+        Ok(sessions)
+    }
+
+    fn check_memory(&self) -> Result<(), SessionsError> {
+        match self.machine.applied() {
+            LogId::ZERO => Ok(()),
+            applied => Err(SessionsError::Durable { applied }),
+        }
+    }
+}
+
+impl<M> Sessions<M> {
+    /// Returns the wrapped state machine.
+    #[must_use]
+    pub const fn machine(&self) -> &M {
+        &self.machine
+    }
+
+    /// Returns the number of open sessions.
+    #[must_use]
+    pub fn open(&self) -> usize {
+        self.table.len()
+    }
+
+    /// Returns the current limits.
+    #[must_use]
+    pub const fn limits(&self) -> &Limits {
+        self.table.limits()
+    }
+}
+
+impl<M: StateMachine> StateMachine for Sessions<M> {
+    type Command = Command;
+    type Reply = Reply;
+
+    fn apply(&mut self, entry: &Entry) -> Reply {
+        let index = entry.id.index.0;
+        let Ok(command) = Command::try_from(entry.payload.clone()) else { return Reply::Malformed };
+        match command {
+            Command::Register { time } => {
+                self.table.advance(time);
+                let session = self.table.register(index);
+                Reply::Registered { session, outstanding: self.table.limits().outstanding }
+            }
+            Command::Expire { session, time } => {
+                self.table.advance(time);
+                self.table.end(session);
+                Reply::Expired
+            }
+            Command::Apply { session, seq, acknowledged, time, command } => {
+                self.table.advance(time);
+                match self.table.find(index, session, seq, acknowledged) {
+                    Lookup::UnknownSession => Reply::UnknownSession,
+                    Lookup::Stale => Reply::Stale,
+                    Lookup::TooFarAhead => Reply::TooFarAhead,
+                    Lookup::Full => Reply::Full,
+                    Lookup::Duplicate(reply) => Reply::Applied(reply),
+                    Lookup::New => {
+                        let entry = Entry { payload: command, ..*entry };
+                        let reply: Bytes = self.machine.apply(&entry).into();
+                        self.table.record(session, seq, reply.clone());
+                        Reply::Applied(reply)
+                    }
+                }
+            }
+            Command::Configure(limits) => {
+                self.table.configure(limits);
+                Reply::Configured
+            }
+        }
+    }
+
+    fn is_brief(&self, entry: &Entry) -> bool {
+        // One command can expire many sessions and free all their replies.
+        if self.table.limits().idle.is_some() {
+            return false;
+        }
+        match Command::try_from(entry.payload.clone()) {
+            Ok(Command::Apply { command, .. }) => {
+                self.machine.is_brief(&Entry { payload: command, ..*entry })
+            }
+            Ok(_) | Err(_) => false,
+        }
+    }
+
+    fn membership(&mut self, id: LogId, membership: &Membership) {
+        self.machine.membership(id, membership);
+    }
+
+    fn applied(&self) -> LogId {
+        self.machine.applied()
+    }
+
+    fn flush(&mut self) -> Result<(), StateError> {
+        self.machine.flush()?;
+        // Fail now: at the next start, the table's contents would already be lost.
+        Ok(self.check_memory()?)
+    }
+
+    fn is_tidy(&self) -> bool {
+        self.machine.is_tidy()
+    }
+
+    fn tidy(&mut self) {
+        self.machine.tidy();
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        self.machine.state_hash().map(|machine| mix(&[machine, self.table.hash()]))
+    }
+
+    /// Copies the table: about 200 bytes per session, plus references to its replies.
+    fn freeze(&self) -> Option<Box<dyn Frozen>> {
+        let machine = self.machine.freeze()?;
+        Some(Box::new(FrozenSessions { table: self.table.clone(), machine }))
+    }
+
+    fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
+        let table = Table::read(state)?;
+        self.machine.restore(state)?;
+        self.table = table;
+        Ok(())
+    }
+}
+
+/// Writes the table before the wrapped state. Without it, a restored replica would apply a retry again.
+struct FrozenSessions {
+    table: Table,
+    machine: Box<dyn Frozen>,
+}
+
+impl Frozen for FrozenSessions {
+    fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
+        self.table.write(out)?;
+        self.machine.write(out)
+    }
+}

@@ -1,0 +1,510 @@
+//! The apply worker. It owns the state machine, applies committed entries, answers proposers and runs reads.
+//!
+//! It runs on a blocking thread, because the state machine is user code: on a tokio worker, a slow call would
+//! delay heartbeats. Work that is marked as brief runs inline on the driver task if the queue is empty, since
+//! waking a thread would take longer than the work.
+
+use std::{
+    any::Any,
+    collections::VecDeque,
+    iter::Peekable,
+    ops::ControlFlow,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+    vec,
+};
+
+use quorate_core::{
+    Entry, EntryKind, Few, Index, Instant, LogId, Membership, Recovered, Run, Snapshot, Source, StateError,
+    StateMachine, Term,
+};
+use tokio::sync::oneshot;
+
+use crate::{
+    divergence::DivergenceDetector,
+    exec::{serial::Worker, thread::Alive},
+    request::{
+        Shared,
+        pending::{PendingRead, Responder},
+    },
+    snapshot::{AnyReader, AnySnapshots, AnySource, SnapshotEvent},
+    telemetry::metrics::{SnapshotKind, SnapshotMeter},
+    types::{
+        error::{StartError, StopReason, chain, panic_message},
+        status::count,
+    },
+};
+
+/// A job for the state machine. Jobs run in order. The core's `max_applying_bytes` and the limit on pending
+/// reads bound the queue.
+pub(crate) enum Job<S: StateMachine> {
+    /// Ask the state machine what it has applied durably. This is the first job.
+    Applied(oneshot::Sender<Result<LogId, StateError>>),
+    /// Restore the state machine if needed. This is the second job.
+    Start(Box<Start>),
+    /// Apply entries.
+    Apply {
+        /// Committed entries.
+        entries: Few<Run>,
+        /// The proposers, in index order.
+        waiting: Vec<(Index, Responder<S::Reply>)>,
+        /// When the driver queued the job.
+        submitted: Instant,
+    },
+    /// Replace the state with a snapshot from the leader.
+    Restore {
+        snapshot: Box<Snapshot>,
+        /// The snapshot, opened in advance because a newer one may replace it in the store before this job
+        /// runs.
+        opened: Option<Box<dyn AnyReader>>,
+        /// The store to open it from otherwise.
+        store: Arc<dyn AnySnapshots>,
+    },
+    /// Run a read, after all earlier jobs.
+    Read(Box<dyn PendingRead<S>>),
+    /// Run one step of deferred cleanup. The driver queues it, so it runs behind the work that has arrived
+    /// since.
+    Cleanup,
+}
+
+/// What the state machine starts from, and the channel for the position that it reaches.
+pub(crate) struct Start {
+    pub(crate) recovered: Recovered,
+    /// The bytes of the snapshot that `recovered` names.
+    pub(crate) snapshot: Option<Box<dyn AnyReader>>,
+    pub(crate) answer: oneshot::Sender<Result<Snapshot, StartError>>,
+}
+
+/// The proposers that are still unanswered, in index order.
+type Waiting<R> = Peekable<vec::IntoIter<(Index, Responder<R>)>>;
+
+/// Owns the state machine. `at` is its last applied entry and the membership at that entry.
+pub(crate) struct Applier<S: StateMachine> {
+    machine: S,
+    at: Snapshot,
+    shared: Arc<Shared<S>>,
+    /// Set by the driver to abandon the queued jobs.
+    quit: Arc<AtomicBool>,
+    /// Completed jobs that have not been reported to the driver.
+    unreported: u32,
+    /// A [`Job::Cleanup`] has been requested and has not run yet.
+    cleanup_queued: bool,
+    _alive: Alive,
+}
+
+/// While the queue is not empty, progress is reported after this many jobs.
+const REPORT_EVERY: u32 = 64;
+
+impl<S: StateMachine> Worker<Job<S>> for Applier<S> {
+    fn work(&mut self, jobs: &mut VecDeque<Job<S>>) -> ControlFlow<()> {
+        // Calls with a waiting caller catch their own panics. This catches the rest: cleanup, the store's
+        // snapshots, and the destructors of reads and their results.
+        let done = catch_unwind(AssertUnwindSafe(|| self.run_jobs(jobs)));
+        done.unwrap_or_else(|panic| {
+            let message = panic_message(&*panic).into();
+            self.shared.inbox.stop(StopReason::Panicked { at: self.at.last, message });
+            ControlFlow::Break(())
+        })
+    }
+
+    fn can_run_inline(&self, job: &Job<S>) -> bool {
+        match job {
+            Job::Apply { entries, .. } => self.are_inline(entries),
+            Job::Read(read) => read.is_inline(),
+            Job::Applied(_) | Job::Start(_) | Job::Restore { .. } | Job::Cleanup => false,
+        }
+    }
+}
+
+impl<S: StateMachine> Applier<S> {
+    fn are_inline(&self, runs: &Few<Run>) -> bool {
+        let detector = self.shared.detector.get();
+        let inline = |entry: &Entry| {
+            // Hashing the state may be slow.
+            let hashed = detector.is_some_and(|detector| detector.is_due(entry.id.index));
+            match entry.kind {
+                EntryKind::Noop => !hashed,
+                EntryKind::Command => !hashed && self.machine.is_brief(entry),
+                EntryKind::Membership => false,
+            }
+        };
+        runs.iter().flat_map(Run::entries).all(|entry| inline(&entry))
+    }
+
+    pub(crate) const fn new(
+        machine: S,
+        at: Snapshot,
+        shared: Arc<Shared<S>>,
+        quit: Arc<AtomicBool>,
+        alive: Alive,
+    ) -> Self {
+        Self { machine, at, shared, quit, unreported: 0, cleanup_queued: false, _alive: alive }
+    }
+
+    fn run_jobs(&mut self, jobs: &mut VecDeque<Job<S>>) -> ControlFlow<()> {
+        // Pop one at a time. After a panic the remaining jobs are dropped only once the stop reason is set,
+        // so their callers see it.
+        while let Some(job) = jobs.pop_front() {
+            match job {
+                Job::Applied(answer) => {
+                    let applied = catch_unwind(AssertUnwindSafe(|| self.machine.applied()));
+                    let applied = applied.inspect(|applied| self.at.last = *applied);
+                    let _gone = answer.send(applied.map_err(|panic| panicked(&*panic)));
+                }
+                Job::Start(start) => self.start(*start)?,
+                Job::Read(read) => read.run(&self.machine, &self.at),
+                Job::Apply { entries, waiting, submitted } => self.apply(&entries, waiting, submitted)?,
+                Job::Restore { snapshot, opened, store } => self.restore(*snapshot, opened, &*store)?,
+                Job::Cleanup => {
+                    self.cleanup_queued = false;
+                    // A command or a restore may have done the cleanup already.
+                    if !self.machine.is_tidy() {
+                        self.machine.tidy();
+                    }
+                }
+            }
+        }
+        // One report covers all jobs. It only frees capacity, so it is not urgent.
+        self.report()?;
+        if !self.cleanup_queued && !self.machine.is_tidy() {
+            self.cleanup_queued = true;
+            self.shared.inbox.request_cleanup();
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn start(&mut self, Start { recovered, snapshot, answer }: Start) -> ControlFlow<()> {
+        let started = self.start_from(&recovered, snapshot);
+        let go_on = started.is_ok();
+        if let Ok(at) = &started {
+            self.at = at.clone();
+            self.shared.recent.restored(at.last);
+        }
+        if answer.send(started).is_ok() && go_on { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    }
+
+    /// Brings the state machine to a position from which the log continues, and returns that position.
+    fn start_from(
+        &mut self,
+        recovered: &Recovered,
+        snapshot: Option<Box<dyn AnyReader>>,
+    ) -> Result<Snapshot, StartError> {
+        let at = recovered.snapshot.as_ref().map_or(recovered.base, |snapshot| snapshot.last);
+        let failed = |source: StateError| StartError::Restore { at, source };
+        // Set by `Job::Applied`.
+        let applied = self.at.last;
+        let begins_in_log = applied.index > Index(0) && applied.index >= recovered.base.index;
+        if begins_in_log {
+            if term_at(recovered, applied.index) != Some(applied.term) {
+                let last = LogId::new(
+                    recovered.terms.last().map_or(recovered.base.term, |start| start.term),
+                    recovered.last,
+                );
+                return Err(StartError::Foreign { applied, last });
+            }
+            let before = recovered.memberships.iter().rev().find(|(index, _)| *index <= applied.index);
+            let membership = before.map_or(&recovered.base_membership, |(_, membership)| membership);
+            return Ok(Snapshot { last: applied, membership: membership.clone() });
+        }
+        if let Some(reader) = snapshot {
+            let source = Box::new(AnySource::new(reader));
+            let meter = self.shared.meter.snapshot(SnapshotKind::Restored, None);
+            self.restore_from(Metered { source, meter }).map_err(failed)?;
+        }
+        // Without a snapshot, the log is complete from its base.
+        let start = || Snapshot { last: recovered.base, membership: recovered.base_membership.clone() };
+        Ok(recovered.snapshot.clone().unwrap_or_else(start))
+    }
+
+    fn apply(
+        &mut self,
+        entries: &Few<Run>,
+        waiting: Vec<(Index, Responder<S::Reply>)>,
+        submitted: Instant,
+    ) -> ControlFlow<()> {
+        let newest = waiting.iter().filter_map(|(_, answer)| answer.arrival).max();
+        // After a panic, these are dropped only once the stop reason is set, so their callers see it.
+        let mut waiting = waiting.into_iter().peekable();
+        let Self { machine, at, quit, shared, .. } = self;
+        let detector = shared.detector.get();
+        // After a panic, the state machine is never used again.
+        match catch_unwind(AssertUnwindSafe(|| apply(machine, entries, &mut waiting, quit, at, detector))) {
+            Ok(Some(applied)) => {
+                if let Some(newest) = newest {
+                    shared.admission.answered(newest);
+                }
+                let after = Duration::from_micros(self.shared.host.clock.now().since(submitted));
+                self.shared.recent.push(entries);
+                self.shared.meter.applied(after, applied);
+                count(&self.shared.counters.applied, applied);
+            }
+            Ok(None) => return ControlFlow::Break(()),
+            Err(panic) => {
+                let message = panic_message(&*panic).into();
+                self.shared.inbox.stop(StopReason::Panicked { at: self.at.last, message });
+                return ControlFlow::Break(());
+            }
+        }
+        self.unreported += 1;
+        if self.unreported == REPORT_EVERY { self.report() } else { ControlFlow::Continue(()) }
+    }
+
+    /// Replaces the state with a snapshot from the leader.
+    fn restore(
+        &mut self,
+        snapshot: Snapshot,
+        opened: Option<Box<dyn AnyReader>>,
+        store: &dyn AnySnapshots,
+    ) -> ControlFlow<()> {
+        if self.quit.load(Relaxed) {
+            return ControlFlow::Break(());
+        }
+        let (group, at) = (self.shared.group, snapshot.last);
+        let restored = match opened.map_or_else(|| store.open(group, at), |reader| Ok(Some(reader))) {
+            Ok(Some(reader)) => {
+                let bytes = reader.info().bytes;
+                let meter = self.shared.meter.snapshot(SnapshotKind::Restored, Some(bytes));
+                let source = Box::new(AnySource::new(reader));
+                self.restore_from(Metered { source, meter }).map(|()| bytes)
+            }
+            Ok(None) => Err("the store does not have it".into()),
+            Err(error) => Err(error),
+        };
+        match restored {
+            Ok(bytes) => {
+                self.at = snapshot;
+                self.shared.recent.restored(at);
+                if let Some(detector) = self.shared.detector.get() {
+                    detector.restored(at.index, self.at.membership.members());
+                }
+                self.unreported += 1;
+                self.shared.inbox.snapshot_event(SnapshotEvent::Restored { at: at.index, bytes });
+                self.report()
+            }
+            Err(error) => {
+                // The state may be partly restored, so it is never used again.
+                let message = chain(&*error).into();
+                self.shared.inbox.stop(StopReason::Restore { at, message });
+                ControlFlow::Break(())
+            }
+        }
+    }
+
+    /// Restores the state machine on a low-priority thread.
+    fn restore_from(&mut self, mut snapshot: Metered) -> Result<(), StateError> {
+        let Self { machine, shared, .. } = self;
+        let name = format!("quorate-{}-restore", shared.id());
+        shared.host.scheduler.runner.at_low_priority(&name, || {
+            let restore = AssertUnwindSafe(|| machine.restore(&mut snapshot));
+            catch_unwind(restore).unwrap_or_else(|panic| Err(panicked(&*panic)))
+        })?;
+        snapshot.meter.done();
+        Ok(())
+    }
+
+    /// Flushes the state machine and reports its applied index to the driver.
+    fn report(&mut self) -> ControlFlow<()> {
+        if self.unreported == 0 {
+            return ControlFlow::Continue(());
+        }
+        self.unreported = 0;
+        let machine = &mut self.machine;
+        let flushed =
+            catch_unwind(AssertUnwindSafe(|| machine.flush())).unwrap_or_else(|panic| Err(panicked(&*panic)));
+        match flushed {
+            Ok(()) => {
+                self.shared.inbox.applied(self.at.last.index);
+                ControlFlow::Continue(())
+            }
+            Err(error) => {
+                let message = chain(&*error).into();
+                self.shared.inbox.stop(StopReason::StateMachine { at: self.at.last, message });
+                ControlFlow::Break(())
+            }
+        }
+    }
+}
+
+/// Counts the bytes that are read from a snapshot.
+struct Metered {
+    source: Box<dyn Source + Send>,
+    meter: SnapshotMeter,
+}
+
+impl Source for Metered {
+    fn read(&mut self, out: &mut [u8]) -> Result<usize, StateError> {
+        self.source.read(out).inspect(|read| self.meter.add(*read))
+    }
+}
+
+fn panicked(panic: &(dyn Any + Send)) -> StateError {
+    format!("it panicked: {}", panic_message(panic)).into()
+}
+
+/// Returns the term of a recovered entry.
+fn term_at(recovered: &Recovered, index: Index) -> Option<Term> {
+    if index == recovered.base.index {
+        return Some(recovered.base.term);
+    }
+    let before = recovered.terms.iter().rev().find(|start| start.first <= index);
+    before.filter(|_| index <= recovered.last).map(|start| start.term)
+}
+
+/// Applies `runs`. Returns the number of entries, or `None` if `quit` was set.
+fn apply<S: StateMachine>(
+    machine: &mut S,
+    runs: &Few<Run>,
+    waiting: &mut Waiting<S::Reply>,
+    quit: &AtomicBool,
+    at: &mut Snapshot,
+    detector: Option<&Arc<DivergenceDetector>>,
+) -> Option<usize> {
+    let mut applied = 0;
+    for entry in runs.iter().flat_map(Run::entries) {
+        if quit.load(Relaxed) {
+            return None;
+        }
+        at.last = entry.id;
+        applied += 1;
+        let mut one = |has_waiter| apply_one(machine, &entry, &mut at.membership, has_waiter);
+        let reply = match waiting.peek() {
+            Some((index, answer)) if *index == entry.id.index => answer.stages.within(|| one(true)),
+            Some(_) | None => one(false),
+        };
+        if let Some(reply) = reply
+            && let Some((_, answer)) = waiting.next_if(|(index, _)| *index == entry.id.index)
+        {
+            answer.send(Ok(reply));
+        }
+        if let Some(detector) = detector {
+            compare(machine, &entry, &at.membership, detector);
+        }
+    }
+    Some(applied)
+}
+
+/// Passes the state hash to the divergence detector if one is due at this index.
+fn compare<S: StateMachine>(
+    machine: &S,
+    applied: &Entry,
+    current: &Membership,
+    detector: &Arc<DivergenceDetector>,
+) {
+    if applied.kind == EntryKind::Membership {
+        detector.members(current.members());
+    }
+    let index = applied.id.index;
+    if detector.is_due(index)
+        && let Some(hash) = machine.state_hash()
+    {
+        detector.own(index, hash);
+    }
+}
+
+/// Applies one entry. Returns a reply only for a command that a proposer waits for.
+fn apply_one<S: StateMachine>(
+    machine: &mut S,
+    entry: &Entry,
+    current: &mut Membership,
+    has_waiter: bool,
+) -> Option<S::Reply> {
+    match entry.kind {
+        EntryKind::Noop => {}
+        EntryKind::Command if has_waiter => return Some(machine.apply(entry)),
+        EntryKind::Command => machine.apply_unheard(entry),
+        EntryKind::Membership => {
+            // Membership entries were validated when the run was built.
+            if let Ok(membership) = Membership::decode(&entry.payload) {
+                machine.membership(entry.id, &membership);
+                *current = membership;
+            }
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use quorate_core::NodeId;
+
+    use crate::telemetry::trace::Stages;
+
+    /// Records every call.
+    #[derive(Default)]
+    struct Log(Vec<String>);
+
+    impl StateMachine for Log {
+        type Command = Bytes;
+        type Reply = Bytes;
+
+        fn apply(&mut self, entry: &Entry) -> Bytes {
+            self.0.push(format!("{:?} at {}", entry.payload, entry.id));
+            Bytes::from(self.0.len().to_string())
+        }
+
+        fn apply_unheard(&mut self, entry: &Entry) {
+            self.0.push(format!("{:?} for nobody", entry.payload));
+        }
+
+        fn membership(&mut self, id: LogId, membership: &Membership) {
+            self.0.push(format!("{:?} at {id}", membership.voters()));
+        }
+    }
+
+    fn start() -> Snapshot {
+        Snapshot { last: LogId::ZERO, membership: Membership::of_voters([NodeId(1)]) }
+    }
+
+    fn runs() -> Few<Run> {
+        let membership = Membership::of_voters([NodeId(1), NodeId(2)]);
+        [
+            Run::noop(Term(1), Index(1)),
+            Run::commands(Term(1), Index(2), &["a", "b", "c"]).unwrap(),
+            Run::membership(Term(2), Index(5), &membership),
+            Run::commands(Term(2), Index(6), &["d"]).unwrap(),
+        ]
+        .into_iter()
+        .collect()
+    }
+
+    #[test]
+    fn applies_each_kind_in_order_and_answers_whom_it_concerns() {
+        let mut log = Log::default();
+        let (waiting, mut answers): (Vec<_>, Vec<_>) = [3, 4, 6]
+            .map(|index| {
+                let (answer, outcome) = oneshot::channel();
+                ((Index(index), Responder::new(answer, Stages::none())), outcome)
+            })
+            .into_iter()
+            .unzip();
+        let gone = answers.remove(1);
+        drop(gone);
+        let mut at = start();
+        let mut waiting = waiting.into_iter().peekable();
+        let applied = apply(&mut log, &runs(), &mut waiting, &AtomicBool::new(false), &mut at, None);
+        let (last, membership) =
+            (LogId::new(Term(2), Index(6)), Membership::of_voters([NodeId(1), NodeId(2)]));
+        assert_eq!((applied, at), (Some(6), Snapshot { last, membership }));
+        assert_eq!(
+            log.0,
+            ["b\"a\" for nobody", "b\"b\" at 3@T1", "b\"c\" at 4@T1", "[n1, n2] at 5@T2", "b\"d\" at 6@T2"]
+        );
+        let replies: Vec<_> = answers.into_iter().map(|mut answer| answer.try_recv()).collect();
+        assert_eq!(replies, [Ok(Ok(Bytes::from("2"))), Ok(Ok(Bytes::from("5")))]);
+    }
+
+    #[test]
+    fn stops_between_two_entries_when_told_to() {
+        let mut log = Log::default();
+        let mut at = start();
+        let mut nobody = Vec::new().into_iter().peekable();
+        assert_eq!(apply(&mut log, &runs(), &mut nobody, &AtomicBool::new(true), &mut at, None), None);
+        assert_eq!((log.0, at), (Vec::new(), start()));
+    }
+}

@@ -1,0 +1,135 @@
+//! Detects a leader whose store has stalled, so that another node can take over.
+//!
+//! A leader sends appends without waiting for its own disk, so its followers would keep committing and never
+//! start an election. But the leader can make nothing durable, and whatever depends on that would wait forever.
+
+use std::time::Duration;
+
+use quorate_core::{Instant, Membership, RoleKind, WriteSeq};
+
+/// Tracks whether outstanding writes make progress.
+#[derive(Debug)]
+pub(super) struct DiskHealth {
+    /// How long a leader's store may make no progress, in µs.
+    timeout: u64,
+    /// The newest write that was sent to the store.
+    sent: WriteSeq,
+    /// Since when writes have been outstanding without progress.
+    since: Option<Instant>,
+    response: Response,
+}
+
+/// How the current stall has been handled.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Response {
+    None,
+    Transferring,
+    /// The node has stepped down, or is the only voter.
+    Done,
+}
+
+impl DiskHealth {
+    pub(super) fn new(timeout: Duration) -> Self {
+        let timeout = u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX);
+        Self { timeout, sent: WriteSeq(0), since: None, response: Response::None }
+    }
+
+    /// Records that a write was sent to the store.
+    pub(super) fn sent(&mut self, seq: WriteSeq, now: Instant) {
+        self.sent = seq;
+        self.since.get_or_insert(now);
+    }
+
+    /// Records that all writes up to `seq` are durable. Returns the wait in µs, if writes were outstanding.
+    pub(super) fn persisted(&mut self, seq: WriteSeq, now: Instant) -> Option<u64> {
+        self.response = Response::None;
+        let before = std::mem::replace(&mut self.since, (seq < self.sent).then_some(now));
+        before.map(|since| now.since(since))
+    }
+
+    /// Returns when the store will count as stalled.
+    pub(super) fn deadline(&self, role: RoleKind) -> Option<Instant> {
+        let watching = self.response == Response::None && role == RoleKind::Leader;
+        self.since.filter(|_| watching).map(|since| since.plus(self.timeout))
+    }
+
+    /// Returns the length of the stall if the caller must transfer leadership now. Reports each stall once.
+    pub(super) fn poll(&mut self, now: Instant, role: RoleKind, membership: &Membership) -> Option<Duration> {
+        self.deadline(role).filter(|deadline| *deadline <= now)?;
+        if membership.voters().len() < 2 {
+            self.response = Response::Done;
+            return None;
+        }
+        self.response = Response::Transferring;
+        self.since.map(|since| Duration::from_micros(now.since(since)))
+    }
+
+    /// Records that a transfer has ended or could not start. Returns `true` if the caller must step down.
+    pub(super) fn transfer_ended(&mut self, role: RoleKind) -> bool {
+        let failed = self.response == Response::Transferring && role == RoleKind::Leader;
+        if failed {
+            self.response = Response::Done;
+        }
+        failed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::{
+        NodeId,
+        RoleKind::{Follower, Leader},
+    };
+
+    use super::*;
+
+    /// Two writes have been outstanding since time 0, with a timeout of 100 µs.
+    fn writing() -> DiskHealth {
+        let mut disk = DiskHealth::new(Duration::from_micros(100));
+        disk.sent(WriteSeq(1), Instant(0));
+        disk.sent(WriteSeq(2), Instant(10));
+        disk
+    }
+
+    fn voters(count: u64) -> Membership {
+        Membership::of_voters((1..=count).map(NodeId))
+    }
+
+    #[test]
+    fn progress_restarts_the_timeout() {
+        let mut disk = writing();
+        assert_eq!(disk.deadline(Leader), Some(Instant(100)));
+        assert_eq!(disk.persisted(WriteSeq(1), Instant(60)), Some(60));
+        assert_eq!(disk.deadline(Leader), Some(Instant(160)));
+        assert_eq!(disk.persisted(WriteSeq(2), Instant(70)), Some(10));
+        assert_eq!(disk.deadline(Leader), None);
+    }
+
+    #[test]
+    fn a_stalled_leader_transfers_once_and_steps_down_if_that_fails() {
+        let mut disk = writing();
+        assert_eq!(disk.poll(Instant(99), Leader, &voters(3)), None);
+        assert!(!disk.transfer_ended(Leader), "an unrelated transfer");
+        assert_eq!(disk.poll(Instant(100), Leader, &voters(3)), Some(Duration::from_micros(100)));
+        assert_eq!(disk.poll(Instant(500), Leader, &voters(3)), None);
+        assert!(!disk.transfer_ended(Follower), "the transfer succeeded");
+        assert!(disk.transfer_ended(Leader));
+        assert!(!disk.transfer_ended(Leader));
+    }
+
+    #[test]
+    fn a_leader_stays_if_its_store_recovers_during_the_transfer() {
+        let mut disk = writing();
+        assert!(disk.poll(Instant(100), Leader, &voters(3)).is_some());
+        disk.persisted(WriteSeq(1), Instant(110));
+        assert!(!disk.transfer_ended(Leader));
+    }
+
+    #[test]
+    fn followers_and_sole_voters_do_nothing() {
+        let mut disk = writing();
+        assert_eq!(disk.poll(Instant(500), Follower, &voters(3)), None);
+        assert_eq!(disk.poll(Instant(500), Leader, &voters(1)), None);
+        assert_eq!(disk.deadline(Leader), None, "an expired deadline would make the driver spin");
+    }
+}

@@ -1,0 +1,99 @@
+//! The shutdown guard: publishes why a node stopped and releases its group.
+
+use std::sync::Arc;
+
+use quorate_core::StateMachine;
+use tracing::{error, info};
+
+use crate::{
+    host::{self, GroupSlot, Host, SlotError},
+    request::Shared,
+    types::error::{StopReason, Stopped},
+};
+
+/// Publishes the stop reason and releases the group's slot at the host, however the driver ends. That
+/// includes the runtime dropping the driver before it has run.
+pub(crate) struct ShutdownGuard<S: StateMachine> {
+    shared: Arc<Shared<S>>,
+    pub(super) why: StopReason,
+    /// Whether startup completed.
+    opened: bool,
+    /// The group's entry in the host's table.
+    slot: Option<GroupSlot>,
+    /// The host, if it was created for this node alone.
+    own: Option<Host>,
+}
+
+impl<S: StateMachine> ShutdownGuard<S> {
+    pub(crate) const fn new(shared: Arc<Shared<S>>, slot: GroupSlot, own: Option<Host>) -> Self {
+        Self { shared, why: StopReason::Died, opened: false, slot: Some(slot), own }
+    }
+
+    /// Starts routing the group's traffic to the node.
+    pub(crate) fn open(&mut self) -> Result<(), SlotError> {
+        self.slot.as_ref().ok_or(SlotError::Closed)?.open(self.shared.clone())?;
+        self.opened = true;
+        Ok(())
+    }
+
+    /// Routes the group's traffic to `handle` until the node opens.
+    pub(super) fn route_to(&self, handle: Arc<dyn host::GroupHandle>) -> Result<(), SlotError> {
+        self.slot.as_ref().ok_or(SlotError::Closed)?.open(handle)
+    }
+
+    pub(super) fn announce(&self) {
+        let stopped = Stopped { why: self.why.clone() };
+        let (node, group, why) = (self.shared.id(), self.shared.group, &self.why);
+        self.shared.inbox.close(&stopped);
+        let first = self.shared.stopped.send_if_modified(|known| {
+            let first = known.is_none();
+            let stopped = known.get_or_insert(stopped);
+            if first {
+                self.shared.recent.stop(stopped.clone());
+                if let Some(detector) = self.shared.detector.get() {
+                    detector.stop();
+                }
+            }
+            first
+        });
+        match why {
+            // A startup error is returned to the caller instead of logged.
+            _ if !first || !self.opened => {}
+            StopReason::Shutdown | StopReason::Dropped => info!(%node, %group, %why, "stopped"),
+            StopReason::Storage(_)
+            | StopReason::Restore { .. }
+            | StopReason::StateMachine { .. }
+            | StopReason::Panicked { .. }
+            | StopReason::Died => {
+                error!(%node, %group, %why, "stopped");
+            }
+        }
+    }
+
+    /// Stops writes and deliveries for this incarnation.
+    fn leave(&mut self) {
+        if let Some(slot) = self.slot.take() {
+            if let Some(queues) = self.shared.host.queues() {
+                drop(queues.writes.send(host::Job::Close { group: self.shared.group }));
+            }
+            // Free the slot last, so that the next incarnation's `Open` is queued behind the `Close`.
+            drop(slot);
+        }
+    }
+
+    /// Releases the group after its threads have ended, and closes the host if the node owns it.
+    pub(super) async fn release(mut self) {
+        self.leave();
+        if let Some(host) = self.own.take() {
+            host.shared.close().await;
+        }
+    }
+}
+
+impl<S: StateMachine> Drop for ShutdownGuard<S> {
+    fn drop(&mut self) {
+        self.announce();
+        self.leave();
+        self.shared.ended.send_replace(true);
+    }
+}

@@ -1,0 +1,539 @@
+//! Decides when a group takes a snapshot and compacts its log, and spawns the tasks that write and send
+//! snapshots.
+
+use std::{
+    cmp::Ordering::{Equal, Greater, Less},
+    collections::BTreeMap,
+    sync::Arc,
+    time::Duration,
+};
+
+use quorate_core::{
+    Event, Index, Input, Instant, Mode, NodeId, Raft, Rebase, Recovered, SendId, SendSnapshot, Snapshot,
+    StateMachine, Write, WriteSeq,
+};
+use tokio::task::AbortHandle;
+use tracing::{debug, info, warn};
+
+use super::repair::Repairs;
+use crate::{
+    exec::thread::Alive,
+    host,
+    request::{Shared, pending::SnapshotResponder},
+    snapshot::{
+        SnapshotEvent, Taken,
+        erased::AnySnapshots,
+        error::TakeError,
+        policy::LogSize,
+        scheduler::SnapshotScheduler,
+        take::{Cancel, take},
+        transfer::{
+            outgoing::{Connector, OutgoingSnapshot},
+            receive::blocking,
+        },
+    },
+    telemetry::metrics::{Meter, RepairSource},
+    types::{
+        config::SnapshotPolicy,
+        consistency::Consistency,
+        error::{ReadError, SnapshotError, Stopped},
+    },
+};
+
+/// The snapshot state of one group.
+pub(crate) struct SnapshotManager {
+    policy: SnapshotPolicy,
+    log: LogSize,
+    scheduler: Arc<SnapshotScheduler>,
+    store: Arc<dyn AnySnapshots>,
+    connector: Option<Arc<dyn Connector>>,
+    alive: Alive,
+    taking: Option<Taking>,
+    /// Callers that wait for the next snapshot to start.
+    requested: Vec<SnapshotResponder>,
+    /// The state machine cannot take snapshots, so no more automatic ones are attempted.
+    unsupported: bool,
+    sends: BTreeMap<SendId, Sending>,
+    /// Peers that have received a snapshot, with the index that they have reached. The log after it is kept
+    /// until they catch up.
+    catching_up: BTreeMap<NodeId, Index>,
+    /// More of the log may be ready for compaction.
+    check_compaction: bool,
+    /// The outstanding compaction write. The next piece waits for it, because the store would merge the two
+    /// into one long commit.
+    compacting: Option<WriteSeq>,
+    repairs: Repairs,
+    /// Take a snapshot as soon as anything was applied, whatever the policy says.
+    refresh: bool,
+}
+
+/// A snapshot in progress. Dropping it cancels the write.
+struct Taking {
+    cancel: Cancel,
+    requested: Vec<SnapshotResponder>,
+}
+
+impl Drop for Taking {
+    fn drop(&mut self) {
+        self.cancel.cancel();
+    }
+}
+
+/// A transfer in progress. Dropping it aborts the transfer.
+struct Sending {
+    to: NodeId,
+    /// The lowest index at which the sent snapshot may end. The log after it must be kept.
+    from: Index,
+    task: AbortHandle,
+}
+
+impl Drop for Sending {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl SnapshotManager {
+    pub(crate) fn new<S: StateMachine>(
+        policy: SnapshotPolicy,
+        shared: &Arc<Shared<S>>,
+        queues: &host::StoreQueues,
+        alive: Alive,
+        recovered: &Recovered,
+        snapshot_bytes: u64,
+    ) -> Self {
+        let snapshot = recovered.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.last.index);
+        Self {
+            policy,
+            log: LogSize::new(recovered.base.index, snapshot, snapshot_bytes, recovered.applied),
+            scheduler: shared.host.scheduler.clone(),
+            store: shared.monitored(queues.snapshots.clone()),
+            connector: shared.connector(),
+            alive,
+            taking: None,
+            requested: Vec::new(),
+            unsupported: false,
+            sends: BTreeMap::new(),
+            catching_up: BTreeMap::new(),
+            // The node may have stopped in the middle of a compaction.
+            check_compaction: true,
+            repairs: Repairs::default(),
+            refresh: false,
+            compacting: None,
+        }
+    }
+
+    pub(crate) const fn scrub_every(mut self, interval: Duration) -> Self {
+        self.repairs.scrub_interval = interval;
+        self
+    }
+
+    #[cfg(feature = "record")]
+    pub(crate) const fn alive(&self) -> &Alive {
+        &self.alive
+    }
+
+    pub(super) fn submitted(&mut self, last: Index, bytes: usize) {
+        self.log.submitted(last, bytes as u64);
+    }
+
+    pub(super) fn applied(&mut self, up_to: Index) {
+        self.log.applied(up_to);
+    }
+
+    pub(super) fn request(&mut self, answers: impl Iterator<Item = SnapshotResponder>) {
+        self.requested.extend(answers);
+    }
+
+    /// Records that a write was sent to the store.
+    pub(super) fn writing(&mut self, write: &Write) {
+        if matches!(write.rebase.as_deref(), Some(Rebase::Compact(_))) {
+            self.compacting = Some(write.seq());
+        }
+    }
+
+    /// Records that all writes up to `seq` are durable.
+    pub(super) fn durable(&mut self, seq: WriteSeq) {
+        if self.compacting.take_if(|write| *write <= seq).is_some() {
+            self.check_compaction = true;
+        }
+    }
+
+    pub(super) fn event(&mut self, event: &Event) {
+        match event {
+            Event::Compacted { base } => self.log.compacted(base.index),
+            Event::Installed { last } => {
+                // A snapshot in progress is older than the installed one.
+                if let Some(taking) = &self.taking {
+                    taking.cancel.cancel();
+                }
+                self.log.installed(last.index, 0);
+            }
+            // Transfers belong to one term of leadership.
+            Event::Role { .. } => {
+                self.catching_up.clear();
+                self.cancel_sends(|_| true);
+            }
+            // The core will start a new transfer if the peer needs one.
+            Event::Peer { id, mode: Mode::Probe } => self.cancel_sends(|sending| sending.to == *id),
+            // The peer has the snapshot. Its acknowledgement can arrive before the transfer task ends.
+            Event::Peer { id, mode: Mode::Replicate } => {
+                if let Some(sending) = self.sends.values().find(|sending| sending.to == *id) {
+                    self.catching_up.insert(*id, sending.from);
+                }
+                self.cancel_sends(|sending| sending.to == *id);
+            }
+            Event::Membership { membership, .. } => {
+                self.cancel_sends(|sending| !membership.contains(sending.to));
+            }
+            Event::Peer { mode: Mode::Snapshot, .. }
+            | Event::Leader { .. }
+            | Event::Truncated { .. }
+            | Event::Transfer { .. }
+            | Event::Asleep
+            | Event::Awake
+            | Event::Stopped => {}
+        }
+    }
+
+    fn cancel_sends(&mut self, which: impl Fn(&Sending) -> bool) {
+        let before = self.sends.len();
+        self.sends.retain(|_, sending| !which(sending));
+        self.check_compaction |= self.sends.len() < before;
+    }
+
+    /// Returns when the next snapshot, repair or scrub is due.
+    pub(super) fn wake_at(&self, now: Instant) -> Option<Instant> {
+        let waits = self.taking.is_none() && !self.unsupported;
+        let due = self.policy.due_at(&self.log).filter(|_| waits);
+        let due = due.map(|due| Instant(u64::try_from(due.as_micros()).unwrap_or(u64::MAX)));
+        // `poll` has already handled what is due now.
+        [due, self.repairs.repair_due(), self.repairs.scrub_due()]
+            .into_iter()
+            .flatten()
+            .filter(|due| *due > now)
+            .min()
+    }
+
+    /// Cancels all snapshot work and fails the waiting callers.
+    pub(super) fn stop(&mut self, stopped: &Stopped) {
+        self.sends.clear();
+        let taking = self.taking.take().map(|mut taking| std::mem::take(&mut taking.requested));
+        for answer in taking.into_iter().flatten().chain(self.requested.drain(..)) {
+            let _gone = answer.send(Err(stopped.clone().into()));
+        }
+    }
+
+    /// Starts a scrub or a snapshot if one is due or was requested.
+    pub(super) fn poll<S: StateMachine>(&mut self, shared: &Arc<Shared<S>>, now: Instant, applied: Index) {
+        if self.log.snapshot() > Index(0) {
+            self.repairs.poll_scrub(now, shared, &self.store);
+        }
+        if self.taking.is_some() {
+            return;
+        }
+        let elapsed = Duration::from_micros(now.0);
+        let due = !self.unsupported && self.policy.due_at(&self.log).is_some_and(|due| due <= elapsed);
+        let repair = !self.unsupported && self.repairs.repair_due().is_some_and(|due| due <= now);
+        let refresh = applied > self.log.snapshot() && std::mem::take(&mut self.refresh);
+        if due || repair || refresh || !self.requested.is_empty() {
+            self.log.attempted(elapsed, self.policy.min_pause);
+            self.take_snapshot(shared);
+        }
+    }
+
+    fn take_snapshot<S: StateMachine>(&mut self, shared: &Arc<Shared<S>>) {
+        let cancel = Cancel::default();
+        let answers = std::mem::take(&mut self.requested);
+        let requested = !answers.is_empty();
+        self.taking = Some(Taking { cancel: cancel.clone(), requested: answers });
+        let (scheduler, store, alive) = (self.scheduler.clone(), self.store.clone(), self.alive.clone());
+        let newest = Newest { index: self.log.snapshot(), suspect: self.repairs.begin() };
+        let (runtime, shared) = (&shared.host.runtime, shared.clone());
+        drop(runtime.spawn(async move {
+            let taken = freeze_and_write(&shared, requested, scheduler, store, newest, cancel, alive).await;
+            shared.inbox.snapshot_event(SnapshotEvent::Taken(taken));
+        }));
+    }
+
+    /// Records the result of taking a snapshot, and returns the callers that wait for it.
+    pub(super) fn taken<S: StateMachine>(
+        &mut self,
+        shared: &Shared<S>,
+        now: Instant,
+        taken: &Result<Taken, SnapshotError>,
+    ) -> Vec<SnapshotResponder> {
+        let (node, group) = (shared.id(), shared.group);
+        let waiting = self.taking.take().map(|mut taking| std::mem::take(&mut taking.requested));
+        if self.repairs.finish(now, taken.is_ok()) {
+            let written = matches!(taken, Ok(Taken { bytes: Some(_), .. }));
+            shared.report_repair(if written { RepairSource::Memory } else { RepairSource::Newer });
+            self.check_compaction = true;
+        }
+        match taken {
+            Ok(Taken { last, bytes: Some(bytes) }) => {
+                info!(%node, %group, at = %last, bytes, "a snapshot was taken");
+                self.log.published(last.index, *bytes);
+            }
+            Ok(Taken { bytes: None, .. }) => {}
+            Err(SnapshotError::Unsupported) => {
+                self.unsupported = true;
+                warn!(%node, %group, "the state machine takes no snapshots: the log grows for ever");
+            }
+            Err(error @ (SnapshotError::Superseded | SnapshotError::Stopped(_))) => {
+                debug!(%node, %group, %error, "no snapshot was taken");
+            }
+            Err(error) => warn!(%node, %group, %error, "no snapshot was taken"),
+        }
+        waiting.unwrap_or_default()
+    }
+
+    /// Records the end of a transfer. `arrived` is the last index of the snapshot that the peer now has.
+    pub(super) fn sent(&mut self, id: SendId, arrived: Option<Index>) {
+        if let Some((sending, at)) = self.sends.remove(&id).zip(arrived) {
+            self.catching_up.insert(sending.to, at);
+        }
+        self.check_compaction = true;
+    }
+
+    pub(super) fn restored(&mut self, at: Index, bytes: u64) {
+        self.log.restored(at, bytes);
+    }
+
+    pub(super) fn damaged(&mut self, now: Instant, meter: &Meter) {
+        self.repairs.damaged(now, meter);
+    }
+
+    pub(super) const fn fell_back(&mut self) {
+        self.refresh = true;
+    }
+
+    pub(super) fn scrubbed(&mut self) {
+        self.repairs.scrubbed();
+    }
+
+    /// Returns whether something has changed that may allow more compaction, and clears that flag.
+    pub(super) fn take_compaction_check(&mut self, raft: &Raft) -> bool {
+        std::mem::take(&mut self.check_compaction) || self.follower_caught_up(raft)
+    }
+
+    /// Returns the input that tells the core of the newest snapshot and removes the next piece of the log.
+    pub(super) fn next_compaction(&mut self, raft: &Raft, applied: Index) -> Option<Input> {
+        if self.compacting.is_some() || self.log.snapshot() == Index(0) {
+            return None;
+        }
+        if self.repairs.is_damaged() {
+            // After a crash, these entries and an older snapshot may be the only way to rebuild the state.
+            return None;
+        }
+        if self.log.snapshot() > applied {
+            // The snapshot was taken before the apply worker reported its progress. Retry after the report.
+            self.check_compaction = true;
+            return None;
+        }
+        let needed = self.needed(raft);
+        let Self { policy, log, .. } = self;
+        let piece = policy.next_piece(log, policy.base(log, needed));
+        log.cutting(piece.is_some());
+        let base = piece.unwrap_or(log.base());
+        Some(Input::Compact { snapshot: log.snapshot(), keep: log.snapshot().0.saturating_sub(base.0) })
+    }
+
+    /// Whether a follower that received a snapshot no longer needs the entries that were kept for it.
+    fn follower_caught_up(&self, raft: &Raft) -> bool {
+        let Self { policy, log, catching_up, .. } = self;
+        let mut peers = raft.progress().filter(|peer| catching_up.contains_key(&peer.id));
+        !catching_up.is_empty() && peers.any(|peer| peer.match_index >= policy.base(log, None))
+    }
+
+    /// Returns the indexes after which the log is needed by peers that are receiving a snapshot or catching
+    /// up.
+    fn needed(&mut self, raft: &Raft) -> Vec<Index> {
+        let Self { policy, log, sends, catching_up, .. } = self;
+        if !catching_up.is_empty() {
+            let (status, base) = (raft.status(), policy.base(log, None));
+            catching_up.retain(|id, at| {
+                let Some(peer) = status.peers.iter().find(|peer| peer.id == *id) else { return false };
+                let known = peer.match_index;
+                *at = if peer.mode == Mode::Replicate { known } else { known.max(*at) };
+                *at < base
+            });
+        }
+        sends.values().map(|sending| sending.from).chain(catching_up.values().copied()).collect()
+    }
+
+    /// Spawns a task that sends a snapshot to a peer. Returns `false` if there is no transport.
+    pub(super) fn send<S: StateMachine>(
+        &mut self,
+        shared: &Arc<Shared<S>>,
+        raft: &Raft,
+        send: SendSnapshot,
+    ) -> bool {
+        let at = match &send.message.body {
+            quorate_core::Body::InstallSnapshot { snapshot } => snapshot.last.index,
+            _ => Index(0),
+        };
+        let Some(connector) = self.connector.clone() else { return false };
+        let status = raft.status();
+        // The log's base, now or after the pending compaction. A helper's snapshot may be older than this
+        // node's, but not older than this.
+        let least = status.base.index.max(self.policy.base(&self.log, None));
+        let mut helpers: Vec<_> = status.peers.iter().collect();
+        helpers.retain(|peer| peer.id != send.to && peer.mode == Mode::Replicate);
+        // Prefer learners, which have the least work, and then the peers that lag least.
+        helpers.sort_by_key(|peer| {
+            (status.membership.is_voter(peer.id), peer.inflight_bytes, std::cmp::Reverse(peer.match_index))
+        });
+        let outgoing = OutgoingSnapshot {
+            scheduler: self.scheduler.clone(),
+            meter: shared.meter.clone(),
+            id: shared.id(),
+            group: shared.group,
+            store: self.store.clone(),
+            connector,
+            to: send.to,
+            message: send.message,
+            least,
+            helpers: helpers.iter().map(|peer| peer.id).collect(),
+        };
+        let (runtime, shared, id) = (&shared.host.runtime, shared.clone(), send.id);
+        let task = runtime.spawn(async move {
+            let arrived = outgoing.run().await.ok();
+            shared.inbox.snapshot_event(SnapshotEvent::Sent { id, arrived });
+        });
+        let sending = Sending { to: send.to, from: at.min(least), task: task.abort_handle() };
+        self.sends.insert(id, sending);
+        true
+    }
+}
+
+/// An automatic snapshot waits for the state machine for this many request timeouts.
+const TIMEOUT_FACTOR: u32 = 20;
+
+/// The newest snapshot that the driver knows of.
+struct Newest {
+    index: Index,
+    /// It may have been quarantined.
+    suspect: bool,
+}
+
+/// Waits for the host's permit, freezes the state and writes it on a low-priority thread.
+async fn freeze_and_write<S: StateMachine>(
+    shared: &Arc<Shared<S>>,
+    requested: bool,
+    scheduler: Arc<SnapshotScheduler>,
+    store: Arc<dyn AnySnapshots>,
+    newest: Newest,
+    cancel: Cancel,
+    alive: Alive,
+) -> Result<Taken, SnapshotError> {
+    let failed = |why: String| SnapshotError::Failed { why };
+    let no_state = |error| match error {
+        ReadError::Stopped(stopped) => SnapshotError::Stopped(stopped),
+        ReadError::Overloaded { what } => SnapshotError::Overloaded { what },
+        ReadError::Behind { waited } => {
+            failed(format!("the state machine did not come to hold its state still within {waited:?}"))
+        }
+        ReadError::NoLeader { .. } | ReadError::Refused { .. } | ReadError::Panicked { .. } => {
+            failed(error.to_string())
+        }
+    };
+    if !requested {
+        // Wait for a lagging state machine before taking the permit, which other groups also need.
+        shared.read_internal(TIMEOUT_FACTOR, |_, _| ()).await.map_err(no_state)?;
+    }
+    let mut stopped = shared.stopped.subscribe();
+    let permit = tokio::select! {
+        permit = scheduler.taking.clone().acquire_owned() => permit.map_err(|closed| failed(closed.to_string()))?,
+        _stopped = stopped.wait_for(Option::is_some) => return Err(shared.why().into()),
+    };
+    let freeze = |machine: &S, at: &Snapshot| machine.freeze().map(|frozen| (at.clone(), frozen));
+    let frozen = if requested {
+        shared.read(freeze, Consistency::Stale, false).await
+    } else {
+        // Bypass the limit on reads, so that busy readers cannot make the log grow without bound.
+        shared.read_internal(1, freeze).await
+    };
+    let (snapshot, frozen) = frozen.map_err(no_state)?.ok_or(SnapshotError::Unsupported)?;
+    let last = snapshot.last;
+    let mut lost = false;
+    if newest.suspect {
+        let (store, group) = (store.clone(), shared.group);
+        let listed = blocking(&scheduler.runner, move || store.list(group)).await;
+        let listed = listed.map_err(|error| failed(error.to_string()))?;
+        lost = newest.index > Index(0) && listed.iter().all(|info| info.snapshot.last.index != newest.index);
+    }
+    match last.index.cmp(&newest.index) {
+        // A snapshot from the leader is installed but not restored yet, so the frozen state is obsolete.
+        Less => return Err(SnapshotError::Superseded),
+        Equal if !lost => return Ok(Taken { last, bytes: None }),
+        Equal | Greater => {}
+    }
+    let (node, group, meter) = (shared.id(), shared.group, shared.meter.clone());
+    let (runner, cancelled) = (scheduler.runner.clone(), cancel.clone());
+    let here = runner.clone();
+    let work = move || {
+        // Hold both until the frozen state is dropped.
+        let (_alive, _permit) = (alive, permit);
+        let take = move || take(&scheduler, &*store, &meter, group, &snapshot, &*frozen, &cancelled);
+        here.at_low_priority(&format!("quorate-{node}-take"), take)
+    };
+    match runner.blocking(work).await.map_err(failed)? {
+        Ok(info) => Ok(Taken { last, bytes: Some(info.bytes) }),
+        Err(TakeError::Cancelled) => Err(match shared.inbox.closed() {
+            Some(stopped) => stopped.into(),
+            None => SnapshotError::Superseded,
+        }),
+        Err(error) => Err(failed(error.to_string())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::Store as _;
+
+    use super::*;
+    use crate::{
+        MemoryStore, SnapshotLimits,
+        exec::{serial::Runner, thread::track_threads},
+    };
+
+    /// A transfer to node 2 is in progress, and needs the log after index 100.
+    fn sending() -> SnapshotManager {
+        let task = tokio::spawn(std::future::pending::<()>());
+        let sending = Sending { to: NodeId(2), from: Index(100), task: task.abort_handle() };
+        SnapshotManager {
+            policy: SnapshotPolicy::default(),
+            log: LogSize::new(Index(0), Index(0), 0, Index(0)),
+            scheduler: SnapshotScheduler::new(
+                SnapshotLimits::default(),
+                Runner::Threads(tokio::runtime::Handle::current()),
+            ),
+            store: Arc::new(MemoryStore::default().snapshots()),
+            connector: None,
+            alive: track_threads().0,
+            taking: None,
+            requested: Vec::new(),
+            unsupported: false,
+            sends: BTreeMap::from([(SendId::default(), sending)]),
+            catching_up: BTreeMap::new(),
+            check_compaction: false,
+            repairs: Repairs::default(),
+            refresh: false,
+            compacting: None,
+        }
+    }
+
+    /// Otherwise the same iteration would compact the entries that the peer needs next.
+    #[tokio::test]
+    async fn keeps_the_log_for_a_peer_that_acknowledges_before_the_transfer_ends() {
+        let catching_up = |mode| {
+            let mut manager = sending();
+            manager.event(&Event::Peer { id: NodeId(2), mode });
+            assert!(manager.sends.is_empty(), "nobody waits for the transfer");
+            manager.catching_up
+        };
+        assert_eq!(catching_up(Mode::Replicate), BTreeMap::from([(NodeId(2), Index(100))]));
+        assert_eq!(catching_up(Mode::Probe), BTreeMap::new());
+    }
+}

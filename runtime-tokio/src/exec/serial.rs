@@ -1,0 +1,568 @@
+//! Serial executors: FIFO queues with one worker each. The worker runs on a dedicated thread, on tokio's
+//! blocking pool, or as a task in virtual time.
+
+use std::{
+    collections::VecDeque,
+    fmt, io, mem,
+    ops::ControlFlow,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
+
+use tokio::runtime::Handle;
+#[cfg(feature = "virtual-time")]
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
+
+use super::sync::{Condvar, Mutex, MutexGuard, thread};
+
+/// Runs the jobs of one executor.
+pub(crate) trait Worker<J>: Send + 'static {
+    /// Runs all of `jobs` in order. `Break` ends the executor.
+    fn work(&mut self, jobs: &mut VecDeque<J>) -> ControlFlow<()>;
+
+    /// Returns whether `job` takes less time than waking a thread. See [`Sender::send_or_run`].
+    fn can_run_inline(&self, _job: &J) -> bool {
+        false
+    }
+
+    /// How long the queue must be empty before [`Worker::on_idle`] is called; `None` for never. Pooled
+    /// executors never call it.
+    fn idle_after(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Called once after the queue has been empty for [`Worker::idle_after`].
+    fn on_idle(&mut self) -> ControlFlow<()> {
+        ControlFlow::Continue(())
+    }
+}
+
+/// Where blocking work runs.
+#[derive(Clone)]
+pub(crate) enum Runner {
+    /// On threads.
+    Threads(Handle),
+    /// As tasks, for deterministic tests in virtual time. The function gives the duration of each piece of
+    /// work.
+    #[cfg(feature = "virtual-time")]
+    Inline(Handle, WorkDuration),
+}
+
+impl fmt::Debug for Runner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Threads(_) => "Threads",
+            #[cfg(feature = "virtual-time")]
+            Self::Inline(..) => "Inline",
+        })
+    }
+}
+
+/// Returns how long the next piece of work of a kind takes.
+#[cfg(feature = "virtual-time")]
+pub(crate) type WorkDuration = Arc<dyn Fn(Kind) -> Duration + Send + Sync>;
+
+/// A kind of blocking work.
+#[cfg_attr(
+    not(feature = "virtual-time"),
+    expect(unreachable_pub, reason = "exported with virtual time only")
+)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum Kind {
+    /// Commits of the store.
+    Store,
+    /// Reads of the log.
+    Read,
+    /// The state machine's commands and reads.
+    Apply,
+}
+
+/// Which thread an executor runs on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ThreadUse {
+    /// Its own thread, for an executor that is almost always busy.
+    Dedicated,
+    /// A thread from the blocking pool, for one of many executors that are mostly idle.
+    Pooled,
+}
+
+impl Runner {
+    /// Runs blocking work and waits for it. The work completes even if the future is dropped.
+    ///
+    /// # Errors
+    /// If the work panics or the runtime is shutting down.
+    pub(crate) async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, String> {
+        match self {
+            Self::Threads(runtime) => runtime.spawn_blocking(work).await.map_err(|error| error.to_string()),
+            #[cfg(feature = "virtual-time")]
+            Self::Inline(..) => Ok(work()),
+        }
+    }
+
+    /// Starts a serial executor. The worker is dropped when it returns `Break`, or when all senders are gone
+    /// and their jobs have run.
+    pub(crate) fn spawn_serial<J: Send + 'static>(
+        &self,
+        name: impl FnOnce() -> String,
+        #[cfg_attr(
+            not(feature = "virtual-time"),
+            expect(unused_variables, reason = "only used in virtual time")
+        )]
+        kind: Kind,
+        usage: ThreadUse,
+        worker: impl Worker<J>,
+    ) -> io::Result<Sender<J>> {
+        match (self, usage) {
+            (Self::Threads(_), ThreadUse::Dedicated) => {
+                let executor = Dedicated::new(worker);
+                let own = executor.clone();
+                thread::Builder::new().name(name()).spawn(move || own.run())?;
+                Ok(Sender::new(executor))
+            }
+            (Self::Threads(runtime), ThreadUse::Pooled) => {
+                Ok(Sender::new(Pooled::new(worker, runtime.clone())))
+            }
+            #[cfg(feature = "virtual-time")]
+            (Self::Inline(runtime, duration), _) => {
+                let executor = Arc::new(Task { queue: Queue::new(), arrived: Notify::new() });
+                runtime.spawn(executor.clone().run(worker, kind, duration.clone()));
+                Ok(Sender::new(executor))
+            }
+        }
+    }
+}
+
+/// Submits jobs to an executor. Dropping the last clone ends the executor.
+pub(crate) struct Sender<J: Send + 'static>(Arc<SenderInner<J>>);
+
+struct SenderInner<J: Send + 'static> {
+    executor: Arc<dyn Executor<J>>,
+}
+
+impl<J: Send + 'static> Sender<J> {
+    fn new(executor: Arc<dyn Executor<J>>) -> Self {
+        Self(Arc::new(SenderInner { executor }))
+    }
+
+    /// Queues a job, or returns it if the executor has ended.
+    pub(crate) fn send(&self, job: J) -> Result<(), J> {
+        self.0.executor.clone().push(job)
+    }
+
+    /// Like [`Sender::send`], but runs a [short](Worker::can_run_inline) job on the calling thread if the
+    /// executor is idle. That saves waking the worker, and the worker waking the caller.
+    pub(crate) fn send_or_run(&self, job: J) -> Result<(), J> {
+        match self.0.executor.clone().try_inline(job) {
+            Some(job) => self.send(job),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the number of queued jobs.
+    pub(crate) fn len(&self) -> usize {
+        self.0.executor.queue().lock().jobs.len()
+    }
+}
+
+impl<J: Send + 'static> Clone for Sender<J> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<J: Send + 'static> Drop for SenderInner<J> {
+    fn drop(&mut self) {
+        self.executor.clone().close();
+    }
+}
+
+trait Executor<J>: Send + Sync {
+    fn queue(&self) -> &Queue<J>;
+    fn push(self: Arc<Self>, job: J) -> Result<(), J>;
+    /// Runs a short job on the calling thread, or returns it.
+    fn try_inline(self: Arc<Self>, job: J) -> Option<J>;
+    /// Signals that no more jobs will be sent.
+    fn close(self: Arc<Self>);
+}
+
+/// An executor's job queue.
+struct Queue<J> {
+    state: Mutex<State<J>>,
+}
+
+struct State<J> {
+    jobs: VecDeque<J>,
+    /// At least one sender exists.
+    open: bool,
+    /// The worker has ended or is about to.
+    ended: bool,
+    /// A job is running, or the worker has been woken.
+    busy: bool,
+    /// A sender is running a job inline. The worker takes no jobs meanwhile, which preserves their order.
+    running_inline: bool,
+}
+
+impl<J> Queue<J> {
+    fn new() -> Self {
+        let state =
+            State { jobs: VecDeque::new(), open: true, ended: false, busy: false, running_inline: false };
+        Self { state: Mutex::new(state) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State<J>> {
+        // A panic under the lock cannot leave the state inconsistent.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues a job. Returns whether the worker must be woken.
+    fn push(&self, job: J) -> Result<bool, J> {
+        let mut state = self.lock();
+        if state.ended {
+            return Err(job);
+        }
+        state.jobs.push_back(job);
+        Ok(!mem::replace(&mut state.busy, true))
+    }
+
+    /// Returns whether the worker must be woken so that it can exit.
+    fn close(&self) -> bool {
+        let mut state = self.lock();
+        state.open = false;
+        !state.ended && !mem::replace(&mut state.busy, true)
+    }
+
+    /// Moves all queued jobs into `jobs`, which must be empty.
+    fn take(&self, jobs: &mut VecDeque<J>) -> Taken {
+        let mut state = self.lock();
+        if state.ended {
+            return Taken::End;
+        }
+        if state.running_inline {
+            return Taken::Nothing;
+        }
+        if !state.jobs.is_empty() {
+            mem::swap(&mut state.jobs, jobs);
+            return Taken::Jobs;
+        }
+        state.busy = false;
+        if state.open {
+            Taken::Nothing
+        } else {
+            state.ended = true;
+            Taken::End
+        }
+    }
+
+    /// Runs a short job inline if the executor is idle, and otherwise returns it. Also returns whether the
+    /// worker must be woken.
+    fn try_inline<W: Worker<J>>(&self, worker: &Mutex<Option<W>>, job: J) -> (Option<J>, bool) {
+        let mut state = self.lock();
+        if state.busy || state.ended {
+            return (Some(job), false);
+        }
+        (state.busy, state.running_inline) = (true, true);
+        drop(state);
+        let (job, ended) = run_inline(worker, job);
+        let mut state = self.lock();
+        state.running_inline = false;
+        state.ended |= ended;
+        // Wake the worker for jobs that arrived meanwhile, or so that it can exit.
+        state.busy = state.ended || !state.open || !state.jobs.is_empty();
+        (job, state.busy)
+    }
+
+    /// Ends the queue. Jobs are dropped outside the lock, because their destructors may run arbitrary code.
+    fn end(&self) {
+        let mut state = self.lock();
+        state.ended = true;
+        let waiting = mem::take(&mut state.jobs);
+        drop(state);
+        drop(waiting);
+    }
+}
+
+/// Returns the job if it is not short or the worker's thread still holds the worker. Also returns whether the
+/// worker has ended.
+fn run_inline<J, W: Worker<J>>(worker: &Mutex<Option<W>>, job: J) -> (Option<J>, bool) {
+    let Ok(mut slot) = worker.try_lock() else { return (Some(job), false) };
+    let Some(worker) = slot.as_mut() else { return (Some(job), false) };
+    // A panic belongs to the worker, not to the sender. A worker with an idle callback never runs inline,
+    // because its thread must see every job.
+    let inline =
+        catch_unwind(AssertUnwindSafe(|| worker.idle_after().is_none() && worker.can_run_inline(&job)));
+    if !inline.unwrap_or_default() {
+        return (Some(job), false);
+    }
+    let mut jobs = VecDeque::from([job]);
+    let done = catch_unwind(AssertUnwindSafe(|| worker.work(&mut jobs)));
+    (None, !done.is_ok_and(|done| done.is_continue()))
+}
+
+enum Taken {
+    Jobs,
+    Nothing,
+    End,
+}
+
+/// Ends the queue when the worker exits or panics.
+struct QueueGuard<'a, J>(&'a Queue<J>);
+
+impl<J> Drop for QueueGuard<'_, J> {
+    fn drop(&mut self) {
+        self.0.end();
+    }
+}
+
+/// Drops the worker when it exits or panics. This happens on the worker's thread, because it may be slow.
+struct WorkerGuard<'a, W>(&'a Mutex<Option<W>>);
+
+impl<W> Drop for WorkerGuard<'_, W> {
+    fn drop(&mut self) {
+        drop(locked(self.0).take());
+    }
+}
+
+/// A worker that has panicked is only ever dropped.
+fn locked<W>(worker: &Mutex<Option<W>>) -> MutexGuard<'_, Option<W>> {
+    worker.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// An executor with its own thread.
+struct Dedicated<J, W> {
+    queue: Queue<J>,
+    worker: Mutex<Option<W>>,
+    arrived: Condvar,
+}
+
+impl<J: Send, W: Worker<J>> Dedicated<J, W> {
+    fn new(worker: W) -> Arc<Self> {
+        Arc::new(Self { queue: Queue::new(), worker: Mutex::new(Some(worker)), arrived: Condvar::new() })
+    }
+
+    fn run(&self) {
+        let _worker_guard = WorkerGuard(&self.worker);
+        let _queue_guard = QueueGuard(&self.queue);
+        let mut jobs = VecDeque::new();
+        let mut idle = true;
+        loop {
+            let taken = self.queue.take(&mut jobs);
+            let mut slot = locked(&self.worker);
+            let Some(worker) = slot.as_mut() else { return };
+            let done = match taken {
+                Taken::End => return,
+                Taken::Jobs => {
+                    idle = false;
+                    worker.work(&mut jobs)
+                }
+                Taken::Nothing => {
+                    let idle_after = worker.idle_after().filter(|_| !idle);
+                    drop(slot);
+                    if self.wait(idle_after) {
+                        continue;
+                    }
+                    idle = true;
+                    locked(&self.worker).as_mut().map_or(ControlFlow::Break(()), W::on_idle)
+                }
+            };
+            if done.is_break() {
+                return;
+            }
+        }
+    }
+
+    /// Waits for a job, for at most `idle_after`. Returns `false` on timeout.
+    fn wait(&self, idle_after: Option<Duration>) -> bool {
+        let waits = |state: &mut State<J>| {
+            state.running_inline || (state.jobs.is_empty() && state.open && !state.ended)
+        };
+        let state = self.queue.lock();
+        let Some(idle_after) = idle_after else {
+            drop(self.arrived.wait_while(state, waits));
+            return true;
+        };
+        let waited = self.arrived.wait_timeout_while(state, idle_after, waits);
+        waited.is_ok_and(|(_, elapsed)| !elapsed.timed_out())
+    }
+}
+
+impl<J: Send, W: Worker<J>> Executor<J> for Dedicated<J, W> {
+    fn queue(&self) -> &Queue<J> {
+        &self.queue
+    }
+
+    fn push(self: Arc<Self>, job: J) -> Result<(), J> {
+        if self.queue.push(job)? {
+            self.arrived.notify_one();
+        }
+        Ok(())
+    }
+
+    fn try_inline(self: Arc<Self>, job: J) -> Option<J> {
+        let (job, wake) = self.queue.try_inline(&self.worker, job);
+        if wake {
+            self.arrived.notify_one();
+        }
+        job
+    }
+
+    fn close(self: Arc<Self>) {
+        self.queue.close();
+        self.arrived.notify_one();
+    }
+}
+
+/// A source of threads.
+trait ThreadPool: Clone + Send + Sync + 'static {
+    /// Runs `work` on some thread without waiting for it. Drops it if the pool has shut down.
+    fn execute(&self, work: impl FnOnce() + Send + 'static);
+}
+
+impl ThreadPool for Handle {
+    fn execute(&self, work: impl FnOnce() + Send + 'static) {
+        drop(self.spawn_blocking(work));
+    }
+}
+
+/// An executor that uses a pool thread while it has jobs.
+struct Pooled<J, W, L> {
+    queue: Queue<J>,
+    worker: Mutex<Option<W>>,
+    pool: L,
+}
+
+impl<J: Send + 'static, W: Worker<J>, L: ThreadPool> Pooled<J, W, L> {
+    fn new(worker: W, pool: L) -> Arc<Self> {
+        Arc::new(Self { queue: Queue::new(), worker: Mutex::new(Some(worker)), pool })
+    }
+
+    fn run(&self) {
+        let mut slot = locked(&self.worker);
+        let Some(mut worker) = slot.take() else { return };
+        // The worker is put back only when the queue is empty, so it is dropped if it ends or panics.
+        let queue_guard = QueueGuard(&self.queue);
+        let mut jobs = VecDeque::new();
+        loop {
+            match self.queue.take(&mut jobs) {
+                Taken::End => return,
+                Taken::Nothing => {
+                    *slot = Some(worker);
+                    mem::forget(queue_guard);
+                    return;
+                }
+                Taken::Jobs => {
+                    if worker.work(&mut jobs).is_break() {
+                        return;
+                    }
+                }
+            }
+        }
+    }
+
+    fn wake(self: Arc<Self>) {
+        let pool = self.pool.clone();
+        // If the runtime is shutting down, the queued jobs are dropped with the executor.
+        pool.execute(move || self.run());
+    }
+}
+
+impl<J: Send + 'static, W: Worker<J>, L: ThreadPool> Executor<J> for Pooled<J, W, L> {
+    fn queue(&self) -> &Queue<J> {
+        &self.queue
+    }
+
+    fn push(self: Arc<Self>, job: J) -> Result<(), J> {
+        if self.queue.push(job)? {
+            self.wake();
+        }
+        Ok(())
+    }
+
+    fn try_inline(self: Arc<Self>, job: J) -> Option<J> {
+        let (job, wake) = self.queue.try_inline(&self.worker, job);
+        if wake {
+            self.wake();
+        }
+        job
+    }
+
+    fn close(self: Arc<Self>) {
+        if self.queue.close() {
+            self.wake();
+        }
+    }
+}
+
+/// An executor that runs as a task in virtual time.
+#[cfg(feature = "virtual-time")]
+struct Task<J> {
+    queue: Queue<J>,
+    arrived: Notify,
+}
+
+#[cfg(feature = "virtual-time")]
+impl<J: Send> Task<J> {
+    async fn run(self: Arc<Self>, mut worker: impl Worker<J>, kind: Kind, duration: WorkDuration) {
+        let _queue_guard = QueueGuard(&self.queue);
+        let mut jobs = VecDeque::new();
+        let mut idle = true;
+        loop {
+            let done = match self.queue.take(&mut jobs) {
+                Taken::End => return,
+                Taken::Jobs => {
+                    idle = false;
+                    sleep(duration(kind)).await;
+                    worker.work(&mut jobs)
+                }
+                Taken::Nothing => match worker.idle_after().filter(|_| !idle) {
+                    Some(idle_after) if timeout(idle_after, self.arrived.notified()).await.is_err() => {
+                        idle = true;
+                        worker.on_idle()
+                    }
+                    Some(_) => continue,
+                    None => {
+                        self.arrived.notified().await;
+                        continue;
+                    }
+                },
+            };
+            if done.is_break() {
+                return;
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+#[cfg(feature = "virtual-time")]
+impl<J: Send> Executor<J> for Task<J> {
+    fn queue(&self) -> &Queue<J> {
+        &self.queue
+    }
+
+    fn push(self: Arc<Self>, job: J) -> Result<(), J> {
+        if self.queue.push(job)? {
+            self.arrived.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Never runs inline, because every job must take its simulated time.
+    fn try_inline(self: Arc<Self>, job: J) -> Option<J> {
+        Some(job)
+    }
+
+    fn close(self: Arc<Self>) {
+        self.queue.close();
+        self.arrived.notify_one();
+    }
+}
+
+#[cfg(all(test, feature = "shuttle"))]
+mod races;

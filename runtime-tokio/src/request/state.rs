@@ -1,0 +1,153 @@
+//! The state that a group's handles, driver, workers and transport share.
+
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use quorate_core::{GroupId, Index, Message, NodeId, RoleKind, StateMachine, Term};
+use tokio::sync::{Notify, watch};
+
+use super::{
+    admission::Admission,
+    feed_log::NodeLog,
+    inbox::{Inbox, Limits},
+};
+use crate::{
+    divergence::{Divergence, DivergenceDetector},
+    exec::sync::atomic::AtomicUsize,
+    feed::{Feed, Recent},
+    host,
+    telemetry::metrics::Meter,
+    types::{
+        error::{StopReason, Stopped},
+        status::{Counters, Leadership, Progress, count},
+    },
+};
+
+/// The state that a group's handles, driver, workers and transport share.
+pub(crate) struct Shared<S: StateMachine> {
+    pub(crate) host: Arc<host::Shared>,
+    pub(crate) group: GroupId,
+    pub(crate) inbox: Inbox<S>,
+    pub(crate) counters: Counters,
+    pub(crate) meter: Arc<Meter>,
+    /// Incremented whenever the driver does work, so that the metrics sampler can skip idle groups.
+    pub(super) version: AtomicU64,
+    pub(crate) leadership: watch::Sender<Leadership>,
+    /// Wakes requests that wait for a new leader, in FIFO order. A `watch` channel wakes in arbitrary order,
+    /// which would make runs in virtual time nondeterministic.
+    pub(crate) leader_changed: Notify,
+    pub(crate) progress: watch::Sender<Progress>,
+    pub(crate) stopped: watch::Sender<Option<Stopped>>,
+    /// Tracks the pending proposals of local callers.
+    pub(crate) admission: Arc<Admission>,
+    /// Present if state comparison is enabled. Set before the group receives traffic.
+    pub(crate) detector: OnceLock<Arc<DivergenceDetector>>,
+    /// The divergences that `detector` has found.
+    pub(crate) divergences: watch::Sender<Vec<Divergence>>,
+    /// Recently applied entries, for feeds.
+    pub(crate) recent: Arc<Recent>,
+    /// The number of pending reads.
+    pub(super) reads: Arc<AtomicUsize>,
+    /// The bytes of commands that are being forwarded or are waiting for a leader.
+    pub(super) forwarding: Arc<AtomicUsize>,
+    /// The applied index, as last reported to the core.
+    pub(crate) applied: AtomicU64,
+    /// Set once all of the node's threads have ended.
+    pub(crate) ended: watch::Sender<bool>,
+    pub(super) request_timeout: Duration,
+    /// Set at startup if the node is recorded.
+    #[cfg(feature = "record")]
+    pub(crate) record_queue: OnceLock<Arc<crate::telemetry::record::RecordQueue>>,
+}
+
+impl<S: StateMachine> Shared<S> {
+    pub(crate) fn new(
+        group: GroupId,
+        limits: Limits,
+        host: Arc<host::Shared>,
+        request_timeout: Duration,
+        feed_bytes: usize,
+    ) -> Arc<Self> {
+        let leadership = Leadership { term: Term(0), leader: None, role: RoleKind::Follower };
+        let meter = host.meters.of(group);
+        Arc::new_cyclic(|shared| Self {
+            host,
+            group,
+            inbox: Inbox::new(limits),
+            counters: Counters::default(),
+            meter,
+            version: AtomicU64::new(0),
+            leadership: watch::Sender::new(leadership),
+            leader_changed: Notify::new(),
+            progress: watch::Sender::new(Progress {
+                leadership,
+                last: Index(0),
+                durable: Index(0),
+                commit: Index(0),
+                applied: Index(0),
+            }),
+            stopped: watch::Sender::new(None),
+            admission: Admission::new(request_timeout),
+            detector: OnceLock::new(),
+            divergences: watch::Sender::new(Vec::new()),
+            // The apply worker sets the start index once it has restored the state.
+            recent: Arc::new(Recent::new(Index(0), feed_bytes, NodeLog::new(shared.clone()))),
+            reads: Arc::default(),
+            forwarding: Arc::default(),
+            applied: AtomicU64::new(0),
+            ended: watch::Sender::new(false),
+            request_timeout,
+            #[cfg(feature = "record")]
+            record_queue: OnceLock::new(),
+        })
+    }
+
+    pub(crate) fn id(&self) -> NodeId {
+        self.host.id
+    }
+
+    /// Returns whether a local caller's command is being forwarded or is waiting for a leader.
+    pub(crate) fn is_forwarding(&self) -> bool {
+        self.forwarding.load(Relaxed) > 0
+    }
+
+    /// Records that the driver has done work.
+    pub(crate) fn bump_version(&self) {
+        self.version.fetch_add(1, Relaxed);
+    }
+
+    /// Implements [`Node::subscribe`](crate::Node::subscribe).
+    pub(crate) fn subscribe(&self, from: Index) -> Feed {
+        Feed::new(self.recent.clone(), from)
+    }
+
+    /// Sends a message of this group to a peer.
+    pub(crate) fn send(&self, to: NodeId, message: Message) {
+        self.meter.sent(message.class());
+        if let Some(transport) = &self.host.transport {
+            transport.send(self.group, to, message);
+        }
+    }
+
+    /// Counts a request that was rejected as overloaded. Proposals have their own failure metric.
+    pub(super) fn overloaded(&self) {
+        count(&self.counters.overloaded, 1);
+        self.meter.overloaded();
+    }
+
+    /// Counts a message that was dropped because the inbox was full.
+    pub(super) fn message_dropped(&self) {
+        count(&self.counters.messages_dropped, 1);
+        self.meter.message_dropped();
+    }
+
+    /// Returns why the node stopped. Call it only after the node has stopped.
+    pub(crate) fn why(&self) -> Stopped {
+        self.inbox.closed().unwrap_or(Stopped { why: StopReason::Died })
+    }
+}

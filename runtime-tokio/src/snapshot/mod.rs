@@ -1,0 +1,38 @@
+//! Snapshot mechanics that need no running node: writing, transferring and verifying snapshots.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `policy` | decides when to take a snapshot and how much log to keep; no I/O |
+//! | `take` | writes a point-in-time view of the state to the store |
+//! | `transfer` | sends and receives snapshots over streams |
+//! | `scheduler`, `throttle`, `progress` | concurrency limits, rate limits and progress, shared by a host's groups |
+//! | `scrub`, `monitor` | find damaged snapshots, by background reads and from failed reads |
+//! | `erased`, `source` | adapters over the store's snapshot traits |
+//!
+//! `driver::snapshot_manager` decides when these run, and `driver::repair` replaces damaged snapshots.
+
+pub(crate) mod erased;
+pub(crate) mod error;
+mod event;
+pub(crate) mod monitor;
+pub(crate) mod policy;
+mod progress;
+pub(crate) mod scheduler;
+pub(crate) mod scrub;
+mod source;
+pub(crate) mod take;
+#[cfg(test)]
+mod tests;
+mod throttle;
+pub(crate) mod transfer;
+
+pub(crate) use erased::{AnyReader, AnySnapshots, AnySource};
+pub(crate) use event::{SnapshotEvent, Taken};
+pub use progress::{SnapshotActivity, SnapshotCounts, SnapshotProgress};
+pub(crate) use scheduler::SnapshotScheduler;
+pub use source::SnapshotSource;
+pub(crate) use transfer::{
+    outgoing::Connector,
+    receive::Recipient,
+    serve::{ServeContext, serve},
+};

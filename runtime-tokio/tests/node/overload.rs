@@ -1,0 +1,370 @@
+//! Behaviour under overload.
+
+use std::{
+    sync::mpsc,
+    task::{Context, Waker},
+    time::Duration,
+};
+
+use quorate_core::{Index, NodeId, RoleKind};
+use quorate_runtime_tokio::{
+    Consistency, MemoryStore, Node, ProposeError, ReadError, SnapshotError, SnapshotPolicy,
+};
+use tokio::{
+    sync::oneshot,
+    task::{JoinHandle, JoinSet},
+    time::sleep,
+};
+
+use crate::support::{Cluster, LONG, Place, Words, alone, start_alone, until, within};
+
+/// Proposes all at once, and says how many were done, and how many refused as overloaded.
+async fn storm(node: &Node<Words>, words: impl IntoIterator<Item = String>) -> (usize, usize) {
+    let mut proposers = JoinSet::new();
+    for word in words {
+        let node = node.clone();
+        proposers.spawn(async move { node.propose(word).await });
+    }
+    let (mut done, mut refused) = (0, 0);
+    while let Some(outcome) = within(proposers.join_next()).await {
+        match outcome.unwrap() {
+            Ok(_) => done += 1,
+            Err(ProposeError::Overloaded { what }) => {
+                assert!(
+                    what.contains("would exceed the limit") || what.contains("would pass their bound"),
+                    "{what}"
+                );
+                refused += 1;
+            }
+            Err(error) => panic!("{error}"),
+        }
+    }
+    (done, refused)
+}
+
+/// Has a read hold up the state machine, until what is returned first is dropped.
+pub(crate) async fn hold(node: &Node<Words>) -> (mpsc::Sender<()>, JoinHandle<Result<bool, ReadError>>) {
+    let (go, gate) = mpsc::channel();
+    let (blocks, blocked) = oneshot::channel();
+    let wait = move |_: &Words| blocks.send(()).is_ok() && gate.recv().is_err();
+    let reader = node.clone();
+    let reading = tokio::spawn(async move { reader.read_stale(wait).await });
+    within(blocked).await.unwrap();
+    (go, reading)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn proposers_that_come_together_share_their_commits() {
+    let store = alone();
+    store.set_commit_time(Duration::from_millis(1));
+    let node = start_alone(&store).await;
+    node.propose("first").await.unwrap();
+    let mut proposers = JoinSet::new();
+    for proposer in 0..64 {
+        let node = node.clone();
+        proposers.spawn(async move {
+            for n in 0..20 {
+                node.propose(format!("{proposer}.{n}")).await.unwrap();
+            }
+        });
+    }
+    within(proposers.join_all()).await;
+    let counts = node.status().await.unwrap().counts;
+    assert_eq!(counts.proposals, 1 + 64 * 20);
+    assert!(counts.batches < counts.proposals, "{counts:?}");
+    assert!(store.commits() * 4 < counts.proposals, "{} commits for {counts:?}", store.commits());
+    assert_eq!(counts.commits, store.commits());
+    assert!(counts.writes >= counts.commits);
+    let mut words = node.read(Words::texts).await.unwrap();
+    words.sort_unstable();
+    words.dedup();
+    assert_eq!(words.len(), 1281, "each exactly once");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bound_on_pending_proposals_is_kept() {
+    let store = alone();
+    let node = limited(&store, |node| node.max_pending(10)).await;
+    store.set_commit_time(Duration::from_millis(20));
+    let (done, refused) = storm(&node, (0..500).map(|n| format!("{n}"))).await;
+    assert_eq!(done + refused, 500);
+    assert!(refused > 0 && done >= 10, "{done} done, {refused} refused");
+    let counts = node.status().await.unwrap().counts;
+    assert_eq!(counts.overloaded as usize, refused);
+    // What was refused did not happen, and when the storm is over there is room again.
+    store.set_commit_time(Duration::ZERO);
+    assert_eq!(node.propose("after").await, Ok(Place(done as u64 + 1)));
+}
+
+/// Whoever has a reply does not count any more.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_after_the_other_finds_room_for_one() {
+    let node = limited(&alone(), |node| node.max_pending(1)).await;
+    for n in 0..500 {
+        assert_eq!(within(node.propose(format!("{n}"))).await, Ok(Place(n + 1)));
+        assert_eq!(within(node.read(|words| words.words.len() as u64)).await, Ok(n + 1));
+    }
+}
+
+/// Whoever waits for the state machine counts, until that has come to him.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn proposals_that_wait_for_the_state_machine_count() {
+    let node = limited(&alone(), |node| node.max_pending(3)).await;
+    let (go, reading) = hold(&node).await;
+    let mut proposers = JoinSet::new();
+    for n in 0..3 {
+        let node = node.clone();
+        proposers.spawn(async move { node.propose(format!("{n}")).await });
+    }
+    // With the leader's first entry.
+    within(node.until(|now| now.commit.0 == 4)).await.unwrap();
+    let outcome = within(node.propose("one too many")).await;
+    assert!(matches!(outcome, Err(ProposeError::Overloaded { .. })), "{outcome:?}");
+    drop(go);
+    assert_eq!(within(reading).await.unwrap(), Ok(true));
+    while let Some(outcome) = within(proposers.join_next()).await {
+        assert!(outcome.unwrap().is_ok());
+    }
+    assert_eq!(within(node.propose("room again")).await, Ok(Place(4)));
+}
+
+/// They have their answers, and do something else than to look.
+#[tokio::test]
+async fn proposers_that_nobody_polls_are_in_nobodys_way() {
+    let node = limited(&alone(), |node| node.request_timeout(Duration::from_secs(4))).await;
+    let mut idle: Vec<_> = (0..300).map(|n| Box::pin(node.propose(format!("{n}")))).collect();
+    let mut context = Context::from_waker(Waker::noop());
+    for proposing in &mut idle {
+        assert!(proposing.as_mut().poll(&mut context).is_pending());
+    }
+    // With the leader's first entry.
+    within(node.until_applied(Index(301))).await.unwrap();
+    // More than a quarter of the time that they have: as if there were too much to do.
+    sleep(Duration::from_millis(1_100)).await;
+    assert_eq!(within(node.propose("another")).await, Ok(Place(301)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bound_on_uncommitted_bytes_is_kept() {
+    let store = alone();
+    let node = limited(&store, |node| node.config(|config| config.max_uncommitted_bytes = 4096)).await;
+    store.set_commit_time(Duration::from_millis(20));
+    let (done, refused) = storm(&node, (0..200).map(|n| format!("{n:0>500}"))).await;
+    assert_eq!(done + refused, 200);
+    assert!(refused > 0 && done > 0, "{done} done, {refused} refused");
+    store.set_commit_time(Duration::ZERO);
+    assert_eq!(node.propose("after").await, Ok(Place(done as u64 + 1)));
+}
+
+/// A slow state machine lets the log run ahead of it: who waits is bounded all the same.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_state_machine_pushes_back() {
+    let node = limited(&alone(), |node| {
+        node.max_pending(20).config(|config| {
+            config.max_applying_bytes = 40;
+            config.max_cached_bytes = 40;
+        })
+    })
+    .await;
+    let (done, refused) = storm(&node, (0..300).map(|_| "slow".to_owned())).await;
+    assert_eq!(done + refused, 300);
+    assert!(refused > 0 && done >= 20, "{done} done, {refused} refused");
+    assert_eq!(node.propose("after").await, Ok(Place(done as u64 + 1)));
+    // What was committed meanwhile had left the cache, and was read again.
+    assert!(node.status().await.unwrap().counts.loads > 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_comes_while_the_store_is_at_work_is_one_batch() {
+    let store = alone();
+    let node = start_alone(&store).await;
+    node.propose("first").await.unwrap();
+    let before = node.status().await.unwrap().counts.batches;
+    store.set_commit_time(Duration::from_millis(200));
+    let mut proposers = JoinSet::new();
+    for n in 0..20 {
+        let proposer = node.clone();
+        proposers.spawn(async move { proposer.propose(format!("{n}")).await });
+        sleep(Duration::from_millis(2)).await;
+    }
+    assert!(within(proposers.join_all()).await.iter().all(Result::is_ok));
+    let batches = node.status().await.unwrap().counts.batches - before;
+    // One alone, and the others; or a few more where these 40 ms take longer than a commit.
+    assert!(batches <= 5, "{batches} for 20 proposals");
+}
+
+/// None of them can be committed before it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_comes_while_a_batch_is_being_committed_is_the_next() {
+    let mut cluster = Cluster::of(3);
+    for id in cluster.ids() {
+        // It is to wait for its quorum, and to lead on.
+        cluster.start_node(id, |builder| builder.election_timeout(Duration::from_secs(5))).await;
+    }
+    let leader = cluster.leader().await;
+    let node = cluster.node(leader);
+    // Disks take longer than the way to the others: it pays to wait.
+    cluster.stores.values().for_each(|store| store.set_commit_time(Duration::from_millis(50)));
+    for _ in 0..12 {
+        within(node.propose("before")).await.unwrap();
+    }
+    let before = node.status().await.unwrap().counts.batches;
+    cluster.network.isolate(leader);
+    let mut proposers = JoinSet::new();
+    for n in 0..20 {
+        let proposer = node.clone();
+        proposers.spawn(async move { proposer.propose(format!("{n}")).await });
+        sleep(Duration::from_millis(15)).await;
+    }
+    let batches = async || node.status().await.unwrap().counts.batches - before;
+    let meanwhile = batches().await;
+    // Many are worth a batch of their own, without waiting.
+    for n in 0..150 {
+        let proposer = node.clone();
+        proposers.spawn(async move { proposer.propose(format!("one of many, {n}")).await });
+    }
+    within(async { while batches().await == meanwhile {} }).await;
+    cluster.network.heal();
+    assert!(within(proposers.join_all()).await.iter().all(Result::is_ok));
+    assert!(meanwhile <= 2, "{meanwhile} batches left, though the first was not committed");
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_that_come_while_a_quorum_is_asked_share_the_next_question() {
+    let mut cluster = Cluster::of(3);
+    for id in cluster.ids() {
+        // It is to wait for its quorum, and to lead on.
+        cluster.start_node(id, |builder| builder.election_timeout(Duration::from_secs(5))).await;
+    }
+    let leader = cluster.leader().await;
+    let node = cluster.node(leader);
+    within(node.propose("a")).await.unwrap();
+    cluster.network.isolate(leader);
+    let mut readers = JoinSet::new();
+    for _ in 0..20 {
+        let reader = node.clone();
+        readers.spawn(async move { reader.read(|words: &Words| words.words.len()).await });
+        sleep(Duration::from_millis(2)).await;
+    }
+    cluster.network.heal();
+    assert!(within(readers.join_all()).await.into_iter().all(|read| read == Ok(1)));
+    let counts = node.status().await.unwrap().counts;
+    assert_eq!(counts.reads, 20);
+    assert!(counts.read_batches <= 5, "{} questions", counts.read_batches);
+    cluster.shutdown().await;
+}
+
+/// Its followers commit what the leader's own disk has yet to write: that must not pile up either.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_with_a_slow_disk_pushes_back() {
+    let mut cluster = Cluster::of(3);
+    for id in cluster.ids() {
+        let limit = |config: &mut quorate_core::Config| {
+            config.max_unpersisted_bytes = 5000;
+            // What has gathered goes to the core in pieces of this.
+            config.max_append_bytes = 1000;
+        };
+        // Slow is not stuck: it is to lead on.
+        let lead_on = Duration::from_secs(60);
+        cluster.start_node(id, |builder| builder.config(limit).disk_stall_timeout(lead_on)).await;
+    }
+    let leader = cluster.leader().await;
+    cluster.stores[&leader].set_commit_time(Duration::from_millis(200));
+    let (done, refused) = storm(cluster.node(leader), (0..200).map(|n| format!("{n:0>500}"))).await;
+    assert_eq!(done + refused, 200);
+    assert!(refused > 0 && done > 0, "{done} done, {refused} refused");
+    cluster.stores[&leader].set_commit_time(Duration::ZERO);
+    assert_eq!(cluster.converged().await.len(), done);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bound_on_pending_reads_is_kept() {
+    let node = limited(&alone(), |node| node.max_pending(10)).await;
+    let (go, first) = hold(&node).await;
+    // Linearizable ones get their read index, and wait for the state machine like the others.
+    let mut readers = JoinSet::new();
+    for n in 0..200 {
+        let node = node.clone();
+        let read = |words: &Words| words.words.len();
+        readers.spawn(
+            async move { if n % 2 == 0 { node.read(read).await } else { node.read_stale(read).await } },
+        );
+    }
+    for _ in 0..191 {
+        let outcome = within(readers.join_next()).await.unwrap().unwrap();
+        assert!(matches!(outcome, Err(ReadError::Overloaded { .. })), "{outcome:?}");
+    }
+    // The driver is not held up by a read that blocks.
+    assert_eq!(within(node.status()).await.unwrap().raft.role, RoleKind::Leader);
+    drop(go);
+    assert_eq!(within(first).await.unwrap(), Ok(true));
+    for _ in 0..9 {
+        assert_eq!(within(readers.join_next()).await.unwrap().unwrap(), Ok(0));
+    }
+    assert_eq!(node.status().await.unwrap().counts.overloaded, 191);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshots_are_taken_though_there_is_no_room_for_another_read() {
+    let often = SnapshotPolicy {
+        entries: 10,
+        size_percent: 0,
+        min_pause: Duration::ZERO,
+        ..SnapshotPolicy::default()
+    };
+    let node = limited(&alone(), |node| node.max_pending(3).request_timeout(LONG).snapshots(often)).await;
+    let mut readers = JoinSet::new();
+    for n in 0..3 {
+        let (reader, never) = (node.clone(), Consistency::AtLeast(Index(1_000 + n)));
+        readers.spawn(async move { reader.read_with(never, |_| ()).await });
+    }
+    within(async { while node.status().await.unwrap().raft.pending < 3 {} }).await;
+    let outcome = within(node.read_stale(|_| ())).await;
+    assert!(matches!(outcome, Err(ReadError::Overloaded { .. })), "{outcome:?}");
+    for n in 0..20 {
+        within(node.propose(format!("{n}"))).await.unwrap();
+    }
+    until(|| (node.snapshot_counts().taken > 0).then_some(())).await;
+}
+
+/// It asks nobody, so nobody else is to blame.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stale_read_that_the_state_machine_does_not_come_to_says_so() {
+    let patience = Duration::from_millis(500);
+    let node = limited(&alone(), |node| node.request_timeout(patience)).await;
+    let (go, reading) = hold(&node).await;
+    let behind = ReadError::Behind { waited: patience };
+    assert_eq!(within(node.read_stale(|_| ())).await, Err(behind.clone()));
+    assert_eq!(within(reading).await.unwrap(), Err(behind));
+    let outcome = within(node.snapshot()).await;
+    let Err(SnapshotError::Failed { why }) = outcome else { panic!("{outcome:?}") };
+    assert_eq!(why, "the state machine did not come to hold its state still within 500ms");
+    drop(go);
+    assert_eq!(within(node.propose("in time again")).await, Ok(Place(1)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_state_machine_loses_no_leadership() {
+    let mut cluster = Cluster::of(3);
+    for id in cluster.ids() {
+        cluster.start_node(id, |builder| builder.election_timeout(Duration::from_millis(600))).await;
+    }
+    let leader = cluster.leader().await;
+    let before = *cluster.node(leader).leadership().borrow();
+    // Two seconds of applying, on every node.
+    let (done, refused) = storm(cluster.node(leader), (0..100).map(|_| "slow".to_owned())).await;
+    assert_eq!((done, refused), (100, 0));
+    assert_eq!(*cluster.node(leader).leadership().borrow(), before);
+    assert_eq!(cluster.converged().await.len(), 100);
+}
+
+async fn limited(
+    store: &MemoryStore,
+    limit: impl FnOnce(quorate_runtime_tokio::Builder<Words>) -> quorate_runtime_tokio::Builder<Words>,
+) -> Node<Words> {
+    let node = limit(Node::builder(NodeId(1))).store(store.clone()).start(Words::default()).await.unwrap();
+    // It leads from here on.
+    node.read(|_| ()).await.unwrap();
+    node
+}
