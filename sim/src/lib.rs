@@ -11,54 +11,32 @@
 //!
 //! One seed is one run, on every machine. See the folder's README for what is checked and what is not there yet.
 
-mod attend;
-mod bounds;
-mod cast;
-mod clients;
-mod digest;
-mod disk;
-mod driver;
-mod faults;
+mod actors;
+mod check;
+mod cluster;
+mod engine;
 pub mod flight;
-mod ghost;
-mod lab;
-mod network;
-mod node;
-mod op;
-mod operator;
-mod picture;
-mod plan;
-mod queue;
-mod rest;
+mod report;
 mod rng;
-mod runner;
 mod schedule;
-mod simulation;
-mod snapshots;
 pub mod spec;
-mod stats;
-mod touch;
-mod trace;
-mod violation;
-mod watch;
 pub mod workload;
-mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use serde::{Deserialize, Serialize};
 
-use cast::Cast;
+use workload::custom::Cast;
 
-pub use faults::{Faults, Planned, Strike};
-pub use picture::{MOST_EVENTS, run_pictured, run_pictured_within};
-pub use plan::{Profile, Without};
-pub use runner::{Summary, run_seeds};
+pub use actors::faults::{Faults, Planned, Strike};
+pub use check::violation::Violation;
+pub use engine::plan::{Profile, Without};
+pub use engine::runner::{Summary, run_seeds};
+pub use engine::simulation::{Builder, Failure, Simulation};
+pub use report::picture::{MOST_EVENTS, run_pictured, run_pictured_within};
+pub use report::stats::{Count, Counts};
+pub use report::trace::Trace;
 pub use schedule::{Replayed, Schedule, ScheduleError, Shrinking};
-pub use simulation::{Builder, Failure, Simulation};
-pub use stats::{Count, Counts};
-pub use trace::Trace;
-pub use violation::Violation;
 
 /// What to run.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -141,9 +119,9 @@ pub(crate) fn run_watched(
     options: &Options,
     cast: &Cast,
     trace: Trace,
-    watchers: Vec<Box<dyn watch::Watch>>,
+    watchers: Vec<Box<dyn report::observer::Watch>>,
 ) -> (Result<Report, Violation>, Trace) {
-    let ended = catch_unwind(AssertUnwindSafe(|| world::World::run(options, cast, trace, watchers)));
+    let ended = catch_unwind(AssertUnwindSafe(|| engine::world::World::run(options, cast, trace, watchers)));
     let (result, trace) = ended.unwrap_or_else(|payload| {
         let what = words_of(&*payload);
         (Err(Violation { invariant: "panic", seed: options.seed, at: 0, what }), Trace::Off)
@@ -151,7 +129,7 @@ pub(crate) fn run_watched(
     let enough = |report: Report| {
         let whole = options.duration.is_none() && report.counts[Count::Steps] > 0;
         let calm = options.profile == Profile::Calm;
-        match clients::reached_enough(&report.counts, calm) {
+        match actors::clients::reached_enough(&report.counts, calm) {
             Err(what) if whole => {
                 Err(Violation { invariant: "coverage", seed: options.seed, at: report.simulated, what })
             }

@@ -6,7 +6,7 @@ use super::{
     known::Known,
     view::{View, is_silent},
 };
-use crate::{
+use crate::check::{
     bounds,
     violation::{Verdict, hold},
 };

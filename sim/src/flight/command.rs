@@ -3,7 +3,7 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use super::{FlightError, FlightReport, FlightViolation, Totals, how, replay_watched};
-use crate::{MOST_EVENTS, Trace, Violation, picture::watched};
+use crate::{MOST_EVENTS, Trace, Violation, report::picture::watched};
 
 /// Replay what real nodes have recorded, with every invariant that this can decide.
 #[derive(Clone, Debug, clap::Args)]

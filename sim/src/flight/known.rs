@@ -9,7 +9,7 @@ use quorate_core::{
 };
 
 use super::log::Log;
-use crate::violation::{Verdict, hold};
+use crate::check::violation::{Verdict, hold};
 
 /// An entry, as far as it is known.
 #[derive(Clone, Copy, Debug)]

@@ -6,7 +6,7 @@ use super::{
     known::Known,
     view::{Decision, View},
 };
-use crate::{
+use crate::check::{
     ghost::{agree, reached},
     violation::{Verdict, hold},
 };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_core::{LogId, Membership, Rebase, Recovered, Term, TermStart, Write};
 
-use crate::violation::{Verdict, hold};
+use crate::check::violation::{Verdict, hold};
 
 /// A log. Two are compared by terms alone: that the same index and term is the same entry is checked elsewhere
 /// (`known.rs`, S4).

@@ -70,7 +70,7 @@ use quorate_core::{
     recording::{Ended, Payloads},
 };
 
-use crate::{Trace, watch::Watch};
+use crate::{Trace, report::observer::Watch};
 
 pub use command::{FlightArgs, main};
 pub use error::{FlightError, FlightViolation};

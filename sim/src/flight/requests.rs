@@ -11,7 +11,7 @@ use super::{
     known::{Contents, Known},
     log::Log,
 };
-use crate::{
+use crate::check::{
     ghost::Wanted,
     violation::{Verdict, hold},
 };

@@ -10,8 +10,8 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::{
-    violation::Verdict,
-    watch::{Seen, Watch},
+    check::violation::Verdict,
+    report::observer::{Seen, Watch},
 };
 
 /// A segment: the notes in it.

@@ -13,9 +13,11 @@ use super::{
     wire::Wire,
 };
 use crate::{
-    bounds,
-    violation::{Broken, Verdict, hold},
-    watch::{Seen, Step, Stimulus},
+    check::{
+        bounds,
+        violation::{Broken, Verdict, hold},
+    },
+    report::observer::{Seen, Step, Stimulus},
 };
 
 /// The recordings of one node, in the order of its lives.

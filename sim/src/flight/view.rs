@@ -15,7 +15,7 @@ use quorate_core::{
 };
 
 use super::{known::Known, log::Log, requests::Requests};
-use crate::{
+use crate::check::{
     ghost::{agree, check_succession},
     violation::{Verdict, hold},
 };
@@ -91,7 +91,7 @@ impl View {
         recovered: &Recovered,
         raft: &Raft,
         known: &mut Known,
-    ) -> Result<Self, crate::violation::Broken> {
+    ) -> Result<Self, crate::check::violation::Broken> {
         let (node, state, log) = (config.id.0, recovered.hard_state, Log::of(recovered));
         if let Some(vote) = state.vote {
             known.note_vote(node, state.term.0, vote.0)?;
@@ -129,7 +129,7 @@ impl View {
     }
 
     /// A recording begins in the middle of a life: what is on the disk is taken to be all that was issued, until it is.
-    pub(super) fn midway(raft: &Raft, known: &mut Known) -> Result<Self, crate::violation::Broken> {
+    pub(super) fn midway(raft: &Raft, known: &mut Known) -> Result<Self, crate::check::violation::Broken> {
         let mut view = Self::start(raft.config(), &raft.as_recovered(), raft, known)?;
         let (status, (issued, durable)) = (raft.status(), raft.writes());
         view.requests = Requests::new(known.contents, status.pending);

@@ -6,8 +6,8 @@ use quorate_core::{Message, NodeId, recording::Digest};
 
 use crate::{
     Trace,
-    violation::Verdict,
-    watch::{Seen, Watch},
+    check::violation::Verdict,
+    report::observer::{Seen, Watch},
 };
 
 /// Messages by what they are: a recording has no names for them, and a network may double them.
@@ -47,7 +47,7 @@ impl Wire {
         from: NodeId,
         to: u64,
         message: &Message,
-    ) -> Result<u64, crate::violation::Broken> {
+    ) -> Result<u64, crate::check::violation::Broken> {
         if let Some(id) = self.left.get(&key(from.0, to, message)) {
             self.matched += 1;
             return Ok(*id);

@@ -8,16 +8,16 @@ use quorate_core::{ChangeOp, Membership, MembershipChange, NodeId, Raft, ReadKin
 use super::{Schedule, perform};
 use crate::{
     Options, Trace, Violation,
-    cast::Cast,
-    lab::{Lab, Outcome, Parcel, Setup},
-    op::{Kind, Op, What},
-    plan::configure,
+    check::violation::{Broken, Verdict},
+    cluster::{
+        Lab, Outcome, Parcel, Setup,
+        op::{Kind, Op, What},
+    },
+    engine::{plan::configure, world::id_of},
+    report::stats::Counts,
     rng::{Purpose, Rng},
-    stats::Counts,
-    violation::{Broken, Verdict},
     words_of,
-    workload::{Op as Wish, Random, Service},
-    world::id_of,
+    workload::{Op as Wish, Random, Service, custom::Cast},
 };
 
 /// What runs on the nodes.

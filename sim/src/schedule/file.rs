@@ -5,7 +5,10 @@ use std::io::{self, BufRead, Write};
 use serde::{Deserialize, Serialize};
 
 use super::Schedule;
-use crate::{Options, Violation, lab::Setup, op::Timed};
+use crate::{
+    Options, Violation,
+    cluster::{Setup, op::Timed},
+};
 
 pub(super) const FORMAT: &str = "quorate-sim schedule";
 pub(super) const VERSION: u32 = 1;
@@ -44,7 +47,7 @@ impl Broke {
 
     fn violation(self, seed: u64) -> Violation {
         let Self { invariant, at, what } = self;
-        Violation { invariant: crate::violation::name_of(&invariant), seed, at, what }
+        Violation { invariant: crate::check::violation::name_of(&invariant), seed, at, what }
     }
 }
 
@@ -132,7 +135,7 @@ impl Schedule {
             violation,
             digest,
             ops,
-            cast: crate::cast::Cast::default(),
+            cast: crate::workload::custom::Cast::default(),
         })
     }
 }

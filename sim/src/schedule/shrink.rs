@@ -6,11 +6,13 @@ use quorate_core::{Config, Membership, NodeId};
 use super::{Ended, Schedule, perform};
 use crate::{
     Options, Trace, Violation, Without,
-    cast::Cast,
-    lab::Setup,
-    op::{Op, Timed, What},
+    check::violation::Broken,
+    cluster::{
+        Setup,
+        op::{Op, Timed, What},
+    },
     run_with,
-    violation::Broken,
+    workload::custom::Cast,
 };
 
 /// How far it has come.

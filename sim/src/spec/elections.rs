@@ -6,7 +6,7 @@ use super::{
     judge::Event,
     translate::{Heard, Shown, Translator},
 };
-use crate::violation::Verdict;
+use crate::check::violation::Verdict;
 
 impl Translator {
     /// A later term, a candidacy.

@@ -15,8 +15,8 @@ use super::{
     value::role_name,
 };
 use crate::{
-    violation::{Broken, Verdict},
-    watch::{Seen, Step, Stimulus, Watch},
+    check::violation::{Broken, Verdict},
+    report::observer::{Seen, Step, Stimulus, Watch},
 };
 
 /// The format's version: it grows when a line means something else than before.

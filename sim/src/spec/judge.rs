@@ -13,7 +13,7 @@ use std::{
 use tla_eval::{Evaluator, Spec, State, Value};
 
 use super::value::{int, pair, record};
-use crate::violation::{Broken, Verdict};
+use crate::check::violation::{Broken, Verdict};
 
 const STEPS: &str = include_str!("../../spec/steps.tla");
 const QUORATE: &str = include_str!("../../spec/quorate.tla");

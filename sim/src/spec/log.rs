@@ -4,7 +4,7 @@ use quorate_core::{EntryKind, Membership, Run};
 use tla_eval::Value;
 
 use super::value::{int, members_value, record};
-use crate::digest::Digest;
+use crate::report::digest::Digest;
 
 /// The terms of all entries from the first on, and what tells their contents apart.
 #[derive(Clone, PartialEq, Eq, Debug)]

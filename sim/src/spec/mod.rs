@@ -20,11 +20,11 @@ use std::{
 
 use crate::{
     Options, Report, Trace, Violation,
-    cast::Cast,
-    plan::Plan,
+    check::violation::{Broken, Verdict},
+    engine::plan::Plan,
+    report::observer::{Seen, Watch},
     run_watched,
-    violation::{Broken, Verdict},
-    watch::{Seen, Watch},
+    workload::custom::Cast,
 };
 use export::{Exporter, Receptions};
 use judge::Judge;

@@ -12,7 +12,7 @@ use super::{
     node::{Image, Node},
     value::{membership_value, message_value},
 };
-use crate::violation::{Broken, Verdict};
+use crate::check::violation::{Broken, Verdict};
 
 /// Node 1 of three, in term 3. Its log has entries of terms 1, 1 and 2, the first of them committed; all is durable.
 fn node() -> Node {

@@ -15,8 +15,8 @@ use super::{
     value::{membership_value, message_value},
 };
 use crate::{
-    violation::{Broken, Verdict, hold},
-    watch::{Seen, Step, Stimulus, Watch},
+    check::violation::{Broken, Verdict, hold},
+    report::observer::{Seen, Step, Stimulus, Watch},
 };
 
 /// So many committed and durable entries of a log are kept, or twice as many, from the specification's eyes: it is slow with long logs.

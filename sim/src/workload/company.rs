@@ -8,8 +8,8 @@ use quorate_core::{Instant, Term};
 
 use super::{Op, Random, Replica};
 use crate::{
-    stats::Counts,
-    violation::{Broken, Verdict},
+    check::violation::{Broken, Verdict},
+    report::stats::Counts,
 };
 
 /// All of them, for one run each.

@@ -17,7 +17,7 @@ use super::{
     codec::{Reader, check_version},
     machine::fingerprint,
 };
-use crate::digest::Digest;
+use crate::report::digest::Digest;
 
 /// The format of snapshots.
 const VERSION: u8 = 1;

@@ -5,7 +5,7 @@ use std::{any::Any, any::type_name, fmt, hash::Hash, sync::Arc};
 use bytes::Bytes;
 use quorate_core::{Entry, LogId, Membership, StateMachine};
 
-use crate::digest::Digest;
+use crate::report::digest::Digest;
 
 /// A state machine that whole clusters can be simulated with: it can be put into a snapshot and taken out again.
 ///

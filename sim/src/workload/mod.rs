@@ -14,6 +14,7 @@ mod company;
 #[cfg(feature = "coord")]
 pub mod coord;
 pub mod counter;
+pub(crate) mod custom;
 mod history;
 mod keyed;
 #[cfg(feature = "coord")]

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::{codec::Reader, machine::fingerprint};
-use crate::digest::Digest;
+use crate::report::digest::Digest;
 
 /// How far a command may be ahead of what its client has acknowledged: so many answers are kept for a session at most.
 pub const AHEAD: u64 = 64;

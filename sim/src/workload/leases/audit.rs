@@ -28,8 +28,8 @@ use super::{
     ledger::{Ledger, revision},
 };
 use crate::{
-    stats::{Count, Counts},
-    violation::{Broken, Verdict, hold},
+    check::violation::{Broken, Verdict, hold},
+    report::stats::{Count, Counts},
     workload::{Auditor, Replica, coord::Coord},
 };
 
