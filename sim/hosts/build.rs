@@ -1,5 +1,5 @@
-//! Compiles the library that makes a process's disk slow, which is loaded into it with `LD_PRELOAD`: it needs an exported
-//! C function, and so is not part of the crate, which has no `unsafe`.
+//! Compiles the `LD_PRELOAD` library that slows down syncs. It exports C functions, so it cannot be part of
+//! this crate, which forbids `unsafe`.
 
 use std::{env, path::PathBuf, process::Command};
 

@@ -1,5 +1,5 @@
-//! Whole quorate clusters in virtual time: cores, disks, a network and clocks, with faults drawn from a seed, and every
-//! invariant checked after every step by an observer who sees everything.
+//! Deterministic simulation testing for quorate. Runs whole clusters in virtual time, with simulated disks,
+//! network and clocks, injects faults drawn from a seed, and checks every invariant after every step.
 //!
 //! ```
 //! use quorate_sim::{Options, run};
@@ -9,12 +9,15 @@
 //! # Ok::<(), quorate_sim::Violation>(())
 //! ```
 //!
-//! One seed is one run, on every machine. See the folder's README for what is checked and what is not there yet.
+//! A seed produces the same run on every platform. Use [`Simulation`] to test your own state machine,
+//! [`Schedule`] to replay and shrink a failure, [`flight`] to replay recordings of real nodes, and [`spec`]
+//! to check runs against the TLA+ specification. The crate's README lists the invariants and the limits.
 
 mod actors;
 mod check;
 mod cluster;
 mod engine;
+#[doc(alias = "replay", alias = "recording")]
 pub mod flight;
 mod report;
 mod rng;
@@ -38,36 +41,37 @@ pub use report::stats::{Count, Counts};
 pub use report::trace::Trace;
 pub use schedule::{Replayed, Schedule, ScheduleError, Shrinking};
 
-/// What to run.
+/// The parameters of one run.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Options {
-    /// Everything follows from it.
+    /// The seed from which every random choice derives.
     pub seed: u64,
-    /// Which faults may be drawn.
+    /// The kinds of faults that the seed may enable.
     pub profile: Profile,
-    /// How many nodes; drawn if not said.
+    /// The initial number of nodes. Drawn from the seed if `None`.
     pub nodes: Option<usize>,
-    /// µs of virtual time with faults; 60 s if not said. Such a shorter run may not reach the least that is asked of one.
+    /// Length of the fault phase in µs of virtual time; 60 s if `None`. Setting it disables the `coverage`
+    /// check, which a short run may not satisfy.
     pub duration: Option<u64>,
-    /// What is left out of whatever the seed draws.
+    /// Kinds of faults to disable.
     #[serde(default)]
     pub without: Vec<Without>,
-    /// What runs on the nodes: one of [`workload::Service::NAMES`]; drawn if not said.
+    /// The workload, one of [`workload::Service::NAMES`]. Drawn from the seed if `None`.
     #[serde(default)]
     pub workload: Option<String>,
-    /// How strong faults are, in place of what is drawn.
+    /// Fault rates that override those drawn from the seed.
     #[serde(default)]
     pub faults: Faults,
-    /// What happens in any case.
+    /// Scripted faults, injected in addition to the random ones.
     #[serde(default)]
     pub planned: Vec<Planned>,
-    /// The nodes' configuration, but for id, seed and priority, in place of the one that is drawn.
+    /// Overrides the node configuration drawn from the seed, except for `id`, `seed` and `priority`.
     #[serde(default)]
     pub config: Option<quorate_core::Config>,
 }
 
 impl Options {
-    /// A whole run of everything.
+    /// Returns the options for a full-length run with [`Profile::Everything`].
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
@@ -84,14 +88,14 @@ impl Options {
     }
 }
 
-/// A run without a violation.
+/// The result of a run that violated no invariant.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Its seed.
+    /// The seed of the run.
     pub seed: u64,
-    /// µs of virtual time.
+    /// Length of the run in µs of virtual time.
     pub simulated: u64,
-    /// What has happened how often.
+    /// How often each kind of event occurred.
     pub counts: Counts,
     /// A hash of every input and every action, in order.
     pub digest: u64,
@@ -100,7 +104,8 @@ pub struct Report {
 /// Runs a seed.
 ///
 /// # Errors
-/// The first violation, a panic included, or `coverage` if a whole run with faults has met too little.
+/// Returns the first violation. A panic is reported as `panic`, and a full-length run with too few commits or
+/// leader changes as `coverage`.
 pub fn run(options: &Options) -> Result<Report, Violation> {
     run_with(options, &Cast::default())
 }
@@ -109,12 +114,12 @@ pub(crate) fn run_with(options: &Options, cast: &Cast) -> Result<Report, Violati
     run_watched(options, cast, Trace::Off, Vec::new()).0
 }
 
-/// Runs a seed, and tells of everything that happens.
+/// Runs a seed like [`run`], and writes every event to `trace`.
 pub fn run_traced(options: &Options, trace: Trace) -> (Result<Report, Violation>, Trace) {
     run_watched(options, &Cast::default(), trace, Vec::new())
 }
 
-/// The same, with onlookers.
+/// Runs a seed with a trace and observers.
 pub(crate) fn run_watched(
     options: &Options,
     cast: &Cast,
@@ -139,9 +144,9 @@ pub(crate) fn run_watched(
     (result.and_then(enough), trace)
 }
 
-/// What a panic has said.
+/// Extracts the message from a panic payload.
 pub(crate) fn words_of(payload: &(dyn std::any::Any + Send)) -> String {
     let text = payload.downcast_ref::<String>().cloned();
     let text = text.or_else(|| payload.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-    text.unwrap_or_else(|| "a panic without words".to_owned())
+    text.unwrap_or_else(|| "panic without a message".to_owned())
 }

@@ -1,4 +1,4 @@
-//! The simulator's command line: `run` seeds, `replay` what failed, `shrink` it.
+//! The `quorate-sim` command line.
 
 mod cli;
 
@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-/// Whole quorate clusters in virtual time, under faults, with every invariant checked after every step.
+/// Simulate quorate clusters under faults, checking every invariant after every step
 #[derive(Parser)]
 #[command(name = "quorate-sim", version, arg_required_else_help = true)]
 struct Cli {
@@ -16,19 +16,22 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run seeds, until all are done or one of them violates an invariant (then the exit code is 1, and what was done is
-    /// written to a file).
+    /// Run seeds until one violates an invariant
+    ///
+    /// On a violation, writes the failing run to a schedule file and exits with code 1.
     #[command(
         after_help = "Examples:\n  quorate-sim run --seeds 0..500\n  quorate-sim run --for 10m --profile network --nodes 5\n  \
                             quorate-sim run --seed 42 --trace | less\n  quorate-sim run --seed 42 --html run.html"
     )]
     Run(cli::run::Args),
-    /// Do again what a file says, and see whether it still violates something (then the exit code is 1).
+    /// Replay a schedule file; exit with code 1 if it violates an invariant
     Replay(cli::replay::Args),
-    /// Make a file shorter, while what it says violates the same.
+    /// Minimize a schedule file while it still violates the same invariant
     Shrink(cli::shrink::Args),
-    /// Do to a cluster what an input of the fuzz target `cluster` chooses, and write it to a file if it violates something (then the exit
-    /// code is 1).
+    /// Convert an input of the `cluster` fuzz target to a schedule file
+    ///
+    /// If the input violates an invariant, writes the schedule and exits with code 1. Otherwise writes
+    /// nothing.
     Draw(cli::draw::Args),
     Flight(quorate_sim::flight::FlightArgs),
 }

@@ -1,31 +1,31 @@
-//! Randomness with a sequence of our own: one stream for each purpose, all derived from the run's seed.
+//! Deterministic random numbers: one stream per purpose, all derived from the run's seed.
 //!
 //! Only integer and basic IEEE arithmetic is used, so that a seed means the same run on every platform.
 
-/// What a stream of random numbers is for. Drawing more for one purpose leaves the others as they were.
+/// Selects a random stream. Drawing more from one stream leaves the others unchanged.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Purpose {
-    /// Which faults there are and how strong: the swarm.
+    /// The enabled faults and their rates.
     Plan,
-    /// Delays and fates of messages.
+    /// Message delays and losses.
     Network,
-    /// Delays of disks, and what a crash leaves.
+    /// Disk latencies, and the writes that survive a crash.
     Disk,
-    /// When faults strike and whom.
+    /// The times and targets of faults.
     Faults,
-    /// What clients do.
+    /// Client requests.
     Clients,
-    /// In which order a driver does things.
+    /// Driver timing.
     Driver,
-    /// Rarer circumstances, and what comes of them: drawn apart, so that a seed without any stays the run that it was.
+    /// Rare faults. They have their own stream, so that they do not affect seeds that leave them off.
     Rare,
-    /// Snapshots: when, how long, and what becomes of them.
+    /// Snapshot times, latencies and failures.
     Snapshots,
-    /// What an operator does.
+    /// Operator actions.
     Operator,
-    /// What runs on the nodes.
+    /// The choice of workload.
     Service,
-    /// Sleep: who may, and when nobody asks for anything.
+    /// Quiescence and idle periods.
     Sleep,
 }
 
@@ -34,7 +34,7 @@ pub(crate) enum Purpose {
 pub(crate) struct Rng([u64; 4]);
 
 impl Rng {
-    /// The stream of `seed` for `purpose`.
+    /// Creates the stream of `seed` for `purpose`.
     pub(crate) fn new(seed: u64, purpose: Purpose) -> Self {
         let mut state = mix(seed ^ mix(purpose as u64 + 1));
         Self(std::array::from_fn(|_| {
@@ -57,29 +57,29 @@ impl Rng {
         result
     }
 
-    /// From 0 to below `n`; 0 if `n` is 0.
+    /// Returns a number in `0..n`, or 0 if `n` is 0.
     pub(crate) fn below(&mut self, n: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(n)) >> 64) as u64
     }
 
-    /// From `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
-    /// From `low` to `high`, each magnitude as likely as the other: for windows and delays.
+    /// Returns a roughly log-uniform number in `low..=high`, for windows and delays.
     pub(crate) fn magnitude(&mut self, low: u64, high: u64) -> u64 {
         let doublings = (high.max(1) / low.max(1)).checked_ilog2().unwrap_or(0);
         let low = low.max(1) << self.below(u64::from(doublings) + 1);
         self.between(low, (low * 2 - 1).min(high).max(low)).min(high)
     }
 
-    /// An index into something of this length, which must not be empty.
+    /// Returns an index below the nonzero `len`.
     pub(crate) fn index(&mut self, len: usize) -> usize {
         self.below(len as u64) as usize
     }
 
-    /// From 0 to below 1.
+    /// Returns a number in `0.0..1.0`.
     pub(crate) fn unit(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }
@@ -95,12 +95,12 @@ impl Rng {
         (draw.min(20.0) * mean as f64) as u64
     }
 
-    /// One of them, which must not be none.
+    /// Returns a random item of a non-empty slice.
     pub(crate) fn pick<T: Copy>(&mut self, items: &[T]) -> T {
         items[self.index(items.len())]
     }
 
-    /// As many of `0..n` as `count`, in random order.
+    /// Returns `count` distinct numbers from `0..n`, in random order.
     pub(crate) fn sample(&mut self, n: usize, count: usize) -> Vec<usize> {
         let mut all: Vec<usize> = (0..n).collect();
         self.shuffle(&mut all);
@@ -123,7 +123,8 @@ pub(crate) const fn mix(x: u64) -> u64 {
     x ^ (x >> 31)
 }
 
-/// The natural logarithm for 0 < x ≤ 1, from basic operations only: the platform's own may differ in its last bits.
+/// The natural logarithm for 0 < x ≤ 1, from basic operations, because platform versions differ in the last
+/// bits.
 fn ln(x: f64) -> f64 {
     let mut m = x.max(f64::MIN_POSITIVE);
     let mut halvings = 0.0;

@@ -24,7 +24,7 @@ async fn another_format_is_refused_and_the_known_ones_are_named() {
     let error = replay(from_ref(&file)).unwrap_err();
     let other = VERSION + 1;
     assert!(matches!(&error, FlightError::UnknownVersion { found, .. } if *found == other), "{error:?}");
-    let words = format!("format {other} is not known here (known: {VERSION})");
+    let words = format!("unsupported format {other} (expected {VERSION})");
     assert!(error.to_string().contains(&words), "{error}");
 
     // The same node's same segment twice, a file that isn't there, and a directory with nothing in it.

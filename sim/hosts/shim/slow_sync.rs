@@ -1,8 +1,7 @@
-//! A slow disk, for one process: loaded with `LD_PRELOAD`, it makes each `fdatasync` and `fsync` take longer, by as many
-//! milliseconds as the file that `SLOW_SYNC_FILE` names says at that moment. Nothing else is touched. What fails here
-//! makes nothing slower.
+//! An `LD_PRELOAD` library that delays each `fdatasync` and `fsync` by the number of milliseconds currently
+//! in the file named by `SLOW_SYNC_FILE`. If that cannot be read, there is no delay.
 //!
-//! The sync itself comes after the wait: what is acknowledged is as durable as ever.
+//! The real sync follows the delay, so durability is unaffected.
 
 use std::{
     env,

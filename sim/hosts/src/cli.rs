@@ -19,7 +19,11 @@ use quorate_hosts::{
     },
 };
 
-/// Real quorate processes on several hosts of this machine, under real faults, judged by what their clients saw.
+/// Inject faults into real quorate processes, and check the history that their clients observe
+///
+/// Each node runs in its own network namespace. Root is not needed if unprivileged user namespaces are
+/// enabled. Exit codes: 0 on success, 1 if a guarantee is violated, 3 if the scenario could not run, 77 if
+/// namespaces are unavailable.
 ///
 /// Each node has a network namespace of its own; root is not needed where users may have namespaces. Ends with 0 if all
 /// is well, with 1 if a promise was broken, with 3 if it could not be run, with 77 and a reason if there are no namespaces.
@@ -28,109 +32,109 @@ use quorate_hosts::{
 struct Args {
     #[command(subcommand)]
     scenario: Scenario,
-    /// The program `quorate` [default: beside this one]
+    /// Path of the `quorate` binary [default: next to this binary]
     #[arg(long, global = true, value_name = "FILE")]
     quorate: Option<PathBuf>,
-    /// What is drawn is drawn from this: the plan is the same, not the timing [default: another each time]
+    /// Seed for the fault plan; timing still varies between runs [default: random]
     #[arg(long, global = true)]
     seed: Option<u64>,
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, global = true, default_value = "3", value_parser = clap::value_parser!(u8).range(3..=9))]
     nodes: u8,
     /// Keep stores and logs
     #[arg(long, global = true)]
     keep: bool,
-    /// Hold it against limits in milliseconds too, which a busy machine may miss
+    /// Also enforce time limits, which a busy machine may miss
     #[arg(long, global = true)]
     strict: bool,
-    /// Print JSON: one object on one line
+    /// Print the report as one line of JSON
     #[arg(long, global = true)]
     json: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Scenario {
-    /// Partitions, delay, loss, stopped and killed processes, one after the other, under load
+    /// Inject partitions, delay, loss, pauses and kills, one at a time, under load
     Nemesis {
-        /// So many seconds of faults, at least
+        /// Minimum total duration of the faults, in seconds
         #[arg(long, default_value = "120")]
         seconds: u64,
-        /// Each fault lasts so long at least, in milliseconds
+        /// Minimum duration of each fault, in milliseconds
         #[arg(long, default_value = "5000")]
         least: u64,
-        /// Each fault lasts so long at most, in milliseconds
+        /// Maximum duration of each fault, in milliseconds
         #[arg(long, default_value = "8000")]
         most: u64,
-        /// How long there is none after each, in milliseconds
+        /// Recovery time after each fault, in milliseconds
         #[arg(long, default_value = "4000")]
         calm: u64,
-        /// How many clients
+        /// Number of clients
         #[arg(long, default_value = "12")]
         clients: usize,
-        /// How long each waits between an answer and its next request, in milliseconds
+        /// Delay between a client's requests, in milliseconds
         #[arg(long, default_value = "40")]
         pause: u64,
-        /// Only this kind; several may be given
+        /// Inject only this kind of fault; may be repeated
         #[arg(long, value_enum)]
         only: Vec<Kind>,
     },
-    /// Every node restarted, one after the other, under load
+    /// Restart each node in turn, under load
     Rolling {
-        /// How often every node is
+        /// Number of restarts per node
         #[arg(long, default_value = "3")]
         rounds: usize,
-        /// How many clients
+        /// Number of clients
         #[arg(long, default_value = "12")]
         clients: usize,
     },
-    /// More than the cluster can take
+    /// Send more load than the cluster can sustain
     Overload {
-        /// For so many seconds
+        /// Duration of the overload, in seconds
         #[arg(long, default_value = "60")]
         seconds: u64,
-        /// It is looked for so many seconds what it can take
+        /// Time spent measuring the sustainable rate, in seconds
         #[arg(long, default_value = "10")]
         find: u64,
-        /// How many times that
+        /// Load as a multiple of the sustainable rate
         #[arg(long, default_value = "2")]
         times: f64,
-        /// Bytes of a value
+        /// Value size in bytes
         #[arg(long, default_value = "4096")]
         value_size: usize,
     },
-    /// A slow node, and what the others' clients notice of it, in runs between runs with nothing wrong
+    /// Measure the effect of a slow node on other nodes' clients, against control runs
     Slow {
-        /// What is slow; several are run one after the other [default: all but every-disk]
+        /// What to slow down; may be repeated [default: all but every-disk]
         #[arg(long, value_enum)]
         what: Vec<Trouble>,
-        /// How many pairs of runs for each
+        /// Number of pairs of runs per case
         #[arg(long, default_value = "20")]
         runs: usize,
-        /// How long a run lasts, in milliseconds
+        /// Duration of each run, in milliseconds
         #[arg(long, default_value = "4000")]
         millis: u64,
-        /// How many clients
+        /// Number of clients
         #[arg(long, default_value = "8")]
         clients: usize,
     },
-    /// A snapshot on its way to a node that was down, and what the others' clients notice of it
+    /// Measure the effect of a snapshot transfer on other nodes' clients
     Snapshot {
-        /// MiB of the snapshot
+        /// Snapshot size in MiB
         #[arg(long, default_value = "1024")]
         mib: u64,
-        /// MiB of it that are taken, sent and received a second [default: the program's]
+        /// Rate limit for taking, sending and receiving it, in MiB/s [default: that of `quorate serve`]
         #[arg(long)]
         rate: Option<u64>,
-        /// How many pairs of runs
+        /// Number of pairs of runs
         #[arg(long, default_value = "20")]
         runs: usize,
-        /// How many clients
+        /// Number of clients
         #[arg(long, default_value = "8")]
         clients: usize,
     },
 }
 
-/// As test runners have it.
+/// The conventional exit code for a skipped test.
 const UNAVAILABLE: u8 = 77;
 
 pub(crate) fn main() -> ExitCode {
@@ -177,7 +181,7 @@ async fn run(args: Args) -> Result<bool> {
         Some(program) => program.canonicalize().with_context(|| format!("{}", program.display()))?,
         None => std::env::current_exe()?.with_file_name("quorate"),
     };
-    anyhow::ensure!(program.exists(), "there is no {}: cargo build -p quorate-coord", program.display());
+    anyhow::ensure!(program.exists(), "{} not found: run cargo build -p quorate-coord", program.display());
     let now = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_nanos() as u64 % 1_000_000);
     let common = Common {
         program,

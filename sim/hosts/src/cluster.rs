@@ -1,4 +1,4 @@
-//! Node processes: `quorate serve`, each on a host of its own; stopped, killed and started again.
+//! Starts, pauses, kills and restarts the `quorate serve` processes, one per host.
 
 use std::{
     collections::BTreeSet,
@@ -125,7 +125,7 @@ impl Cluster {
             match known.first() {
                 Some((_, leader)) if known.len() == 1 && *leader > 0 => return Ok(*leader as usize - 1),
                 _ if Instant::now() >= deadline => {
-                    bail!("no leader within {limit:?}: terms and leaders that are known: {known:?}")
+                    bail!("no leader within {limit:?}: known terms and leaders: {known:?}")
                 }
                 _ => tokio::time::sleep(Duration::from_millis(50)).await,
             }
@@ -166,7 +166,7 @@ impl Cluster {
             if digests.len() == 1 && !digests.contains(&None) {
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "the nodes don't have the same within {limit:?}: {digests:?}");
+            ensure!(Instant::now() < deadline, "the nodes did not converge within {limit:?}: {digests:?}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
@@ -217,9 +217,9 @@ impl Node {
     /// Starts its process; the first time, with an empty store.
     ///
     /// # Errors
-    /// If it runs already or can't be started.
+    /// If it is already running or can't be started.
     pub fn start(&mut self) -> Result<()> {
-        ensure!(self.child.is_none(), "node {} runs already", self.place + 1);
+        ensure!(self.child.is_none(), "node {} is already running", self.place + 1);
         let log = OpenOptions::new().create(true).append(true).open(self.log())?;
         let mut command = command_in(&Net::name(self.place), self.program.as_os_str());
         command.args(["serve", "--config"]).arg(self.dir.join("node.toml"));
@@ -250,12 +250,12 @@ impl Node {
     /// SIGKILL, and the end of it. Nothing, if it doesn't run.
     ///
     /// # Errors
-    /// If it had ended by itself.
+    /// If it had already exited.
     pub fn kill(&mut self) -> Result<()> {
         let Some(mut child) = self.child.take() else { return Ok(()) };
         child.kill()?;
         let status = child.wait()?;
-        ensure!(status.signal() == Some(9), "node {} had ended by itself: {status}", self.place + 1);
+        ensure!(status.signal() == Some(9), "node {} had already exited: {status}", self.place + 1);
         Ok(())
     }
 
@@ -275,7 +275,7 @@ impl Node {
                 None => {
                     ensure!(
                         Instant::now() < deadline,
-                        "node {} doesn't end within {limit:?}",
+                        "node {} did not exit within {limit:?}",
                         self.place + 1
                     );
                     tokio::time::sleep(Duration::from_millis(10)).await;

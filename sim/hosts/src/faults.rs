@@ -1,4 +1,4 @@
-//! What goes wrong, drawn from a seed: every kind once before any comes again.
+//! Faults in an order drawn from a seed. Every kind occurs once before any repeats.
 
 use std::{fmt, time::Duration};
 
@@ -7,45 +7,45 @@ use clap::ValueEnum;
 
 use crate::{cluster::Cluster, net::Link, random::Random};
 
-/// What may go wrong. Where a role is named, it is the one that a node has when the fault begins.
+/// A kind of fault. Roles refer to the moment when the fault begins.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// The leader alone on its side of a partition.
+    /// Partition the leader from all other nodes.
     IsolateLeader,
-    /// A follower alone.
+    /// Partition one follower from all other nodes.
     IsolateFollower,
-    /// As near to half the nodes on either side as can be.
+    /// Split the cluster as evenly as possible.
     Halves,
-    /// Two nodes don't reach each other; all others reach both.
+    /// Cut the link between two nodes only.
     CutPair,
-    /// Nothing that the leader sends arrives; it hears all others.
+    /// Drop all packets from the leader.
     LeaderMute,
-    /// The leader hears nothing; it is heard.
+    /// Drop all packets to the leader.
     LeaderDeaf,
-    /// Nothing that a follower sends arrives.
+    /// Drop all packets from one follower.
     FollowerMute,
-    /// A follower hears nothing: it can't depose the leader that the others hear.
+    /// Drop all packets to one follower, which must not depose the leader.
     FollowerDeaf,
-    /// Everything between nodes arrives 200 ms later.
+    /// Delay all packets between nodes by 200 ms.
     Delay,
-    /// One packet of twenty between nodes is lost.
+    /// Drop 5% of the packets between nodes.
     Loss,
-    /// Both.
+    /// Combine the delay and the loss.
     DelayAndLoss,
-    /// The leader's links fail and heal, again and again.
+    /// Repeatedly cut and heal the leader's links.
     Flapping,
-    /// The leader's process is stopped (SIGSTOP), and goes on.
+    /// Pause the leader with SIGSTOP, then resume it.
     StopLeader,
-    /// A follower's is.
+    /// Pause a follower with SIGSTOP, then resume it.
     StopFollower,
-    /// The leader's process is killed (SIGKILL), and started again at the end.
+    /// Kill the leader with SIGKILL, then restart it.
     KillLeader,
-    /// A follower's is.
+    /// Kill a follower, then restart it.
     KillFollower,
-    /// All are.
+    /// Kill all nodes, then restart them.
     KillAll,
-    /// A follower's is, while packets are late and lost.
+    /// Kill a follower while packets are delayed and lost.
     KillInBadWeather,
 }
 

@@ -1,4 +1,4 @@
-//! What clients asked for, when, and what they heard.
+//! The history of client requests, their times and their outcomes.
 
 use std::time::Duration;
 

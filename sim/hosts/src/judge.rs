@@ -1,10 +1,9 @@
-//! Was every client told the truth? The nodes are not asked; what clients saw must be possible.
+//! Checks the client history without consulting the nodes.
 //!
-//! - Each key is linearizable: there is an order of its requests, within their times, in which every answer is right. What
-//!   nobody knows the outcome of may have been done at any time later, or never. What was refused was never done. At the end
-//!   every key was read from every node, so a lost write is no order's.
-//! - Over all keys: the store's revision never goes back from what was told before the request began, and no two writes
-//!   have the same.
+//! - Each key is linearizable. A request with an unknown outcome may take effect at any later time or never,
+//!   and a refused one never does. Every key is finally read from every node, which exposes lost writes.
+//! - Across keys, the revision never falls below one that was returned before the request began, and no two
+//!   writes share a revision.
 
 use std::collections::BTreeMap;
 
@@ -107,7 +106,7 @@ fn revisions(ops: &[Op]) -> Vec<String> {
     let mut writes: BTreeMap<i64, &Op> = BTreeMap::new();
     for op in ops.iter().filter(|op| op.has_written()) {
         if let Some(other) = writes.insert(op.revision, op) {
-            violations.push(format!("two writes have one revision: {other:?} and {op:?}"));
+            violations.push(format!("two writes share a revision: {other:?} and {op:?}"));
             break;
         }
     }

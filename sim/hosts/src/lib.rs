@@ -1,13 +1,13 @@
-//! Several hosts on one machine: real `quorate serve` processes, each in a network namespace of its own, under real
-//! faults, judged by what their clients saw.
+//! Runs real `quorate serve` processes in separate network namespaces on one machine, injects faults, and
+//! checks the history that their clients observe.
 //!
-//! - [`sandbox`]: namespaces of our own, gone when the program ends.
-//! - `net`: the network between the hosts, with faults for each direction of each link.
-//! - `cluster`: the processes. `faults`: what is done to them and to the network.
-//! - `load` and `history`: clients, and what they saw. `judge`: whether that can be.
-//! - `scenario`: what is run, and what is asked of it.
+//! - [`sandbox`]: private namespaces that disappear when the program exits.
+//! - `net`: the network between the hosts, with faults per link and direction.
+//! - `cluster` and `faults`: the processes, and the faults injected into them and the network.
+//! - `load`, `history` and `judge`: the clients, their history and its consistency checks.
+//! - `scenario`: the scenarios and their pass criteria.
 //!
-//! `docs/faults.md` says what is tested how, and what was measured.
+//! `docs/faults.md` describes the method and the results.
 
 #[cfg(target_os = "linux")]
 pub mod cluster;

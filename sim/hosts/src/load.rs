@@ -1,7 +1,7 @@
-//! Clients: each sends one request at a time, to a node of its own, and to the next one when that has failed.
+//! Clients. Each sends one request at a time to one node, and moves to the next node after a failure.
 //!
-//! A few keys are written and read by all of them for a while, then the next few: contention, and still a short history for
-//! each key.
+//! All clients use the same few keys for a while and then move on, which gives contention but keeps each
+//! key's history short.
 
 use std::{
     collections::BTreeMap,
@@ -152,7 +152,7 @@ async fn read_all(
             Ok(Err(status)) => status.to_string(),
             Err(_) => "no answer".to_owned(),
         };
-        anyhow::ensure!(Instant::now() < deadline, "node {} can't be read in the end: {failed}", node + 1);
+        anyhow::ensure!(Instant::now() < deadline, "node {} failed the final read: {failed}", node + 1);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     Ok(())
@@ -297,7 +297,7 @@ async fn get_range(
     let mut values = BTreeMap::new();
     for kv in &answer.kvs {
         let number = std::str::from_utf8(&kv.key).ok().and_then(|key| key.strip_prefix("key/")?.parse().ok());
-        let key = number.ok_or_else(|| Status::internal(format!("a key that nobody wrote: {:?}", kv.key)))?;
+        let key = number.ok_or_else(|| Status::internal(format!("unexpected key: {:?}", kv.key)))?;
         values.insert(key, value_of(Some(kv))?);
     }
     Ok((values, revision))
@@ -342,7 +342,7 @@ async fn cas(
         Some(ResponseOp { response: Some(response_op::Response::ResponseRange(range)) }) => {
             value_of(range.kvs.first())?
         }
-        other => return Err(Status::internal(format!("an answer that makes no sense: {other:?}"))),
+        other => return Err(Status::internal(format!("unexpected response: {other:?}"))),
     };
     Ok((Outcome::Compared { equal: answer.succeeded, before }, revision))
 }
@@ -362,5 +362,5 @@ fn text(value: u64) -> Bytes {
 fn value_of(kv: Option<&KeyValue>) -> Result<u64, Status> {
     let Some(kv) = kv else { return Ok(0) };
     let number = std::str::from_utf8(&kv.value).ok().and_then(|text| text.parse().ok());
-    number.ok_or_else(|| Status::internal(format!("a value that nobody wrote: {:?}", kv.value)))
+    number.ok_or_else(|| Status::internal(format!("unexpected value: {:?}", kv.value)))
 }

@@ -10,6 +10,6 @@ fn main() -> std::process::ExitCode {
 
 #[cfg(not(target_os = "linux"))]
 fn main() -> std::process::ExitCode {
-    eprintln!("quorate-hosts: network namespaces are a thing of Linux");
+    eprintln!("quorate-hosts: network namespaces require Linux");
     std::process::ExitCode::FAILURE
 }

@@ -1,9 +1,9 @@
-//! The network between the hosts: each has an interface of its own, and all that leaves it comes to a router in this
-//! process, which passes it on, later, or not at all.
+//! The network between the hosts. Each host's packets go to a router in this process, which forwards, delays
+//! or drops them.
 //!
-//! The interfaces are the kernel's (TUN), and so are the hosts' IP, UDP and TCP. The router is ours, for two reasons: not
-//! every kernel has `netem`, and here each *direction* of each link has faults of its own. What is cut is dropped, also
-//! what is under way; nobody is told, as with a pulled cable.
+//! The interfaces (TUN) and the IP, UDP and TCP stacks are the kernel's. The router is custom because not
+//! every kernel has `netem`, and because each *direction* of a link has its own faults. A cut link silently
+//! drops all packets, including those in flight.
 
 use std::{
     cmp::Reverse,

@@ -1,4 +1,4 @@
-//! Numbers from a seed (splitmix64): the same plan for the same seed. Timing is the machine's.
+//! Seeded random numbers (splitmix64). A seed fixes the plan, but not the timing.
 
 /// A sequence.
 #[derive(Clone, Debug)]

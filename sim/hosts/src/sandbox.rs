@@ -1,8 +1,8 @@
-//! A part of the machine of our own: network, mounts and processes in namespaces that nobody else sees.
+//! Private network, mount and process namespaces.
 //!
-//! The program starts itself again inside, through `unshare` of util-linux. Whatever it makes there (hosts, interfaces,
-//! processes) is gone when it ends, however it ends: the kernel kills every process of a process namespace with its first.
-//! Root is not needed where users may have namespaces.
+//! The program re-executes itself inside them with util-linux's `unshare`. Everything that it creates
+//! disappears however it exits, because the kernel kills a process namespace with its first process. Root is
+//! not needed if unprivileged user namespaces are enabled.
 
 use std::{
     env,
@@ -41,7 +41,7 @@ impl Sandbox {
     /// If they are not: says why, in one line, for people.
     pub fn find() -> Result<Self, String> {
         if !cfg!(target_os = "linux") {
-            return Err("network namespaces are a thing of Linux".to_owned());
+            return Err("network namespaces require Linux".to_owned());
         }
         let mut why = String::new();
         for flags in WAYS {

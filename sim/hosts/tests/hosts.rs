@@ -1,5 +1,5 @@
-//! Short runs of every scenario. They count violations, elections and refusals, and no milliseconds: a busy machine may be
-//! slow. The long ones, with limits in milliseconds too, are run by `.ci/hosts`.
+//! Short runs of every scenario. They check violations, elections and rejections, but not times, because the
+//! machine may be busy. `.ci/hosts` runs a longer one.
 #![cfg(target_os = "linux")]
 
 use std::{

@@ -1,4 +1,4 @@
-//! Who is in a process beside its core, and has commands of its own replicated while the node leads.
+//! Background tasks that run beside each core and propose commands while their node leads.
 
 use bytes::Bytes;
 
@@ -9,28 +9,28 @@ use crate::{
     workload::{Attendant, Company},
 };
 
-/// How long between two looks, in µs, at most.
+/// Maximum interval between polls, in µs.
 const PAUSE: u64 = 150_000;
 
-/// One for each node, if the service has such.
+/// One task per node, if the service defines any.
 pub(crate) struct Attendants {
     company: Option<Company>,
     all: Vec<One>,
 }
 
 struct One {
-    /// The process that it is in.
+    /// The process in which the task runs.
     life: u64,
     attendant: Box<dyn Attendant>,
-    /// What it has asked for last.
+    /// The state of its last proposal.
     asked: Asked,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Asked {
-    /// Nothing, or it is known what became of it.
+    /// No proposal is pending.
     Over,
-    /// It doesn't wait for longer than until then. The token comes with the core's answer.
+    /// A proposal is pending until `until` at the latest. The token is set once the core accepts it.
     Waits { until: u64, token: Option<u64> },
 }
 
@@ -45,7 +45,7 @@ impl Attendants {
         Self { company, all: Vec::new() }
     }
 
-    /// The one of a process.
+    /// Returns the task of a process, creating it if needed.
     fn of(&mut self, slot: usize, life: u64) -> Option<&mut One> {
         let company = self.company.as_ref()?;
         let new = || One { life, attendant: (company.attendant)(), asked: Asked::Over };
@@ -59,7 +59,7 @@ impl Attendants {
         Some(one)
     }
 
-    /// It is known what became of a request.
+    /// Records that the request with token `of` has ended.
     pub(crate) fn resolved(&mut self, of: u64) {
         for one in &mut self.all {
             if matches!(one.asked, Asked::Waits { token: Some(token), .. } if token == of) {
@@ -76,7 +76,7 @@ impl World {
         }
     }
 
-    /// Each that is in a leader's process looks around.
+    /// Polls the task of every node that leads.
     pub(crate) fn attend(&mut self) {
         let delay = self.driver_rng.between(PAUSE / 10, PAUSE);
         self.push(delay, Event::Attend);
@@ -97,13 +97,13 @@ impl World {
             let Some(command) = one.attendant.next(raft.term(), &**machine, shown) else { continue };
             let until = now + self.driver_rng.between(1_000_000, 3_000_000);
             one.asked = Asked::Waits { until, token: None };
-            // It has a thread of its own: the core hears of it a little later, and perhaps after a pause.
+            // The task has its own thread, so the proposal arrives later, possibly after a process pause.
             let delay = self.driver_rng.exponential(500);
             self.push(delay, Event::Attended { slot, life, command });
         }
     }
 
-    /// What one of them wants is proposed.
+    /// Proposes a task's command.
     pub(crate) fn attended(&mut self, slot: usize, life: u64, command: Bytes) -> Verdict {
         if self.life(slot) != life || !self.is_running(slot) {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Clients: they ask whom they take for the leader, or anyone; give up waiting, ask again, and don't always learn what came of it.
+//! Simulated clients. They usually contact a leader, time out and retry, and may never learn an outcome.
 
 use std::collections::BTreeMap;
 
@@ -17,20 +17,20 @@ use crate::{
     },
 };
 
-/// A client asks so many times for the same.
+/// Maximum number of attempts per operation.
 const TRIES: u32 = 6;
 
-/// Who asks for what, and what they know.
+/// All clients and their operations.
 pub(crate) struct Clients {
     service: Service,
     random: Random,
-    /// Who remembers, in place of the service's workload.
+    /// Stateful clients that replace the service's workload.
     crew: Option<Box<dyn Crew>>,
     sessions: bool,
     all: Vec<One>,
     asked: Vec<Asked>,
     by_token: BTreeMap<u64, u32>,
-    /// What is judged at the end, or by a user's checker.
+    /// The history for the final linearizability search and the user's checker.
     history: Option<History>,
     checker: Option<Box<dyn Checker>>,
 }
@@ -40,7 +40,7 @@ pub(crate) struct Clients {
 struct One {
     session: Client,
     opening: bool,
-    /// What waits in its session: by sequence number, which operation it is.
+    /// The session's pending operations, by sequence number.
     waiting: BTreeMap<u64, u32>,
 }
 
@@ -50,13 +50,13 @@ struct Asked {
     what: Wants,
     tries: u32,
     over: bool,
-    /// Its place in the history.
+    /// The operation's index in the history.
     place: Option<usize>,
 }
 
 enum Wants {
     Session,
-    /// A command: its number in the session, 0 without one.
+    /// A command with its session sequence number, or 0 without a session.
     Command {
         sequence: u64,
         command: Bytes,
@@ -68,7 +68,7 @@ enum Wants {
 }
 
 impl Wants {
-    /// What the workload has drawn.
+    /// Returns the command or query that the workload generated.
     const fn bytes(&self) -> Option<&Bytes> {
         match self {
             Self::Session => None,
@@ -101,7 +101,7 @@ impl Clients {
         }
     }
 
-    /// The next operation of a client: a read or a command, as it is wanted, if the workload has such.
+    /// Draws a client's next operation, preferring a read if `read` is set and a command otherwise.
     fn draw(&mut self, client: usize, read: bool) -> Op {
         if let Some(crew) = &mut self.crew {
             return crew.next(client, read, &mut self.random);
@@ -124,7 +124,7 @@ impl Clients {
         let place = history.and_then(|history| match &what {
             Wants::Session => None,
             Wants::Command { command, .. } => Some(history.invoke(client, command.clone(), true, now)),
-            // What is asked as of some index, of whatever age, is no part of it.
+            // `AtLeast` reads may be stale, so they are not part of the history.
             Wants::Query { kind: ReadKind::AtLeast(_), .. } => None,
             Wants::Query { query, .. } => Some(history.invoke(client, query.clone(), false, now)),
         });
@@ -132,7 +132,7 @@ impl Clients {
         self.asked.len() as u32 - 1
     }
 
-    /// The request for an operation, as it goes into the log; none if its session is gone.
+    /// Returns an operation's log payload, or `None` if its session is gone.
     fn request(&mut self, op: u32) -> Option<Bytes> {
         let asked = &self.asked[op as usize];
         match &asked.what {
@@ -146,7 +146,7 @@ impl Clients {
         }
     }
 
-    /// An answer has come.
+    /// Handles the reply to an operation.
     fn answered(&mut self, op: u32, answered: Answered, now: u64) -> Verdict {
         let Self { asked, all, crew, history, checker, sessions, .. } = self;
         let asked = &mut asked[op as usize];
@@ -172,7 +172,7 @@ impl Clients {
             }
             match answer {
                 Answer::Done(done) => reply = done,
-                // Whatever was asked in it may have happened or not.
+                // The outcome of the session's pending commands is unknown.
                 Answer::UnknownSession => {
                     *client = One::default();
                     return Ok(());
@@ -197,13 +197,13 @@ impl Clients {
         }
     }
 
-    /// Is anybody still to be asked again for it?
+    /// Returns whether the operation is pending and has attempts left.
     fn waits(&self, op: u32) -> bool {
         let asked = &self.asked[op as usize];
         !asked.over && asked.tries < TRIES
     }
 
-    /// Nobody asks for it any more. A session with a command that nobody asks for any more is of no use.
+    /// Abandons an operation, and with it the session that waits for it.
     fn give_up(&mut self, op: u32) {
         let asked = &mut self.asked[op as usize];
         asked.over = true;
@@ -220,7 +220,7 @@ impl Clients {
         }
     }
 
-    /// The run is over: what do those say who judge all of it?
+    /// Runs the checks on the complete history at the end of a run.
     pub(crate) fn judge(&mut self, replica: Option<&dyn crate::workload::Replica>) -> Verdict {
         let Some(history) = &self.history else { return Ok(()) };
         if let (Some(checker), Some(replica)) = (&mut self.checker, replica) {
@@ -235,7 +235,7 @@ impl Clients {
                 let completed: Option<&Completed> = history.completed().get(op);
                 Err(Broken(
                     "R1",
-                    format!("no order explains what clients heard of object {key}: {what} ({completed:?})"),
+                    format!("the history of object {key} is not linearizable: {what} ({completed:?})"),
                 ))
             }
         }
@@ -243,7 +243,7 @@ impl Clients {
 }
 
 impl World {
-    /// The next request, and when the one after it comes.
+    /// Sends one client request and schedules the next.
     pub(crate) fn request(&mut self) -> Verdict {
         let delay = 1 + self.client_rng.exponential(self.plan.request_every);
         self.push(delay, Event::Request);
@@ -260,7 +260,7 @@ impl World {
         }
     }
 
-    /// Mostly somebody who leads: where there are two, for one of them doesn't know yet, the one as likely as the other.
+    /// Picks a node, usually a leader. A deposed leader is as likely as the current one.
     fn choose_node(&mut self) -> usize {
         let anyone = self.client_rng.index(self.hosts.len());
         if self.client_rng.chance(0.2) {
@@ -270,7 +270,7 @@ impl World {
         if leaders.is_empty() { anyone } else { self.client_rng.pick(&leaders) }
     }
 
-    /// One command or several, of one client.
+    /// Proposes one or more commands of one client.
     fn ask_write(&mut self, slot: usize, client: usize, first: Bytes) -> Verdict {
         let mut ops = Vec::new();
         let (now, sessions) = (self.now, self.clients.sessions);
@@ -303,7 +303,7 @@ impl World {
                 }
             }
         }
-        // Now and then only for the term in which it was asked: a leader's own decision.
+        // Occasionally restrict the proposal to a term, as for a leader's own decision.
         let once = self.client_rng.chance(0.05);
         self.propose(slot, ops, once)
     }
@@ -315,7 +315,7 @@ impl World {
             return Ok(());
         }
         let pad = self.client_rng.below(self.plan.longest_command) as u32;
-        // Whose term is over by the time it is taken up, perhaps.
+        // That term may have ended by the time the proposal arrives.
         let late = u64::from(self.client_rng.chance(0.3));
         let term = self.raft(slot).map(quorate_core::Raft::term).filter(|_| once);
         let term = term.map(|term| quorate_core::Term(term.0.saturating_sub(late)));
@@ -329,7 +329,7 @@ impl World {
         self.happen(Event::Called { slot, life, what: What::Propose { commands, term, pad }, ops })
     }
 
-    /// A client has waited long enough: it asks again, elsewhere perhaps, or gives up.
+    /// Handles a client timeout by retrying, possibly on another node, or giving up.
     pub(crate) fn ask_again(&mut self, op: u32) -> Verdict {
         if self.rest.is_quiet() || self.clients.asked[op as usize].over {
             return Ok(());
@@ -348,7 +348,7 @@ impl World {
 
     fn ask_read(&mut self, slot: usize, client: usize, query: Bytes) -> Verdict {
         let kind = match self.client_rng.below(10) {
-            // What somebody has seen: on any node, of any age.
+            // A read at a known index, which any node may serve.
             0 => {
                 if self.client_rng.chance(0.1) {
                     self.ask(slot, What::CancelRead)?;
@@ -364,7 +364,7 @@ impl World {
         self.happen(Event::Called { slot, life, what, ops: vec![op] })
     }
 
-    /// The node has taken a request up, or refused it: the clients' names for what is in it are known by its own from now on.
+    /// Maps the tokens of an accepted request to client operations, or handles its rejection.
     pub(crate) fn note_tokens(&mut self, asked: Option<(u64, u64)>, refused: bool, ops: &[u32]) {
         let Some((first, _)) = asked else { return };
         if refused {
@@ -374,7 +374,7 @@ impl World {
         }
     }
 
-    /// It has not happened: whoever wants it asks again soon.
+    /// Handles a request that is known to have had no effect. The client may retry it.
     fn refused(&mut self, op: u32) {
         let asked = &mut self.clients.asked[op as usize];
         let again =
@@ -388,7 +388,7 @@ impl World {
         }
     }
 
-    /// What is known not to have happened is asked for once more.
+    /// Retries a rejected request.
     pub(crate) fn repeat(&mut self, op: u32) -> Verdict {
         if self.rest.is_quiet() || self.clients.asked[op as usize].over {
             return Ok(());
@@ -397,7 +397,7 @@ impl World {
         self.propose(slot, vec![op], false)
     }
 
-    /// What nodes have said to clients.
+    /// Delivers the replies and outcomes of the last operation to the clients.
     pub(crate) fn hear(&mut self) -> Verdict {
         let outcome = &mut self.lab.outcome;
         if outcome.answered.is_empty() && outcome.resolved.is_empty() {
@@ -424,25 +424,25 @@ impl World {
     }
 }
 
-/// The least that a whole run commits.
+/// Minimum number of commits in a full-length run.
 pub(crate) const LEAST_COMMITS: u64 = 200;
 
-/// The fewest leaders that go in a run with faults.
+/// Minimum number of leader changes in a run with faults.
 pub(crate) const LEAST_LEADER_CHANGES: u64 = 3;
 
-/// Where nothing has failed yet, no leader goes but the one that hands over in the end, and the one that is taken away while all sleep; and everybody
-/// learns what became of his request.
+/// Checks that a run without faults has no unknown outcomes, and no leader changes other than the two that
+/// the liveness check causes.
 pub(crate) fn kept_calm(counts: &Counts) -> Result<(), String> {
     let (changes, unknown) = (counts[Count::LeaderChanges], counts[Count::Unknown]);
     if changes > 1 + counts[Count::LostAsleep] || unknown > 0 {
         return Err(format!(
-            "{changes} leader changes and {unknown} unknown outcomes, though nothing has failed"
+            "{changes} leader changes and {unknown} unknown outcomes in a run without faults"
         ));
     }
     Ok(())
 }
 
-/// The least that a run with faults must have met, or it proves little.
+/// Checks that a run had enough commits and leader changes to be meaningful.
 pub(crate) fn reached_enough(counts: &Counts, calm: bool) -> Result<(), String> {
     let least = [
         (Count::Commits, LEAST_COMMITS),
@@ -450,7 +450,11 @@ pub(crate) fn reached_enough(counts: &Counts, calm: bool) -> Result<(), String> 
     ];
     for (count, least) in least {
         if counts[count] < least {
-            return Err(format!("only {} {}, but {least} are the least", counts[count], count.name()));
+            return Err(format!(
+                "only {} {}, but at least {least} are required",
+                counts[count],
+                count.name()
+            ));
         }
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! How long everything takes: messages, disks, state machines; and what a driver does in between, now and then crashing in the
-//! middle of it.
+//! The simulated driver: schedules each step's messages, writes and applies with random latencies, and
+//! sometimes crashes between two actions.
 
 use crate::{
     actors::faults::Fault,
@@ -14,24 +14,24 @@ use crate::{
 };
 
 impl World {
-    /// A core takes something up; what follows from it is planned.
+    /// Gives a core an input and schedules its effects.
     pub(crate) fn act(&mut self, slot: usize, what: What) -> Verdict {
         self.act_on(slot, what, None)
     }
 
-    /// The same, with the message at hand.
+    /// Like `act`, with the message to deliver.
     pub(crate) fn act_on(&mut self, slot: usize, what: What, parcel: Option<Parcel>) -> Verdict {
         let now = self.hosts[slot].clock.at(self.now).0;
         self.lab.perform_with(self.now, Op::Input { slot, now, what }, parcel)?;
         self.follow_up(slot)
     }
 
-    /// Somebody asks a node: it is taken up at once, unless the process is stopped.
+    /// Gives a core an input now, or queues it if the process is paused.
     pub(crate) fn ask(&mut self, slot: usize, what: What) -> Verdict {
         self.happen(Event::Ask { slot, life: self.life(slot), what })
     }
 
-    /// Plans what a step has led to; now and then, the process crashes in the middle of doing it.
+    /// Schedules the effects of a step. The process sometimes crashes partway through.
     pub(crate) fn follow_up(&mut self, slot: usize) -> Verdict {
         self.hear()?;
         let Outcome { sends, wrote, work, loads, ships, .. } = &mut self.lab.outcome;
@@ -41,7 +41,7 @@ impl World {
         let any = wrote || work || !(sends.is_empty() && loads.is_empty() && ships.is_empty());
         let crash = any && self.faulty && self.driver_rng.chance(self.plan.crash_at_action);
         if crash {
-            // Any of it was done, in whatever order; and the write perhaps begun.
+            // Any subset of the messages was sent, and the write may have started.
             sends.retain(|_| self.driver_rng.chance(0.5));
             ships.retain(|_| self.driver_rng.chance(0.5));
         }
@@ -71,7 +71,7 @@ impl World {
         if work {
             self.begin_work(slot);
         }
-        // What was allocated serves the next step, too.
+        // Reuse the allocations in the next step.
         let outcome = &mut self.lab.outcome;
         (outcome.sends, outcome.loads, outcome.ships) = (sends, loads, ships);
         self.plan_wake(slot);
@@ -96,7 +96,7 @@ impl World {
 
     // ---- the disk ----
 
-    /// The disk takes up what is queued: one write, or all of them in one commit.
+    /// Starts a commit of one queued write, or of all of them.
     pub(crate) fn begin_sync(&mut self, slot: usize) {
         let group = self.disk_rng.chance(self.plan.group_commit);
         let stall = self.faulty && self.disk_rng.chance(self.plan.disk_stall);
@@ -111,7 +111,7 @@ impl World {
         let number = host.syncs;
         if stall {
             self.lab.counts.bump(Count::Stalls);
-            // Seconds, or for good, as far as anybody can tell.
+            // Stall for seconds, or practically forever.
             delay +=
                 if self.disk_rng.chance(0.1) { 60_000_000 } else { self.disk_rng.exponential(3_000_000) };
         }
@@ -119,7 +119,7 @@ impl World {
         self.push(delay, Event::Synced { slot, life, number });
     }
 
-    /// Whatever its disk is stalled at is done soon.
+    /// Makes a stalled commit complete soon.
     pub(crate) fn end_stall(&mut self, slot: usize) {
         let (life, number) = (self.life(slot), self.hosts[slot].syncs);
         self.push(100, Event::Synced { slot, life, number });
@@ -140,7 +140,6 @@ impl World {
         if self.faulty && (full || self.disk_rng.chance(self.plan.disk_fails)) {
             return self.disk_fails(slot, count, full);
         }
-        // The disk goes on with the next before the core has heard of these.
         let now = self.hosts[slot].clock.at(self.now).0;
         self.lab.perform(self.now, Op::Input { slot, now, what: What::Persist { count } })?;
         self.follow_up(slot)?;
@@ -148,10 +147,10 @@ impl World {
         Ok(())
     }
 
-    /// A commit has failed. Some of it may be durable; the process is told, and started again some time later.
+    /// Reports a failed commit to the process, and schedules its crash and restart.
     fn disk_fails(&mut self, slot: usize, count: usize, full: bool) -> Verdict {
         self.act(slot, What::DiskFails { count })?;
-        // It must stay silent, whatever comes.
+        // Keep the process running for a while, to check that it stays silent.
         let delay = self.disk_rng.exponential(300_000);
         let life = self.life(slot);
         self.push(delay, Event::Fault(Fault::AfterDiskFailure { slot, life, full }));

@@ -1,4 +1,4 @@
-//! The network: it delays, loses, repeats, holds up and cuts off, but never says who sent what wrongly.
+//! The simulated network. It delays, drops, duplicates and partitions, but never forges a sender.
 
 use quorate_core::{Body, wire};
 
@@ -10,16 +10,16 @@ use crate::{
     rng::Rng,
 };
 
-/// What lies between the nodes.
+/// The state of all links.
 #[derive(Debug)]
 pub(crate) struct Network {
     rng: Rng,
     nodes: usize,
-    /// `cut[from * nodes + to]`: nothing gets through.
+    /// `cut[from * nodes + to]` is set if the link drops all messages.
     cut: Vec<bool>,
-    /// Until then, what is sent waits.
+    /// For each link, the time until which messages are held back.
     clogged: Vec<u64>,
-    /// A few old messages, to be sent again.
+    /// A sample of old messages to deliver again.
     old: Vec<Parcel>,
 }
 
@@ -29,7 +29,7 @@ impl Network {
         Self { rng, nodes, cut: vec![false; links], clogged: vec![0; links], old: Vec::new() }
     }
 
-    /// Cuts the link from one to another, in this direction, or mends it.
+    /// Cuts or heals one direction of a link.
     pub(crate) fn set_cut(&mut self, from: usize, to: usize, cut: bool) {
         self.cut[from * self.nodes + to] = cut;
     }
@@ -38,23 +38,24 @@ impl Network {
         self.cut[from * self.nodes + to]
     }
 
-    /// Holds up what is sent from one to another, until then.
+    /// Holds back the messages on one direction of a link until `until`.
     pub(crate) fn clog(&mut self, from: usize, to: usize, until: u64) {
         let clogged = &mut self.clogged[from * self.nodes + to];
         *clogged = until.max(*clogged);
     }
 
-    /// Mends everything.
+    /// Heals all links.
     pub(crate) fn heal(&mut self) {
         self.cut.fill(false);
         self.clogged.fill(0);
         self.old.clear();
     }
 
-    /// Sends: tells of what will arrive, and when. Why, if not all of it will.
+    /// Sends a message, calling `arrive` with the time of each delivery. Returns the reason if a copy is
+    /// lost.
     ///
     /// # Errors
-    /// If a message does not survive being written down.
+    /// Fails if the message does not survive a round trip through the wire codec.
     pub(crate) fn send(
         &mut self,
         now: u64,
@@ -65,7 +66,7 @@ impl Network {
     ) -> Result<Option<&'static str>, Broken> {
         counts.bump(Count::Sent);
         let parcel = self.make_vague(parcel, plan, counts);
-        let Some(parcel) = self.carry(parcel, plan, counts)? else { return Ok(Some("it was damaged")) };
+        let Some(parcel) = self.carry(parcel, plan, counts)? else { return Ok(Some("it was corrupted")) };
         let link = parcel.from * self.nodes + parcel.to;
         let copies = 1 + usize::from(self.rng.chance(plan.duplicate));
         if copies > 1 {
@@ -98,7 +99,7 @@ impl Network {
         Ok(lost)
     }
 
-    /// As another version of a follower might put it.
+    /// Sometimes weakens a conflict hint, as another release might.
     fn make_vague(&mut self, mut parcel: Parcel, plan: &Plan, counts: &mut Counts) -> Parcel {
         if matches!(parcel.message.body, Body::Conflict { .. }) && self.rng.chance(plan.vague) {
             counts.bump(Count::Vague);
@@ -113,12 +114,12 @@ impl Network {
             + match plan.delays {
                 Delays::Exponential => self.rng.exponential(mean),
                 Delays::Uniform => self.rng.below(2 * mean + 1),
-                // Nine in ten are quick, one takes many times as long.
+                // One message in ten is much slower than the rest.
                 Delays::TwoWays => {
                     let slow = self.rng.chance(0.1);
                     self.rng.exponential(if slow { 6 * mean } else { mean / 2 })
                 }
-                // Pareto's, with a finite mean: now and then, one is very late.
+                // A Pareto distribution with a finite mean.
                 Delays::HeavyTailed => {
                     let unit = 1.0 - self.rng.unit();
                     ((mean as f64 / 2.0) / unit.max(1e-4).sqrt()) as u64
@@ -126,7 +127,7 @@ impl Network {
             }
     }
 
-    /// Some travel as bytes, and must arrive as they were. Damaged ones are lost.
+    /// Passes some messages through the wire codec, and drops those that it corrupts.
     fn carry(&mut self, parcel: Parcel, plan: &Plan, counts: &mut Counts) -> Result<Option<Parcel>, Broken> {
         if !self.rng.chance(plan.as_bytes.max(plan.corrupt)) {
             return Ok(Some(parcel));
@@ -139,7 +140,8 @@ impl Network {
                 let at = self.rng.index(damaged.len());
                 damaged[at] ^= 1 << self.rng.below(8);
             }
-            // The codec must cope; what it makes of them is for nobody, for the transport's checksum has told.
+            // The decoder must not panic. Its result is unused, because a real transport's checksum rejects
+            // the frame.
             let _read_or_refused = wire::decode(&damaged);
             return Ok(None);
         }

@@ -1,4 +1,5 @@
-//! An operator: adds and removes nodes, hands leadership over, and meddles, while faults rage and after.
+//! A simulated operator that changes the membership, transfers leadership and sends other admin requests,
+//! during and after the fault phase.
 
 use quorate_core::{ChangeOp, Membership, MembershipChange, NodeId, Transition};
 
@@ -10,12 +11,12 @@ use crate::{
 };
 
 impl World {
-    /// The next thing that the operator does, and when the one after it comes.
+    /// Performs one operator action and schedules the next.
     pub(crate) fn operate(&mut self) -> Verdict {
         let delay = 1 + self.operator_rng.exponential(self.plan.operate_every);
         self.push(delay, Event::Operate);
         self.dismiss();
-        // Once the faults are over, only as many as decide may be left: then let them be.
+        // Leave the cluster alone if only a bare quorum has recovered.
         if self.rest.is_quiet() || self.is_idle() || !self.faulty && self.plan.quorum_only {
             return Ok(());
         }
@@ -40,7 +41,7 @@ impl World {
         }
     }
 
-    /// Mostly whoever leads.
+    /// Picks a node, usually a leader.
     fn choose_target(&mut self) -> usize {
         let anyone = self.operator_rng.index(self.hosts.len());
         if self.operator_rng.chance(0.1) {
@@ -50,7 +51,7 @@ impl World {
         if leaders.is_empty() { anyone } else { self.operator_rng.pick(&leaders) }
     }
 
-    /// Whoever is no member any more is turned off one day, or forgotten.
+    /// Schedules the shutdown of removed nodes, or leaves them running.
     fn dismiss(&mut self) {
         let latest = self.lab.ghost.membership().clone();
         for slot in 0..self.hosts.len() {
@@ -59,7 +60,7 @@ impl World {
             if !left || self.hosts[slot].stage != Stage::Present {
                 continue;
             }
-            // Without check-quorum a leader listens to candidates, whoever they are.
+            // Without check-quorum, a removed node that keeps campaigning would depose leaders.
             let bearable = self.plan.setup.config.check_quorum;
             let lingers = bearable && self.operator_rng.chance(self.plan.linger);
             self.hosts[slot].stage = if lingers { Stage::Lingering } else { Stage::Leaving };
@@ -71,9 +72,9 @@ impl World {
         }
     }
 
-    /// A node is turned off for ever.
+    /// Shuts a node down permanently.
     pub(crate) fn retire(&mut self, slot: usize) -> Verdict {
-        self.lab.trace.line(self.now, || format!("n{} is gone for good", slot + 1));
+        self.lab.trace.line(self.now, || format!("n{} is shut down permanently", slot + 1));
         self.hosts[slot].stage = Stage::Gone;
         self.crash(slot)
     }
@@ -83,7 +84,7 @@ impl World {
     fn change_membership(&mut self, slot: usize) -> Verdict {
         let Some(raft) = self.raft(slot) else { return Ok(()) };
         let membership = raft.membership().clone();
-        // While a voter is gone for good, no other may go: so few may be left that one more is too many.
+        // Replace a member with a corrupt disk first, because removing another could lose the quorum.
         let gone =
             |id: &&NodeId| self.lab.nodes.get(id.0 as usize - 1).is_some_and(|node| node.disk.is_rotten());
         let members = membership.members();
@@ -114,7 +115,7 @@ impl World {
             let any_voter = self.operator_rng.pick(membership.voters());
             let any_learner =
                 (!membership.learners().is_empty()).then(|| self.operator_rng.pick(membership.learners()));
-            // Few grow, many shrink; and now and then somebody asks for what makes no sense.
+            // Small clusters tend to grow and large ones to shrink. Some requests are deliberately invalid.
             let grow = self.operator_rng.below(7) >= voters as u64;
             let op = match self.operator_rng.below(10) {
                 0..=3 if grow && fresh < self.plan.setup.slots => {
@@ -148,13 +149,13 @@ impl World {
         ops
     }
 
-    /// Asks for a change; whoever is new begins with what the cluster is now.
+    /// Requests a membership change and provisions the new nodes.
     pub(crate) fn ask_change(&mut self, slot: usize, change: MembershipChange) -> Verdict {
         let Some(raft) = self.raft(slot) else { return Ok(()) };
         let present = raft.membership().clone();
         let newest = change.ops.iter().map(|op| op.node().0 as usize).max().unwrap_or(0);
         self.ask(slot, What::Change { change })?;
-        // Whether it is taken or waits in an inbox: the machines are bought. What they know of the cluster may be old.
+        // Provision them whether or not the change was accepted. Their initial membership may be outdated.
         while self.hosts.len() < newest.min(self.plan.setup.slots) {
             let began = self.operator_rng.chance(0.3);
             let membership = if began { self.plan.setup.membership.clone() } else { present.clone() };
@@ -169,7 +170,7 @@ impl World {
         Ok(())
     }
 
-    /// A voter whose disk is gone leaves, and another takes its place under a new id.
+    /// Replaces a member whose disk is corrupt with a node that has a new id.
     fn replace(&mut self, slot: usize, membership: &Membership, gone: NodeId) -> Verdict {
         let fresh = id_of(self.hosts.len());
         let mut ops = vec![ChangeOp::Remove(gone)];
@@ -198,12 +199,12 @@ impl World {
         };
         self.ask(slot, What::Transfer { to })?;
         if self.plan.setup.config.lease_reads && self.faulty && self.operator_rng.chance(0.4) {
-            // What was told can't be unsaid, and may come late.
+            // A `TimeoutNow` that was already sent may still arrive after the abort.
             let delay = self.operator_rng.exponential(self.plan.election() / 20);
             self.push(delay, Event::Fault(crate::actors::faults::Fault::Withdraw));
         }
         if self.operator_rng.chance(0.15) {
-            // And once more, before anybody has come to rest.
+            // Request more transfers before this one has finished.
             self.lab.counts.bump(Count::Storms);
             for _ in 0..self.operator_rng.between(2, 8) {
                 let delay = self.operator_rng.exponential(self.plan.election() / 4);
@@ -213,7 +214,7 @@ impl World {
         Ok(())
     }
 
-    /// Whoever leads is asked to hand over to somebody.
+    /// Asks the leader to transfer leadership to a random voter.
     pub(crate) fn hand_over(&mut self) -> Verdict {
         let slot = self.choose_target();
         let Some(raft) = self.raft(slot) else { return Ok(()) };

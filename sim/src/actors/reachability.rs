@@ -1,8 +1,8 @@
-//! Sleep, as far as it is not the cores' own: times in which nobody asks for anything, and transports that notice who is gone.
+//! The environment's part in quiescence: idle periods, and transports that report reachability.
 //!
-//! A node's transport is in touch with another that runs, isn't paused, and can be reached and heard; it notices the loss of that after
-//! an idle timeout, as by keep-alives that are not answered. What is started again before that isn't noticed at all. It says so
-//! to the core, of all to a core that starts; and it says when there is touch again.
+//! A peer is reachable if it runs, is not paused, and is connected in both directions. A transport detects a
+//! loss after an idle timeout, as with unanswered keep-alives, and misses a restart that is quicker than
+//! that. It reports losses and recoveries to the core, and repeats the known losses to a core that starts.
 
 use crate::{
     actors::faults::Fault,
@@ -12,19 +12,19 @@ use crate::{
     report::stats::Count,
 };
 
-/// Each node's touch with each other.
+/// Each node's view of which peers are reachable.
 #[derive(Debug, Default)]
 pub(crate) struct Touch {
-    /// Since when there is none, and whether the core was told; by both slots.
+    /// For each pair of slots, when contact was lost and whether the core has been told.
     lost: Vec<Vec<Option<(u64, bool)>>>,
-    /// In which of its lives each was told.
+    /// The process of each node that received those reports.
     lives: Vec<u64>,
-    /// Until then nobody asks for anything.
+    /// The end of the current idle period.
     pub(crate) idle_until: u64,
 }
 
 impl World {
-    /// Is the group to sleep, some time?
+    /// Returns whether quiescence is enabled.
     pub(crate) fn may_sleep(&self) -> bool {
         !self.plan.setup.config.quiesce_after.is_zero()
     }
@@ -43,12 +43,12 @@ impl World {
         }
     }
 
-    /// Nobody asks for anything, long enough for everybody to sleep a while.
+    /// Starts an idle period that is long enough for the group to quiesce.
     pub(crate) fn begin_idle_spell(&mut self) -> Verdict {
         let quiesce = self.plan.setup.config.quiesce_after.as_micros() as u64;
         let mut length = quiesce + self.sleep_rng.between(2, 12) * self.plan.election();
         if self.sleep_rng.chance(0.3) {
-            // Somebody is out of touch meanwhile, and back before it ends.
+            // Isolate a node for part of the period.
             self.push(length, Event::Fault(Fault::Isolate));
             length += self.out_of_touch_for() + 2 * self.plan.election();
         }
@@ -56,7 +56,7 @@ impl World {
         self.lab.counts.bump(Count::IdleSpells);
         let delay = length + self.sleep_rng.exponential(self.plan.idle_every);
         self.push(delay, Event::Fault(Fault::Idle));
-        // Some end by what only an operator asks for, or by a question to a follower.
+        // End some periods with a leadership transfer or a read on a random node.
         if self.sleep_rng.chance(0.2) && self.plan.operations[1] > 0 {
             self.push(length - 1, Event::Fault(Fault::Transfer));
         }
@@ -65,20 +65,20 @@ impl World {
             let what = What::Read { kind: quorate_core::ReadKind::Linearizable, query: None };
             self.push(length - 2, Event::Ask { slot, life: self.life(slot), what });
         }
-        self.lab.tell(&[], || format!("nobody asks for anything for {length} µs"))
+        self.lab.tell(&[], || format!("clients are idle for {length} µs"))
     }
 
     pub(crate) const fn is_idle(&self) -> bool {
         self.now < self.touch.idle_until
     }
 
-    /// Long enough to be noticed by everybody, and slept upon.
+    /// Returns an isolation time long enough for all nodes to detect it and quiesce again.
     fn out_of_touch_for(&self) -> u64 {
         let quiesce = self.plan.setup.config.quiesce_after.as_micros() as u64;
         2 * self.plan.idle_timeout + quiesce + self.plan.election()
     }
 
-    /// Somebody, mostly the leader, is out of touch with everybody, for a while.
+    /// Temporarily isolates one node, often the leader.
     pub(crate) fn isolate_somebody(&mut self) -> Verdict {
         let anyone = self.sleep_rng.index(self.hosts.len());
         let one = if self.sleep_rng.chance(0.4) { self.leader().unwrap_or(anyone) } else { anyone };
@@ -87,10 +87,10 @@ impl World {
             self.network.set_cut(other, one, true);
         }
         self.push(self.out_of_touch_for(), Event::Fault(Fault::Mend));
-        self.lab.tell(&[one], || format!("n{} is cut off while nobody asks for anything", one + 1))
+        self.lab.tell(&[one], || format!("n{} is cut off while clients are idle", one + 1))
     }
 
-    /// A leader's driver wishes that it didn't lead.
+    /// Asks a node, usually the leader, to step down.
     pub(crate) fn wish_step_down(&mut self) -> Verdict {
         let delay = 1 + self.sleep_rng.exponential(self.plan.step_down_every);
         self.push(delay, Event::Fault(Fault::StepDown));
@@ -112,7 +112,7 @@ impl World {
         well(one) && well(other) && !self.network.is_cut(one, other) && !self.network.is_cut(other, one)
     }
 
-    /// Who starts is told of all.
+    /// Arranges to repeat all known losses to a node that has restarted.
     fn note_life(&mut self, one: usize) {
         let life = self.life(one);
         if std::mem::replace(&mut self.touch.lives[one], life) != life {
@@ -122,7 +122,7 @@ impl World {
         }
     }
 
-    /// A transport says so, wrongly perhaps: then it will say, too, that there is touch again.
+    /// Records a possibly false report of a lost peer, so that its recovery is reported too.
     pub(crate) fn lose_touch(&mut self, one: usize, other: usize) {
         if one >= self.touch.lives.len() {
             return;
@@ -134,7 +134,7 @@ impl World {
         }
     }
 
-    /// Every transport looks at its connections.
+    /// Polls every connection and reports the changes to the cores.
     pub(crate) fn look_at_touch(&mut self) -> Verdict {
         self.push(self.plan.idle_timeout / 4 + 1, Event::Touch);
         let count = self.hosts.len();

@@ -1,4 +1,4 @@
-//! When snapshots are taken, how long they are on their way, and what becomes of them there.
+//! Schedules snapshots and their transfers, including delays, failures and duplicates.
 
 use crate::{
     check::violation::Verdict,
@@ -8,7 +8,7 @@ use crate::{
 };
 
 impl World {
-    /// Some machine's state becomes a snapshot, and the next one later.
+    /// Starts a snapshot on a random node and schedules the next one.
     pub(crate) fn take_snapshot(&mut self) -> Verdict {
         let delay = 1 + self.snapshot_rng.exponential(self.plan.snapshot_every);
         self.push(delay, Event::TakeSnapshot);
@@ -23,7 +23,7 @@ impl World {
         }
         let applied = process.machine.0;
         if self.snapshot_rng.chance(0.05) {
-            // A driver that is wrong about what it has: refused, or something is lost.
+            // Request compaction beyond the applied index, which the core must reject.
             let snapshot = Some(applied + 1 + self.snapshot_rng.below(5));
             return self.act(slot, What::Compact { snapshot, keep: 0 });
         }
@@ -33,7 +33,7 @@ impl World {
         Ok(())
     }
 
-    /// It is durable now: the core may let its log begin later.
+    /// Makes a snapshot durable and compacts the log.
     pub(crate) fn snapshot_taken(&mut self, slot: usize, life: u64) -> Verdict {
         if self.life(slot) != life {
             return Ok(());
@@ -55,7 +55,7 @@ impl World {
     pub(crate) fn send_snapshot(&mut self, from: usize, to: usize, nth: u32) {
         let mut delay = 1 + self.snapshot_rng.exponential(self.plan.snapshot_mean);
         if self.faulty && self.snapshot_rng.chance(self.plan.snapshot_fails) {
-            // It breaks off, now or later; or nobody hears that it came.
+            // The sender sees a failure, although the snapshot may still arrive.
             self.lab.counts.bump(Count::SnapshotsFailed);
             if self.snapshot_rng.chance(0.3) {
                 let late = delay + self.snapshot_rng.exponential(2_000_000);
@@ -65,7 +65,7 @@ impl World {
             return;
         }
         if self.faulty && self.snapshot_rng.chance(self.plan.snapshot_fails) {
-            // It comes twice.
+            // Deliver a duplicate.
             let late = delay + self.snapshot_rng.exponential(2_000_000);
             self.plan_arrival(late, Event::Shipped { from, to, nth, tell: false });
         }
@@ -82,7 +82,7 @@ impl World {
         self.push(delay, event);
     }
 
-    /// All of a snapshot has come; its sender hears of that, or not.
+    /// Completes a transfer, and notifies the sender if `tell` is set.
     pub(crate) fn shipped(&mut self, from: usize, to: usize, nth: u32, tell: bool) -> Verdict {
         let arrives = to < self.hosts.len()
             && self.is_running(to)
@@ -93,12 +93,12 @@ impl World {
             self.act(to, What::Ship { from, ago })?;
         } else if let Some(ship) = self.lab.shipment(from, to, nth) {
             let id = ship.number;
-            self.lab.see(&Seen::Lost { id, why: "the snapshot broke off" })?;
+            self.lab.see(&Seen::Lost { id, why: "the snapshot transfer failed" })?;
         }
         if !tell {
             return Ok(());
         }
-        // A stopped sender hears of it when it goes on.
+        // A paused sender is notified when it resumes.
         self.happen(Event::ShipEnded { slot: from, to, nth, arrived: arrives })
     }
 }

@@ -11,7 +11,7 @@ use crate::{
 };
 
 impl Lab {
-    /// What a node holds, as it says itself.
+    /// Checks the sizes and counters in a node's status.
     pub(crate) fn check_bounds(&self, slot: usize) -> Verdict {
         let Some(process) = &self.nodes[slot].process else { return Ok(()) };
         let status = process.raft.status();
@@ -24,19 +24,19 @@ impl Lab {
             process.told.regressions,
             status.clock_regressions
         );
-        // Nothing is under way where everything is done.
+        // Nothing is uncommitted once the whole log has been handed to the state machine.
         let handed = process.raft.handed() >= status.last.index;
         hold!(
             !handed || status.uncommitted_bytes == 0,
             "B1",
-            "node {} has handed out everything, but counts {} bytes as uncommitted",
+            "node {} has emitted its whole log for applying, but counts {} bytes as uncommitted",
             status.id,
             status.uncommitted_bytes
         );
         Ok(())
     }
 
-    /// What a node hands out: no more of it at once than was asked for, but for what comes in one piece.
+    /// Checks that an action stays within its size limit, which a single entry may exceed.
     pub(crate) fn check_size(&self, slot: usize, action: &Action) -> Verdict {
         match action {
             Action::Send { message, .. } => match &message.body {
@@ -89,66 +89,66 @@ impl Lab {
     }
 }
 
-/// What a node holds, as it says itself; `open`: how many requests other than reads it has taken and not resolved.
+/// Checks the sizes in a node's status. `open` is the number of unresolved requests other than reads.
 pub(crate) fn check_status(status: &Status, config: &Config, open: u64) -> Verdict {
     let n: NodeId = status.id;
     let at_most = |what: &str, held: u64, bound: usize| {
-        hold!(held <= bound as u64, "B1", "node {n} has {held} {what}, but {bound} is the bound");
+        hold!(held <= bound as u64, "B1", "node {n} has {held} {what}, but the bound is {bound}");
         Ok(())
     };
     at_most("uncommitted bytes", status.uncommitted_bytes, config.max_uncommitted_bytes)?;
-    at_most("messages parked", status.parked, 257)?;
-    // What is not durable stays, however much that is.
+    at_most("parked messages", status.parked, 257)?;
+    // Entries that are not durable stay cached, whatever their size.
     let cached = config.max_cached_bytes.max(status.unpersisted_bytes as usize);
     at_most("cached bytes", status.cached_bytes, cached)?;
     hold!(
         status.pending >= open,
         "T1",
-        "node {n} has {} requests open, but took {open} other than reads that it has not resolved",
+        "node {n} reports {} pending requests, but has {open} unresolved requests other than reads",
         status.pending
     );
-    // As many again may wait for an index that never comes.
-    at_most("reads open", status.pending - open, 2 * config.max_reads)?;
+    // Reads that wait for an index have a separate limit of the same size.
+    at_most("pending reads", status.pending - open, 2 * config.max_reads)?;
     for peer in &status.peers {
-        at_most("messages under way to a peer", peer.inflight_messages, config.max_inflight_messages)?;
+        at_most("messages in flight to a peer", peer.inflight_messages, config.max_inflight_messages)?;
         let bytes = config.max_inflight_bytes + config.max_append_bytes + 4096;
-        at_most("bytes under way to a peer", peer.inflight_bytes, bytes)?;
+        at_most("bytes in flight to a peer", peer.inflight_bytes, bytes)?;
     }
     Ok(())
 }
 
-/// What node `n` sends at once.
+/// Checks the size of one append sent by node `n`.
 pub(crate) fn check_append(n: u64, config: &Config, entries: &[Run]) -> Verdict {
     let (bytes, bound) = (bytes_of(entries), config.max_append_bytes);
     hold!(
         bytes <= bound || is_single(entries),
         "B1",
-        "node {n} sends {bytes} bytes in one append, but {bound} is the bound"
+        "node {n} sends {bytes} bytes in one append, but the bound is {bound}"
     );
     Ok(())
 }
 
-/// What comes on top of something that is not durable yet must fit, but for the entry with which a leader begins, and
-/// memberships: there is never more than one of those under way.
+/// Checks that a write fits on top of the `waiting` bytes that are not yet durable. A leader's first entry
+/// and membership entries are exempt, because at most one of each is pending.
 pub(crate) fn check_write(n: u64, config: &Config, write: &Write, waiting: usize) -> Verdict {
     let (bytes, bound) = (write.bytes(), config.max_unpersisted_bytes);
     let own = write.entries.iter().all(|run| run.count() == 1 && run.has_membership());
     hold!(
         bytes <= ENTRY_HEADER || own || waiting == 0 || waiting + bytes <= bound,
         "B1",
-        "node {n} writes {bytes} bytes while {waiting} are not durable, but {bound} is the bound"
+        "node {n} writes {bytes} bytes while {waiting} are not durable, but the bound is {bound}"
     );
     Ok(())
 }
 
-/// What node `n` hands out, `handed` bytes of which are not applied yet; returns how many bytes come on top.
+/// Checks that an apply batch fits on top of `handed` unapplied bytes, and returns its size.
 pub(crate) fn check_apply(n: u64, config: &Config, apply: &Apply, handed: usize) -> Result<usize, Broken> {
     let (bytes, bound) = (bytes_of(apply.entries.as_slice()), config.max_applying_bytes);
     let fits = handed + bytes <= bound || handed < bound && is_single(apply.entries.as_slice());
     hold!(
         fits,
         "B1",
-        "node {n} hands out {bytes} bytes while {handed} are not applied, but {bound} is the bound"
+        "node {n} emits {bytes} bytes to apply while {handed} are unapplied, but the bound is {bound}"
     );
     Ok(bytes)
 }

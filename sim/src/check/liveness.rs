@@ -1,4 +1,4 @@
-//! Liveness: once faults have stopped for a quorum, it elects, commits, and comes to rest; and stays there.
+//! Liveness: once faults stop for a quorum, the cluster elects a leader, commits, converges and stays stable.
 
 use quorate_core::{MembershipChange, NodeId, Raft, RoleKind};
 
@@ -19,53 +19,53 @@ use crate::{
     report::stats::Count,
 };
 
-/// How long a cluster may take to come to rest, in election timeouts.
+/// How long the cluster may go without progress, in election timeouts.
 const PATIENCE: u64 = 60;
 
-/// How the end of a run goes.
+/// The state of the liveness check at the end of a run.
 #[derive(Debug, Default)]
 pub(crate) struct Rest {
     stage: Stage,
-    /// Who is back for good.
+    /// The slots of the nodes that have recovered.
     back: Vec<usize>,
     began: u64,
     deadline: u64,
-    /// What all have and have applied, together.
+    /// The sum of all last and applied indexes, used to detect progress.
     sum: u64,
-    /// Leadership was handed over in peace.
+    /// The final leadership transfer has been tried.
     handed: bool,
-    /// Everyone has slept, and the leader was lost meanwhile, if that could be tried.
+    /// Quiescence, and the loss of a quiesced leader where possible, have been tried.
     slept: bool,
 }
 
-/// What is being waited for.
+/// What the check is waiting for.
 #[derive(Clone, Copy, Debug, Default)]
 enum Stage {
     #[default]
     Faults,
-    /// A leader that has committed something of its own term, with requests still coming.
+    /// A leader commits an entry of its own term, while requests continue.
     Leader,
-    /// What goes on by itself under the leader of `term`, since then, comes to its end.
+    /// Background activity, such as lease expiry, finishes under the leader of `term`.
     WindDown { term: u64, since: u64 },
-    /// Everyone has everything, and nobody waits.
+    /// All members have applied the whole log, and no request is pending.
     Converge,
-    /// Leadership goes to `to`, which has everything: before `until`.
+    /// Leadership moves to the caught-up node `to` before `until`.
     Handover { to: usize, until: u64 },
-    /// Everyone falls asleep, before `until`.
+    /// All members quiesce before `until`.
     Sleep { until: u64 },
-    /// The leader is gone, and nobody asks for anything: another leads before `until`.
+    /// An idle group that lost its leader elects another before `until`.
     Orphaned { until: u64 },
-    /// Nothing more happens: the leader of `term` leads until `until`, and nobody goes beyond term `highest`.
+    /// The leader of `term` stays in place until `until`, and no term exceeds `highest`.
     Steady { term: u64, highest: u64, until: u64 },
 }
 
 impl Rest {
-    /// A node has come since.
+    /// Adds a node that joined after the fault phase.
     pub(crate) fn add(&mut self, slot: usize) {
         self.back.push(slot);
     }
 
-    /// Do clients stay away?
+    /// Returns whether clients have stopped sending requests.
     pub(crate) const fn is_quiet(&self) -> bool {
         matches!(
             self.stage,
@@ -80,16 +80,16 @@ impl Rest {
 }
 
 impl World {
-    /// The faults end: for everyone, or for a quorum, while the others can speak but never hear.
+    /// Ends the fault phase for all nodes, or for a quorum while the others can send but not receive.
     pub(crate) fn heal(&mut self) -> Verdict {
-        // Some draws are slow, or down for most of the time: they get longer. Few commits can be made up for later, but no
-        // leader goes any more.
+        // Extend the fault phase of runs that have covered too little. Commits can be made up afterwards, but
+        // leader changes cannot.
         let (now, duration) = (self.now, self.plan.duration);
         let calm = self.plan.profile == Profile::Calm;
         let longest = if self.lab.counts[Count::LeaderChanges] < LEAST_LEADER_CHANGES { 20 } else { 3 };
         if reached_enough(&self.lab.counts, calm).is_err() && now < longest * duration {
             if now >= 2 * duration {
-                // A draw under which hardly anybody is ever elected is eased, little by little.
+                // Gradually reduce fault rates that prevent almost every election.
                 let plan = &mut self.plan;
                 for every in [&mut plan.crash_every, &mut plan.cut_every, &mut plan.pause_every] {
                     *every += *every / 4;
@@ -104,14 +104,15 @@ impl World {
         let plan = &mut self.plan;
         (plan.loss, plan.duplicate, plan.replay, plan.corrupt) = (0.0, 0.0, 0.0, 0.0);
         let heartbeat = plan.setup.config.heartbeat_interval.as_micros() as u64;
-        // A network slower than timeouts promises nothing; and with small windows, slow parts only take long.
+        // Liveness needs a network faster than the timeouts. Slow disks with small windows would only prolong
+        // the run.
         plan.delays = crate::engine::plan::Delays::Exponential;
         plan.delay_mean = plan.delay_mean.min(heartbeat / 40);
         plan.delay_min = plan.delay_min.min(heartbeat / 40);
         plan.disk_mean = plan.disk_mean.min(200);
         plan.apply_mean = plan.apply_mean.min(50);
         plan.snapshot_mean = plan.snapshot_mean.min(heartbeat / 4);
-        // Damage that nobody has met yet is met now: there is to be peace afterwards.
+        // Expose undetected corruption now, so that it does not disturb the check.
         for slot in 0..self.hosts.len() {
             if self.hosts[slot].exists() && self.lab.nodes[slot].disk.is_rotten() {
                 self.crash(slot)?;
@@ -131,7 +132,7 @@ impl World {
         Ok(())
     }
 
-    /// Whoever leads is asked to hand over to somebody who won't be there: that must end.
+    /// Requests a leadership transfer to a node that will not recover. The transfer must time out.
     fn hand_over_to_nobody(&mut self) -> Verdict {
         let Some(leader) = self.leader().filter(|leader| self.rest.back.contains(leader)) else {
             return Ok(());
@@ -145,7 +146,7 @@ impl World {
         Ok(())
     }
 
-    /// Everyone, or just enough to decide, whichever of the memberships that are in some log is in force.
+    /// Chooses the nodes that recover: all of them, or just a quorum of every possible membership.
     fn choose_back(&mut self) -> Vec<usize> {
         let nodes = self.hosts.len();
         let mut back = self.fault_rng.sample(nodes, nodes);
@@ -160,9 +161,9 @@ impl World {
         back
     }
 
-    /// A node is well again; or, if it is not to be, cut off but not silent.
+    /// Ends a node's faults. A node that is not chosen to recover can send but not receive.
     fn bring_back(&mut self, slot: usize) {
-        // A clock that was set back would stand still for a while.
+        // A clock that was set back would appear to stand still for a while.
         if self.plan.jump_every > 0 && !self.plan.setup.config.lease_reads {
             self.hosts[slot].clock.jump = 2 * self.plan.election() as i64;
         }
@@ -170,10 +171,10 @@ impl World {
         if self.plan.jump_every + self.plan.hold_every > 0 {
             self.plan_wake(slot);
         }
-        // Whatever it was told long ago, it does now: not in the middle of the peace.
+        // Finish stalled writes now, so that they do not disturb the check.
         self.end_stall(slot);
         if self.plan.quorum_only {
-            // Who is back has been chosen for the memberships that there are: no other may come out of an inbox now.
+            // The quorum was chosen for the existing memberships, so drop queued changes.
             self.forget_changes(slot);
         }
         if self.hosts[slot].paused {
@@ -190,16 +191,16 @@ impl World {
     pub(crate) fn check_rest(&mut self) -> Verdict {
         let heartbeat = self.plan.setup.config.heartbeat_interval.as_micros() as u64;
         if self.progressed() {
-            // Who lacks much may take long, as long as it gets on, but not for ever.
+            // Progress extends the deadline, up to a limit, because a lagging node may need long to catch up.
             let patience = PATIENCE * self.plan.election();
             self.rest.deadline = (self.now + patience).min(self.rest.began + 30 * patience);
         }
         match self.rest.stage {
             Stage::Faults => return Ok(()),
             Stage::Leader => {
-                // A draw so harsh that little was committed makes up for it now.
+                // A run that committed too little under faults makes up for it now.
                 let enough = self.lab.counts[Count::Commits] >= LEAST_COMMITS;
-                // And the operator goes on for a while, too.
+                // The operator also continues for a while.
                 let pause = if self.plan.operate_every > 0 { 10 * self.plan.election() } else { 0 };
                 if let Some((_, term)) = self.settled_leader()
                     && enough
@@ -212,7 +213,7 @@ impl World {
             }
             Stage::WindDown { term: before, since } => {
                 if let Some((leader, term)) = self.settled_leader() {
-                    // Another leader begins anew; and so does one that had much to catch up on.
+                    // Restart the timing under a new leader, or one that is still catching up.
                     let status = self.raft(leader).map(Raft::status);
                     let behind = status.map_or(0, |status| status.last.index.0 - status.applied.0);
                     let since = if term == before && behind < 4 { since } else { self.now };
@@ -222,12 +223,12 @@ impl World {
             }
             Stage::Converge => {
                 self.end_joint_membership()?;
-                // Whoever waits for an entry that never comes gives up.
+                // Cancel reads that wait for an index that will never be reached.
                 for slot in 0..self.hosts.len() {
                     self.ask(slot, What::CancelRead)?;
                 }
-                // Words of an old leader, held up until now, may yet tell somebody of a term that nobody should hear of:
-                // who was cut off without pre-vote answers them. There is peace only after the last of them.
+                // Without pre-vote, an isolated node may answer a delayed message from an old leader with a
+                // higher term. Wait until the last such message has arrived.
                 if self.now < self.last_straggler {
                     self.rest.deadline = self.now + PATIENCE * self.plan.election();
                 } else if let Some(term) = self.converged() {
@@ -239,7 +240,8 @@ impl World {
                     if self.can_all_sleep() {
                         return self.go_to_sleep();
                     }
-                    // Who led at first may have been about to leave, and then never learned what became of the last requests.
+                    // With a joint initial membership, the first leader may leave before it learns the
+                    // outcome of its last requests.
                     if self.plan.all_well && !self.plan.setup.membership.is_joint() {
                         kept_calm(&self.lab.counts).map_err(|why| Broken("liveness", why))?;
                     }
@@ -257,7 +259,7 @@ impl World {
                 hold!(
                     leads == Some(to) || self.now < until,
                     "liveness",
-                    "leadership was to go to node {}, which is well and has everything, but {leads:?} leads",
+                    "leadership was transferred to the caught-up node {}, but the leader is {leads:?}",
                     to + 1
                 );
             }
@@ -268,7 +270,7 @@ impl World {
                 hold!(
                     awake.is_none() || self.now < until,
                     "liveness",
-                    "nobody asks for anything, but {} doesn't sleep: {}",
+                    "the group is idle, but node {} does not quiesce: {}",
                     awake.map_or(0, |slot| slot + 1),
                     self.describe()
                 );
@@ -281,7 +283,7 @@ impl World {
                 hold!(
                     leads.is_some() || self.now < until,
                     "liveness",
-                    "the leader was lost while everyone slept, and nobody leads: {}",
+                    "no leader was elected after the quiesced group lost its leader: {}",
                     self.describe()
                 );
                 if leads.is_some() {
@@ -291,19 +293,19 @@ impl World {
             }
             Stage::Steady { term, highest, until } => {
                 let leads = self.settled_leader().map(|(_, term)| term);
-                // One half cut-off node would depose leader after leader, if whoever hears a leader helped it: a leader
-                // itself is deaf to candidates only with check-quorum. Without pre-vote its own term goes on, alone.
+                // A leader ignores a half-isolated candidate only with check-quorum. Without pre-vote, that
+                // candidate's own term keeps rising.
                 let sticky = self.plan.setup.config.check_quorum;
                 let promised = self.plan.setup.config.pre_vote && sticky;
                 hold!(
                     leads == Some(term) || !sticky,
                     "liveness",
-                    "the leader of term {term} led a quorum in peace, but {leads:?} leads now"
+                    "the leader of term {term} had a healthy quorum, but the leader's term is now {leads:?}"
                 );
                 hold!(
                     self.highest_term() <= highest || !promised,
                     "liveness",
-                    "terms go on from {highest} to {} while a leader leads a quorum in peace",
+                    "the highest term rose from {highest} to {} under a leader with a healthy quorum",
                     self.highest_term()
                 );
                 if self.now >= until {
@@ -318,14 +320,17 @@ impl World {
         if self.now > self.rest.deadline {
             return Err(Broken(
                 "liveness",
-                format!("no rest after {PATIENCE} election timeouts: {}", self.describe()),
+                format!(
+                    "the cluster has not converged after {PATIENCE} election timeouts: {}",
+                    self.describe()
+                ),
             ));
         }
         self.push(heartbeat, Event::Rest);
         Ok(())
     }
 
-    /// Who is to lead in the end, if that has not been tried yet, and nobody from outside meddles.
+    /// Picks the target of the final leadership transfer, unless it was tried or non-members could interfere.
     fn successor(&mut self) -> Option<usize> {
         let (leader, _) = self.settled_leader()?;
         let others = self.members_back();
@@ -337,7 +342,7 @@ impl World {
         others.into_iter().filter(voter).max_by_key(|slot| (self.now ^ *slot as u64) % 7)
     }
 
-    /// Where all is well, leadership goes to whom it is to go to, at once.
+    /// Transfers leadership in a healthy cluster, where it must succeed promptly.
     fn hand_over_in_peace(&mut self, to: usize) -> Verdict {
         let Some((leader, _)) = self.settled_leader() else { return Ok(()) };
         let election = self.plan.election();
@@ -347,7 +352,7 @@ impl World {
         self.ask(leader, What::Transfer { to: Some(id_of(to)) })
     }
 
-    /// Is everyone who could wake somebody well, so that all must fall asleep?
+    /// Returns whether the group must quiesce, because nothing is left that could wake it.
     fn can_all_sleep(&self) -> bool {
         let members = self.members_back();
         let others = (0..self.hosts.len()).all(|slot| members.contains(&slot) || !self.is_running(slot));
@@ -357,7 +362,7 @@ impl World {
     fn go_to_sleep(&mut self) -> Verdict {
         let election = self.plan.election();
         let quiesce = self.plan.setup.config.quiesce_after.as_micros() as u64;
-        // Clocks may go slowly, too; and who is gone must be noticed first.
+        // Allow for slow clocks, and for the time to detect unreachable peers.
         let patience = 2 * (quiesce + self.plan.idle_timeout) + 10 * election;
         self.rest.slept = true;
         self.rest.stage = Stage::Sleep { until: self.now + patience };
@@ -366,7 +371,7 @@ impl World {
         Ok(())
     }
 
-    /// Everyone sleeps: and the leader is gone, if the others can do without it.
+    /// Usually shuts down the leader of a quiesced group, if a quorum remains without it.
     fn lose_the_leader_asleep(&mut self) -> Verdict {
         let election = self.plan.election();
         self.rest.stage = Stage::Converge;
@@ -386,7 +391,7 @@ impl World {
         self.retire(leader)
     }
 
-    /// Now and then a follower stops hearing the leader, and the leader alone: it asks around, and must be told to wait.
+    /// Sometimes cuts one follower off from the leader only. The other nodes must refuse it their votes.
     fn cut_off_a_follower(&mut self) {
         let Some((leader, _)) = self.settled_leader() else { return };
         let mut followers = self.members_back();
@@ -398,16 +403,16 @@ impl World {
         if !agree(self.lab.ghost.membership(), |other| other != slot && self.rest.back.contains(&other)) {
             return;
         }
-        self.lab.trace.line(self.now, || format!("n{} hears the leader no more", slot + 1));
+        self.lab.trace.line(self.now, || format!("n{} is cut off from the leader", slot + 1));
         self.network.set_cut(leader, slot, true);
         if self.sleep_rng.chance(0.5) {
-            // Nor does the leader hear it, and whom it wakes has to tell.
+            // Cut the other direction too, so that the leader learns of it only from the peers that it wakes.
             self.network.set_cut(slot, leader, true);
         }
         self.rest.back.retain(|other| *other != slot);
     }
 
-    /// The highest term of all members, cut off or not. Whoever was removed may go on alone.
+    /// Returns the highest term of any member, including isolated ones. Removed nodes are ignored.
     fn highest_term(&self) -> u64 {
         let membership = self.lab.ghost.membership();
         let rafts = self.lab.nodes.iter().filter_map(|node| node.raft());
@@ -415,21 +420,21 @@ impl World {
         members.map(|raft| raft.term().0).max().unwrap_or_default()
     }
 
-    /// Who is back, and a member, by what is committed.
+    /// Returns the recovered nodes that are in the committed membership.
     fn members_back(&self) -> Vec<usize> {
         let membership = self.lab.ghost.membership();
         let member = |slot: &usize| membership.contains(id_of(*slot));
         self.rest.back.iter().copied().filter(member).collect()
     }
 
-    /// Does anybody have, or has anybody applied, more or less than at the last look?
+    /// Returns whether the last or applied indexes changed since the previous call.
     fn progressed(&mut self) -> bool {
         let rafts = self.lab.nodes.iter().filter_map(|node| node.raft());
         let sum = rafts.map(|raft| raft.status().applied.0 + raft.last().index.0).sum();
         std::mem::replace(&mut self.rest.sum, sum) != sum
     }
 
-    /// The leader of those who are back, once it has committed something in its term; and that term.
+    /// Returns the leader and its term, if it has recovered and committed an entry in that term.
     fn settled_leader(&self) -> Option<(usize, u64)> {
         let slot = self.leader().filter(|slot| self.rest.back.contains(slot))?;
         let raft = self.raft(slot)?;
@@ -437,13 +442,13 @@ impl World {
         settled.then_some((slot, raft.term().0))
     }
 
-    /// Does everyone who is back have, and has applied, the same? The leader's term, if so.
+    /// Returns the leader's term if all recovered members have the same log and have applied it.
     fn converged(&self) -> Option<u64> {
         let (leader, term) = self.settled_leader()?;
         let raft = self.raft(leader)?;
         let (last, membership) = (raft.last(), raft.membership());
         let members = self.members_back();
-        // A change that is under way goes on, and learners that are there become voters.
+        // Pending membership changes must finish, and reachable joining learners must become voters.
         let joins = membership.joining().iter().any(|id| members.contains(&(id.0 as usize - 1)));
         if membership != self.lab.ghost.membership() || membership.is_joint() || joins {
             return None;
@@ -460,7 +465,7 @@ impl World {
         members.iter().all(same).then_some(term)
     }
 
-    /// A joint membership that is held is left, as somebody asks for it.
+    /// Asks the leader to leave a joint membership that is held explicitly.
     fn end_joint_membership(&mut self) -> Verdict {
         if let Some((leader, _)) = self.settled_leader()
             && self.raft(leader).is_some_and(|raft| raft.membership().is_held())
@@ -476,7 +481,7 @@ impl World {
             Some(raft) => {
                 let role = match raft.role() {
                     RoleKind::Follower => "follows",
-                    RoleKind::PreCandidate => "asks",
+                    RoleKind::PreCandidate => "pre-campaigns",
                     RoleKind::Candidate => "campaigns",
                     RoleKind::Leader => "leads",
                 };

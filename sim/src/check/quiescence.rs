@@ -1,5 +1,5 @@
-//! Whoever sleeps may: a leader by everyone's leave, a follower with all of the log; no lease rests on who sleeps; and who wakes has
-//! time to find its quorum again.
+//! Quiescence: a leader sleeps only with its reachable peers' consent and a follower only with the whole log.
+//! No lease depends on sleeping nodes, and a woken leader has time to reach its quorum.
 
 use quorate_core::{Action, Body, Config, Event, Input, Instant, NodeId, Raft, Reason, RoleKind};
 
@@ -12,28 +12,28 @@ use crate::{
     report::stats::{Count, Counts},
 };
 
-/// What an input has to do with sleep.
+/// The part of an input that matters to quiescence.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Word {
-    /// A peer says whether it sleeps, by that round of that term.
+    /// A heartbeat reply, which says whether the peer sleeps.
     Answer {
         from: NodeId,
         term: u64,
         round: u64,
         asleep: bool,
     },
-    /// A leader's heartbeat, of that round of that term.
+    /// A heartbeat from a leader.
     Beat {
         term: u64,
         round: u64,
     },
-    /// Touch with a peer is lost.
+    /// A peer became unreachable.
     Lost(NodeId),
-    /// There is touch again.
+    /// A peer became reachable.
     Back(NodeId),
     StepDown,
     Tick,
-    /// Something that may wake somebody, by who is woken: a leader, a follower.
+    /// Any other input, with the counters to bump if it wakes a leader or a follower.
     Cause(Option<Count>, Option<Count>),
 }
 
@@ -72,7 +72,7 @@ impl Word {
         }
     }
 
-    /// How the waking of a leader, or of a follower, is counted.
+    /// Returns the counter for waking a leader or follower with this input.
     const fn count(self, leader: bool) -> Option<Count> {
         match (self, leader) {
             (Self::Cause(cause, _), true) | (Self::Cause(_, cause), false) => cause,
@@ -88,26 +88,26 @@ impl Word {
     }
 }
 
-/// What a leader was told of one peer.
+/// What a leader has been told about one peer.
 #[derive(Clone, Copy, Debug, Default)]
 struct Peer {
     lost: bool,
-    /// The newest round that it has answered.
+    /// The newest heartbeat round that the peer answered.
     answered: u64,
-    /// Does it sleep, by that answer?
+    /// Whether that answer said that the peer sleeps.
     asleep: bool,
 }
 
-/// What a process knows of sleep, by what went in and came out.
+/// A process's quiescence state, reconstructed from its inputs and actions.
 #[derive(Debug)]
 pub(crate) struct Vigil {
     asleep: bool,
-    /// The first of the rounds, up to the newest that it has sent, that all asked to sleep.
+    /// The first of the latest consecutive heartbeat rounds that requested quiescence.
     asks_since: Option<u64>,
     peers: Vec<(NodeId, Peer)>,
-    /// The latest round that it has heard, and of which term.
+    /// The term and round of the latest heartbeat received.
     heard: (u64, u64),
-    /// As a leader.
+    /// When the node last woke as leader.
     woke: Option<Instant>,
     began: Instant,
 }
@@ -125,7 +125,7 @@ impl Vigil {
         &mut self.peers[at].1
     }
 
-    /// After a step at `now` that was taken, with these actions.
+    /// Checks an accepted step at `now` and its actions.
     pub(crate) fn check(
         &mut self,
         raft: &Raft,
@@ -151,20 +151,20 @@ impl Vigil {
             Word::Back(id) => self.peer(id).lost = false,
             Word::StepDown => {
                 counts.bump(Count::StepDowns);
-                // A transfer may outlive the leadership, and end before that.
+                // A pending transfer can outlive the leadership, and its deadline may come first.
                 let due = raft.deadline().filter(|(_, reason)| *reason == Reason::Election);
                 let due = due.map_or(2 * election, |(at, _)| at.0.saturating_sub(now.0));
                 hold!(
                     raft.role() == RoleKind::Follower && raft.leader().is_none(),
                     "contract",
-                    "node {n} was to lead no longer, but is a {:?} of {:?}",
+                    "node {n} was asked to step down, but is a {:?} with leader {:?}",
                     raft.role(),
                     raft.leader()
                 );
                 hold!(
                     (2 * election..=3 * election).contains(&due),
                     "liveness",
-                    "node {n} has stepped down, and waits for {due} µs to lead again"
+                    "node {n} stepped down with an election deadline {due} µs away, outside two to three election timeouts"
                 );
             }
             Word::Tick => {
@@ -173,7 +173,7 @@ impl Vigil {
                 hold!(
                     leads_still || !early,
                     "liveness",
-                    "node {n} was woken {:?}, and gives up leading before anybody could have answered",
+                    "node {n} woke at {:?} and steps down before its peers could have answered",
                     self.woke
                 );
             }
@@ -194,7 +194,7 @@ impl Vigil {
                         hold!(
                             (term, round) > self.heard,
                             "quiescence",
-                            "node {n} falls asleep by round {round}, though it has heard {:?}",
+                            "node {n} quiesces on round {round} although it has already received {:?}",
                             self.heard
                         );
                     }
@@ -221,13 +221,13 @@ impl Vigil {
         hold!(
             self.asleep == raft.is_asleep(),
             "contract",
-            "node {n} {}, but has told its driver otherwise",
-            if raft.is_asleep() { "sleeps" } else { "is awake" }
+            "node {n} {}, but its events say otherwise",
+            if raft.is_asleep() { "sleeps" } else { "wakes" }
         );
         hold!(
             !raft.is_asleep() || raft.deadline().is_none(),
             "contract",
-            "node {n} sleeps, and waits for {:?}",
+            "node {n} is quiesced but has the deadline {:?}",
             raft.deadline()
         );
         Ok(())
@@ -238,7 +238,7 @@ impl Vigil {
         hold!(
             last.term == raft.term() && raft.commit() == last.index && raft.durable() == last.index,
             "quiescence",
-            "node {n} falls asleep at {last}, committed {}, durable {}",
+            "node {n} quiesces at {last}, committed {}, durable {}",
             raft.commit(),
             raft.durable()
         );
@@ -255,7 +255,7 @@ impl Vigil {
             hold!(
                 asked.is_some() && (peer.lost || sleeps(&peer)),
                 "quiescence",
-                "leader {n} falls asleep, having asked since {asked:?}, though node {id} has not said that it sleeps: {peer:?}"
+                "leader {n} quiesces without consent from node {id} (requested since round {asked:?}): {peer:?}"
             );
         }
         let has_leave = |slot: usize| {
@@ -265,14 +265,14 @@ impl Vigil {
         hold!(
             agree(raft.membership(), has_leave),
             "quiescence",
-            "leader {n} falls asleep, but no quorum does"
+            "leader {n} quiesces without a quiesced quorum"
         );
         Ok(())
     }
 }
 
 impl Lab {
-    /// Somebody has fallen asleep, or leads: as long as a leader has a lease, so many are awake that nobody else can be elected.
+    /// Checks that, while a leader holds a lease, enough nodes are awake to prevent another election.
     pub(crate) fn check_lease(&self, slot: usize) -> Verdict {
         let config = &self.setup.config;
         if !config.lease_reads || config.quiesce_after.is_zero() {
@@ -287,7 +287,7 @@ impl Lab {
             let Some(process) = self.nodes.get(other).and_then(|node| node.process.as_ref()) else {
                 return false;
             };
-            // Who has just started keeps its vote back, whatever it hears.
+            // A node that has just started withholds its vote in any case.
             let settled = self.nodes[other].seen.0 - process.vigil.began.0 >= election;
             let follows = process.raft.term() == raft.term() && process.raft.leader() == raft.leader();
             process.raft.is_asleep() && follows && settled
@@ -299,7 +299,7 @@ impl Lab {
         hold!(
             until.is_none_or(|until| until <= self.nodes[leader].seen),
             "R2",
-            "node {} has a lease until {until:?}, though so many sleep by its leave that another could be elected",
+            "node {} has a lease until {until:?}, but enough followers are quiesced to elect another leader",
             leader + 1
         );
         Ok(())

@@ -1,5 +1,5 @@
-//! What a core has told its driver of itself is true: its part, who leads, who is in the cluster, and when it would campaign; and
-//! whatever it refuses, it refuses for the reason that it gives.
+//! Shadow state rebuilt from a core's events. Checks that the events report its true role, leader and
+//! membership, that its election timer is in range, and that each rejection gives a true reason.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use quorate_core::{
 
 use crate::check::violation::{Verdict, hold};
 
-/// What a process knows from its core's events.
+/// A core's state as its driver knows it from events.
 #[derive(Debug)]
 pub(crate) struct Told {
     role: (Term, RoleKind),
     leader: Option<NodeId>,
     membership: Membership,
     stopped: bool,
-    /// Who has answered it when, in the term that it leads.
+    /// When each peer last replied in the term that this node leads.
     answered: Vec<(NodeId, Instant)>,
     /// How often the clock went back.
     pub(crate) regressions: u64,
@@ -35,7 +35,7 @@ impl Told {
         }
     }
 
-    /// After a step at `now` with these actions; `heard` says whether it has taken in what somebody said.
+    /// Checks a step at `now` and its actions. `heard` is the sender, if the input was from a current leader.
     pub(crate) fn check(
         &mut self,
         raft: &Raft,
@@ -64,18 +64,18 @@ impl Told {
             return Ok(());
         }
         let role = (raft.term(), raft.role());
-        hold!(self.role == role, "contract", "node {n} is {role:?}, but has told its driver {:?}", self.role);
+        hold!(self.role == role, "contract", "node {n} is {role:?}, but its events say {:?}", self.role);
         hold!(
             self.leader == raft.leader(),
             "contract",
-            "node {n} follows {:?}, but has told its driver {:?}",
+            "node {n} follows {:?}, but its events say {:?}",
             raft.leader(),
             self.leader
         );
         hold!(
             !moved || self.membership == *raft.membership(),
             "contract",
-            "node {n} goes by {:?}, but has told its driver {:?}",
+            "node {n} uses {:?}, but its events say {:?}",
             raft.membership(),
             self.membership
         );
@@ -93,13 +93,13 @@ impl Told {
 }
 
 impl Told {
-    /// A peer has answered, in the term that this one leads.
+    /// Records a peer's reply in the term that this node leads.
     pub(crate) fn answered(&mut self, from: NodeId, now: Instant) {
         self.answered.retain(|(id, _)| *id != from);
         self.answered.push((from, now));
     }
 
-    /// It is to hand over to whoever has most of the log, of those that answer, and has chosen `to`.
+    /// Checks that the chosen transfer target `to` has the longest log among the responsive voters.
     pub(crate) fn check_choice(&self, raft: &Raft, config: &Config, to: NodeId, now: Instant) -> Verdict {
         let n = raft.id();
         let lately = |id: NodeId| {
@@ -112,14 +112,14 @@ impl Told {
         hold!(
             better.is_none(),
             "transfer",
-            "node {n} hands over to node {to}, which has {chosen:?}, though somebody is ahead: {better:?}"
+            "node {n} transfers leadership to node {to} at {chosen:?}, although another voter is ahead: {better:?}"
         );
         Ok(())
     }
 }
 
-/// It has heard its leader, or campaigns, since `now`: its next attempt comes one to two election timeouts later, and whoever is to
-/// let others go first waits longer, but only for the first (`Config::priority`).
+/// Checks the election deadline after a message from the leader or the start of a campaign. It must be one to
+/// two election timeouts away, plus the `Config::priority` delay for a first attempt.
 fn check_timer(raft: &Raft, config: &Config, now: Instant, asks: bool) -> Verdict {
     let Some((due, Reason::Election)) = raft.deadline() else { return Ok(()) };
     let micros = |duration: Duration| duration.as_micros() as u64;
@@ -129,14 +129,14 @@ fn check_timer(raft: &Raft, config: &Config, now: Instant, asks: bool) -> Verdic
     hold!(
         (election + patience..=2 * election + patience).contains(&wait),
         "liveness",
-        "node {} is to wait for {wait} µs before it campaigns, with an election timeout of {election} and a priority of {}",
+        "node {} would campaign after {wait} µs, which is out of range for an election timeout of {election} µs and priority {}",
         raft.id(),
         config.priority
     );
     Ok(())
 }
 
-/// Bytes that an input brings.
+/// Returns the size of the entries in an input.
 pub(crate) fn bytes_of(input: &Input) -> usize {
     match input {
         Input::Propose(proposal) => proposal.batch.bytes(),
@@ -148,7 +148,7 @@ pub(crate) fn bytes_of(input: &Input) -> usize {
     }
 }
 
-/// Nothing has changed by a refusal: so its reason can still be seen.
+/// Checks a rejection's reason against the core's state, which a rejection leaves unchanged.
 pub(crate) fn check_reason(raft: &Raft, config: &Config, rejected: &Rejected, bytes: usize) -> Verdict {
     let (members, status) = (raft.membership(), raft.status());
     let true_reason = match rejected {
@@ -183,6 +183,6 @@ pub(crate) fn check_reason(raft: &Raft, config: &Config, rejected: &Rejected, by
         },
         _ => true,
     };
-    hold!(true_reason, "contract", "node {} refuses something without a reason: {rejected}", raft.id());
+    hold!(true_reason, "contract", "node {} rejects an input for a false reason: {rejected}", raft.id());
     Ok(())
 }

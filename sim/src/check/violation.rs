@@ -1,17 +1,17 @@
-//! Something that must never be, and was.
+//! Invariant violations, and the macro that reports them.
 
 use std::fmt;
 
-/// A broken invariant: the seed says how to see it again.
+/// A violated invariant, with the seed that reproduces it.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize)]
 pub struct Violation {
-    /// Which, by the names of the list of invariants (`S1`, `D2`, … `liveness`).
+    /// The invariant's id, such as `S1`, `D2` or `liveness`. The crate's README lists them.
     pub invariant: &'static str,
-    /// In which run.
+    /// The seed of the run.
     pub seed: u64,
-    /// When, in µs of virtual time.
+    /// The time of the violation, in µs of virtual time.
     pub at: u64,
-    /// What was seen.
+    /// A description of what went wrong. Its wording may change between releases.
     pub what: String,
 }
 
@@ -24,26 +24,26 @@ impl fmt::Display for Violation {
 
 impl std::error::Error for Violation {}
 
-/// Every invariant's name.
+/// The invariant ids that a schedule file may name.
 const NAMES: &[&str] = &[
     "S1", "S2", "S3", "S4", "S5", "S6", "S7", "S8", "S9", "M1", "M2", "M3", "M4", "M5", "P1", "P2", "P3",
     "R1", "R2", "X1", "D1", "D2", "D3", "D4", "D5", "D6", "T1", "B1", "liveness", "contract", "refused",
     "transfer", "wire", "panic", "coverage", "spec", "history", "user", "kv", "lock", "lease", "watch",
 ];
 
-/// An invariant by its name; `other` for one that this version does not know.
+/// Returns the static id equal to `name`, or `other` if this release does not know it.
 pub(crate) fn name_of(name: &str) -> &'static str {
     NAMES.iter().find(|known| **known == name).copied().unwrap_or("other")
 }
 
-/// A check's verdict, before it is known when and in which run.
+/// The result of a check, before the seed and time are attached.
 pub(crate) type Verdict = Result<(), Broken>;
 
-/// Which invariant, and what was seen.
+/// The id of a violated invariant, and a description.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Broken(pub(crate) &'static str, pub(crate) String);
 
-/// Fails with the invariant's name and a sentence, unless it holds.
+/// Returns early with the invariant id and a formatted message unless the condition holds.
 macro_rules! hold {
     ($condition:expr, $invariant:literal, $($what:tt)+) => {
         if !$condition {

@@ -1,4 +1,4 @@
-//! `draw`: what a fuzzer has found becomes a schedule.
+//! `quorate-sim draw`: converts a fuzzer input to a schedule.
 
 use std::{fs, path::PathBuf, process::ExitCode};
 
@@ -9,9 +9,9 @@ use super::{hush_panics, write_schedule};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// An input of the fuzz target `cluster`: any bytes.
+    /// Input file of the `cluster` fuzz target
     file: PathBuf,
-    /// Where to write what was done; by default beside the file, as `….jsonl`.
+    /// Output file [default: the input file with the extension .jsonl]
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
@@ -20,7 +20,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let bytes = fs::read(&args.file).with_context(|| format!("opening {}", args.file.display()))?;
     hush_panics();
     let Err(schedule) = Schedule::draw(&bytes) else {
-        println!("ok: nothing is violated, and nothing written");
+        println!("ok: no violation, no schedule written");
         return Ok(ExitCode::SUCCESS);
     };
     let out = args.out.clone().unwrap_or_else(|| args.file.with_extension("jsonl"));

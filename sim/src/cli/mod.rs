@@ -1,4 +1,4 @@
-//! What the commands share: time, files, and how a result is told.
+//! The subcommands, and the file, clock and progress helpers that they share.
 
 pub(crate) mod draw;
 pub(crate) mod replay;
@@ -16,12 +16,12 @@ use anyhow::Context;
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_sim::{Schedule, Violation};
 
-/// 1 where something was violated.
+/// Returns exit code 1 for a violation, and 0 otherwise.
 pub(crate) const fn code(violation: Option<&Violation>) -> ExitCode {
     if violation.is_some() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// A panic in the core is a violation like any other, and is told as one.
+/// Silences the panic hook, because panics are caught and reported as violations.
 pub(crate) fn hush_panics() {
     std::panic::set_hook(Box::new(|_| {}));
 }
@@ -36,14 +36,14 @@ pub(crate) fn write_schedule(schedule: &Schedule, path: &Path) -> anyhow::Result
     schedule.write(BufWriter::new(file)).with_context(|| format!("writing {}", path.display()))
 }
 
-/// Writes a picture, and says where it is.
+/// Writes an HTML diagram and prints its path.
 pub(crate) fn write_page(page: &str, path: &Path) -> anyhow::Result<()> {
     std::fs::write(path, page).with_context(|| format!("writing {}", path.display()))?;
-    eprintln!("drawn: {}", path.display());
+    eprintln!("wrote {}", path.display());
     Ok(())
 }
 
-/// A bar, where somebody looks; `length` is not known for all.
+/// Returns a progress bar, which is hidden unless stderr is a terminal.
 pub(crate) fn progress_bar(length: Option<u64>, template: &str) -> ProgressBar {
     if !stderr().is_terminal() {
         return ProgressBar::hidden();
@@ -55,7 +55,7 @@ pub(crate) fn progress_bar(length: Option<u64>, template: &str) -> ProgressBar {
 #[expect(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "how long runs take: not part of any run"
+    reason = "measures elapsed time outside the simulation"
 )]
 pub(crate) fn clock() -> std::time::Instant {
     std::time::Instant::now()

@@ -1,4 +1,4 @@
-//! `replay`: what a file says is done again.
+//! `quorate-sim replay`: replays a schedule.
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -9,15 +9,15 @@ use super::{code, hush_panics, read_schedule, write_page};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// What `run` or `shrink` has written.
+    /// Schedule file written by `run`, `shrink` or `draw`
     file: PathBuf,
-    /// Print everything that happens.
+    /// Print every event
     #[arg(long, conflicts_with = "json")]
     trace: bool,
-    /// Draw what happens, as a page for a browser, into this file.
+    /// Write a space-time diagram of the run to this HTML file
     #[arg(long, value_name = "FILE", conflicts_with = "trace")]
     html: Option<PathBuf>,
-    /// Print the result as JSON.
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 }
@@ -36,7 +36,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if args.json {
         let Replayed { violation, same, to_the_bit } = &replayed;
         let result = serde_json::json!({ "violation": violation, "same": same, "to_the_bit": to_the_bit });
-        println!("{}", serde_json::to_string(&result).context("the result as JSON")?);
+        println!("{}", serde_json::to_string(&result).context("encoding the result as JSON")?);
     } else {
         println!("{}", told(&replayed));
     }
@@ -46,12 +46,12 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 fn told(replayed: &Replayed) -> String {
     let Replayed { violation, same, to_the_bit } = replayed;
     let how = match (same, to_the_bit) {
-        (true, true) => "as it was written down, to the bit",
-        (true, false) => "the same invariant, but not all is as it was written down: the code has changed",
-        (false, _) => "not what was written down: the code has changed",
+        (true, true) => "identical to the recorded run",
+        (true, false) => "same result as recorded, but the steps differ: the code has changed",
+        (false, _) => "differs from the recorded run: the code has changed",
     };
     violation.as_ref().map_or_else(
-        || format!("ok: nothing is violated ({how})"),
+        || format!("ok: no violation ({how})"),
         |violation| format!("VIOLATION: {violation} ({how})"),
     )
 }

@@ -1,4 +1,4 @@
-//! `run`: many seeds over threads, or one with all that happens in it.
+//! `quorate-sim run`: runs a range of seeds in parallel, or traces a single seed.
 
 use std::{
     ops::Range,
@@ -18,58 +18,58 @@ use super::{clock, code, hush_panics, progress_bar, write_page, write_schedule};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// These seeds, the last one left out. With --for, from the first on.
+    /// Range of seeds to run, excluding B. With --for, only A is used
     #[arg(long, value_name = "A..B", value_parser = range, default_value = "0..100", conflicts_with = "seed")]
     seeds: Range<u64>,
-    /// This seed alone.
+    /// Run a single seed
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Seed after seed, for so long: 90s, 10m, 2h.
+    /// Run consecutive seeds for this long, for example 90s, 10m or 2h
     #[arg(long = "for", value_name = "TIME", value_parser = length, conflicts_with = "seed")]
     time: Option<Duration>,
-    /// Which faults may be drawn.
+    /// Fault profile
     #[arg(long, value_enum, default_value = "everything")]
     profile: Profile,
-    /// What is left out of whatever is drawn.
+    /// Kinds of faults to disable, separated by commas
     #[arg(long, value_enum, value_delimiter = ',')]
     without: Vec<Without>,
-    /// What runs on the nodes; drawn if not said.
+    /// Workload to run on the nodes [default: drawn from the seed]
     #[arg(long, value_parser = clap::builder::PossibleValuesParser::new(Service::NAMES))]
     workload: Option<String>,
-    /// How many nodes, from 1 to 9; drawn from the seed if not said.
+    /// Initial number of nodes, 1 to 9 [default: drawn from the seed]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
     nodes: Option<u8>,
-    /// Seconds of virtual time with faults in each run.
+    /// Length of each run's fault phase, in seconds of virtual time
     #[arg(long, value_name = "S", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: Option<u64>,
-    /// Threads; one for each core if not said.
+    /// Number of threads [default: one per core]
     #[arg(long)]
     jobs: Option<usize>,
-    /// Print everything that happens; for one seed.
+    /// Print every event (requires --seed)
     #[arg(long, requires = "seed", conflicts_with = "json")]
     trace: bool,
-    /// Draw what happens, as a page for a browser, into this file: of the seed, or of the one that violates something.
+    /// Write a space-time diagram of --seed, or of the failing seed, to this HTML file
     #[arg(long, value_name = "FILE", conflicts_with = "trace")]
     html: Option<PathBuf>,
-    /// Hold every protocol step against the specification `spec/quorate.tla` instead: the first steps of each run.
+    /// Check the first steps of each run against the TLA+ specification instead of the invariants
     #[arg(long, conflicts_with_all = ["trace", "html", "time"])]
     spec: bool,
-    /// Write the first protocol steps of one run to a file, as lines of JSON (`spec/README.md` describes them).
+    /// Export the first protocol steps of one run as JSON Lines (format: `spec/README.md`)
     #[arg(long, value_name = "FILE", requires = "seed", conflicts_with_all = ["trace", "spec", "json", "html"])]
     export_steps: Option<PathBuf>,
-    /// How many of them.
+    /// Maximum number of steps to export
     #[arg(long, value_name = "N", default_value_t = 5000, requires = "export_steps")]
     export_most: u64,
-    /// Print the summary as JSON.
+    /// Print the summary as JSON
     #[arg(long)]
     json: bool,
-    /// Print how often everything has happened.
+    /// Print the event counters
     #[arg(long)]
     counts: bool,
-    /// Where to write down a run that fails; named after the profile and the seed if not said.
+    /// Schedule file for a failing run [default: quorate-sim-PROFILE-SEED.jsonl]
     #[arg(long, value_name = "FILE")]
     schedule: Option<PathBuf>,
-    /// Write nothing down.
+    /// Do not write a schedule file
     #[arg(long, conflicts_with = "schedule")]
     no_schedule: bool,
 }
@@ -119,7 +119,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if let Some(path) = &args.html {
         match args.seed.or_else(|| summary.violation.as_ref().map(|violation| violation.seed)) {
             Some(seed) => write_page(&run_pictured(&Options { seed, ..options.clone() }).1, path)?,
-            None => eprintln!("{} is not written: no seed violates anything", path.display()),
+            None => eprintln!("{} not written: no seed violated an invariant", path.display()),
         }
     }
     if let Some(violation) = &summary.violation
@@ -165,19 +165,19 @@ fn run_all(args: &Args, options: &Options, seeds: Range<u64>) -> (Summary, f64) 
     (summary, started.elapsed().as_secs_f64())
 }
 
-/// Runs the seed that failed once more, and writes down what was done.
+/// Reruns the failing seed and saves its schedule.
 fn write_down(options: &Options, path: Option<&Path>) -> anyhow::Result<()> {
     let Some(schedule) = Schedule::record(options) else { return Ok(()) };
-    let profile = serde_json::to_value(options.profile).context("the profile's name")?;
+    let profile = serde_json::to_value(options.profile).context("encoding the profile name")?;
     let name = format!("quorate-sim-{}-{}.jsonl", profile.as_str().unwrap_or("run"), options.seed);
     let path = path.map_or_else(|| PathBuf::from(name), Path::to_owned);
     write_schedule(&schedule, &path)?;
     let path = path.display();
     if schedule.is_empty() {
-        eprintln!("written down: {path} (the run as it was drawn). See it again: quorate-sim replay {path}");
+        eprintln!("wrote {path} (seed and options only). To replay it: quorate-sim replay {path}");
     } else {
         let steps = schedule.len();
-        eprintln!("written down: {path} ({steps} operations). Make it shorter: quorate-sim shrink {path}");
+        eprintln!("wrote {path} ({steps} operations). To minimize it: quorate-sim shrink {path}");
     }
     Ok(())
 }
@@ -202,7 +202,7 @@ fn as_line(summary: &Summary, seconds: f64, args: &Args) -> String {
         None => format!("ok: {totals}"),
         Some(violation) => {
             format!(
-                "VIOLATION: {violation} (see it: run --seed {}{} --trace); {totals}",
+                "VIOLATION: {violation} (to reproduce: run --seed {}{} --trace); {totals}",
                 violation.seed,
                 flags(args)
             )
@@ -210,12 +210,12 @@ fn as_line(summary: &Summary, seconds: f64, args: &Args) -> String {
     }
 }
 
-/// As it is called on the command line.
+/// Returns the command-line spelling of a value.
 fn name_of(value: &impl clap::ValueEnum) -> String {
     value.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
 }
 
-/// What a seed means depends on these, too.
+/// Returns the flags that are needed, with the seed, to reproduce a run.
 fn flags(args: &Args) -> String {
     let mut flags = String::new();
     if args.profile != Profile::Everything {
@@ -241,7 +241,7 @@ fn as_json(summary: &Summary, seconds: f64) -> anyhow::Result<String> {
         "violation": summary.violation,
         "counts": counts,
     }))
-    .context("the summary as JSON")
+    .context("encoding the summary as JSON")
 }
 
 fn range(text: &str) -> Result<Range<u64>, String> {

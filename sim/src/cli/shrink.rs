@@ -1,4 +1,4 @@
-//! `shrink`: a file becomes shorter, while it says what breaks the same.
+//! `quorate-sim shrink`: minimizes a failing schedule.
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -8,12 +8,12 @@ use super::{hush_panics, progress_bar, read_schedule, write_schedule};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// What `run` has written.
+    /// Schedule file written by `run` or `draw`
     file: PathBuf,
-    /// Where to write what is left; by default beside the file, as `….shrunk.jsonl`.
+    /// Output file [default: the input file with the extension .shrunk.jsonl]
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// How many runs it may take.
+    /// Maximum number of attempts
     #[arg(long, value_name = "N", default_value_t = 20_000)]
     runs: u64,
 }
@@ -23,7 +23,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     hush_panics();
     let before = schedule.replay(quorate_sim::Trace::Off);
     if !before.same || before.violation.is_none() {
-        bail!("{} doesn't break any more what it did: there is nothing to shrink", args.file.display());
+        bail!("{} no longer reproduces its violation: there is nothing to shrink", args.file.display());
     }
     let bar = progress_bar(Some(args.runs), "{bar:30} {pos} of at most {len} runs, {msg}");
     let shrunk = schedule.shrink(args.runs, &mut |progress| {
@@ -37,7 +37,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         println!("{violation}");
     }
     println!(
-        "{} operations and {} nodes became {} and {}: {}",
+        "shrunk {} operations and {} nodes to {} and {}: {}",
         schedule.len(),
         schedule.nodes(),
         shrunk.len(),

@@ -1,11 +1,11 @@
-//! How clocks go, as far as that shows in what they are looked at for.
+//! Detects clock jumps from the clock readings in operations.
 
-/// The nodes' clocks, beside true time.
+/// Compares the nodes' clocks with true time.
 #[derive(Debug)]
 pub(super) struct Clocks {
-    /// How much faster than time they may go: parts per million.
+    /// Maximum drift in parts per million.
     drift: u64,
-    /// For each node, true time and what its clock showed, when it was looked at last.
+    /// For each node, the true time and value of its last clock reading.
     seen: Vec<Option<(u64, u64)>>,
     jumped: u64,
 }
@@ -15,20 +15,20 @@ impl Clocks {
         Self { drift, seen: Vec::new(), jumped: 0 }
     }
 
-    /// The clock of a node shows `shown` at `now`.
+    /// Records that the node's clock read `shown` at true time `now`.
     pub(super) fn look(&mut self, slot: usize, now: u64, shown: u64) {
         if self.seen.len() <= slot {
             self.seen.resize(slot + 1, None);
         }
         if let Some((before, showed)) = self.seen[slot].replace((now, shown)) {
             let passed = now.saturating_sub(before);
-            // Each look may be a µs off.
+            // Each reading may be rounded by 1 µs.
             let most = passed + (u128::from(passed) * u128::from(self.drift) / 1_000_000) as u64 + 2;
             self.jumped += shown.saturating_sub(showed).saturating_sub(most);
         }
     }
 
-    /// By how many µs they have gone beyond what drift explains, all together: they were set forward.
+    /// Returns the total forward jump of all clocks, in µs: their advance beyond what drift explains.
     pub(super) const fn jumped(&self) -> u64 {
         self.jumped
     }

@@ -1,4 +1,4 @@
-//! What is durable on a node's machine: hard state, log, snapshots, and perhaps the state machine's own state.
+//! A model of a node's durable state: hard state, log, snapshots and optionally the applied state.
 
 use std::collections::VecDeque;
 
@@ -12,27 +12,27 @@ use crate::{
     workload::State,
 };
 
-/// A snapshot, and the state that it holds.
+/// A snapshot's metadata and contents.
 #[derive(Clone, Debug)]
 pub(crate) struct Picture {
     pub(crate) of: Snapshot,
     pub(crate) state: u64,
-    /// What the state machine made of itself.
+    /// The state machine's own snapshot.
     pub(crate) body: State,
 }
 
-/// So many are kept: the one that the core knows of, and a newer one that it is about to hear of.
+/// Snapshots kept per disk, enough for the one the core knows and a newer one it has not been told of.
 const KEPT: usize = 3;
 
-/// Something that was acknowledged is not what it was: its checksum says so.
+/// Acknowledged data failed its checksum.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Damaged;
 
-/// A sync of the medium has failed.
+/// A sync failed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SyncFailed;
 
-/// What a disk that may forget has held before, at most.
+/// Number of writes that a faulty disk can roll back.
 const PAST: usize = 64;
 
 #[derive(Debug)]
@@ -41,34 +41,34 @@ pub(crate) struct Disk {
     base: LogId,
     base_membership: Membership,
     log: Vec<Run>,
-    /// Adopted or taken here, the newest last.
+    /// Snapshots taken or installed here, oldest first.
     pictures: Vec<Picture>,
-    /// Received, and not adopted yet.
+    /// Snapshots received but not yet installed.
     staged: Vec<Picture>,
     incarnation: u64,
-    /// Up to here the state machine's own state is durable.
+    /// The index up to which the applied state is durable.
     pub(crate) applied: u64,
     rotten: bool,
-    /// Its next sync fails.
+    /// The next sync fails.
     fails: bool,
-    /// One has failed, since the process began: whatever it says now can't be believed.
+    /// A sync has failed since the process started, so later successes cannot be trusted.
     failed: bool,
-    /// Of a disk that may lose what it said was durable: what it held before each of the newest writes.
+    /// Undo records for the latest writes, if the disk may lose acknowledged data.
     past: Option<VecDeque<Past>>,
 }
 
 #[derive(Debug)]
 struct Past {
     hard_state: HardState,
-    /// What else there was, if the write let the log begin later.
+    /// The previous log base and snapshots, if the write moved the base.
     before: Option<(LogId, Membership, Vec<Picture>)>,
-    /// The log's runs up to here are the same still; these followed.
+    /// The number of runs that the write left unchanged. `rest` holds those that followed.
     same: usize,
     rest: Vec<Run>,
 }
 
 impl Disk {
-    /// A new node's.
+    /// Creates the empty disk of a new node.
     pub(crate) const fn new(membership: Membership) -> Self {
         Self {
             hard_state: HardState { term: quorate_core::Term(0), vote: None },
@@ -86,7 +86,7 @@ impl Disk {
         }
     }
 
-    /// Such a disk may say that something is durable which it then loses.
+    /// Allows the disk to lose acknowledged writes.
     pub(crate) fn may_forget(&mut self) {
         self.past = Some(VecDeque::new());
     }
@@ -94,8 +94,8 @@ impl Disk {
     /// Commits writes in one transaction.
     ///
     /// # Errors
-    /// If the medium's sync fails: then nobody knows what of it is durable. There is no retry, for the next sync may well succeed and
-    /// say nothing about what the last one has lost.
+    /// Fails if the sync fails, which leaves durability unknown. There is no retry, because a later sync can
+    /// succeed without persisting what the failed one lost.
     pub(crate) fn commit(&mut self, writes: &[Write]) -> Result<Verdict, SyncFailed> {
         if self.fails {
             return Err(SyncFailed);
@@ -103,7 +103,7 @@ impl Disk {
         Ok(writes.iter().try_for_each(|write| self.apply(write)))
     }
 
-    /// Does a write: all of it.
+    /// Applies one write atomically.
     pub(crate) fn apply(&mut self, write: &Write) -> Verdict {
         self.remember(write);
         self.hard_state = write.hard_state.unwrap_or(self.hard_state);
@@ -114,7 +114,12 @@ impl Disk {
             }
             Some(Rebase::Install(snapshot)) => {
                 let at = self.staged.iter().position(|picture| picture.of == *snapshot);
-                hold!(at.is_some(), "P3", "the snapshot at {} is adopted, but not staged", snapshot.last);
+                hold!(
+                    at.is_some(),
+                    "P3",
+                    "the snapshot at {} is installed without being staged",
+                    snapshot.last
+                );
                 if let Some(at) = at {
                     let picture = self.staged.remove(at);
                     self.add_picture(picture);
@@ -134,7 +139,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Keeps what the write is about to change, where it may be lost again.
+    /// Saves an undo record for `write`, if the disk may lose it.
     fn remember(&mut self, write: &Write) {
         let Some(past) = &mut self.past else { return };
         let rebases = write.rebase.is_some();
@@ -179,23 +184,23 @@ impl Disk {
         self.pictures.last().map_or(0, |picture| picture.of.last.index.0)
     }
 
-    /// The snapshot at that entry.
+    /// Returns the snapshot whose last entry is `last`.
     pub(crate) fn picture(&self, last: LogId) -> Option<&Picture> {
         self.pictures.iter().find(|picture| picture.of.last == last)
     }
 
-    /// The newest one.
+    /// Returns the newest snapshot.
     pub(crate) fn newest_picture(&self) -> Option<&Picture> {
         self.pictures.last()
     }
 
-    /// What a snapshot at `index` holds.
+    /// Returns the contents of the snapshot at `index`.
     pub(crate) fn newest_body(&self, index: u64) -> Option<State> {
         let picture = self.pictures.iter().rev().find(|picture| picture.of.last.index.0 == index)?;
         Some(picture.body.clone())
     }
 
-    /// A machine's state at `index` becomes a snapshot, unless a newer one is there.
+    /// Stores the state at `index` as a snapshot, unless a newer one exists.
     pub(crate) fn take_picture(&mut self, index: Index, state: u64, body: State) {
         if index.0 <= self.newest() || index <= self.base.index {
             return;
@@ -215,12 +220,12 @@ impl Disk {
         self.pictures.drain(..many);
     }
 
-    /// A snapshot from elsewhere is here, whole; it may be here already.
+    /// Stages a fully received snapshot, which may be a duplicate.
     pub(crate) fn stage(&mut self, picture: Picture) {
         self.staged.push(picture);
     }
 
-    /// Nobody wants it: this copy of it goes.
+    /// Discards one staged copy of a snapshot.
     pub(crate) fn unstage(&mut self, last: LogId) {
         if let Some(at) = self.staged.iter().position(|picture| picture.of.last == last) {
             self.staged.swap_remove(at);
@@ -229,17 +234,17 @@ impl Disk {
 
     // ---- faults ----
 
-    /// The next sync of the medium fails.
+    /// Makes the next sync fail.
     pub(crate) const fn fail(&mut self) {
         (self.fails, self.failed) = (true, true);
     }
 
-    /// Has a sync failed since the process began?
+    /// Returns whether a sync has failed since the process started.
     pub(crate) const fn has_failed(&self) -> bool {
         self.failed
     }
 
-    /// The newest writes are gone, though they were durable. False if it can't forget so much.
+    /// Rolls back up to `writes` acknowledged writes. Returns `false` if none was rolled back.
     pub(crate) fn forget(&mut self, writes: usize) -> bool {
         let Some(past) = &mut self.past else { return false };
         let count = writes.min(past.len());
@@ -254,7 +259,7 @@ impl Disk {
         count > 0
     }
 
-    /// Something in it is not what was written any more.
+    /// Corrupts the disk permanently.
     pub(crate) const fn rot(&mut self) {
         self.rotten = true;
     }
@@ -265,21 +270,22 @@ impl Disk {
 
     // ---- reading ----
 
-    /// The store's present incarnation.
+    /// Returns the store's current incarnation.
     pub(crate) const fn incarnation(&self) -> u64 {
         self.incarnation
     }
 
-    /// A write of an earlier incarnation is not taken (contract, point 7).
+    /// Returns whether `write` belongs to an earlier incarnation and must be rejected (contract, point 7).
     pub(crate) fn is_stale(&self, write: &Write) -> bool {
         write.receipt().incarnation() != Incarnation(self.incarnation)
     }
 
-    /// Opens the store: another incarnation. The state machine is brought to where `applied` says: to where it is itself
-    /// durable, if it is, and the log goes on from there; else to the newest snapshot.
+    /// Opens the store as a new incarnation. The state machine resumes from its own durable state if the log
+    /// continues from there, and otherwise from the newest snapshot.
     ///
     /// # Errors
-    /// If something is damaged that was acknowledged. It is no torn tail: nothing is cut off, and the node stays down.
+    /// Fails if acknowledged data is corrupt. Unlike a torn tail, it is not truncated, and the node stays
+    /// down.
     pub(crate) fn recover(&mut self, durable_machine: bool) -> Result<Recovered, Damaged> {
         if self.rotten {
             return Err(Damaged);

@@ -1,6 +1,8 @@
-//! A core whose process is about to go is told what no driver and no peer of sound mind says: it must refuse, say why, and change
-//! nothing (contract, points 6 and 9). Nobody drains it any more: it must take no more than its bounds allow (points 4 and 13). And when
-//! its store fails, everybody who waits is told (points 8 and 14).
+//! Invalid-input injection into a core that is about to be discarded by a crash.
+//!
+//! The core must reject inputs that no correct driver or peer sends, with the right reason and no state
+//! change (contract, points 6 and 9). It must respect its bounds when its actions are not drained (points 4
+//! and 13), and resolve every pending request when its store fails (points 8 and 14).
 
 use quorate_core::{
     Action, Body, Config, Few, Incarnation, Index, Input, Instant, LoadId, Loaded, LogId, Message, NodeId,
@@ -12,7 +14,7 @@ use super::Lab;
 use crate::check::violation::{Verdict, hold};
 
 impl Lab {
-    /// The last that a core is asked; `writes` are those that its disk has not done.
+    /// Runs all injections on a crashed core. `writes` are the writes not yet reported as durable.
     pub(super) fn question(&self, slot: usize, life: u64, mut raft: Raft, writes: Vec<Write>) -> Verdict {
         let (n, now) = (slot + 1, self.nodes[slot].seen);
         if raft.status().stopped {
@@ -26,30 +28,34 @@ impl Lab {
         self.fail(slot, life, now, raft)
     }
 
-    /// The store fails: nobody is left waiting, and nothing else happens any more.
+    /// Fails the store, and checks that the core resolves all requests and then stops.
     fn fail(&self, slot: usize, life: u64, now: Instant, raft: &mut Raft) -> Verdict {
         let n = slot + 1;
         let mut open = self.ghost.open_tokens(slot, life);
         let failed = raft.step(now, Input::StorageFailed);
-        hold!(failed.is_ok(), "contract", "node {n} is told that its store has failed, and says {failed:?}");
+        hold!(failed.is_ok(), "contract", "node {n} answers StorageFailed with {failed:?}");
         for action in raft.drain() {
             match action {
                 Action::Resolve { tokens, outcome: Outcome::Unknown } => {
                     open.retain(|token| !tokens.iter().any(|ended| ended.0 == *token));
                 }
                 Action::Event(_) => {}
-                other => hold!(false, "D4", "node {n} goes on after its store failed: {other:?}"),
+                other => hold!(false, "D4", "node {n} acts after its store failed: {other:?}"),
             }
         }
         hold!(open.is_empty(), "T1", "node {n}'s store fails, and {open:?} are never resolved");
         let after = raft.step(now, Input::Tick);
         let over = after == Err(Rejected::Stopped) && raft.deadline().is_none();
-        hold!(over, "D4", "node {n}'s store has failed, but it wants to be woken, or says {after:?}");
+        hold!(
+            over,
+            "D4",
+            "the store of node {n} has failed, but the node has a deadline or answers a tick with {after:?}"
+        );
         Ok(())
     }
 }
 
-/// Nobody starts from what no store could have left behind, or with a configuration that promises nothing.
+/// Checks that the core refuses to start from an invalid recovered state or configuration.
 pub(super) fn check_starts(n: usize, config: &Config, recovered: &Recovered, now: Instant) -> Verdict {
     let mut wrong = Vec::new();
     let mut spoil = |name, spoil: fn(&mut Config, &mut Recovered)| {
@@ -72,14 +78,14 @@ pub(super) fn check_starts(n: usize, config: &Config, recovered: &Recovered, now
         spoil("snapshot", |_, recovered| recovered.snapshot = None);
     }
     let taken: Vec<&str> = wrong.into_iter().filter(|(_, taken)| *taken).map(|(name, _)| name).collect();
-    hold!(taken.is_empty(), "contract", "node {n} starts though this can't be: {taken:?}");
+    hold!(taken.is_empty(), "contract", "node {n} starts despite invalid fields: {taken:?}");
     Ok(())
 }
 
-/// What it must say.
+/// Matches the expected rejection.
 type Wanted = fn(&Rejected) -> bool;
 
-/// What can't be said to this core, as it is.
+/// Returns inputs that are invalid in the core's current state, each with its expected rejection.
 fn impossible(raft: &Raft, writes: Vec<Write>) -> Vec<(Input, Wanted)> {
     let status = raft.status();
     let nobody = RequestId { incarnation: Incarnation(u64::MAX), number: 0 };
@@ -113,7 +119,7 @@ fn impossible(raft: &Raft, writes: Vec<Write>) -> Vec<(Input, Wanted)> {
         all.push((Input::Receive { from, message: Message { term, body } }, wanted));
     };
     let heartbeat = |commit: Index| Body::Heartbeat { commit, round: 1, quiesce: false };
-    // Nobody is in term 0 and speaks.
+    // No node sends messages in term 0.
     let term = status.term.max(Term(1));
     let other = NodeId(if status.id == NodeId(1) { 2 } else { 1 });
     say(status.id, term, heartbeat(Index(0)), unexpected);
@@ -122,7 +128,7 @@ fn impossible(raft: &Raft, writes: Vec<Write>) -> Vec<(Input, Wanted)> {
     say(NodeId(u64::MAX - 1), term, Body::Appended { up_to: Index(0) }, |rejected| {
         matches!(rejected, Rejected::NotMember { .. })
     });
-    // More than it has, or other than what is committed here: nobody leads who says so, in whatever term.
+    // No leader, in any term, commits beyond this log or contradicts its committed entries.
     let committed = raft.term_at(raft.commit()).filter(|_| raft.commit() > Index(0));
     for term in [term, Term(term.0 + 1)] {
         say(other, term, heartbeat(Index(status.last.index.0 + 1)), unexpected);
@@ -136,7 +142,7 @@ fn impossible(raft: &Raft, writes: Vec<Write>) -> Vec<(Input, Wanted)> {
         let snapshot = Box::new(Snapshot { last, membership: status.membership.clone() });
         say(other, term, Body::InstallSnapshot { snapshot }, unexpected);
     }
-    // Another leads in this term.
+    // Leader messages from a second node in the same term.
     if let Some(leader) = raft.leader().filter(|leader| *leader != status.id) {
         let members = status.membership.members();
         if let Some(third) = members.into_iter().find(|id| *id != status.id && *id != leader) {
@@ -144,7 +150,7 @@ fn impossible(raft: &Raft, writes: Vec<Write>) -> Vec<(Input, Wanted)> {
             say(third, term, heartbeat(Index(0)), unexpected);
         }
     }
-    // Answers to what was never asked.
+    // Replies to requests that were never sent.
     if status.role == RoleKind::Leader
         && let Some(peer) = status.peers.first()
     {
@@ -162,32 +168,36 @@ fn refuses(n: usize, now: Instant, raft: &mut Raft, input: Input, wanted: Wanted
     hold!(
         said.as_ref().is_err_and(wanted),
         "contract",
-        "node {n} is told what can't be, and says {said:?} to {what}"
+        "node {n} answers the invalid input {what} with {said:?}"
     );
     let actions: Vec<Action> = raft.drain().collect();
     let same = actions.is_empty() && raft.status() == before;
-    hold!(same, "contract", "node {n} refuses {what}, and yet something has changed: {actions:?}");
+    hold!(
+        same,
+        "contract",
+        "node {n} rejects {what}, but its state changed or it emitted actions: {actions:?}"
+    );
     Ok(())
 }
 
-/// Nobody drains the queue, and reads come that wait for ever.
+/// Fills the action queue, then the queue of waiting reads, and checks their bounds.
 fn overfill(n: usize, now: Instant, raft: &mut Raft, config: &Config) -> Verdict {
     let ask = |raft: &mut Raft, index: Index| {
         raft.step(now, Input::Read { token: Token(u64::MAX), kind: ReadKind::AtLeast(index) })
     };
-    // Each of these is answered at once.
+    // Each of these reads resolves at once and queues an action.
     let mut answered = 0;
     let full = loop {
         match ask(raft, Index(0)) {
             Ok(()) => answered += 1,
             Err(Rejected::Overloaded { what: Resource::Actions, .. }) => break true,
-            // As many wait for an index as may.
+            // The limit on waiting reads was already reached.
             Err(_) => break false,
         }
         hold!(
             answered <= config.max_actions,
             "B1",
-            "node {n} has {answered} actions that nobody polls, but {} is the bound",
+            "node {n} has {answered} undrained actions, but the bound is {}",
             config.max_actions
         );
     };
@@ -199,18 +209,18 @@ fn overfill(n: usize, now: Instant, raft: &mut Raft, config: &Config) -> Verdict
             let what = format!("{input:?}");
             let said = raft.step(now, input);
             let right = matches!(said, Err(Rejected::Overloaded { what: Resource::Actions, .. }));
-            hold!(right, "B1", "node {n} says {said:?} to {what}, though nobody polls its actions");
+            hold!(right, "B1", "node {n} answers {what} with {said:?} although its action queue is full");
         }
     }
     let actions = raft.drain().count();
-    hold!(actions <= config.max_actions, "B1", "node {n} has {actions} actions that nobody polls");
+    hold!(actions <= config.max_actions, "B1", "node {n} has {actions} undrained actions");
     let mut waiting = 0;
     while ask(raft, Index(Index::LIMIT.0 - 1)).is_ok() {
         waiting += 1;
         hold!(
             waiting <= config.max_reads,
             "B1",
-            "node {n} has {waiting} reads that wait for an index, but {} is the bound",
+            "node {n} has {waiting} reads waiting for an index, but the bound is {}",
             config.max_reads
         );
     }

@@ -1,4 +1,4 @@
-//! What a driver's threads do: make writes durable, answer questions to the log, apply entries.
+//! The driver's I/O: persisting writes, loading entries and applying them.
 
 use quorate_core::{Done, Input, Instant, Receipt, Write};
 
@@ -12,7 +12,7 @@ use crate::{
 impl Lab {
     // ---- the disk ----
 
-    /// A write reaches the disk, though its process is gone.
+    /// Persists a write whose process has already crashed.
     pub(super) fn make_durable(&mut self, slot: usize, write: &Write) -> Verdict {
         self.nodes[slot].disk.apply(write)?;
         self.note_durable(slot, write)
@@ -20,12 +20,12 @@ impl Lab {
 
     fn note_durable(&mut self, slot: usize, write: &Write) -> Verdict {
         let newest = self.nodes[slot].disk.newest();
-        // Whoever looks on sees it before it is judged.
+        // Notify observers first, so that they see the write that causes a violation.
         self.see(&Seen::Durable { slot, write })?;
         self.ghost.on_durable(slot, write, newest)
     }
 
-    /// The oldest writes are durable, in one commit, and the core hears of that.
+    /// Persists the `count` oldest writes in one commit, and reports them to the core.
     pub(super) fn persist(&mut self, slot: usize, now: Instant, count: usize) -> Verdict {
         let node = &mut self.nodes[slot];
         let Some(process) = &mut node.process else { return Ok(()) };
@@ -53,16 +53,16 @@ impl Lab {
         }
     }
 
-    /// A sync fails, in the middle of a commit.
+    /// Fails the sync of a commit of `count` writes.
     pub(super) fn disk_fails(&mut self, slot: usize, now: Instant, count: usize) -> Verdict {
-        self.tell(&[slot], || format!("n{}: its disk fails at {count} writes", slot + 1))?;
+        self.tell(&[slot], || format!("n{}: sync fails for {count} writes", slot + 1))?;
         self.counts.bump(Count::DiskFailures);
         self.nodes[slot].disk.fail();
         self.persist(slot, now, count)
     }
 
-    /// A commit has failed. Some of it may be durable, as a crash will tell; the process is told that, and must be silent from
-    /// then on, whatever comes.
+    /// Reports a failed commit to the core, which must then stay silent. A later crash decides how much of
+    /// the commit is durable.
     fn storage_failed(&mut self, slot: usize, now: Instant) -> Verdict {
         self.ghost.on_disk_failed(slot);
         self.step(slot, now, 0, Input::StorageFailed)?;
@@ -70,7 +70,7 @@ impl Lab {
         self.ghost.all_resolved(|other| (other == slot).then_some(life))
     }
 
-    /// An open question to the log is answered.
+    /// Completes the `nth` pending log read.
     pub(super) fn load(&mut self, slot: usize, now: Instant, nth: usize) -> Verdict {
         let node = &mut self.nodes[slot];
         let Some(process) = &mut node.process else { return Ok(()) };
@@ -84,14 +84,14 @@ impl Lab {
 
     // ---- the state machine ----
 
-    /// The state machine is done with the oldest that it was handed.
+    /// Completes the state machine's oldest work item.
     pub(super) fn apply(&mut self, slot: usize, now: Instant) -> Verdict {
         let node = &mut self.nodes[slot];
         let Some(process) = &mut node.process else { return Ok(()) };
         let Some(work) = process.work.pop_front() else { return Ok(()) };
         let restored = matches!(work, Work::Restore(..));
         let up_to = match work {
-            // The observer has seen that these are the entries that were committed.
+            // The ghost state has already checked that these are the committed entries.
             Work::Apply(apply) => {
                 process.machine = (apply.last().0, self.ghost.state_at(apply.last().0).unwrap_or_default());
                 let token_of = |index: u64| {

@@ -1,5 +1,7 @@
-//! State machines on every node, held against one that follows the committed log: equal at equal index, every answer as it gives
-//! it (S6, P1), every command of a session once (X1), and every query as of the index that it was served at (R1).
+//! Runs each node's state machine and compares it with a reference that follows the committed log.
+//!
+//! States and replies must match at every index (S6, P1), each session command must be applied once (X1), and
+//! each query must reflect the index at which it was served (R1).
 
 use bytes::Bytes;
 use quorate_core::{Entry, EntryKind, Run};
@@ -13,17 +15,17 @@ use crate::{
     workload::{Anomaly, Auditor, Replica, Service, SessionOracle, State, Witness},
 };
 
-/// So many entries back, queries can be looked at.
+/// How many entries behind the commit index a query can still be checked.
 const WINDOW: usize = 4096;
 
-/// What follows the log beside the nodes.
+/// The reference state machine and the checkers that follow the committed log.
 pub(crate) struct Judge {
     service: Service,
     sessions: bool,
     witness: Witness,
     oracle: Option<SessionOracle>,
     auditor: Option<Box<dyn Auditor>>,
-    /// The state after each entry from 0 on, as a digest.
+    /// The state digest at each index, starting at 0.
     digests: Vec<u64>,
 }
 
@@ -35,11 +37,11 @@ pub(crate) struct Query {
     pub(crate) query: Bytes,
 }
 
-/// Somebody is answered.
+/// A reply to a client.
 #[derive(Clone, Debug)]
 pub(crate) struct Answered {
     pub(crate) token: u64,
-    /// Where a command took effect, or as of which entry a query is answered.
+    /// The index at which the command was applied or the query was served.
     pub(crate) index: u64,
     pub(crate) reply: Bytes,
 }
@@ -60,7 +62,7 @@ impl Judge {
         Self { service, sessions, witness, oracle, auditor, digests }
     }
 
-    /// The machine of a node that has applied nothing.
+    /// Returns a state machine in its initial state.
     pub(super) fn machine(&self) -> Box<dyn Replica> {
         if self.sessions { (self.service.with_sessions)() } else { (self.service.plain)() }
     }
@@ -69,7 +71,7 @@ impl Judge {
         runs.iter().try_for_each(|run| self.follow(run, now, jumped, counts))
     }
 
-    /// Entries are handed to a state machine: committed, therefore, and those that came first among all nodes are followed.
+    /// Applies to the reference the committed entries that it has not seen yet.
     fn follow(&mut self, run: &Run, now: u64, jumped: u64, counts: &mut Counts) -> Verdict {
         for entry in run.entries() {
             let index = entry.id.index.0;
@@ -93,7 +95,7 @@ impl Judge {
                 hold!(
                     right.is_ok(),
                     "X1",
-                    "a machine with sessions, which has applied all of the log, answers entry {index} wrongly: {right:?}"
+                    "the reference state machine violates session semantics at entry {index}: {right:?}"
                 );
             }
         }
@@ -102,7 +104,7 @@ impl Judge {
 }
 
 impl Lab {
-    /// A node's machine applies them. Whoever proposed one of them here is answered.
+    /// Applies entries to a node's state machine, and replies to the proposals made on that node.
     pub(super) fn apply_runs(
         &mut self,
         slot: usize,
@@ -132,13 +134,13 @@ impl Lab {
         self.visit(slot, last)
     }
 
-    /// A node's machine becomes what a snapshot says.
+    /// Restores a node's state machine from a snapshot.
     pub(super) fn restore_machine(&mut self, slot: usize, index: u64, body: Option<State>) -> Verdict {
         let node = &mut self.nodes[slot];
         let machine = node.machine.insert(self.judge.machine());
         if index > 0 {
             let restored =
-                body.map_or_else(|| Err("there is none".to_owned()), |body| machine.restore(&body));
+                body.map_or_else(|| Err("the snapshot is missing".to_owned()), |body| machine.restore(&body));
             hold!(
                 restored.is_ok(),
                 "P1",
@@ -150,7 +152,7 @@ impl Lab {
         self.visit(slot, index)
     }
 
-    /// The auditor may look at a node's machine, which has come to `index`.
+    /// Lets the auditor inspect a node's state machine at `index`.
     fn visit(&mut self, slot: usize, index: u64) -> Verdict {
         let (Some(auditor), Some(machine)) = (&mut self.judge.auditor, &self.nodes[slot].machine) else {
             return Ok(());
@@ -158,7 +160,7 @@ impl Lab {
         auditor.visited(&**machine, mix(index ^ (slot as u64) << 56), &mut self.counts)
     }
 
-    /// As [`Auditor::goes_on`]; nothing does without an auditor.
+    /// Calls [`Auditor::goes_on`]. Returns `false` if there is no auditor.
     pub(crate) fn goes_on(&self, since: u64) -> Result<bool, Broken> {
         self.judge.auditor.as_ref().map_or(Ok(false), |auditor| auditor.goes_on(since, self.now))
     }
@@ -167,13 +169,14 @@ impl Lab {
         let expected = self.judge.digests.get(index as usize).copied();
         let found = self.nodes[slot].machine.as_ref().map(|machine| machine.digest());
         if expected != found {
-            let what = format!("the state machine of node {} is not as it must be at {index}", slot + 1);
+            let what =
+                format!("the state machine of node {} differs from the reference at {index}", slot + 1);
             return Err(Broken(invariant, what));
         }
         Ok(())
     }
 
-    /// Queries that waited for what is applied now are answered, from the state as it is.
+    /// Answers the queries whose read index has been applied.
     pub(super) fn answer_queries(&mut self, slot: usize) -> Verdict {
         let node = &mut self.nodes[slot];
         let (Some(process), Some(machine)) = (&mut node.process, &node.machine) else { return Ok(()) };
@@ -194,13 +197,13 @@ impl Lab {
         Ok(())
     }
 
-    /// Whatever waits to be looked at is looked at.
+    /// Checks the queries whose verification was deferred.
     pub(crate) fn finish(&mut self) -> Verdict {
         self.judge.witness.finish().map_err(broken)
     }
 }
 
-/// The entry as the machine sees it: without the token in front.
+/// Removes the token and padding from a command, leaving what the state machine sees.
 fn stripped(mut entry: Entry) -> Entry {
     if entry.kind == EntryKind::Command
         && let Some(pad) = entry.payload.get(8..TAG).and_then(|pad| pad.first_chunk::<4>())
@@ -211,7 +214,7 @@ fn stripped(mut entry: Entry) -> Entry {
     entry
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "serves as the end of a `map_err`")]
+#[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
 fn broken(anomaly: Anomaly) -> Broken {
     let invariant = match anomaly {
         Anomaly::Reply { .. } | Anomaly::Gap { .. } | Anomaly::Lost { .. } => "S6",

@@ -1,5 +1,7 @@
-//! The cluster itself: cores, disks and state machines, with all that checks them. It does what it is told, one [`Op`] after
-//! another; when and what is up to [`World`](crate::engine::world::World), or to a schedule that was written down.
+//! The simulated cluster: cores, disks and state machines, checked after every step.
+//!
+//! It executes one [`Op`] at a time and makes no random choices. The operations come from the
+//! [`World`](crate::engine::world::World) or from a saved schedule.
 
 mod clocks;
 pub(crate) mod disk;
@@ -44,29 +46,29 @@ use machines::Judge;
 pub(crate) use machines::{Answered, Query};
 pub(crate) use snapshots::Shipment;
 
-/// How the cluster is set up: all that must be known to do a list of operations again.
+/// The cluster's initial configuration: everything needed to replay a list of operations.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct Setup {
-    /// How many nodes there are at the beginning.
+    /// The initial number of nodes.
     pub(crate) nodes: usize,
-    /// How many there may ever be.
+    /// The maximum number of nodes ever added.
     pub(crate) slots: usize,
-    /// Who votes at the beginning.
+    /// The initial membership.
     pub(crate) membership: Membership,
-    /// Every node's configuration, but for its id and its priority.
+    /// The configuration shared by all nodes, except for id and priority.
     pub(crate) config: Config,
-    /// Each node's priority in elections: they differ.
+    /// Nodes have different election priorities.
     pub(crate) priorities: bool,
-    /// What a state machine has applied survives a crash.
+    /// Applied state survives a crash.
     pub(crate) durable_machine: bool,
-    /// What runs on the nodes.
+    /// The name of the workload.
     pub(crate) service: String,
     /// Clients have sessions.
     pub(crate) sessions: bool,
-    /// Disks may lose what they said was durable.
+    /// Disks may lose acknowledged writes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) forgetful: bool,
-    /// How much faster or slower than time clocks go at most, in parts per million; 0 where nobody needs to know.
+    /// Maximum clock drift in parts per million; 0 if no checker needs it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) drift: u64,
 }
@@ -84,38 +86,38 @@ impl Setup {
     }
 }
 
-/// A message that was sent, and what it is known by.
+/// A message in flight, with its addresses and identifiers.
 #[derive(Clone, Debug)]
 pub(crate) struct Parcel {
-    /// Its number, for whoever looks on; copies share it.
+    /// Identifies the message to observers. Duplicates share it.
     pub(crate) id: u64,
     pub(crate) from: usize,
     pub(crate) to: usize,
-    /// Which of its kind, of those from there to there.
+    /// Sequence number among the messages of this kind on this link.
     pub(crate) nth: u32,
     pub(crate) vague: bool,
     pub(crate) message: Message,
 }
 
-/// What an operation has led to: things to be done, some time.
+/// The effects of one operation, for the caller to schedule.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
     pub(crate) sends: Vec<Parcel>,
     /// A write was issued.
     pub(crate) wrote: bool,
-    /// The state machine was handed something.
+    /// The state machine received work.
     pub(crate) work: bool,
     pub(crate) loads: Vec<LoadId>,
-    /// Snapshots to be sent: to whom, and which.
+    /// Snapshot transfers to start, as receiver and sequence number.
     pub(crate) ships: Vec<(usize, u32)>,
-    /// The core has refused what it was told.
+    /// Why the core rejected the input.
     pub(crate) refused: Option<Rejected>,
-    /// A snapshot is durable, and the newest: at this index.
+    /// The index of a snapshot that has just become the newest durable one.
     pub(crate) snapshot: Option<u64>,
-    /// The tokens that a request was given, if it was one.
+    /// The first token and token count, if the input was a request.
     pub(crate) asked: Option<(u64, u64)>,
     pub(crate) answered: Vec<Answered>,
-    /// How requests have ended, but for those that are answered.
+    /// Requests that ended without a reply from the state machine.
     pub(crate) resolved: Vec<(Tokens, quorate_core::Outcome)>,
 }
 
@@ -133,13 +135,13 @@ impl Outcome {
     }
 }
 
-/// All that there is of a cluster.
+/// The simulated cluster and its checkers.
 #[derive(Debug)]
 pub(crate) struct Lab {
     pub(crate) setup: Setup,
     /// µs of true time.
     pub(crate) now: u64,
-    /// Those that there are, or were: a slot is never used again.
+    /// Current and former nodes. Slots are never reused.
     pub(crate) nodes: Vec<Node>,
     pub(crate) ghost: Ghost,
     pub(crate) counts: Counts,
@@ -149,11 +151,11 @@ pub(crate) struct Lab {
     pub(crate) outcome: Outcome,
     /// Messages sent so far.
     numbers: u64,
-    /// How many of each kind were sent from each to each.
+    /// The number of messages sent, by link and kind.
     sent: Vec<u32>,
-    /// All of them, if they are asked for by what they are known by.
+    /// Every message sent, kept during replay so that operations can refer to it.
     mail: Option<BTreeMap<(usize, usize, Kind, u32), Parcel>>,
-    /// Everything that was done, if it is to be written down.
+    /// The operations performed, if a schedule is being recorded.
     pub(crate) tape: Option<Vec<Timed>>,
     ships: BTreeMap<(usize, usize, u32), Shipment>,
     judge: Judge,
@@ -183,25 +185,25 @@ impl Lab {
         }
     }
 
-    /// Everything that is done from now on can be asked for.
+    /// Starts recording operations.
     pub(crate) fn record(&mut self) {
         self.tape = Some(Vec::new());
     }
 
-    /// Messages are kept, to be delivered by name.
+    /// Starts keeping sent messages, so that operations can refer to them.
     pub(crate) fn keep_mail(&mut self) {
         self.mail = Some(BTreeMap::new());
     }
 
-    /// Does one thing at `at`. What isn't there (any more) isn't done.
+    /// Performs an operation at true time `at`. Does nothing if its node, message or write does not exist.
     ///
     /// # Errors
-    /// The first invariant that does not hold.
+    /// Returns the first violated invariant.
     pub(crate) fn perform(&mut self, at: u64, op: Op) -> Verdict {
         self.perform_with(at, op, None)
     }
 
-    /// The same, with the message at hand that the operation names.
+    /// Like `perform`, with the message that the operation refers to supplied by the caller.
     pub(crate) fn perform_with(&mut self, at: u64, op: Op, parcel: Option<Parcel>) -> Verdict {
         self.now = at;
         self.outcome.clear();
@@ -236,7 +238,8 @@ impl Lab {
         slot.map_or(Ok(()), |slot| self.hand_in_stale(slot))
     }
 
-    /// A receipt of an earlier life is handed in when one of its number is due: that is when it could be taken for that.
+    /// Submits a receipt from an earlier incarnation when its sequence number is the one expected next, which
+    /// is when the core could mistake it for a current one.
     fn hand_in_stale(&mut self, slot: usize) -> Verdict {
         let node = &mut self.nodes[slot];
         let Some(process) = &node.process else { return Ok(()) };
@@ -285,8 +288,7 @@ impl Lab {
             Ok(recovered) => recovered,
             Err(Damaged) => {
                 self.counts.bump(Count::Damaged);
-                return self
-                    .tell(&[slot], || format!("n{} finds its disk damaged, and doesn't start", slot + 1));
+                return self.tell(&[slot], || format!("n{} does not start: its disk is corrupt", slot + 1));
             }
         };
         let newest = node.disk.newest();
@@ -312,7 +314,7 @@ impl Lab {
         Ok(())
     }
 
-    /// The process is gone; what its disk had not done is done in part: some of the oldest writes.
+    /// Crashes the process. The `kept` oldest pending writes survive.
     fn crash(&mut self, slot: usize, kept: usize) -> Verdict {
         let Some(process) = self.nodes[slot].process.take() else { return Ok(()) };
         let life = self.nodes[slot].life;
@@ -335,13 +337,13 @@ impl Lab {
         self.question(slot, life, raft, writes)
     }
 
-    /// A process starts its group again, with the last life's writes, questions and snapshots still under way: the store takes no
-    /// write of an earlier incarnation, and the core no word about one (contract, point 7).
+    /// Restarts the group within its process, with writes, loads and snapshots still in flight. The store
+    /// must reject the old incarnation's writes, and the core its completions (contract, point 7).
     fn reopen(&mut self, slot: usize, kept: usize, now: Instant) -> Verdict {
         let Some(process) = self.nodes[slot].process.take() else { return Ok(()) };
         self.nodes[slot].life += 1;
         self.counts.bump(Count::Reopened);
-        self.tell(&[slot], || format!("n{} is started again within its process", slot + 1))?;
+        self.tell(&[slot], || format!("n{} restarts within its process", slot + 1))?;
         let mut writes: Vec<Write> = process.writes.into();
         let late = writes.split_off(kept.min(writes.len()));
         for write in &writes {
@@ -354,7 +356,7 @@ impl Lab {
         }
         for write in writes.into_iter().chain(late) {
             let stale = self.nodes[slot].disk.is_stale(&write);
-            hold!(stale, "D3", "node {}'s store takes a write of an earlier incarnation", slot + 1);
+            hold!(stale, "D3", "node {}'s store accepts a write from an earlier incarnation", slot + 1);
             self.nodes[slot].stale.push(write.into_receipt());
         }
         let many = self.nodes[slot].stale.len().saturating_sub(MOST_STALE);
@@ -362,20 +364,20 @@ impl Lab {
         for load in process.loads {
             let result = self.nodes[slot].disk.load(&load);
             self.step(slot, now, 0, Input::Loaded { id: load.id, result })?;
-            self.must_be_refused(slot, "an answer", |refused| matches!(refused, Rejected::StaleLoad))?;
+            self.must_be_refused(slot, "a load result", |refused| matches!(refused, Rejected::StaleLoad))?;
         }
         Ok(())
     }
 
     fn must_be_refused(&self, slot: usize, what: &str, right: impl Fn(&Rejected) -> bool) -> Verdict {
         let refused = self.outcome.refused.as_ref();
-        // A node whose store has failed says that to everything.
+        // A node whose store has failed rejects every input as `Stopped`.
         let right = refused.is_some_and(|refused| right(refused) || matches!(refused, Rejected::Stopped));
-        hold!(right, "contract", "node {} takes {what} of an earlier life: {refused:?}", slot + 1);
+        hold!(right, "contract", "node {} accepts {what} from an earlier incarnation: {refused:?}", slot + 1);
         Ok(())
     }
 
-    /// The disk loses what it said was durable.
+    /// Makes the disk lose acknowledged writes.
     fn forget(&mut self, slot: usize, writes: usize) -> Verdict {
         if self.nodes[slot].process.is_none() && self.nodes[slot].disk.forget(writes) {
             self.counts.bump(Count::Forgotten);
@@ -470,7 +472,7 @@ impl Lab {
         };
         let reads = self.nodes[slot].process.as_ref().map_or(0, |process| process.reads.len());
         self.step(slot, now, 0, input)?;
-        // A read that was refused at once waits for nothing.
+        // A rejected read is not pending.
         if self.outcome.refused.is_some()
             && let Some(process) = &mut self.nodes[slot].process
         {
@@ -488,19 +490,20 @@ impl Lab {
         Some(parcel)
     }
 
-    /// A number for a message, for whoever looks on.
+    /// Allocates a message id for observers.
     fn number(&mut self) -> u64 {
         self.numbers += 1;
         self.numbers
     }
 
-    /// Which message that is, from 0; none at all where there are not so many.
+    /// Converts a position counted from the newest message to a sequence number; `u32::MAX` if there is no
+    /// such message.
     fn nth(&self, from: usize, to: usize, kind: Kind, ago: u32) -> u32 {
         let sent = self.sent.get(self.count_of(from, to, kind)).copied().unwrap_or_default();
         sent.checked_sub(ago + 1).unwrap_or(u32::MAX)
     }
 
-    /// How many of its kind were sent there since the nth.
+    /// Returns how many messages of this kind were sent on the link after the `nth`.
     pub(crate) fn ago(&self, from: usize, to: usize, kind: Kind, nth: u32) -> u32 {
         self.sent[self.count_of(from, to, kind)].saturating_sub(nth + 1)
     }
@@ -516,14 +519,14 @@ impl Lab {
         nth
     }
 
-    // ---- for whoever looks on ----
+    // ---- observers ----
 
-    /// Tells whoever looks on.
+    /// Notifies the observers.
     pub(crate) fn see(&mut self, seen: &Seen<'_>) -> Verdict {
         self.watchers.iter_mut().try_for_each(|watcher| watcher.see(self.now, seen))
     }
 
-    /// A fault strikes, or is mended.
+    /// Reports the start or end of a fault to the trace and the observers.
     pub(crate) fn tell(&mut self, slots: &[usize], what: impl Fn() -> String) -> Verdict {
         self.trace.line(self.now, &what);
         if self.watchers.is_empty() {
@@ -533,7 +536,7 @@ impl Lab {
     }
 }
 
-/// A command with its token in front, by which the observer knows it again.
+/// Prefixes a command with its token and padding. The ghost state identifies proposals by the token.
 fn tagged(token: u64, pad: u32, command: &[u8]) -> Vec<u8> {
     let mut tagged = Vec::with_capacity(TAG + pad as usize + command.len());
     tagged.extend_from_slice(&token.to_le_bytes());
@@ -543,15 +546,15 @@ fn tagged(token: u64, pad: u32, command: &[u8]) -> Vec<u8> {
     tagged
 }
 
-/// Receipts of earlier lives that are kept for a node.
+/// Maximum number of receipts from earlier incarnations kept per node.
 const MOST_STALE: usize = 64;
 
-/// In front of each command in the log: its token, and how many bytes follow that mean nothing.
+/// Length of a command's prefix: its token and the length of the padding.
 const TAG: usize = 12;
 
 impl Parcel {
-    /// A hint that names an earlier entry than it could is as true. It leads the leader back further than need be, and so to
-    /// appends that end before the place where the logs differ.
+    /// Replaces a conflict hint with an earlier, still valid one. The leader then backs up further than
+    /// needed, and sends appends that end before the logs diverge.
     pub(crate) fn make_vague(&mut self) {
         if let quorate_core::Body::Conflict { hint, .. } = &mut self.message.body {
             *hint = quorate_core::LogId::ZERO;

@@ -1,4 +1,4 @@
-//! A node as a machine: a disk, and perhaps a process that runs.
+//! A simulated node: a disk, and a process while one is running.
 
 use std::collections::VecDeque;
 
@@ -14,18 +14,18 @@ use crate::{
     workload::{Replica, State},
 };
 
-/// What a node's machine holds.
+/// One simulated host.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) disk: Disk,
-    /// What its clock showed when the process looked last.
+    /// The latest clock reading that the process has seen.
     pub(crate) seen: Instant,
-    /// Counts its processes: an event for an earlier one is for nobody.
+    /// Changes on every start and crash. Events for an earlier value are ignored.
     pub(crate) life: u64,
     pub(crate) process: Option<Process>,
-    /// Receipts of earlier lives within the same process, which may be handed in at any time.
+    /// Receipts from earlier incarnations in the same process, which may arrive at any time.
     pub(crate) stale: Vec<Receipt>,
-    /// Its state machine: with the process, or durable of its own.
+    /// The state machine. It survives a crash only if `Setup::durable_machine` is set.
     pub(crate) machine: Option<Box<dyn Replica>>,
 }
 
@@ -35,11 +35,11 @@ impl Node {
     }
 }
 
-/// Something for a state machine.
+/// A work item for the state machine.
 #[derive(Debug)]
 pub(crate) enum Work {
     Apply(Apply),
-    /// A snapshot, as the disk has it: its state is known from when it was opened.
+    /// A snapshot to restore, with its contents as of when the restore was requested.
     Restore(Box<Snapshot>, Option<Picture>),
 }
 
@@ -47,21 +47,21 @@ pub(crate) enum Work {
 #[derive(Debug)]
 pub(crate) struct Process {
     pub(crate) raft: Raft,
-    /// Writes that the disk has not done.
+    /// Writes that are not yet durable.
     pub(crate) writes: VecDeque<Write>,
     pub(crate) work: VecDeque<Work>,
-    /// Questions to the log that are not answered.
+    /// Pending log reads.
     pub(crate) loads: Vec<Load>,
-    /// Up to here its state machine is, and in what state.
+    /// The applied index and the log hash at that index.
     pub(crate) machine: (u64, u64),
-    /// What a snapshot that is being written down shows.
+    /// The snapshot being written.
     pub(crate) picture: Option<(u64, u64, State)>,
-    /// Reads that were taken with a query, and those that wait for the state machine.
+    /// Queries whose reads the core has not yet confirmed. Confirmed ones wait in `queries`.
     pub(crate) reads: Vec<(u64, Bytes)>,
     pub(crate) queries: Vec<Query>,
-    /// What its core has told it.
+    /// The core's state, reconstructed from its events.
     pub(crate) told: Told,
-    /// Who sleeps, by what it was told and has said.
+    /// Quiescence state, reconstructed from the core's inputs and actions.
     pub(crate) vigil: Vigil,
 }
 

@@ -1,63 +1,67 @@
-//! What is done to a cluster, one thing after another. A run is a list of these, and nothing else: whoever does the same
-//! again sees the same, without queue, dice or plan. So a schedule that fails can be written down, replayed, and made shorter.
+//! Operations on a cluster. A run is fully determined by its list of operations, without the event queue,
+//! random numbers or plan, so a failing run can be saved, replayed and shrunk.
 //!
-//! Everything is named by what is there at that moment: "the Append that node 1 has sent to node 2 last but one", "the oldest two
-//! writes of node 3": so that a name outlives it if something before is left out. Whatever is not there (any more) is left out, so that any part of a list is a run of its own: the network may
-//! lose or hold up anything, a disk take its time, and a client not ask.
+//! Operations refer to things relatively, as in "the second newest Append from node 1 to node 2" or "the two
+//! oldest writes of node 3", so a reference survives the removal of earlier operations. An operation whose
+//! target does not exist is skipped. Any subsequence is therefore a valid run, because the network may lose
+//! or delay any message, a disk may be slow, and a client may stay idle.
+//!
+//! The serde names in this module are part of the schedule format.
 
 use bytes::Bytes;
 use quorate_core::{Body, Membership, MembershipChange, NodeId, ReadKind, Term};
 use serde::{Deserialize, Serialize};
 
-/// One thing that is done.
+/// One operation on the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Op {
-    /// Another machine is set up, in the next slot. Its disk says that the cluster is this.
+    /// Adds a node in the next slot, with `membership` on its empty disk.
     Provision { membership: Membership },
-    /// A process starts from what its disk holds, while its clock shows `now`.
+    /// Starts a process from its disk. Its clock reads `now`.
     Start { slot: usize, now: u64 },
-    /// A process is gone. Of the writes that its disk had not done, the `kept` oldest are durable all the same.
+    /// Crashes a process. The `kept` oldest pending writes survive.
     Crash { slot: usize, kept: usize },
-    /// A group is started again within its process: the `kept` oldest of its writes reach the disk before that, the others after;
-    /// and all that the old life had asked for answers the new one.
+    /// Restarts a group within its process. The `kept` oldest writes reach the disk before the restart and
+    /// the others after it. The new incarnation receives the old one's completions.
     Reopen { slot: usize, kept: usize, now: u64 },
-    /// A core takes something up, while its clock shows `now`.
+    /// Gives a core an input. Its clock reads `now`.
     Input { slot: usize, now: u64, what: What },
-    /// What the state machine holds now is written down.
+    /// Starts writing a snapshot of the current state.
     TakeSnapshot { slot: usize },
-    /// That is durable.
+    /// Makes the snapshot being written durable.
     SnapshotDurable { slot: usize },
-    /// A disk has lost what it said was durable: the newest so many writes. Only where that is to be noticed.
+    /// Loses the newest acknowledged writes. Used only by profiles that are expected to fail.
     Forget { slot: usize, writes: usize },
-    /// A disk's bits have rotted: its node never starts again.
+    /// Corrupts the disk, so that the node never starts again.
     Rot { slot: usize },
-    /// Everyone in `slots` has come to rest: nobody waits for an answer any more.
+    /// Checks that the nodes in `slots` have no pending requests.
     AllResolved { slots: Vec<usize> },
 }
 
-/// What a core takes up.
+/// An input to a core, in replayable form.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum What {
     Tick,
-    /// The message of that kind that `from` has sent to this node last (0), last but one (1), and so on.
+    /// Delivers a message of this kind from `from`: the newest if `ago` is 0, the previous one if 1, and so
+    /// on.
     Deliver {
         from: usize,
         kind: Kind,
         #[serde(default, skip_serializing_if = "is_zero")]
         ago: u32,
-        /// A hint in it says less than it could, as another version might have it.
+        /// Weakens the conflict hint, as another release might.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         vague: bool,
     },
-    /// The last snapshot from there (or an earlier one) is here, whole.
+    /// Delivers a complete snapshot from `from`.
     Ship {
         from: usize,
         #[serde(default, skip_serializing_if = "is_zero")]
         ago: u32,
     },
-    /// The last snapshot that this node has sent there (or an earlier one) has arrived, or not.
+    /// Reports the result of a snapshot transfer to its sender.
     Shipped {
         to: usize,
         #[serde(default, skip_serializing_if = "is_zero")]
@@ -68,17 +72,17 @@ pub(crate) enum What {
         commands: Vec<Bytes>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         term: Option<Term>,
-        /// Each is longer by so many bytes, which mean nothing.
+        /// Bytes of padding added to each command.
         #[serde(default, skip_serializing_if = "is_zero")]
         pad: u32,
     },
-    /// A read; what is asked of the state machine when it may be, if anything is.
+    /// A read, with an optional query for the state machine.
     Read {
         kind: ReadKind,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         query: Option<Bytes>,
     },
-    /// The oldest read at an index that is open here is given up.
+    /// Cancels the oldest pending `AtLeast` read.
     CancelRead,
     Change {
         change: MembershipChange,
@@ -96,24 +100,24 @@ pub(crate) enum What {
     Reachable {
         peer: NodeId,
     },
-    /// The log may begin later: after the newest snapshot, or (wrongly, perhaps) after `snapshot`.
+    /// Compacts the log up to the newest snapshot, or up to `snapshot`, which may be invalid.
     Compact {
         snapshot: Option<u64>,
         keep: u64,
     },
-    /// The `count` oldest writes are durable, in one commit.
+    /// Persists the `count` oldest writes in one commit.
     Persist {
         count: usize,
     },
-    /// So many writes were being made durable, and that failed.
+    /// Fails a commit of `count` writes.
     DiskFails {
         count: usize,
     },
-    /// The nth question to the log that is open is answered.
+    /// Completes the `nth` pending log read.
     Load {
         nth: usize,
     },
-    /// The state machine is done with the oldest that it was handed.
+    /// Completes the state machine's oldest work item.
     Apply,
 }
 
@@ -122,7 +126,7 @@ const fn is_zero(number: &u32) -> bool {
     *number == 0
 }
 
-/// The kinds of message, without what they say.
+/// The kind of a message, without its fields.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Kind {
@@ -166,7 +170,7 @@ impl Kind {
 }
 
 impl Op {
-    /// Whose it is.
+    /// Returns the slot of the node that the operation targets.
     pub(crate) const fn slot(&self) -> Option<usize> {
         match self {
             Self::Provision { .. } | Self::AllResolved { .. } => None,
@@ -182,6 +186,6 @@ impl Op {
     }
 }
 
-/// An operation, and when it was done, in µs of true time.
+/// An operation and its true time in µs.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Timed(pub(crate) u64, pub(crate) Op);

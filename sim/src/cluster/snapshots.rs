@@ -1,4 +1,4 @@
-//! Snapshots: a driver takes them, sends them beside the core, and stages what comes.
+//! The snapshot model: taking snapshots, sending them outside the core, and staging received ones.
 
 use quorate_core::{Body, Index, Input, Instant, Message, NodeId, SendId, SendSnapshot};
 
@@ -9,12 +9,12 @@ use crate::{
     report::{observer::Seen, stats::Count},
 };
 
-/// A snapshot that was sent.
+/// A snapshot in transit.
 #[derive(Clone, Debug)]
 pub(crate) struct Shipment {
-    /// Which process sends it.
+    /// Identifies the sending process.
     pub(crate) life: u64,
-    /// The announcement's number.
+    /// The id of the `InstallSnapshot` message.
     pub(crate) number: u64,
     id: SendId,
     message: Message,
@@ -22,7 +22,7 @@ pub(crate) struct Shipment {
 }
 
 impl Lab {
-    /// What the state machine holds now is to become a snapshot.
+    /// Starts a snapshot of the state machine's current state.
     pub(super) fn take_snapshot(&mut self, slot: usize) -> Verdict {
         let node = &mut self.nodes[slot];
         if let (Some(process), Some(machine)) = (&mut node.process, &node.machine) {
@@ -32,7 +32,7 @@ impl Lab {
         Ok(())
     }
 
-    /// It is durable now: the core may let its log begin later.
+    /// Makes the pending snapshot durable, which allows log compaction.
     pub(super) fn snapshot_durable(&mut self, slot: usize) -> Verdict {
         let node = &mut self.nodes[slot];
         let Some((index, state, body)) = node.process.as_mut().and_then(|process| process.picture.take())
@@ -42,7 +42,7 @@ impl Lab {
         node.disk.take_picture(Index(index), state, body);
         let newest = node.disk.newest();
         self.ghost.on_durable_snapshot(slot, newest)?;
-        // Else another has come meanwhile, or there is nothing in it.
+        // The disk ignores a snapshot that is empty or has been superseded.
         if newest == index {
             self.counts.bump(Count::SnapshotsTaken);
             self.see(&Seen::SnapshotTaken { slot, index })?;
@@ -51,19 +51,22 @@ impl Lab {
         Ok(())
     }
 
-    /// A snapshot is to go to a peer.
+    /// Starts a snapshot transfer to a peer.
     pub(super) fn send_snapshot(&mut self, slot: usize, send: SendSnapshot) -> Verdict {
         let Body::InstallSnapshot { snapshot } = &send.message.body else {
-            return Err(Broken("contract", "a snapshot that isn't announced".into()));
+            return Err(Broken("contract", "a snapshot is sent without an InstallSnapshot message".into()));
         };
         let node = &self.nodes[slot];
         let Some(picture) = node.disk.picture(snapshot.last).cloned() else {
-            return Err(Broken("P3", format!("node {} sends {snapshot:?}, but it has none there", slot + 1)));
+            return Err(Broken(
+                "P3",
+                format!("node {} sends {snapshot:?}, which is not on its disk", slot + 1),
+            ));
         };
         hold!(
             picture.of == **snapshot,
             "P1",
-            "node {} sends {snapshot:?}, but its disk says {:?}",
+            "node {} sends {snapshot:?}, but its disk holds {:?}",
             slot + 1,
             picture.of
         );
@@ -86,8 +89,9 @@ impl Lab {
         Ok(())
     }
 
-    /// Another member may send its own on the leader's behalf (`docs/decisions/0014-snapshot-transfer.md`): of what it has
-    /// applied, and not before the leader's log begins. Every third time somebody does.
+    /// Picks another member's snapshot to send on the leader's behalf, for every third transfer
+    /// (`docs/decisions/0014-snapshot-transfer.md`). The member must have applied it,
+    /// and it must not precede the leader's log.
     fn relayed(&self, slot: usize, to: usize, number: u64) -> Option<Picture> {
         let leader = self.nodes[slot].raft().filter(|_| number.is_multiple_of(3))?;
         let helps = leader.status().base.index..=leader.commit();
@@ -104,7 +108,7 @@ impl Lab {
         self.ships.get(&(from, to, nth))
     }
 
-    /// All of a snapshot has come: it is staged, and the core hears of it.
+    /// Stages a fully received snapshot and notifies the core.
     pub(super) fn ship(&mut self, slot: usize, now: Instant, from: usize, nth: u32) -> Verdict {
         let Some(shipment) = self.ships.get(&(from, slot, nth)).cloned() else {
             return Ok(());
@@ -114,7 +118,7 @@ impl Lab {
         self.step(slot, now, shipment.number, Input::Receive { from, message: shipment.message })
     }
 
-    /// Its sender hears what became of it; another life of it hears nothing.
+    /// Reports the result of a transfer to its sender, unless the sender has restarted.
     pub(super) fn shipped(
         &mut self,
         slot: usize,

@@ -1,4 +1,4 @@
-//! One step of one core, with all its checks; and what it wants done, put where it belongs.
+//! Steps one core, runs the checks, and queues the resulting actions.
 
 use quorate_core::{
     Action, Body, Event, Input, Instant, LogId, Membership, NodeId, Rebase, Rejected, RequestId, RoleKind,
@@ -20,34 +20,34 @@ use crate::{
     },
 };
 
-/// A sound run of a minute takes a few ten thousand steps. Messages that beget more messages never end.
+/// Detects message storms. A normal one-minute run takes tens of thousands of steps.
 const MOST_STEPS: u64 = 5_000_000;
 
-/// What must be remembered of an input while it is taken up.
+/// What the checks need to know about an input after the core has consumed it.
 struct Asked {
     tokens: Option<Tokens>,
     wanted: Option<Wanted>,
     snapshot: Option<LogId>,
-    /// A snapshot is there: so many entries may go, but no others.
+    /// The snapshot index and `keep` of a compaction request.
     compacts: Option<(u64, u64)>,
     cause: Cause,
-    /// A proposal is meant for this term alone.
+    /// The term to which a proposal is restricted.
     term: Option<quorate_core::Term>,
     from_peer: Option<NodeId>,
-    /// Leadership is to go to whoever is best.
+    /// The input is a leadership transfer without a target.
     chooses: bool,
-    /// It answers a leader, in that term.
+    /// The term, if the input is a reply to a leader.
     answers: Option<quorate_core::Term>,
-    /// It is a leader's word, in that term.
+    /// The term, if the input is a message from a leader.
     leads: Option<quorate_core::Term>,
     ticked: bool,
     sleep: Word,
-    /// Of an earlier life, or about one: it is to be refused.
+    /// The input belongs to an earlier incarnation and must be rejected.
     stale: bool,
 }
 
 impl Lab {
-    /// One step of one core; `id` is the message's number, if it is one.
+    /// Steps one core. `id` is the message id if the input is a message.
     pub(super) fn step(&mut self, slot: usize, now: Instant, id: u64, input: Input) -> Verdict {
         let config = self.setup.config_of(slot);
         let node = &mut self.nodes[slot];
@@ -57,7 +57,11 @@ impl Lab {
         let Some(process) = &mut node.process else { return Ok(()) };
         process.told.regressions += u64::from(back);
         self.counts.bump(Count::Steps);
-        hold!(self.counts[Count::Steps] <= MOST_STEPS, "liveness", "a storm: {MOST_STEPS} steps, and no end");
+        hold!(
+            self.counts[Count::Steps] <= MOST_STEPS,
+            "liveness",
+            "message storm: the run has not ended after {MOST_STEPS} steps"
+        );
         self.digest.add(&(self.now, slot, &input));
         self.trace.line(self.now, || format!("n{} <- {input:?}", slot + 1));
         let raft = &mut process.raft;
@@ -68,14 +72,14 @@ impl Lab {
         let result = raft.step(now, input);
         let actions: Vec<Action> = raft.drain().collect();
         self.outcome.refused = result.err();
-        // Whoever looks on sees it before it is judged: so a picture has the step in it that breaks something.
+        // Notify observers first, so that a diagram includes the step that causes a violation.
         if let Some(stimulus) = &stimulus {
             let step = Step { slot, now, stimulus, result, actions: &actions, raft };
             let seen = Seen::Stepped(step);
             self.watchers.iter_mut().try_for_each(|watcher| watcher.see(self.now, &seen))?;
         }
         if let Err(rejected) = result {
-            self.trace.line(self.now, || format!("n{} refuses: {rejected}", slot + 1));
+            self.trace.line(self.now, || format!("n{} rejects: {rejected}", slot + 1));
             self.digest.add(&rejected);
             check_refusal(slot, &rejected, &asked, &actions)?;
             check_reason(raft, &config, &rejected, bytes)?;
@@ -85,7 +89,7 @@ impl Lab {
             hold!(
                 base == wanted,
                 "contract",
-                "node {n} has a snapshot at {snapshot} and is to keep {keep}, but begins after {base}, not {wanted}"
+                "node {n} has a snapshot at {snapshot} and must keep {keep} entries, but its log starts after {base}, not {wanted}"
             );
         }
         for action in &actions {
@@ -95,7 +99,8 @@ impl Lab {
         if let Some(tokens) = asked.tokens {
             self.ghost.on_taken(tokens, result.is_ok(), asked.term, raft.term(), &mut self.counts)?;
         }
-        // What it wrote, then what it is now, then what it says and hands out: each is held against the one before.
+        // Check the writes, then the new state, then the other actions. Each check relies on the previous
+        // one.
         let mut wrote = false;
         for write in actions.iter().filter_map(as_write) {
             self.ghost.on_write(slot, raft, write, asked.cause, &mut self.counts)?;
@@ -144,7 +149,7 @@ impl Lab {
         actions.into_iter().try_for_each(|action| self.place(slot, action))
     }
 
-    /// Puts what a core wants done where it waits to be done.
+    /// Queues an action for the network, disk or state machine.
     fn place(&mut self, slot: usize, action: Action) -> Verdict {
         self.check_size(slot, &action)?;
         let node = &mut self.nodes[slot];
@@ -152,7 +157,7 @@ impl Lab {
         hold!(
             asks.is_none_or(|id| id.incarnation.0 == life),
             "contract",
-            "node {} asks {asks:?} in its incarnation {life}: an old answer could be taken for one to that",
+            "node {} uses request id {asks:?} in incarnation {life}, so it could accept a stale reply",
             slot + 1
         );
         let Some(process) = &mut node.process else { return Ok(()) };
@@ -210,7 +215,7 @@ impl Lab {
     }
 }
 
-/// The number of a question that a core asks.
+/// Returns the request id of an action that expects a reply.
 fn question_of(action: &Action) -> Option<RequestId> {
     match action {
         Action::Load(load) => Some(load.id.0),
@@ -223,7 +228,7 @@ fn question_of(action: &Action) -> Option<RequestId> {
     }
 }
 
-/// What an input asks for, before it is taken up.
+/// Summarizes an input before the core consumes it.
 fn asked(input: &Input, membership: &Membership, incarnation: u64) -> Asked {
     let wanted = match input {
         Input::ChangeMembership { change, .. } => Some(Wanted::of(membership, change)),
@@ -283,14 +288,14 @@ fn check_refusal(slot: usize, rejected: &Rejected, asked: &Asked, actions: &[Act
     let n = slot + 1;
     let wrongly =
         matches!(rejected, Rejected::BadLoad | Rejected::StaleReceipt | Rejected::BadApplied { .. });
-    hold!(!wrongly || asked.stale, "contract", "node {n} refuses what its own driver says: {rejected}");
+    hold!(!wrongly || asked.stale, "contract", "node {n} rejects a valid input from its driver: {rejected}");
     let impossible = matches!(rejected, Rejected::Malformed(_) | Rejected::Unexpected { .. });
     hold!(
         !(asked.from_peer.is_some() && impossible),
         "refused",
-        "node {n} refuses what a correct node has sent: {rejected}"
+        "node {n} rejects a message from a correct node: {rejected}"
     );
-    hold!(actions.is_empty(), "contract", "node {n} refuses ({rejected}), and yet: {actions:?}");
+    hold!(actions.is_empty(), "contract", "node {n} rejects an input ({rejected}) but emits {actions:?}");
     Ok(())
 }
 
@@ -311,7 +316,7 @@ fn installs(write: &Write, last: LogId) -> bool {
     matches!(write.rebase.as_deref(), Some(Rebase::Install(snapshot)) if snapshot.last == last)
 }
 
-/// The tokens that an input asks to be taken.
+/// Returns the request tokens that an input carries.
 const fn taken_tokens(input: &Input) -> Option<Tokens> {
     match input {
         Input::Propose(proposal) => Some(proposal.tokens()),

@@ -1,4 +1,4 @@
-//! The swarm: each seed draws which faults there are and how strong, so that rare combinations are met.
+//! Swarm testing: each seed enables its own subset of faults, at its own rates, to reach rare combinations.
 
 use std::time::Duration;
 
@@ -13,94 +13,94 @@ use crate::{
     workload::{Service, custom::Cast},
 };
 
-/// Which faults may be drawn.
+/// A fault profile: the kinds of faults that a seed may enable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, clap::ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {
-    /// No faults but delay.
+    /// Message delays only.
     Calm,
-    /// Messages are lost, repeated, held up and cut off.
+    /// Lost, duplicated and delayed messages, and partitions.
     Network,
-    /// Processes crash and disks are slow or fail.
+    /// Crashes, and slow or failing disks.
     Disk,
-    /// Nodes come and go, leadership is handed over, and all that faults do to that.
+    /// All faults, always with membership changes.
     Membership,
-    /// Leases, and clocks that drift as much as they may.
+    /// All faults, always with lease reads and clock drift close to the configured bound.
     Clock,
-    /// Leases, and clocks that drift more than they may: stale reads are to be expected, and must be noticed.
+    /// Lease reads with clock drift beyond the bound. Expected to fail with stale reads.
     Drift,
-    /// All of it, pauses and unequal clocks too.
+    /// All faults, including process pauses and clock drift.
     Everything,
-    /// Disks that say of what they have not done that it is durable: a loss is to be expected, and must be noticed.
+    /// Disks that acknowledge writes without persisting them. Expected to fail with data loss.
     Lies,
-    /// Disks on which an old image is restored: a loss is to be expected, and must be noticed.
+    /// Disks that are restored from an old image. Expected to fail with data loss.
     Stale,
 }
 
-/// A kind of fault, or of circumstance, that can be left out of whatever a seed draws.
+/// A kind of fault or scenario that can be disabled.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, clap::ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Without {
-    /// Messages that are lost.
+    /// Message loss.
     Loss,
-    /// Messages that arrive twice, or again much later.
+    /// Duplicated messages, and old messages delivered again.
     Duplicates,
-    /// Messages that are damaged.
+    /// Corrupted messages.
     Damage,
-    /// Hints that say less than they could.
+    /// Conflict hints that are less precise than they could be.
     Vagueness,
-    /// Partitions, and clogged links.
+    /// Partitions and clogged links.
     Cuts,
-    /// Links that flap.
+    /// Flapping links.
     Flaps,
-    /// Leaders that are held up, or lose some of the others.
+    /// Leaders whose traffic is delayed, or that lose contact with some peers.
     Holds,
     /// Crashes at random times.
     Crashes,
-    /// Crashes between two actions.
+    /// Crashes between two actions of one step.
     CrashesAtActions,
-    /// Groups that are started again within their process.
+    /// Group restarts within a running process.
     Reopens,
-    /// Processes that stop for a while.
+    /// Process pauses.
     Pauses,
-    /// Disks that stall.
+    /// Disk stalls.
     Stalls,
-    /// Disks that fail, or are full.
+    /// Failed syncs and full disks.
     DiskFailures,
-    /// Disks that are damaged.
+    /// Disk corruption.
     Rot,
-    /// State machines that stall.
+    /// State machine stalls.
     ApplyStalls,
-    /// Clocks that differ.
+    /// Clock drift.
     Drift,
-    /// Clocks that are set back or forth.
+    /// Clock jumps.
     Jumps,
-    /// Ticks that come before they are due.
+    /// Ticks before the deadline.
     EarlyTicks,
     /// Snapshots and compaction.
     Snapshots,
-    /// Changes of the membership.
+    /// Membership changes.
     Changes,
-    /// Leadership that is handed over.
+    /// Leadership transfers.
     Transfers,
-    /// Campaigns and the like that somebody asks for.
+    /// Other admin requests, such as forced campaigns.
     Meddling,
-    /// Nodes that differ in priority.
+    /// Unequal election priorities.
     Priorities,
-    /// Groups that sleep, and times in which nobody asks for anything.
+    /// Quiescence and idle periods.
     Sleep,
-    /// Leaders that step down by their driver's wish.
+    /// Step-downs requested by the driver.
     StepDowns,
-    /// Learners and joint memberships at the beginning.
+    /// Learners and joint consensus in the initial membership.
     UnequalMembers,
-    /// An end at which only a quorum comes back.
+    /// Runs in which only a quorum recovers after the fault phase.
     QuorumOnly,
-    /// More than one command at a time, and commands of any length.
+    /// Batched proposals and commands of varying length.
     Batches,
 }
 
 impl Without {
-    /// All of them.
+    /// All variants.
     pub const ALL: &[Self] = &[
         Self::Loss,
         Self::Duplicates,
@@ -133,40 +133,40 @@ impl Without {
     ];
 }
 
-/// How long messages take, about their mean.
+/// The distribution of message delays.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Delays {
     Exponential,
     Uniform,
-    /// Most take a short way, some a long one.
+    /// Bimodal: most messages are fast, and some are slow.
     TwoWays,
     HeavyTailed,
 }
 
 impl Profile {
-    /// May anything happen?
+    /// Returns whether the profile mixes all kinds of faults.
     const fn is_mixed(self) -> bool {
         !matches!(self, Self::Calm | Self::Network | Self::Disk)
     }
 
-    /// May groups fall asleep?
+    /// Returns whether the profile may enable quiescence.
     pub(crate) const fn may_sleep(self) -> bool {
         matches!(self, Self::Membership | Self::Clock | Self::Everything)
     }
 
-    /// Is a violation to be expected, and to be noticed?
+    /// Returns whether the profile breaks Raft's assumptions, so that the checks must report a violation.
     #[must_use]
     pub const fn must_be_noticed(self) -> bool {
         matches!(self, Self::Drift | Self::Lies | Self::Stale)
     }
 }
 
-/// What a seed has drawn. Times in µs; chances from 0 to 1.
+/// The parameters drawn from a seed. Times are in µs, and probabilities range from 0 to 1.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) profile: Profile,
     pub(crate) setup: Setup,
-    /// µs of virtual time with faults; afterwards the cluster must come to rest.
+    /// Length of the fault phase, which is followed by the liveness check.
     pub(crate) duration: u64,
 
     pub(crate) delays: Delays,
@@ -174,12 +174,12 @@ pub(crate) struct Plan {
     pub(crate) delay_mean: u64,
     pub(crate) loss: f64,
     pub(crate) duplicate: f64,
-    /// A message is sent again much later.
+    /// Probability of delivering an old message again.
     pub(crate) replay: f64,
     pub(crate) corrupt: f64,
-    /// A follower says less precisely than it could how far its log may agree: as another version might.
+    /// Probability of weakening a conflict hint, as another release might.
     pub(crate) vague: f64,
-    /// Messages that travel as bytes; the others as they are, for speed.
+    /// Probability of passing a message through the wire codec. The others skip it for speed.
     pub(crate) as_bytes: f64,
     /// Mean time between cuts, and mean length of one; 0 for none.
     pub(crate) cut_every: u64,
@@ -187,25 +187,25 @@ pub(crate) struct Plan {
     pub(crate) clogs: bool,
 
     pub(crate) disk_mean: u64,
-    /// Writes that are queued are merged into one commit.
+    /// Probability of merging all queued writes into one commit.
     pub(crate) group_commit: f64,
     pub(crate) disk_stall: f64,
-    /// A commit fails: nobody knows what is durable of it.
+    /// Probability that a commit fails, leaving its durability unknown.
     pub(crate) disk_fails: f64,
     pub(crate) apply_mean: u64,
 
     /// Mean time between crashes; 0 for none.
     pub(crate) crash_every: u64,
     pub(crate) down_mean: u64,
-    /// A crash between one action and the next.
+    /// Probability of a crash between two actions of one step.
     pub(crate) crash_at_action: f64,
     /// Mean time between pauses; 0 for none.
     pub(crate) pause_every: u64,
     pub(crate) pause_mean: u64,
 
-    /// How much faster or slower clocks go: parts per million.
+    /// Maximum clock drift in parts per million.
     pub(crate) drift: u64,
-    /// How long after its deadline a tick may come.
+    /// Maximum delay of a tick after its deadline.
     pub(crate) tick_jitter: u64,
 
     /// Mean time between requests.
@@ -213,53 +213,53 @@ pub(crate) struct Plan {
     pub(crate) read_share: f64,
     pub(crate) largest_batch: u64,
 
-    /// Mean time between what an operator does; 0 for never.
+    /// Mean time between operator actions; 0 for none.
     pub(crate) operate_every: u64,
-    /// How often, compared with each other: membership changes, transfers, and meddling.
+    /// Relative weights of membership changes, leadership transfers and other admin requests.
     pub(crate) operations: [u64; 3],
-    /// Who was removed goes on for ever.
+    /// Probability that a removed node keeps running.
     pub(crate) linger: f64,
-    /// Mean time between snapshots, of one node or another; 0 for none.
+    /// Mean time between snapshots, across all nodes; 0 for none.
     pub(crate) snapshot_every: u64,
-    /// Mean time that it takes to write, send or restore one.
+    /// Mean time to write, send or restore a snapshot.
     pub(crate) snapshot_mean: u64,
-    /// One doesn't come through.
+    /// Probability that a snapshot transfer fails.
     pub(crate) snapshot_fails: f64,
-    /// Commands are shorter than this.
+    /// Exclusive upper bound on a command's padding, in bytes.
     pub(crate) longest_command: u64,
-    /// A state machine takes seconds over something.
+    /// Probability that the state machine stalls for up to two seconds.
     pub(crate) apply_stall: f64,
-    /// Mean time between jumps of a clock, back or forth; 0 for none.
+    /// Mean time between clock jumps; 0 for none.
     pub(crate) jump_every: u64,
-    /// Mean time between ticks that come before they are due; 0 for none.
+    /// Mean time between early ticks; 0 for none.
     pub(crate) early_tick_every: u64,
-    /// Mean time between moments at which all that goes to and from a leader is held up; 0 for none.
+    /// Mean time between delays of all of a leader's traffic; 0 for none.
     pub(crate) hold_every: u64,
 
-    /// Mean time between groups that are started again within their process; 0 for none. Likewise, between disks that are full,
-    /// disks that are damaged, and links that flap.
+    /// Mean time between in-process group restarts; 0 for none. The next three fields are the same for full
+    /// disks, disk corruption and flapping links.
     pub(crate) reopen_every: u64,
     pub(crate) full_every: u64,
     pub(crate) rot_every: u64,
     pub(crate) flap_every: u64,
-    /// A crash shows that the disk has lied, or brings an old image of it back, of so many writes ago at most.
+    /// Probability that a crash loses acknowledged writes, at most `forgets_most` of them.
     pub(crate) forgets: f64,
     pub(crate) forgets_most: u64,
 
-    /// Mean time between times in which nobody asks for anything; 0 for none. Then groups may sleep.
+    /// Mean time between idle periods, in which the group may quiesce; 0 for none.
     pub(crate) idle_every: u64,
-    /// How long it takes a transport to notice that a peer is gone.
+    /// Time until a transport reports a peer as unreachable.
     pub(crate) idle_timeout: u64,
-    /// Mean time between leaders that are to lead no longer, by their driver's wish; 0 for none.
+    /// Mean time between requested step-downs; 0 for none.
     pub(crate) step_down_every: u64,
 
-    /// What happens in any case.
+    /// Scripted faults.
     pub(crate) planned: Vec<Planned>,
 
-    /// Nothing fails: neither by the profile, nor by somebody's wish.
+    /// Neither the profile nor the caller injects any fault.
     pub(crate) all_well: bool,
 
-    /// At the end only a quorum comes back, and the others stay half cut off for ever.
+    /// Only a quorum recovers after the fault phase. The other nodes can send but never receive.
     pub(crate) quorum_only: bool,
 }
 
@@ -271,7 +271,7 @@ impl Plan {
         let all = profile.is_mixed();
         let (network, disk) = (all || profile == Profile::Network, all || profile == Profile::Disk);
         let heartbeat = rng.between(20, 100) * 1000;
-        // One draw a line, whatever the profile is: so that profiles differ in nothing else.
+        // Always draw, whatever the profile, so that profiles share the same random sequence.
         let mut on = |enabled: bool, p: f64| rng.chance(p) && enabled;
         let flags = [
             on(network, 0.6),
@@ -373,7 +373,7 @@ impl Plan {
             request_every: rng.magnitude(4000, 50_000),
             read_share: rng.pick(&[0.1, 0.3, 0.6]),
             largest_batch: rng.pick(&[1, 4, 20]),
-            // A leader that can speak but not hear must know to step down.
+            // A leader that can send but not receive needs check-quorum to step down.
             quorum_only: quorum_only && nodes >= 3 && check_quorum,
         };
         let mut plan = plan.with_rarities(&mut Rng::new(options.seed, Purpose::Rare));
@@ -384,7 +384,7 @@ impl Plan {
             let seed = plan.setup.config.seed;
             plan.setup.config = Config { seed, id: NodeId(1), ..config.clone() };
         }
-        // The user's own, one of those that there are, or whatever is drawn.
+        // The user's service takes precedence over a named workload, and that over the random one.
         let rng = &mut Rng::new(options.seed, Purpose::Service);
         let drawn = rng.pick(&["register", "counter", "append-list"]);
         let own = cast.service.as_ref().map(|own| own.name);
@@ -414,7 +414,7 @@ impl Plan {
             self.hold_every = rng.magnitude(2_000_000, 10_000_000);
         }
         if long {
-            // A batch that is bigger than the bound would always be refused.
+            // A batch larger than the bound would always be rejected.
             let most = self.setup.config.max_uncommitted_bytes as u64 / self.largest_batch;
             self.longest_command = rng.magnitude(32, 4096).min(most.saturating_sub(16)).max(32);
         }
@@ -430,8 +430,8 @@ impl Plan {
         self.draw_operator(rng);
         self.draw_leases(rng);
         self.draw_newer_faults(rng);
-        // A node that speaks and never hears collects votes in vain, term after term, as long as nobody leads. Only pre-vote
-        // promises that the others come first, if their timeouts are much longer than its own.
+        // A node that can send but not receive starts term after term while there is no leader. If its peers
+        // have much longer timeouts, only pre-vote guarantees that one of them is elected.
         let uneven = self.setup.priorities || self.setup.config.lease_reads;
         self.quorum_only &= self.setup.config.pre_vote || !uneven;
         if unequal {
@@ -453,7 +453,7 @@ impl Plan {
         }
         if rots {
             self.rot_every = rng.magnitude(5_000_000, 40_000_000);
-            // Somebody must take the place of who is lost.
+            // Reserve slots for the nodes that replace corrupted ones.
             if self.operations[0] > 0 {
                 self.setup.slots += 2;
             }
@@ -490,7 +490,7 @@ impl Plan {
         }
     }
 
-    /// All serve lease reads, or none; clocks drift apart by less than they may, but not by much less.
+    /// Enables lease reads on all nodes or none, with clock drift just under the configured bound.
     fn draw_leases(&mut self, rng: &mut Rng) {
         let focus = matches!(self.profile, Profile::Clock | Profile::Drift);
         let parts: &[u64] = if focus { &[2, 2, 2, 5, 20] } else { &[2, 5, 20, 100] };
@@ -501,8 +501,8 @@ impl Plan {
         let most = self.election() / part;
         self.setup.config.lease_reads = true;
         self.setup.config.max_clock_drift = Duration::from_micros(most);
-        // Two clocks, one slow and one fast, differ by twice this in each second; and a lease and the promise that it rests
-        // on are measured by one each.
+        // The leader's lease and a voter's promise are measured on different clocks, and a slow and a fast
+        // clock diverge at twice this rate.
         self.drift = 490_000 / part;
         if self.profile == Profile::Drift {
             self.setup.config.max_clock_drift = Duration::ZERO;
@@ -512,7 +512,8 @@ impl Plan {
         if focus {
             self.pause_every = rng.magnitude(500_000, 5_000_000);
             self.hold_every = rng.magnitude(500_000, 5_000_000);
-            // A lease outlives its leader by a few ten milliseconds at most: the next one must be quick to show it.
+            // A lease outlives its leadership by tens of milliseconds at most, so the next leader must commit
+            // quickly to expose a stale read.
             self.disk_mean = self.disk_mean.min(1000);
             self.apply_mean = self.apply_mean.min(500);
             self.delay_mean = self.delay_mean.min(self.election() / 100);
@@ -522,7 +523,7 @@ impl Plan {
         }
     }
 
-    /// All sleep, or none; and nobody asks for anything for long enough, now and then.
+    /// Enables quiescence on all nodes or none, with idle periods long enough to trigger it.
     fn draw_sleep(&mut self, rng: &mut Rng) {
         let (sleeps, steps_down) = (rng.chance(0.4), rng.chance(0.25));
         if !self.profile.may_sleep() {
@@ -581,7 +582,7 @@ impl Plan {
         }
     }
 
-    /// How much faster or slower one clock goes. Where leases are put to the test, mostly as much as may be.
+    /// Draws one clock's drift. Profiles that stress leases mostly draw the extremes.
     pub(crate) fn draw_drift(&self, rng: &mut Rng) -> i64 {
         let most = self.drift as i64;
         let drift = rng.below(2 * self.drift + 1) as i64 - most;
@@ -604,7 +605,7 @@ impl Plan {
     }
 }
 
-/// Small windows and caches, so that their edges are met.
+/// Draws a node configuration with small windows and caches, so that runs reach their limits.
 pub(crate) fn configure(rng: &mut Rng, heartbeat: u64) -> Config {
     let mut config = Config::new(NodeId(1));
     config.seed = rng.next();
@@ -620,12 +621,12 @@ pub(crate) fn configure(rng: &mut Rng, heartbeat: u64) -> Config {
     config.max_uncommitted_bytes = rng.magnitude(1 << 10, 1 << 18) as usize;
     config.max_unpersisted_bytes = rng.magnitude(1 << 10, 1 << 18) as usize;
     config.max_reads = rng.magnitude(4, 1024) as usize;
-    // No driver here lets so many lie; but who is about to go is put to the test.
+    // Simulated drivers drain after every step. Only invalid-input injection reaches this bound.
     config.max_actions = 64 + (config.seed % 512) as usize;
     config
 }
 
-/// Some learn only; or a change of the voters is under way, and both sets decide.
+/// Draws an initial membership that may have learners or be joint.
 fn unequal_members(rng: &mut Rng, nodes: usize) -> Option<Membership> {
     let joint = rng.chance(0.5);
     let mut some = |least: usize| {

@@ -1,9 +1,9 @@
-//! What is to happen, by time; what is due at the same time happens in the order in which it was planned.
+//! The event queue, ordered by time. Simultaneous events keep their insertion order.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// Events to come, in µs of virtual time.
+/// Pending events, keyed by µs of virtual time.
 #[derive(Debug)]
 pub(crate) struct Queue<E> {
     heap: BinaryHeap<Reverse<(u64, u64, u32)>>,
@@ -13,12 +13,12 @@ pub(crate) struct Queue<E> {
 }
 
 impl<E> Queue<E> {
-    /// Nothing to happen.
+    /// Creates an empty queue.
     pub(crate) const fn new() -> Self {
         Self { heap: BinaryHeap::new(), slots: Vec::new(), free: Vec::new(), planned: 0 }
     }
 
-    /// `event` is to happen at `at`.
+    /// Schedules `event` for time `at`.
     pub(crate) fn push(&mut self, at: u64, event: E) {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
@@ -29,7 +29,7 @@ impl<E> Queue<E> {
         self.planned += 1;
     }
 
-    /// What happens next, and when.
+    /// Removes the next event and returns it with its time.
     pub(crate) fn pop(&mut self) -> Option<(u64, E)> {
         let Reverse((at, _, slot)) = self.heap.pop()?;
         let event = self.slots[slot as usize].take()?;

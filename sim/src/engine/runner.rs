@@ -1,4 +1,4 @@
-//! Many seeds, over threads.
+//! Runs many seeds in parallel.
 
 use std::{
     ops::Range,
@@ -11,23 +11,25 @@ use std::{
 
 use crate::{Counts, Options, Report, Violation, run_with, workload::custom::Cast};
 
-/// What many runs came to.
+/// The combined result of many runs.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
-    /// Runs that ended, well or not.
+    /// Number of finished runs, including failed ones.
     pub runs: u64,
-    /// µs of virtual time.
+    /// Total virtual time of the successful runs, in µs.
     pub simulated: u64,
-    /// What has happened how often, in all of them.
+    /// Event counters, summed over the successful runs.
     pub counts: Counts,
-    /// Hashes of every run, in the order of the seeds, folded into one.
+    /// The digests of the successful runs, combined in seed order.
     pub digest: u64,
-    /// Of the lowest seed that violated something, as far as was seen.
+    /// The violation of the lowest failing seed among those that ran.
     pub violation: Option<Violation>,
 }
 
-/// Runs every seed of a range like `template`, in `jobs` threads, until all are done, one of them violates something, or it is
-/// not to `go_on`. `progress` is told of each run that ends, from any thread.
+/// Runs each seed in `seeds` with the options in `template`, on `jobs` threads.
+///
+/// Stops early after a violation, or when `go_on` returns `false`. The worker threads call `progress` after
+/// each run.
 pub fn run_seeds(
     seeds: Range<u64>,
     template: &Options,

@@ -1,4 +1,4 @@
-//! A user's own state machine, in whole clusters, over many seeds.
+//! The entry point for simulating a user's state machine.
 
 use std::{fmt, ops::Range, path::Path, sync::Arc, time::Duration};
 
@@ -12,22 +12,20 @@ use crate::{
     workload::{Checker, Machines, Replicated, Service, Sessions, Workload, custom::Cast, machines},
 };
 
-/// Whole clusters that run a state machine of yours, with clients of yours, under faults.
+/// Simulates clusters that run your state machine and your workload under faults.
 ///
-/// What is yours is the machine (anything that is [`StateMachine`](quorate_core::StateMachine) and [`Replicated`]), what clients ask
-/// of it, and, if you like, who judges the answers. What comes with it: nodes that crash, disks and networks that fail, snapshots,
-/// every invariant of Raft, replicas held against each other, and every answer against the log.
+/// You provide a [`StateMachine`](quorate_core::StateMachine) that implements [`Replicated`], a workload, and
+/// optionally a checker for the replies. The simulator adds crashes, disk and network faults and snapshots.
+/// It checks Raft's invariants, compares the replicas, and checks every reply against the log.
 ///
-/// A machine with a bug, and a test that finds it:
+/// This test finds a bug in a state machine's snapshots:
 ///
 /// ```
 /// use bytes::Bytes;
 /// use quorate_core::{Entry, StateMachine};
 /// use quorate_sim::{Profile, Simulation, workload::{Op, Random, Replicated, State}};
 ///
-/// /// Gives out tickets; each number once.
-/// #[derive(Clone, Hash, Default)]
-/// struct Tickets { next: u64, given_back: Vec<u64> }
+/// Issues numbered tickets, and reuses those that are returned.
 ///
 /// impl StateMachine for Tickets {
 ///     type Command = Bytes;
@@ -68,7 +66,7 @@ use crate::{
 pub struct Simulation;
 
 impl Simulation {
-    /// 100 seeds of [`Profile::Everything`], with a built-in machine until you say otherwise.
+    /// Returns a builder that defaults to 100 seeds of [`Profile::Everything`] and a built-in workload.
     pub fn builder() -> Builder {
         Builder {
             options: Options::new(0),
@@ -81,14 +79,14 @@ impl Simulation {
     }
 }
 
-/// What is to be run.
+/// Configures and runs a [`Simulation`].
 #[derive(Clone)]
 #[must_use = "nothing runs before `run` is called"]
 pub struct Builder {
     options: Options,
     seeds: Range<u64>,
     jobs: usize,
-    /// Alone, and with sessions.
+    /// State machine factories without and with sessions.
     machines: Option<(Machines, Machines)>,
     workload: Option<Arc<dyn Workload>>,
     cast: Cast,
@@ -104,91 +102,91 @@ impl fmt::Debug for Builder {
 }
 
 impl Builder {
-    /// What each node runs: `new` makes that of a node which has applied nothing.
+    /// Sets the state machine. `new` must return the initial state, with nothing applied.
     pub fn machine<M: Replicated>(mut self, new: impl Fn() -> M + Clone + Send + Sync + 'static) -> Self {
         let plain = machines(new.clone());
         self.machines = Some((plain, machines(move || Sessions::new(new(), Service::SESSIONS))));
         self
     }
 
-    /// What clients ask for. A closure will do.
+    /// Sets the workload that generates client operations. A closure can serve as one.
     pub fn workload(mut self, workload: impl Workload + 'static) -> Self {
         self.workload = Some(Arc::new(workload));
         self
     }
 
-    /// Who judges what clients hear; `new` makes one for each run. A closure over an answer will do.
+    /// Sets a checker for client replies. `new` is called once per run and may return a closure.
     pub fn checker<C: Checker + 'static>(mut self, new: impl Fn() -> C + Send + Sync + 'static) -> Self {
         self.cast.checker = Some(Arc::new(move || Box::new(new())));
         self
     }
 
-    /// Clients send again what they were not answered, and sessions around the machine see to it that it is done once (dissertation
-    /// 6.3); or they never do. Drawn from the seed if not said.
+    /// Enables or disables client sessions (dissertation 6.3). With sessions, clients retry unanswered
+    /// commands, and each command is applied once. Drawn from the seed by default.
     pub fn sessions(mut self, sessions: bool) -> Self {
         self.cast.sessions = Some(sessions);
         self
     }
 
-    /// Which faults may be drawn.
+    /// Sets the fault profile.
     pub fn profile(mut self, profile: Profile) -> Self {
         self.options.profile = profile;
         self
     }
 
-    /// What is left out of whatever is drawn.
+    /// Disables the given kinds of faults.
     pub fn without(mut self, kinds: impl IntoIterator<Item = Without>) -> Self {
         self.options.without.extend(kinds);
         self
     }
 
-    /// How strong faults are, in place of what is drawn.
+    /// Overrides the fault rates drawn from the seed.
     pub fn faults(mut self, faults: Faults) -> Self {
         self.options.faults = faults;
         self
     }
 
-    /// What happens in every run after so much virtual time, whatever else does.
+    /// Injects a scripted fault into every run at the given virtual time.
     pub fn at(mut self, time: Duration, strike: Strike) -> Self {
         let at = time.as_micros() as u64;
         self.options.planned.push(Planned { at, strike });
         self
     }
 
-    /// The nodes' configuration, but for id, seed and priority, in place of the one that is drawn.
+    /// Overrides the node configuration drawn from the seed, except for `id`, `seed` and `priority`.
     pub fn config(mut self, config: Config) -> Self {
         self.options.config = Some(config);
         self
     }
 
-    /// How many nodes there are at the beginning, 1 to 9.
+    /// Sets the initial number of nodes, clamped to 1 to 9.
     pub fn nodes(mut self, nodes: usize) -> Self {
         self.options.nodes = Some(nodes.clamp(1, 9));
         self
     }
 
-    /// Virtual time with faults in each run.
+    /// Sets the length of each run's fault phase, in virtual time.
     pub fn duration(mut self, duration: Duration) -> Self {
         self.options.duration = Some(duration.as_micros() as u64);
         self
     }
 
-    /// Which seeds.
+    /// Sets the range of seeds to run.
     pub fn seeds(mut self, seeds: Range<u64>) -> Self {
         self.seeds = seeds;
         self
     }
 
-    /// Threads; one for each core if not said.
+    /// Sets the number of threads. The default is one per core.
     pub fn jobs(mut self, jobs: usize) -> Self {
         self.jobs = jobs.max(1);
         self
     }
 
-    /// Runs every seed, until one of them violates something.
+    /// Runs the seeds until one violates an invariant.
     ///
     /// # Errors
-    /// The violation, with all that is needed to see it again; boxed, for it is rare and big.
+    /// Returns the violation with everything needed to reproduce it.
     pub fn run(self) -> Result<Summary, Box<Failure>> {
         let (options, cast) = (self.options.clone(), self.cast());
         let summary = run_seeds_with(self.seeds.clone(), &options, &cast, self.jobs, || true, |_| {});
@@ -201,7 +199,7 @@ impl Builder {
         }
     }
 
-    /// Does again what was written down.
+    /// Replays a schedule with this builder's state machine.
     #[must_use]
     pub fn replay(&self, schedule: &Schedule) -> Replayed {
         schedule.clone().with_cast(&self.cast()).replay(Trace::Off)
@@ -221,7 +219,7 @@ impl Builder {
     }
 }
 
-/// A seed that violated something.
+/// A seed that violated an invariant.
 pub struct Failure {
     violation: Violation,
     options: Options,
@@ -229,19 +227,19 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// What was violated, in which seed, and when.
+    /// Returns the violation.
     #[must_use]
     pub const fn violation(&self) -> &Violation {
         &self.violation
     }
 
-    /// The seed.
+    /// Returns the failing seed.
     #[must_use]
     pub const fn seed(&self) -> u64 {
         self.violation.seed
     }
 
-    /// Everything that happens in the run, line by line.
+    /// Reruns the seed and returns its trace, one line per event.
     #[must_use]
     pub fn trace(&self) -> Vec<String> {
         match run_watched(&self.options, &self.cast, Trace::Lines(Vec::new()), Vec::new()).1 {
@@ -250,24 +248,25 @@ impl Failure {
         }
     }
 
-    /// What was done, to be written down, replayed and made shorter. `None` if the run does not fail again: the machine or the
-    /// workload draws on something else than the seed, then.
+    /// Reruns the seed and returns a schedule that can be saved, replayed and shrunk.
+    ///
+    /// Returns `None` if the failure does not recur, which means that the state machine or the workload is
+    /// not deterministic.
     #[must_use]
     pub fn schedule(&self) -> Option<Schedule> {
         Schedule::record_with(&self.options, &self.cast)
     }
 
-    /// A picture of the run, as an HTML page that needs nothing else.
+    /// Reruns the seed and returns its space-time diagram as a self-contained HTML page.
     #[must_use]
     pub fn page(&self) -> String {
         run_pictured_with(&self.options, &self.cast, MOST_EVENTS).1
     }
 
-    /// Writes all there is to see into a folder: what was done (`seed-N.jsonl`), what happened (`seed-N.trace`), and a picture
-    /// (`seed-N.html`).
+    /// Writes the schedule (`seed-N.jsonl`), trace (`seed-N.trace`) and diagram (`seed-N.html`) to `folder`.
     ///
     /// # Errors
-    /// If that fails.
+    /// Fails if the folder or a file cannot be written.
     pub fn write(&self, folder: &Path) -> std::io::Result<()> {
         std::fs::create_dir_all(folder)?;
         let path = |kind: &str| folder.join(format!("seed-{}.{kind}", self.seed()));
@@ -285,7 +284,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// As for people: it is what a test that unwraps it shows.
+/// Same as `Display`, so that `unwrap` in a test prints a readable message.
 impl fmt::Debug for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)

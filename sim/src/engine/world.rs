@@ -1,4 +1,4 @@
-//! A run: what happens when, in virtual time, drawn from a seed. What is done to the cluster goes through [`Lab::perform`].
+//! The event loop of one run. `World` decides what happens when, and applies it through [`Lab::perform`].
 
 use std::collections::VecDeque;
 
@@ -29,28 +29,28 @@ use crate::{
     workload::custom::Cast,
 };
 
-/// Something that is to happen.
+/// A scheduled event. `life` identifies the process that it is meant for.
 #[derive(Debug)]
 pub(crate) enum Event {
     Deliver(Parcel),
-    /// Somebody asks a node for something.
+    /// An input other than a client request reaches a node.
     Ask {
         slot: usize,
         life: u64,
         what: What,
     },
-    /// A process looks at its clock.
+    /// A node's timer fires.
     Wake {
         slot: usize,
         life: u64,
     },
-    /// A disk is done with what it was at.
+    /// A disk finishes its current commit.
     Synced {
         slot: usize,
         life: u64,
         number: u64,
     },
-    /// A state machine is done with the oldest that it was handed.
+    /// A state machine finishes its oldest work item.
     Applied {
         slot: usize,
         life: u64,
@@ -60,19 +60,19 @@ pub(crate) enum Event {
         life: u64,
         load: quorate_core::LoadId,
     },
-    /// A machine's state of some time ago is durable as a snapshot.
+    /// A snapshot becomes durable.
     SnapshotTaken {
         slot: usize,
         life: u64,
     },
-    /// All of a snapshot has come; its sender hears of that, or not.
+    /// A snapshot transfer completes. `tell` says whether the sender is notified.
     Shipped {
         from: usize,
         to: usize,
         nth: u32,
         tell: bool,
     },
-    /// Its sender hears what became of it.
+    /// The sender learns the result of a snapshot transfer.
     ShipEnded {
         slot: usize,
         to: usize,
@@ -87,37 +87,37 @@ pub(crate) enum Event {
         life: u64,
     },
     Fault(Fault),
-    /// A client asks a node for something.
+    /// A client request reaches a node.
     Called {
         slot: usize,
         life: u64,
         what: What,
         ops: Vec<u32>,
     },
-    /// A client has waited long enough.
+    /// A client request times out.
     AskAgain {
         op: u32,
     },
-    /// A client asks once more for what was refused.
+    /// A client retries a rejected request.
     Repeat {
         op: u32,
     },
     Request,
     TakeSnapshot,
     Operate,
-    /// Somebody who was removed is turned off.
+    /// A removed node is shut down.
     Retire {
         slot: usize,
     },
-    /// The faults end.
+    /// The fault phase ends.
     Heal,
-    /// Has the cluster come to rest?
+    /// The liveness check polls the cluster.
     Rest,
-    /// Transports look at who is there.
+    /// Transports check which peers are reachable.
     Touch,
-    /// Whoever is in a process beside the core looks around.
+    /// Background tasks poll their nodes.
     Attend,
-    /// One of them wants something replicated.
+    /// A background task proposes a command.
     Attended {
         slot: usize,
         life: u64,
@@ -125,59 +125,59 @@ pub(crate) enum Event {
     },
 }
 
-/// Where a node is in its existence.
+/// The lifecycle stage of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stage {
     Present,
-    /// It is no member any more, and will be gone some time.
+    /// Removed, and scheduled to shut down.
     Leaving,
-    /// It is no member any more, but nobody turns it off.
+    /// Removed, but left running.
     Lingering,
     Gone,
 }
 
-/// What is around a node: its clock, the pace of its disk, and whether its process runs.
+/// A node's environment: its clock, the progress of its disk, and whether its process is paused.
 #[derive(Debug)]
 pub(crate) struct Host {
     pub(crate) clock: Clock,
-    /// Until then its timers don't fire, though it does everything else.
+    /// Timers do not fire before this time, although other inputs are handled.
     pub(crate) ticks_from: u64,
-    /// A stopped process (as by SIGSTOP): what comes waits.
+    /// The process is paused, as by SIGSTOP, and its events wait in `inbox`.
     pub(crate) paused: bool,
     pub(crate) inbox: VecDeque<Event>,
     pub(crate) stage: Stage,
-    /// How many writes the disk is at, and how many times it has begun.
+    /// The number of writes in the current commit.
     pub(crate) syncing: usize,
     pub(crate) syncs: u64,
-    /// The state machine is at something.
+    /// The state machine is busy.
     pub(crate) applying: bool,
-    /// When the process will look at its clock next, in true time.
+    /// True time of the next timer event.
     pub(crate) wake_at: u64,
-    /// Until then its disk is full.
+    /// The disk is full until this time.
     pub(crate) full_until: u64,
-    /// Until then its disk is done with nothing.
+    /// The disk completes no commit before this time.
     pub(crate) stalled_until: u64,
 }
 
 impl Host {
-    /// Is it there, running or not?
+    /// Returns whether the host still exists, running or not.
     pub(crate) const fn exists(&self) -> bool {
         matches!(self.stage, Stage::Present | Stage::Leaving | Stage::Lingering)
     }
 }
 
-/// A clock that began at another moment, and goes a little fast or slow.
+/// A node's clock, with an offset and drift from true time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     pub(crate) offset: u64,
     /// Parts per million; negative for slow.
     pub(crate) drift: i64,
-    /// How far it was set forward, or back, since it began.
+    /// The sum of all jumps, in µs.
     pub(crate) jump: i64,
 }
 
 impl Clock {
-    /// What it shows at `now` of true time.
+    /// Returns the reading at true time `now`.
     pub(crate) fn at(self, now: u64) -> Instant {
         let rate = (1_000_000 + self.drift) as u64;
         Instant(self.base() + (u128::from(now) * u128::from(rate) / 1_000_000) as u64)
@@ -187,7 +187,7 @@ impl Clock {
         self.offset.saturating_add_signed(self.jump)
     }
 
-    /// The first moment of true time at which it shows `instant` or later.
+    /// Returns the earliest true time at which the clock reads at least `instant`.
     pub(crate) fn when(self, instant: Instant) -> u64 {
         let rate = (1_000_000 + self.drift) as u64;
         let shown = instant.0.saturating_sub(self.base());
@@ -215,11 +215,11 @@ pub(crate) struct World {
     pub(crate) operator_rng: Rng,
     pub(crate) sleep_rng: Rng,
     pub(crate) touch: Touch,
-    /// Faults go on.
+    /// The fault phase is in progress.
     pub(crate) faulty: bool,
-    /// Until then, clients only read.
+    /// Clients only read before this time.
     pub(crate) no_writes_before: u64,
-    /// When the last message arrives that was sent while they did.
+    /// Arrival time of the last message sent during the fault phase.
     pub(crate) last_straggler: u64,
     pub(crate) rest: Rest,
     pub(crate) done: bool,
@@ -274,7 +274,7 @@ impl World {
         }
     }
 
-    /// Everything, from the beginning to the end.
+    /// Starts the cluster, processes events until the run ends, and runs the final checks.
     pub(crate) fn go(&mut self) -> Verdict {
         self.lab.trace.line(self.now, || format!("plan: {:?}", self.plan));
         for _ in 0..self.plan.setup.nodes {
@@ -304,12 +304,12 @@ impl World {
         self.clients.judge(settled)
     }
 
-    /// A machine for another node, whose disk says that the cluster is this.
+    /// Adds a host whose empty disk holds `membership`, and returns its slot.
     pub(crate) fn provision(&mut self, membership: Membership) -> Result<usize, Broken> {
         let drift = self.plan.draw_drift(&mut self.fault_rng);
         let rng = &mut self.fault_rng;
         self.hosts.push(Host {
-            // Far enough from zero to be set back.
+            // The offset leaves room for the clock to jump backwards.
             clock: Clock { offset: 1 << 40 | rng.below(1_000_000_000), drift, jump: 0 },
             ticks_from: 0,
             paused: false,
@@ -326,7 +326,7 @@ impl World {
         Ok(self.hosts.len() - 1)
     }
 
-    /// `event` is to happen `delay` µs from now.
+    /// Schedules `event` for `delay` µs from now.
     pub(crate) fn push(&mut self, delay: u64, event: Event) {
         self.queue.push(self.now + delay, event);
     }
@@ -335,7 +335,7 @@ impl World {
         if let Some(slot) = self.whom(&event)
             && self.hosts[slot].paused
         {
-            // A socket's buffer has an end; what the process's own threads have to say is not lost.
+            // Socket buffers are finite, but events from the process's own threads are never dropped.
             let inbox = &mut self.hosts[slot].inbox;
             if inbox.len() < 10_000 || !matches!(event, Event::Deliver(_)) {
                 inbox.push_back(event);
@@ -404,7 +404,7 @@ impl World {
         }
     }
 
-    /// Whose process must run for it.
+    /// Returns the slot whose process must not be paused to handle `event`.
     const fn whom(&self, event: &Event) -> Option<usize> {
         match event {
             Event::Deliver(parcel) => Some(parcel.to),
@@ -436,13 +436,13 @@ impl World {
 
     fn deliver(&mut self, parcel: Parcel) -> Verdict {
         let Parcel { id, from, to, nth, vague, .. } = parcel;
-        // A cut link loses also what was under way.
+        // A cut link also drops the messages in flight.
         if self.network.is_cut(from, to) {
             self.lab.counts.bump(Count::Cut);
             return self.lab.see(&Seen::Lost { id, why: "the link is cut" });
         }
         if self.lab.nodes[to].process.is_none() {
-            return self.lab.see(&Seen::Lost { id, why: "nobody is there" });
+            return self.lab.see(&Seen::Lost { id, why: "the receiver is down" });
         }
         self.lab.counts.bump(Count::Delivered);
         let kind = Kind::of(&parcel.message.body);
@@ -450,7 +450,7 @@ impl World {
         self.act_on(to, What::Deliver { from, kind, ago, vague }, Some(parcel))
     }
 
-    // ---- looks ----
+    // ---- queries ----
 
     pub(crate) fn life(&self, slot: usize) -> u64 {
         self.lab.nodes[slot].life
@@ -468,12 +468,12 @@ impl World {
         self.raft(slot).is_some_and(|raft| raft.role() == RoleKind::Leader)
     }
 
-    /// Whoever takes itself for the leader.
+    /// Returns every node that considers itself leader.
     pub(crate) fn leaders(&self) -> Vec<usize> {
         (0..self.hosts.len()).filter(|slot| self.leads(*slot)).collect()
     }
 
-    /// Whoever leads the latest term.
+    /// Returns the leader with the highest term.
     pub(crate) fn leader(&self) -> Option<usize> {
         let term = |slot: &usize| self.raft(*slot).map(Raft::term);
         self.leaders().into_iter().max_by_key(term)
@@ -485,14 +485,14 @@ impl World {
         let now = self.hosts[slot].clock.at(self.now).0;
         let host = &mut self.hosts[slot];
         if host.full_until > self.now && self.faulty {
-            // Not even the incarnation can be written: it tries again.
+            // A full disk cannot persist the new incarnation, so retry later.
             self.push(500_000, Event::Restart { slot });
             return Ok(());
         }
         host.began();
         self.lab.perform(self.now, Op::Start { slot, now })?;
         if !self.is_running(slot) {
-            // Its disk is damaged: it never comes back under its id.
+            // The disk is corrupt, so the node never returns under this id.
             self.hosts[slot].stage = Stage::Gone;
             return Ok(());
         }
@@ -500,11 +500,11 @@ impl World {
         Ok(())
     }
 
-    /// The process is gone; what its disk had not done is done in part.
+    /// Crashes the process. A random prefix of its pending writes survives.
     pub(crate) fn crash(&mut self, slot: usize) -> Verdict {
         let Some(process) = &self.lab.nodes[slot].process else { return Ok(()) };
-        // Any of the writes may have reached the disk, whole or in part; the store takes them in order up to the first that did
-        // not, so what counts is how many of the oldest did.
+        // Any write may have reached the disk, whole or in part. Recovery stops at the first incomplete one,
+        // so only the length of the complete prefix matters.
         let survives = self.disk_rng.pick(&[0.0, 0.5, 0.9, 1.0]);
         let waiting = process.writes.len();
         let mut whole = Vec::new();
@@ -527,13 +527,13 @@ impl World {
         if self.life(slot) != life || !self.hosts[slot].paused {
             return Ok(());
         }
-        self.lab.tell(&[slot], || format!("n{} goes on", slot + 1))?;
+        self.lab.tell(&[slot], || format!("n{} resumes", slot + 1))?;
         self.hosts[slot].paused = false;
-        // A client may come just now, and be heard before all that lies waiting.
+        // A new lease read may overtake the queued events.
         if self.plan.setup.config.lease_reads && self.rare_rng.chance(0.5) {
             self.act(slot, What::Read { kind: quorate_core::ReadKind::Lease, query: None })?;
         }
-        // The inbox first, then the clock.
+        // Drain the inbox before checking timers.
         while let Some(event) = self.hosts[slot].inbox.pop_front() {
             self.happen(event)?;
             if self.life(slot) != life || self.hosts[slot].paused {
@@ -580,12 +580,12 @@ impl World {
         Ok(())
     }
 
-    /// Has its state machine anything to do?
+    /// Returns the state machine's next work item.
     pub(crate) fn next_work(&self, slot: usize) -> Option<&Work> {
         self.lab.nodes[slot].process.as_ref()?.work.front()
     }
 
-    /// The sender of a snapshot, in the life in which it sent it.
+    /// Returns whether the process that started this snapshot transfer is still running.
     pub(crate) fn sends_still(&self, from: usize, to: usize, nth: u32) -> bool {
         let ship = self.lab.shipment(from, to, nth);
         self.is_running(from) && ship.is_some_and(|ship| ship.life == self.life(from))
@@ -593,7 +593,7 @@ impl World {
 }
 
 impl Host {
-    /// Another process is there.
+    /// Resets the per-process state for a new process.
     pub(crate) fn began(&mut self) {
         self.paused = false;
         self.inbox.clear();
@@ -603,12 +603,12 @@ impl Host {
     }
 }
 
-/// Whose node that is.
+/// Returns the id of the node in `slot`.
 pub(crate) const fn id_of(slot: usize) -> NodeId {
     NodeId(slot as u64 + 1)
 }
 
-/// What a clock shows, for a trace.
+/// Converts µs to seconds.
 pub(crate) fn seconds(now: u64) -> f64 {
     now as f64 / 1e6
 }

@@ -1,4 +1,5 @@
-//! What a node says and hands out rests on what is durable (D1, D2), is committed (S6), and comes after nothing that ends it (D4).
+//! Checks replayed actions: they depend only on durable state (D1, D2), apply only committed entries (S6),
+//! and stop after a storage failure (D4).
 
 use quorate_core::{Action, Apply, Body, Message, NodeId, Raft, SendSnapshot, Snapshot};
 
@@ -12,10 +13,10 @@ use crate::check::{
 };
 
 impl View {
-    /// It wants something done, other than a write.
+    /// Checks an action other than a write.
     pub(super) fn on_action(&mut self, action: &Action, raft: &Raft, known: &mut Known) -> Verdict {
         let n = self.node;
-        hold!(is_silent(action) || !self.stopped, "D4", "node {n} goes on after its disk failed: {action:?}");
+        hold!(is_silent(action) || !self.stopped, "D4", "node {n} acts after its disk failed: {action:?}");
         match action {
             Action::Send { to, message } => {
                 if let Body::Append { entries, .. } = &message.body {
@@ -34,7 +35,7 @@ impl View {
         }
     }
 
-    /// What a message claims is decided here, without asking the core.
+    /// Checks that what a message depends on is durable, without using the core's logic.
     fn check_claims(&mut self, to: NodeId, message: &Message, known: &mut Known) -> Verdict {
         let (n, term) = (self.node, message.term.0);
         match &message.body {
@@ -42,9 +43,13 @@ impl View {
             Body::Vote { last, .. } => {
                 self.term_is_durable(message)?;
                 let vote = self.durable_votes.get(&term).copied().flatten();
-                hold!(vote == Some(NodeId(n)), "D1", "node {n} asks for votes before its own is durable");
+                hold!(
+                    vote == Some(NodeId(n)),
+                    "D1",
+                    "node {n} requests votes before its own vote is durable"
+                );
                 let log = self.is_claim_durable(term, last.index.0);
-                hold!(log, "D1", "node {n} asks for votes for a log up to {last} that is not durable");
+                hold!(log, "D1", "node {n} requests votes for a log up to {last} that is not durable");
                 known.note_vote(n, term, n)
             }
             Body::VoteReply { granted, .. } => {
@@ -64,7 +69,7 @@ impl View {
             }
             Body::Append { prev, entries, .. } => {
                 self.term_is_durable(message)?;
-                // What a leader sends is its log.
+                // A leader sends only entries from its own log.
                 let last = self.live.last();
                 let end = entries.last().map_or(prev.index, quorate_core::Run::last).0;
                 hold!(
@@ -75,7 +80,7 @@ impl View {
                 hold!(
                     self.led.contains(&term),
                     "S1",
-                    "node {n} sends entries in term {term}, which it doesn't lead"
+                    "node {n} sends entries in term {term}, which it does not lead"
                 );
                 Ok(())
             }
@@ -90,12 +95,13 @@ impl View {
         }
     }
 
-    /// It was durable at some time since: another may have become so before the queue was polled.
+    /// Checks that the message's term was durable at some point. A later term may have replaced it before the
+    /// action was polled.
     fn term_is_durable(&self, message: &Message) -> Verdict {
         hold!(
             self.durable_votes.contains_key(&message.term.0),
             "D1",
-            "node {} says in term {}, while {} is durable: {:?}",
+            "node {} sends a message in term {}, but its durable term is {}: {:?}",
             self.node,
             message.term,
             self.durable_state.term,
@@ -104,7 +110,8 @@ impl View {
         Ok(())
     }
 
-    /// The same, of a log: what is said in an earlier term may be about entries that are gone since.
+    /// Returns whether the log was durable up to `index`. A message from an earlier term may refer to entries
+    /// that were truncated since.
     fn is_claim_durable(&self, term: u64, index: u64) -> bool {
         let earlier = term < self.durable_state.term.0;
         self.durable_up_to(index) || earlier && self.durable_in.get(&term).is_some_and(|most| *most >= index)
@@ -130,7 +137,7 @@ impl View {
         hold!(
             self.durable.base() >= index && self.snapshot >= index,
             "P3",
-            "node {n} restores a snapshot at {index} before that is durable and adopted"
+            "node {n} restores a snapshot at {index} before it is installed and durable"
         );
         hold!(
             index > self.handed,
@@ -145,7 +152,7 @@ impl View {
     fn on_send_snapshot(&mut self, send: &SendSnapshot, known: &mut Known) -> Verdict {
         let n = self.node;
         let Body::InstallSnapshot { snapshot } = &send.message.body else {
-            hold!(false, "P1", "node {n} announces a snapshot by {:?}", send.message.body);
+            hold!(false, "P1", "node {n} sends a snapshot with the message {:?}", send.message.body);
             return Ok(());
         };
         hold!(

@@ -5,33 +5,35 @@ use std::{path::PathBuf, process::ExitCode};
 use super::{FlightError, FlightReport, FlightViolation, Totals, how, replay_watched};
 use crate::{MOST_EVENTS, Trace, Violation, report::picture::watched};
 
-/// Replay what real nodes have recorded, with every invariant that this can decide.
+/// Replay flight recordings of real nodes and check the invariants
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
-A recording is made by `quorate serve --record DIR`, or by Builder::record. Those of several nodes of one cluster are \
-brought together. It is a ring: what is older is forgotten, and what can't be judged without it is not checked.
-Exit code 1: an invariant is violated, or the core does something else than was recorded. 2: a file can't be read.
+Create a recording with `quorate serve --record DIR` or `Builder::record`. Recordings of several nodes of \
+one cluster are merged. A recording is a ring buffer, so checks that need overwritten events are skipped.
+
+Exit codes: 1 if an invariant is violated or the replay diverges from the recording, 2 if a file cannot be \
+read.
 
 Examples:
   quorate-sim flight node-1/flight
   quorate-sim flight node-*/flight
   quorate-sim flight node-1/flight/group-0/kept-00001764028406000000 --trace | less")]
 pub struct FlightArgs {
-    /// Recordings: directories, or single segments.
+    /// Recording directories or segment files
     #[arg(required = true, value_name = "DIR")]
     files: Vec<PathBuf>,
-    /// Print everything that happens.
+    /// Print every event
     #[arg(long, conflicts_with = "json")]
     trace: bool,
-    /// Print the summary as JSON.
+    /// Print the summary as JSON
     #[arg(long)]
     json: bool,
-    /// Draw the last of what happened, as a page for a browser.
+    /// Write a space-time diagram of the last events to this HTML file
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
 }
 
-/// Runs the command: prints what it came to, and says how.
+/// Runs `quorate-sim flight`: prints the result and returns the exit code.
 #[must_use]
 pub fn main(args: &FlightArgs) -> ExitCode {
     let result = fly(args);
@@ -51,11 +53,11 @@ pub fn main(args: &FlightArgs) -> ExitCode {
     }
 }
 
-/// Replays, and draws what happens if somebody wants to see it.
+/// Replays the recordings, and writes a diagram if one was requested.
 fn fly(args: &FlightArgs) -> Result<FlightReport, FlightError> {
     let trace = if args.trace { Trace::Print } else { Trace::Off };
     let Some(path) = &args.html else { return replay_watched(&args.files, trace, Vec::new()).0 };
-    let (result, page) = watched(MOST_EVENTS, "quorate: a flight", |watcher| {
+    let (result, page) = watched(MOST_EVENTS, "quorate: flight recording", |watcher| {
         let (result, _) = replay_watched(&args.files, trace, vec![watcher]);
         let violation = match &result {
             Err(FlightError::Violated(violation)) => {
@@ -66,10 +68,10 @@ fn fly(args: &FlightArgs) -> Result<FlightReport, FlightError> {
         };
         (result, violation)
     });
-    // What a flight has come to is worth more than its picture.
+    // A failure to write the diagram must not hide the result.
     match std::fs::write(path, page) {
-        Ok(()) => eprintln!("drawn: {}", path.display()),
-        Err(error) => eprintln!("{} can't be written: {error}", path.display()),
+        Ok(()) => eprintln!("wrote {}", path.display()),
+        Err(error) => eprintln!("cannot write {}: {error}", path.display()),
     }
     result
 }
@@ -83,21 +85,19 @@ fn as_text(report: &FlightReport) -> String {
     let steps: u64 = nodes.iter().map(|node| node.steps).sum();
     let actions: u64 = nodes.iter().map(|node| node.actions).sum();
     let mut text = format!(
-        "ok: {} nodes, {steps} steps and {actions} actions the same over {:.3} s; committed up to {committed}, {leaders} terms led, \
-         {messages} messages seen to leave and arrive, {messages_from_elsewhere} from elsewhere",
+        "ok: {} nodes, {steps} steps and {actions} actions reproduced over {:.3} s; committed up to {committed}, {leaders} terms with a leader, {messages} messages matched to their sender, {messages_from_elsewhere} unmatched",
         nodes.len(),
         *duration as f64 / 1e6
     );
     for Totals { node, lives, segments, midway, gaps, steps, refused, ended, torn, .. } in nodes {
-        let torn = if *torn { ", with half a chunk" } else { "" };
+        let torn = if *torn { ", with a torn chunk" } else { "" };
         text.push_str(&format!(
-            "\n  node {node}: {lives} lives in {segments} segments, {steps} steps, {refused} refused; the last ends: {}{torn}",
+            "\n  node {node}: {lives} incarnations in {segments} segments, {steps} steps, {refused} rejected; last incarnation: {}{torn}",
             how(*ended)
         ));
         if midway + gaps > 0 {
             text.push_str(&format!(
-                "\n    met in the middle of a life {midway} times, and behind a gap {gaps} times: not checked there are the votes of \
-                 that term (S1), what of its writes was durable (D1 to D3, S8), and requests that were open (T1, R1)"
+                "\n    {midway} incarnations start midway and {gaps} gaps occur; not checked there: the votes of that term (S1), the durability of pending writes (D1 to D3, S8) and pending requests (T1, R1)"
             ));
         }
     }

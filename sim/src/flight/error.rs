@@ -1,81 +1,81 @@
-//! Why a flight can't be told to its end.
+//! Errors from replaying recordings.
 
 use std::{io, path::PathBuf};
 
 use quorate_core::recording::VERSION;
 
-/// Recordings that were not replayed to their end.
+/// The reason why recordings could not be replayed to their end.
 #[derive(Debug, thiserror::Error)]
 pub enum FlightError {
-    /// A file can't be read.
+    /// A file cannot be read.
     #[error("{}: {source}", file.display())]
     Io {
-        /// Which.
+        /// The file or directory.
         file: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// It is something else.
-    #[error("{} is no recording: {found}; `quorate serve --record DIR` makes one", file.display())]
+    /// The path is not a recording.
+    #[error("{} is not a recording: {found}; create one with `quorate serve --record DIR`", file.display())]
     NotARecording {
-        /// Which.
+        /// The file or directory.
         file: PathBuf,
-        /// What it is.
+        /// A description of what was found instead.
         found: String,
     },
-    /// It was made by another release.
+    /// The recording has an unsupported format version.
     #[error(
-        "{}: format {found} is not known here (known: {VERSION}); replay it with the release that made it",
+        "{}: unsupported format {found} (expected {VERSION}); replay it with the release that recorded it",
         file.display()
     )]
     UnknownVersion {
-        /// Which.
+        /// The segment file.
         file: PathBuf,
-        /// The version that it says.
+        /// The version in the file.
         found: u32,
     },
-    /// It is damaged.
+    /// The recording is corrupt.
     #[error("{}, note {note}: {what}", file.display())]
     Malformed {
-        /// Which.
+        /// The segment file.
         file: PathBuf,
-        /// Where in it: notes count from 1.
+        /// The number of the note (record) in the file, starting at 1.
         note: u64,
         /// What is wrong, and what to do.
         what: String,
     },
-    /// They don't belong together.
+    /// The recordings do not belong together.
     #[error("{what}")]
     Unrelated {
-        /// Why.
+        /// The reason.
         what: String,
     },
-    /// An invariant doesn't hold in what was recorded, or a replay goes another way.
+    /// The recording violates an invariant, or the replay diverges from it.
     #[error(transparent)]
     Violated(Box<FlightViolation>),
 }
 
-/// Something that must never be, and was.
+/// An invariant violation found in a recording.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, thiserror::Error)]
 #[error(
-    "{invariant} violated by node {node} at step {step} of its life {incarnation}, {:.6} s ({}, note {note}): {what}",
+    "{invariant} violated by node {node} at step {step} of incarnation {incarnation}, {:.6} s ({}, note {note}): {what}",
     *at as f64 / 1e6, file.display()
 )]
 pub struct FlightViolation {
-    /// Which, by the names of the list of invariants; `replay`, if the core does something else than was recorded.
+    /// The invariant's id, or `replay` if the core's behaviour differs from the recording.
     pub invariant: &'static str,
-    /// Whose recording shows it.
+    /// The id of the node whose recording shows the violation.
     pub node: u64,
-    /// In which of its lives.
+    /// The node's incarnation.
     pub incarnation: u64,
-    /// How many steps that life had taken.
+    /// The number of steps taken in that incarnation.
     pub step: u64,
-    /// When, in µs since the earliest start.
+    /// The time in µs since the start of the earliest recording.
     pub at: u64,
-    /// Where it is recorded.
+    /// The segment file.
     pub file: PathBuf,
-    /// In which note of that file, from 1.
+    /// The number of the note (record) in the file, starting at 1.
     pub note: u64,
-    /// What was seen.
+    /// A description of what went wrong.
     pub what: String,
 }

@@ -1,5 +1,5 @@
-//! What all the recordings together show of the cluster: nothing here depends on which of two things that were seen on
-//! different nodes came first.
+//! Cluster-wide facts gathered from all recordings. No check here depends on the order of events on different
+//! nodes.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use quorate_core::{
 use super::log::Log;
 use crate::check::violation::{Verdict, hold};
 
-/// An entry, as far as it is known.
+/// What is known about an entry.
 #[derive(Clone, Copy, Debug)]
 struct Fact {
-    /// The term of the entry before it; `None` if nobody has told.
+    /// The term of the previous entry, if a recording shows it.
     before: Option<u64>,
     content: u64,
 }
@@ -22,15 +22,15 @@ struct Fact {
 #[derive(Default, Debug)]
 pub(super) struct Known {
     pub(super) contents: Contents,
-    /// By index and term: Log Matching says that each is there once (S4).
+    /// Entries by index and term, which Log Matching makes unique (S4).
     entries: BTreeMap<(u64, u64), Fact>,
-    /// `C`: which term's entries are committed, in ranges: first, last, term.
+    /// The committed log as ranges of first index, last index and term.
     committed: Vec<(u64, u64, u64)>,
-    /// Whom each node voted for in each term, over all its lives.
+    /// Each node's vote in each term, across restarts.
     votes: BTreeMap<(u64, u64), u64>,
-    /// Who led each term, and the log that it began with.
+    /// Each term's leader, and its log when it was elected.
     leaders: BTreeMap<u64, (u64, Log)>,
-    /// Up to which index each term's leader has committed.
+    /// The highest index committed by each term's leader.
     decided: BTreeMap<u64, u64>,
 }
 
@@ -39,7 +39,7 @@ impl Known {
         Self { contents, ..Self::default() }
     }
 
-    /// The end of what is known to be committed.
+    /// Returns the highest index known to be committed.
     pub(super) fn committed(&self) -> u64 {
         self.committed.last().map_or(0, |(_, last, _)| *last)
     }
@@ -55,7 +55,8 @@ impl Known {
         Ok(())
     }
 
-    /// Entries that a node has, after one of term `before` if that is known (S4).
+    /// Records a node's entries, and checks Log Matching (S4). `before` is the previous entry's term, if
+    /// known.
     pub(super) fn note_run(&mut self, node: u64, before: Option<u64>, run: &Run) -> Verdict {
         let term = run.term().0;
         let mut before = before;
@@ -74,12 +75,12 @@ impl Known {
         Ok(())
     }
 
-    /// What the entry at `index`, of this term, is: if anybody has shown it.
+    /// Returns the content hash of an entry, if a recording shows it.
     pub(super) fn content(&self, index: u64, term: u64) -> Option<u64> {
         self.entries.get(&(index, term)).map(|fact| fact.content)
     }
 
-    /// What a node takes for committed, between `after` and `up_to`, is the same everywhere (S6).
+    /// Checks that a node's committed entries from `after` to `up_to` agree with every other node's (S6).
     pub(super) fn note_commit(&mut self, node: u64, log: &Log, after: u64, up_to: u64) -> Verdict {
         for (first, last, term) in log.terms(after, up_to) {
             let differs = |(f, l, t): &&(u64, u64, u64)| *f <= last && first <= *l && *t != term;
@@ -88,7 +89,7 @@ impl Known {
                 hold!(
                     false,
                     "S6",
-                    "node {node} takes its entry {index} of term {term} for committed, but that of term {other} is"
+                    "node {node} commits its entry {index} of term {term}, but the committed entry has term {other}"
                 );
             }
             let (mut first, mut last) = (first, last);
@@ -113,7 +114,7 @@ impl Known {
             .map(|(.., term)| *term)
     }
 
-    /// What is applied is what is known to be there.
+    /// Checks that applied entries match the node's log.
     pub(super) fn check_applied(&mut self, node: u64, log: &Log, apply: &Apply) -> Verdict {
         for run in &apply.entries {
             for (index, _) in (run.first().0..).zip(run.iter()) {
@@ -129,7 +130,7 @@ impl Known {
         Ok(())
     }
 
-    /// A node leads: one a term (S1), with everything that was committed in earlier ones (S5).
+    /// Records a leader. It must be the term's only one (S1) and have the commits of earlier terms (S5).
     pub(super) fn note_leader(&mut self, node: u64, term: u64, log: &Log) -> Verdict {
         let (first, _) = self.leaders.entry(term).or_insert_with(|| (node, log.clone()));
         hold!(*first == node, "S1", "nodes {first} and {node} both lead term {term}");
@@ -156,12 +157,12 @@ impl Known {
     }
 }
 
-/// What entries say, as far as it can be compared: if payloads were left out of any of the recordings, by their lengths alone.
+/// Hashes entry payloads. If any recording omits payloads, commands are compared by length only.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Contents(pub(super) Payloads);
 
 impl Contents {
-    /// As one number.
+    /// Returns the content hash of an entry.
     pub(super) fn of(self, kind: EntryKind, payload: &[u8]) -> u64 {
         let mut digest = Digest::default();
         if self.0 == Payloads::LeftOut && kind != EntryKind::Membership {

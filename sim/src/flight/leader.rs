@@ -1,4 +1,4 @@
-//! What a node takes for committed, and what holds of a leader (S6 to S9, M5), by the answers that it was seen to get.
+//! Checks commit decisions and leader state (S6 to S9, M5) against the acknowledgements in the recording.
 
 use quorate_core::{Membership, Raft};
 
@@ -22,18 +22,19 @@ impl View {
             "S9",
             "node {n} commits {commit}, which its log does not have"
         );
-        // The vote that elects it may also bring news of what is committed: that is no decision of its own.
+        // The vote that elects a leader can carry a commit index, which the leader learned rather than
+        // decided.
         let decided = (led || leads && of == Some(term)) && of.is_some();
         if decided {
             hold!(of == Some(term), "S8", "node {n} commits {commit} of term {of:?} in term {term}");
-            // A joint membership is left in the very step in which it is committed: the one before counts as well.
+            // A joint membership is left in the step that commits it, so the previous membership also counts.
             let (now, before) = (self.live.membership().1, &self.settled_membership);
             let between = self.live.memberships_after(after).iter().map(|(_, membership)| membership);
             let quorum = between.chain([now, before]).any(|membership| self.is_acked(membership, commit));
             hold!(
                 quorum,
                 "S8",
-                "node {n} commits {commit}, acknowledged by {:?} (and durable here: {}), which is no quorum of {now:?}",
+                "node {n} commits {commit}, acknowledged by {:?} (and durable here: {}), which is not a quorum of {now:?}",
                 self.acked,
                 self.durable_up_to(commit)
             );
@@ -41,7 +42,7 @@ impl View {
                 hold!(
                     *index > commit || self.is_acked(membership, *index),
                     "S8",
-                    "node {n} commits {membership:?} at {index}, acknowledged by {:?}, which is no quorum of it",
+                    "node {n} commits {membership:?} at {index}, acknowledged by {:?}, which is not a quorum of it",
                     self.acked
                 );
             }
@@ -60,7 +61,7 @@ impl View {
         })
     }
 
-    /// What holds of a leader whenever its queue is empty.
+    /// Checks a leader's progress and commit index once its action queue is empty.
     pub(super) fn check_leader(&mut self, raft: &Raft) -> Verdict {
         let (n, term) = (self.node, raft.term());
         let mut matches = std::mem::take(&mut self.matches);
@@ -78,11 +79,11 @@ impl View {
             hold!(
                 matched <= acked,
                 "S7",
-                "node {n} takes node {id} to match up to {matched}, but that has acknowledged only {acked}"
+                "node {n} records that node {id} matches up to {matched}, but that node acknowledged only up to {acked}"
             );
         }
         self.matches = matches;
-        // A leader's commit has advanced whenever it may.
+        // A leader must advance its commit index as soon as it can.
         let (matches, live) = (&self.matches, &self.live);
         let match_of = |slot: usize| match slot as u64 + 1 {
             id if id == n => raft.durable().0,
@@ -96,12 +97,12 @@ impl View {
             "node {n} has {may} on a quorum, but commits only {}",
             raft.commit()
         );
-        // Who is out, and has seen to it that the others know, leads no more.
+        // A leader must step down once its removal is committed.
         let settled = live.term_at(raft.commit().0) == Some(term.0);
         hold!(
             membership.is_voter(raft.id()) || !settled || since > raft.commit().0,
             "M5",
-            "node {n} leads on, though {membership:?} is committed"
+            "node {n} still leads although {membership:?} is committed"
         );
         Ok(())
     }

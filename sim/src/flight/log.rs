@@ -1,5 +1,5 @@
-//! A log as one node's recording shows it: the term of each entry, and who is in the cluster where. Of what the store had
-//! recovered no more is known.
+//! A log as a recording shows it: the term and membership at each index. Nothing more is known about
+//! recovered entries.
 
 use std::sync::Arc;
 
@@ -7,15 +7,14 @@ use quorate_core::{LogId, Membership, Rebase, Recovered, Term, TermStart, Write}
 
 use crate::check::violation::{Verdict, hold};
 
-/// A log. Two are compared by terms alone: that the same index and term is the same entry is checked elsewhere
-/// (`known.rs`, S4).
+/// A log that is compared by terms only. `known.rs` checks that index and term identify an entry (S4).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Log {
     base: LogId,
-    /// For every term above the base, in order, the first index that has it.
+    /// The first index of each term above the base, in order.
     starts: Vec<TermStart>,
     last: u64,
-    /// Since which index each was in force; the first is the one at the base.
+    /// Each membership with its index. The first is the one in effect at `base`.
     memberships: Vec<(u64, Arc<Membership>)>,
 }
 
@@ -50,7 +49,8 @@ impl Log {
         (index <= self.last).then_some(start.term.0)
     }
 
-    /// The ranges of one term each between `after` and `up_to`, the latter included: first, last, term.
+    /// Returns first index, last index and term of each single-term range above `after`, up to `up_to`
+    /// inclusive.
     pub(super) fn terms(&self, after: u64, up_to: u64) -> impl Iterator<Item = (u64, u64, u64)> + '_ {
         let (after, up_to) = (after.max(self.base()), up_to.min(self.last));
         self.starts.iter().enumerate().filter_map(move |(k, start)| {
@@ -60,7 +60,7 @@ impl Log {
         })
     }
 
-    /// Do both hold the same up to `index`? What a snapshot has replaced was committed, and is no matter of this.
+    /// Returns whether both logs match up to `index`. Compacted entries are committed and count as matching.
     pub(super) fn agrees(&self, other: &Self, index: u64) -> bool {
         if index > self.last || index > other.last {
             return false;
@@ -68,7 +68,7 @@ impl Log {
         index < self.base() || index < other.base() || self.term_at(index) == other.term_at(index)
     }
 
-    /// The latest membership, and since when.
+    /// Returns the latest membership and its index.
     pub(super) fn membership(&self) -> (u64, &Arc<Membership>) {
         self.membership_at(u64::MAX)
     }
@@ -84,7 +84,7 @@ impl Log {
         &self.memberships[self.memberships.partition_point(|(since, _)| *since <= index)..]
     }
 
-    /// Does a write.
+    /// Applies a write.
     pub(super) fn change(&mut self, write: &Write) -> Verdict {
         match write.rebase.as_deref() {
             Some(Rebase::Compact(snapshot)) => self.compact(snapshot.last)?,
@@ -97,7 +97,7 @@ impl Log {
             None => {}
         }
         if let Some(from) = write.truncate {
-            hold!(from.0 > self.base(), "S9", "a write truncates at {from}, where a snapshot is");
+            hold!(from.0 > self.base(), "S9", "a write truncates at {from}, which is inside the snapshot");
             self.last = self.last.min(from.0 - 1);
             self.starts.retain(|start| start.first < from);
             self.memberships.retain(|(since, _)| *since < from.0);

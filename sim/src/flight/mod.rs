@@ -1,53 +1,58 @@
-//! Flights: what real nodes have recorded (`quorate serve --record DIR`), replayed step by step, with the invariants checked on
-//! the way.
+//! Trace replay: replays the flight recordings of real nodes (`quorate serve --record DIR`) step by step, and
+//! checks the invariants.
 //!
-//! A recording says where a node's core stood, each input and its time, and when its queue of actions was polled; so a core here
-//! does the same again, bit for bit (contract, point 3), or the first step in which it doesn't is named (`replay`). It is a ring
-//! of segments. Where one follows another, the core that is recorded there must be, bit for bit but for payloads, the one to which
-//! the replay has come.
-//! Recordings of several nodes of one cluster are brought together by their wall clocks, but never so that a message arrives
-//! before it has left: clocks of two machines are never quite the same.
+//! A recording holds a core's initial state, each input with its time, and each poll of the action queue. The
+//! core is deterministic (contract, point 3), so the replay must produce identical actions. The first step
+//! that does not is reported as a `replay` violation. A recording is a ring of segments, and the core state
+//! at the start of each must equal the replayed state, apart from payloads.
+//!
+//! Recordings of several nodes are merged by wall-clock time, except that clock skew never makes a message
+//! arrive before it was sent.
 //!
 //! # What is checked
 //!
-//! The simulator's observer (`ghost/`) knows every payload since the beginning and what each disk holds. A recording shows
-//! less: one node or a few, from some start on; of what the store had recovered, terms alone; and that a write is durable
-//! only once the core hears of it. So flights have an observer of their own, which goes by terms and by the answers that a node was
-//! seen to get. It shares the arithmetic of quorums, the rules of memberships and the bounds with the other.
+//! The simulator's ghost state knows every payload and the contents of every disk. A recording shows less:
+//! only some nodes from some point on, only the terms of recovered entries, and a write's durability only
+//! once the core is told of it. The replay therefore has its own checker, based on terms and on the replies
+//! that each node received. It shares the quorum arithmetic, membership rules and bounds with the simulator.
 //!
-//! | checked | as far as these recordings show |
+//! | invariant | scope |
 //! | --- | --- |
-//! | S1, S5 | leaders whose recordings are here; each is elected by votes that it was seen to receive |
-//! | S2 | over all lives of a node, from its disk and from what it says |
-//! | S3, S7, S9, M1 to M5 | each node by itself |
-//! | S4, S6 | every entry that any of them has written, loaded or applied; every commit against those of the others |
-//! | S8 | a leader's commit, by its own disk and the acknowledgements that it was seen to receive |
-//! | P1 to P3 | each node by itself, and against what others take for committed |
-//! | D1, D2, D4 | what is durable is what receipts have come back for |
-//! | D3 | what the next life recovers lies between what was durable and what was issued; after a recording that was cut off, it has at least what was durable and committed |
-//! | T1, R1 | each node by itself: a read sees what this node has acknowledged before |
-//! | B1 | each node by itself |
+//! | S1, S5 | recorded leaders, by the votes that they received |
+//! | S2 | all incarnations of a node, from its disk and its messages |
+//! | S3, S7, S9, M1 to M5, B1 | each node separately |
+//! | S4, S6 | every entry written, loaded or applied, and every commit, across nodes |
+//! | S8 | a leader's commits, by its own disk and the acknowledgements that it received |
+//! | P1 to P3 | each node separately, and against the other nodes' commits |
+//! | D1, D2, D4 | a write counts as durable once its receipt has arrived |
+//! | D3 | recovery lies between the durable and the issued state; see below |
+//! | T1, R1 | each node separately: a read sees what the same node acknowledged earlier |
 //!
-//! Not here: R2 (no clock is known to be right), X1 and the state machine, D5 and D6 (what a disk really holds), liveness.
+//! After a recording that was cut off, D3 only requires the entries that were both durable and committed.
 //!
-//! # Flights that begin in the middle
+//! Not checked: R2 (no clock is known to be right), X1 and the state machine, D5 and D6 (the real contents of
+//! a disk), and liveness.
 //!
-//! The ring forgets the beginning, and where the recorder couldn't keep up there is a gap. What came before such a point isn't
-//! known, and is taken to have been right:
+//! # Recordings that start midway
+//!
+//! The ring overwrites its oldest segments, and a recorder that falls behind leaves a gap. Whatever preceded
+//! such a point is assumed to be correct:
 //!
 //! | not checked | until |
 //! | --- | --- |
-//! | S1: by whose votes it is elected | a term later than the one that it is in there |
-//! | D1, D2, S8: what of the writes that are under way there is durable | the last of them is |
-//! | D3: what the next life recovers | the same; and if a life in between is not here, only that nothing is lost that was committed |
-//! | T1, R1: how requests end that were open there, and what reads must see that was acknowledged before | they have ended |
-//! | S4, T1: what entries say, but for how long they are | never: a core in the middle is recorded without payloads |
-//! | B1: what was handed to the state machine and not applied there | it is applied |
+//! | S1: the votes that elected the node | the next term |
+//! | D1, D2, S8: the durability of pending writes | the last of them is durable |
+//! | D3: what the next incarnation recovers | the last pending write is durable |
+//! | T1, R1: pending requests, and reads of earlier acknowledgements | those requests end |
+//! | S4, T1: entry contents other than length | never, as a midway core state has no payloads |
+//! | B1: entries handed to the state machine but not applied | they are applied |
 //!
-//! Over a gap, S7 is held: term, commit and what was handed out don't go back. If payloads were left out of any of the
-//! recordings, entries are compared by their lengths as well.
+//! If a whole incarnation is missing, D3 only checks that no committed entry is lost. S7 is checked across a
+//! gap: the term, commit index and index handed to the state machine must not decrease. If any recording
+//! omits payloads, entries are compared by length.
 //!
-//! A recording whose process was killed just ends, maybe in half a chunk. That is reported and is no violation.
+//! The recording of a killed process ends abruptly, possibly in a torn chunk. This is reported, but is not a
+//! violation.
 
 mod actions;
 mod command;
@@ -80,65 +85,67 @@ use read::{Item, Recording, Segment};
 use track::Track;
 use wire::Wire;
 
-/// Recordings that were replayed to their end, without a violation.
+/// The result of replaying recordings to their end without a violation.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize)]
 pub struct FlightReport {
-    /// Each node's.
+    /// Totals for each node.
     pub nodes: Vec<Totals>,
-    /// The end of what is known to be committed.
+    /// The highest index known to be committed.
     pub committed: u64,
-    /// How many terms had a leader whose recording is here.
+    /// The number of terms whose leader was recorded.
     pub leaders: u64,
-    /// Messages that were seen to leave and to arrive.
+    /// Received messages that were matched to a recorded send.
     pub messages: u64,
-    /// Messages whose author's recording is not here, or doesn't have them any more.
+    /// Received messages whose send is not in the recordings.
     pub messages_from_elsewhere: u64,
-    /// µs from the earliest start to the last step.
+    /// The time from the earliest start to the last step, in µs.
     pub duration: u64,
 }
 
-/// What the recordings of one node came to.
+/// Totals for the recordings of one node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize)]
 pub struct Totals {
-    /// Which.
+    /// The node's id.
     pub node: u64,
-    /// How many lives of it.
+    /// The number of incarnations.
     pub lives: u64,
-    /// How many segments.
+    /// The number of segments.
     pub segments: u64,
-    /// How many of the lives are met in the middle, for the ring has forgotten how they began: what was open then isn't checked.
+    /// The number of incarnations whose start the ring has overwritten. Requests pending at that point are
+    /// not checked.
     pub midway: u64,
-    /// How often a stretch is missing in the middle of a life.
+    /// The number of gaps within an incarnation.
     pub gaps: u64,
-    /// The number of the last.
+    /// The last incarnation.
     pub incarnation: u64,
-    /// Steps taken again.
+    /// The number of steps replayed.
     pub steps: u64,
-    /// Inputs that the core refused.
+    /// The number of inputs that the core rejected.
     pub refused: u64,
-    /// Actions that came out the same.
+    /// The number of actions reproduced.
     pub actions: u64,
-    /// How the recording of its last life ended; `None` if it was cut off.
+    /// How the last incarnation's recording ended, or `None` if it was cut off.
     pub ended: Option<Ended>,
-    /// It ends, or a life in it does, in half a chunk.
+    /// Whether any incarnation ends in a torn chunk.
     pub torn: bool,
 }
 
-/// Replays the recordings in these directories or files: of one node, or of several of one cluster. A directory is what was
-/// recorded into, the one of a group in it, or a copy of that.
+/// Replays the recordings of one node, or of several nodes of one cluster.
+///
+/// Each path is a segment file, a recording directory, a group's directory within one, or a copy of those.
 ///
 /// # Errors
-/// If a file can't be read or is no recording that is known here; or the first violation.
+/// Fails if a file cannot be read or is not a supported recording, or at the first violation.
 pub fn replay(files: &[PathBuf]) -> Result<FlightReport, FlightError> {
     replay_traced(files, Trace::Off).0
 }
 
-/// The same, and tells of everything that happens.
+/// Like [`replay`], and writes every event to `trace`.
 pub fn replay_traced(files: &[PathBuf], trace: Trace) -> (Result<FlightReport, FlightError>, Trace) {
     replay_watched(files, trace, Vec::new())
 }
 
-/// The same, with onlookers.
+/// Like [`replay_traced`], with observers.
 pub(crate) fn replay_watched(
     files: &[PathBuf],
     trace: Trace,
@@ -179,7 +186,8 @@ fn fly(segments: Vec<Segment>, wire: &mut Wire) -> Result<FlightReport, FlightEr
     })
 }
 
-/// Whose turn is it? The earliest, but nothing arrives before it has left, if that is to be seen at all.
+/// Picks the node with the earliest next event, preferring those not waiting for a recorded message to be
+/// sent.
 fn choose(tracks: &[Track], wire: &Wire) -> Option<usize> {
     let waits = |track: &Track, item: &Item| match item {
         Item::Step(_, Input::Receive { from, message }) => {
@@ -197,9 +205,9 @@ fn choose(tracks: &[Track], wire: &Wire) -> Option<usize> {
 
 /// Segments in order.
 struct Sorted {
-    /// By node; then by life and number.
+    /// Keyed by node, then by incarnation and segment number.
     nodes: BTreeMap<u64, BTreeMap<(u64, u64), Segment>>,
-    /// The earliest moment of all, by the wall clock.
+    /// The earliest wall-clock time in any segment.
     epoch: u64,
     contents: Contents,
 }
@@ -213,7 +221,7 @@ fn sort(segments: Vec<Segment>) -> Result<Sorted, FlightError> {
     for segment in segments {
         let head = &segment.head;
         if group.is_some_and(|group| group != head.group) {
-            let what = "these are recordings of different groups: replay those of one group together";
+            let what = "the recordings belong to different groups: replay one group at a time";
             return Err(unrelated(what.to_owned()));
         }
         group = Some(head.group);
@@ -222,14 +230,14 @@ fn sort(segments: Vec<Segment>) -> Result<Sorted, FlightError> {
         let file = segment.file.display().to_string();
         if nodes.entry(node.0).or_default().insert((life.0, number), segment).is_some() {
             return Err(unrelated(format!(
-                "{file}: another file holds the same segment {number} of life {life} of node {node}"
+                "{file}: duplicate of segment {number} of incarnation {life} of node {node}"
             )));
         }
     }
     let left_out = nodes.values().any(|segments| {
         let mut before = None;
         segments.iter().any(|(&(life, number), segment)| {
-            // A core that is met in the middle comes without payloads.
+            // A core state recorded midway has no payloads.
             let follows = number == 0 || before.replace((life, number)) == Some((life, number - 1));
             before = Some((life, number));
             !follows || segment.is_gap || segment.head.payloads == Payloads::LeftOut
@@ -239,11 +247,11 @@ fn sort(segments: Vec<Segment>) -> Result<Sorted, FlightError> {
     Ok(Sorted { nodes, epoch, contents })
 }
 
-/// How a life's recording ended, in words.
+/// Describes how an incarnation's recording ended.
 const fn how(ended: Option<Ended>) -> &'static str {
     match ended {
         None => "cut off",
         Some(Ended::Stopped) => "stopped",
-        Some(Ended::Gap) => "the recorder couldn't keep up",
+        Some(Ended::Gap) => "the recorder fell behind",
     }
 }

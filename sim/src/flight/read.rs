@@ -1,4 +1,4 @@
-//! Reads recordings, note by note: what is in them is looked through before it is believed.
+//! Reads and validates recordings one note (record) at a time.
 
 use std::{
     collections::VecDeque,
@@ -14,13 +14,13 @@ use quorate_core::{
 
 use super::FlightError;
 
-/// A segment's [`Head`] is never longer, with what is in front of it in its chunk.
+/// Upper bound on the offset at which a segment's [`Head`] ends.
 const MAX_HEAD: u64 = 512;
 
-/// The number of [`Begin::Gap`] as it is written.
+/// The encoded discriminant of [`Begin::Gap`].
 const GAP: u8 = 2;
 
-/// What a note says.
+/// A decoded note.
 pub(super) enum Item {
     Begin(Box<Head>, Begin),
     Step(Instant, Input),
@@ -29,24 +29,24 @@ pub(super) enum Item {
     End(Ended),
 }
 
-/// A file, of which no more than the head was read yet.
+/// A segment file of which only the head has been read.
 pub(super) struct Segment {
     pub(super) file: PathBuf,
     pub(super) head: Head,
-    /// It begins with a core, behind a gap.
+    /// The segment follows a gap.
     pub(super) is_gap: bool,
 }
 
-/// All that is there of one node, in order.
+/// All segments of one node, in order.
 pub(super) struct Recording {
-    /// The first is the one that is being read.
+    /// The first segment is the one being read.
     segments: VecDeque<Segment>,
     open: Option<Open>,
-    /// Actions that were read, and not yet what counts them.
+    /// Actions read ahead of the `Polled` note that counts them.
     actions: Vec<Action>,
-    /// Notes handed out of the file that is being read.
+    /// The number of notes read from the current file.
     pub(super) note: u64,
-    /// The last chunk of a life was torn: the process was killed, or the machine lost power.
+    /// An incarnation ended in a torn chunk, after a kill or power failure.
     pub(super) torn: bool,
 }
 
@@ -76,7 +76,7 @@ pub(super) fn find(paths: &[PathBuf]) -> Result<Vec<Segment>, FlightError> {
             }
         }
         if found.len() == before {
-            let found = "a directory without segments".to_owned();
+            let found = "the directory has no segments".to_owned();
             return Err(FlightError::NotARecording { file: path.clone(), found });
         }
     }
@@ -98,7 +98,7 @@ fn entries(dir: &Path, is_wanted: impl Fn(&str, bool) -> bool) -> Result<Vec<Pat
 }
 
 impl Segment {
-    /// Reads its head; `None` if its process was killed before it could write that.
+    /// Reads a segment's head. Returns `None` if the process was killed before it wrote the head.
     fn open(path: &Path) -> Result<Option<Self>, FlightError> {
         let failed = |source| FlightError::Io { file: path.to_owned(), source };
         let mut file = File::open(path).map_err(failed)?;
@@ -119,14 +119,14 @@ impl Segment {
         let Some((header, chunk)) = rest.split_first_chunk::<CHUNK_HEADER>() else { return Ok(None) };
         let [len @ .., _, _, _, _] = *header;
         let torn = u64::from(u32::from_le_bytes(len)) > chunk.len() as u64 && (begin.len() as u64) < MAX_HEAD;
-        // The first note is a beginning, and the head is its first part; then comes which beginning it is.
+        // The first note is `Note::Begin`: its discriminant, the head, then the discriminant of `Begin`.
         match postcard::take_from_bytes::<(u8, Head, u8)>(chunk) {
             Ok(((0, head, begin), _)) if head.node.0 > 0 => {
                 Ok(Some(Self { file: path.to_owned(), head, is_gap: begin == GAP }))
             }
             Err(_) if torn => Ok(None),
             Ok(_) | Err(_) => {
-                let what = "it doesn't say whose it is: the recording is damaged".to_owned();
+                let what = "invalid segment header: the recording is corrupt".to_owned();
                 Err(FlightError::Malformed { file: path.to_owned(), note: 1, what })
             }
         }
@@ -134,17 +134,17 @@ impl Segment {
 }
 
 impl Recording {
-    /// Of segments in order.
+    /// Creates a recording from sorted segments.
     pub(super) const fn of(segments: VecDeque<Segment>) -> Self {
         Self { segments, open: None, actions: Vec::new(), note: 0, torn: false }
     }
 
-    /// Which file is being read, or was last.
+    /// Returns the path of the current or last segment.
     pub(super) fn file(&self) -> PathBuf {
         self.segments.front().map(|segment| segment.file.clone()).unwrap_or_default()
     }
 
-    /// The next note's meaning; `None` at the end.
+    /// Returns the next item, or `None` at the end.
     pub(super) fn next(&mut self) -> Result<Option<Item>, FlightError> {
         loop {
             let Some(segment) = self.segments.front() else { return Ok(None) };
@@ -173,7 +173,7 @@ impl Recording {
                     }
                     Ok(Chunk::Damaged) => {
                         self.note += 1;
-                        return Err(self.malformed("the checksum is wrong: the recording is damaged"));
+                        return Err(self.malformed("checksum mismatch: the recording is corrupt"));
                     }
                     Err(source) => return Err(FlightError::Io { file: segment.file.clone(), source }),
                 }
@@ -186,9 +186,7 @@ impl Recording {
                 Note::Polled(polled) => {
                     let actions = std::mem::take(&mut self.actions);
                     if !actions.is_empty() && actions.len() as u64 != polled.count {
-                        return Err(
-                            self.malformed("other actions than are counted: the recording is damaged")
-                        );
+                        return Err(self.malformed("wrong number of actions: the recording is corrupt"));
                     }
                     return Ok(Some(Item::Polled(polled, (!actions.is_empty()).then_some(actions))));
                 }
@@ -202,25 +200,23 @@ impl Recording {
     }
 
     fn parse(&mut self) -> Result<Note, FlightError> {
-        let Some(open) = &mut self.open else { return Err(self.malformed("nothing is open")) };
+        let Some(open) = &mut self.open else { return Err(self.malformed("no segment is open")) };
         match postcard::take_from_bytes::<Note>(&open.chunk[open.at..]) {
             Ok((note, rest)) => {
                 open.at = open.chunk.len() - rest.len();
                 Ok(note)
             }
-            Err(error) => Err(self.malformed(format!("{error}: the recording is damaged"))),
+            Err(error) => Err(self.malformed(format!("{error}: the recording is corrupt"))),
         }
     }
 
-    /// The file ends in a part of a chunk, or in one that isn't what was written. So a life may end that was cut off, and nothing
-    /// else.
+    /// Handles a partial or corrupt final chunk, which is valid only at the end of an incarnation.
     fn tear(&mut self) -> Result<(), FlightError> {
         let next = self.segments.get(1).map(|next| next.head.incarnation);
         if next.is_some() && next == self.segments.front().map(|segment| segment.head.incarnation) {
             self.note += 1;
             return Err(self.malformed(
-                "it is damaged here, though that life goes on in the next segment: what comes before it, or after, can be \
-                 replayed alone",
+                "the segment is corrupt here, but its incarnation continues in the next segment: replay the earlier and later segments separately",
             ));
         }
         self.torn = true;
@@ -233,12 +229,12 @@ impl Recording {
     }
 }
 
-/// What comes next in a file.
+/// The result of reading a chunk.
 enum Chunk {
     Whole,
-    /// Not all of it, or not what was written, and nothing follows.
+    /// The last chunk of the file is incomplete or corrupt.
     Torn,
-    /// Not what was written, and more follows: that is no crash.
+    /// A corrupt chunk is followed by more data, which a crash cannot cause.
     Damaged,
     End,
 }

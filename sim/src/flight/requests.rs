@@ -1,5 +1,5 @@
-//! Requests, as one node's recording shows them: each resolved once and truthfully (T1); reads see what was acknowledged here
-//! before they began (R1).
+//! Requests in one node's recording: each is resolved once and correctly (T1), and a read sees what this node
+//! acknowledged before the read began (R1).
 
 use std::collections::BTreeMap;
 
@@ -16,34 +16,33 @@ use crate::check::{
     violation::{Verdict, hold},
 };
 
-/// What was asked for.
+/// The kind of a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Kind {
-    /// With what it says, as one number.
+    /// A proposal, with its content hash.
     Proposal(u64),
-    /// It must see at least this index.
+    /// A read, with its minimum index.
     Read(u64),
     Change(Wanted),
-    /// In which term.
+    /// A leadership transfer, with its term.
     Transfer(u64),
 }
 
 /// The requests of one node.
 #[derive(Default, Debug)]
 pub(super) struct Requests {
-    /// Those taken and not resolved.
+    /// Accepted and unresolved requests, by token.
     open: BTreeMap<u64, Kind>,
     /// The highest index that any caller of this node knows to be committed.
     pub(super) floor: u64,
-    /// Who was seen to lead: node, and the last term.
+    /// The last term in which each node was seen to lead.
     leaders: BTreeMap<u64, u64>,
     contents: Contents,
-    /// How many were open when the recording began, in the middle of a life. Which they are, and what they asked for, is not
-    /// known.
+    /// The number of unknown requests that were pending when the recording started midway.
     earlier: u64,
 }
 
-/// A request, before it is known whether it is taken.
+/// The requests in an input that the core has not yet accepted or rejected.
 pub(super) struct Asked(Vec<(u64, Kind)>);
 
 impl Requests {
@@ -51,7 +50,7 @@ impl Requests {
         Self { contents, earlier, ..Self::default() }
     }
 
-    /// What an input asks for.
+    /// Extracts the requests from an input.
     pub(super) fn ask(&self, input: &Input, raft: &Raft) -> Asked {
         Asked(match input {
             Input::Propose(proposal) => {
@@ -75,14 +74,14 @@ impl Requests {
         })
     }
 
-    /// It was taken.
+    /// Records that the core accepted the requests.
     pub(super) fn take(&mut self, node: u64, Asked(requests): Asked, raft: &Raft) -> Verdict {
         for (token, kind) in requests {
             if let Kind::Change(wanted) = &kind {
                 wanted.check_taken(node as usize, raft.membership())?;
             }
             let before = self.open.insert(token, kind);
-            hold!(before.is_none(), "T1", "request {token} was taken twice by node {node}");
+            hold!(before.is_none(), "T1", "request {token} was accepted twice by node {node}");
         }
         if let Some(NodeId(leader)) = raft.leader() {
             self.leaders.insert(leader, raft.term().0);
@@ -90,46 +89,46 @@ impl Requests {
         Ok(())
     }
 
-    /// How many of those that `pending` counts are open, other than reads; of those whose asking was not seen, as many as may be.
+    /// Returns how many of the `pending` requests are not reads, counting as many unknown ones as possible.
     pub(super) fn open(&self, pending: u64) -> u64 {
         let seen = self.open.values().filter(|kind| !matches!(kind, Kind::Read(_))).count() as u64;
         seen + self.earlier.min(pending.saturating_sub(seen))
     }
 
-    /// Was it asked for before the recording began?
+    /// Counts an unseen request as one from before the recording, if any of those remain.
     fn is_earlier(&mut self, seen: bool) -> bool {
         let earlier = !seen && self.earlier > 0;
         self.earlier -= u64::from(earlier);
         earlier
     }
 
-    /// Nobody may be left waiting.
+    /// Checks that no request is pending.
     pub(super) fn all_resolved(&self, node: u64) -> Verdict {
         let first = self.open.first_key_value();
         hold!(first.is_none(), "T1", "request {first:?} at node {node} was never resolved");
         Ok(())
     }
 
-    /// Proposals are done, as the entries of `apply` are applied.
+    /// Checks the proposals that complete with `apply`.
     pub(super) fn on_done(&mut self, node: u64, apply: &Apply, log: &Log, known: &Known) -> Verdict {
         let last = apply.last().0;
         for Done { first, tokens } in &apply.done {
             for (index, token) in (first.0..).zip(tokens.iter()) {
-                hold!(index <= last, "T1", "{token:?} is done at {index}, which was not applied");
+                hold!(index <= last, "T1", "{token:?} completes at {index}, which was not applied");
                 let asked = self.open.remove(&token.0);
                 if self.is_earlier(asked.is_some()) {
                     self.floor = self.floor.max(index);
                     continue;
                 }
                 let Some(Kind::Proposal(content)) = asked else {
-                    hold!(false, "T1", "node {node} says that {token:?} is done, which is no open proposal");
+                    hold!(false, "T1", "node {node} completes {token:?}, which is not a pending proposal");
                     continue;
                 };
                 let there = log.term_at(index).and_then(|term| known.content(index, term));
                 hold!(
                     there.is_none_or(|there| there == content),
                     "T1",
-                    "{token:?} is done at {index}, where something else is"
+                    "{token:?} completes at {index}, but that entry holds another command"
                 );
                 self.floor = self.floor.max(index);
             }
@@ -137,7 +136,7 @@ impl Requests {
         Ok(())
     }
 
-    /// A node says how requests have ended.
+    /// Checks the outcome that a node reports for requests.
     pub(super) fn on_resolve(
         &mut self,
         node: u64,
@@ -157,13 +156,12 @@ impl Requests {
                     hold!(
                         index >= *floor,
                         "R1",
-                        "a read at node {node} sees up to {index}, but must see {floor}: that was acknowledged before it began, \
-                         or asked for"
+                        "a read at node {node} sees up to {index}, but {floor} was requested or acknowledged before it began"
                     );
                     hold!(
                         index <= handed,
                         "R1",
-                        "a read at node {node} is served at {index}, but only {handed} was handed out"
+                        "a read at node {node} is served at {index}, but entries were emitted for applying only up to {handed}"
                     );
                     self.floor = self.floor.max(index);
                 }
@@ -171,7 +169,7 @@ impl Requests {
                     hold!(
                         index <= raft.commit(),
                         "T1",
-                        "change {token} is said to be done at {index}, which is not committed"
+                        "change {token} is reported complete at {index}, which is not committed"
                     );
                     let (since, membership) = log.membership_at(index.0);
                     wanted.check_changed(token, index.0, since, membership)?;
@@ -182,7 +180,7 @@ impl Requests {
                     hold!(
                         leads,
                         "T1",
-                        "transfer {token} is said to be done, but node {to} was not seen to lead"
+                        "transfer {token} is reported complete, but node {to} was not seen to lead"
                     );
                 }
                 (Outcome::Refused { .. }, Some(Kind::Read(_) | Kind::Transfer(_)))
@@ -196,7 +194,7 @@ impl Requests {
     }
 }
 
-/// What each command of a batch says.
+/// Returns the content hash of each command in a batch.
 fn contents(contents: Contents, batch: &quorate_core::Batch) -> Vec<u64> {
     let run = Run::parse(Term(1), Index(1), batch.clone().into());
     run.map(|run| run.iter().map(|entry| contents.of(EntryKind::Command, entry.payload)).collect())

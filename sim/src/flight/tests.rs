@@ -250,12 +250,12 @@ fn what_a_recording_says_that_cannot_be_is_refused_by_note() {
     let few = packed(&NoteRef::Polled(Polled { count: 3, more: false, digest: [0; 8] }));
     let action = packed(&NoteRef::Action(&Action::Event(quorate_core::Event::Stopped)));
     for (at, note, expected) in [
-        (1, vec![9], "note 1: it doesn't say whose it is"),
-        (1, other, "note 1: another node or life starts"),
-        (1, invalid, "note 1: no node starts from this"),
+        (1, vec![9], "note 1: invalid segment header"),
+        (1, other, "note 1: the initial state does not match"),
+        (1, invalid, "note 1: invalid initial state"),
         (2, vec![9], "note 2: "),
         (2, vec![1], "note 2: "),
-        (2, [action, few].concat(), "note 3: other actions than are counted"),
+        (2, [action, few].concat(), "note 3: wrong number of actions"),
     ] {
         let mut segments = segments.clone();
         segments[0][at - 1] = note;
@@ -288,7 +288,7 @@ fn a_recording_may_be_cut_off_anywhere_but_not_in_the_middle() {
     let whole = fs::read(&files[1]).unwrap();
     fs::write(&files[1], &whole[..whole.len() - 1]).unwrap();
     let error = replay(&[dir.path().to_owned()]).unwrap_err();
-    assert!(error.to_string().contains("that life goes on in the next segment"), "{error}");
+    assert!(error.to_string().contains("its incarnation continues in the next segment"), "{error}");
     // What is damaged in the middle of a file was no crash.
     let mut damaged = whole.clone();
     let middle = damaged.len() / 2;

@@ -1,4 +1,4 @@
-//! Replays one node: a core of its own for each of its lives, told what was recorded, when it was recorded, and held against it.
+//! Replays one node: creates a core per incarnation, feeds it the recorded inputs and compares its actions.
 
 use quorate_core::{
     Action, Config, Input, Instant, Raft, Recovered, Rejected,
@@ -20,12 +20,12 @@ use crate::{
     report::observer::{Seen, Step, Stimulus},
 };
 
-/// The recordings of one node, in the order of its lives.
+/// The replay of one node's recordings, in incarnation order.
 pub(super) struct Track {
     pub(super) node: u64,
     recording: Recording,
     next: Option<Item>,
-    /// µs between the earliest start of all and this life's.
+    /// The start of this incarnation, in µs after the earliest recording.
     begins: u64,
     origin: Instant,
     now: Instant,
@@ -34,17 +34,17 @@ pub(super) struct Track {
     pub(super) totals: Totals,
 }
 
-/// A life that goes on.
+/// The incarnation being replayed.
 struct Life {
     raft: Raft,
     incarnation: u64,
-    /// Which segment of it is being read.
+    /// The number of the current segment.
     segment: u64,
-    /// Those that were left out are counted.
+    /// The step count, including steps missing from the recording.
     steps: u64,
-    /// Of all actions in this segment.
+    /// The digest of the actions in this segment.
     digest: Digest,
-    /// The last step, not told to onlookers yet: what it led to comes with the next poll.
+    /// The last step, held back from observers until the next poll reveals its actions.
     step: Option<(Instant, Stimulus, Result<(), Rejected>)>,
 }
 
@@ -65,7 +65,7 @@ impl Track {
         }
     }
 
-    /// Reads what comes next. `epoch`: when the earliest of all recordings began, by the wall clock.
+    /// Reads the next item. `epoch` is the wall-clock start of the earliest recording.
     pub(super) fn fetch(&mut self, epoch: u64) -> Result<(), FlightError> {
         if self.next.is_some() {
             return Ok(());
@@ -83,13 +83,13 @@ impl Track {
         Ok(())
     }
 
-    /// Does this segment go on where the last one ended?
+    /// Returns whether this segment continues the previous one.
     fn follows(&self, head: &Head, begin: &Begin) -> bool {
         let next = |life: &Life| life.incarnation == head.incarnation.0 && life.segment + 1 == head.segment;
         matches!(begin, Begin::Full(_)) && self.life.as_ref().is_some_and(next)
     }
 
-    /// What comes next, and when: µs since the earliest start.
+    /// Returns the next item and its time in µs since the earliest start.
     pub(super) fn next(&self) -> Option<(u64, &Item)> {
         self.next.as_ref().map(|item| (self.at(), item))
     }
@@ -98,19 +98,19 @@ impl Track {
         self.begins + self.now.since(self.origin)
     }
 
-    /// Does what comes next.
+    /// Replays the next item.
     pub(super) fn advance(&mut self, known: &mut Known, wire: &mut Wire) -> Result<(), FlightError> {
         let Some(item) = self.next.take() else { return Ok(()) };
         match item {
             Item::Begin(head, begin) => self.begin(&head, begin, known, wire),
             Item::End(ended) => {
                 if self.life.is_none() {
-                    return Err(self.malformed("an end before any beginning: the recording is damaged"));
+                    return Err(self.malformed("end note without a start: the recording is corrupt"));
                 }
                 self.end_life(wire, Some(ended)).map_err(|broken| self.violated(broken))
             }
             Item::Step(..) | Item::Polled(..) if self.life.is_none() => {
-                Err(self.malformed("a life has no beginning: the recording is damaged"))
+                Err(self.malformed("incarnation without a start: the recording is corrupt"))
             }
             Item::Step(now, input) => {
                 self.step(now, input, known, wire).map_err(|broken| self.violated(broken))
@@ -121,12 +121,12 @@ impl Track {
         }
     }
 
-    /// There is nothing more: the last life was cut off, if it has no end.
+    /// Ends the replay. An incarnation without an end note counts as cut off.
     pub(super) fn finish(&mut self, wire: &mut Wire) -> Result<(), FlightError> {
         self.end_life(wire, None).map_err(|broken| self.violated(broken))
     }
 
-    /// A segment begins.
+    /// Handles the start of a segment.
     fn begin(
         &mut self,
         head: &Head,
@@ -135,7 +135,7 @@ impl Track {
         wire: &mut Wire,
     ) -> Result<(), FlightError> {
         if head.node.0 != self.node {
-            let what = format!("a life of node {} in a recording of node {}", head.node, self.node);
+            let what = format!("a segment of node {} is in the recording of node {}", head.node, self.node);
             return Err(self.malformed(&what));
         }
         let follows = self.follows(head, &begin);
@@ -160,20 +160,20 @@ impl Track {
     ) -> Result<(), FlightError> {
         let incarnation = recovered.incarnation.0;
         let raft = Raft::new(config.clone(), recovered.clone(), head.now)
-            .map_err(|error| self.malformed(&format!("no node starts from this: {error}")))?;
+            .map_err(|error| self.malformed(&format!("invalid initial state: {error}")))?;
         if config.id.0 != self.node || recovered.incarnation != head.incarnation {
-            return Err(self.malformed("another node or life starts than the recording says"));
+            return Err(self.malformed("the initial state does not match the header's node or incarnation"));
         }
         let slot = self.slot();
         let at = self.at();
-        wire.trace.line(at, || format!("n{} starts, life {incarnation}", self.node));
+        wire.trace.line(at, || format!("n{} starts, incarnation {incarnation}", self.node));
         let checked = match &self.view {
             None => {
                 let seen = Seen::Provisioned { slot, membership: &recovered.base_membership };
                 wire.see(at, &seen)
             }
             Some(view) => self.is_later(incarnation).and_then(|()| {
-                // A life in between may not have been recorded.
+                // An incarnation in between may not have been recorded.
                 let next = incarnation == self.totals.incarnation + 1;
                 view.check_next_life(recovered, next && self.totals.ended == Some(Ended::Stopped))
             }),
@@ -194,11 +194,15 @@ impl Track {
 
     fn is_later(&self, incarnation: u64) -> Verdict {
         let (n, last) = (self.node, self.totals.incarnation);
-        hold!(incarnation > last, "contract", "life {incarnation} of node {n} comes after life {last}");
+        hold!(
+            incarnation > last,
+            "contract",
+            "incarnation {incarnation} of node {n} comes after incarnation {last}"
+        );
         Ok(())
     }
 
-    /// A segment goes on where the last one ended: its core must be the one to which the steps there have led.
+    /// Checks that the core state at the start of a consecutive segment equals the replayed state.
     fn go_on(&mut self, head: &Head, raft: &Raft) -> Verdict {
         let n = self.node;
         let Some(life) = &mut self.life else { return Ok(()) };
@@ -218,7 +222,7 @@ impl Track {
         hold!(
             packed(raft) == packed(&life.raft),
             "replay",
-            "the core with which segment {} of node {n} begins is not the one to which the steps before it lead: {:?}, {:?}",
+            "the core state at the start of segment {} of node {n} differs from the replayed state: {:?}, {:?}",
             head.segment,
             raft.status(),
             life.raft.status()
@@ -228,7 +232,7 @@ impl Track {
         Ok(())
     }
 
-    /// The recording begins in the middle of a life, or goes on there behind a gap.
+    /// Starts the replay in the middle of an incarnation, or resumes it after a gap.
     fn begin_midway(
         &mut self,
         head: &Head,
@@ -238,16 +242,17 @@ impl Track {
     ) -> Result<(), FlightError> {
         raft.config()
             .validate()
-            .map_err(|error| self.malformed(&format!("no node is set up like this: {error}")))?;
+            .map_err(|error| self.malformed(&format!("invalid configuration: {error}")))?;
         if raft.id().0 != self.node || raft.status().incarnation != head.incarnation {
-            return Err(self.malformed("the core is another's than the recording says"));
+            return Err(self.malformed("the core state does not match the header's node or incarnation"));
         }
         let (slot, at, incarnation) = (self.slot(), self.at(), head.incarnation.0);
         let same = self.life.as_ref().is_some_and(|life| life.incarnation == incarnation);
         self.end_life(wire, None).map_err(|broken| self.violated(broken))?;
-        let what = if same { "goes on behind a gap" } else { "is met in the middle" };
-        wire.trace
-            .line(at, || format!("n{} {what}, life {incarnation}, after {} steps", self.node, head.steps));
+        let what = if same { "resumes after a gap" } else { "starts midway" };
+        wire.trace.line(at, || {
+            format!("n{} {what}, incarnation {incarnation}, after {} steps", self.node, head.steps)
+        });
         let viewed = View::midway(&raft, known).and_then(|mut view| {
             if let Some(before) = &self.view {
                 if same { before.check_gap(&view) } else { self.is_later(incarnation) }?;
@@ -305,12 +310,12 @@ impl Track {
             }
             Err(rejected) => {
                 self.totals.refused += 1;
-                wire.trace.line(at, || format!("n{n} refuses: {rejected}"));
+                wire.trace.line(at, || format!("n{n} rejects: {rejected}"));
                 let wrongly = matches!(
                     rejected,
                     Rejected::BadLoad | Rejected::StaleReceipt | Rejected::BadApplied { .. }
                 );
-                hold!(!wrongly, "contract", "node {n} refuses what its own driver says: {rejected}");
+                hold!(!wrongly, "contract", "node {n} rejects a valid input from its driver: {rejected}");
             }
         }
         life.step = Some((now, stimulus, result));
@@ -328,7 +333,7 @@ impl Track {
         let (Some(life), Some(view)) = (&mut self.life, &mut self.view) else { return Ok(()) };
         let mut actions = Vec::new();
         let wanted = usize::try_from(polled.count).unwrap_or(usize::MAX);
-        // One more than was recorded is asked for if the recorder did, too: it found nothing.
+        // If the recorded poll emptied the queue, poll once more to check that this queue is empty too.
         while actions.len() < wanted || !polled.more && actions.len() == wanted {
             let Some(action) = life.raft.poll() else { break };
             life.digest.action(&action);
@@ -343,12 +348,12 @@ impl Track {
         for action in &actions {
             wire.trace.line(at, || format!("n{n} -> {action:?}"));
         }
-        // What was really done is held against the invariants, though this core does something else.
+        // If the replay diverges, check the invariants on the recorded actions.
         let others = (!same).then_some(recorded).flatten();
         let done = others.unwrap_or(&actions);
         for action in done {
             if let Action::Write(write) = action {
-                hold!(!view.stopped, "D4", "node {n} goes on after its disk failed: {action:?}");
+                hold!(!view.stopped, "D4", "node {n} acts after its disk failed: {action:?}");
                 let waiting = view.waiting();
                 bounds::check_write(n, &view.config, write, waiting)?;
                 view.on_write(write, &life.raft, known)?;
@@ -360,7 +365,7 @@ impl Track {
         for action in done {
             view.on_action(action, &life.raft, known)?;
         }
-        // Who looks through all of a node each time, looks long.
+        // Building a status is slow, so check it only occasionally.
         if same && !polled.more && self.totals.actions.is_multiple_of(8) {
             let status = life.raft.status();
             bounds::check_status(&status, &view.config, view.requests.open(status.pending))?;
@@ -382,7 +387,7 @@ impl Track {
         Ok(())
     }
 
-    /// A process is gone; `ended` is how its recording says so.
+    /// Ends the current incarnation. `ended` is its end note, if it has one.
     fn end_life(&mut self, wire: &mut Wire, ended: Option<Ended>) -> Verdict {
         let (at, slot, n) = (self.at(), self.slot(), self.node);
         let Some(mut life) = self.life.take() else { return Ok(()) };
@@ -427,7 +432,7 @@ impl Life {
         }
     }
 
-    /// Tells onlookers of the last step, and what has come out since.
+    /// Reports the last step and its actions to the observers.
     fn tell(&mut self, slot: usize, at: u64, actions: &[Action], wire: &mut Wire) -> Verdict {
         let Some((now, stimulus, result)) = self.step.take() else { return Ok(()) };
         let step = Step { slot, now, stimulus: &stimulus, result, actions, raft: &self.raft };
@@ -436,7 +441,7 @@ impl Life {
 }
 
 impl View {
-    /// Bytes that are issued and not known to be durable.
+    /// Returns the bytes issued but not known to be durable.
     fn waiting(&self) -> usize {
         self.writes.iter().map(quorate_core::Write::bytes).sum()
     }
@@ -451,11 +456,11 @@ impl View {
     }
 }
 
-/// The first action that isn't what was recorded, in words.
+/// Describes the first action that differs from the recording.
 fn difference(actions: &[Action], polled: &Polled, recorded: Option<&[Action]>) -> String {
     let Some(recorded) = recorded else {
         return format!(
-            "the core does something else than was recorded: {} actions then, {} now: {actions:?}",
+            "the replay diverges: {} actions recorded, {} replayed: {actions:?}",
             polled.count,
             actions.len()
         );
@@ -463,11 +468,10 @@ fn difference(actions: &[Action], polled: &Polled, recorded: Option<&[Action]>) 
     let mut pairs = recorded.iter().zip(actions);
     match pairs.find(|(then, now)| then != now) {
         Some((then, now)) => {
-            format!("the core does something else than was recorded: then {then:?}, now {now:?}")
+            format!("the replay diverges: recorded {then:?}, replayed {now:?}")
         }
         None => format!(
-            "the core does something else than was recorded: {} actions then, {} now; of those recorded here the digest differs, or \
-             {:?} are missing",
+            "the replay diverges: {} actions recorded, {} replayed; the digest differs, or {:?} is missing",
             polled.count,
             actions.len(),
             recorded.get(actions.len())

@@ -1,8 +1,8 @@
-//! One node, as its recording shows it: its log as it was issued and as it is durable, and what may not be said or done with these.
+//! One node's state as its recording shows it, with the checks on its issued and durable logs.
 //!
-//! Between two moments at which the queue of actions was found empty there may be several steps, and a recording doesn't
-//! say which of them an action comes from. So what must hold of an action is held against the batch: never against less than was true when
-//! it was emitted, so that nothing right is called wrong.
+//! Several steps may lie between two polls that empty the action queue, and a recording does not say which
+//! step emitted an action. Actions are therefore checked against the whole batch, leniently enough to avoid
+//! false positives.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -20,72 +20,72 @@ use crate::check::{
     violation::{Verdict, hold},
 };
 
-/// One node.
+/// The checker's state for one node.
 #[derive(Debug)]
 pub(super) struct View {
     pub(super) node: u64,
     pub(super) config: Config,
-    /// What was issued: what the node believes its log to be.
+    /// The in-memory log, including writes that are not yet durable.
     pub(super) live: Log,
-    /// What is known to be on its disk.
+    /// The log known to be on disk.
     pub(super) durable: Log,
     state: HardState,
     pub(super) durable_state: HardState,
-    /// Every term that was durable, and whom it voted for in it.
+    /// Every term that has been durable, with the vote in it.
     pub(super) durable_votes: BTreeMap<u64, Option<NodeId>>,
-    /// How far the durable log went at most while each term was durable.
+    /// The highest durable index while each term was durable.
     pub(super) durable_in: BTreeMap<u64, u64>,
-    /// What was issued and is not known to be durable.
+    /// Writes issued but not known to be durable.
     pub(super) writes: VecDeque<Write>,
     /// The newest durable snapshot.
     pub(super) snapshot: u64,
     pub(super) term: u64,
     pub(super) role: RoleKind,
     pub(super) commit: u64,
-    /// When the queue was found empty last.
+    /// The values when the action queue was last empty.
     settled_commit: u64,
     pub(super) settled_membership: Arc<Membership>,
-    /// Up to here entries were handed out.
+    /// The last index handed to the state machine.
     pub(super) handed: u64,
-    /// Handed out and not applied: each last index, and how many bytes.
+    /// Unapplied batches, as last index and size in bytes.
     pub(super) applying: VecDeque<(u64, usize)>,
     /// The terms that it led.
     pub(super) led: BTreeSet<u64>,
-    /// Who has granted it a vote in its present term, and who has acknowledged how much.
+    /// The nodes that granted their votes in the current term.
     grants: BTreeSet<u64>,
     pub(super) acked: BTreeMap<u64, u64>,
     pub(super) matches: BTreeMap<u64, u64>,
-    /// Since then: terms in which it was elected, and what it took for committed.
+    /// Terms won since the action queue was last empty.
     elections: Vec<u64>,
     pub(super) decisions: Vec<Decision>,
     pub(super) stopped: bool,
     pub(super) requests: Requests,
-    /// What was not seen, for the recording begins in the middle of a life.
+    /// State from before a recording that starts midway.
     unseen: Unseen,
 }
 
-/// What a recording that begins in the middle of a life doesn't show. It is taken to have been right.
+/// What a recording that starts midway does not show. It is assumed to be correct.
 #[derive(Clone, Copy, Default, Debug)]
 struct Unseen {
-    /// Writes up to this one were issued, and may not have been durable.
+    /// Writes up to this sequence number were issued and may not be durable.
     writes: Option<u64>,
-    /// Votes in this term were granted.
+    /// Votes in this term may have been granted earlier.
     votes: Option<u64>,
 }
 
-/// The commit index has advanced.
+/// An advance of the commit index.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Decision {
     pub(super) term: u64,
     pub(super) after: u64,
     pub(super) commit: u64,
-    /// It led before that step, and after it.
+    /// Whether the node led before the step. `leads` is the same after it.
     pub(super) led: bool,
     pub(super) leads: bool,
 }
 
 impl View {
-    /// A node starts from what its store holds.
+    /// Creates the view of a node that starts from its store.
     pub(super) fn start(
         config: &Config,
         recovered: &Recovered,
@@ -128,7 +128,7 @@ impl View {
         })
     }
 
-    /// A recording begins in the middle of a life: what is on the disk is taken to be all that was issued, until it is.
+    /// Creates the view for a recording that starts midway. Pending writes are assumed to be durable.
     pub(super) fn midway(raft: &Raft, known: &mut Known) -> Result<Self, crate::check::violation::Broken> {
         let mut view = Self::start(raft.config(), &raft.as_recovered(), raft, known)?;
         let (status, (issued, durable)) = (raft.status(), raft.writes());
@@ -145,13 +145,13 @@ impl View {
         Ok(view)
     }
 
-    /// The same life, a stretch of which is missing: nothing may have gone back meanwhile (S7).
+    /// Checks that nothing went backwards across a gap within an incarnation (S7).
     pub(super) fn check_gap(&self, later: &Self) -> Verdict {
         let forth = later.term >= self.term && later.commit >= self.commit && later.handed >= self.handed;
         hold!(
             forth,
             "S7",
-            "node {} was in term {} with {} committed and {} handed out before a gap, and is in term {} with {} and {} after it",
+            "node {} had term {}, commit {} and apply index {} before a gap, but term {}, commit {} and apply index {} after it",
             self.node,
             self.term,
             self.commit,
@@ -163,10 +163,10 @@ impl View {
         Ok(())
     }
 
-    /// The node's next life begins with this. `complete`: nothing of this one is missing in the recording (D3).
+    /// Checks what the next incarnation recovers (D3). `complete` is set if this one was recorded to its end.
     pub(super) fn check_next_life(&self, recovered: &Recovered, complete: bool) -> Verdict {
         if self.unseen.writes.is_some() {
-            // What was durable isn't known.
+            // The durable state is unknown.
             return Ok(());
         }
         let (n, found, state) = (self.node, Log::of(recovered), recovered.hard_state);
@@ -180,8 +180,7 @@ impl View {
         hold!(
             between || !complete,
             "D3",
-            "node {n} recovered {state:?} and a log up to {}, which lies not between what was durable ({:?}, {}) and what was \
-             issued",
+            "node {n} recovered {state:?} and a log up to {}, which is not between its durable state ({:?}, {}) and its issued state",
             recovered.last,
             self.durable_state,
             self.durable.last()
@@ -194,13 +193,13 @@ impl View {
         hold!(
             found.agrees(&self.durable, safe),
             "D3",
-            "node {n} recovered a log up to {} without all that it had up to {safe}, durable and committed",
+            "node {n} recovered a log up to {} that lacks durable, committed entries up to {safe}",
             found.last()
         );
         Ok(())
     }
 
-    /// It has taken a step, and was not refused.
+    /// Records an input that the core accepted.
     pub(super) fn on_taken(&mut self, input: &Told, raft: &Raft) {
         if raft.term().0 != self.term {
             self.grants.clear();
@@ -226,11 +225,16 @@ impl View {
         }
     }
 
-    /// What is true of it right after a step.
+    /// Checks the node's state after a step.
     pub(super) fn after_step(&mut self, raft: &Raft) -> Verdict {
         let (n, term, role, commit) = (self.node, raft.term().0, raft.role(), raft.commit().0);
         hold!(term >= self.term, "S7", "the term of node {n} goes back from {} to {term}", self.term);
-        hold!(commit >= self.commit, "S7", "node {n} takes back its commit {} for {commit}", self.commit);
+        hold!(
+            commit >= self.commit,
+            "S7",
+            "the commit index of node {n} goes back from {} to {commit}",
+            self.commit
+        );
         let (led, leads) = (self.role == RoleKind::Leader && self.term == term, role == RoleKind::Leader);
         if leads && !led {
             self.check_elected(raft)?;
@@ -252,14 +256,14 @@ impl View {
         hold!(
             self.unseen.votes == Some(term) || agree(raft.membership(), voted),
             "S1",
-            "node {n} leads term {term} by its own vote and those of {:?}, which is no quorum of {:?}",
+            "node {n} leads term {term} by its own vote and those of {:?}, which is not a quorum of {:?}",
             self.grants,
             raft.membership()
         );
         Ok(())
     }
 
-    /// It has issued a write.
+    /// Checks and records an issued write.
     pub(super) fn on_write(&mut self, write: &Write, raft: &Raft, known: &mut Known) -> Verdict {
         let n = self.node;
         if let Some(state) = write.hard_state {
@@ -301,17 +305,17 @@ impl View {
         self.check_memberships(first, term, raft)
     }
 
-    /// Entries from `first` on were written: what of the memberships among them (M1, M2, M4)?
+    /// Checks the membership entries written from index `first` onwards (M1, M2, M4).
     fn check_memberships(&self, first: u64, term: u64, raft: &Raft) -> Verdict {
         let (n, commit) = (self.node, raft.commit().0);
         for (index, membership) in self.live.memberships_after(first - 1) {
             let (before, old) = self.live.membership_at(index - 1);
             let own = self.led.contains(&term) && self.live.term_at(*index) == Some(term);
-            // Before the log's first entry a node that came late knows only of a cluster that is younger.
+            // A node that joined later was provisioned with a newer membership than the one in entry 1.
             if *index > 1 || own {
                 check_succession(n as usize, *index, old, membership)?;
             }
-            // The first entry says again what each node began with.
+            // Entry 1 repeats the initial membership.
             if !own || *index == 1 {
                 continue;
             }
@@ -330,13 +334,17 @@ impl View {
         Ok(())
     }
 
-    /// A log is to begin later (P1 to P3).
+    /// Checks a compaction or snapshot installation (P1 to P3).
     fn check_rebase(&self, rebase: &Rebase, known: &Known) -> Verdict {
         let n = self.node;
         let (Rebase::Compact(snapshot) | Rebase::Install(snapshot)) = rebase;
         let (last, index) = (snapshot.last, snapshot.last.index.0);
         let committed = known.committed_term(index).is_none_or(|term| term == last.term.0);
-        hold!(committed, "P1", "node {n} begins its log after {last}, which is not what is committed there");
+        hold!(
+            committed,
+            "P1",
+            "node {n} starts its log after {last}, which is not the committed entry at that index"
+        );
         match rebase {
             Rebase::Compact(_) => {
                 hold!(index <= self.handed, "P3", "node {n} compacts up to {index}, which it hasn't applied");
@@ -351,7 +359,7 @@ impl View {
                 hold!(
                     same,
                     "P1",
-                    "node {n} compacts up to {last} with another membership than that of {since}"
+                    "node {n} compacts up to {last} with a membership that differs from the one at {since}"
                 );
             }
             Rebase::Install(_) => {
@@ -360,21 +368,17 @@ impl View {
                 hold!(
                     index > self.settled_commit,
                     "P2",
-                    "node {n} installs {last}, though it knows {} to be committed",
+                    "node {n} installs {last} although its commit index is {}",
                     self.settled_commit
                 );
                 let matches = self.live.term_at(index) == Some(last.term.0);
-                hold!(
-                    !matches,
-                    "P2",
-                    "node {n} installs {last} and throws away a log that has that very entry"
-                );
+                hold!(!matches, "P2", "node {n} installs {last} and discards a log that contains that entry");
             }
         }
         Ok(())
     }
 
-    /// It is told that its writes up to this one are durable; `each` is told of each of them.
+    /// Marks the writes up to `seq` as durable, and calls `each` for each of them.
     pub(super) fn on_persisted(
         &mut self,
         seq: u64,
@@ -411,7 +415,7 @@ impl View {
         Ok(())
     }
 
-    /// The queue of actions is empty: all that was decided has been seen.
+    /// Runs the checks that need an empty action queue, when all writes have been seen.
     pub(super) fn settle(&mut self, raft: &Raft, known: &mut Known) -> Verdict {
         let (n, last, commit) = (self.node, self.live.last(), raft.commit().0);
         hold!(raft.last().index.0 == last, "S9", "node {n} has {} but wrote up to {last}", raft.last());
@@ -420,16 +424,17 @@ impl View {
         hold!(
             raft.membership() == &**membership,
             "M3",
-            "node {n} goes by {:?}, but its log says {membership:?} since {since}",
+            "node {n} uses {:?}, but its log holds {membership:?} since {since}",
             raft.membership()
         );
         for term in std::mem::take(&mut self.elections) {
             known.note_leader(n, term, &self.live)?;
             let (since, membership) = self.live.membership();
-            // Who is to go may have to bring that about itself (dissertation 4.2.2): its own vote doesn't count then.
+            // A node being removed may have to lead to commit its own removal, without counting its own vote
+            // (dissertation 4.2.2).
             let (_, before) = self.live.membership_at(since.max(1) - 1);
             let voter = membership.is_voter(NodeId(n)) || before.is_voter(NodeId(n));
-            hold!(voter, "M5", "node {n} leads term {term}, but has no vote in {membership:?}");
+            hold!(voter, "M5", "node {n} leads term {term}, but is not a voter in {membership:?}");
         }
         for decision in std::mem::take(&mut self.decisions) {
             self.check_decision(decision, known)?;
@@ -442,13 +447,13 @@ impl View {
         Ok(())
     }
 
-    /// Is the node's log, as it believes it to be, durable up to `index`?
+    /// Returns whether the node's in-memory log is durable up to `index`.
     pub(super) fn durable_up_to(&self, index: u64) -> bool {
         self.durable.agrees(&self.live, index)
     }
 }
 
-/// What must be remembered of an input.
+/// What the checks need to know about an input after the core has consumed it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Told {
     Granted {
@@ -485,7 +490,7 @@ impl Told {
     }
 }
 
-/// Nothing but how what was open has ended: all that may come once the store has failed (D4).
+/// Returns whether an action is allowed after a storage failure (D4).
 pub(super) const fn is_silent(action: &Action) -> bool {
     matches!(action, Action::Resolve { .. } | Action::Event(_))
 }

@@ -1,4 +1,4 @@
-//! What is under way between nodes whose recordings are here, and who looks on.
+//! Matches sent and received messages across recordings, and notifies the observers.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +10,15 @@ use crate::{
     report::observer::{Seen, Watch},
 };
 
-/// Messages by what they are: a recording has no names for them, and a network may double them.
+/// Identifies messages by content, because recordings have no message ids and a network may duplicate them.
 #[derive(Debug)]
 pub(super) struct Wire {
-    /// Those that have left, and their numbers.
+    /// The ids of sent messages, by content hash.
     left: BTreeMap<u64, u64>,
     numbers: u64,
     watchers: Vec<Box<dyn Watch>>,
     pub(super) trace: Trace,
-    /// Messages that came from a recording that is here, or from elsewhere.
+    /// The number of received messages with a recorded send. `unseen` counts the others.
     pub(super) matched: u64,
     pub(super) unseen: u64,
 }
@@ -28,7 +28,7 @@ impl Wire {
         Self { left: BTreeMap::new(), numbers: 0, watchers, trace, matched: 0, unseen: 0 }
     }
 
-    /// Has it left?
+    /// Returns whether the message's send has been replayed.
     pub(super) fn has_left(&self, from: NodeId, to: u64, message: &Message) -> bool {
         self.left.contains_key(&key(from.0, to, message))
     }
@@ -40,7 +40,7 @@ impl Wire {
         self.tell_sent(at, id, from, to.0, message)
     }
 
-    /// It arrives: which number has it? One that wasn't seen to leave is taken to leave now.
+    /// Returns the id of a received message. One without a recorded send counts as sent now.
     pub(super) fn received(
         &mut self,
         at: u64,

@@ -1,4 +1,4 @@
-//! One number for a whole run: a hash of every input and action, the same on every platform. Recordings of real nodes have the
-//! same.
+//! The digest of a run: a platform-independent hash of every input and action. Recordings of real nodes use
+//! the same hash.
 
 pub(crate) use quorate_core::recording::Digest;

@@ -1,5 +1,5 @@
-//! Onlookers: told of everything that happens in a run, right after it has happened. Pictures, exports and the specification
-//! are made of what they see; a run that nobody watches pays one branch for it.
+//! Observers are notified of each event in a run, right after it happens. Diagrams, step exports and the
+//! specification check are observers. Without any, the cost is one branch per event.
 
 use std::fmt;
 
@@ -10,29 +10,29 @@ use quorate_core::{
 
 use crate::check::violation::Verdict;
 
-/// Somebody who looks on. What it returns is held against the run like any check's verdict.
+/// Receives the events of a run.
 pub(crate) trait Watch: fmt::Debug {
-    /// Something has happened at `at`, in µs of true time.
+    /// Handles an event at true time `at`, in µs.
     ///
     /// # Errors
-    /// If it must not happen.
+    /// An error ends the run as a violation.
     fn see(&mut self, at: u64, seen: &Seen<'_>) -> Verdict;
 }
 
-/// What has happened. A node's slot is its id less one; a slot is never used again.
+/// An event in a run. A node's slot is its id minus one, and slots are never reused.
 #[derive(Debug)]
 pub(crate) enum Seen<'a> {
-    /// A machine was set up; its empty disk says that the cluster is this.
+    /// A node was added, with `membership` on its empty disk.
     Provisioned { slot: usize, membership: &'a Membership },
     /// A process has started from what its disk holds.
     Started { slot: usize, raft: &'a Raft },
-    /// A process is gone. What was kept of its unfinished writes came as [`Seen::Durable`] before this.
+    /// A process crashed. Its surviving writes were reported earlier as [`Seen::Durable`].
     Crashed { slot: usize, kept: usize, lost: usize },
     /// A core has taken a step.
     Stepped(Step<'a>),
-    /// A disk has done a write, whole. The core hears of it later, or never.
+    /// A write became durable. The core is told later, or never.
     Durable { slot: usize, write: &'a Write },
-    /// A message (or the announcement of a snapshot) has left a node. Copies of it share its number.
+    /// A node sent a message, possibly an `InstallSnapshot`. Duplicates share its id.
     Sent { id: u64, from: usize, to: usize, message: &'a Message },
     /// One copy of a message won't arrive.
     Lost { id: u64, why: &'static str },
@@ -40,7 +40,7 @@ pub(crate) enum Seen<'a> {
     Applied { slot: usize, index: u64, restored: bool },
     /// A state has become a durable snapshot.
     SnapshotTaken { slot: usize, index: u64 },
-    /// A fault has struck, or was mended: in words, and whom it concerns.
+    /// A fault started or ended on these nodes.
     Fault { slots: &'a [usize], what: &'a str },
 }
 
@@ -48,16 +48,16 @@ pub(crate) enum Seen<'a> {
 #[derive(Debug)]
 pub(crate) struct Step<'a> {
     pub(crate) slot: usize,
-    /// What its clock showed.
+    /// The node's clock reading.
     pub(crate) now: Instant,
     pub(crate) stimulus: &'a Stimulus,
     pub(crate) result: Result<(), Rejected>,
     pub(crate) actions: &'a [Action],
-    /// As it is after the step.
+    /// The core after the step.
     pub(crate) raft: &'a Raft,
 }
 
-/// An input, to be looked at when the core has taken it.
+/// A copy of an input that outlives the step which consumes it.
 #[derive(Clone, Debug)]
 pub(crate) enum Stimulus {
     Tick,
@@ -82,7 +82,7 @@ pub(crate) enum Stimulus {
 }
 
 impl Stimulus {
-    /// What `input` is; `id` is the message's number, if it is one.
+    /// Copies `input`. `id` is the message id if the input is a message.
     pub(crate) fn of(input: &Input, id: u64) -> Self {
         match input {
             Input::Tick => Self::Tick,

@@ -1,4 +1,5 @@
-//! What has happened how often: a fault that is never exercised proves nothing.
+//! Event counters, which show whether a run exercised each fault and protocol path. Their names are JSON
+//! keys.
 
 use std::ops::{AddAssign, Index, IndexMut};
 
@@ -6,17 +7,17 @@ use crate::Profile;
 
 macro_rules! counts {
     ($($variant:ident => $name:literal,)*) => {
-        /// Something that is counted.
+        /// A kind of event that the simulator counts.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Count {
             $(#[doc = $name] $variant,)*
         }
 
         impl Count {
-            /// All of them.
+            /// All variants.
             pub const ALL: &[Self] = &[$(Self::$variant,)*];
 
-            /// Its name.
+            /// Returns the counter's name, as used in text and JSON output.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
@@ -123,7 +124,7 @@ counts! {
 }
 
 impl Count {
-    /// Is it to be met in a run of that profile, some time?
+    /// Returns whether runs of `profile` are expected to produce this event eventually.
     #[must_use]
     pub const fn is_expected_in(self, profile: Profile) -> bool {
         let mixed = !matches!(profile, Profile::Calm | Profile::Network | Profile::Disk);
@@ -200,7 +201,7 @@ impl Count {
     }
 }
 
-/// How often each.
+/// The value of every [`Count`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Counts([u64; Count::ALL.len()]);
 
@@ -233,12 +234,12 @@ impl AddAssign<&Self> for Counts {
 }
 
 impl Counts {
-    /// One more.
+    /// Increments a counter.
     pub(crate) fn bump(&mut self, count: Count) {
         self[count] += 1;
     }
 
-    /// Names and numbers.
+    /// Returns each counter's name and value.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
         Count::ALL.iter().map(|count| (count.name(), self[*count]))
     }

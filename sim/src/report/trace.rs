@@ -1,20 +1,20 @@
-//! What happened, line by line: only when somebody wants to read it.
+//! The optional text trace of a run.
 
 use crate::engine::world::seconds;
 
-/// Where the lines go.
+/// The destination of a run's trace, which has one line per event.
 #[derive(Debug)]
 pub enum Trace {
-    /// Nowhere.
+    /// No trace is produced.
     Off,
-    /// Kept.
+    /// Lines are appended to the vector.
     Lines(Vec<String>),
-    /// To standard output, as they come.
+    /// Lines are printed to standard output as they occur.
     Print,
 }
 
 impl Trace {
-    /// Says what happens, if anybody listens.
+    /// Emits a line. `what` is called only if tracing is on.
     pub(crate) fn line(&mut self, now: u64, what: impl FnOnce() -> String) {
         match self {
             Self::Off => {}

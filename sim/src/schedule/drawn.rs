@@ -1,5 +1,5 @@
-//! A schedule out of any bytes, for a fuzzer: they say how the cluster is set up, and then, one after another, what is done next of
-//! what there is to be done.
+//! Interprets arbitrary bytes as a schedule, for fuzzing. The first bytes configure the cluster, and the
+//! following ones choose among the possible operations.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -20,27 +20,28 @@ use crate::{
     workload::{Op as Wish, Random, Service, custom::Cast},
 };
 
-/// What runs on the nodes.
+/// The workload on the nodes.
 const SERVICE: &str = "append-list";
 
 /// Slots for nodes that join.
 const MORE: usize = 2;
 
-/// Messages under way, and snapshots; the oldest is lost then.
+/// Maximum number of messages, and of snapshots, in flight. Beyond it the oldest are dropped.
 const MOST_UNDER_WAY: usize = 512;
 
-/// What clocks show in the beginning. They go alike.
+/// The initial reading of all clocks, which do not drift.
 const MORNING: u64 = 1 << 40;
 
-/// µs between two things that are done, if nobody waits for a timer.
+/// Time between two operations in µs, unless one waits for a timer.
 const STEP: u64 = 50;
 
 impl Schedule {
-    /// Does to a cluster what `bytes` choose, whatever they are, with every invariant checked after every step. What is left to choose
-    /// when they end isn't done.
+    /// Runs a cluster with operations chosen by arbitrary `bytes`, checking every invariant after every step.
+    /// The run ends when the bytes do. This is the entry point for fuzzing.
     ///
     /// # Errors
-    /// What was done, if something was violated: to be replayed, and made shorter.
+    /// On a violation, returns the schedule of the run, which can be replayed and shrunk.
+    #[doc(alias = "fuzz")]
     pub fn draw(bytes: &[u8]) -> Result<Counts, Box<Self>> {
         Self::draw_with(bytes, Cast::default())
     }
@@ -66,7 +67,7 @@ impl Schedule {
     }
 }
 
-/// What is left of the bytes.
+/// The remaining input bytes.
 struct Choices<'a>(&'a [u8]);
 
 impl Choices<'_> {
@@ -76,7 +77,7 @@ impl Choices<'_> {
         Some(*first)
     }
 
-    /// An index below `n`, which is not 0; 0 when the bytes have ended.
+    /// Returns an index below the nonzero `n`, or 0 once the input is exhausted.
     fn below(&mut self, n: usize) -> usize {
         usize::from(self.byte().unwrap_or_default()) % n
     }
@@ -109,9 +110,9 @@ struct Drawn<'a> {
     service: Service,
     lab: Lab,
     now: u64,
-    /// Messages that were sent and have neither arrived nor been lost.
+    /// Messages in flight.
     under_way: Vec<Parcel>,
-    /// The same for snapshots: from, to, and which.
+    /// Snapshots in flight: sender, receiver and sequence number.
     ships: Vec<(usize, usize, u32)>,
 }
 
@@ -130,7 +131,7 @@ impl Drawn<'_> {
         Ok(())
     }
 
-    /// Most are what a cluster does when nothing goes wrong.
+    /// Performs one operation. Most choices are normal operation rather than faults.
     fn next(&mut self, choice: u8) -> Verdict {
         match choice % 32 {
             0..=12 => self.deliver(),
@@ -149,9 +150,9 @@ impl Drawn<'_> {
         }
     }
 
-    // ---- what nodes do ----
+    // ---- node activity ----
 
-    /// Mostly one of the oldest messages arrives; it may come again.
+    /// Delivers a message, usually an old one, and sometimes keeps it as a duplicate.
     fn deliver(&mut self) -> Verdict {
         let choice = self.choices.below(256);
         let Some(last) = self.under_way.len().checked_sub(1) else { return Ok(()) };
@@ -167,13 +168,13 @@ impl Drawn<'_> {
         Ok(())
     }
 
-    /// Whoever doesn't run is started again.
+    /// Restarts the first node that is down.
     fn revive(&mut self) -> Verdict {
         let down = self.lab.nodes.iter().position(|node| node.process.is_none());
         down.map_or(Ok(()), |slot| self.start(slot))
     }
 
-    /// Something goes wrong; mostly a message is lost.
+    /// Injects a fault, usually a lost message.
     fn strike(&mut self) -> Verdict {
         let (choice, slot, kept, now) =
             (self.choices.below(64), self.slot(), self.choices.below(4), self.shown());
@@ -193,7 +194,7 @@ impl Drawn<'_> {
         self.input(|choices| What::Persist { count: 1 + choices.below(8) })
     }
 
-    /// Time passes until somebody's timer fires.
+    /// Advances time until a node's timer fires.
     fn tick(&mut self) -> Verdict {
         let slot = self.slot();
         let raft = self.lab.nodes.get(slot).and_then(|node| node.raft());
@@ -202,7 +203,7 @@ impl Drawn<'_> {
         self.act(slot, What::Tick)
     }
 
-    // ---- what is asked of them ----
+    // ---- requests ----
 
     fn propose(&mut self) -> Verdict {
         let commands = (0..=self.choices.below(3)).filter_map(|_| match self.wish() {
@@ -241,7 +242,7 @@ impl Drawn<'_> {
             ChangeOp::AddLearner(new),
             ChangeOp::Join(new),
         ];
-        // As long as there are machines to be bought.
+        // Add nodes only while free slots remain.
         let some = if known < self.lab.setup.slots { op.len() } else { 3 };
         let op = self.choices.below(some + 1).checked_sub(1).and_then(|at| op.get(at)).copied();
         let transition =
@@ -251,7 +252,7 @@ impl Drawn<'_> {
         let slot = self.leader();
         let before = self.lab.nodes.get(slot).and_then(|node| Some(node.raft()?.membership().clone()));
         self.act(slot, What::Change { change })?;
-        // Whoever joins begins with what the cluster was when it was asked for.
+        // A joining node starts with the membership from before the change.
         if op.map(ChangeOp::node) == Some(new)
             && let Some(membership) = before
         {
@@ -280,7 +281,7 @@ impl Drawn<'_> {
 
     // ---- snapshots ----
 
-    /// One begins, or the one that was begun is durable and the log is cut.
+    /// Starts a snapshot, or makes the pending one durable and compacts the log.
     fn snapshot(&mut self) -> Verdict {
         let slot = self.slot();
         let process = self.lab.nodes.get(slot).and_then(|node| node.process.as_ref());
@@ -295,7 +296,7 @@ impl Drawn<'_> {
         self.act(slot, What::Compact { snapshot: None, keep })
     }
 
-    /// One that is under way has come, or its way was cut; its sender hears of that, or not.
+    /// Completes or fails a snapshot transfer, and usually notifies the sender.
     fn ship(&mut self) -> Verdict {
         let (at, fate) = (self.choices.below(8), self.choices.below(4));
         if at >= self.ships.len() {
@@ -313,14 +314,14 @@ impl Drawn<'_> {
         self.act(from, What::Shipped { to, ago, arrived })
     }
 
-    // ---- how it is done ----
+    // ---- helpers ----
 
-    /// Some node, running or not.
+    /// Picks any node, running or not.
     fn slot(&mut self) -> usize {
         self.choices.below(self.lab.nodes.len().max(1))
     }
 
-    /// Mostly whoever leads.
+    /// Picks a node, usually the leader.
     fn leader(&mut self) -> usize {
         let leads = |raft: &Raft| raft.role() == RoleKind::Leader;
         let leader = self.lab.nodes.iter().position(|node| node.raft().is_some_and(leads));
@@ -336,7 +337,7 @@ impl Drawn<'_> {
         self.perform(Op::Start { slot, now: self.shown() })
     }
 
-    /// Some node takes something up.
+    /// Gives an input to any node.
     fn input(&mut self, what: impl FnOnce(&mut Choices<'_>) -> What) -> Verdict {
         let slot = self.slot();
         let what = what(&mut self.choices);
@@ -354,7 +355,7 @@ impl Drawn<'_> {
         Ok(())
     }
 
-    /// What was sent is under way.
+    /// Collects the messages and snapshots that the last operation sent.
     fn gather(&mut self, from: Option<usize>) {
         let Outcome { sends, ships, .. } = &mut self.lab.outcome;
         self.under_way.append(sends);

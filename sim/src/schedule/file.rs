@@ -1,4 +1,5 @@
-//! Schedules as files: a header, then a line for each thing that is done, each a JSON value. Lines may be taken out by hand.
+//! The schedule file format: JSON Lines with a header, then one operation per line. Lines may be deleted by
+//! hand.
 
 use std::io::{self, BufRead, Write};
 
@@ -25,7 +26,7 @@ pub(super) struct Header {
     pub(super) operations: usize,
 }
 
-/// Looked at first, so that an unknown version is told from damage.
+/// Parsed before the header, to distinguish an unknown version from corruption.
 #[derive(Deserialize)]
 struct Version {
     format: String,
@@ -51,41 +52,41 @@ impl Broke {
     }
 }
 
-/// Why a file is no schedule.
+/// An error from reading a schedule file.
 #[derive(Debug, thiserror::Error)]
 pub enum ScheduleError {
-    /// It can't be read or written.
-    #[error("the schedule can't be read: {0}")]
+    /// An I/O error.
+    #[error("cannot read the schedule: {0}")]
     Io(#[from] io::Error),
-    /// Something else altogether.
-    #[error("this is no schedule of quorate-sim: its first line is no header of one")]
+    /// The file is not a schedule.
+    #[error("not a quorate-sim schedule: the first line is not a schedule header")]
     NoSchedule,
-    /// Of another version.
+    /// The file has an unsupported format version.
     #[error(
-        "a schedule of format version {found}; this quorate-sim knows {VERSION}: run it with the release that wrote it"
+        "unsupported schedule format version {found} (expected {VERSION}): use the release that wrote it"
     )]
     Version {
-        /// What it says.
+        /// The version in the file.
         found: u32,
     },
-    /// A line that can't be understood.
-    #[error("line {line} of the schedule can't be understood: {why}")]
+    /// A line cannot be parsed.
+    #[error("cannot parse line {line} of the schedule: {why}")]
     Line {
-        /// Which, from 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// Why not.
+        /// The parse error.
         why: serde_json::Error,
     },
-    /// A header that contradicts itself.
-    #[error("the header can't be: {0}")]
+    /// The header is inconsistent.
+    #[error("invalid schedule header: {0}")]
     Setup(String),
 }
 
 impl Schedule {
-    /// Writes it down.
+    /// Writes the schedule as JSON Lines.
     ///
     /// # Errors
-    /// If that fails.
+    /// Fails if writing to `to` fails.
     pub fn write(&self, mut to: impl Write) -> io::Result<()> {
         serde_json::to_writer(&mut to, &self.header())?;
         to.write_all(b"\n")?;
@@ -96,10 +97,10 @@ impl Schedule {
         to.flush()
     }
 
-    /// Reads one. Empty lines, and lines that begin with `#`, are for people.
+    /// Reads a schedule, ignoring empty lines and lines that start with `#`.
     ///
     /// # Errors
-    /// If it is none, of another version, or damaged; with the line.
+    /// Fails if the input cannot be read, is not a schedule, has another format version, or is malformed.
     pub fn read(from: impl BufRead) -> Result<Self, ScheduleError> {
         let mut lines = from.lines().enumerate();
         let mut next = || -> Result<Option<(usize, String)>, ScheduleError> {
@@ -126,8 +127,9 @@ impl Schedule {
             let op: Timed = serde_json::from_str(&text).map_err(|why| ScheduleError::Line { line, why })?;
             ops.push(op);
         }
-        let digest = u64::from_str_radix(&header.digest, 16)
-            .map_err(|_| ScheduleError::Setup(format!("digest {:?} is no number", header.digest)))?;
+        let digest = u64::from_str_radix(&header.digest, 16).map_err(|_| {
+            ScheduleError::Setup(format!("digest {:?} is not a hexadecimal number", header.digest))
+        })?;
         let violation = header.violation.map(|broke| broke.violation(header.options.seed));
         Ok(Self {
             options: header.options,

@@ -1,8 +1,8 @@
-//! A run that failed, written down: how the cluster was set up, and all that was done to it, one line each. What is in such a file
-//! depends on no dice: it replays as long as the cluster itself understands it.
+//! Schedules: a failing run saved as its setup and list of operations. A schedule does not depend on the
+//! random number generator, so it replays as long as the cluster understands its operations.
 //!
-//! Where nothing that was done is wrong in itself (nobody was elected in time, say), the file holds what the run was drawn from
-//! instead, and replaying it is running that again.
+//! If no single operation shows the violation, as with most liveness failures, the schedule holds only the
+//! run's options, and replaying it reruns the seed.
 
 mod drawn;
 mod file;
@@ -24,17 +24,17 @@ use crate::{
     workload::custom::Cast,
 };
 
-/// A run to be done again.
+/// A saved run that can be replayed and shrunk.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     pub(crate) options: Options,
     setup: Setup,
-    /// What it broke when it was written down.
+    /// The violation at the time of recording.
     violation: Option<Violation>,
-    /// A hash of every input and every action, up to there.
+    /// The digest of the run up to the violation.
     digest: u64,
     ops: Vec<Timed>,
-    /// What the user has brought.
+    /// The user's state machine and checker.
     cast: Cast,
 }
 
@@ -45,18 +45,18 @@ impl PartialEq for Schedule {
     }
 }
 
-/// What came of a schedule.
+/// The result of replaying a schedule.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Replayed {
-    /// What it breaks now.
+    /// The violation found by the replay, if any.
     pub violation: Option<Violation>,
-    /// Is it what was broken when it was written down?
+    /// Whether the replay reproduced the recorded violation.
     pub same: bool,
-    /// Was every input and every action the same, to the bit?
+    /// Whether every input and action was identical to the recorded run.
     pub to_the_bit: bool,
 }
 
-/// One run of a list: what it broke after how many of them, and the digest.
+/// The result of performing a list of operations.
 struct Ended {
     broken: Option<Broken>,
     at: u64,
@@ -65,7 +65,7 @@ struct Ended {
 }
 
 impl Schedule {
-    /// Runs a seed, and writes down what was done if it breaks something.
+    /// Runs a seed, and returns its schedule if it violates an invariant.
     #[must_use]
     pub fn record(options: &Options) -> Option<Self> {
         Self::record_with(options, &Cast::default())
@@ -99,38 +99,38 @@ impl Schedule {
             schedule.ops.truncate(ended.performed);
             schedule.digest = ended.digest;
         } else {
-            // No single thing that was done shows it: the run itself must be done again.
+            // The operations alone do not reproduce the violation, so a replay must rerun the seed.
             schedule.ops.clear();
             schedule.digest = digest_of(options, cast);
         }
         Some(schedule)
     }
 
-    /// What it broke when it was written down.
+    /// Returns the violation at the time of recording.
     #[must_use]
     pub const fn violation(&self) -> Option<&Violation> {
         self.violation.as_ref()
     }
 
-    /// How many things are done; 0 if it is the whole run that is done again.
+    /// Returns the number of operations, or 0 if a replay reruns the seed instead.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.ops.len()
     }
 
-    /// Is it the whole run that is done again?
+    /// Returns whether the schedule has no operations, so that a replay reruns the seed.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
 
-    /// How many nodes there are at the beginning.
+    /// Returns the initial number of nodes.
     #[must_use]
     pub const fn nodes(&self) -> usize {
         self.setup.nodes
     }
 
-    /// Does it again.
+    /// Replays the schedule.
     #[must_use]
     pub fn replay(&self, trace: Trace) -> Replayed {
         self.replay_watched(trace, Vec::new())
@@ -140,7 +140,9 @@ impl Schedule {
         let before = self.violation.as_ref();
         if self.ops.is_empty() {
             let violation = crate::run_watched(&self.options, &self.cast, trace, watchers).0.err();
-            let same = violation.as_ref() == before;
+            // The description is not compared, because another release may word it differently.
+            let identity = |violation: &Violation| (violation.invariant, violation.seed, violation.at);
+            let same = violation.as_ref().map(identity) == before.map(identity);
             return Replayed {
                 violation,
                 same,
@@ -160,7 +162,7 @@ impl Schedule {
         perform(&self.setup, &self.cast, &self.ops, trace, watchers)
     }
 
-    /// Who knows the machine that this was about.
+    /// Attaches the user's state machine and checker, which a file cannot hold.
     #[must_use]
     pub(crate) fn with_cast(self, cast: &Cast) -> Self {
         Self { cast: cast.clone(), ..self }
@@ -186,7 +188,7 @@ impl Schedule {
 fn perform(setup: &Setup, cast: &Cast, ops: &[Timed], trace: Trace, watchers: Vec<Box<dyn Watch>>) -> Ended {
     let mut ended = Ended { broken: None, at: 0, performed: 0, digest: 0 };
     let Some(service) = cast.service(&setup.service) else {
-        ended.broken = Some(Broken("unknown", format!("nobody knows the workload {:?} here", setup.service)));
+        ended.broken = Some(Broken("unknown", format!("unknown workload {:?}", setup.service)));
         return ended;
     };
     let mut lab = Lab::new(setup.clone(), service, trace, watchers);
@@ -206,7 +208,7 @@ fn perform(setup: &Setup, cast: &Cast, ops: &[Timed], trace: Trace, watchers: Ve
     ended
 }
 
-/// The digest of a whole run, up to where it breaks something.
+/// Returns the digest of a seed's run, up to its violation if it has one.
 fn digest_of(options: &Options, cast: &Cast) -> u64 {
     let run = catch_unwind(AssertUnwindSafe(|| {
         let mut world = World::new(options, cast, Trace::Off, Vec::new());

@@ -1,5 +1,5 @@
-//! Making a schedule shorter, while it breaks the same: fewer kinds of faults, fewer nodes, fewer steps (delta debugging: Zeller and
-//! Hildebrandt, "Simplifying and isolating failure-inducing input").
+//! Shrinks a schedule to fewer kinds of faults, nodes and operations while it violates the same invariant
+//! (delta debugging: Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input").
 
 use quorate_core::{Config, Membership, NodeId};
 
@@ -15,20 +15,20 @@ use crate::{
     workload::custom::Cast,
 };
 
-/// How far it has come.
+/// The progress of [`Schedule::shrink`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Shrinking {
-    /// Runs so far.
+    /// The number of attempts so far.
     pub runs: u64,
-    /// How many runs there may be.
+    /// The maximum number of attempts.
     pub most: u64,
-    /// How many things are still done.
+    /// The number of operations in the current candidate.
     pub left: usize,
-    /// How many nodes there still are.
+    /// The number of nodes in the current candidate.
     pub nodes: usize,
 }
 
-/// What is tried, and how often.
+/// The state and budget of one shrink.
 struct Shrinker<'a> {
     invariant: &'static str,
     cast: &'a Cast,
@@ -38,7 +38,9 @@ struct Shrinker<'a> {
 }
 
 impl Schedule {
-    /// The shortest that was found within `most` runs that breaks the same. `progress` is told of each.
+    /// Returns the shortest schedule found in `most` attempts that violates the same invariant. Calls
+    /// `progress` for each attempt.
+    #[doc(alias = "minimize")]
     #[must_use]
     pub fn shrink(&self, most: u64, progress: &mut dyn FnMut(Shrinking)) -> Self {
         let Some(violation) = &self.violation else { return self.clone() };
@@ -47,7 +49,7 @@ impl Schedule {
         if self.ops.is_empty() {
             return shrinker.simplify_run(self);
         }
-        // A simpler run to begin with, if there is one: that of another draw, perhaps.
+        // Start from a simpler failing run if there is one, possibly of another seed.
         let simpler = shrinker.simplify_run(self);
         let start = if simpler.ops.is_empty() { self.clone() } else { simpler };
         let Self { mut setup, mut ops, options, .. } = start;
@@ -77,7 +79,7 @@ impl Shrinker<'_> {
         self.runs >= self.most
     }
 
-    /// Does it break the same? Then what comes after that is left out as well.
+    /// Returns the number of operations up to the violation, if the candidate violates the same invariant.
     fn fails(&mut self, setup: &Setup, ops: &[Timed]) -> Option<usize> {
         if self.is_spent() {
             return None;
@@ -88,7 +90,7 @@ impl Shrinker<'_> {
         (broken?.0 == self.invariant).then_some(performed)
     }
 
-    /// Tries a list in the place of another.
+    /// Replaces `ops` with `candidate` if the candidate still fails.
     fn take(&mut self, setup: &Setup, ops: &mut Vec<Timed>, mut candidate: Vec<Timed>) -> bool {
         match self.fails(setup, &candidate) {
             Some(performed) => {
@@ -100,9 +102,9 @@ impl Shrinker<'_> {
         }
     }
 
-    // ---- the run as it was drawn ----
+    // ---- simplifying the options ----
 
-    /// Nodes are left out, and kinds of faults, one after another, as long as the run or one of the next few still breaks the same.
+    /// Removes nodes, then kinds of faults, as long as this seed or one of the next three still fails.
     fn simplify_run(&mut self, schedule: &Schedule) -> Schedule {
         let mut best = schedule.options.clone();
         for nodes in 1..schedule.setup.nodes {
@@ -140,7 +142,7 @@ impl Shrinker<'_> {
             (self.progress)(Shrinking { runs: self.runs, most: self.most, left, nodes });
             let mut options = Options { seed, ..options.clone() };
             if seed != schedule.options.seed {
-                // It would draw how many there are, and perhaps more.
+                // Another seed could draw a larger cluster.
                 options.nodes = Some(nodes);
             }
             if run_with(&options, self.cast)
@@ -153,9 +155,9 @@ impl Shrinker<'_> {
         None
     }
 
-    // ---- what was done ----
+    // ---- simplifying the operations ----
 
-    /// All that one node does; and the last node altogether, if nobody misses it.
+    /// Tries to remove all operations of each node, then to remove the last node from the cluster.
     fn leave_nodes_out(&mut self, setup: &mut Setup, ops: &mut Vec<Timed>) {
         for slot in (0..setup.slots).rev() {
             if !ops.iter().any(|Timed(_, op)| op.slot() == Some(slot)) {
@@ -172,11 +174,11 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Halves, quarters and so on, down to single steps: whatever is not needed goes.
+    /// Tries to remove halves, quarters and so on, down to single operations.
     fn leave_steps_out(&mut self, setup: &Setup, ops: &mut Vec<Timed>) {
         let mut size = (ops.len() / 2).max(1);
         loop {
-            // From the end: what came last needs what came first more often than the reverse.
+            // Work backwards, because later operations depend on earlier ones.
             let mut end = ops.len();
             while end > 0 && !self.is_spent() {
                 let start = end.saturating_sub(size);
@@ -195,7 +197,7 @@ impl Shrinker<'_> {
         }
     }
 
-    /// A configuration that is easier to read.
+    /// Tries to reset configuration options to simpler values.
     fn simplify_setup(&mut self, setup: &mut Setup, ops: &mut Vec<Timed>) {
         let plain = Config::new(NodeId(1));
         let used = 1 + ops.iter().filter_map(|Timed(_, op)| op.slot()).max().unwrap_or(0);
@@ -232,7 +234,7 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Commands without anything that means nothing, and one at a time.
+    /// Tries to remove the padding from proposals and to reduce them to one command.
     fn simplify_commands(&mut self, setup: &Setup, ops: &mut Vec<Timed>) {
         for at in 0..ops.len() {
             let Some(Timed(_, Op::Input { what: What::Propose { commands, pad, .. }, .. })) = ops.get(at)
@@ -258,7 +260,7 @@ impl Shrinker<'_> {
     }
 }
 
-/// The cluster without its last node, if something is left that can decide.
+/// Removes the last node, unless that leaves no voter or the membership is joint.
 fn without_last(setup: &Setup, ops: &[Timed]) -> Option<(Setup, Vec<Timed>)> {
     let slot = setup.nodes - 1;
     let last = NodeId(slot as u64 + 1);

@@ -1,4 +1,4 @@
-//! What the command line makes of it.
+//! The implementation of `quorate-sim run --spec` and `--export-steps`.
 
 use std::{
     collections::BTreeMap,
@@ -18,22 +18,22 @@ use indicatif::{ProgressBar, ProgressStyle};
 use super::{Held, export_steps, run_against_spec};
 use crate::{Options, Violation};
 
-/// What many runs came to.
+/// The combined result of checking many runs against the specification.
 #[derive(Clone, Debug, Default, serde::Serialize)]
 pub struct Totals {
-    /// Runs that ended, well or not.
+    /// Number of finished runs, including failed ones.
     pub runs: u64,
-    /// µs of virtual time.
+    /// Total virtual time checked, in µs.
     pub simulated_us: u64,
-    /// Steps of the specification.
+    /// Number of specification steps checked.
     pub steps: u64,
-    /// How often each of its actions was taken.
+    /// How often each action of the specification was taken.
     pub actions: BTreeMap<&'static str, u64>,
-    /// Of the lowest seed that was refused, as far as was seen.
+    /// The violation of the lowest failing seed among those that ran.
     pub violation: Option<Violation>,
 }
 
-/// Holds every seed of a range against the specification, in `jobs` threads, until all are done or a step is refused.
+/// Checks each seed in `seeds` against the specification on `jobs` threads, until a step is rejected.
 pub fn hold_seeds(
     seeds: Range<u64>,
     template: &Options,
@@ -78,10 +78,10 @@ pub fn hold_seeds(
     totals
 }
 
-/// `run --spec`: prints a line, or JSON. What was refused, if anything was.
+/// Runs `quorate-sim run --spec`: prints a summary as text or JSON, and returns the violation, if any.
 ///
 /// # Errors
-/// If that can't be written.
+/// Fails if the summary cannot be written.
 pub fn run(
     seeds: Range<u64>,
     template: &Options,
@@ -101,14 +101,18 @@ pub fn run(
     }
     let Totals { runs, simulated_us, steps, actions, violation } = totals;
     let told = format!(
-        "{runs} seeds, {:.0} simulated s, {steps} steps held against the specification in {seconds:.1} s ({:.0} steps/s)",
+        "{runs} seeds, {:.0} simulated s, {steps} steps checked against the specification in {seconds:.1} s ({:.0} steps/s)",
         simulated_us as f64 / 1e6,
         steps as f64 / seconds,
     );
     match &violation {
         None => writeln!(out, "ok: {told}")?,
         Some(violation) => {
-            writeln!(out, "VIOLATION: {violation} (see it: run --seed {} --trace); {told}", violation.seed)?;
+            writeln!(
+                out,
+                "VIOLATION: {violation} (to reproduce: run --seed {} --trace); {told}",
+                violation.seed
+            )?;
         }
     }
     if counts {
@@ -119,7 +123,7 @@ pub fn run(
     Ok(violation)
 }
 
-/// `run --export-steps FILE`. Says what the run has violated, if it got so far.
+/// Runs `quorate-sim run --export-steps FILE`, and returns any violation within the exported steps.
 ///
 /// # Errors
 /// If the file can't be written.
@@ -143,7 +147,7 @@ fn bar(seeds: u64) -> ProgressBar {
 #[expect(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "how long runs take: not part of any run"
+    reason = "measures elapsed time outside the simulation"
 )]
 fn clock() -> std::time::Instant {
     std::time::Instant::now()

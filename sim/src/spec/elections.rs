@@ -1,4 +1,4 @@
-//! Terms, votes and roles: the part of a step that is about who leads.
+//! Translates changes of term, vote and role into steps of the specification.
 
 use quorate_core::{Body, Message, RoleKind};
 
@@ -9,7 +9,7 @@ use super::{
 use crate::check::violation::Verdict;
 
 impl Translator {
-    /// A later term, a candidacy.
+    /// Translates a term update or a new candidacy.
     pub(super) fn terms(
         &mut self,
         slot: usize,
@@ -72,7 +72,7 @@ impl Translator {
         self.take(slot, &event, ["role", "votes"])
     }
 
-    /// Votes, and what part it plays. A leader steps down later: it may have things to say.
+    /// Translates votes and role changes. A leader's step-down comes later, after its messages.
     pub(super) fn roles(
         &mut self,
         slot: usize,
@@ -134,7 +134,7 @@ impl Translator {
     }
 }
 
-/// Which question is asked, if one is.
+/// Returns the request id of the pre-vote in `sends`, if there is one.
 fn question(sends: &[(u64, &Message)]) -> Option<(u64, u64)> {
     sends.iter().find_map(|(_, message)| match &message.body {
         Body::PreVote { id, .. } => Some((id.incarnation.0, id.number)),

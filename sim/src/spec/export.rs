@@ -1,5 +1,5 @@
-//! Steps as lines of JSON, for whoever wants to hold them against a specification that we did not write. The format is described
-//! in `spec/README.md`.
+//! Exports steps as JSON Lines, for checking against other specifications. `spec/README.md` describes the
+//! format.
 
 use std::{collections::BTreeMap, sync::mpsc::SyncSender};
 
@@ -19,10 +19,11 @@ use crate::{
     report::observer::{Seen, Step, Stimulus, Watch},
 };
 
-/// The format's version: it grows when a line means something else than before.
+/// The version of the export format. It increases when the meaning of a line changes.
 pub const VERSION: u64 = 1;
 
-/// How often each message is taken up, as a first run of the seed has shown: a message that comes twice is two messages from then on.
+/// How often each message is delivered, counted in a first run so that the export can emit `Duplicate` ahead
+/// of time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Receptions(pub(super) BTreeMap<u64, u64>);
 
@@ -39,11 +40,11 @@ impl Watch for Receptions {
 #[derive(Debug)]
 pub(super) struct Exporter {
     lines: SyncSender<String>,
-    /// Of each message, how often it will still be taken up.
+    /// The remaining deliveries of each message.
     receptions: Receptions,
     /// Messages in flight, and how many of each.
     flying: BTreeMap<u64, (u64, Value)>,
-    /// The message that the present step takes up.
+    /// The message that the current step receives.
     heard: Option<u64>,
     written: u64,
     most: u64,
@@ -54,7 +55,7 @@ impl Exporter {
         Self { lines, receptions, flying: BTreeMap::new(), heard: None, written: 0, most }
     }
 
-    /// Something has happened; a step is told when its parts are known.
+    /// Exports network events. A node's steps are exported after translation.
     pub(super) fn see(&mut self, at: u64, seen: &Seen<'_>, nodes: &[Node]) -> Verdict {
         if let Seen::Stepped(step) = seen {
             self.heard = match step.stimulus {
@@ -94,7 +95,7 @@ impl Exporter {
         }
     }
 
-    /// One step of our specification. Messages are told of when they leave.
+    /// Exports one step of the specification. Sends are exported when the message leaves.
     pub(super) fn step(&mut self, at: u64, event: &Event, nodes: &[Node]) -> Verdict {
         if event.action.starts_with("Send") {
             return Ok(());
@@ -116,7 +117,7 @@ impl Exporter {
         self.line(at, (event.action, raft), event.node, message, nodes)
     }
 
-    /// A message was taken up, with whatever that has led to: it is in flight no more.
+    /// Removes a fully handled message from those in flight.
     pub(super) fn received(&mut self, at: u64, step: &Step<'_>, nodes: &[Node]) -> Verdict {
         let Stimulus::Receive { id, message, .. } = step.stimulus else { return Ok(()) };
         if let Some((count, _)) = self.flying.get_mut(id) {
@@ -161,7 +162,7 @@ impl Exporter {
         };
         let text = serde_json::to_string(&line).map_err(|error| Broken("spec", error.to_string()))?;
         self.written += 1;
-        // Whoever reads may have had enough.
+        // Stop at the limit, or if the reader has gone.
         if self.lines.send(text).is_err() || self.written >= self.most {
             return Err(Broken(ENOUGH, String::new()));
         }
@@ -201,7 +202,7 @@ struct InFlight<'a> {
     value: &'a Value,
 }
 
-/// A node, in the words of raft.tla.
+/// A node, with the variable names of raft.tla.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Shown<'a> {
@@ -254,7 +255,7 @@ fn entries_json(log: &Log) -> Vec<(u64, String)> {
     log.terms.iter().zip(&log.hashes).map(|(term, hash)| (*term, short(*hash))).collect()
 }
 
-/// Enough to tell values apart.
+/// Shortens a hash to 32 bits, enough to tell values apart.
 fn short(hash: u64) -> String {
     format!("{:08x}", hash >> 32)
 }
@@ -264,7 +265,7 @@ fn members_json(membership: &Membership) -> Value {
     json!({ "new": ids(membership.voters()), "old": ids(membership.outgoing()), "learners": ids(membership.learners()) })
 }
 
-/// A message, in the words of raft.tla where it has some.
+/// Encodes a message, with the field names of raft.tla where they exist.
 fn message_json(id: u64, from: u64, to: u64, message: &Message) -> Value {
     let mut value = match &message.body {
         Body::Vote { last, .. } => json!({

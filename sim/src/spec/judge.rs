@@ -1,8 +1,8 @@
-//! Holds one step at a time against the specification.
+//! Checks one step at a time against the specification.
 //!
-//! Every action reads and changes one node's part of each variable, and of `msgs` one message. So it is shown no more than that:
-//! functions whose domain is that one node, and that message if it was sent. What it is not shown it could neither use nor change, and
-//! nor does the step. [`Judge::whole`] shows everything, and asks `Next`.
+//! Each action reads and changes one node's part of each variable, and one message in `msgs`. The evaluator
+//! therefore sees only that node, and that message if it was sent. This is sound because neither the action
+//! nor the step touches anything else. [`Judge::whole`] passes the full state and evaluates `Next` instead.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,11 +18,11 @@ use crate::check::violation::{Broken, Verdict};
 const STEPS: &str = include_str!("../../spec/steps.tla");
 const QUORATE: &str = include_str!("../../spec/quorate.tla");
 
-/// Read once.
+/// The parsed specification.
 static SPEC: LazyLock<Result<Spec, String>> =
     LazyLock::new(|| Spec::parse(&in_one_module()).map_err(|error| error.to_string()));
 
-/// The two modules as one: tla-eval 0.2 looks for the names in an argument in the module of the operator that it is given to.
+/// Merges the two modules, because tla-eval 0.2 resolves the names in an argument in the callee's module.
 fn in_one_module() -> String {
     let end = |line: &&str| line.starts_with("====");
     let quorate = QUORATE.lines().take_while(|line| !end(line));
@@ -34,7 +34,7 @@ fn in_one_module() -> String {
 pub(super) const VARIABLES: [&str; 12] =
     ["term", "vote", "role", "log", "commit", "agreed", "votes", "round", "match", "disk", "queue", "msgs"];
 
-/// What a step is meant to be.
+/// The action that a step claims to be, with its parameters.
 #[derive(Clone, Debug)]
 pub(super) struct Event {
     pub(super) action: &'static str,
@@ -62,7 +62,7 @@ impl Event {
         self.action.starts_with("Send")
     }
 
-    /// What the variables of `steps.tla` say of it.
+    /// Returns the values of the event variables in `steps.tla`.
     fn values(&self) -> [Change; 6] {
         let nobody = || {
             let nothing =
@@ -84,7 +84,7 @@ impl Event {
 /// A change of one node's part of a variable.
 pub(super) type Change = (&'static str, Value);
 
-/// One node's part of all variables, as it is and as it is to be.
+/// One node's part of all variables, before and after a step.
 #[derive(Debug, Default)]
 struct View {
     from: State,
@@ -95,7 +95,7 @@ pub(super) struct Judge {
     evaluator: Evaluator<'static>,
     views: Vec<View>,
     sent: BTreeSet<Value>,
-    /// Shows everything, and asks all of `Next`.
+    /// Passes the full state, and evaluates all of `Next`.
     pub(super) whole: bool,
     /// How often each action was taken.
     pub(super) taken: BTreeMap<&'static str, u64>,
@@ -121,7 +121,7 @@ impl Judge {
         Ok(Self { evaluator, views, sent: BTreeSet::new(), whole: false, taken: BTreeMap::new() })
     }
 
-    /// A node as it is set up: the specification must allow it.
+    /// Checks a new node's state against `Init`.
     pub(super) fn begin(&mut self, node: u64, parts: Vec<Change>) -> Verdict {
         let view = &mut self.views[node as usize - 1];
         for (variable, part) in parts {
@@ -134,13 +134,13 @@ impl Judge {
         match self.evaluator.holds_at("Init", &view.from) {
             Ok(true) => Ok(()),
             Ok(false) => {
-                Err(Broken("spec", format!("node {node}: its state when it was set up is not `Init`")))
+                Err(Broken("spec", format!("node {node}: the initial state does not satisfy `Init`")))
             }
             Err(error) => Err(Broken("spec", format!("node {node}: `Init` can't be evaluated: {error}"))),
         }
     }
 
-    /// A node in the midst of things, and what was sent by then.
+    /// Sets a node's state and the sent messages directly.
     #[cfg(test)]
     pub(super) fn put(&mut self, node: u64, parts: Vec<Change>, sent: &[Value]) {
         let event = Event::new("Init", node).values();
@@ -153,7 +153,7 @@ impl Judge {
         self.sent.extend(sent.iter().cloned());
     }
 
-    /// A step is taken: it must be what it is meant to be.
+    /// Checks that the event's action allows the changes, and applies them.
     pub(super) fn take(&mut self, event: &Event, changes: Vec<Change>) -> Verdict {
         self.prepare(event, &changes);
         let allowed = self.ask(&self.name_of(event), event.node);
@@ -178,7 +178,7 @@ impl Judge {
         Ok(())
     }
 
-    /// Would it be allowed? Nothing changes.
+    /// Returns whether the event's action allows the changes, without applying them.
     pub(super) fn allows(&mut self, event: &Event, changes: &[Change]) -> bool {
         self.prepare(event, changes);
         let allowed = self.ask(&self.name_of(event), event.node);
@@ -260,7 +260,7 @@ impl Judge {
         (from, to)
     }
 
-    /// Which of the action's conjuncts does not hold.
+    /// Describes a rejected step, naming the conjunct that does not hold.
     fn refused(&self, event: &Event, changes: &[Change]) -> Broken {
         let view = &self.views[event.node as usize - 1];
         let mut told = format!("node {} can't {}", event.node, event.action);

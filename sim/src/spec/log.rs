@@ -1,4 +1,4 @@
-//! A log as the specification sees it, and as an export shows it: whole, though a node may have forgotten its beginning.
+//! A log for the specification and the export. It keeps the entries that the node has compacted.
 
 use quorate_core::{EntryKind, Membership, Run};
 use tla_eval::Value;
@@ -6,14 +6,14 @@ use tla_eval::Value;
 use super::value::{int, members_value, record};
 use crate::report::digest::Digest;
 
-/// The terms of all entries from the first on, and what tells their contents apart.
+/// The term and content hash of every entry from index 1.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Log {
-    /// Up to here it is a snapshot's, as far as the specification is told.
+    /// The specification sees the entries up to this index as compacted.
     pub(super) base: u64,
     pub(super) terms: Vec<u64>,
     pub(super) hashes: Vec<u64>,
-    /// The memberships that are known: since which index each.
+    /// The known memberships, each with its index.
     pub(super) members: Vec<(u64, Membership)>,
 }
 
@@ -31,12 +31,12 @@ impl Log {
         index.checked_sub(1).and_then(|at| self.terms.get(at as usize)).copied().unwrap_or(0)
     }
 
-    /// Is this entry, or a snapshot with it, here?
+    /// Returns whether the log contains this entry or has compacted it.
     pub(super) fn has(&self, index: u64, term: u64) -> bool {
         index < self.base || index <= self.last() && self.term_at(index) == term
     }
 
-    /// The membership in force.
+    /// Returns the membership in effect.
     pub(super) fn membership(&self) -> Option<&Membership> {
         self.members.last().map(|(_, membership)| membership)
     }
@@ -54,12 +54,12 @@ impl Log {
         self.members.extend(entry.membership.clone().map(|membership| (at, membership)));
     }
 
-    /// What is committed is not shown to the specification any more.
+    /// Hides the committed entries up to `base` from the specification.
     pub(super) const fn compact(&mut self, base: u64) {
         self.base = base;
     }
 
-    /// A snapshot takes its place. What is in it is known from another log.
+    /// Replaces the log with a snapshot, copying the entries that it covers from `other`.
     pub(super) fn install(&mut self, index: u64, term: u64, membership: Membership, other: Option<&Self>) {
         let at = index as usize;
         self.terms = other.map_or_else(Vec::new, |log| log.terms[..at].to_vec());

@@ -1,4 +1,5 @@
-//! Runs held against a TLA+ specification (`spec/quorate.tla`), step by step, and exported for other specifications.
+//! Checks runs step by step against the TLA+ specification `spec/quorate.tla`, and exports steps for other
+//! specifications.
 
 pub mod cli;
 mod elections;
@@ -32,23 +33,23 @@ use translate::{ENOUGH, Translator};
 
 pub use export::VERSION as EXPORT_VERSION;
 
-/// So many steps of a run are held against the specification, if nothing else is said.
+/// The default number of steps per run that are checked against the specification.
 pub const MOST_STEPS: u64 = 8_000;
 
-/// A run of which every step was allowed.
+/// The result of a run in which the specification allowed every checked step.
 #[derive(Clone, Debug, Default)]
 pub struct Held {
-    /// Its seed.
+    /// The seed of the run.
     pub seed: u64,
-    /// µs of virtual time.
+    /// Virtual time checked, in µs.
     pub simulated: u64,
-    /// Steps of the specification.
+    /// Number of specification steps checked.
     pub steps: u64,
-    /// How often each of its actions was taken.
+    /// How often each action of the specification was taken.
     pub actions: BTreeMap<&'static str, u64>,
 }
 
-/// A watcher whose findings are there when the run is over.
+/// Shares an observer, so that its results can be read after the run.
 #[derive(Debug)]
 struct Shared<W>(Arc<Mutex<W>>);
 
@@ -56,12 +57,12 @@ impl<W: Watch> Watch for Shared<W> {
     fn see(&mut self, at: u64, seen: &Seen<'_>) -> Verdict {
         match self.0.lock() {
             Ok(mut watcher) => watcher.see(at, seen),
-            Err(_) => Err(Broken("panic", "whoever looks on has panicked".to_owned())),
+            Err(_) => Err(Broken("panic", "an observer panicked".to_owned())),
         }
     }
 }
 
-/// Runs a seed under somebody's eyes.
+/// Runs a seed with one observer, and returns both results.
 fn watched<W: Watch + 'static>(options: &Options, watcher: W) -> (Result<Report, Violation>, Arc<Mutex<W>>) {
     let shared = Arc::new(Mutex::new(watcher));
     let (result, _) =
@@ -69,20 +70,24 @@ fn watched<W: Watch + 'static>(options: &Options, watcher: W) -> (Result<Report,
     (result, shared)
 }
 
-/// Runs a seed, and holds its first [`MOST_STEPS`] protocol steps against the specification. It alone judges: what else is wrong with
-/// the run is for [`run`](crate::run) to say.
+/// Runs a seed, and checks its first [`MOST_STEPS`] protocol steps against the specification.
+///
+/// Violations of other invariants end the run but are not reported. Use [`run`](crate::run) for those.
 ///
 /// # Errors
-/// The first step that it doesn't allow, as a violation of `spec`.
+/// Returns a `spec` violation for the first step that the specification does not allow.
 pub fn run_against_spec(options: &Options) -> Result<Held, Violation> {
     hold(options, MOST_STEPS, false)
 }
 
-/// The same, of as many steps as you like. `whole`: the specification's `Next` is asked, not just the action that a step is meant to
-/// be, and is shown all nodes and all messages. That is slow.
+/// Like [`run_against_spec`], but checks up to `most_steps` steps.
+///
+/// If `whole` is set, evaluates the full `Next` relation over all nodes and messages instead of the one
+/// action that each step claims to be. This is slow.
 ///
 /// # Errors
-/// The same.
+/// The same as for [`run_against_spec`].
+#[doc(alias = "check")]
 pub fn hold(options: &Options, most_steps: u64, whole: bool) -> Result<Held, Violation> {
     let violation = |Broken(invariant, what)| Violation { invariant, seed: options.seed, at: 0, what };
     let (plan, _) = Plan::draw(options, &Cast::default());
@@ -103,11 +108,12 @@ pub fn hold(options: &Options, most_steps: u64, whole: bool) -> Result<Held, Vio
     }
 }
 
-/// Runs a seed, and writes its first `most` protocol steps as lines of JSON, after one that says what they are (`spec/README.md`).
-/// The run ends there: without a report then, as without a violation.
+/// Runs a seed, and writes a header and its first `most` protocol steps as JSON Lines (see `spec/README.md`).
+///
+/// If the run is cut off at `most` steps, the inner result is `Ok(None)`.
 ///
 /// # Errors
-/// If `out` takes no more.
+/// Fails if writing to `out` fails.
 pub fn export_steps(
     options: &Options,
     most: u64,
@@ -124,7 +130,7 @@ pub fn export_steps(
     let result = thread::scope(|scope| {
         let run = scope.spawn(|| watched(options, translator).0);
         let failed = written.iter().try_for_each(|line| writeln!(out, "{line}")).err();
-        // Whoever still runs finds nobody who reads.
+        // Dropping the receiver stops a run that is still going.
         drop(written);
         let result = run.join().unwrap_or_else(|_| {
             Err(Violation { invariant: "panic", seed: options.seed, at: 0, what: "in the export".to_owned() })

@@ -1,4 +1,4 @@
-//! One node, as far as the specification knows it: followed by what it was seen to do.
+//! One node's specification variables, updated from its observed behaviour.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -11,7 +11,7 @@ use super::{
     value::{int, pair, record, role_value},
 };
 
-/// What a disk holds, or will.
+/// The contents of a disk, now or after a pending write.
 #[derive(Clone, Debug)]
 pub(super) struct Image {
     pub(super) term: u64,
@@ -20,7 +20,7 @@ pub(super) struct Image {
 }
 
 impl Image {
-    /// After one more write. What a snapshot has in it is known from `whole`.
+    /// Returns the image after `write`. The entries of an installed snapshot are copied from `whole`.
     pub(super) fn after(&self, write: &Write, whole: &Log) -> Self {
         let mut image = self.clone();
         if let Some(HardState { term, vote }) = write.hard_state {
@@ -41,7 +41,7 @@ impl Image {
         for entry in write.entries.iter().flat_map(entries_of) {
             image.log.push(&entry);
         }
-        // How much of it a snapshot has is for the specification to know only.
+        // Follow the specification's compaction, which is independent of the node's.
         if whole.base > image.log.base && whole.base <= image.log.last() {
             image.log.compact(whole.base);
         }
@@ -70,7 +70,7 @@ pub(super) struct Node {
     /// For exports: by slot.
     pub(super) nexts: Vec<u64>,
     pub(super) disk: Image,
-    /// Writes under way.
+    /// Pending writes.
     pub(super) queue: VecDeque<Image>,
 }
 
@@ -94,24 +94,24 @@ impl Node {
         }
     }
 
-    /// The newest write's image.
+    /// Returns the image after the newest issued write.
     pub(super) fn issued(&self) -> &Image {
         self.queue.back().unwrap_or(&self.disk)
     }
 
-    /// Is the log durable up to there?
+    /// Returns whether the log is durable up to `index`.
     pub(super) fn is_durable(&self, index: u64) -> bool {
         let disk = &self.disk.log;
         index <= disk.last() && (index < disk.base || disk.term_at(index) == self.log.term_at(index))
     }
 
-    /// So many entries are shown to the specification.
+    /// Returns the number of entries that the specification sees.
     pub(super) fn shown(&self) -> u64 {
         let logs = self.queue.iter().map(|image| &image.log).chain([&self.log, &self.disk.log]);
         logs.map(|log| log.last().saturating_sub(log.base)).sum()
     }
 
-    /// Its part of a variable.
+    /// Returns this node's part of a variable.
     pub(super) fn part(&self, variable: &'static str) -> Change {
         let ints = |numbers: &[u64]| Value::Seq(numbers.iter().map(|number| int(*number)).collect());
         let value = match variable {

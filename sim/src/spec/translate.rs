@@ -1,8 +1,7 @@
-//! From what is seen of a run to steps of the specification.
+//! Translates the events of a run into steps of the specification.
 //!
-//! One step of a core is a few of these: a later term is taken on, an entry goes, three come, more is committed, messages leave. Which
-//! they are follows from the input and from what the node shows afterwards, and never from what the specification would do; in the end
-//! the steps must have led to just what the node shows.
+//! One step of a core becomes several, such as a term update, a truncation, three appends, a commit and some
+//! sends. They are derived from the input and the node's resulting state, and must end in exactly that state.
 
 use quorate_core::{Action, Body, HardState, Membership, Message, Raft, Rebase, RoleKind, Write};
 use tla_eval::Value;
@@ -19,13 +18,14 @@ use crate::{
     report::observer::{Seen, Step, Stimulus, Watch},
 };
 
-/// So many committed and durable entries of a log are kept, or twice as many, from the specification's eyes: it is slow with long logs.
+/// The specification sees this many committed, durable entries, up to twice as many. Long logs are slow to
+/// evaluate.
 const KEPT: u64 = 12;
 
-/// Says that enough was seen: no violation.
+/// A pseudo-invariant that ends the run at the step limit. It is not reported.
 pub(super) const ENOUGH: &str = "enough";
 
-/// Follows all nodes.
+/// The observer that tracks all nodes and emits specification steps.
 #[derive(Debug)]
 pub(super) struct Translator {
     pub(super) judge: Option<Judge>,
@@ -34,13 +34,13 @@ pub(super) struct Translator {
     slots: usize,
     pub(super) asks_first: bool,
     pub(super) steps: u64,
-    /// The same, but steps with long logs count more.
+    /// The step count, weighted by log length.
     cost: u64,
     pub(super) most_steps: u64,
     pub(super) at: u64,
 }
 
-/// A message that was received, and what the specification takes it for.
+/// A received message and its TLA+ value.
 pub(super) struct Heard<'a> {
     pub(super) from: u64,
     pub(super) message: &'a Message,
@@ -53,7 +53,7 @@ impl Heard<'_> {
     }
 }
 
-/// What a node shows after a step.
+/// A node's observable state after a step.
 pub(super) struct Shown {
     pub(super) term: u64,
     pub(super) vote: u64,
@@ -72,7 +72,7 @@ impl Watch for Translator {
             Seen::Started { slot, raft } => self.started(*slot, raft),
             Seen::Stepped(step) => self.stepped(step),
             Seen::Durable { slot, .. } => self.durable(*slot),
-            // Another node's may go instead of the one that was to be sent.
+            // A relayed snapshot may differ from the one that the core asked to send.
             Seen::Sent {
                 from,
                 to,
@@ -134,7 +134,7 @@ impl Translator {
         let Some(image) = node.queue.pop_front() else {
             return Err(Broken(
                 "spec",
-                format!("the disk of node {} does a write that was not issued", slot + 1),
+                format!("the disk of node {} completes a write that was not issued", slot + 1),
             ));
         };
         node.disk = image;
@@ -150,13 +150,13 @@ impl Translator {
         let heard = heard.as_ref();
         let sends: Vec<(u64, &Message)> = step.actions.iter().filter_map(as_send).collect();
         let writes: Vec<&Write> = step.actions.iter().filter_map(as_write).collect();
-        // What was waiting to be said in an earlier term is said before the new one.
+        // Messages held back from an earlier term are sent before the term changes.
         self.send(slot, &sends, |_, message| message.term.0 < shown.term)?;
         self.terms(slot, heard, &shown, &sends)?;
         self.roles(slot, heard, &shown, &sends)?;
         self.logs(slot, heard, raft, &shown, &writes)?;
         self.commits(slot, heard, &shown)?;
-        // A leader that leaves says so as one.
+        // A leader that steps down sends its last messages as leader.
         self.send(slot, &sends, |_, message| message.term.0 >= shown.term && is_leaders(&message.body))?;
         if shown.role == RoleKind::Follower && self.nodes[slot].role != RoleKind::Follower {
             self.step_down(slot)?;
@@ -187,7 +187,7 @@ impl Translator {
         }
     }
 
-    /// What the log loses and gains. A leader's log may gain a membership because more is committed, or the other way round.
+    /// Translates log changes. A leader may append a membership because of a commit, or the reverse.
     fn logs(
         &mut self,
         slot: usize,
@@ -240,7 +240,7 @@ impl Translator {
         self.take(slot, &event, ["log"])
     }
 
-    /// Before a leader's membership changes, it commits as much of what it shows in the end as it may.
+    /// Advances the commit index as far as the specification allows, before a leader appends a membership.
     fn advance(&mut self, slot: usize, shown: &Shown) -> Verdict {
         let node = &self.nodes[slot];
         let (id, before, last) = (node.id, node.commit, node.log.last());
@@ -256,7 +256,7 @@ impl Translator {
         Ok(())
     }
 
-    /// What a leader knows the others to have.
+    /// Translates changes of a leader's match indexes.
     fn matches(&mut self, slot: usize, heard: Option<&Heard<'_>>, raft: &Raft) -> Verdict {
         let node = &mut self.nodes[slot];
         let mut changed = false;
@@ -272,7 +272,7 @@ impl Translator {
             && node.role == RoleKind::Leader
             && term.0 == node.term
         {
-            // It has led up to this step: what it is told now may have been what it waited for.
+            // The node led until this step, and this acknowledgement may be what made it step down.
             let at = *from as usize - 1;
             changed = up_to.0 > node.matches[at];
             node.matches[at] = node.matches[at].max(up_to.0);
@@ -284,7 +284,7 @@ impl Translator {
         self.take(slot, &event, ["match"])
     }
 
-    /// What is committed, and what a follower knows its leader to have.
+    /// Translates changes of the commit index, and of the prefix known to match the leader's log.
     fn commits(&mut self, slot: usize, heard: Option<&Heard<'_>>, shown: &Shown) -> Verdict {
         let node = &mut self.nodes[slot];
         let news = shown.commit > node.commit;
@@ -297,7 +297,7 @@ impl Translator {
             return Ok(());
         }
         let Some(heard) = heard else {
-            hold!(!news, "spec", "node {} commits {} without having heard of it", slot + 1, shown.commit);
+            hold!(!news, "spec", "node {} commits {} without receiving a message", slot + 1, shown.commit);
             return Ok(());
         };
         let (id, current) = (node.id, heard.message.term.0 == node.term);
@@ -321,7 +321,7 @@ impl Translator {
             _ if heard.is_vote() => ("LearnCommit", 0),
             _ => ("FollowCommit", 0),
         };
-        // Nothing new: the same append again.
+        // A duplicate append changes nothing.
         if !news && end <= node.agreed {
             return Ok(());
         }
@@ -346,7 +346,7 @@ impl Translator {
         Ok(())
     }
 
-    /// The steps have led to what the node shows.
+    /// Checks that the translated steps end in the node's actual state.
     fn compare(&self, slot: usize, raft: &Raft, shown: &Shown, wrote: bool) -> Verdict {
         let node = &self.nodes[slot];
         let (id, last) = (node.id, raft.last());
@@ -360,11 +360,16 @@ impl Translator {
             node.term,
             node.vote
         );
-        hold!(node.commit == commit, "spec", "node {id} has committed {commit}, its steps {}", node.commit);
+        hold!(
+            node.commit == commit,
+            "spec",
+            "node {id} has committed {commit}, but its translated steps reach {}",
+            node.commit
+        );
         hold!(
             node.log.last() == last.index.0 && (node.log.term_at(last.index.0) == last.term.0),
             "spec",
-            "the log of node {id} ends at {last}, by its steps at {} of term {}",
+            "the log of node {id} ends at {last}, but its translated steps end at {} in term {}",
             node.log.last(),
             node.log.term_at(node.log.last())
         );
@@ -383,7 +388,7 @@ impl Translator {
             hold!(
                 node.log.membership() == Some(raft.membership()),
                 "spec",
-                "node {id} goes by {:?}, by its steps {:?}",
+                "node {id} uses {:?}, but its translated steps lead to {:?}",
                 raft.membership(),
                 node.log.membership()
             );
@@ -391,7 +396,7 @@ impl Translator {
         Ok(())
     }
 
-    /// What is committed and durable is kept from the specification, but for the newest.
+    /// Hides all but the newest committed, durable entries from the specification.
     fn forget(&mut self, slot: usize) -> Verdict {
         let node = &mut self.nodes[slot];
         let end = node.commit.saturating_sub(KEPT);
@@ -403,7 +408,7 @@ impl Translator {
         self.take(slot, &event, ["log"])
     }
 
-    /// One step of the specification: held against it, and exported.
+    /// Checks and exports one step of the specification.
     pub(super) fn take<const N: usize>(
         &mut self,
         slot: usize,
@@ -411,7 +416,7 @@ impl Translator {
         changed: [&'static str; N],
     ) -> Verdict {
         self.steps += 1;
-        // Long logs are slow to look at.
+        // Long logs are slow to evaluate.
         self.cost += 1 + self.nodes[slot].shown() / 64;
         if let Some(judge) = &mut self.judge {
             judge.take(event, self.nodes[slot].parts(changed))?;
@@ -454,7 +459,7 @@ const fn as_write(action: &Action) -> Option<&Write> {
     }
 }
 
-/// Does only a leader say such a thing?
+/// Returns whether only a leader sends this message.
 const fn is_leaders(body: &Body) -> bool {
     matches!(
         body,

@@ -1,4 +1,4 @@
-//! What there is in a run, as values of TLA+.
+//! Converts simulator data to TLA+ values.
 
 use quorate_core::{Body, LogId, Membership, Message, NodeId, RequestId, RoleKind};
 use tla_eval::Value;
@@ -6,7 +6,7 @@ use tla_eval::Value;
 use super::log::entries_of;
 
 pub(super) fn int(number: u64) -> Value {
-    // Terms and indexes are below 2^63, or no correct node has them.
+    // A correct node's terms and indexes are below 2^63.
     Value::Int(i64::try_from(number).unwrap_or(i64::MAX))
 }
 
@@ -50,7 +50,7 @@ pub(super) const fn role_name(role: RoleKind) -> &'static str {
     }
 }
 
-/// What the specification calls a message like this.
+/// Returns the specification's name for a message type.
 pub(super) const fn type_of(body: &Body) -> &'static str {
     match body {
         Body::PreVote { .. } => "PreVote",

@@ -14,23 +14,24 @@ use super::{
     sessions::Sessions,
 };
 
-/// Judges a history of the plain machine's operations without asking the log.
+/// A linearizability checker for a history of the plain state machine. It does not use the log.
 pub type Search = fn(&[Completed], &Bounds) -> Opinion;
 
-/// A machine with clients who use it.
+/// A state machine together with its workload.
 #[derive(Clone)]
 pub struct Service {
-    /// Its name.
+    /// The name that selects the service.
     pub name: &'static str,
-    /// What clients ask for.
+    /// Generates the client operations.
     pub workload: Arc<dyn Workload>,
-    /// The machine alone, whose commands are the workload's.
+    /// Creates the state machine without sessions, which takes the workload's commands directly.
     pub plain: Machines,
-    /// The machine with sessions, whose commands are [`Request`](super::Request)s with the workload's in them.
+    /// Creates the state machine with sessions, which takes the commands wrapped in
+    /// [`Request`](super::Request)s.
     pub with_sessions: Machines,
-    /// A search for an order of its histories, if there is one for it.
+    /// The linearizability checker for its histories, if it has one.
     pub search: Option<Search>,
-    /// Who else is there. Then there are no sessions.
+    /// Stateful clients, background tasks and an auditor. Sessions are disabled if this is set.
     pub(crate) company: Option<Company>,
 }
 
@@ -47,7 +48,7 @@ impl Default for Service {
 }
 
 impl Service {
-    /// All names that this build knows.
+    /// The names of the built-in services in this build.
     pub const NAMES: &[&str] = &[
         "register",
         "counter",
@@ -58,10 +59,10 @@ impl Service {
         "leases",
     ];
 
-    /// How many sessions the built-in ones have: few enough that some expire in a run.
+    /// The session limit, low enough that some sessions expire in a run.
     pub const SESSIONS: u32 = 16;
 
-    /// The one of this name.
+    /// Returns the built-in service with this name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         let (keys, reads) = (5, 0.3);
@@ -86,14 +87,14 @@ impl Service {
         }
     }
 
-    /// Counters, where nothing else was wanted.
+    /// Returns the default service.
     fn counters() -> Self {
         let (keys, reads) = (5, 0.3);
         let service = Self::new("counter", CounterLoad { keys, reads }, Keyed::<Counter>::default);
         service.searched(search::<Counter>)
     }
 
-    /// A user's own.
+    /// Creates a service from a workload and a state machine factory.
     pub fn new<M: Replicated>(
         name: &'static str,
         workload: impl Workload + 'static,
@@ -104,7 +105,7 @@ impl Service {
         Self { name, workload: Arc::new(workload), plain, with_sessions, search: None, company: None }
     }
 
-    /// The same, with a search.
+    /// Adds a linearizability checker.
     #[must_use]
     pub fn searched(self, search: Search) -> Self {
         Self { search: Some(search), ..self }

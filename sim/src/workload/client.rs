@@ -9,33 +9,34 @@ use super::{
     table::AHEAD,
 };
 
-/// What a client keeps of its session: which commands wait for an answer, so that they can be sent again.
+/// The client side of a session. It keeps unanswered commands so that they can be retried.
 #[derive(Clone, Debug, Default)]
 pub struct Client {
     session: Option<u64>,
-    /// The last sequence number given out.
+    /// The last sequence number assigned.
     last: u64,
     waiting: BTreeMap<u64, Bytes>,
 }
 
 impl Client {
-    /// Its session, if one is open.
+    /// Returns the session id, if a session is open.
     #[must_use]
     pub const fn session(&self) -> Option<u64> {
         self.session
     }
 
-    /// Which commands wait for an answer.
+    /// Returns the sequence numbers of the unanswered commands.
     pub fn waiting(&self) -> impl Iterator<Item = u64> {
         self.waiting.keys().copied()
     }
 
-    /// Its session is open. Nothing is known any more of commands of an earlier one.
+    /// Starts using a new session, and forgets the commands of the previous one.
     pub fn opened(&mut self, session: u64) {
         *self = Self { session: Some(session), ..Self::default() };
     }
 
-    /// A new command: its sequence number and the request. `None` without a session, or while too many wait.
+    /// Registers a command, and returns its sequence number and encoded request. Returns `None` if no session
+    /// is open or too many commands are unanswered.
     pub fn send(&mut self, command: Bytes) -> Option<(u64, Bytes)> {
         let next = self.last + 1;
         if self.session.is_none() || next - self.acknowledged() > AHEAD {
@@ -46,7 +47,7 @@ impl Client {
         self.again(next).map(|request| (next, request))
     }
 
-    /// The request for a command that waits, once more.
+    /// Returns the encoded request for retrying an unanswered command.
     #[must_use]
     pub fn again(&self, sequence: u64) -> Option<Bytes> {
         let (session, command) = (self.session?, self.waiting.get(&sequence)?.clone());
@@ -54,7 +55,7 @@ impl Client {
         Some(Request::Command { session, sequence, acknowledged, command }.encode())
     }
 
-    /// An answer has come. Only the first to a command counts. If the session is gone, so is all that waits in it.
+    /// Handles an answer. Only the first for each command counts, and an unknown session drops all commands.
     pub fn answered(&mut self, sequence: u64, answer: &Answer) {
         match answer {
             Answer::UnknownSession => *self = Self::default(),
@@ -68,7 +69,7 @@ impl Client {
         }
     }
 
-    /// Up to where all are answered.
+    /// Returns the sequence number up to which all commands are answered.
     fn acknowledged(&self) -> u64 {
         self.waiting.first_key_value().map_or(self.last, |(first, _)| first - 1)
     }

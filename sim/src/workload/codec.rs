@@ -1,6 +1,6 @@
-//! Reading small fixed layouts: little-endian, each with its version first.
+//! Decoding helpers for small little-endian formats that start with a version byte.
 
-/// Takes one field after another from bytes.
+/// Reads consecutive fields from a byte slice.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
@@ -29,17 +29,17 @@ impl<'a> Reader<'a> {
         self.array().map(u64::from_le_bytes)
     }
 
-    /// Nothing may be left.
+    /// Succeeds if all bytes have been read.
     pub(super) fn end(self) -> Option<()> {
         self.0.is_empty().then_some(())
     }
 }
 
-/// Refuses a version that isn't known, and says which is.
+/// Rejects a missing or unsupported version.
 pub(super) fn check_version(what: &str, found: Option<u8>, known: u8) -> Result<(), String> {
     match found {
         Some(version) if version == known => Ok(()),
-        Some(version) => Err(format!("{what} is of version {version}; this one knows {known}")),
+        Some(version) => Err(format!("{what} has unsupported version {version} (expected {known})")),
         None => Err(format!("{what} is empty")),
     }
 }

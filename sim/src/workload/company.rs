@@ -1,5 +1,5 @@
-//! What a service may have beside its machine and its workload: clients that remember, somebody on each node who has commands of
-//! its own, and an auditor who follows the log. Sessions are no part of that: such clients look after themselves.
+//! Optional extensions of a service: stateful clients, a background task on each node, and an auditor that
+//! follows the log. Such clients handle retries themselves, without sessions.
 
 use std::sync::Arc;
 
@@ -12,38 +12,38 @@ use crate::{
     report::stats::Counts,
 };
 
-/// All of them, for one run each.
+/// Factories for the extensions of a service.
 #[derive(Clone)]
 pub(crate) struct Company {
     pub(crate) crew: Arc<dyn Fn() -> Box<dyn Crew> + Send + Sync>,
     pub(crate) attendant: Arc<dyn Fn() -> Box<dyn Attendant> + Send + Sync>,
-    /// Is told how much faster or slower clocks may go, in parts per million.
+    /// Takes the maximum clock drift in parts per million.
     pub(crate) auditor: Arc<dyn Fn(u64) -> Box<dyn Auditor> + Send + Sync>,
 }
 
-/// Clients whose next operation depends on what they were answered.
+/// Clients whose next operation depends on earlier replies.
 pub(crate) trait Crew: Send {
-    /// What a client may ask for next; a read or a command, as it is wanted.
+    /// Generates a client's next operation: a read if `read` is set, and a command otherwise.
     fn next(&mut self, client: usize, read: bool, random: &mut Random) -> Op;
 
-    /// It asks for that: not all that it might have is asked for.
+    /// Reports that an operation was sent. Not every generated operation is.
     fn begun(&mut self, client: usize, op: &Bytes);
 
-    /// That is over: with an answer, or nobody will know.
+    /// Reports that an operation ended, with or without a reply.
     fn ended(&mut self, client: usize, op: &Bytes, reply: Option<&Bytes>);
 }
 
-/// Somebody in a process beside its core; there is a new one with each process.
+/// A task that runs beside a core. Each process gets a new one.
 pub(crate) trait Attendant: Send {
-    /// While the node leads, it looks in now and then: at the machine as it is, and at the node's clock. Is something to be
-    /// replicated? It is asked again when it is known what became of that, or after a while.
+    /// Returns a command to propose, if any. Called periodically while the node leads, but not until the
+    /// previous command has ended or timed out.
     fn next(&mut self, term: Term, machine: &dyn Replica, now: Instant) -> Option<Bytes>;
 }
 
-/// Follows the committed log, and knows what the machine can't know of itself.
+/// Checks the committed log against facts that the state machine cannot know, such as true time.
 pub(crate) trait Auditor: Send {
-    /// A command is applied for the first time, at `now`, by the machine that follows the log; some node will be next.
-    /// `jumped`: by how many µs clocks have been set forward so far, all together.
+    /// Checks a command that the reference state machine has applied at true time `now`, before any node.
+    /// `jumped` is the total forward jump of all clocks so far, in µs.
     fn committed(
         &mut self,
         now: u64,
@@ -54,10 +54,11 @@ pub(crate) trait Auditor: Send {
         counts: &mut Counts,
     ) -> Verdict;
 
-    /// A node's machine has applied something, or was restored. `dice` are random bits that follow from where that is.
+    /// Checks a node's state machine after an apply or restore. `dice` holds random bits derived from the
+    /// node and index.
     fn visited(&mut self, machine: &dyn Replica, dice: u64, counts: &mut Counts) -> Verdict;
 
-    /// Nobody asks for anything any more, since `since`, and somebody leads: is there something that goes on by itself? When it
-    /// must be over, it is an error.
+    /// Returns whether background activity remains in a cluster that has been idle and led since `since`.
+    /// Fails if that activity should have finished by `now`.
     fn goes_on(&self, since: u64, now: u64) -> Result<bool, Broken>;
 }

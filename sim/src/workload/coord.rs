@@ -1,4 +1,4 @@
-//! The coordination engine's store, as a machine to be simulated.
+//! The coordination service's key-value store as a simulated state machine.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -19,17 +19,17 @@ use super::{
 };
 use crate::report::digest::Digest;
 
-/// The format of snapshots.
+/// The version of the snapshot format.
 const VERSION: u8 = 1;
 
 /// How often the whole store is hashed, in commands.
 const WHOLE: u64 = 64;
 
-/// The store. Its snapshot is the store's own, after the number of commands and the digest.
+/// The coordination service's store. Its snapshot is a command count and digest followed by the store's own.
 ///
-/// To hash its whole history after every command would take longer than all the rest of a run. So the digest is a chain over
-/// commands and replies, which takes up the whole store's hash now and then: replicas that differ are told apart when that
-/// shows in a reply, and soon in any case.
+/// Hashing the whole store after every command would dominate a run. The digest is therefore a hash chain
+/// over commands and replies that periodically includes the store's hash. Divergence is detected as soon as a
+/// reply shows it, and within 64 commands otherwise.
 #[derive(Clone, Default, Debug)]
 pub struct Coord {
     store: Machine,
@@ -38,7 +38,7 @@ pub struct Coord {
 }
 
 impl Coord {
-    /// The store itself.
+    /// Returns the underlying store.
     #[must_use]
     pub const fn store(&self) -> &Machine {
         &self.store
@@ -77,7 +77,7 @@ impl Replicated for Coord {
     fn snapshot(&self) -> State {
         let mut out = vec![VERSION];
         out.extend_from_slice(&[self.applied, self.chain].map(u64::to_le_bytes).concat());
-        // A vector takes whatever it is given.
+        // Writing to a vector cannot fail.
         let _infallible = self.store.write(&mut out);
         State::new(out)
     }
@@ -85,7 +85,7 @@ impl Replicated for Coord {
     fn restored(state: &State) -> Result<Self, String> {
         let mut reader = Reader(state.bytes());
         check_version("the snapshot of the store", reader.u8(), VERSION)?;
-        let (applied, chain) = reader.u64().zip(reader.u64()).ok_or("the snapshot is cut short")?;
+        let (applied, chain) = reader.u64().zip(reader.u64()).ok_or("the snapshot is truncated")?;
         let store = Machine::read_snapshot(&mut reader.0).map_err(|error| error.to_string())?;
         Ok(Self { store, applied, chain })
     }
@@ -94,7 +94,7 @@ impl Replicated for Coord {
         self.chain
     }
 
-    /// A query is a `RangeRequest`, its answer 0 and a `RangeResponse`, or 1 and what is wrong in words.
+    /// Answers a `RangeRequest` with byte 0 and a `RangeResponse`, or byte 1 and an error message.
     fn read(&self, query: &[u8]) -> Bytes {
         let found = RangeRequest::decode(query).map_err(|error| error.to_string());
         let found = found.and_then(|range| self.store.range(&range).map_err(|error| error.to_string()));
@@ -108,12 +108,12 @@ impl Replicated for Coord {
     }
 }
 
-/// Clients that put, delete, compare, read and compact a few keys.
+/// A workload of puts, deletes, transactions, reads and compactions on a few keys.
 #[derive(Clone, Copy, Debug)]
 pub struct CoordLoad {
-    /// How many keys.
+    /// The number of keys.
     pub keys: u64,
-    /// How much of it is reads.
+    /// The fraction of operations that are reads.
     pub reads: f64,
 }
 
@@ -122,7 +122,7 @@ impl CoordLoad {
         format!("key{}", rng.below(self.keys.max(1))).into()
     }
 
-    /// One key, or several.
+    /// Picks one key or a range.
     fn keys(&self, rng: &mut Random) -> (Bytes, Bytes) {
         let end = if rng.chance(0.3) { Bytes::from_static(b"kez") } else { Bytes::new() };
         (self.key(rng), end)
@@ -130,7 +130,7 @@ impl CoordLoad {
 
     pub(super) fn range(&self, rng: &mut Random) -> RangeRequest {
         let (key, range_end) = self.keys(rng);
-        // An older revision may be compacted, or not be there yet: that is an answer, too.
+        // The revision may be compacted or in the future. The resulting error is checked like any reply.
         let revision = if rng.chance(0.2) { revision(rng) } else { 0 };
         let limit = if rng.chance(0.2) { 2 } else { 0 };
         RangeRequest { key, range_end, revision, limit, ..RangeRequest::default() }
@@ -180,7 +180,7 @@ impl CoordLoad {
     }
 
     fn branch(&self, rng: &mut Random) -> Vec<RequestOp> {
-        // A transaction may put a key only once; so there is one put at most, and reads around it.
+        // A transaction may put a key only once, so a branch has at most one write.
         let mut ops = vec![Request::RequestRange(self.range(rng))];
         match rng.below(3) {
             0 => ops.push(Request::RequestPut(self.put(rng))),
@@ -192,7 +192,7 @@ impl CoordLoad {
     }
 }
 
-/// Small ones more often: whether it exists isn't known here.
+/// Draws a revision, favouring small ones because the current revision is unknown here.
 fn revision(rng: &mut Random) -> i64 {
     let magnitude = rng.below(12);
     rng.between(1, 1 << magnitude) as i64

@@ -1,4 +1,4 @@
-//! Counters: what is added twice shows in every total after it.
+//! Counters. A command that is applied twice shows in every later total.
 
 use bytes::Bytes;
 
@@ -7,20 +7,20 @@ use super::{
     keyed::{self, Keyed, Object, number},
 };
 
-/// The machine: 256 counters, all 0 at first.
+/// A state machine of 256 counters, all initially 0.
 pub type Counters = Keyed<Counter>;
 
-/// One counter. Adding answers with the new total, and so does a read.
+/// One counter. Additions and reads both reply with the total.
 #[derive(Clone, Copy, Debug)]
 pub struct Counter;
 
-/// The command that adds to a counter. It wraps.
+/// Encodes a command that adds `n` to a counter, wrapping on overflow.
 #[must_use]
 pub fn add(key: u8, n: u64) -> Bytes {
     keyed::command(key, &n.to_le_bytes())
 }
 
-/// The total in a reply; `None` if it is no reply of a counter.
+/// Decodes the total in a reply, or returns `None` if the reply is malformed.
 #[must_use]
 pub fn total(reply: &[u8]) -> Option<u64> {
     reply.try_into().map(u64::from_le_bytes).ok()
@@ -47,12 +47,12 @@ impl Object for Counter {
     }
 }
 
-/// Clients that add to a few counters, and read them.
+/// A workload of additions and reads on a few counters.
 #[derive(Clone, Copy, Debug)]
 pub struct CounterLoad {
-    /// How many counters.
+    /// The number of counters.
     pub keys: u8,
-    /// How much of it is reads.
+    /// The fraction of operations that are reads.
     pub reads: f64,
 }
 

@@ -1,17 +1,17 @@
-//! What a user brings to a run that can't be written down: a machine, what clients ask of it, and who judges the answers.
+//! The user-supplied parts of a run, which cannot be serialized: state machine, workload and checker.
 
 use std::{fmt, sync::Arc};
 
 use crate::workload::{Checker, Service};
 
-/// Makes a checker for a run.
+/// Creates a checker for each run.
 pub(crate) type Checkers = Arc<dyn Fn() -> Box<dyn Checker> + Send + Sync>;
 
-/// What is not drawn; all of it may be missing.
+/// The user-supplied parts of a run. Each is optional.
 #[derive(Clone, Default)]
 pub(crate) struct Cast {
     pub(crate) service: Option<Service>,
-    /// Its clients have sessions: the machine gets their commands, but not what sessions add.
+    /// Whether clients use sessions. The user's state machine never sees the session headers.
     pub(crate) sessions: Option<bool>,
     pub(crate) checker: Option<Checkers>,
 }
@@ -23,7 +23,7 @@ impl fmt::Debug for Cast {
 }
 
 impl Cast {
-    /// The service of this name: the user's own, or a built-in one.
+    /// Returns the user's service if it has this name, and otherwise the built-in one.
     pub(crate) fn service(&self, name: &str) -> Option<Service> {
         self.service.clone().filter(|own| own.name == name).or_else(|| Service::named(name))
     }

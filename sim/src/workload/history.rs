@@ -1,47 +1,46 @@
-//! What clients did and heard.
+//! The history of client operations.
 
 use bytes::Bytes;
 
-/// An operation of a client, from beginning to end.
+/// One client operation, from invocation to reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Completed {
-    /// Whose.
+    /// The client's number.
     pub client: usize,
-    /// The command or the query, as the workload drew it.
+    /// The command or query that the workload generated.
     pub op: Bytes,
-    /// A command; else a query.
+    /// `true` for a command, `false` for a query.
     pub write: bool,
-    /// When it began, in µs.
+    /// The invocation time in µs.
     pub invoked: u64,
-    /// When its answer came; never, if it isn't known what has become of it.
+    /// The reply time in µs, or `None` if the outcome is unknown.
     pub returned: Option<u64>,
-    /// Where in the log it took effect: a command's entry, or for a query the last entry that its answer rests on. `None` if
-    /// the run has ended without.
+    /// The log index at which the command was applied or the query was served, if known.
     pub index: Option<u64>,
     /// The machine's reply.
     pub reply: Option<Bytes>,
 }
 
-/// Operations as they begin and end.
+/// Records operations as they begin and end.
 #[derive(Clone, Debug, Default)]
 pub struct History(Vec<Completed>);
 
 impl History {
-    /// An operation begins; its number is the answer.
+    /// Records an invocation, and returns the operation's number.
     pub fn invoke(&mut self, client: usize, op: Bytes, write: bool, now: u64) -> usize {
         let index = None;
         self.0.push(Completed { client, op, write, invoked: now, returned: None, index, reply: None });
         self.0.len() - 1
     }
 
-    /// It has taken effect there. Only the first time counts: a retry takes none.
+    /// Records the log index at which an operation took effect. Later calls, for retries, are ignored.
     pub fn effect(&mut self, op: usize, at: u64) {
         if let Some(op) = self.0.get_mut(op) {
             op.index.get_or_insert(at);
         }
     }
 
-    /// Its answer has come. Only the first counts.
+    /// Records an operation's reply. Later replies are ignored.
     pub fn returned(&mut self, op: usize, reply: Bytes, now: u64) {
         if let Some(op) = self.0.get_mut(op).filter(|op| op.returned.is_none()) {
             op.returned = Some(now);
@@ -49,7 +48,7 @@ impl History {
         }
     }
 
-    /// All operations, in the order in which they began.
+    /// Returns all operations in invocation order, including those without a reply.
     #[must_use]
     pub fn completed(&self) -> &[Completed] {
         &self.0

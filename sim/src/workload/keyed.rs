@@ -1,4 +1,4 @@
-//! Many small objects of one kind, each under a key of its own: the machines of the built-in workloads.
+//! A state machine of independent keyed objects, on which the built-in workloads are based.
 
 use std::{fmt, hash::Hash};
 
@@ -10,36 +10,38 @@ use super::{
     machine::{Replicated, State, fingerprint},
 };
 
-/// The layout of commands, queries and snapshots.
+/// The format version of commands, queries and snapshots.
 const VERSION: u8 = 1;
 
-/// What a command answers that is none. No object answers with a single byte.
+/// The reply to a malformed command or query. No object's own reply is a single byte.
 pub const MALFORMED: &[u8] = &[0xFF];
 
-/// One kind of object, by what its operations do when they come one after another: its sequential specification. It is
-/// the machine's heart, and what [`search`](super::search()) judges histories by.
+/// The sequential specification of an object type. [`Keyed`] executes it, and [`search`](super::search())
+/// checks histories against it.
 pub trait Object: Send + Sync + 'static {
-    /// An object's state; a new one's is the default.
+    /// An object's state. The default value is the initial state.
     type State: Clone + Default + Ord + Hash + fmt::Debug + Send + 'static;
 
-    /// Carries out a command and answers; `None`, with nothing changed, if it is none.
+    /// Applies a command and returns its reply. Returns `None`, changing nothing, if the command is
+    /// malformed.
     fn apply(state: &mut Self::State, command: &[u8]) -> Option<Bytes>;
 
     /// Answers a read.
     fn read(state: &Self::State) -> Bytes;
 
-    /// The state as bytes, added to these.
+    /// Appends the encoded state to `out`.
     fn encode(state: &Self::State, out: &mut Vec<u8>);
 
-    /// The state from exactly these bytes; `None` if they are none.
+    /// Decodes a state from exactly these bytes, or returns `None` if they are malformed.
     fn decode(bytes: &[u8]) -> Option<Self::State>;
 }
 
-/// A machine of 256 objects. Its commands are a version, a key and the object's own; its queries a version and a key.
+/// A state machine of 256 objects. A query is a version byte and a key byte, and a command is the same
+/// followed by the object's own command.
 pub struct Keyed<O: Object> {
     objects: Vec<O::State>,
-    /// Of the hashes of all objects that were ever changed, less those of new ones: kept up to date with each change, where
-    /// hashing all of them would take longer than applying.
+    /// The sum of the object hashes relative to the initial state. It is updated incrementally, because
+    /// rehashing all objects would cost more than applying.
     sum: u64,
 }
 
@@ -56,7 +58,7 @@ impl<O: Object> fmt::Debug for Keyed<O> {
 }
 
 impl<O: Object> Keyed<O> {
-    /// An object's state.
+    /// Returns an object's state.
     #[must_use]
     pub fn object(&self, key: u8) -> &O::State {
         &self.objects[usize::from(key)]
@@ -72,7 +74,7 @@ impl<O: Object> Keyed<O> {
         Some(reply)
     }
 
-    /// Those that are not as they were at first.
+    /// Returns the objects that are not in their initial state.
     fn changed(&self) -> impl Iterator<Item = (u8, &O::State)> {
         let new = O::State::default();
         (0..=u8::MAX).zip(&self.objects).filter(move |(_, state)| **state != new)
@@ -109,10 +111,10 @@ impl<O: Object> Replicated for Keyed<O> {
         let mut next = 0;
         while !reader.0.is_empty() {
             let key = reader.u8().filter(|key| u16::from(*key) >= next);
-            let key = key.ok_or("the snapshot's objects are not in the order of their keys")?;
+            let key = key.ok_or("the snapshot's objects are not sorted by key")?;
             let bytes = reader.u32().and_then(|len| reader.bytes(len as usize));
             let decoded = bytes.and_then(O::decode);
-            let decoded = decoded.ok_or_else(|| format!("the snapshot's object {key} is none"))?;
+            let decoded = decoded.ok_or_else(|| format!("object {key} in the snapshot is malformed"))?;
             next = u16::from(key) + 1;
             let state = &mut machine.objects[usize::from(key)];
             let grown = machine.sum.wrapping_sub(fingerprint(&(key, &*state)));
@@ -134,7 +136,7 @@ impl<O: Object> Replicated for Keyed<O> {
     }
 }
 
-/// A command for an object, from the object's own.
+/// Wraps an object's own command into a command for [`Keyed`].
 #[must_use]
 pub fn command(key: u8, own: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(2 + own.len());
@@ -143,13 +145,13 @@ pub fn command(key: u8, own: &[u8]) -> Bytes {
     out.into()
 }
 
-/// A query for an object.
+/// Encodes a query for the object at `key`.
 #[must_use]
 pub fn query(key: u8) -> Bytes {
     Bytes::copy_from_slice(&[VERSION, key])
 }
 
-/// The key, and the object's own.
+/// Splits a command or query into its key and the object's own bytes.
 pub(super) const fn split(bytes: &[u8]) -> Option<(u8, &[u8])> {
     match bytes {
         [VERSION, key, rest @ ..] => Some((*key, rest)),
@@ -157,7 +159,7 @@ pub(super) const fn split(bytes: &[u8]) -> Option<(u8, &[u8])> {
     }
 }
 
-/// A number as a reply.
+/// Encodes a number as a reply.
 pub(super) fn number(n: u64) -> Bytes {
     Bytes::copy_from_slice(&n.to_le_bytes())
 }

@@ -1,4 +1,4 @@
-//! Lists that are only appended to: what is lost, doubled or out of order shows in every read after it.
+//! Append-only lists. A lost, duplicated or reordered append shows in every later read.
 
 use std::hash::{Hash, Hasher};
 
@@ -11,24 +11,24 @@ use super::{
     machine::fingerprint,
 };
 
-/// The machine: 256 lists, all empty at first.
+/// A state machine of 256 lists, all initially empty.
 pub type Lists = Keyed<List>;
 
-/// One list. Appending answers with the new length, a read with a [`Contents`].
+/// One list. An append replies with the new length, and a read with the [`Contents`].
 #[derive(Clone, Copy, Debug)]
 pub struct List;
 
-/// How many of the last items are kept: a reply must not grow with the run.
+/// The number of items that a list retains, which keeps replies at a fixed size.
 pub const KEPT: usize = 8;
 
-/// A list's contents: the last of its items, and for all of them together their number and a hash.
+/// A summary of a list: its length, a hash of all items, and the latest items.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Contents {
-    /// How many items it has.
+    /// The number of items.
     pub len: u64,
     /// A hash of all its items in their order.
     pub hash: u64,
-    /// The last ones: item *i*, counted from 0, is at *i* mod [`KEPT`].
+    /// The latest items. Item *i*, counted from 0, is at index *i* mod [`KEPT`].
     pub last: [u64; KEPT],
 }
 
@@ -39,7 +39,7 @@ impl Contents {
         self.hash = fingerprint(&(self.hash, item));
     }
 
-    /// From a reply to a read; `None` if it is none.
+    /// Decodes the reply to a read, or returns `None` if it is malformed.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader(bytes);
@@ -61,7 +61,7 @@ impl Contents {
     }
 }
 
-/// Number by number: an array of them would be hashed as the bytes that it has in memory, which depend on the platform.
+/// Hashes each number separately, because an array is hashed as its platform-dependent memory.
 impl Hash for Contents {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let numbers = [self.len, self.hash].into_iter().chain(self.last);
@@ -69,13 +69,13 @@ impl Hash for Contents {
     }
 }
 
-/// The command that appends to a list.
+/// Encodes a command that appends `item` to a list.
 #[must_use]
 pub fn append(key: u8, item: u64) -> Bytes {
     keyed::command(key, &item.to_le_bytes())
 }
 
-/// The length in a reply to an append; `None` if it is none.
+/// Decodes the length in the reply to an append, or returns `None` if the reply is malformed.
 #[must_use]
 pub fn length(reply: &[u8]) -> Option<u64> {
     reply.try_into().map(u64::from_le_bytes).ok()
@@ -102,12 +102,12 @@ impl Object for List {
     }
 }
 
-/// Clients that append to a few lists, and read them.
+/// A workload of appends and reads on a few lists.
 #[derive(Clone, Copy, Debug)]
 pub struct ListLoad {
-    /// How many lists.
+    /// The number of lists.
     pub keys: u8,
-    /// How much of it is reads.
+    /// The fraction of operations that are reads.
     pub reads: f64,
 }
 

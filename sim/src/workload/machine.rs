@@ -1,4 +1,4 @@
-//! State machines as the simulator runs them: the user's own, on every node.
+//! The interface between the simulator and a state machine.
 
 use std::{any::Any, any::type_name, fmt, hash::Hash, sync::Arc};
 
@@ -7,9 +7,9 @@ use quorate_core::{Entry, LogId, Membership, StateMachine};
 
 use crate::report::digest::Digest;
 
-/// A state machine that whole clusters can be simulated with: it can be put into a snapshot and taken out again.
+/// A state machine that the simulator can snapshot, restore, compare and query.
 ///
-/// With a machine that can only be cloned, two lines do:
+/// A state machine that implements `Clone` and `Hash` needs no serialization:
 ///
 /// ```
 /// use bytes::Bytes;
@@ -42,30 +42,33 @@ use crate::report::digest::Digest;
 /// # Ok::<(), String>(())
 /// ```
 pub trait Replicated: StateMachine + Sized {
-    /// Everything that later commands and reads depend on.
+    /// Returns a snapshot of everything that later commands and reads depend on.
     fn snapshot(&self) -> State;
 
-    /// The machine that this is a snapshot of.
+    /// Restores a state machine from a snapshot.
     ///
     /// # Errors
-    /// In words, if it is no snapshot of such a machine.
+    /// Returns a message if `state` is not a valid snapshot of this type.
     fn restored(state: &State) -> Result<Self, String>;
 
-    /// Equal on replicas that have applied the same, and different, but for bad luck, on others. It is asked for after
-    /// every entry: a machine with much state does well to keep it up to date as it applies. By default, a hash of the
-    /// snapshot.
+    /// Returns a hash of the state, which must be equal on replicas that have applied the same entries.
+    ///
+    /// The default hashes a snapshot. It is called after every entry, so a large state machine should
+    /// maintain its digest incrementally.
     fn digest(&self) -> u64 {
         self.snapshot().digest()
     }
 
-    /// Answers a query from the state as it is. By default, with nothing.
+    /// Answers a query from the current state. The default returns no bytes.
     fn read(&self, _query: &[u8]) -> Bytes {
         Bytes::new()
     }
 }
 
-/// A machine's state as a snapshot holds it: bytes, and beside them, for a machine that can't be made from bytes, a value.
-/// The bytes must stand for the whole state even then: they are what replicas are compared by, and what a fault damages.
+/// The contents of a snapshot: bytes, and optionally a value for state machines without a serialized form.
+///
+/// The bytes must always represent the whole state, because replicas are compared by them and faults corrupt
+/// them.
 #[derive(Clone)]
 pub struct State {
     bytes: Bytes,
@@ -73,46 +76,47 @@ pub struct State {
 }
 
 impl State {
-    /// Of bytes alone.
+    /// Creates a snapshot from serialized state.
     #[must_use]
     pub fn new(bytes: impl Into<Bytes>) -> Self {
         Self { bytes: bytes.into(), value: None }
     }
 
-    /// A clone, for a machine without a byte form. In place of bytes it has its hash: whatever its [`Hash`] leaves out may
-    /// differ between replicas unnoticed.
+    /// Creates a snapshot that holds a clone of `value`, with its hash as the bytes. Differences between
+    /// replicas in anything that its [`Hash`] omits go undetected.
     #[must_use]
     pub fn clone_of<T: Clone + Hash + Send + Sync + 'static>(value: &T) -> Self {
         let bytes = Bytes::copy_from_slice(&fingerprint(value).to_le_bytes());
         Self { bytes, value: Some(Arc::new(value.clone())) }
     }
 
-    /// The value that [`State::clone_of`] was given.
+    /// Returns a clone of the value passed to [`State::clone_of`].
     ///
     /// # Errors
-    /// If there is none, or one of another type, or the bytes are no longer those that stand for it.
+    /// Fails if there is no value of type `T`, or if the bytes no longer match its hash.
     pub fn to_value<T: Clone + Hash + Send + Sync + 'static>(&self) -> Result<T, String> {
         let value = self.value.as_deref().and_then(|value| value.downcast_ref::<T>());
         let value = value.ok_or_else(|| format!("the snapshot holds no {}", type_name::<T>()))?;
         if self.bytes[..] != fingerprint(value).to_le_bytes() {
-            return Err("the snapshot's bytes don't stand for the value that it holds".to_owned());
+            return Err("the snapshot's bytes do not match the hash of its value".to_owned());
         }
         Ok(value.clone())
     }
 
-    /// Its bytes.
+    /// Returns the snapshot's bytes.
     #[must_use]
     pub const fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// Other bytes with the same value: for a machine around a machine, and for faults.
+    /// Returns a snapshot with other bytes and the same value, for wrapper state machines and fault
+    /// injection.
     #[must_use]
     pub fn with_bytes(&self, bytes: impl Into<Bytes>) -> Self {
         Self { bytes: bytes.into(), value: self.value.clone() }
     }
 
-    /// A hash of its bytes.
+    /// Returns a hash of the snapshot's bytes.
     #[must_use]
     pub fn digest(&self) -> u64 {
         Digest::of(&self.bytes)
@@ -127,24 +131,24 @@ impl fmt::Debug for State {
     }
 }
 
-/// A [`Replicated`] machine whose type was forgotten, so that whoever runs it needn't know it.
+/// A type-erased [`Replicated`] state machine.
 pub trait Replica: Send {
-    /// Applies a command, and gives its reply in bytes.
+    /// Applies a command and returns its encoded reply.
     fn apply(&mut self, entry: &Entry) -> Bytes;
-    /// A membership is committed.
+    /// Applies a committed membership.
     fn membership(&mut self, id: LogId, membership: &Membership);
-    /// As [`Replicated::snapshot`].
+    /// See [`Replicated::snapshot`].
     fn snapshot(&self) -> State;
-    /// Becomes the machine that this is a snapshot of.
+    /// Replaces the state with a snapshot.
     ///
     /// # Errors
-    /// As [`Replicated::restored`]; nothing has changed then.
+    /// Fails like [`Replicated::restored`], leaving the state unchanged.
     fn restore(&mut self, state: &State) -> Result<(), String>;
-    /// As [`Replicated::digest`].
+    /// See [`Replicated::digest`].
     fn digest(&self) -> u64;
-    /// As [`Replicated::read`].
+    /// See [`Replicated::read`].
     fn read(&self, query: &[u8]) -> Bytes;
-    /// The machine itself, for who knows its type.
+    /// Returns the underlying state machine, for downcasting.
     fn machine(&self) -> &dyn Any;
 }
 
@@ -154,27 +158,28 @@ impl fmt::Debug for dyn Replica {
     }
 }
 
-/// Makes the machine of a new node, which has applied nothing yet.
+/// A factory for state machines in their initial state.
 pub type Machines = Arc<dyn Fn() -> Box<dyn Replica> + Send + Sync>;
 
-/// Machines of one kind, for a run.
+/// Wraps a constructor into a type-erased factory.
 pub fn machines<M: Replicated>(new: impl Fn() -> M + Send + Sync + 'static) -> Machines {
     Arc::new(move || replica(new()))
 }
 
-/// A machine, its type forgotten.
+/// Erases the type of a state machine.
 pub fn replica<M: Replicated>(machine: M) -> Box<dyn Replica> {
     Box::new(Erased { machine, applied: 0 })
 }
 
-/// Not a blanket implementation of [`Replica`]: calls on a machine would be ambiguous then.
+/// A blanket implementation of [`Replica`] would make method calls on a state machine ambiguous.
 struct Erased<M> {
     machine: M,
-    /// Commands that this very one has applied.
+    /// The number of commands that this instance has applied.
     applied: u64,
 }
 
-/// A machine is [tidied](StateMachine::tidy) after so many commands: on replicas that began with a snapshot, after others than on the rest.
+/// Commands between [cleanup steps](StateMachine::tidy). The count is per instance, so replicas that started
+/// from a snapshot clean up at different indexes.
 const TIDY_EVERY: u64 = 3;
 
 impl<M: Replicated> Replica for Erased<M> {
@@ -213,7 +218,7 @@ impl<M: Replicated> Replica for Erased<M> {
     }
 }
 
-/// The hash of something, the same on every platform.
+/// Returns a platform-independent hash.
 pub(super) fn fingerprint(item: &impl Hash) -> u64 {
     let mut digest = Digest::default();
     digest.add(item);

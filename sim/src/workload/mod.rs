@@ -1,11 +1,11 @@
-//! What runs on the simulated nodes, what clients ask of it, and whether they were answered rightly.
+//! State machines for simulated nodes, the client operations on them, and checkers for the replies.
 //!
-//! - A machine is [`Replicated`]: the user's own, or one of many small objects ([`Keyed`]): registers, counters, lists;
-//!   with the feature `coord` the coordination engine's store. [`Sessions`] around any of them lets clients send a command
-//!   again.
-//! - A [`Workload`] draws what clients ask for. [`Service`] has machine and workload together, by name.
-//! - Answers are judged by a [`Witness`], for which the log is the order; by a [`search()`] that doesn't ask the log; by a
-//!   [`SessionOracle`] for what sessions promise; and by a [`Checker`] of the user's.
+//! - A state machine implements [`Replicated`]. The built-in ones are [`Keyed`] registers, counters and
+//!   lists, and the coordination service's store (feature `coord`). Wrapping one in [`Sessions`] makes
+//!   retries safe.
+//! - A [`Workload`] generates client operations. A [`Service`] names a state machine with its workload.
+//! - Replies are checked by a [`Witness`], which takes the log as the linearization order; by [`search()`],
+//!   which does not use the log; by a [`SessionOracle`]; and by the user's [`Checker`].
 
 mod builtin;
 mod client;
@@ -50,7 +50,7 @@ pub use sessions::Sessions;
 pub use table::AHEAD;
 pub use witness::{Anomaly, Witness, witness};
 
-/// What a client asks for.
+/// A client operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Op {
     /// A command, to be replicated.
@@ -59,9 +59,9 @@ pub enum Op {
     Read(Bytes),
 }
 
-/// What clients ask for.
+/// A generator of client operations.
 pub trait Workload: Send + Sync {
-    /// The next operation of a client, counted from 0. It must follow from the arguments alone.
+    /// Returns the next operation of a client, numbered from 0. It must depend only on the arguments.
     fn next(&self, client: usize, rng: &mut Random) -> Op;
 }
 
@@ -71,18 +71,18 @@ impl<F: Fn(usize, &mut Random) -> Op + Send + Sync> Workload for F {
     }
 }
 
-/// A user's own judgement, in words if it is against. A closure over an answer is one.
+/// A user-defined check of client replies. Closures that take a [`Completed`] implement it.
 pub trait Checker: Send {
-    /// An operation is answered.
+    /// Checks an operation that has been answered.
     ///
     /// # Errors
-    /// If the answer can't be.
+    /// A returned message is reported as a violation of `user`.
     fn answered(&mut self, completed: &Completed) -> Result<(), String>;
 
-    /// The run is over, and all replicas have come to this state.
+    /// Checks the whole history and the converged state at the end of a run.
     ///
     /// # Errors
-    /// If that can't be, after this history.
+    /// A returned message is reported as a violation of `user`.
     fn after(&mut self, _history: &[Completed], _state: &dyn Replica) -> Result<(), String> {
         Ok(())
     }

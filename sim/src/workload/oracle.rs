@@ -1,4 +1,4 @@
-//! What sessions must answer, worked out in the slow and obvious way (X1).
+//! A simple reference model of client sessions (X1).
 
 use std::collections::BTreeMap;
 
@@ -10,27 +10,28 @@ use super::{
     table::AHEAD,
 };
 
-/// Follows the committed log beside the nodes, and says what each entry must be answered with. It shares nothing with
-/// [`Sessions`](super::Sessions) but the layout of requests: it remembers every answer of a session as long as that is
-/// open, and looks through all of them for the one to expire.
+/// Follows the committed log and computes the expected answer to each entry.
+///
+/// It shares only the request format with [`Sessions`](super::Sessions). It keeps every answer while its
+/// session is open, and scans all sessions to find the one to expire.
 #[derive(Debug)]
 pub struct SessionOracle {
     machine: Box<dyn Replica>,
     limit: usize,
-    /// Name, last use, acknowledged.
+    /// Each session's id, last use and acknowledged sequence number.
     sessions: Vec<(u64, u64, u64)>,
     answered: BTreeMap<(u64, u64), Answer>,
 }
 
 impl SessionOracle {
-    /// For sessions with this limit around such a machine.
+    /// Creates an oracle for at most `limit` sessions around `machine`.
     #[must_use]
     pub fn new(machine: Box<dyn Replica>, limit: u32) -> Self {
         let limit = limit.max(1) as usize;
         Self { machine, limit, sessions: Vec::new(), answered: BTreeMap::new() }
     }
 
-    /// What the next entry of the log must be answered with.
+    /// Applies the next log entry and returns its expected answer.
     pub fn expect(&mut self, entry: &Entry) -> Answer {
         let index = entry.id.index.0;
         let (name, sequence, acknowledged, command) = match Request::decode(&entry.payload) {
@@ -65,7 +66,7 @@ impl SessionOracle {
         answer.clone()
     }
 
-    /// The machine as it must be.
+    /// Returns the state machine in its expected state.
     #[must_use]
     pub fn machine(&self) -> &dyn Replica {
         &*self.machine

@@ -1,4 +1,4 @@
-//! Registers: each holds a number, and is written, or written only if it holds what was expected.
+//! Integer registers with write and compare-and-set.
 
 use bytes::Bytes;
 
@@ -8,49 +8,49 @@ use super::{
     keyed::{self, Keyed, Object, number},
 };
 
-/// The machine: 256 registers, all 0 at first.
+/// A state machine of 256 registers, all initially 0.
 pub type Registers = Keyed<Register>;
 
 /// One register. A read answers with its value.
 #[derive(Clone, Copy, Debug)]
 pub struct Register;
 
-/// A change of a register.
+/// A command for a register.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// Sets it. Answers with what it was.
+    /// Sets the register, and replies with its previous value.
     Write {
-        /// To this.
+        /// The new value.
         value: u64,
     },
-    /// Sets it if it is as expected. Answers with whether it did, and what it was.
+    /// Sets the register if it holds `expected`. Replies with its previous value and whether it was set.
     CompareAndSet {
-        /// Only if it is this.
+        /// The value that the register must hold.
         expected: u64,
-        /// To this.
+        /// The new value.
         value: u64,
     },
 }
 
-/// What a change answers.
+/// The reply to a [`Change`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Changed {
-    /// A write: what was there before.
+    /// The reply to a write.
     Written {
-        /// It.
+        /// The previous value.
         before: u64,
     },
-    /// A comparison.
+    /// The reply to a compare-and-set.
     Compared {
-        /// It held what was expected, and was set.
+        /// Whether the register held the expected value and was set.
         equal: bool,
-        /// What was there before.
+        /// The previous value.
         before: u64,
     },
 }
 
 impl Change {
-    /// As a command for the register of this key.
+    /// Encodes the change as a command for the register at `key`.
     #[must_use]
     pub fn encode(self, key: u8) -> Bytes {
         let (kind, numbers) = match self {
@@ -79,7 +79,7 @@ impl Change {
 }
 
 impl Changed {
-    /// From a reply; `None` if it is none of a register.
+    /// Decodes a reply, or returns `None` if it is malformed.
     #[must_use]
     pub fn decode(reply: &[u8]) -> Option<Self> {
         let mut reader = Reader(reply);
@@ -123,12 +123,12 @@ impl Object for Register {
     }
 }
 
-/// Clients that read, write, and compare and set a few registers.
+/// A workload of reads, writes and compare-and-sets on a few registers.
 #[derive(Clone, Copy, Debug)]
 pub struct RegisterLoad {
-    /// How many registers.
+    /// The number of registers.
     pub keys: u8,
-    /// How much of it is reads.
+    /// The fraction of operations that are reads.
     pub reads: f64,
 }
 
@@ -138,8 +138,8 @@ impl Workload for RegisterLoad {
         if rng.chance(self.reads) {
             return Op::Read(keyed::query(key));
         }
-        // Some values come again and again, so that a comparison has something to meet; the others are all different, so
-        // that each tells which write it is from.
+        // A few values recur, so that comparisons sometimes succeed. The others are unique and identify their
+        // write.
         let value = if rng.chance(0.5) { rng.below(FEW) } else { rng.bits() };
         let compares = rng.chance(0.4);
         Op::Write(if compares {
@@ -150,7 +150,7 @@ impl Workload for RegisterLoad {
     }
 }
 
-/// How many values come again.
+/// The number of recurring values.
 const FEW: u64 = 4;
 
 #[cfg(test)]

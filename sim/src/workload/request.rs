@@ -1,35 +1,35 @@
-//! What clients with sessions send and hear.
+//! The requests and answers of client sessions.
 
 use bytes::Bytes;
 
 use super::codec::Reader;
 
-/// The layout of requests and answers.
+/// The format version of requests and answers.
 const VERSION: u8 = 1;
-/// In front of a command: version, kind, session, sequence, acknowledged.
+/// Length of a command's header: version, kind, session, sequence and acknowledged.
 const HEADER: usize = 2 + 3 * 8;
 
 /// The payload of a log entry for [`Sessions`](super::Sessions).
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Request {
-    /// Opens a session, which is called by the index of this entry. To open twice does no harm: the session that nobody uses
-    /// goes first.
+    /// Opens a session, whose id is the index of this entry. A duplicate is harmless, because unused sessions
+    /// expire first.
     Open,
     /// A command.
     Command {
-        /// Whose.
+        /// The session id.
         session: u64,
-        /// Which of the session's, from 1. A retry has the same.
+        /// The command's number in the session, starting at 1. A retry reuses it.
         sequence: u64,
-        /// The client has the answers up to this one, and will not ask for any of them again: they are forgotten.
+        /// The client has the answers up to this sequence number, so they can be discarded.
         acknowledged: u64,
-        /// For the machine.
+        /// The command for the inner state machine.
         command: Bytes,
     },
 }
 
 impl Request {
-    /// As the payload of a log entry.
+    /// Encodes the request as the payload of a log entry.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         match self {
@@ -46,7 +46,8 @@ impl Request {
         }
     }
 
-    /// From a payload; `None` if it is no request of this version. The command points into it.
+    /// Decodes a payload without copying the command. Returns `None` if it is malformed or of another
+    /// version.
     #[must_use]
     pub fn decode(payload: &Bytes) -> Option<Self> {
         let mut reader = Reader(payload);
@@ -63,21 +64,21 @@ impl Request {
     }
 }
 
-/// What a [`Request`] is answered with.
+/// The answer to a [`Request`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Answer {
-    /// The machine's reply, now or when the command came first.
+    /// The state machine's reply. A retry gets the original one.
     Done(Bytes),
-    /// The session is open, and called so.
+    /// A session was opened with this id.
     Opened(u64),
-    /// The session was never opened or has expired. Whether the command was applied before that isn't known any more, and it
-    /// was not applied now.
+    /// The session was never opened or has expired. The command was not applied now, but an earlier attempt
+    /// may have been.
     UnknownSession,
-    /// The client has acknowledged the answer, so that it is gone. Not applied again.
+    /// The answer was acknowledged and discarded. The command was not applied again.
     Forgotten,
-    /// Too far ahead of what the client has acknowledged ([`AHEAD`](super::AHEAD)). Not applied.
+    /// The command is more than [`AHEAD`](super::AHEAD) past the last acknowledged one, and was not applied.
     TooFarAhead,
-    /// No request. Not applied.
+    /// The payload is not a valid request, and was not applied.
     Malformed,
 }
 
@@ -110,15 +111,17 @@ impl TryFrom<Bytes> for Answer {
         match *bytes {
             [VERSION, 0, ..] => Ok(Self::Done(bytes.slice(2..))),
             [VERSION, 1, ref session @ ..] => {
-                let session = session.try_into().map_err(|_| "a session's name has eight bytes")?;
+                let session = session.try_into().map_err(|_| "a session id must have eight bytes")?;
                 Ok(Self::Opened(u64::from_le_bytes(session)))
             }
             [VERSION, 2] => Ok(Self::UnknownSession),
             [VERSION, 3] => Ok(Self::Forgotten),
             [VERSION, 4] => Ok(Self::TooFarAhead),
             [VERSION, 5] => Ok(Self::Malformed),
-            [VERSION, kind, ..] => Err(format!("an answer of kind {kind} is not known")),
-            [version, ..] => Err(format!("the answer is of version {version}; this one knows {VERSION}")),
+            [VERSION, kind, ..] => Err(format!("unknown answer kind {kind}")),
+            [version, ..] => {
+                Err(format!("the answer has unsupported version {version} (expected {VERSION})"))
+            }
             [] => Err("the answer is empty".to_owned()),
         }
     }

@@ -1,20 +1,21 @@
-//! Linearizability without a witness: is there any order at all in which the clients' answers are right?
+//! A linearizability checker that searches for any order of operations that explains the clients' replies.
 //!
-//! The log is not asked; that makes this a second opinion. Each object is looked at alone, which is enough, for a history
-//! is linearizable if that of each object is (Herlihy and Wing, "Linearizability", 1990: locality).
+//! It does not use the log, so it is independent of the witness. Objects are checked separately, because a
+//! history is linearizable if each object's history is (Herlihy and Wing, "Linearizability", 1990: locality).
 //!
-//! The search goes through an object's history in the order of time and keeps every *configuration* that is possible so
-//! far: the object's state, and which of the operations that have begun and not returned have taken effect. When an
-//! operation returns, those remain in which it has taken effect, or can, after some of the others that are open: later
-//! than that it can't have (Lowe, "Testing for linearizability", 2017: just-in-time linearization). With none
-//! left, there is no such order. At moments when nothing is open, a configuration is a state alone: the history falls
-//! into parts there, without a cut having to be chosen.
+//! The search walks an object's history in time order and keeps every possible *configuration*: the object's
+//! state, and which pending operations have taken effect. When an operation returns, it keeps the
+//! configurations in which that operation has taken effect, or can after some other pending ones (Lowe,
+//! "Testing for linearizability", 2017: just-in-time linearization). If none remains, the history is not
+//! linearizable. Whenever no operation is pending, a configuration is only a state, so the history splits
+//! there naturally.
 //!
-//! An operation of which nobody has heard stays open for ever, and may take effect late, or not at all. Of two
-//! configurations with equal states, the one is dropped that has used up more of these, for the other can go on as it can.
+//! An operation without a reply stays pending forever, and may take effect late or never. Of two
+//! configurations with equal states, the one that has consumed a superset of such operations is dropped,
+//! because the other can do everything that it can.
 //!
-//! `porcupine-rs` 0.3 does not serve, by its source: a clock alone can stop it, it starts threads, it knows of no operation
-//! that may not have happened, and it brings criterion along. This has bounds that mean the same on every machine.
+//! `porcupine-rs` 0.3 is not used: only a timeout can stop it, it starts threads, it has no operations of
+//! unknown outcome, and it depends on criterion. The bounds here mean the same on every machine.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,20 +29,20 @@ use super::{
     keyed::{self, Object},
 };
 
-/// How much a search may take, for each object.
+/// Limits on the linearizability search for each object. An object that exceeds one is undecided.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// Operations at most.
+    /// Maximum number of operations.
     pub operations: usize,
-    /// Commands at most of which it isn't known whether they took effect: each may double the configurations. More than 128
-    /// operations are never open at once.
+    /// Maximum number of commands with an unknown outcome, each of which may double the configurations.
+    /// Regardless of this, at most 128 operations may be pending at once.
     pub unknown: usize,
-    /// Configurations at most at any time: they bound the memory.
+    /// Maximum number of configurations at any time, which bounds memory.
     pub configurations: usize,
-    /// Operations at most that are tried on a configuration: they bound the time.
+    /// Maximum number of attempts to apply an operation to a configuration, which bounds time.
     pub steps: u64,
-    /// Every command that took effect has its index, as after a run whose whole log is known: one that has none, and that
-    /// nobody has heard of, is left out. Else it may have taken effect.
+    /// Whether every command that took effect has an index, as when the whole log is known. If so, commands
+    /// with neither an index nor a reply are ignored. Otherwise they may have taken effect.
     pub effects_are_known: bool,
 }
 
@@ -57,28 +58,29 @@ impl Default for Bounds {
     }
 }
 
-/// What a search has come to.
+/// The result of a linearizability search.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Opinion {
-    /// There is such an order.
+    /// No object's history was found to violate linearizability.
     Linearizable {
-        /// How many objects were decided.
+        /// The number of objects found linearizable.
         objects: usize,
-        /// How many were not, for they are beyond a bound.
+        /// The number of objects whose search exceeded a bound.
         undecided: usize,
     },
-    /// There is none.
+    /// The history is not linearizable.
     Impossible {
-        /// The object.
+        /// The object's key.
         key: u8,
-        /// The operation, by its place in the history, that returns when no order is left.
+        /// The index in the history of the operation whose reply no order explains.
         op: usize,
-        /// In words.
+        /// A description of the conflict.
         what: String,
     },
 }
 
-/// Looks for an order of a history of one kind of objects.
+/// Checks whether a history of operations on objects of type `O` is linearizable.
+#[doc(alias = "linearizability")]
 #[must_use]
 pub fn search<O: Object>(history: &[Completed], bounds: &Bounds) -> Opinion {
     let mut by_key: BTreeMap<u8, Vec<Operation<'_>>> = BTreeMap::new();
@@ -104,12 +106,12 @@ struct Operation<'a> {
     /// The object's own command; `None` for a read.
     command: Option<&'a [u8]>,
     invoked: u64,
-    /// When, and with which answer.
+    /// The time and contents of the reply.
     returned: Option<(u64, &'a Bytes)>,
 }
 
 impl<'a> Operation<'a> {
-    /// `None` if it tells nothing.
+    /// Returns `None` for an operation that does not constrain the order.
     fn of(place: usize, completed: &'a Completed, effects_are_known: bool) -> Option<(u8, Self)> {
         let (key, own) = keyed::split(&completed.op)?;
         let command = completed.write.then_some(own);
@@ -120,7 +122,7 @@ impl<'a> Operation<'a> {
     }
 }
 
-/// One that is possible: which of the open operations have taken effect (by slot), and the state.
+/// A bit set of the pending operations that have taken effect, by slot, and the object's state.
 type Configuration<S> = (u128, S);
 
 enum Stopped {
@@ -133,7 +135,7 @@ struct Search<'a, O: Object> {
     bounds: &'a Bounds,
     steps: u64,
     possible: BTreeSet<Configuration<O::State>>,
-    /// Those that are open, by slot.
+    /// The pending operations, by slot.
     open: Vec<Option<&'a Operation<'a>>>,
 }
 
@@ -148,7 +150,7 @@ impl<'a, O: Object> Search<'a, O> {
         if self.operations.len() > self.bounds.operations || unknown > self.bounds.unknown {
             return Err(Stopped::Bound);
         }
-        // What returns at the very moment at which something begins is taken to overlap it.
+        // An operation that returns at the instant when another begins counts as overlapping it.
         let began = self.operations.iter().enumerate().map(|(i, operation)| (operation.invoked, false, i));
         let ended = self.operations.iter().enumerate();
         let ended = ended.filter_map(|(i, operation)| Some((operation.returned?.0, true, i)));
@@ -178,7 +180,7 @@ impl<'a, O: Object> Search<'a, O> {
         Ok(slot)
     }
 
-    /// What is in `slot` has taken effect by now.
+    /// Keeps the configurations in which the operation in `slot` can have taken effect by now.
     fn returns(&mut self, slot: usize) -> Result<(), Stopped> {
         let bit = 1_u128 << slot;
         let mut remain = BTreeSet::new();
@@ -218,8 +220,8 @@ impl<'a, O: Object> Search<'a, O> {
         Ok(())
     }
 
-    /// With every open read that is right now: it changes nothing, so that to have done it is never worse. Else each would
-    /// double the configurations.
+    /// Linearizes every pending read that matches the current state. Reads change nothing, so this loses no
+    /// order, and it stops each read from doubling the configurations.
     fn with_reads(&self, (mut done, state): Configuration<O::State>) -> Configuration<O::State> {
         for (slot, operation) in self.open.iter().enumerate() {
             let reads = operation.filter(|operation| operation.command.is_none() && done & (1 << slot) == 0);
@@ -230,7 +232,7 @@ impl<'a, O: Object> Search<'a, O> {
         (done, state)
     }
 
-    /// Of those with equal states that differ only in which of the unknown have taken effect, the ones with the fewest.
+    /// Drops each configuration that differs from another only by consuming more unknown operations.
     fn without_dominated(&self, all: BTreeSet<Configuration<O::State>>) -> BTreeSet<Configuration<O::State>> {
         let unknown = self.open.iter().enumerate().fold(0_u128, |mask, (slot, operation)| {
             mask | u128::from(operation.is_some_and(|operation| operation.returned.is_none())) << slot
@@ -263,14 +265,14 @@ impl<'a, O: Object> Search<'a, O> {
         let shown: Vec<_> = states.iter().take(SHOWN).collect();
         let open: Vec<Shown<'_>> = self.open.iter().flatten().map(|operation| Shown(operation)).collect();
         let what = format!(
-            "operation {op} fits nowhere: before it {} states are possible, such as {shown:?}; open: {open:?}",
+            "operation {op} cannot be linearized: {} states are possible before it, such as {shown:?}; pending: {open:?}",
             states.len()
         );
         Stopped::Impossible { op, what }
     }
 }
 
-/// The state after it, if its answer is right.
+/// Returns the state after an operation, if its reply is consistent with `state`.
 fn step<O: Object>(state: &O::State, operation: &Operation<'_>) -> Option<O::State> {
     let mut next = state.clone();
     let reply = match operation.command {

@@ -10,16 +10,16 @@ use super::{
     table::{Found, Table},
 };
 
-/// The layout of snapshots.
+/// The version of the snapshot format.
 const VERSION: u8 = 1;
 
-/// A machine whose clients may send a command again when they don't know what has become of it.
+/// Wraps a state machine with client sessions, so that a retried command is applied only once.
 ///
-/// Everything about sessions is decided by the log: they are called by the index of the entry that opens them, and when
-/// there are too many, the one that no entry has named for longest goes. No clock has a say.
+/// Sessions depend only on the log, never on a clock. A session's id is the index of the entry that opened
+/// it, and at the limit the least recently used session expires.
 ///
-/// Differs from the paper: a client may have several commands under way, in any order, up to [`AHEAD`](super::AHEAD) of
-/// them; therefore answers are kept until the client acknowledges them.
+/// Differs from the paper: a client may have up to [`AHEAD`](super::AHEAD) commands in flight, in any order,
+/// so answers are kept until the client acknowledges them.
 #[derive(Clone, Debug)]
 pub struct Sessions<M> {
     machine: M,
@@ -27,19 +27,19 @@ pub struct Sessions<M> {
 }
 
 impl<M> Sessions<M> {
-    /// Around a machine, for this many sessions at most (one at least).
+    /// Wraps `machine`, allowing up to `limit` sessions (at least one).
     #[must_use]
     pub fn new(machine: M, limit: u32) -> Self {
         Self { machine, table: Table::new(limit) }
     }
 
-    /// The machine within.
+    /// Returns the inner state machine.
     #[must_use]
     pub const fn machine(&self) -> &M {
         &self.machine
     }
 
-    /// How many sessions are open.
+    /// Returns the number of open sessions.
     #[must_use]
     pub fn open(&self) -> usize {
         self.table.len()
@@ -88,7 +88,7 @@ impl<M: Replicated> StateMachine for Sessions<M> {
     }
 }
 
-/// A snapshot has the table in front of the machine's. Without it, a restored replica would apply a retry again.
+/// A snapshot starts with the session table. Without it, a restored replica would apply a retry again.
 impl<M: Replicated> Replicated for Sessions<M> {
     fn snapshot(&self) -> State {
         let inner = self.machine.snapshot();

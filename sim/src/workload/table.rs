@@ -1,4 +1,4 @@
-//! The table of sessions: who has a session, and what was answered to it.
+//! The session table: open sessions and their cached replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,41 +7,41 @@ use bytes::Bytes;
 use super::{codec::Reader, machine::fingerprint};
 use crate::report::digest::Digest;
 
-/// How far a command may be ahead of what its client has acknowledged: so many answers are kept for a session at most.
+/// How far a command may be ahead of its client's acknowledgements. This bounds a session's cached replies.
 pub const AHEAD: u64 = 64;
 
 /// A session.
 #[derive(Clone, Debug, Default)]
 struct Session {
-    /// The index of the last entry that named it.
+    /// The index of the last entry that used the session.
     used: u64,
-    /// Up to which its answers are forgotten.
+    /// Replies up to this sequence number have been discarded.
     acknowledged: u64,
-    /// The others.
+    /// The remaining replies, by sequence number.
     replies: BTreeMap<u64, Bytes>,
 }
 
-/// What there is about a command.
+/// The result of looking up a command.
 #[derive(Debug)]
 pub(super) enum Found {
     UnknownSession,
     Forgotten,
     TooFarAhead,
-    /// It was applied, and answered so.
+    /// It was already applied, with this reply.
     Before(Bytes),
     /// It was never applied.
     Never,
 }
 
-/// All sessions. What is in it follows from the log alone, the order in which they expire included.
+/// All sessions. The contents and the order of expiry depend only on the log.
 #[derive(Clone, Debug)]
 pub(super) struct Table {
-    /// How many there may be: then the one goes that was not used for longest, by positions in the log.
+    /// Maximum number of sessions. At the limit, the least recently used one expires.
     limit: u32,
     sessions: BTreeMap<u64, Session>,
-    /// Session by last use. An entry names one session at most, so that none is used last by two.
+    /// Session ids by index of last use, which is unique because an entry uses at most one session.
     by_use: BTreeMap<u64, u64>,
-    /// The sum of the hashes of all there is.
+    /// The sum of the hashes of all sessions and replies.
     sum: u64,
 }
 
@@ -54,7 +54,7 @@ impl Table {
         fingerprint(&(self.limit, self.sum))
     }
 
-    /// How many are open.
+    /// Returns the number of open sessions.
     pub(super) fn len(&self) -> usize {
         self.sessions.len()
     }
@@ -71,7 +71,7 @@ impl Table {
         self.by_use.insert(index, index);
     }
 
-    /// The entry at `index` brings a command.
+    /// Looks up the command in the entry at `index`, and records the use of its session.
     pub(super) fn find(&mut self, index: u64, session: u64, sequence: u64, acknowledged: u64) -> Found {
         let Some(found) = self.sessions.get_mut(&session) else { return Found::UnknownSession };
         self.sum = self.sum.wrapping_sub(head(session, found));
@@ -95,7 +95,7 @@ impl Table {
         found.replies.get(&sequence).map_or(Found::Never, |reply| Found::Before(reply.clone()))
     }
 
-    /// A command that was never applied was now, and answered so.
+    /// Caches the reply to a newly applied command.
     pub(super) fn record(&mut self, session: u64, sequence: u64, reply: Bytes) {
         let Some(found) = self.sessions.get_mut(&session) else { return };
         self.sum = self.sum.wrapping_add(line(session, sequence, &reply));
@@ -127,7 +127,7 @@ impl Table {
         }
     }
 
-    /// `None` if it is no table that [`Table::encode`] could have written.
+    /// Decodes a table, or returns `None` if [`Table::encode`] could not have written these bytes.
     pub(super) fn decode(reader: &mut Reader<'_>) -> Option<Self> {
         let limit = reader.u32().filter(|limit| *limit > 0)?;
         let mut table = Self::new(limit);

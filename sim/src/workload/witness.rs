@@ -1,9 +1,9 @@
-//! Linearizability with a witness: the log says in which order operations took effect, so that no order need be searched.
+//! A linearizability checker that takes the log as the order of operations, and so needs no search.
 //!
-//! A history is linearizable if there is an order of its operations in which each answer is right and none comes before
-//! one that had returned before it began. The log is the candidate: held against it is (i) that every answer is what a
-//! reference replica gives at that index, and (ii) that the order of indexes is an order that the clients' clocks allow. What
-//! fails here may still be linearizable in some other order; but then quorate has broken its word that the log is the order.
+//! A history is linearizable if some order of its operations explains every reply and respects real time.
+//! This module checks that the log is such an order: every reply equals a reference replica's at that index,
+//! and no operation precedes one that returned before it began. A history that fails may be linearizable in
+//! another order, but it still breaks quorate's guarantee that the log is the order.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,48 +18,48 @@ use super::{
     machine::{Machines, Replica},
 };
 
-/// An answer that can't be.
+/// A reply that is inconsistent with the committed log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Anomaly {
-    /// A command's answer is not the reference's.
+    /// A command's reply differs from the reference's.
     Reply {
-        /// Where it took effect.
+        /// The index at which the command was applied.
         index: u64,
-        /// The answer.
+        /// The actual reply.
         found: Bytes,
-        /// What it must be.
+        /// The reference's reply.
         expected: Bytes,
     },
-    /// A query's answer is not the reference's.
+    /// A query's reply differs from the reference's.
     Read {
-        /// The last entry that it rests on.
+        /// The index at which the query was served.
         index: u64,
         /// The query.
         query: Bytes,
-        /// The answer.
+        /// The actual reply.
         found: Bytes,
-        /// What it must be.
+        /// The reference's reply.
         expected: Bytes,
     },
-    /// It began after something had returned, and took effect before that.
+    /// An operation took effect before another that had returned before it began.
     Order {
-        /// Where it took effect.
+        /// The index at which it took effect.
         index: u64,
-        /// Where the latest of those had that had returned before it began.
+        /// The highest index of the operations that had returned before it began.
         floor: u64,
-        /// A command; else a query.
+        /// `true` for a command, `false` for a query.
         write: bool,
     },
-    /// It is answered, and took effect nowhere: the index is not in the log, or holds something else.
+    /// An operation was answered, but its index is not in the log or holds another entry.
     Lost {
-        /// Where it is said to have.
+        /// The reported index, if any.
         index: Option<u64>,
     },
-    /// An entry came out of turn.
+    /// An entry was committed out of order.
     Gap {
-        /// The one that was due.
+        /// The expected index.
         expected: u64,
-        /// The one that came.
+        /// The actual index.
         found: u64,
     },
 }
@@ -68,53 +68,59 @@ impl fmt::Display for Anomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Reply { index, found, expected } => {
-                write!(f, "the command at {index} is answered with {found:?}, and must be with {expected:?}")
+                write!(f, "the command at {index} is answered with {found:?}, expected {expected:?}")
             }
             Self::Read { index, query, found, expected } => {
                 write!(f, "the query {query:?} at {index} is answered with {found:?}, ")?;
-                write!(f, "and must be with {expected:?}")
+                write!(f, "expected {expected:?}")
             }
             Self::Order { index, floor, write } => {
                 let what = if *write { "a command" } else { "a query" };
-                write!(f, "{what} took effect at {index}, but began when {floor} had been answered")
+                write!(
+                    f,
+                    "{what} took effect at {index}, but began after an operation at {floor} had returned"
+                )
             }
             Self::Lost { index: Some(index) } => {
-                write!(f, "an operation is answered as of {index}, where it is not")
+                write!(f, "an operation is answered at {index}, but the log does not hold it there")
             }
-            Self::Lost { index: None } => write!(f, "an operation is answered, and took effect nowhere"),
-            Self::Gap { expected, found } => write!(f, "entry {found} is committed when {expected} is due"),
+            Self::Lost { index: None } => write!(f, "an operation is answered, but never took effect"),
+            Self::Gap { expected, found } => {
+                write!(f, "entry {found} is committed, expected entry {expected}")
+            }
         }
     }
 }
 
 impl std::error::Error for Anomaly {}
 
-/// Follows a run: it is told of each entry as it is committed, of each operation as it begins, and of each answer.
+/// An online linearizability checker that uses the log as the order. The caller reports each committed entry,
+/// invocation and reply.
 ///
-/// Its memory is bounded by its window: answers may be about entries so far back, and at most so many queries wait to be
-/// looked at; an answer about something older is counted ([`Witness::unchecked`]) and its order alone is checked.
+/// The window bounds its memory: it keeps that many entries and at most that many deferred queries. A reply
+/// about an older entry is checked only for its order, and counted in [`Witness::unchecked`].
 #[derive(Debug)]
 pub struct Witness {
     window: usize,
-    /// A replica that has applied all that is committed: it gives the replies.
+    /// The reference replica at the last committed entry.
     head: Box<dyn Replica>,
     at: u64,
-    /// A replica that follows at the window's far end, for queries about what is in the window.
+    /// A replica at the start of the window, which checks deferred queries as it advances.
     tail: Box<dyn Replica>,
-    /// What lies between: entries, and the head's replies to them.
+    /// The entries between `tail` and `head`, with their replies.
     between: VecDeque<(Entry, Bytes)>,
-    /// Queries and answers, by the index where the tail will check them.
+    /// Deferred queries and their replies, by index.
     queries: BTreeMap<u64, Vec<(Bytes, Bytes)>>,
     waiting: usize,
-    /// The latest effect of all that has returned.
+    /// The highest index of any operation that has returned.
     floor: u64,
-    /// What that was when operations began that are open now.
+    /// The value of `floor` when each pending operation began.
     open: BTreeMap<u64, u64>,
     unchecked: u64,
 }
 
 impl Witness {
-    /// At the log's beginning.
+    /// Creates a witness for an empty log, with a window of `window` entries.
     #[must_use]
     pub fn new(machines: &Machines, window: usize) -> Self {
         Self {
@@ -131,27 +137,27 @@ impl Witness {
         }
     }
 
-    /// The reference, as of the last committed entry.
+    /// Returns the reference replica at the last committed entry.
     #[must_use]
     pub fn reference(&self) -> &dyn Replica {
         &*self.head
     }
 
-    /// The reference's reply to that; nothing if it was no command.
+    /// Returns the reference's reply to the last entry, which is empty unless that was a command.
     pub(crate) fn last_reply(&self) -> Bytes {
         self.between.back().map(|(_, reply)| reply.clone()).unwrap_or_default()
     }
 
-    /// How many answers came too late to be checked.
+    /// Returns the number of replies that were too old to check.
     #[must_use]
     pub const fn unchecked(&self) -> u64 {
         self.unchecked
     }
 
-    /// The next entry is committed, whatever its kind.
+    /// Reports the next committed entry, of any kind.
     ///
     /// # Errors
-    /// If it isn't the next, or the tail in passing finds a query answered wrongly.
+    /// Fails if the entry is out of order, or if a deferred query turns out to have a wrong reply.
     pub fn commit(&mut self, entry: &Entry) -> Result<(), Anomaly> {
         let found = entry.id.index.0;
         if found != self.at + 1 {
@@ -166,44 +172,45 @@ impl Witness {
         Ok(())
     }
 
-    /// The state that has applied all that is committed, as a digest.
+    /// Returns the digest of the reference replica.
     #[must_use]
     pub fn digest(&self) -> u64 {
         self.head.digest()
     }
 
-    /// An operation begins. `op` is the caller's name for it.
+    /// Reports an invocation. `op` is an id chosen by the caller.
     pub fn invoke(&mut self, op: u64) {
         self.open.insert(op, self.floor);
     }
 
-    /// Nobody will hear any more what has become of it.
+    /// Forgets an operation that will never be answered.
     pub fn abandon(&mut self, op: u64) {
         self.open.remove(&op);
     }
 
-    /// A command is answered. `index`: where it took effect, which for a retry is where the command came first.
+    /// Checks a command's reply. `index` is where it was applied, which for a retry is the original index.
     ///
     /// # Errors
-    /// If that can't be.
+    /// Fails if the reply or its order is inconsistent with the log.
     pub fn wrote(&mut self, op: u64, index: u64, reply: &Bytes) -> Result<(), Anomaly> {
         self.order(op, index, true)?;
         self.check_reply(index, reply)
     }
 
-    /// A linearizable query is answered from the state as of `index`.
+    /// Checks the reply to a linearizable query that was served at `index`.
     ///
     /// # Errors
-    /// If that can't be.
+    /// Fails if the reply or its order is inconsistent with the log.
     pub fn read(&mut self, op: u64, index: u64, query: &Bytes, reply: &Bytes) -> Result<(), Anomaly> {
         self.order(op, index, false)?;
         self.check_read(index, query, reply)
     }
 
-    /// The reply that some node gives when it applies the entry at `index`: to a client or to none.
+    /// Checks the reply that any replica produced for the entry at `index`, whether or not a client received
+    /// it.
     ///
     /// # Errors
-    /// If it isn't the reference's.
+    /// Fails if it differs from the reference's reply.
     pub fn check_reply(&mut self, index: u64, reply: &Bytes) -> Result<(), Anomaly> {
         let Some(behind) = self.at.checked_sub(index).filter(|_| index > 0) else {
             return Err(Anomaly::Lost { index: Some(index) });
@@ -220,11 +227,11 @@ impl Witness {
         Ok(())
     }
 
-    /// What some node answers to a query from its state as of `index`, however old that is. If it is not the newest, it is
-    /// checked later.
+    /// Checks a possibly stale reply to a query served at `index`. The check may be deferred if `index` is
+    /// not the last committed one.
     ///
     /// # Errors
-    /// If this, or another before it, isn't the reference's.
+    /// Fails if this reply or a deferred one differs from the reference's.
     pub fn check_read(&mut self, index: u64, query: &Bytes, reply: &Bytes) -> Result<(), Anomaly> {
         if index > self.at {
             return Err(Anomaly::Lost { index: Some(index) });
@@ -248,7 +255,7 @@ impl Witness {
         Ok(())
     }
 
-    /// The run ends: what waits is checked.
+    /// Checks all deferred queries at the end of a run.
     ///
     /// # Errors
     /// If a query was answered wrongly.
@@ -268,7 +275,7 @@ impl Witness {
         Ok(())
     }
 
-    /// The tail takes a step, and looks at the queries that waited for it there.
+    /// Advances the tail by one entry, and checks the queries deferred to that index.
     fn advance(&mut self) -> Result<(), Anomaly> {
         let Some((entry, _)) = self.between.pop_front() else {
             self.waiting = 0;
@@ -282,16 +289,16 @@ impl Witness {
     }
 }
 
-/// Judges a whole history after the run, by its log from the first entry on.
+/// Checks a complete history against the complete log, starting at entry 1.
 ///
 /// # Errors
-/// The first operation, in the order of time, that can't be.
+/// Returns the earliest anomaly.
 pub fn witness(history: &[Completed], log: &[Entry], machines: &Machines) -> Result<(), Anomaly> {
     let mut witness = Witness::new(machines, usize::MAX);
     for entry in log {
         witness.commit(entry)?;
     }
-    // What returns at the very moment at which something begins is taken to overlap it.
+    // An operation that returns at the instant when another begins counts as overlapping it.
     let began = history.iter().enumerate().map(|(op, completed)| (completed.invoked, false, op));
     let ended = history.iter().enumerate();
     let ended = ended.filter_map(|(op, completed)| Some((completed.returned?, true, op)));
@@ -309,7 +316,7 @@ pub fn witness(history: &[Completed], log: &[Entry], machines: &Machines) -> Res
             witness.read(op, index, bytes, &reply)?;
             continue;
         }
-        // In front of it there may be a session's header.
+        // The payload may start with a session header.
         let entry = index.checked_sub(1).and_then(|place| log.get(place as usize));
         if !entry.is_some_and(|entry| entry.kind == EntryKind::Command && entry.payload.ends_with(bytes)) {
             return Err(Anomaly::Lost { index: Some(index) });
@@ -320,7 +327,7 @@ pub fn witness(history: &[Completed], log: &[Entry], machines: &Machines) -> Res
 }
 
 fn apply(replica: &mut dyn Replica, entry: &Entry) -> Bytes {
-    // As a driver does it.
+    // Dispatch by entry kind, as a driver does.
     match entry.kind {
         EntryKind::Command => return replica.apply(entry),
         EntryKind::Membership => {

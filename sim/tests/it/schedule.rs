@@ -28,6 +28,19 @@ fn what_failed_is_done_again_to_the_bit_also_from_a_file() {
 }
 
 #[test]
+fn a_schedule_without_operations_replays_despite_a_reworded_violation() {
+    let text = String::from_utf8(written(&failing(Profile::Lies))).unwrap();
+    let mut header: serde_json::Value = serde_json::from_str(text.lines().next().unwrap()).unwrap();
+    let same = |header: &serde_json::Value| {
+        Schedule::read(header.to_string().as_bytes()).unwrap().replay(Trace::Off).same
+    };
+    header["violation"]["what"] = "the wording of another release".into();
+    assert!(same(&header));
+    header["violation"]["at"] = 1.into();
+    assert!(!same(&header));
+}
+
+#[test]
 fn a_run_becomes_a_few_steps_that_break_the_same() {
     let schedule = failing(Profile::Stale);
     let mut told = 0;

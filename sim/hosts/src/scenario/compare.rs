@@ -1,4 +1,4 @@
-//! Runs with something wrong, between runs with nothing wrong.
+//! Compares runs that have a fault with interleaved control runs.
 
 use std::{fmt, time::Duration};
 

@@ -1,5 +1,5 @@
-//! A slow state machine. The program's is not slow, so this is a cluster of the library's nodes within this process, with
-//! stores on disk, that meet over QUIC on loopback.
+//! A slow state machine. The server has none, so this runs library nodes in-process, with stores on disk and
+//! QUIC over loopback.
 
 use std::{
     sync::{

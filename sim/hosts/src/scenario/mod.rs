@@ -1,4 +1,4 @@
-//! What is done to the cluster, and what is asked of it.
+//! The scenarios and their pass criteria.
 
 pub mod compare;
 pub(crate) mod machine;

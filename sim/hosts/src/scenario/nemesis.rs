@@ -1,4 +1,4 @@
-//! Everything that can happen to hosts, one after the other, and what the clients saw of it.
+//! Injects each kind of fault in turn, and checks the client history.
 
 use std::{fmt, time::Duration};
 
@@ -201,7 +201,7 @@ impl Report for Outcome {
         }
         for Strike { kind, elections, served_ms, .. } in &self.strikes {
             if served_ms.is_none() {
-                failures.push(format!("{kind}: no write was done within {BOUND:?} of the heal"));
+                failures.push(format!("{kind}: no write succeeded within {BOUND:?} of the heal"));
             }
             if kind.spares_leader() && *elections > 0 {
                 failures.push(format!("{kind}: {elections} elections, though the leader had a majority"));

@@ -1,4 +1,4 @@
-//! Twice what the cluster can take: the excess is refused, memory stays as it is, and so does the leader.
+//! Sends more than the sustainable load. The excess must be rejected, without memory growth or elections.
 
 use std::{
     collections::BTreeMap,
@@ -143,7 +143,7 @@ pub async fn run(options: &Options) -> Result<Outcome> {
     while connection.put(put.clone()).await.is_err() {
         anyhow::ensure!(
             after.elapsed() < Duration::from_secs(30),
-            "no put is done any more\n{}",
+            "puts no longer succeed\n{}",
             cluster.logs(30)
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -321,7 +321,7 @@ impl Report for Outcome {
             failures.push("nothing was refused as overloaded".to_owned());
         }
         if self.done == 0.0 {
-            failures.push("nothing was done under overload".to_owned());
+            failures.push("no request succeeded under overload".to_owned());
         }
         for (node, [_, quarter, end, _]) in self.memory_mib.iter().enumerate() {
             // What caches and allocators do on the way is no growth; what grows with the time is.

@@ -1,4 +1,4 @@
-//! Every node is restarted, one after the other, under load, as for an upgrade.
+//! Restarts each node in turn under load, as in a rolling upgrade.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
@@ -118,7 +118,7 @@ async fn restart(cluster: &mut Cluster, place: usize) -> Result<()> {
     }
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     while cluster.nodes[place].status().await.is_none_or(|status| status.raft_applied_index < committed) {
-        ensure!(tokio::time::Instant::now() < deadline, "it doesn't catch up to {committed}");
+        ensure!(tokio::time::Instant::now() < deadline, "the node did not catch up to {committed}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     // An operator would look at it for longer.
@@ -155,7 +155,7 @@ impl Report for Outcome {
         if self.verdict.answered == 0 {
             failures.push("no request was answered".to_owned());
         }
-        failures.extend(self.not_retriable.iter().take(5).map(|op| format!("can't be sent again: {op}")));
+        failures.extend(self.not_retriable.iter().take(5).map(|op| format!("not retriable: {op}")));
         failures
     }
 }

@@ -1,4 +1,4 @@
-//! A node that is slow, in one way or another, and what the others' clients notice of it.
+//! Measures the effect of a slow node on the other nodes' clients.
 
 use std::{fmt, time::Duration};
 
@@ -18,18 +18,18 @@ use crate::{
     net::Link,
 };
 
-/// What is slow.
+/// The component to slow down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Trouble {
-    /// A follower's process is stopped for three quarters of the time, and what it says arrives 50 ms later
+    /// Pause a follower 75% of the time, and delay its packets by 50 ms
     Follower,
-    /// Each sync of a follower's disk takes 100 ms longer
+    /// Add 100 ms to each sync of a follower's disk
     FollowerDisk,
-    /// The same of the leader's
+    /// Add 100 ms to each sync of the leader's disk
     LeaderDisk,
-    /// Every node's: then all is slow, and still nobody is elected
+    /// Slow down every disk, which must not cause an election
     EveryDisk,
-    /// A follower's state machine takes 20 ms for each command: in a cluster within this process
+    /// Add 20 ms per command to a follower's state machine, in an in-process cluster
     Machine,
 }
 
@@ -119,7 +119,7 @@ async fn one(
     let slow = match trouble {
         Trouble::LeaderDisk | Trouble::EveryDisk => leader,
         Trouble::Follower | Trouble::FollowerDisk => (leader + 1) % count,
-        Trouble::Machine => bail!("that is run elsewhere"),
+        Trouble::Machine => bail!("the slow state machine needs an in-process cluster"),
     };
     // The clients of the others; but a leader's disk is everybody's.
     let nodes = (0..count).filter(|node| *node != slow || slow == leader).collect();

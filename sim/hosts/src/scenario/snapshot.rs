@@ -1,5 +1,4 @@
-//! A big snapshot on its way to a node that was down for longer than the leader keeps its log, and what the others'
-//! clients notice of it.
+//! Measures the effect on clients of sending a large snapshot to a node that fell behind the leader's log.
 
 use std::{fmt, fs, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Faults: when they strike, and whom.
+//! Random fault injection: when each fault occurs and which node it hits.
 
 mod planned;
 
@@ -14,56 +14,56 @@ use crate::{
     report::stats::Count,
 };
 
-/// Something goes wrong, or is mended.
+/// The start or end of a fault.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Fault {
-    /// A process crashes; the next one will, later.
+    /// Crashes a process and schedules the next crash.
     Crash,
-    /// A process stops for a while.
+    /// Pauses a process.
     Pause,
-    /// Links are cut.
+    /// Cuts links.
     Cut,
-    /// The links are mended.
+    /// Heals all links.
     Mend,
-    /// A clock is set back or forth.
+    /// Makes a clock jump.
     Jump,
-    /// A driver ticks though nothing is due.
+    /// Ticks a core before its deadline.
     EarlyTick,
-    /// All that goes to and from the leader is held up, as long as it takes to elect another; its timers may be, too.
+    /// Delays the leader's traffic, and sometimes its timers, long enough to elect another leader.
     Hold,
-    /// Some hear the leader no more.
+    /// Cuts the leader off from some followers.
     Split,
-    /// Somebody who hears the leader is to help those who don't, as the leader is held up.
+    /// Delays the leader's traffic, and prompts a follower that still hears it to support an election.
     Wish { slot: usize },
-    /// The leader is taken out, so that every run sees some leaders go.
+    /// Crashes or isolates the leader, so that every run has leader changes.
     TakeLeader,
-    /// A process whose disk has failed ends.
+    /// Ends a process whose disk has failed.
     AfterDiskFailure { slot: usize, life: u64, full: bool },
-    /// A process crashes soon after each start, so many times more.
+    /// Crashes a process soon after each of its next `left` starts.
     CrashLoop { slot: usize, left: u64 },
-    /// A group is started again within its process.
+    /// Restarts a group within its process.
     Reopen,
-    /// A disk is full for a while.
+    /// Fills a disk temporarily.
     Full,
-    /// What a disk has acknowledged is damaged, for good.
+    /// Corrupts acknowledged data permanently.
     Rot,
-    /// Some links go up and down, so many times more.
+    /// Toggles a link, `left` more times.
     Flap { left: u64 },
-    /// One more link is clogged, or cleared, of some that are one after the other.
+    /// Clogs the next of `left` links.
     Swizzle { left: u64 },
-    /// One of a storm of transfers.
+    /// Requests one of a burst of leadership transfers.
     Transfer,
-    /// A leader whose disk was stuck crashes, and is back at once.
+    /// Crashes a leader whose disk is stalled, and restarts it at once.
     LoseTail { slot: usize },
-    /// A leader takes it back that it hands over, and is held up.
+    /// Aborts a leadership transfer and delays the leader's traffic.
     Withdraw,
-    /// Nobody asks for anything for a while.
+    /// Starts an idle period.
     Idle,
-    /// Somebody is cut off, in the middle of such a while.
+    /// Isolates a node during an idle period.
     Isolate,
-    /// A leader is to lead no longer, by its driver's wish.
+    /// Asks a leader to step down.
     StepDown,
-    /// What somebody has planned, by its place.
+    /// Injects the scripted fault with this index.
     Planned(usize),
 }
 
@@ -120,7 +120,7 @@ impl World {
             return Ok(());
         }
         if let Fault::EarlyTick = fault {
-            // No fault, in truth: these go on to the end.
+            // Early ticks are legal, so they continue after the fault phase.
             return self.tick_early();
         }
         if let Fault::StepDown = fault {
@@ -133,7 +133,7 @@ impl World {
             Fault::Crash => {
                 let delay = self.fault_rng.exponential(self.plan.crash_every);
                 self.push(delay, Event::Fault(Fault::Crash));
-                // One, or now and then all of them: the power goes.
+                // Occasionally crash every node, as in a power failure.
                 let all = self.fault_rng.chance(0.05);
                 let victim = self.victim();
                 for slot in 0..self.hosts.len() {
@@ -160,7 +160,7 @@ impl World {
                 Ok(())
             }
             Fault::Mend => {
-                self.lab.tell(&[], || "all links are mended".into())?;
+                self.lab.tell(&[], || "all links are healed".into())?;
                 self.network.heal();
                 Ok(())
             }
@@ -180,7 +180,7 @@ impl World {
             }
             Fault::Split => self.split(false),
             Fault::Wish { slot } => {
-                // Those who lost the leader ask at once, while its lease lasts still.
+                // The nodes that lost the leader campaign at once, while its lease is still valid.
                 if let Some(leader) = self.leader() {
                     for other in 0..self.hosts.len() {
                         if self.network.is_cut(leader, other) {
@@ -194,7 +194,7 @@ impl World {
                 match self.rare_rng.below(3) {
                     0 => self.ask(slot, What::Campaign),
                     1 => self.ask(slot, What::ForgetLeader),
-                    // Or it forgets by itself.
+                    // A restart also makes the node forget its leader.
                     _ => {
                         self.crash(slot)?;
                         self.push(1000, Event::Restart { slot });
@@ -228,21 +228,21 @@ impl World {
         }
     }
 
-    /// Anyone, but the leader as often as all others together.
+    /// Picks the leader half of the time, and any node otherwise.
     fn victim(&mut self) -> usize {
         let anyone = self.fault_rng.index(self.hosts.len());
         if self.fault_rng.chance(0.5) { self.leader().unwrap_or(anyone) } else { anyone }
     }
 
-    /// Never further than two election timeouts from where it began: a clock that was set back stands still for a node
-    /// until it has caught up.
+    /// Makes a clock jump. The offset is kept small, because a node sees a clock that was set back as
+    /// standing still until it catches up.
     fn jump(&mut self) -> Verdict {
         let slot = self.rare_rng.index(self.hosts.len());
         let most = 2 * self.plan.election();
         self.lab.counts.bump(Count::Jumps);
         if self.plan.setup.config.lease_reads {
-            // Leases allow no clock to go forward faster than others, so it is only ever set back: before what the process
-            // has seen of it, and the process looks at it at once, for it can't know else that it was.
+            // Leases forbid forward jumps, so only set the clock back, to before the process's last reading.
+            // Tick at once, because the process could not detect the jump otherwise.
             let host = &mut self.hosts[slot];
             if host.paused {
                 return Ok(());
@@ -264,7 +264,7 @@ impl World {
         let delay = 1 + self.rare_rng.exponential(self.plan.early_tick_every);
         self.push(delay, Event::Fault(Fault::EarlyTick));
         let slot = self.rare_rng.index(self.hosts.len());
-        // Whoever has an inbox empties it before it ticks.
+        // A driver drains its inbox before it ticks.
         if self.hosts[slot].paused || !self.is_running(slot) {
             return Ok(());
         }
@@ -276,8 +276,8 @@ impl World {
         self.leader().map_or(Ok(()), |leader| self.hold_up(leader))
     }
 
-    /// Some are to hear the leader no more. If they are fewer than those who do, nobody writes for a while, so that they could
-    /// win an election if only one of the others helped.
+    /// Cuts the leader off from some followers. If they are a minority, writes pause first, so that their
+    /// logs stay current and one more vote could elect one of them.
     fn split_from_leader(&mut self) -> Verdict {
         let election = self.plan.election();
         self.lab.counts.bump(Count::Splits);
@@ -289,7 +289,7 @@ impl World {
         Ok(())
     }
 
-    /// The leader loses some, or all but one.
+    /// Cuts the leader off from half of its peers, or from all but one if `most` is set.
     fn split(&mut self, most: bool) -> Verdict {
         let Some(leader) = self.leader() else { return Ok(()) };
         let nodes = self.hosts.len();
@@ -300,7 +300,7 @@ impl World {
         }
         let far = if most { others.len() - 1 } else { others.len() / 2 };
         let lost = &others[..far];
-        let told = self.lab.tell(&[leader], || format!("n{} loses {}", leader + 1, names(lost)));
+        let told = self.lab.tell(&[leader], || format!("n{} loses contact with {}", leader + 1, names(lost)));
         for other in &others[..far] {
             self.network.set_cut(leader, *other, true);
             self.network.set_cut(*other, leader, true);
@@ -313,13 +313,14 @@ impl World {
         told
     }
 
-    /// All that goes to and from it waits: so it learns late of what others have done without it.
+    /// Delays all of the leader's traffic, so that it learns late that it was replaced.
     pub(crate) fn hold_up(&mut self, leader: usize) -> Verdict {
         let election = self.plan.election();
         let until = self.now + self.rare_rng.between(election, 5 * election);
         self.lab.counts.bump(Count::Holds);
-        let told =
-            self.lab.tell(&[leader], || format!("n{} is held up for {} µs", leader + 1, until - self.now));
+        let told = self.lab.tell(&[leader], || {
+            format!("the traffic of n{} is delayed for {} µs", leader + 1, until - self.now)
+        });
         for other in (0..self.hosts.len()).filter(|other| *other != leader) {
             self.network.clog(leader, other, until);
             self.network.clog(other, leader, until);
@@ -357,8 +358,8 @@ impl World {
         Ok(())
     }
 
-    /// The leader loses what its disk hasn't done, and is back at once, to lead again perhaps; meanwhile the disks of some others are
-    /// still at what it sent them before.
+    /// Makes the leader lose its unsynced writes and restart at once, possibly to lead again, while some
+    /// followers are still persisting the entries that it sent.
     fn lose_the_tail(&mut self, slot: usize) -> Verdict {
         let election = self.plan.election();
         self.lab.counts.bump(Count::LostTails);
@@ -368,7 +369,7 @@ impl World {
                 self.hosts[other].stalled_until = self.now + length;
             }
         }
-        // What it has sent is on its way; what it has written isn't done.
+        // Its messages go out, but its own writes do not complete.
         self.hosts[slot].stalled_until = self.now + election / 4;
         let delay = self.fault_rng.below(election / 4);
         self.push(delay, Event::Fault(Fault::LoseTail { slot }));
@@ -376,7 +377,7 @@ impl World {
     }
 
     pub(crate) fn plan_restart(&mut self, slot: usize) {
-        // Now and then at once, and so perhaps again and again.
+        // Sometimes restart at once, which may start a crash loop.
         let at_once = self.fault_rng.chance(0.2);
         if self.faulty && self.plan.crash_every > 0 && self.fault_rng.chance(0.03) {
             self.lab.counts.bump(Count::CrashLoops);
@@ -397,7 +398,7 @@ impl World {
         let life = self.life(slot);
         self.lab.counts.bump(Count::Pauses);
         self.push(length, Event::Resume { slot, life });
-        self.lab.tell(&[slot], || format!("n{} is stopped for {length} µs", slot + 1))
+        self.lab.tell(&[slot], || format!("n{} is paused for {length} µs", slot + 1))
     }
 
     fn cut_some_links(&mut self) -> Verdict {
@@ -409,26 +410,26 @@ impl World {
         let kind = self.fault_rng.below(if self.plan.clogs { 5 } else { 4 });
         let mut cuts = Vec::new();
         match kind {
-            // Two parts.
+            // Two partitions.
             0 => {
                 let size = self.fault_rng.between(1, nodes as u64 - 1) as usize;
                 let part = self.fault_rng.sample(nodes, size);
                 let inside = |slot: usize| part.contains(&slot);
                 cuts.extend(links(nodes).filter(|(from, to)| inside(*from) != inside(*to)));
             }
-            // One against all.
+            // One isolated node.
             1 => {
                 let one = self.victim();
                 cuts.extend(links(nodes).filter(|(from, to)| *from == one || *to == one));
             }
-            // One hears nothing, or isn't heard.
+            // One node that cannot receive, or cannot send.
             2 => {
                 self.lab.counts.bump(Count::OneWay);
                 let one = self.victim();
                 let deaf = self.fault_rng.chance(0.5);
                 cuts.extend(links(nodes).filter(|(from, to)| if deaf { *to == one } else { *from == one }));
             }
-            // Any links.
+            // Random links.
             3 => {
                 for link in links(nodes) {
                     if self.fault_rng.chance(0.3) {
@@ -450,7 +451,7 @@ impl World {
         Ok(())
     }
 
-    /// One more link clogs, each for a time of its own.
+    /// Clogs one more link, for a random duration.
     fn swizzle(&mut self, left: u64) -> Verdict {
         let nodes = self.hosts.len();
         let all: Vec<(usize, usize)> = links(nodes).collect();
@@ -466,7 +467,7 @@ impl World {
             .tell(&[from, to], || format!("the link n{}>n{} is clogged for {length} µs", from + 1, to + 1))
     }
 
-    /// Links go up and down quickly: long enough to lose something, too short to be noticed.
+    /// Toggles links quickly: long enough to lose messages, too briefly to be detected.
     fn flap(&mut self, left: u64) -> Verdict {
         let nodes = self.hosts.len();
         if nodes < 2 {
@@ -494,7 +495,7 @@ impl World {
         Ok(())
     }
 
-    /// It crashes, starts, and crashes again: some of its starts are over before it has done anything.
+    /// Crashes and restarts a node repeatedly, sometimes before it has done anything.
     fn crash_loop(&mut self, slot: usize, left: u64) -> Verdict {
         self.crash(slot)?;
         let up = 1000 + self.fault_rng.exponential(self.plan.election() / 4);
@@ -535,7 +536,7 @@ impl World {
         self.lab.tell(&[slot], || format!("the disk of n{} is full for {length} µs", slot + 1))
     }
 
-    /// Only where enough copies of everything are left, whichever of the memberships that are in some log is in force.
+    /// Corrupts a disk, but only if every possible membership keeps a quorum.
     fn rot(&mut self) -> Verdict {
         let delay = self.rare_rng.exponential(self.plan.rot_every);
         self.push(delay, Event::Fault(Fault::Rot));
@@ -545,9 +546,10 @@ impl World {
             other != slot && there && !self.lab.nodes[other].disk.is_rotten()
         };
         let memberships = self.lab.ghost.possible_memberships();
-        // The memberships that follow may be smaller by one.
+        // Later memberships may have one voter fewer.
         let enough = memberships.iter().all(|set| agree(set, well) && set.voters().len() > 2);
-        // Who is no member yet may be made one, and the only one. Who is to have a vote once it has caught up gets it without being asked how it is.
+        // Spare non-members, which could become the only voter, and joining learners, which are promoted
+        // without a health check.
         let id = crate::engine::world::id_of(slot);
         let member = self.lab.ghost.membership().contains(id)
             && memberships.iter().all(|set| !set.joining().contains(&id));
@@ -558,22 +560,23 @@ impl World {
             self.forget_changes(other);
         }
         self.lab.counts.bump(Count::Rotten);
-        self.lab.tell(&[slot], || format!("the disk of n{} is damaged", slot + 1))?;
+        self.lab.tell(&[slot], || format!("the disk of n{} is corrupted", slot + 1))?;
         self.lab.perform(self.now, Op::Rot { slot })?;
-        // Sooner or later it is read again.
+        // The process eventually reads the corrupt data and fails.
         let delay = self.rare_rng.exponential(1_000_000);
         let life = self.life(slot);
         self.push(delay, Event::Fault(Fault::AfterDiskFailure { slot, life, full: false }));
         Ok(())
     }
 
-    /// A change that waits in an inbox is never taken up.
+    /// Drops the membership changes queued for a paused node.
     pub(crate) fn forget_changes(&mut self, slot: usize) {
         let change = |event: &Event| matches!(event, Event::Ask { what: What::Change { .. }, .. });
         self.hosts[slot].inbox.retain(|event| !change(event));
     }
 
-    /// A disk that lies about what is durable shows it now; so does one on which an old image was restored.
+    /// Loses acknowledged writes after a crash, like a disk that lies about syncs or is restored from an old
+    /// image.
     pub(crate) fn lose_what_was_durable(&mut self, slot: usize) -> Verdict {
         if !self.faulty || !self.rare_rng.chance(self.plan.forgets) {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Faults that somebody plans, beside those that are drawn: how strong, or what exactly and when.
+//! Faults chosen by the caller: fixed fault rates and scripted faults.
 
 use std::time::Duration;
 
@@ -14,17 +14,17 @@ use crate::{
     },
 };
 
-/// How strong faults are, where it is not to be drawn: what is `None` is.
+/// Fault rates that override the random ones. A field that is `None` is drawn from the seed.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Faults {
-    /// The share of messages that are lost, from 0 to 1.
+    /// The fraction of messages that are lost, from 0 to 1.
     pub loss: Option<f64>,
-    /// The share of messages that arrive twice.
+    /// The fraction of messages that are duplicated.
     pub duplicates: Option<f64>,
-    /// The least that a message takes.
+    /// Minimum message delay.
     pub delay_min: Option<Duration>,
-    /// What it takes on average beyond that.
+    /// Mean message delay on top of the minimum.
     pub delay_mean: Option<Duration>,
     /// Mean time between crashes; zero for none.
     pub crash_every: Option<Duration>,
@@ -32,15 +32,15 @@ pub struct Faults {
     pub down_for: Option<Duration>,
     /// Mean time between pauses of a process; zero for none.
     pub pause_every: Option<Duration>,
-    /// Mean length of one.
+    /// Mean length of a pause.
     pub pause_for: Option<Duration>,
     /// Mean time between partitions; zero for none.
     pub cut_every: Option<Duration>,
-    /// Mean length of one.
+    /// Mean length of a partition.
     pub cut_for: Option<Duration>,
-    /// What a commit takes on average.
+    /// Mean latency of a disk commit.
     pub disk_mean: Option<Duration>,
-    /// The share of commits that fail.
+    /// The fraction of disk commits that fail.
     pub disk_fails: Option<f64>,
     /// Mean time between snapshots; zero for none.
     pub snapshot_every: Option<Duration>,
@@ -48,30 +48,31 @@ pub struct Faults {
     pub request_every: Option<Duration>,
 }
 
-/// Something that happens in every run.
+/// A scripted fault, injected into every run by [`Builder::at`](crate::Builder::at).
+#[doc(alias = "scripted fault")]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Strike {
-    /// A process crashes, and starts again after this.
+    /// Crashes a node, and restarts it after the given time.
     Crash(NodeId, Duration),
-    /// So does whoever leads.
+    /// Crashes the current leader, and restarts it after the given time.
     CrashLeader(Duration),
-    /// A process stops for this long.
+    /// Pauses a node's process for the given time.
     Pause(NodeId, Duration),
-    /// These can't speak with the others for this long.
+    /// Partitions these nodes from the others for the given time.
     Partition(Vec<NodeId>, Duration),
 }
 
-/// When.
+/// A scripted fault and its time.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Planned {
-    /// µs of virtual time.
+    /// The time of the fault, in µs of virtual time.
     pub at: u64,
-    /// What.
+    /// The fault to inject.
     pub strike: Strike,
 }
 
 impl Plan {
-    /// What is said takes the place of what was drawn.
+    /// Applies the caller's overrides to the drawn fault rates.
     pub(crate) fn obey(&mut self, faults: &Faults) {
         let set_share =
             |to: &mut f64, from: Option<f64>| *to = from.map_or(*to, |share| share.clamp(0.0, 1.0));
@@ -96,7 +97,7 @@ impl Plan {
 }
 
 impl World {
-    /// What was planned happens.
+    /// Injects the scripted fault with index `at`.
     pub(crate) fn strike_planned(&mut self, at: usize) -> Verdict {
         let Some(Planned { strike, .. }) = self.plan.planned.get(at).cloned() else { return Ok(()) };
         let there = |id: NodeId| (id.0 as usize).checked_sub(1).filter(|slot| *slot < self.hosts.len());

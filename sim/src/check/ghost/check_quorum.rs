@@ -1,16 +1,15 @@
-//! A leader that is to check whether a quorum still answers it, and has not heard from one for long, leads no more (dissertation
-//! 6.2).
+//! With check-quorum, a leader that stops hearing from a quorum must step down (dissertation 6.2).
 
 use quorate_core::{Config, Instant, NodeId, Raft, RoleKind};
 
 use super::{Ghost, membership::agree};
 use crate::check::violation::{Verdict, hold};
 
-/// From whom a leader has heard when, by its own clock, in the term that it leads.
+/// When a leader last heard from each peer in its term, by its own clock.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Heard {
     term: u64,
-    /// Since which index the membership is in force that they belong to.
+    /// The index of the membership to which the times belong.
     membership: u64,
     of: Vec<(u64, u64)>,
 }
@@ -25,7 +24,8 @@ impl Heard {
 }
 
 impl Ghost {
-    /// After a step at `now`, which never goes back: `from` is who was heard in it, and `ticked` says whether it was the clock's.
+    /// Checks a leader after a step at the monotonic time `now`. `from` is the sender if the input was a
+    /// message, and `ticked` is set if it was a tick.
     pub(crate) fn check_heard(
         &mut self,
         slot: usize,
@@ -41,11 +41,11 @@ impl Ghost {
         let heard = &mut self.heard[slot];
         let (membership, _) = self.nodes[slot].live.membership();
         if raft.is_asleep() {
-            // It is to hear nobody; and when it wakes, it begins anew.
+            // A quiesced leader expects no messages, and restarts its check when it wakes.
             heard.of.clear();
             return Ok(());
         }
-        // In another membership others may be needed: it looks at them some time within an election timeout.
+        // A new membership may need a different quorum, so restart the timing.
         if (heard.term, heard.membership) != (raft.term().0, membership) {
             *heard = Heard { term: raft.term().0, membership, of: Vec::new() };
         }
@@ -56,7 +56,7 @@ impl Ghost {
             return Ok(());
         }
         let membership = raft.membership();
-        // Whoever is new begins as heard.
+        // New members count as just heard.
         for id in membership.members() {
             if heard.of.iter().all(|(other, _)| *other != id.0) {
                 heard.of.push((id.0, now.0));
@@ -64,13 +64,13 @@ impl Ghost {
         }
         let since =
             |slot: usize| heard.of.iter().find(|(id, _)| *id as usize == slot + 1).map_or(0, |(_, at)| *at);
-        // It looks once in an election timeout at least.
+        // The leader checks at least once per election timeout.
         let longest = 2 * config.election_timeout.as_micros() as u64;
         let lately = |other: usize| other == slot || now.0.saturating_sub(since(other)) <= longest;
         hold!(
             agree(membership, lately),
             "liveness",
-            "node {} leads on in term {}, though it has heard from no quorum for two election timeouts",
+            "node {} still leads term {} after two election timeouts without hearing from a quorum",
             slot + 1,
             raft.term()
         );

@@ -1,4 +1,4 @@
-//! No message rests on what is not durable (D1, D2): decided here, without asking the core what a message claims.
+//! Persist before send (D1, D2). What each message depends on is derived here, independently of the core.
 
 use quorate_core::{Body, Message, NodeId, Term};
 
@@ -16,10 +16,10 @@ impl Ghost {
                 hold!(
                     vote == Some(NodeId(n as u64)),
                     "D1",
-                    "node {n} asks for votes before its own is durable"
+                    "node {n} requests votes before its own vote is durable"
                 );
                 let log = self.durable_up_to(slot, last.index.0);
-                hold!(log, "D1", "node {n} asks for votes for a log up to {last} that is not durable");
+                hold!(log, "D1", "node {n} requests votes for a log up to {last} that is not durable");
                 self.note_vote(slot, message.term.0, n as u64)
             }
             Body::VoteReply { granted, .. } => {
@@ -38,7 +38,7 @@ impl Ghost {
                 Ok(())
             }
             Body::Append { prev, entries, .. } => {
-                // What a leader sends is its log.
+                // A leader sends only entries from its own log.
                 let last = self.nodes[slot].live.last();
                 let end = entries.last().map_or(prev.index, quorate_core::Run::last).0;
                 hold!(end <= last, "S9", "node {n} sends up to {end}, but its log ends at {last}");
@@ -63,7 +63,7 @@ impl Ghost {
         hold!(
             durable == message.term,
             "D1",
-            "node {} says in term {}, while {durable} is durable: {:?}",
+            "node {} sends a message in term {}, but its durable term is {durable}: {:?}",
             slot + 1,
             message.term,
             message.body
@@ -71,14 +71,14 @@ impl Ghost {
         Ok(())
     }
 
-    /// Is the node's log, as it believes it to be, durable up to `index`?
+    /// Returns whether the node's in-memory log is durable up to `index`.
     pub(super) fn durable_up_to(&self, slot: usize, index: u64) -> bool {
         let images = &self.nodes[slot];
         let durable = images.durable.chain(index, &self.committed);
         durable.is_some() && durable == images.live.chain(index, &self.committed)
     }
 
-    /// A node has voted: by a message, or on its disk.
+    /// Records a vote seen in a message or on disk, and checks that it is the node's only vote in the term.
     pub(super) fn note_vote(&mut self, slot: usize, term: u64, candidate: u64) -> Verdict {
         let before = *self.votes.entry((slot, term)).or_insert(candidate);
         hold!(

@@ -1,4 +1,5 @@
-//! What is committed, and by whom: by a quorum's disks, in the leader's own term (S8); the same everywhere (S6).
+//! Commitment: a leader commits only entries of its own term that are durable on a quorum (S8), and all nodes
+//! agree on the committed log (S6).
 
 use std::sync::Arc;
 
@@ -21,10 +22,11 @@ impl Ghost {
         let stone = self.nodes[slot].live.get(commit);
         hold!(stone.is_some(), "S9", "node {n} commits {commit}, which its log does not have");
         let Some(stone) = stone else { return Ok(()) };
-        // The vote that elects it may also bring news of what is committed: that is no decision of its own.
+        // The vote that elects a leader can carry a commit index, which the leader learned rather than
+        // decided.
         let images = &self.nodes[slot];
         let learned = images.role != RoleKind::Leader && stone.term != raft.term().0;
-        // A leader that is no member any more steps down in the very step in which it commits that.
+        // A removed leader steps down in the same step in which it commits its removal.
         let led = images.role == RoleKind::Leader && images.term == raft.term().0;
         if led || raft.role() == RoleKind::Leader && !learned {
             self.on_decided(slot, raft, stone, counts)?;
@@ -32,17 +34,17 @@ impl Ghost {
         hold!(
             commit <= self.committed.last(),
             "S6",
-            "node {n} takes {commit} for committed, but only {} is",
+            "node {n} commits {commit}, but the cluster has committed only up to {}",
             self.committed.last()
         );
         self.check_prefix(slot, commit)
     }
 
-    /// A leader has decided that all up to `commit` is committed.
+    /// Checks a commit index that a leader has decided, and extends the committed log.
     fn on_decided(&mut self, slot: usize, raft: &Raft, stone: Stone, counts: &mut Counts) -> Verdict {
         let (n, commit, term) = (slot + 1, raft.commit().0, raft.term());
         hold!(stone.term == term.0, "S8", "node {n} commits {commit} of term {} in term {term}", stone.term);
-        // A joint membership is left in the very step in which it is committed: the one before counts as well.
+        // A joint membership is left in the step that commits it, so the previous membership also counts.
         let images = &self.nodes[slot];
         let (now, before) = (images.live.membership().1, &images.membership);
         let quorum = self.is_durable_on_quorum(now, commit, stone)
@@ -50,12 +52,12 @@ impl Ghost {
         hold!(
             quorum,
             "S8",
-            "node {n} commits {commit}, durable on {:?}, which is no quorum of {now:?}",
+            "node {n} commits {commit}, durable on {:?}, which is not a quorum of {now:?}",
             self.disks_with(commit, stone)
         );
         let known = self.committed.last();
         if commit > known {
-            // It commits the entries in between as well; all must follow from what is committed already.
+            // The entries in between are committed too, and must extend the committed log.
             self.check_prefix(slot, known)?;
             for (index, membership) in self.nodes[slot].live.memberships_after(known) {
                 if *index <= commit
@@ -64,7 +66,7 @@ impl Ghost {
                     hold!(
                         self.is_durable_on_quorum(membership, *index, entry),
                         "S8",
-                        "node {n} commits {membership:?} at {index}, durable on {:?}, which is no quorum of it",
+                        "node {n} commits {membership:?} at {index}, durable on {:?}, which is not a quorum of it",
                         self.disks_with(*index, entry)
                     );
                 }
@@ -97,7 +99,7 @@ impl Ghost {
         (0..self.nodes.len()).filter(has).map(|slot| slot + 1).collect()
     }
 
-    /// A leader may commit late, when another leads a later term already: that one must have the entries, too (S5).
+    /// A deposed leader may still commit. Leaders of later terms must have those entries (S5).
     fn check_later_leaders(&self, term: u64, index: u64) -> Verdict {
         let chain = self.committed.chain(index, &self.committed);
         for (slot, images) in self.nodes.iter().enumerate() {
@@ -113,7 +115,7 @@ impl Ghost {
         Ok(())
     }
 
-    /// The node's log agrees with `C` up to `index`.
+    /// Checks that the node's log matches the committed log up to `index`.
     pub(super) fn check_prefix(&self, slot: usize, index: u64) -> Verdict {
         let chain = self.committed.chain(index, &self.committed);
         hold!(
@@ -125,7 +127,7 @@ impl Ghost {
         Ok(())
     }
 
-    /// Entries go to the state machine.
+    /// Checks entries that are handed to the state machine.
     pub(super) fn on_apply(&mut self, slot: usize, life: u64, apply: &Apply, counts: &mut Counts) -> Verdict {
         let n = slot + 1;
         let before = self.nodes[slot].applied;
@@ -136,12 +138,12 @@ impl Ghost {
         hold!(self.durable_up_to(slot, last), "D2", "node {n} applies {last}, which is not durable there");
         let state = self.state_at(before).map(|state| chain_after(state, apply.entries.iter()));
         let same = state == self.state_at(last);
-        hold!(same, "S6", "node {n} applies other entries than those committed at {first} to {last}");
+        hold!(same, "S6", "node {n} applies entries that differ from those committed at {first} to {last}");
         self.nodes[slot].applied = last;
         self.on_done(slot, life, &apply.done, last, counts)
     }
 
-    /// What holds of a leader after each of its steps (S7, S9).
+    /// Checks a leader's progress and commit index after each step (S7, S9).
     pub(super) fn check_leader(&mut self, slot: usize, raft: &Raft) -> Verdict {
         let n = slot + 1;
         let new_term = self.nodes[slot].term != raft.term().0;
@@ -153,7 +155,7 @@ impl Ghost {
         for (k, peer) in raft.progress().enumerate() {
             let (id, matched) = (peer.id.0, peer.match_index.0);
             hold!(peer.next_index.0 > matched, "S7", "node {n}: next is not above match for node {id}");
-            // Both are sorted by id; who has left is gone, who has come is new.
+            // Both lists are sorted by id. Drop removed peers and insert new ones.
             while matches.get(k).is_some_and(|(other, _)| *other < id) {
                 matches.remove(k);
             }
@@ -174,7 +176,7 @@ impl Ghost {
         }
         matches.truncate(count);
         self.nodes[slot].matches = matches;
-        // A leader's commit has advanced whenever it may.
+        // A leader must advance its commit index as soon as it can.
         let (matches, live) = (&self.nodes[slot].matches, &self.nodes[slot].live);
         let match_of = |other: usize| {
             let peer = matches.iter().find(|(id, _)| *id as usize == other + 1);
@@ -188,29 +190,29 @@ impl Ghost {
             "node {n} has {may} on a quorum, but commits only {}",
             raft.commit()
         );
-        // Who is out, and has seen to it that the others know, leads no more.
+        // A leader must step down once its removal is committed.
         let (since, membership) = live.membership();
         let settled = live.get(raft.commit().0).is_some_and(|stone| stone.term == raft.term().0);
         let voter = membership.is_voter(raft.id());
         hold!(
             voter || !settled || since > raft.commit().0,
             "M5",
-            "node {n} leads on, though {membership:?} is committed"
+            "node {n} still leads although {membership:?} is committed"
         );
         Ok(())
     }
 
-    /// A leader takes a peer to have its log up to `matched`.
+    /// Checks a leader's match index for a peer against that peer's disk.
     fn check_match(&self, slot: usize, id: u64, matched: u64, raft: &Raft) -> Verdict {
         let peer = &self.nodes[id as usize - 1];
-        // A peer that has moved on to a later term may have replaced what it acknowledged in this one.
+        // A peer in a later term may have overwritten what it acknowledged in this one.
         let moved_on = peer.durable_state.term > raft.term();
         let chain = peer.durable.chain(matched, &self.committed);
         let same = chain.is_some() && chain == self.nodes[slot].live.chain(matched, &self.committed);
         hold!(
             moved_on || same,
             "S7",
-            "node {} takes node {id} to match up to {matched}, but its disk does not",
+            "node {} records that node {id} matches up to {matched}, but that node's disk differs",
             slot + 1
         );
         Ok(())

@@ -1,4 +1,5 @@
-//! Leaders: one a term (S1), with everything that was committed (S5), by their own vote (S9), and by voters alone (M5).
+//! Elections: a term has one leader (S1), which has every committed entry (S5), voted for itself (S9) and is
+//! a voter (M5).
 
 use quorate_core::{NodeId, Raft};
 
@@ -22,23 +23,25 @@ impl Ghost {
         hold!(state == raft.hard_state(), "D1", "node {n} leads term {term}, but its vote is not durable");
         let live = &self.nodes[slot].live;
         let (since, membership) = live.membership();
-        // Who is to go may have to bring that about itself (dissertation 4.2.2): its own vote doesn't count then.
+        // A node being removed may have to lead to commit its own removal, without counting its own vote
+        // (dissertation 4.2.2).
         let (_, before) = live.membership_at(since.max(1) - 1);
         let needed = since > self.nodes[slot].commit && before.is_voter(NodeId(n as u64));
         hold!(
             membership.is_voter(NodeId(n as u64)) || needed,
             "M5",
-            "node {n} leads term {term}, but has no vote in {membership:?}"
+            "node {n} leads term {term}, but is not a voter in {membership:?}"
         );
-        // A quorum of durable votes stands behind it.
+        // A quorum must have voted for it durably.
         let voted = |voter: usize| self.votes.get(&(voter, term)) == Some(&(n as u64));
         hold!(
             agree(membership, voted),
             "S1",
-            "node {n} leads term {term} by the votes of {:?}, which is no quorum of {membership:?}",
+            "node {n} leads term {term} by the votes of {:?}, which is not a quorum of {membership:?}",
             (0..self.nodes.len()).filter(|voter| voted(*voter)).map(|voter| voter + 1).collect::<Vec<_>>()
         );
-        // Leader Completeness. What a leader of a later term has committed since is not meant: this one may be late.
+        // Leader Completeness. Only earlier terms count, because later terms may have committed more by the
+        // time this election completes.
         let earlier = self.committed_in.range(..term).map(|(_, index)| *index).max().unwrap_or(0);
         hold!(
             self.nodes[slot].live.chain(earlier, &self.committed)

@@ -1,4 +1,4 @@
-//! A log as an observer sees it: what each entry is, hashed together with all before it, and who is in the cluster where.
+//! The ghost state's image of a log: a hash chain over the entries, and the membership at each index.
 
 use std::sync::Arc;
 
@@ -11,31 +11,31 @@ use crate::{
     rng::mix,
 };
 
-/// An entry, as an observer tells it from others.
+/// What the checks need to identify an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Stone {
     pub(crate) term: u64,
-    /// A hash over this entry and all before it: also the state of a machine that has applied just that.
+    /// A hash of this entry and all earlier ones. It also stands for the state after applying them.
     pub(crate) chain: u64,
-    /// The proposal that it carries, or [`requests::NO_TOKEN`].
+    /// The token of the proposal, or [`requests::NO_TOKEN`].
     pub(crate) token: u64,
 }
 
-/// Before the first entry.
+/// The placeholder at index 0.
 const NOTHING: Stone = Stone { term: 0, chain: 0, token: requests::NO_TOKEN };
 
-/// A log: one node's as it was issued, or as it is durable, or the committed one.
+/// A node's in-memory log, its durable log, or the cluster's committed log.
 #[derive(Clone, Debug)]
 pub(super) struct Image {
     base: u64,
-    /// The first is the entry at the base, which the log itself has no more.
+    /// Starts with the entry at `base`, which the real log has compacted.
     stones: Vec<Stone>,
-    /// Since which index each was in force; the first is the one at the base.
+    /// Each membership with its index. The first is the one in effect at `base`.
     memberships: Vec<(u64, Arc<Membership>)>,
 }
 
 impl Image {
-    /// A log without entries, which begins with this membership.
+    /// Creates an empty log with an initial membership.
     pub(super) fn new(membership: Arc<Membership>) -> Self {
         Self { base: 0, stones: vec![NOTHING], memberships: vec![(0, membership)] }
     }
@@ -48,23 +48,23 @@ impl Image {
         self.base + self.stones.len() as u64 - 1
     }
 
-    /// The entry at `index`, the base's included; `None` below that and above the end.
+    /// Returns the entry at `index`, if it lies between the base and the last entry, inclusive.
     pub(super) fn get(&self, index: u64) -> Option<Stone> {
         self.stones.get(index.checked_sub(self.base)? as usize).copied()
     }
 
-    /// The hash over all up to `index`. What lies before the base is committed: `committed` knows it.
+    /// Returns the hash chain at `index`. Indexes below the base are looked up in `committed`.
     pub(super) fn chain(&self, index: u64, committed: &Self) -> Option<u64> {
         let stone = if index < self.base { committed.get(index) } else { self.get(index) };
         stone.map(|stone| stone.chain)
     }
 
-    /// The latest membership, and since when.
+    /// Returns the latest membership and its index.
     pub(super) fn membership(&self) -> (u64, &Arc<Membership>) {
         self.membership_at(u64::MAX)
     }
 
-    /// The membership in force when the log ended at `index`.
+    /// Returns the membership in effect at `index`, and the index of its entry.
     pub(super) fn membership_at(&self, index: u64) -> (u64, &Arc<Membership>) {
         let at = self.memberships.partition_point(|(since, _)| *since <= index).max(1) - 1;
         let (since, membership) = &self.memberships[at];
@@ -76,7 +76,7 @@ impl Image {
         &self.memberships[self.memberships.partition_point(|(since, _)| *since <= index)..]
     }
 
-    /// Does a write. A snapshot that takes the place of the log is one of `committed`.
+    /// Applies a write. An installed snapshot is looked up in `committed`.
     pub(super) fn change(&mut self, write: &Write, committed: &Self) -> Verdict {
         match write.rebase.as_deref() {
             Some(Rebase::Compact(snapshot)) => self.compact(snapshot.last.index.0)?,
@@ -84,7 +84,7 @@ impl Image {
             None => {}
         }
         if let Some(from) = write.truncate {
-            hold!(from.0 > self.base, "S9", "a write truncates at {from}, where a snapshot is");
+            hold!(from.0 > self.base, "S9", "a write truncates at {from}, which is inside the snapshot");
             self.stones.truncate((from.0 - self.base) as usize);
             let kept = self.memberships.partition_point(|(since, _)| *since < from.0);
             self.memberships.truncate(kept);
@@ -143,7 +143,7 @@ impl Image {
     }
 }
 
-/// The hash after some more entries.
+/// Extends a hash chain with more entries.
 pub(super) fn chain_after<'a>(before: u64, runs: impl Iterator<Item = &'a Run>) -> u64 {
     runs.flat_map(Run::entries)
         .fold(before, |chain, entry| link(chain, entry.id.term.0, entry.kind as u64, &entry.payload))

@@ -1,4 +1,4 @@
-//! Who decides, and how that changes (M1 to M5): the observer's own arithmetic, for one set of voters or two.
+//! Membership checks (M1 to M5), with quorum arithmetic that is independent of the core's.
 
 use quorate_core::{ChangeOp, Membership, MembershipChange, NodeId, Raft, RoleKind, Transition};
 
@@ -16,7 +16,7 @@ const fn slot(id: NodeId) -> usize {
     id.0 as usize - 1
 }
 
-/// Are those for which `holds` is true a quorum: a majority of each set of voters?
+/// Returns whether the slots that satisfy `holds` include a majority of each voter set.
 pub(crate) fn agree(membership: &Membership, holds: impl Fn(usize) -> bool) -> bool {
     sets(membership).all(|set| set.iter().filter(|id| holds(slot(**id))).count() * 2 > set.len())
 }
@@ -32,18 +32,18 @@ pub(crate) fn reached(membership: &Membership, value: impl Fn(usize) -> u64) -> 
     sets(membership).map(of_set).min().unwrap_or(0)
 }
 
-/// What somebody wants the membership to become.
+/// The membership that a change request should produce.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Wanted {
     voters: Vec<NodeId>,
     learners: Vec<NodeId>,
     joining: Vec<NodeId>,
-    /// It stays joint.
+    /// The membership stays joint until it is explicitly left.
     held: bool,
 }
 
 impl Wanted {
-    /// What is to come of `before`.
+    /// Computes the expected result of applying `change` to `before`.
     pub(crate) fn of(before: &Membership, change: &MembershipChange) -> Self {
         let mut wanted = Self {
             voters: before.voters().to_vec(),
@@ -72,7 +72,7 @@ impl Wanted {
         wanted
     }
 
-    /// It was taken: is this what node `n` appends for it?
+    /// Checks the membership that node `n` appended for an accepted change.
     pub(crate) fn check_taken(&self, n: usize, membership: &Membership) -> Verdict {
         hold!(
             self.is(membership) && membership.is_held() == self.held,
@@ -82,7 +82,7 @@ impl Wanted {
         Ok(())
     }
 
-    /// It is said to be done at `index`: is it this membership, in force since `since`?
+    /// Checks a change reported as complete at `index` against `membership`, whose entry is at `since`.
     pub(crate) fn check_changed(
         &self,
         token: u64,
@@ -93,12 +93,12 @@ impl Wanted {
         hold!(
             since == index && self.is(membership) && membership.is_joint() == self.held,
             "T1",
-            "change {token} to {self:?} is said to be done at {index}, but since {since} it is {membership:?}"
+            "change {token} to {self:?} is reported complete at {index}, but the membership since {since} is {membership:?}"
         );
         Ok(())
     }
 
-    /// Is it that?
+    /// Returns whether `membership` has the expected members.
     fn is(&self, membership: &Membership) -> bool {
         self.voters == membership.voters()
             && self.learners == membership.learners()
@@ -107,7 +107,7 @@ impl Wanted {
 }
 
 impl Ghost {
-    /// Entries from `first` on were written: what of the memberships among them?
+    /// Checks the membership entries written from index `first` onwards.
     pub(super) fn check_memberships(
         &self,
         slot: usize,
@@ -120,7 +120,7 @@ impl Ghost {
         let (n, images) = (slot + 1, &self.nodes[slot]);
         for (index, membership) in images.live.memberships_after(first - 1) {
             let (before, old) = images.live.membership_at(index - 1);
-            // Before the log's first entry a node that came late knows only of a cluster that is younger.
+            // A node that joined later was provisioned with a newer membership than the one in entry 1.
             if *index > 1 || raft.role() == RoleKind::Leader {
                 check_succession(n, *index, old, membership)?;
             }
@@ -131,12 +131,12 @@ impl Ghost {
             if membership.is_joint() {
                 counts.bump(Count::JointMemberships);
             }
-            // The first entry says again what each node began with.
+            // Entry 1 repeats the initial membership.
             if *index == 1 {
                 continue;
             }
-            // What is asked for is appended before anything else happens in its step; a joint one is left, or a learner
-            // promoted, after something was committed in it.
+            // A requested change is appended first in its step, so the previous commit index applies. Leaving
+            // a joint membership or promoting a learner follows a commit in the same step.
             let commit = if leads_on && cause.change { images.commit } else { raft.commit().0 };
             hold!(
                 before <= commit,
@@ -154,28 +154,28 @@ impl Ghost {
         Ok(())
     }
 
-    /// A change was taken, and is in the log now.
+    /// Checks that an accepted change is in the log.
     pub(crate) fn on_change_taken(&self, slot: usize, wanted: &Wanted) -> Verdict {
         wanted.check_taken(slot + 1, self.nodes[slot].live.membership().1)
     }
 
-    /// A change is said to be done by the membership at `index`.
+    /// Checks a change that is reported as complete at `index`.
     pub(super) fn check_changed(&self, token: u64, index: u64, wanted: &Wanted) -> Verdict {
         hold!(
             index <= self.committed.last(),
             "T1",
-            "change {token} is said to be done at {index}, which is not committed"
+            "change {token} is reported complete at {index}, which is not committed"
         );
         let (since, membership) = self.committed.membership_at(index);
         wanted.check_changed(token, index, since, membership)
     }
 }
 
-/// One membership after another in a log: any quorum of the one meets any of the other (M2), and no id comes back.
+/// Checks consecutive memberships: their quorums intersect (M2), and no node id is reused (M5).
 pub(crate) fn check_succession(n: usize, index: u64, old: &Membership, new: &Membership) -> Verdict {
     let same_voters = old.voters() == new.voters();
     let right = if old == new {
-        // Said again.
+        // The same membership, repeated.
         true
     } else if old.is_joint() {
         !new.is_joint() && same_voters && old.learners() == new.learners()
@@ -189,7 +189,7 @@ pub(crate) fn check_succession(n: usize, index: u64, old: &Membership, new: &Mem
     hold!(right, "M2", "node {n} has {new:?} at {index} after {old:?}");
     let fresh = |id: &NodeId| old.contains(*id) || *id >= old.next_id();
     let fits = new.members().iter().all(fresh) && new.next_id() >= old.next_id();
-    hold!(fits, "M5", "node {n} has {new:?} at {index} after {old:?}: an id is used again");
+    hold!(fits, "M5", "node {n} has {new:?} at {index} after {old:?}: a node id is reused");
     Ok(())
 }
 

@@ -1,12 +1,13 @@
-//! What an all-seeing observer knows: kept outside the nodes, and held against them after every step.
+//! Ghost state: a global history that exists only for checking, and is compared with the nodes after every
+//! step.
 //!
-//! Each node's log is followed twice: as it was issued (every write that was emitted) and as it is durable (every
-//! write that the disk has done). An entry is known by its *chain*, a hash over it and all before it, so that "the same
-//! up to here" is one comparison. `C`, the committed log, grows as leaders commit; whatever any node ever commits, applies
-//! or acknowledges is compared with it. Who decides is read from the logs, too.
+//! Each node's log is tracked twice: as issued (every write that the core emitted) and as durable (every
+//! write that the disk completed). Each entry carries a hash chain over the log up to it, so comparing two
+//! prefixes is one comparison. The committed log grows as leaders commit, and everything that a node commits,
+//! applies or acknowledges is compared with it. Memberships are also read from the logs.
 //!
-//! Nothing here asks the core what it means: what a message claims is decided anew (`claims.rs`), and so is who is a quorum
-//! (`membership.rs`).
+//! The checks do not reuse the core's logic: `claims.rs` derives what a message depends on, and
+//! `membership.rs` computes quorums.
 
 mod check_quorum;
 mod claims;
@@ -31,55 +32,55 @@ use image::Image;
 pub(crate) use membership::{Wanted, agree, check_succession, reached};
 pub(crate) use requests::{Floor, Kind};
 
-/// One node, as followed from outside.
+/// The ghost state of one node.
 #[derive(Debug)]
 struct Images {
-    /// What was issued: what the node believes its log to be.
+    /// The in-memory log, including writes that are not yet durable.
     live: Image,
-    /// What its disk holds.
+    /// The log on disk.
     durable: Image,
     durable_state: HardState,
     /// The newest snapshot on its disk.
     snapshot: u64,
-    /// As of the last look, in this life.
+    /// The values after the current process's previous step.
     term: u64,
     role: RoleKind,
     commit: u64,
     applied: u64,
-    /// The membership in force.
+    /// The membership in effect.
     membership: Arc<Membership>,
-    /// In the term that it leads: each peer's match index.
+    /// Each peer's match index, while the node leads.
     matches: Vec<(u64, u64)>,
     stopped: bool,
 }
 
-/// All there is to know.
+/// The global history of a run.
 #[derive(Debug)]
 pub(crate) struct Ghost {
     nodes: Vec<Images>,
-    /// Who led each term.
+    /// The leader of each term.
     leaders: BTreeMap<u64, usize>,
-    /// Whom each node voted for in each term, over all its lives.
+    /// Each node's vote in each term, across restarts.
     votes: BTreeMap<(usize, u64), u64>,
-    /// The chains seen at each index, by term: Log Matching says one each.
+    /// The hash chain seen at each index for each term. Log Matching allows only one.
     known: Vec<Vec<(u64, u64)>>,
-    /// `C`: what is committed.
+    /// The committed log.
     committed: Image,
-    /// Up to which index entries were committed in each term.
+    /// The highest index committed in each term.
     committed_in: BTreeMap<u64, u64>,
     requests: requests::Requests,
     heard: Vec<check_quorum::Heard>,
 }
 
-/// A step, as far as the observer must know of it: what was it about?
+/// What the checks need to know about the input of a step.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cause {
-    /// Somebody asked for another membership.
+    /// The input requested a membership change.
     pub(crate) change: bool,
 }
 
 impl Ghost {
-    /// Of so many nodes, some of which may come later; the cluster begins with this membership.
+    /// Creates the ghost state for up to `nodes` nodes and an initial membership.
     pub(crate) fn new(nodes: usize, membership: Membership) -> Self {
         let membership = Arc::new(membership);
         let images = || Images {
@@ -107,12 +108,12 @@ impl Ghost {
         }
     }
 
-    /// A node that comes later begins with this membership, which it is no part of.
+    /// Sets a node's initial membership, which does not include the node if it joins later.
     pub(crate) fn provision(&mut self, slot: usize, membership: Membership) {
         self.nodes[slot].durable = Image::new(Arc::new(membership));
     }
 
-    /// A node starts from what its disk holds.
+    /// Checks the state that a starting node recovered from its disk.
     pub(crate) fn on_start(&mut self, slot: usize, raft: &Raft) -> Verdict {
         self.forget_open(slot);
         self.heard[slot] = check_quorum::Heard::default();
@@ -132,7 +133,7 @@ impl Ghost {
         self.check_prefix(slot, raft.commit().0)
     }
 
-    /// A node wants something done, other than a write.
+    /// Checks an action other than a write.
     pub(crate) fn on_action(
         &mut self,
         slot: usize,
@@ -141,12 +142,12 @@ impl Ghost {
         action: &Action,
         counts: &mut Counts,
     ) -> Verdict {
-        // Nothing but how what was open has ended.
+        // After a storage failure, a node may only resolve requests and emit events.
         let silent = matches!(action, Action::Resolve { .. } | Action::Event(_));
         hold!(
             silent || !self.nodes[slot].stopped,
             "D4",
-            "node {} goes on after its disk failed: {action:?}",
+            "node {} acts after its disk failed: {action:?}",
             slot + 1
         );
         match action {
@@ -206,7 +207,7 @@ impl Ghost {
         self.check_memberships(slot, first, raft, leads_on, cause, counts)
     }
 
-    /// Log Matching, over all the logs there ever were (S4).
+    /// Checks Log Matching against every log that has ever existed (S4).
     fn check_matching(&mut self, slot: usize, first: u64, term: u64) -> Verdict {
         let n = slot + 1;
         let live = &self.nodes[slot].live;
@@ -225,14 +226,14 @@ impl Ghost {
                 Some((term, chain)) => hold!(
                     *chain == stone.chain,
                     "S4",
-                    "node {n} has an entry {index} of term {term} that differs from another's, or follows other entries"
+                    "node {n} has an entry {index} of term {term} whose contents or predecessors differ from another node's"
                 ),
             }
         }
         Ok(())
     }
 
-    /// A disk has done a write; its newest snapshot is at `snapshot` now.
+    /// Records a durable write. `snapshot` is the index of the disk's newest snapshot.
     pub(crate) fn on_durable(&mut self, slot: usize, write: &Write, snapshot: u64) -> Verdict {
         let images = &mut self.nodes[slot];
         if let Some(state) = write.hard_state {
@@ -254,7 +255,7 @@ impl Ghost {
         self.on_durable_snapshot(slot, snapshot)
     }
 
-    /// After every step.
+    /// Checks a node's state after a step.
     pub(crate) fn after_step(
         &mut self,
         slot: usize,
@@ -266,7 +267,12 @@ impl Ghost {
         let (term, role, commit) = (raft.term().0, raft.role(), raft.commit().0);
         let images = &self.nodes[slot];
         hold!(term >= images.term, "S7", "the term of node {n} goes back from {} to {term}", images.term);
-        hold!(commit >= images.commit, "S7", "node {n} takes back its commit {} for {commit}", images.commit);
+        hold!(
+            commit >= images.commit,
+            "S7",
+            "the commit index of node {n} goes back from {} to {commit}",
+            images.commit
+        );
         let last = images.live.last();
         hold!(raft.last().index.0 == last, "S9", "node {n} has {} but wrote up to {last}", raft.last());
         hold!(commit <= last, "S9", "node {n} commits {commit}, but its log ends at {last}");
@@ -275,7 +281,7 @@ impl Ghost {
             hold!(
                 *raft.membership() == **membership,
                 "M3",
-                "node {n} goes by {:?}, but its log says {membership:?} since {since}",
+                "node {n} uses {:?}, but its log holds {membership:?} since {since}",
                 raft.membership()
             );
         }
@@ -305,14 +311,14 @@ impl Ghost {
         Ok(())
     }
 
-    /// The store has failed, as far as the node is told.
+    /// Records that the node has been told of a storage failure.
     pub(crate) fn on_disk_failed(&mut self, slot: usize) {
         self.nodes[slot].stopped = true;
     }
 
-    // ---- for others to look at ----
+    // ---- queries ----
 
-    /// How much is committed.
+    /// Returns the cluster's commit index.
     pub(crate) const fn committed(&self) -> u64 {
         self.committed.last()
     }
@@ -322,8 +328,8 @@ impl Ghost {
         self.committed.membership().1
     }
 
-    /// Every membership that could be in force when all is mended: the latest that is committed, and those after it in any
-    /// log.
+    /// Returns every membership that could take effect after the faults end: the latest committed one, and
+    /// any later one in any log.
     pub(crate) fn possible_memberships(&self) -> Vec<Arc<Membership>> {
         let (since, latest) = self.committed.membership();
         let mut all = vec![Arc::clone(latest)];
@@ -337,7 +343,7 @@ impl Ghost {
         all
     }
 
-    /// The state of a machine that has applied all up to `index`.
+    /// Returns the committed log's hash chain at `index`.
     pub(crate) fn state_at(&self, index: u64) -> Option<u64> {
         self.committed.get(index).map(|stone| stone.chain)
     }

@@ -1,4 +1,5 @@
-//! Requests: each resolved once and truthfully (T1); reads see what was acknowledged before they began (R1, R2).
+//! Requests: each is resolved once and correctly (T1), and a read sees everything that was acknowledged
+//! before it began (R1, R2).
 
 use std::collections::BTreeMap;
 
@@ -10,10 +11,10 @@ use crate::{
     report::stats::{Count, Counts},
 };
 
-/// An entry that carries no proposal of a client.
+/// The token of an entry that is not a client proposal.
 pub(crate) const NO_TOKEN: u64 = u64::MAX;
 
-/// What was asked for.
+/// The kind of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
     Proposal,
@@ -22,32 +23,32 @@ pub(crate) enum Kind {
         floor: u64,
         why: Floor,
     },
-    /// Another membership.
+    /// A membership change.
     Change,
-    /// Handing leadership over, in the term in which it was taken up.
+    /// A leadership transfer, with the term in which it was accepted.
     Transfer {
         term: u64,
-        /// Somebody was told to campaign in it before that.
+        /// The node had already sent `TimeoutNow` in that term.
         told: bool,
     },
 }
 
-/// Why a read must see so much.
+/// The reason for a read's minimum index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Floor {
-    /// It was acknowledged before the read began.
+    /// A linearizable read must see the writes acknowledged before it began.
     Acknowledged,
-    /// The same, but a lease says so.
+    /// A lease read must do the same.
     Leased,
-    /// The caller said so.
+    /// The caller specified the index.
     Asked,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
-    /// Not taken up yet.
+    /// Not yet accepted or rejected.
     Asked,
-    /// Taken.
+    /// Accepted and pending.
     Open,
     Done,
     Refused,
@@ -60,23 +61,23 @@ struct Request {
     slot: usize,
     life: u64,
     state: State,
-    /// Where it was committed.
+    /// The index at which it was committed, or 0.
     index: u64,
 }
 
-/// Every request there ever was, by token.
+/// Every request of the run, indexed by token.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
     all: Vec<Request>,
     /// The highest index that any client knows to be committed.
     floor: u64,
-    /// How many requests other than reads each node has taken in its present life, and not resolved.
+    /// The number of unresolved requests other than reads in each node's current process.
     open: Vec<u64>,
-    /// The transfer that each node is at: its token, the node's life, and its term.
+    /// Each node's pending leadership transfer: token, process and term.
     handing: Vec<Option<(u64, u64, u64)>>,
-    /// What became of the membership was to be, by the change's token.
+    /// The expected membership of each change, by token.
     wanted: BTreeMap<u64, Wanted>,
-    /// In which term a node has last told another to campaign.
+    /// The last term in which each node sent `TimeoutNow`.
     pub(super) told: BTreeMap<usize, u64>,
 }
 
@@ -98,21 +99,21 @@ impl Ghost {
         self.requests.all.len() as u64
     }
 
-    /// What a read that begins now must see.
+    /// Returns the minimum index for a read that begins now.
     pub(crate) const fn floor(&self) -> u64 {
         self.requests.floor
     }
 
-    /// A client asks a node for something.
+    /// Registers `count` new requests.
     pub(crate) fn ask(&mut self, slot: usize, life: u64, kind: Kind, count: u64) {
         let request = Request { kind, slot, life, state: State::Asked, index: 0 };
         self.requests.all.extend((0..count).map(|_| request));
     }
 
-    /// The node takes it, or refuses it at once.
+    /// Records that the node accepted or rejected a request.
     ///
     /// # Errors
-    /// If it must not be taken: it was meant for another term, or leadership is being handed over.
+    /// Fails if the node accepted a request meant for another term, or one during a leadership transfer.
     pub(crate) fn on_taken(
         &mut self,
         tokens: Tokens,
@@ -143,7 +144,7 @@ impl Ghost {
             hold!(
                 wanted.is_none_or(|wanted| wanted == term),
                 "T1",
-                "node {} takes proposal {token:?} for term {wanted:?} in term {term}",
+                "node {} accepts proposal {token:?} for term {wanted:?} in term {term}",
                 slot + 1
             );
             let handing =
@@ -154,7 +155,7 @@ impl Ghost {
                 hold!(
                     handing.is_none(),
                     "transfer",
-                    "node {} takes request {token:?} while it hands leadership over, as {handing:?} asks for",
+                    "node {} accepts request {token:?} during the leadership transfer {handing:?}",
                     slot + 1
                 );
             }
@@ -162,7 +163,7 @@ impl Ghost {
         Ok(())
     }
 
-    /// A read at an index that still waits there; the newest few thousand requests are looked at.
+    /// Returns the node's oldest pending `AtLeast` read among the last 2,000 requests.
     pub(crate) fn oldest_read_at_least(&self, slot: usize, life: u64) -> Option<u64> {
         let waits = |request: &Request| {
             matches!(request.kind, Kind::Read { why: Floor::Asked, .. })
@@ -175,35 +176,35 @@ impl Ghost {
         Some((first + at) as u64)
     }
 
-    /// What a node has taken, in that life, and not resolved.
+    /// Returns the tokens that a process has accepted and not resolved.
     pub(crate) fn open_tokens(&self, slot: usize, life: u64) -> Vec<u64> {
         let open =
             |request: &Request| request.state == State::Open && (request.slot, request.life) == (slot, life);
         (0..).zip(&self.requests.all).filter(|(_, request)| open(request)).map(|(token, _)| token).collect()
     }
 
-    /// How many requests other than reads a node has taken and not resolved.
+    /// Returns the number of a node's unresolved requests other than reads.
     pub(crate) fn open_requests(&self, slot: usize) -> u64 {
         self.requests.open[slot]
     }
 
-    /// What is to come of a change.
+    /// Records the membership that a change should produce.
     pub(crate) fn want(&mut self, token: u64, wanted: Wanted) {
         self.requests.wanted.insert(token, wanted);
     }
 
-    /// Another life begins: nobody will hear of what the last one took.
+    /// Forgets the pending requests of a node's previous process.
     pub(super) fn forget_open(&mut self, slot: usize) {
         self.requests.open[slot] = 0;
     }
 
-    /// Entry `index` is committed for good.
+    /// Records that entry `index` is committed.
     pub(super) fn on_committed(&mut self, index: u64, stone: Stone) -> Verdict {
         if stone.token == NO_TOKEN {
             return Ok(());
         }
         let Some(request) = self.requests.all.get_mut(stone.token as usize) else {
-            hold!(false, "S6", "entry {index} carries a proposal that nobody made");
+            hold!(false, "S6", "entry {index} carries an unknown proposal");
             return Ok(());
         };
         hold!(
@@ -223,7 +224,7 @@ impl Ghost {
         Ok(())
     }
 
-    /// Proposals are done, as the entries up to `last` are applied.
+    /// Checks the proposals that complete when the entries up to `last` are applied.
     pub(super) fn on_done(
         &mut self,
         slot: usize,
@@ -235,9 +236,13 @@ impl Ghost {
         for Done { first, tokens } in done {
             for (offset, token) in tokens.iter().enumerate() {
                 let index = first.0 + offset as u64;
-                hold!(index <= last, "T1", "{token:?} is done at {index}, which was not applied");
+                hold!(index <= last, "T1", "{token:?} completes at {index}, which was not applied");
                 let carried = self.committed.get(index).map_or(NO_TOKEN, |stone| stone.token);
-                hold!(carried == token.0, "T1", "{token:?} is done at {index}, where {carried} is");
+                hold!(
+                    carried == token.0,
+                    "T1",
+                    "{token:?} completes at {index}, but that entry carries token {carried}"
+                );
                 self.close(slot, life, token.0, State::Done)?;
                 counts.bump(Count::Acknowledged);
                 self.requests.floor = self.requests.floor.max(index);
@@ -246,7 +251,7 @@ impl Ghost {
         Ok(())
     }
 
-    /// A node says how requests have ended.
+    /// Checks the outcome that a node reports for requests.
     pub(super) fn on_resolve(
         &mut self,
         slot: usize,
@@ -315,13 +320,17 @@ impl Ghost {
                 "R2",
                 "a lease read at node {n} sees up to {index}, but {floor} was acknowledged before it began"
             ),
-            Floor::Asked => hold!(index >= floor, "R1", "node {n} was asked for {floor}, but shows {index}"),
+            Floor::Asked => hold!(
+                index >= floor,
+                "R1",
+                "node {n} was asked to read at {floor} or later, but reads at {index}"
+            ),
         }
         let applied = self.nodes[slot].applied;
         hold!(
             index <= applied,
             "R1",
-            "a read at node {n} is served at {index}, but only {applied} was handed out"
+            "a read at node {n} is served at {index}, but entries were emitted for applying only up to {applied}"
         );
         Ok(())
     }
@@ -337,7 +346,7 @@ impl Ghost {
         hold!(
             (request.slot, request.life) == (slot, life),
             "T1",
-            "request {token} was node {}'s in its life {}, and ends elsewhere",
+            "request {token} was made to node {} in process {}, but is resolved elsewhere",
             request.slot + 1,
             request.life
         );
@@ -352,7 +361,7 @@ impl Ghost {
         Ok(())
     }
 
-    /// When all is quiet, nobody waits any more; `life` says which life of each node goes on.
+    /// Checks that no request is pending. `life` returns the current process of each node to check.
     pub(crate) fn all_resolved(&self, life: impl Fn(usize) -> Option<u64>) -> Verdict {
         for (token, request) in self.requests.all.iter().enumerate() {
             let waits = request.state == State::Open && life(request.slot) == Some(request.life);

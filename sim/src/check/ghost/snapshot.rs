@@ -1,5 +1,5 @@
-//! Snapshots: each is the state at its index, with the membership there (P1); it takes nothing away (P2); and a log begins
-//! later only when one is durable (P3).
+//! Snapshots: each holds the state and membership at its index (P1), installing one loses nothing (P2), and
+//! the log is compacted only up to a durable one (P3).
 
 use quorate_core::{Rebase, SendSnapshot, Snapshot};
 
@@ -10,7 +10,7 @@ use crate::{
 };
 
 impl Ghost {
-    /// Is this a point of the committed log?
+    /// Checks that a snapshot's last entry and membership match the committed log.
     fn check_point(&self, slot: usize, what: &str, snapshot: &Snapshot) -> Verdict {
         let (n, last) = (slot + 1, snapshot.last);
         let stone = self.committed.get(last.index.0);
@@ -23,13 +23,13 @@ impl Ghost {
         hold!(
             snapshot.membership == **membership,
             "P1",
-            "node {n} {what} {last} with {:?}, but {membership:?} is in force there, since {since}",
+            "node {n} {what} {last} with {:?}, but {membership:?} is in effect there, since {since}",
             snapshot.membership
         );
         Ok(())
     }
 
-    /// A log is to begin later.
+    /// Checks a compaction or snapshot installation.
     pub(super) fn check_rebase(
         &self,
         slot: usize,
@@ -58,21 +58,17 @@ impl Ghost {
                 hold!(
                     last.index.0 > images.commit,
                     "P2",
-                    "node {n} installs {last}, though it knows {} to be committed",
+                    "node {n} installs {last} although its commit index is {}",
                     images.commit
                 );
                 let matches = images.live.get(last.index.0).is_some_and(|stone| stone.term == last.term.0);
-                hold!(
-                    !matches,
-                    "P2",
-                    "node {n} installs {last} and throws away a log that has that very entry"
-                );
+                hold!(!matches, "P2", "node {n} installs {last} and discards a log that contains that entry");
                 Ok(())
             }
         }
     }
 
-    /// A node's disk holds a snapshot at `snapshot`, and nothing newer.
+    /// Records the index of the newest snapshot on a node's disk.
     pub(crate) fn on_durable_snapshot(&mut self, slot: usize, snapshot: u64) -> Verdict {
         let images = &mut self.nodes[slot];
         let n = slot + 1;
@@ -92,7 +88,7 @@ impl Ghost {
         Ok(())
     }
 
-    /// A state machine is to take up a snapshot.
+    /// Checks a request to restore the state machine from a snapshot.
     pub(super) fn on_restore(&mut self, slot: usize, snapshot: &Snapshot) -> Verdict {
         self.check_point(slot, "restores", snapshot)?;
         let (n, index) = (slot + 1, snapshot.last.index.0);
@@ -100,7 +96,7 @@ impl Ghost {
         hold!(
             images.durable.base() >= index && images.snapshot >= index,
             "P3",
-            "node {n} restores a snapshot at {index} before that is durable and adopted"
+            "node {n} restores a snapshot at {index} before it is installed and durable"
         );
         hold!(
             index > images.applied,
@@ -114,7 +110,7 @@ impl Ghost {
 
     pub(super) fn on_send_snapshot(&mut self, slot: usize, send: &SendSnapshot) -> Verdict {
         let quorate_core::Body::InstallSnapshot { snapshot } = &send.message.body else {
-            hold!(false, "P1", "node {} announces a snapshot by {:?}", slot + 1, send.message.body);
+            hold!(false, "P1", "node {} sends a snapshot with the message {:?}", slot + 1, send.message.body);
             return Ok(());
         };
         self.check_point(slot, "sends", snapshot)?;

@@ -1,4 +1,4 @@
-//! Handing leadership over: only to who has everything; and what is said of it is true.
+//! Leadership transfer: the target has the whole log, and the reported outcome is correct.
 
 use quorate_core::{NodeId, Term};
 
@@ -6,12 +6,12 @@ use super::Ghost;
 use crate::check::violation::{Verdict, hold};
 
 impl Ghost {
-    /// A leader tells another to campaign.
+    /// Checks a `TimeoutNow` message.
     pub(super) fn on_timeout_now(&mut self, slot: usize, to: NodeId, term: Term) -> Verdict {
         let (n, peer) = (slot + 1, to.0 as usize - 1);
         self.requests.told.insert(slot, term.0);
         let (_, membership) = self.nodes[slot].live.membership();
-        // Who has left the cluster, and leads it no more, only hurries on what follows anyway.
+        // A removed leader only speeds up an election that would happen anyway.
         if !membership.is_voter(NodeId(n as u64)) {
             return Ok(());
         }
@@ -21,19 +21,19 @@ impl Ghost {
         hold!(
             moved_on || has.is_some() && has == self.nodes[slot].live.chain(last, &self.committed),
             "transfer",
-            "node {n} hands over to node {to}, which does not have all of its log up to {last}"
+            "node {n} transfers leadership to node {to}, which lacks part of its log up to {last}"
         );
         Ok(())
     }
 
-    /// Leadership is said to have been handed over, by whoever led `term`.
+    /// Checks a transfer that the leader of `term` reports as complete.
     pub(super) fn check_transferred(&self, token: u64, to: NodeId, term: u64) -> Verdict {
         let leads = self.leaders.range(term + 1..).any(|(_, slot)| *slot + 1 == to.0 as usize);
-        hold!(leads, "T1", "transfer {token} is said to be done, but node {to} led no term after {term}");
+        hold!(leads, "T1", "transfer {token} is reported complete, but node {to} led no term after {term}");
         Ok(())
     }
 
-    /// A transfer is said to have come to nothing: then nobody was told to campaign in that term.
+    /// Checks a transfer reported as refused: it must not have sent `TimeoutNow`.
     pub(super) fn check_not_transferred(
         &self,
         token: u64,
@@ -42,11 +42,7 @@ impl Ghost {
         told_before: bool,
     ) -> Verdict {
         let told = self.requests.told.get(&slot) == Some(&term);
-        hold!(
-            told_before || !told,
-            "T1",
-            "transfer {token} is said to have come to nothing, but a node was told to campaign"
-        );
+        hold!(told_before || !told, "T1", "transfer {token} is reported as refused, but TimeoutNow was sent");
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-// What a reader does: step, play, zoom, move, search, filter.
+// User input: stepping, playback, zoom, panning, search and filters.
 
 /** Puts the cursor on an event. */
 function goTo(i, keep) {
@@ -84,7 +84,7 @@ function nextMatch(direction) {
   goTo(matches[(at + matches.length) % matches.length]);
 }
 
-/** From one end of a message to the other; what was sent goes to where it was taken up first. */
+/** Follows a message to its other end: from the send to its first delivery, or back. */
 function otherEnd() {
   const letter = letters.get(events[cursor].m);
   if (letter && letter.sender !== undefined) return goTo(letter.sender);
@@ -102,7 +102,7 @@ function buildFilters() {
     box.addEventListener("change", () => { shown[group.name] = box.checked; redraw(); });
     const dash = make("i", { "aria-hidden": "true" });
     dash.style.background = group.name === "internal" ? "var(--dim)" : `var(--${group.name})`;
-    const title = group.kinds.join(", ") || "Writes that became durable, entries applied, ticks that brought nothing: marks and steps";
+    const title = group.kinds.join(", ") || "Durable writes, applied entries and ticks without effect";
     $("filters").append(make("label", { title }, box, dash, group.title));
   }
 }
@@ -152,7 +152,7 @@ function click(x, y) {
   const found = hit(x, y);
   if (found && found.event !== undefined) return goTo(found.event, true);
   if (found) {
-    // The end of an arrow that is nearer, as far as there is an event at it.
+    // Go to the arrow's nearer end, if it has an event.
     const { arrow, late } = found, { sender } = arrow.letter;
     const target = (late && arrow.end >= 0) || sender === undefined ? arrow.end : sender;
     if (target >= 0) return goTo(target, true);
@@ -188,7 +188,7 @@ function onLogs() {
   $("log-back").addEventListener("click", () => moveTo(logShape.first - Math.floor(logShape.columns / 2)));
   $("log-on").addEventListener("click", () => moveTo(logShape.first + Math.floor(logShape.columns / 2)));
   $("log-auto").addEventListener("click", () => { logStart = null; redraw(); });
-  $("log-legend").textContent = "number: term · thick line: committed, second line: applied · dashed: not durable · ◆ membership · ≠ not what will stay · ▾ leader's match";
+  $("log-legend").textContent = "number: term · thick line: committed, second line: applied · dashed: not durable · ◆ membership · ≠ will be overwritten · ▾ leader's match";
 }
 
 // ---- keys and buttons.
@@ -240,10 +240,10 @@ function onKeys() {
   $("search").addEventListener("input", () => find($("search").value));
 }
 
-// ---- the beginning.
+// ---- initialization.
 
 function showHead() {
-  const forgotten = data.forgotten ? `, after ${data.forgotten.toLocaleString("en")} earlier ones that were left out` : "";
+  const forgotten = data.forgotten ? `, after ${data.forgotten.toLocaleString("en")} earlier ones that were omitted` : "";
   $("summary").textContent = `${count.toLocaleString("en")} events${forgotten} · ${letters.size.toLocaleString("en")} messages · ${nodes} nodes · ${moment(firstTime, 1e6)} to ${moment(lastTime, 1e6)}`;
   $("verdict").textContent = violation ? `${violation.invariant} violated` : "no violation";
   $("verdict").className = violation ? "bad" : "good";
@@ -273,7 +273,7 @@ function begin() {
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => { readTheme(); showDetails(); redraw(); });
   addEventListener("resize", redraw);
   if (!count) {
-    $("event").textContent = "Nothing has happened.";
+    $("event").textContent = "No events.";
   } else if (violation) {
     goToViolation();
   } else {
@@ -283,14 +283,14 @@ function begin() {
   drawAll();
 }
 
-// For whoever drives the page from outside: what is looked at, and how long drawing takes.
+// A hook for browser tests: the view's state and drawing times.
 window.picture = {
   state: () => ({ cursor, count, t0: view.t0, t1: view.t1, matches: matches.length, playing: playing !== null, violationAt, shown: { ...shown } }),
   median: times => {
     const spent = Array.from({ length: times }, () => { 
       const start = performance.now();
       drawAll();
-      // Drawing is put off until somebody looks at what was drawn.
+      // Browsers defer drawing until the pixels are read.
       for (const id of ["diagram", "overview", "logs"]) $(id).getContext("2d").getImageData(0, 0, 1, 1);
       return performance.now() - start;
      });

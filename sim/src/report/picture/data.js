@@ -1,5 +1,5 @@
 "use strict";
-// What was recorded, made ready to be asked: any node's state at any event, and what lies between two moments.
+// Indexes the recorded data, to look up any node's state at any event and the events in any time range.
 
 const data = JSON.parse(document.getElementById("data").textContent);
 const events = data.events;
@@ -10,7 +10,7 @@ const violation = data.violation;
 const firstTime = count ? times[0] : 0;
 const lastTime = Math.max(count ? times[count - 1] : 1, violation ? violation.at : 0, firstTime + 1);
 
-/** The first place in a sorted list whose value is above `value`. */
+/** The first position in a sorted list whose value is above `value`. */
 function above(list, value, length = list.length) {
   let low = 0, high = length;
   while (low < high) {
@@ -20,7 +20,7 @@ function above(list, value, length = list.length) {
   return low;
 }
 
-/** The first place whose value is not below `value`. */
+/** The first position whose value is not below `value`. */
 function from(list, value, length = list.length) {
   let low = 0, high = length;
   while (low < high) {
@@ -55,7 +55,7 @@ function stateBefore(i) {
   return at ? after[ofNode[node][at - 1]] : data.before[node - 1];
 }
 
-// ---- bands: stretches of time in which a node plays one part in one term.
+// ---- bands: time ranges in which a node has one role in one term.
 
 const bands = [];
 const leases = [];
@@ -77,7 +77,7 @@ for (let node = 1; node <= nodes; node++) {
     }
     if (next.e !== state.e) {
       if (next.e > times[i]) lease(times[i], next.e);
-      // It lost its lease, or its part: what was left of it is void.
+      // The node lost its lease or its role, so cut the lease short.
       else if (leased.length) leased[leased.length - 1][1] = Math.min(leased[leased.length - 1][1], times[i]);
     }
     state = next;
@@ -104,7 +104,7 @@ GROUPS.forEach(group => group.kinds.forEach(kind => { groupOf[kind] = group.name
 const letters = new Map(data.letters.map(letter => [letter.i, letter]));
 data.letters.forEach(letter => { letter.group = groupOf[letter.k]; letter.taken = []; });
 
-// An arrow for each copy: `end` is the event that took it up, or -1 for one that was lost or is still under way.
+// One arrow per copy. `end` is the event that received it, or -1 if it was lost or is still in flight.
 const arrows = [];
 events.forEach((event, i) => {
   const letter = letters.get(event.m);
@@ -122,7 +122,7 @@ data.letters.forEach(letter => {
 arrows.forEach(arrow => { (arrow.letter.arrows ??= []).push(arrow); });
 arrows.sort((one, other) => one.t0 - other.t0);
 const arrowStarts = Float64Array.from(arrows, arrow => arrow.t0);
-// The latest end of this arrow and all before it: from there on backwards nothing reaches a later moment.
+// The latest end among this arrow and all earlier ones, which bounds a backwards scan.
 const arrowEnds = new Float64Array(arrows.length);
 arrows.reduce((latest, arrow, i) => (arrowEnds[i] = Math.max(latest, arrow.t1)), -Infinity);
 
@@ -146,7 +146,7 @@ data.letters.forEach(letter => {
   sends.get(list[at]).push(letter);
 });
 
-// ---- requests: where a token was asked for, and where it was resolved.
+// ---- requests: where each token was submitted and resolved.
 
 const resolutions = [];
 events.forEach((event, i) => (event.z || []).forEach(([first, n, how]) => resolutions.push({ first, n, how, i, node: event.n })));
@@ -163,7 +163,7 @@ shown.internal = count <= 2000;
 function groupOfEvent(i) {
   const event = events[i];
   if (event.m !== undefined) {
-    // What a message brought about, if it is more than a message, is not to be missed.
+    // Always show a message that caused an event, such as a role change.
     return event.l.includes(" → ") ? "" : (letters.get(event.m) || {}).group || "";
   }
   const dull = ["persisted", "applied", "durable", "loaded"].includes(event.k) || (event.k === "tick" && !event.l.includes(" → "));
@@ -184,7 +184,7 @@ function textOf(i) {
   return texts[i];
 }
 
-/** What decides whether an event has a word of a query. */
+/** Returns a predicate that tests an event for one word of a query. */
 function wordTest(word) {
   const token = /^t(\d+)$/.exec(word);
   if (token) {
@@ -206,11 +206,11 @@ function search(query) {
   return found;
 }
 
-// ---- whom and what a violation's words concern.
+// ---- the nodes, indexes, terms and tokens that a violation's message mentions.
 
 function concerns(text) {
   const found = { nodes: new Set(), indexes: new Set(), terms: new Set(), tokens: new Set() };
-  // As most words name them, in this order: what is taken is blanked, so that what is left can only be an index.
+  // Each match is blanked out, so that the numbers left for the last pattern can only be indexes.
   let rest = text;
   const take = (pattern, to, group = 1) => {
     rest = rest.replace(pattern, (...parts) => { to.forEach((set, at) => set.add(Number(parts[group + at]))); return " ".repeat(parts[0].length); });
@@ -231,5 +231,5 @@ function concerns(text) {
   return found;
 }
 const concerned = violation ? concerns(violation.what) : concerns("");
-// The last event that is not after the violation: the step that broke it, for a run ends there.
+// The last event not after the violation, which is the step that caused it.
 const violationAt = violation ? Math.max(0, above(times, violation.at) - 1) : -1;

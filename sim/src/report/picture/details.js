@@ -1,4 +1,4 @@
-// The panel: what the event at the cursor says, and what every node is there. All text is set as text, never as HTML.
+// The side panel: the event at the cursor and each node's state. Text is never inserted as HTML.
 
 const MOST_LINES = 8;
 
@@ -24,7 +24,7 @@ function showDetails() {
     make("div", { class: "dim" }, `event ${(cursor + 1 + data.forgotten).toLocaleString("en")} of ${(count + data.forgotten).toLocaleString("en")} · ${moment(event.t, 0)}${skew(event)}`),
     make("div", { class: "said" }, event.l),
   ];
-  if (cursor === violationAt) parts.push(make("div", { class: "flag" }, `⚑ Here ${violation.invariant} is violated.`));
+  if (cursor === violationAt) parts.push(make("div", { class: "flag" }, `⚑ ${violation.invariant} is violated here.`));
   if (event.m !== undefined) parts.push(...cameFrom(letters.get(event.m)));
   const list = (title, items) => {
     if (!items.length) return;
@@ -57,30 +57,30 @@ function skew(event) {
 }
 
 function cameFrom(letter) {
-  if (!letter || letter.s === undefined) return [make("div", { class: "dim" }, "sent before this picture begins")];
+  if (!letter || letter.s === undefined) return [make("div", { class: "dim" }, "sent before the first event shown")];
   const text = `sent ${duration(events[cursor].t - letter.s)} before, at ${moment(letter.s, 0)}`;
-  const copies = letter.taken.length > 1 ? ` (taken up ${letter.taken.length} times)` : "";
+  const copies = letter.taken.length > 1 ? ` (delivered ${letter.taken.length} times)` : "";
   return [make("div", {}, letter.sender === undefined ? text : link(text, letter.sender), copies)];
 }
 
 function goesTo(letter) {
   const says = `n${letter.o} ${letter.k} T${letter.t}: ${letter.l} `;
-  const fates = letter.taken.map(i => link(`taken up ${duration(times[i] - letter.s)} later`, i));
+  const fates = letter.taken.map(i => link(`delivered ${duration(times[i] - letter.s)} later`, i));
   (letter.x || []).forEach(([at, why]) => fates.push(make("span", { class: "flag" }, `✕ ${why}${at > letter.s ? ` ${duration(at - letter.s)} later` : ""}`)));
-  if (!fates.length) fates.push(make("span", { class: "dim" }, "under way to the end, or its receiver was gone"));
+  if (!fates.length) fates.push(make("span", { class: "dim" }, "still in flight at the end, or its receiver was down"));
   return make("li", {}, says, ...fates.flatMap((fate, i) => (i ? [" · ", fate] : [fate])));
 }
 
 const tokenNames = (first, n) => (n === 1 ? `t${first}` : `t${first}..t${first + n - 1}`);
 
-/** Where what was asked here was resolved, and the other way round. */
+/** Links a request to its resolution, and a resolution to its request. */
 function requestsOf(i) {
   const event = events[i], items = [];
   if (event.q) {
     const [first, n] = event.q;
     const ends = resolutions.filter(end => end.node === event.n && end.i >= i && overlaps(first, n, end.first, end.n));
     for (const end of ends) items.push(make("li", {}, `${tokenNames(end.first, end.n)} `, end.i === i ? end.how : link(`${end.how}, ${duration(times[end.i] - event.t)} later`, end.i)));
-    if (!ends.length) items.push(make("li", { class: "dim" }, `${tokenNames(first, n)}: not resolved in this picture`));
+    if (!ends.length) items.push(make("li", { class: "dim" }, `${tokenNames(first, n)}: not resolved in the events shown`));
   }
   for (const [first, n, how] of event.z || []) {
     if (event.q && overlaps(first, n, ...event.q)) continue;
@@ -90,8 +90,8 @@ function requestsOf(i) {
   return items;
 }
 
-const NAMES = { u: "life", i: "incarnation", t: "term", r: "role", v: "vote", l: "leader", c: "commit", a: "applied", d: "durable", b: "base", n: "last", s: "snapshot", g: "log", m: "memberships", k: "disk", p: "peers", e: "lease" };
-const LIVES = { "-": "not there yet", D: "down", U: "up", P: "stopped", X: "store failed" };
+const NAMES = { u: "process", i: "incarnation", t: "term", r: "role", v: "vote", l: "leader", c: "commit", a: "applied", d: "durable", b: "base", n: "last", s: "snapshot", g: "log", m: "memberships", k: "disk", p: "peers", e: "lease" };
+const LIVES = { "-": "not provisioned", D: "down", U: "up", P: "paused", X: "store failed" };
 
 function inWords(field, value) {
   if (field === "u") return LIVES[value];
@@ -111,7 +111,7 @@ function changesOf(i) {
   if (!event.x || !event.n) return [];
   const before = stateBefore(i);
   return Object.keys(event.x).map(field => {
-    // What a leader knows of its peers: only of those of whom it has learnt something.
+    // Show only the peers whose progress changed.
     if (field === "p" && before.p.length === event.x.p.length && before.p.length) {
       const news = event.x.p.filter((peer, at) => peer.join() !== before.p[at].join());
       const old = id => before.p.find(peer => peer[0] === id) || [id, 0, 0, "?"];
@@ -126,10 +126,10 @@ const MODES = { p: "probe", r: "replicate", s: "snapshot" };
 function showNodes() {
   const head = make("tr", {}, ...["", "role", "term", "vote", "lead", "last", "commit", "appl.", "dur.", "disk"].map(name => make("th", { scope: "col" }, name)));
   const all = present(), members = all.map(({ state }) => state.m.length && state.m[state.m.length - 1][1]);
-  // Mostly they agree on who they are: then it is said once.
+  // Show the membership once if all nodes agree on it.
   const agree = members.every(text => text === members[0]);
   const rows = all.flatMap(({ node, state }) => nodeRows(node, state, !agree));
-  const caption = agree && members[0] ? make("div", { class: "dim" }, `all of them have ${members[0]}`) : null;
+  const caption = agree && members[0] ? make("div", { class: "dim" }, `all nodes have ${members[0]}`) : null;
   $("nodes").replaceChildren(make("table", {}, make("thead", {}, head), make("tbody", {}, ...rows)), caption || "");
 }
 
@@ -147,7 +147,7 @@ function nodeRows(node, state, withMembers) {
   const classes = [here ? "current" : "", concerned.nodes.has(node) ? "concerned" : "", gone ? "down" : ""].join(" ");
   const main = make("tr", { class: classes, "data-node": String(node) },
     make("td", {}, `n${node}`),
-    make("td", { title: role, class: "r" in changed || "u" in changed ? "new" : undefined }, chip, state.u === "P" ? " stopped" : state.u === "X" ? " failed" : ""),
+    make("td", { title: role, class: "r" in changed || "u" in changed ? "new" : undefined }, chip, state.u === "P" ? " paused" : state.u === "X" ? " failed" : ""),
     cell(`T${state.t}`, "t"), cell(state.v ? `n${state.v}` : none, "v"), cell(state.l ? `n${state.l}` : none, "l"), cell(String(state.n), "n"),
     cell(gone ? none : String(state.c), "c"), cell(gone ? none : String(state.a), "a"), cell(gone ? none : String(state.d), "d"),
     cell(`T${state.k[0]}${state.k[1] ? `·n${state.k[1]}` : ""}·${state.k[2]}`, "k"));
@@ -173,6 +173,6 @@ function tell(x, y, text) {
 const eventWords = i => `${moment(times[i], 0)} · ${events[i].n ? `n${events[i].n}` : "cluster"} · ${events[i].l}`;
 function arrowWords(arrow) {
   const { letter } = arrow;
-  const fate = arrow.end >= 0 ? `, ${duration(arrow.t1 - arrow.t0)} on its way` : arrow.lost ? `, lost: ${arrow.lost}` : ", never taken up";
-  return `${letter.k} T${letter.t}, n${letter.f} → n${letter.o}: ${letter.l}${letter.s === undefined ? ", sent before this picture" : fate}`;
+  const fate = arrow.end >= 0 ? `, ${duration(arrow.t1 - arrow.t0)} in flight` : arrow.lost ? `, lost: ${arrow.lost}` : ", never delivered";
+  return `${letter.k} T${letter.t}, n${letter.f} → n${letter.o}: ${letter.l}${letter.s === undefined ? ", sent before the first event shown" : fate}`;
 }

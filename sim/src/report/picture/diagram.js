@@ -1,4 +1,4 @@
-// The space-time diagram, and the strip above it that shows the whole run. Only what is in sight is drawn.
+// The space-time diagram and the overview strip above it. Only the visible range is drawn.
 
 const AXIS = 22;
 const FAULTS = 18;
@@ -52,7 +52,7 @@ function drawAxis(context) {
   context.stroke();
 }
 
-/** The parts that a node plays, its lease, and when no process runs. */
+/** Draws a node's roles, leases and downtime. */
 function drawBand(context, node) {
   const y = yOf(node), half = place.band / 2, { list, starts } = bands[node - 1];
   context.fillStyle = theme.lane;
@@ -66,7 +66,7 @@ function drawBand(context, node) {
   let drawn = -1;
   for (let i = Math.max(0, above(starts, view.t0) - 1); i < list.length && list[i].t0 <= view.t1; i++) {
     const band = list[i], x0 = Math.max(xOf(band.t0), GUTTER - 2), x1 = Math.min(xOf(band.t1), place.width + 2);
-    // Many parts in one pixel are one pixel; the last of them.
+    // Of several bands within one pixel, draw only the last.
     if (x1 - x0 < 0.5 && Math.floor(x1) === drawn) continue;
     drawn = Math.floor(x1);
     if (band.life === "-") continue;
@@ -96,7 +96,7 @@ function drawBand(context, node) {
   }
 }
 
-/** Words in a band, at the left end of what is in sight of it, if there is room for them. */
+/** Labels a band at its visible left end, if the text fits. */
 function label(context, text, x0, x1, y, colour, plate) {
   const left = Math.max(x0, GUTTER) + 4, room = x1 - left - 2;
   if (room < 9) return;
@@ -113,7 +113,7 @@ function label(context, text, x0, x1, y, colour, plate) {
 
 const faultList = ofNode.flat().filter(i => events[i].k === "fault" && !events[i].c).sort((one, other) => one - other);
 
-/** Faults in a strip of their own: what strikes several nodes belongs to no lane. */
+/** Draws faults in their own strip, because one fault can affect several nodes. */
 function drawFaults(context) {
   const y = AXIS + FAULTS / 2;
   let lower = from(faultList, from(times, view.t0)), right = -1;
@@ -234,7 +234,7 @@ function lostEnd(context, arrow) {
   }
 }
 
-/** Few arrows have room for their names. */
+/** Labels the arrows if there are few enough. */
 function nameArrows(context, batches) {
   context.font = "10px system-ui, 'DejaVu Sans', sans-serif";
   const taken = [];
@@ -373,7 +373,7 @@ function drawNames(context) {
   }
 }
 
-/** The whole run in a strip: who led, what struck, what was found, and what the diagram shows of it. */
+/** Draws the overview strip: leaders, faults, search matches and the visible range. */
 function drawOverview() {
   const { context, width, height } = prepare($("overview"));
   const scale = (width - GUTTER) / (lastTime - firstTime), at = t => GUTTER + (t - firstTime) * scale;

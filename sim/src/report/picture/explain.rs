@@ -1,13 +1,13 @@
-//! What each invariant says, why it must hold, and where to look when it doesn't.
+//! The text shown for each violated invariant: the rule, and where to look for the cause.
 
-/// An invariant for whoever meets it broken.
+/// The explanation of one invariant.
 #[derive(Clone, Copy, Debug, serde::Serialize)]
 pub(crate) struct Explained {
-    /// Its name in the list of invariants.
+    /// The invariant's id.
     pub(crate) id: &'static str,
-    /// What must always be.
+    /// The rule that must hold.
     pub(crate) rule: &'static str,
-    /// What to look at.
+    /// Advice for debugging a violation.
     pub(crate) look: &'static str,
 }
 
@@ -15,12 +15,12 @@ const fn explained(id: &'static str, rule: &'static str, look: &'static str) -> 
     Explained { id, rule, look }
 }
 
-/// The invariant of that name.
+/// Returns the explanation of the invariant `id`.
 pub(crate) fn explain(id: &str) -> Explained {
     const UNKNOWN: Explained = explained(
         "?",
-        "A check that has no page of its own failed; its own words say which.",
-        "Step back from here, one event at a time, and watch the node that the words name.",
+        "This check has no description. See its message.",
+        "Step back one event at a time, and watch the node that the message names.",
     );
     EXPLAINED.iter().copied().find(|explained| explained.id == id).unwrap_or(UNKNOWN)
 }
@@ -28,192 +28,188 @@ pub(crate) fn explain(id: &str) -> Explained {
 const EXPLAINED: &[Explained] = &[
     explained(
         "S1",
-        "A term has at most one leader, ever: not only at one time (Election Safety).",
-        "Search for the term's VoteReply messages. Two quorums share a node: that one granted both candidates, or a grant was counted that it never gave. See what its disk held each time.",
+        "At most one leader is ever elected in a term (Election Safety).",
+        "Search for the term's VoteReply messages. Two quorums share a node, so either that node voted for both candidates or a vote was miscounted. Check its disk at each vote.",
     ),
     explained(
         "S2",
-        "A node gives one vote in a term, whatever crashes lie between.",
-        "The node's grants in that term, and the durable writes between them: was the first vote on its disk before it was said?",
+        "A node casts at most one vote per term, even across crashes.",
+        "Compare the node's votes in that term with its durable writes. Was the first vote on disk before it was sent?",
     ),
     explained(
         "S3",
-        "A leader only appends to its own log in the term that it leads (Leader Append-Only).",
-        "The step at the cursor truncates: which message made it, and why did a leader take it?",
+        "A leader never overwrites or deletes entries in its log (Leader Append-Only).",
+        "The step at the cursor truncates the log. Which message caused it, and why did a leader accept it?",
     ),
     explained(
         "S4",
-        "Two logs with an entry of the same index and term are the same up to there (Log Matching).",
-        "The append that brought the entry: its prev, and what the receiver had at that place. Or two leaders have written in that term (S1).",
+        "Two logs that share an entry's index and term are identical up to that entry (Log Matching).",
+        "Compare the append's prev with the receiver's entry at that index. Otherwise, two leaders wrote in that term (S1).",
     ),
     explained(
         "S5",
-        "Whatever is committed is in the log or snapshot of each leader of a later term (Leader Completeness).",
-        "The election of that leader: each vote it got came from a log no more up to date than its own. One voter had the entry: at the time of its grant, or not any more?",
+        "Every committed entry is in the log or snapshot of every later leader (Leader Completeness).",
+        "Check that leader's election. At least one of its voters had the entry. Did that voter still have it when it voted?",
     ),
     explained(
         "S6",
-        "What a node takes for committed, and what it applies, is what the cluster has committed (State Machine Safety).",
-        "How its commit came to be: the leader's commit in the last append or heartbeat, against the place up to which the logs were known to agree.",
+        "A node commits and applies only what the cluster has committed (State Machine Safety).",
+        "Compare the commit index in the last append or heartbeat with the index up to which the logs were known to match.",
     ),
     explained(
         "S7",
-        "Term, commit, applied and snapshot never go back, nor does what a leader knows of a peer in a term; next is above match, and match is true of the peer's disk.",
-        "The message that came at the cursor: an old one, or one that was acknowledged before a crash took what it spoke of?",
+        "Term, commit, applied and snapshot indexes never decrease, nor does a match index within a term. Next is above match, and match agrees with the peer's disk.",
+        "Check the message at the cursor. Is it stale, or does it acknowledge entries that a crash has lost?",
     ),
     explained(
         "S8",
-        "A leader commits only an entry of its own term that is durable on a quorum: of both halves, if the membership is joint.",
-        "Compare commit with each node's disk, and with the membership in force. An old term's entry may not be counted (Figure 8 of the paper).",
+        "A leader commits only an entry of its own term that is durable on a quorum, in both voter sets if the membership is joint.",
+        "Compare the commit index with each node's disk and the membership in effect. Replicas of an earlier term's entry must not be counted (Figure 8 of the paper).",
     ),
     explained(
         "S9",
-        "Each node is well-formed: log terms don't decrease and aren't above its own, snapshot ≤ commit ≤ last, a leader has voted for itself and commits as soon as it may.",
-        "The step at the cursor, and the node's state before and after it.",
+        "Each node is well-formed: log terms never decrease or exceed the current term, snapshot ≤ commit ≤ last, and a leader has voted for itself and commits as soon as it can.",
+        "Compare the node's state before and after the step at the cursor.",
     ),
     explained(
         "M1",
-        "At most one membership in a log is not committed.",
-        "The leader's log: marked entries above its commit. What let the second one in?",
+        "A log holds at most one uncommitted membership.",
+        "Look for membership entries above the leader's commit index. Why was the second one accepted?",
     ),
     explained(
         "M2",
-        "One membership and the next have quorums that intersect, or one of them is joint.",
-        "The two memberships in the log: no change by more than one voter without a joint one between.",
+        "The quorums of consecutive memberships intersect.",
+        "Compare the two memberships. A change of more than one voter needs a joint membership in between.",
     ),
     explained(
         "M3",
-        "A node goes by the latest membership in its log or snapshot, and goes back when that is truncated.",
-        "Truncations and installed snapshots of that node: does the membership follow the log?",
+        "A node uses the latest membership in its log or snapshot, and reverts when that entry is truncated.",
+        "Check the node's truncations and installed snapshots. Does its membership follow the log?",
     ),
     explained(
         "M4",
         "No leader changes the membership before it has committed an entry of its own term.",
-        "The leader's first entry in its term, and its commit when the change was appended.",
+        "Compare the leader's first entry in its term with its commit index when it appended the change.",
     ),
     explained(
         "M5",
-        "Learners and removed nodes count in no quorum, and can't depose a healthy leader.",
-        "Who asked for votes, who answered, and what membership each of them went by.",
+        "Learners and removed nodes count towards no quorum, and cannot depose a healthy leader.",
+        "Check which nodes requested and granted votes, and which membership each of them used.",
     ),
     explained(
         "P1",
-        "A snapshot holds the state and the membership of its very index.",
-        "Where the snapshot was taken: the membership in force at that index, which is not always the newest.",
+        "A snapshot holds the state and the membership at its index.",
+        "Check where the snapshot was taken. The membership at that index is not always the newest.",
     ),
     explained(
         "P2",
-        "Installing a snapshot takes nothing back, and keeps what of the log follows it.",
-        "The installing step: commit, applied and log before it and after.",
+        "Installing a snapshot rolls nothing back, and keeps the entries that follow it.",
+        "Compare the commit index, applied index and log before and after the installation.",
     ),
     explained(
         "P3",
-        "What no durable snapshot covers is not thrown away.",
-        "The order of two things: the snapshot was durable, and the log was compacted.",
+        "The log is compacted only up to a durable snapshot.",
+        "Check that the snapshot became durable before the log was compacted.",
     ),
     explained(
         "R1",
-        "A linearizable read shows all that was acknowledged before it began.",
-        "Who led when the read was confirmed, and who had taken over: did a quorum answer a heartbeat that was sent after the read had come?",
+        "A linearizable read sees everything that was acknowledged before it began.",
+        "Check who led when the read was confirmed. Did a quorum answer a heartbeat sent after the read arrived?",
     ),
     explained(
         "R2",
-        "No read is served by a lease once another leader has committed, as long as clocks drift by no more than was agreed.",
-        "The gold line is the lease as its holder sees it. Another leader began while it lasted: compare the nodes' clocks in the details, and who voted though it had promised not to. In the profile drift clocks do drift too far, and this is what must come of it.",
+        "No lease read is served after another leader has committed, as long as clock drift stays within its bound.",
+        "The gold line is the lease as its holder sees it. Another leader was elected during it. Compare the nodes' clocks in the details, and look for a node that voted despite its promise. The drift profile exceeds the bound on purpose, so it is expected to fail this way.",
     ),
     explained(
         "X1",
-        "A session's command is applied once, and asked again gets the same reply.",
-        "Search for the command's token: each time that it was proposed and applied.",
+        "A session's command is applied once, and a retry gets the same reply.",
+        "Search for the command's token to find each time it was proposed and applied.",
     ),
     explained(
         "D1",
-        "No message says what isn't durable: neither a term nor a vote nor a log.",
-        "The message that left at the cursor, and the node's disk at that moment.",
+        "A message is sent only after the term, vote and entries that it depends on are durable.",
+        "Compare the message sent at the cursor with the node's disk.",
     ),
     explained(
         "D2",
-        "An acknowledgement up to an index means that all up to it is durable, and nothing is applied before it is.",
-        "The node's log at the cursor: the part with dashed edges isn't durable. Which write is still under way?",
+        "A node acknowledges and applies only entries that are durable on its disk.",
+        "Dashed entries in the node's log are not durable. Which write is still pending?",
     ),
     explained(
         "D3",
-        "What a node recovers lies between what was last synced and what was last written, without holes.",
-        "The crash before this start, which writes were kept, and what the disk held.",
+        "A node recovers a state between its last synced write and its last issued write, without gaps.",
+        "Check which writes survived the previous crash, and what the disk held.",
     ),
-    explained(
-        "D4",
-        "After its disk has failed a node says and does nothing more.",
-        "What the node did after the failure.",
-    ),
+    explained("D4", "A node stops after its disk fails.", "Check what the node did after the failure."),
     explained(
         "D5",
-        "A torn tail that nobody was told of may go; a damaged entry that was acknowledged is never dropped, voted on or acknowledged.",
-        "What was acknowledged of the log before the damage, and what the node did at its next start.",
+        "An unacknowledged torn tail may be dropped. A corrupt entry that was acknowledged is never dropped, voted with or acknowledged again.",
+        "Check what the node acknowledged before the corruption, and what it did at its next start.",
     ),
     explained(
         "D6",
-        "A full disk acknowledges nothing in part, and work goes on when there is room again.",
-        "The write that failed, and what was said to rest on it.",
+        "A full disk acknowledges no partial write, and work resumes when space is available.",
+        "Check the failed write and the messages that depended on it.",
     ),
     explained(
         "T1",
-        "Each request ends once, and truthfully: done, refused or unknown.",
-        "Search for its token: where it was asked, what was answered, and whether it is in the log.",
+        "Each request is resolved once and correctly: done, refused or unknown.",
+        "Search for its token to see where it was submitted, how it was resolved, and whether it is in the log.",
     ),
     explained(
         "B1",
         "Each queue and each buffer stays within its bound.",
-        "What filled it: a peer that doesn't answer, a disk or a state machine that is slow?",
+        "What filled it: an unresponsive peer, a slow disk or a slow state machine?",
     ),
     explained(
         "liveness",
-        "Once the faults have ended, the cluster elects, commits, answers and comes to rest.",
-        "The end of the run: does a term follow on another (who asks for votes, who refuses?), or does nobody do anything (what is everyone waiting for?)",
+        "After the faults end, the cluster elects a leader, commits, answers requests and converges.",
+        "Check the end of the run. If terms keep rising, which nodes request and refuse votes? If nothing happens, what is each node waiting for?",
     ),
     explained(
         "contract",
-        "Core and driver keep the contract between them: what one says, the other takes; a refusal changes nothing.",
-        "The step at the cursor: its input, and the actions that came of it.",
+        "The core follows its contract with the driver: it accepts valid inputs, and a rejection changes nothing.",
+        "Check the input and the actions of the step at the cursor.",
     ),
     explained(
         "refused",
-        "A node takes what a correct node has sent: it may ignore it, but never calls it impossible.",
-        "The message at the cursor: who sent it, in which of its lives, and what the receiver knew by then.",
+        "A node may ignore a message from a correct node, but never rejects it as invalid.",
+        "Check which node and incarnation sent the message at the cursor, and what the receiver knew.",
     ),
     explained(
         "transfer",
-        "Leadership is handed only to a voter that has all of the log.",
-        "TimeoutNow, and what its receiver's log and disk held.",
+        "Leadership is transferred only to a voter that has the whole log.",
+        "Find the TimeoutNow message, and check its receiver's log and disk.",
     ),
     explained(
         "wire",
-        "A message arrives as it was sent.",
-        "The message that was encoded: the words give both forms.",
+        "A message survives encoding and decoding unchanged.",
+        "The violation shows the message before and after.",
     ),
     explained(
         "coverage",
-        "A whole run must meet enough to prove something.",
-        "Nothing is wrong with a node. Was there a leader most of the time? Did commits stall?",
+        "A full-length run must have enough commits and leader changes to be meaningful.",
+        "No node misbehaved. Was there a leader most of the time? Did commits stall?",
     ),
     explained(
         "spec",
-        "Each step of a node is one that the specification allows.",
-        "The step at the cursor: the words say which variable ends up otherwise than the specification says.",
+        "The specification allows every step of every node.",
+        "Check the step at the cursor. The violation names the condition that does not hold.",
     ),
     explained(
         "history",
-        "What clients saw could have come of one copy of the state, one request after the other (linearizability).",
-        "Search for the tokens of the requests that the words name: when each began and ended, and which entries lie between.",
+        "The clients' history is linearizable.",
+        "Search for the tokens of the requests in the violation. Check when each began and ended, and which entries lie between.",
     ),
     explained(
         "user",
-        "An invariant of your own holds at every step.",
-        "The step at the cursor, and what has just been applied on that node.",
+        "The user's checker accepts every reply.",
+        "Check the step at the cursor, and what that node has just applied.",
     ),
     explained(
         "panic",
-        "The core never panics, whatever comes in.",
-        "The step after the last one here: it isn't in the picture, for it never ended.",
+        "The core never panics, whatever its input.",
+        "The panic happened in the step after the last one shown, which never finished.",
     ),
 ];

@@ -1,4 +1,4 @@
-// Every node's log at the cursor, entry under entry, so that what differs is seen.
+// Each node's log at the cursor, aligned by index to show where the logs differ.
 
 const CELL = 27;
 const ROW = 25;
@@ -22,7 +22,7 @@ function termAt(state, index) {
 
 const present = () => Array.from({ length: nodes }, (_, i) => ({ node: i + 1, state: stateAt(i + 1, cursor) })).filter(({ state }) => state.u !== "-");
 
-/** Where to begin so that what matters is in sight: the index that the violation speaks of, or the ends of the logs. */
+/** Chooses the first index to show: near the violation's index, or near the ends of the logs. */
 function firstIndex(rows, columns) {
   if (logStart !== null) return logStart;
   const last = Math.max(...rows.map(({ state }) => state.n), 1);
@@ -41,7 +41,7 @@ function drawLogs() {
   const wanted = `${HEAD + rows.length * ROW + 6}px`;
   if (canvas.style.height !== wanted) {
     canvas.style.height = wanted;
-    // What is left is the diagram's.
+    // The diagram gets the remaining height.
     drawDiagram();
   }
   const { context, width, height } = prepare(canvas);
@@ -122,7 +122,7 @@ function drawCell(context, state, index, x, y, differs) {
   }
   const term = termAt(state, index);
   if (!term) return;
-  // A process that is gone knows nothing; what its disk has is what counts.
+  // For a node that is down, show what its disk holds.
   const down = state.u === "D", committed = index <= state.c && !down, applied = index <= state.a && !down;
   const durable = index <= (down ? state.k[2] : Math.min(state.d, state.n));
   const member = state.m.some(([at]) => at === index);
@@ -151,7 +151,7 @@ function drawCell(context, state, index, x, y, differs) {
   context.globalAlpha = 1;
 }
 
-/** What has gone from a log is said once, where it ends; and that a log ends before what is shown. */
+/** Labels a log's compacted prefix, or a log that ends before the visible range. */
 function drawSnapshot(context, state, first, columns, y) {
   if (state.n < first) {
     context.fillStyle = theme.dim;
@@ -168,7 +168,7 @@ function drawSnapshot(context, state, first, columns, y) {
   context.fillText(text, right - width, y + ROW / 2 - 2);
 }
 
-/** What a cell says when it is pointed at. */
+/** Returns the tooltip of a cell. */
 function cellWords(x, y) {
   const row = logShape.rows[Math.floor((y - HEAD) / ROW)], index = logShape.first + Math.floor((x - LABEL) / CELL);
   if (!row || x < LABEL || y < HEAD) return "";

@@ -1,8 +1,8 @@
-//! Pictures: one page, without network, that shows a run as a space-time diagram: a lane for each node, messages as arrows,
-//! and every node's log at the cursor.
+//! Renders a run as a space-time diagram in a self-contained HTML page, with a lane per node, messages as
+//! arrows, and each node's log at the cursor.
 //!
-//! A [`Recorder`] looks on and remembers the last events; [`page`] puts them into a page. What the page does with them is in
-//! `page.html` and beside it, in plain JavaScript that is built into the page.
+//! A [`Recorder`] observes the run and keeps the latest events, and [`page`] embeds them in `page.html`
+//! together with the scripts in this directory.
 
 mod explain;
 mod page;
@@ -18,16 +18,18 @@ use crate::{
     workload::custom::Cast,
 };
 
-/// Events that a picture shows at most: the last ones. A page with so many has some 6 MB.
+/// The default number of events in a diagram, counted from the end of the run. Such a page takes a few MB.
 pub const MOST_EVENTS: usize = 20_000;
 
-/// Runs a seed, and draws the last [`MOST_EVENTS`] of what happens, whether the run ends well or not: an HTML page that
-/// needs nothing else.
+/// Runs a seed and renders its last [`MOST_EVENTS`] events as a space-time diagram.
+///
+/// Returns the result and a self-contained HTML page, whether or not the run fails.
+#[doc(alias = "diagram", alias = "html")]
 pub fn run_pictured(options: &Options) -> (Result<Report, Violation>, String) {
     run_pictured_within(options, MOST_EVENTS)
 }
 
-/// The same, with the last `most` events.
+/// Like [`run_pictured`], but renders the last `most` events.
 pub fn run_pictured_within(options: &Options, most: usize) -> (Result<Report, Violation>, String) {
     run_pictured_with(options, &Cast::default(), most)
 }
@@ -45,7 +47,7 @@ pub(crate) fn run_pictured_with(
 }
 
 impl Schedule {
-    /// Does it again, and draws the last [`MOST_EVENTS`] of what happens: an HTML page that needs nothing else.
+    /// Replays the schedule, and renders its last [`MOST_EVENTS`] events as a self-contained HTML page.
     #[must_use]
     pub fn replay_pictured(&self) -> (Replayed, String) {
         watched(MOST_EVENTS, &title("a replay of seed", &self.options), |watcher| {
@@ -56,7 +58,7 @@ impl Schedule {
     }
 }
 
-/// Lets something happen before an onlooker, and draws what that has seen.
+/// Calls `happen` with a recorder, and renders what it recorded.
 pub(crate) fn watched<R>(
     most: usize,
     title: &str,

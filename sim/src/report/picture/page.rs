@@ -1,4 +1,4 @@
-//! The page: a template, its style and its script, and the recording as data.
+//! Builds the HTML page from the template, style sheet, scripts and recorded data.
 
 use serde::Serialize;
 
@@ -11,7 +11,7 @@ use crate::Violation;
 
 const TEMPLATE: &str = include_str!("page.html");
 const STYLE: &str = include_str!("style.css");
-/// In this order: each may use what those before it declare.
+/// In dependency order: each script may use the declarations of earlier ones.
 const SCRIPTS: &[&str] = &[
     include_str!("data.js"),
     include_str!("scene.js"),
@@ -21,7 +21,7 @@ const SCRIPTS: &[&str] = &[
     include_str!("control.js"),
 ];
 
-/// All that the page knows.
+/// The JSON data embedded in the page.
 #[derive(Serialize)]
 struct Data<'a> {
     title: &'a str,
@@ -41,11 +41,11 @@ struct Broken<'a> {
     explained: Explained,
 }
 
-/// The page that shows a recording, and what was wrong with the run, if anything.
+/// Renders a recording and its violation, if any.
 pub(crate) fn page(recording: &Recording, violation: Option<&Violation>, title: &str) -> String {
     let last = recording.events.back().map_or(0, |event| event.at);
     let violation = violation.map(|violation| Broken {
-        // A panic can't say when.
+        // A panic has no timestamp.
         at: if violation.at == 0 { last } else { violation.at },
         invariant: violation.invariant,
         what: &violation.what,
@@ -61,13 +61,13 @@ pub(crate) fn page(recording: &Recording, violation: Option<&Violation>, title: 
         letters: recording.letters().collect(),
     };
     let data = serde_json::to_string(&data).unwrap_or_else(|error| format!("{:?}", error.to_string()));
-    // In a script element nothing but its end tag, or a comment's start, is special: without `<` there is neither.
+    // Only an end tag or a comment opener is special inside a script element, and both start with `<`.
     let data = data.replace('<', "\\u003c");
     let script = SCRIPTS.concat();
     fill(TEMPLATE, &[("title", &escape(title)), ("style", STYLE), ("script", &script), ("data", &data)])
 }
 
-/// Puts values where the template names them, in one pass: a value is never looked into.
+/// Substitutes the template's placeholders in one pass, so that values are never expanded.
 fn fill(template: &str, values: &[(&str, &str)]) -> String {
     let mut page =
         String::with_capacity(template.len() + values.iter().map(|(_, value)| value.len()).sum::<usize>());

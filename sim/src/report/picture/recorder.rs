@@ -1,4 +1,4 @@
-//! The onlooker who remembers: what happened lately, and what every node was before that.
+//! An observer that keeps the latest events, and each node's state before them.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -17,41 +17,41 @@ use crate::{
     report::observer::{Seen, Step, Stimulus, Watch},
 };
 
-/// Something that happened.
+/// One event in the diagram.
 #[derive(Debug, Serialize)]
 pub(crate) struct Event {
     #[serde(rename = "t")]
     pub(crate) at: u64,
-    /// The node's id; 0: the cluster.
+    /// The node's id, or 0 for the whole cluster.
     #[serde(rename = "n")]
     pub(crate) node: u64,
     #[serde(rename = "k")]
     pub(crate) kind: &'static str,
     #[serde(rename = "l")]
     pub(crate) label: String,
-    /// What the node's clock showed.
+    /// The node's clock reading.
     #[serde(rename = "c", skip_serializing_if = "Option::is_none")]
     pub(crate) clock: Option<u64>,
-    /// What was done, a line each.
+    /// One line per action.
     #[serde(rename = "d", skip_serializing_if = "Vec::is_empty")]
     pub(crate) details: Vec<String>,
-    /// The message that came.
+    /// The id of the message received.
     #[serde(rename = "m", skip_serializing_if = "Option::is_none")]
     pub(crate) message: Option<u64>,
-    /// Tokens asked for: the first, and how many.
+    /// The first token and token count of a request.
     #[serde(rename = "q", skip_serializing_if = "Option::is_none")]
     pub(crate) asks: Option<(u64, u64)>,
-    /// Tokens resolved: the first, how many, and how.
+    /// Resolved requests: first token, count and outcome.
     #[serde(rename = "z", skip_serializing_if = "Vec::is_empty")]
     pub(crate) ends: Vec<(u64, u64, String)>,
-    /// Whom a fault concerns.
+    /// The nodes that a fault affects.
     #[serde(rename = "w", skip_serializing_if = "Vec::is_empty")]
     pub(crate) whom: Vec<u64>,
     #[serde(rename = "x", skip_serializing_if = "Delta::is_empty")]
     pub(crate) delta: Delta,
 }
 
-/// A message on its way, or no longer.
+/// A message in the diagram.
 #[derive(Debug, Serialize)]
 pub(crate) struct Letter {
     #[serde(rename = "i")]
@@ -66,13 +66,13 @@ pub(crate) struct Letter {
     term: u64,
     #[serde(rename = "l")]
     says: String,
-    /// When it was sent, if that was seen.
+    /// The send time, if it was observed.
     #[serde(rename = "s", skip_serializing_if = "Option::is_none")]
     sent: Option<u64>,
     /// When, and why, copies of it were lost.
     #[serde(rename = "x", skip_serializing_if = "Vec::is_empty")]
     lost: Vec<(u64, &'static str)>,
-    /// When somebody took it up last.
+    /// The time of its latest delivery.
     #[serde(skip)]
     seen: u64,
 }
@@ -81,9 +81,9 @@ pub(crate) struct Letter {
 #[derive(Debug)]
 pub(crate) struct Recording {
     most: usize,
-    /// Events that are forgotten.
+    /// The number of older events that were dropped.
     pub(crate) forgotten: u64,
-    /// Every node before the first event.
+    /// Each node's state before the first retained event.
     pub(crate) before: Vec<State>,
     now: Vec<State>,
     pub(crate) events: VecDeque<Event>,
@@ -91,7 +91,7 @@ pub(crate) struct Recording {
 }
 
 impl Recording {
-    /// One that remembers this many events.
+    /// Creates a recording that keeps the last `most` events.
     pub(crate) const fn new(most: usize) -> Self {
         Self {
             most,
@@ -103,7 +103,7 @@ impl Recording {
         }
     }
 
-    /// The messages that an event of this recording has to do with.
+    /// Returns the messages that the retained events refer to.
     pub(crate) fn letters(&self) -> impl Iterator<Item = &Letter> {
         let start = self.events.front().map_or(0, |event| event.at);
         self.letters.values().filter(move |letter| {
@@ -142,7 +142,7 @@ impl Recording {
                     letter.lost.push((at, why));
                 }
             }
-            // The core's own step says it, too.
+            // The core's `Applied` step already shows this.
             Seen::Applied { restored: false, .. } => {}
             Seen::Applied { slot, index, restored: true } => {
                 self.change(at, *slot, "snapshot", format!("restored the snapshot at {index}"), |_| ());
@@ -188,7 +188,7 @@ impl Recording {
         self.push(Event { at, node, kind, label, clock, details, message, asks, ends, whom, delta });
     }
 
-    /// Stopped processes are told by their faults alone: there is nothing else of them to see.
+    /// Records a fault. A pause or resumption is visible only in the fault's description.
     fn fault(&mut self, at: u64, slots: &[usize], what: &str) {
         let stops =
             ["is stopped", "is paused", "pauses", "stops for"].iter().any(|words| what.contains(words));
@@ -221,7 +221,7 @@ impl Recording {
         self.push(event(at, slot as u64 + 1, kind, label, delta));
     }
 
-    /// Changes a node, and says how.
+    /// Changes a node's state and returns the difference.
     fn delta(&mut self, slot: usize, change: impl FnOnce(&mut State)) -> Delta {
         while self.now.len() <= slot {
             self.now.push(State { life: '-', role: 'F', ..State::default() });
@@ -243,7 +243,7 @@ impl Recording {
                 state.change(&oldest.delta);
             }
         }
-        // Old messages may yet be taken up, but not for ever.
+        // Old messages may still be delivered, but memory must stay bounded.
         while self.letters.len() > 4 * self.most {
             self.letters.pop_first();
         }
@@ -289,13 +289,13 @@ fn letter(id: u64, from: u64, to: u64, message: &Message) -> Letter {
     }
 }
 
-/// Looks on, and writes down what it sees for somebody else to read.
+/// The observer that writes to a shared [`Recording`].
 #[derive(Debug)]
 pub(crate) struct Recorder(pub(crate) Arc<Mutex<Recording>>);
 
 impl Watch for Recorder {
     fn see(&mut self, at: u64, seen: &Seen<'_>) -> Verdict {
-        // Nobody else holds it while the run goes on; had its holder panicked, what it wrote would do.
+        // The lock is uncontended during the run, and the data stays usable after a panic.
         let mut recording = self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         recording.note(seen, at);
         Ok(())

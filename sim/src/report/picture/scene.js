@@ -1,4 +1,4 @@
-// What is looked at: the part of time that is shown, the cursor, the colours; and when to draw.
+// View state: the visible time range, the cursor, colours and redraw scheduling.
 
 const $ = id => document.getElementById(id);
 const GUTTER = 68;
@@ -14,13 +14,13 @@ const CLOSEST = 200;
 
 function clampView() {
   const width = Math.min(Math.max(view.t1 - view.t0, CLOSEST), (lastTime - firstTime) * 1.05 + 100);
-  // A little room at both ends: for what is written there.
+  // Leave a margin at both ends for labels.
   const margin = width * 0.1;
   const middle = (view.t0 + view.t1) / 2;
   view.t0 = Math.max(Math.min(middle - width / 2, lastTime + margin - width), firstTime - margin);
   if (width > lastTime - firstTime) view.t0 = firstTime - width * 0.02;
   view.t1 = view.t0 + width;
-  // At once, not with the next drawing: several turns of a wheel may come between two.
+  // Update at once, because several wheel events may arrive between two frames.
   place.scale = (place.width - GUTTER) / width;
 }
 
@@ -49,7 +49,7 @@ function follow() {
   }
 }
 
-/** A width at which single messages can be told apart around the cursor: so many events that are shown. */
+/** A view width at which individual messages around the cursor are distinguishable. */
 function closeUp(enough = 50) {
   let lower = cursor, upper = cursor, seen = 0;
   while (seen < enough && (lower > 0 || upper < count - 1)) {
@@ -95,7 +95,7 @@ const ROLES = { F: "follower", P: "pre-candidate", C: "candidate", L: "leader" }
 
 // ---- canvases.
 
-/** Makes a canvas as fine as the screen, and gives its context in CSS pixels. */
+/** Scales a canvas to the screen's resolution, and returns its context in CSS pixels. */
 function prepare(canvas) {
   const ratio = devicePixelRatio || 1, width = canvas.clientWidth, height = canvas.clientHeight;
   if (canvas.width !== Math.round(width * ratio) || canvas.height !== Math.round(height * ratio)) {
@@ -148,7 +148,7 @@ function drawAll() {
   if (took.length > 200) took.shift();
 }
 
-// ---- words for numbers.
+// ---- number formatting.
 
 /** A moment, as precisely as the view needs it. */
 function moment(t, span = 1000) {

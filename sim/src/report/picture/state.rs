@@ -1,11 +1,11 @@
-//! What a picture shows of each node at a moment, kept as what changes from one moment to the next.
+//! The node state shown in a diagram, stored as one delta per event.
 
 use quorate_core::{Index, Instant, Membership, Mode, PeerStatus, Raft, Rebase, RoleKind, Run, Write};
 use serde::Serialize;
 
 use super::words;
 
-/// Declares a node's state together with what may change of it, so that neither forgets a field of the other.
+/// Declares `State` and `Delta` from one list of fields.
 macro_rules! state {
     ($($(#[$doc:meta])* $field:ident: $type:ty = $short:literal,)*) => {
         /// One node, at one moment. Zero stands for none.
@@ -14,19 +14,19 @@ macro_rules! state {
             $($(#[$doc])* #[serde(rename = $short)] pub(crate) $field: $type,)*
         }
 
-        /// What has changed of a node.
+        /// The changed fields of a node's state.
         #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize)]
         pub(crate) struct Delta {
             $(#[serde(rename = $short, skip_serializing_if = "Option::is_none")] $field: Option<$type>,)*
         }
 
         impl State {
-            /// What makes `before` this.
+            /// Returns the changes from `before` to this state.
             pub(crate) fn since(&self, before: &Self) -> Delta {
                 Delta { $($field: (self.$field != before.$field).then(|| self.$field.clone()),)* }
             }
 
-            /// Lets it happen.
+            /// Applies a delta.
             pub(crate) fn change(&mut self, delta: &Delta) {
                 $(if let Some(value) = &delta.$field {
                     self.$field.clone_from(value);
@@ -35,7 +35,7 @@ macro_rules! state {
         }
 
         impl Delta {
-            /// Has nothing changed?
+            /// Returns whether nothing changed.
             pub(crate) const fn is_empty(&self) -> bool {
                 true $(&& self.$field.is_none())*
             }
@@ -44,8 +44,7 @@ macro_rules! state {
 }
 
 state! {
-    /// `-` before there is a machine, `D` while no process runs, `X` once the store has failed, `P` while the process is
-    /// stopped, else `U`.
+    /// `-` not provisioned, `D` down, `X` store failed, `P` paused, `U` up.
     life: char = "u",
     /// The incarnation.
     incarnation: u64 = "i",
@@ -56,7 +55,7 @@ state! {
     leader: u64 = "l",
     commit: u64 = "c",
     applied: u64 = "a",
-    /// What the core knows to be durable of its log.
+    /// The index that the core knows to be durable.
     durable: u64 = "d",
     /// Where its log begins: index and term.
     base: (u64, u64) = "b",
@@ -66,22 +65,22 @@ state! {
     runs: Vec<(u64, u64)> = "g",
     /// Entries of the log that hold a membership, and the one at its base.
     memberships: Vec<(u64, String)> = "m",
-    /// On the disk: term, vote and the last index.
+    /// The durable term, vote and last index.
     disk: (u64, u64, u64) = "k",
-    /// A leader's view: id, match, next, and how it sends (`p`, `r` or `s`).
+    /// A leader's progress per peer: id, match index, next index and mode (`p`, `r` or `s`).
     peers: Vec<(u64, u64, u64, char)> = "p",
-    /// Until when its lease lasts, in true time if its clock went right.
+    /// The lease's expiry in true time, assuming no clock drift.
     lease: u64 = "e",
 }
 
 impl State {
-    /// A machine that was just set up.
+    /// Returns the state of a newly provisioned node.
     pub(crate) fn fresh(membership: &Membership) -> Self {
         let memberships = vec![(0, words::membership(membership))];
         Self { life: 'D', role: 'F', memberships, ..Self::default() }
     }
 
-    /// A process has started: all of its log is what the disk holds.
+    /// Resets the state to what a starting process recovered.
     pub(crate) fn start(&mut self, raft: &Raft) {
         let status = raft.status();
         self.life = 'U';
@@ -96,7 +95,7 @@ impl State {
         self.look(0, Instant(0), raft);
     }
 
-    /// No process runs. What its log will be is up to the disk.
+    /// Marks the process as down. The log is updated at the next start.
     pub(crate) fn crash(&mut self) {
         self.life = 'D';
         self.role = 'F';
@@ -105,10 +104,10 @@ impl State {
         self.peers.clear();
     }
 
-    /// What the core is after a step at `at`, when its clock showed `now`.
+    /// Copies the core's state after a step at true time `at` and local time `now`.
     pub(crate) fn look(&mut self, at: u64, now: Instant, raft: &Raft) {
         let status = raft.status();
-        // Whoever takes a step isn't stopped any more, whether anybody has said so or not.
+        // A node that takes a step is no longer paused, even if no resumption was reported.
         self.life = if status.stopped { 'X' } else { 'U' };
         self.term = status.term.0;
         self.role = match status.role {
@@ -127,7 +126,7 @@ impl State {
         self.lease = status.lease_until.map_or(0, |until| at.saturating_add(until.since(now)));
     }
 
-    /// A core has written this to its log.
+    /// Applies an issued write to the in-memory log.
     pub(crate) fn write(&mut self, write: &Write) {
         match write.rebase.as_deref() {
             None => {}
@@ -174,7 +173,7 @@ impl State {
         }
     }
 
-    /// A disk has done a write.
+    /// Applies a durable write to the disk state.
     pub(crate) fn on_disk(&mut self, write: &Write) {
         let (mut term, mut vote, mut last) = self.disk;
         if let Some(state) = write.hard_state {
@@ -207,7 +206,7 @@ fn peer(peer: &PeerStatus) -> (u64, u64, u64, char) {
     (peer.id.0, peer.match_index.0, peer.next_index.0, mode)
 }
 
-/// The runs of one term in a log. Terms never decrease along it, so each ends where a binary search says.
+/// Returns the first index of each term in the log. Terms never decrease, so binary search finds them.
 fn runs_of(raft: &Raft, base: Index, last: Index) -> Vec<(u64, u64)> {
     let mut runs = Vec::new();
     let mut first = base.next();

@@ -1,5 +1,5 @@
-//! What has happened, in words short enough for a picture. They are what its search looks through: terms are written
-//! `T5`, nodes `n3`, tokens `t45`, entries `12@T5`.
+//! Short event labels for the diagram. Its search relies on this notation: `T5` for a term, `n3` for a node,
+//! `t45` for a token and `12@T5` for an entry.
 
 use std::fmt::Write as _;
 
@@ -10,10 +10,10 @@ use quorate_core::{
 
 use crate::report::observer::Stimulus;
 
-/// Longer ones are cut: nobody reads on, and the page must stay small.
+/// Labels are truncated to this many bytes, to keep the page small.
 const LONGEST: usize = 600;
 
-/// A kind of message, as the paper would call it.
+/// Returns the name of a message's kind.
 pub(crate) const fn kind(message: &Message) -> &'static str {
     match &message.body {
         Body::PreVote { .. } => "PreVote",
@@ -33,12 +33,12 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
     }
 }
 
-/// What a message says, but for its kind and term.
+/// Describes a message's fields other than its kind and term.
 pub(crate) fn message(message: &Message) -> String {
     let yes = |granted: bool| if granted { "granted" } else { "refused" };
     cut(match &message.body {
-        Body::PreVote { id, last } => format!("last {last}, question {}", id.number),
-        Body::PreVoteReply { id, granted } => format!("{}, question {}", yes(*granted), id.number),
+        Body::PreVote { id, last } => format!("last {last}, request {}", id.number),
+        Body::PreVoteReply { id, granted } => format!("{}, request {}", yes(*granted), id.number),
         Body::Vote { last, commit, transfer } => {
             format!("last {last}, commit {commit}{}", if *transfer { ", for a transfer" } else { "" })
         }
@@ -47,18 +47,18 @@ pub(crate) fn message(message: &Message) -> String {
             format!("prev {prev}, commit {commit}, {}", runs(entries))
         }
         Body::Appended { up_to } => format!("up to {up_to}"),
-        Body::Conflict { prev, hint } => format!("no entry like prev {prev}; try {hint}"),
+        Body::Conflict { prev, hint } => format!("mismatch at prev {prev}, hint {hint}"),
         Body::Heartbeat { commit, round, quiesce } => {
-            format!("round {round}, commit {commit}{}", if *quiesce { ", may sleep" } else { "" })
+            format!("round {round}, commit {commit}{}", if *quiesce { ", quiesce" } else { "" })
         }
         Body::HeartbeatReply { round, asleep } => {
-            format!("round {round}{}", if *asleep { ", sleeps" } else { "" })
+            format!("round {round}{}", if *asleep { ", quiesced" } else { "" })
         }
         Body::Commit { commit } => format!("{commit}"),
-        Body::ReadIndex { id } => format!("question {}", id.number),
+        Body::ReadIndex { id } => format!("request {}", id.number),
         Body::ReadIndexReply { id, index } => match index {
-            Some(index) => format!("{index}, question {}", id.number),
-            None => format!("doesn't lead, question {}", id.number),
+            Some(index) => format!("{index}, request {}", id.number),
+            None => format!("not the leader, request {}", id.number),
         },
         Body::TimeoutNow => String::new(),
         Body::InstallSnapshot { snapshot } => {
@@ -67,7 +67,7 @@ pub(crate) fn message(message: &Message) -> String {
     })
 }
 
-/// Entries: where, of which terms, and the memberships among them.
+/// Describes entries by index and term, and lists their memberships.
 pub(crate) fn runs(entries: &Few<Run>) -> String {
     if entries.is_empty() {
         return "no entries".to_owned();
@@ -89,7 +89,7 @@ pub(crate) fn runs(entries: &Few<Run>) -> String {
     text
 }
 
-/// Who is in a cluster.
+/// Describes a membership.
 pub(crate) fn membership(membership: &Membership) -> String {
     let list = |ids: &[NodeId]| ids.iter().map(|id| format!("n{id}")).collect::<Vec<_>>().join(" ");
     let mut text = format!("voters {}", list(membership.voters()));
@@ -107,7 +107,7 @@ pub(crate) fn membership(membership: &Membership) -> String {
     text
 }
 
-/// What kind of step an input makes, for its mark, and the input in words.
+/// Returns an input's category, which selects its marker, and its label.
 pub(crate) fn stimulus(stimulus: &Stimulus) -> (&'static str, String) {
     match stimulus {
         Stimulus::Tick => ("tick", "tick".to_owned()),
@@ -137,10 +137,9 @@ pub(crate) fn stimulus(stimulus: &Stimulus) -> (&'static str, String) {
         Stimulus::Compact { snapshot, keep } => {
             ("snapshot", format!("compact: snapshot at {snapshot}, keep {keep}"))
         }
-        Stimulus::SnapshotSent { arrived } => (
-            "snapshot",
-            format!("a snapshot {}", if *arrived { "has arrived" } else { "didn't get through" }),
-        ),
+        Stimulus::SnapshotSent { arrived } => {
+            ("snapshot", format!("a snapshot {}", if *arrived { "has arrived" } else { "failed to arrive" }))
+        }
         Stimulus::Unreachable { peer } => ("fault", format!("n{peer} is unreachable")),
         Stimulus::Reachable { peer } => ("fault", format!("n{peer} is reachable again")),
         Stimulus::Persisted { up_to } => ("persisted", format!("durable up to write w{up_to}")),
@@ -153,7 +152,7 @@ pub(crate) fn stimulus(stimulus: &Stimulus) -> (&'static str, String) {
     }
 }
 
-/// The tokens that an input asks to be taken: the first, and how many.
+/// Returns the first token and token count of a request.
 pub(crate) const fn asks(stimulus: &Stimulus) -> Option<(u64, u64)> {
     match stimulus {
         Stimulus::Propose { first_token, batch, .. } => Some((*first_token, batch.count())),
@@ -178,7 +177,7 @@ pub(crate) const fn asks(stimulus: &Stimulus) -> Option<(u64, u64)> {
     }
 }
 
-/// A core's wish in words; nothing for what is drawn anyway (messages), and for what [`headline`] says.
+/// Describes an action, except for messages, which are drawn, and events, which [`headline`] describes.
 pub(crate) fn action(action: &Action) -> Option<String> {
     let text = match action {
         Action::Send { .. } | Action::Event(_) => return None,
@@ -194,27 +193,27 @@ pub(crate) fn action(action: &Action) -> Option<String> {
     Some(cut(text))
 }
 
-/// What of a core's doing must be seen at a glance.
+/// Describes an event action, for the step's label.
 pub(crate) fn headline(action: &Action) -> Option<String> {
     let Action::Event(event) = action else { return None };
     Some(match event {
         Event::Role { term, role } => format!("{role:?} of T{term}"),
         Event::Leader { term, leader: Some(leader) } => format!("n{leader} leads T{term}"),
-        Event::Leader { term, leader: None } => format!("nobody leads T{term}"),
+        Event::Leader { term, leader: None } => format!("no known leader in T{term}"),
         Event::Truncated { from, last } => format!("truncates {from}, up to {last}"),
         Event::Membership { index, membership: new } => format!("membership at {index}: {}", membership(new)),
         Event::Compacted { base } => format!("compacts up to {base}"),
         Event::Installed { last } => format!("installs the snapshot at {last}"),
         Event::Peer { id, mode } => format!("sends to n{id}: {mode:?}"),
-        Event::Transfer { to: Some(to) } => format!("hands leadership to n{to}"),
-        Event::Transfer { to: None } => "no longer hands leadership over".to_owned(),
-        Event::Asleep => "falls asleep".to_owned(),
-        Event::Awake => "is awake".to_owned(),
+        Event::Transfer { to: Some(to) } => format!("transfers leadership to n{to}"),
+        Event::Transfer { to: None } => "leadership transfer ends".to_owned(),
+        Event::Asleep => "quiesces".to_owned(),
+        Event::Awake => "wakes".to_owned(),
         Event::Stopped => "stopped".to_owned(),
     })
 }
 
-/// One atomic change of what is durable.
+/// Describes a write.
 pub(crate) fn write(write: &Write) -> String {
     let mut text = format!("w{}:", write.seq());
     if let Some(state) = write.hard_state {
@@ -239,7 +238,7 @@ pub(crate) fn write(write: &Write) -> String {
     cut(text)
 }
 
-/// How requests have ended, as this action says: the first token, how many, and how.
+/// Calls `end` with the first token, count and outcome of the requests that an action resolves.
 pub(crate) fn ends(action: &Action, mut end: impl FnMut(u64, u64, String)) {
     match action {
         Action::Apply(apply) => {

@@ -1,13 +1,13 @@
-//! What the engine has promised, held against the committed log and true time.
+//! Checks the coordination service's guarantees against the committed log and true time.
 //!
-//! - **lock**: a write that is guarded by a lock's token (the revision in which the holder's key came into being) is done only
-//!   while that is the lock's holder, so that none is done after a later holder's.
-//! - **lease**: one ends only by its time, which has passed since it was last renewed, less by what clocks went fast; and by as
-//!   many ticks as it takes, so that no single one ends it. Once somebody leads in peace, it ends within its time and
-//!   [`SLACK`]. With it go its keys, in a revision of their own.
-//! - **watch**: what any replica tells of changes, from any revision on, restored or not, is what the log has made: no gap, nothing
-//!   twice, in order, and each revision whole.
-//! - **kv**: the keys are what the log has made of them.
+//! - **lock**: a write guarded by a fencing token (the create revision of the holder's key) succeeds only
+//!   while that key holds the lock, and so never after a later holder's write.
+//! - **lease**: a lease expires only after its TTL has passed since its last renewal, allowing for fast
+//!   clocks, and only after several ticks. Under a stable leader it expires within its TTL plus
+//!   [`SLACK`]. Its keys are deleted with it, in a revision of their own.
+//! - **watch**: every replica, restored or not, reports exactly the log's changes from any revision: in
+//!   order, without gaps or duplicates, and in whole revisions.
+//! - **kv**: the keys are those that the log produces.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,34 +33,33 @@ use crate::{
     workload::{Auditor, Replica, coord::Coord},
 };
 
-/// How much longer than its time a lease may live after its last renewal, in µs by the leader's clock: three ticks, and
-/// what it takes to have them applied.
+/// How long a lease may outlive its TTL, in µs on the leader's clock: three ticks and the time to apply them.
 const SLACK: u64 = 3_000_000;
 
 /// How often the whole store is compared, in commands.
 const WHOLE: u64 = 32;
 
-/// Everything that is known.
+/// The auditor's state.
 pub(super) struct Audit {
-    /// How much faster or slower clocks may go, in parts per million.
+    /// Maximum clock drift in parts per million.
     drift: u64,
     ledger: Ledger,
     leases: BTreeMap<i64, Lease>,
-    /// How many ticks have counted.
+    /// The number of ticks that advanced the store's time.
     ticks: u64,
     time: u64,
-    /// For each lock, the newest token of which a write was done.
+    /// For each lock, the newest token that guarded a successful write.
     tokens: BTreeMap<Bytes, i64>,
     commands: u64,
 }
 
-/// A lease, since it was renewed last.
+/// A lease as of its last renewal.
 struct Lease {
     /// Seconds.
     ttl: i64,
-    /// When that was, in µs of true time.
+    /// The true time of the renewal, in µs.
     renewed: u64,
-    /// By how many µs clocks had been set forward.
+    /// The total forward jump of all clocks at the renewal, in µs.
     jumped: u64,
     ticks: u64,
 }
@@ -71,7 +70,9 @@ fn everything() -> (Bytes, Bytes) {
 
 fn store(machine: &dyn Replica) -> Result<&Machine, Broken> {
     let coord = machine.machine().downcast_ref::<Coord>();
-    coord.map(Coord::store).ok_or_else(|| Broken("contract", "the machine is no store".to_owned()))
+    coord
+        .map(Coord::store)
+        .ok_or_else(|| Broken("contract", "the state machine is not a coordination store".to_owned()))
 }
 
 impl Audit {
@@ -91,7 +92,7 @@ impl Audit {
         self.leases.insert(id, Lease { ttl, renewed: now, jumped, ticks: self.ticks });
     }
 
-    /// Time has gone on; the store says which leases there are still.
+    /// Checks the leases that expired with a tick.
     fn ticked(&mut self, now: u64, jumped: u64, store: &Machine, counts: &mut Counts) -> Verdict {
         self.ticks += u64::from(store.now() != self.time);
         self.time = store.now();
@@ -107,27 +108,31 @@ impl Audit {
             let fast = u128::from(1_000_000 + self.drift);
             let least = (lease.ttl as u128 * 1_000_000 * 1_000_000 / fast) as u64;
             let ahead = jumped - lease.jumped;
-            // What is less than a millisecond is rounding.
+            // Allow one millisecond for rounding.
             hold!(
                 lived + ahead + 1000 >= least,
                 "lease",
-                "lease {id} of {} s has ended {lived} µs after it was renewed; clocks were set forward by {ahead} µs",
+                "lease {id} of {} s expired {lived} µs after it was renewed; clocks were set forward by {ahead} µs",
                 lease.ttl
             );
             hold!(
                 ticks >= lease.ttl as u64 + 2,
                 "lease",
-                "lease {id} of {} s has ended by {ticks} ticks after it was renewed",
+                "lease {id} of {} s expired only {ticks} ticks after it was renewed",
                 lease.ttl
             );
         }
-        hold!(left.len() + over.len() == self.leases.len(), "lease", "there are leases that nobody has made");
+        hold!(
+            left.len() + over.len() == self.leases.len(),
+            "lease",
+            "the store has leases that were never granted"
+        );
         self.leases.retain(|id, _| !over.contains(id));
-        // In which order they end is the store's to say: each of them whole, and apart from the others.
+        // The store chooses the order of expiry, but each lease must get one whole revision.
         let (begin, end) = everything();
         let changes = store.history(&begin, &end, self.ledger.revision + 1);
         let changes =
-            changes.map_err(|error| Broken("watch", format!("the newest changes are not told: {error}")))?;
+            changes.map_err(|error| Broken("watch", format!("cannot read the newest changes: {error}")))?;
         for event in changes {
             if revision(&event) <= self.ledger.revision {
                 continue;
@@ -137,18 +142,18 @@ impl Audit {
             hold!(
                 over.contains(&lease),
                 "lease",
-                "{key:?} is gone with a tick, and not by its lease {lease}"
+                "a tick deleted {key:?}, but its lease {lease} did not expire"
             );
             self.ledger.end_lease(lease);
         }
         for id in over {
             let left = self.ledger.bound_to(id);
-            hold!(left.is_empty(), "lease", "lease {id} has ended, but {left:?} are still there");
+            hold!(left.is_empty(), "lease", "lease {id} expired, but its keys {left:?} remain");
         }
         Ok(())
     }
 
-    /// Was that a write that only the holder of a lock may do?
+    /// Checks a transaction if it is guarded by a fencing token.
     fn check_guard(&mut self, txn: &TxnRequest, done: bool, counts: &mut Counts) -> Verdict {
         let Some((lock, key, token)) = guard_of(txn) else { return Ok(()) };
         let keys = self.ledger.keys.values().filter(|kv| crew::lock_of(&kv.key).as_ref() == Some(&lock));
@@ -163,14 +168,18 @@ impl Audit {
         );
         counts.bump(if done { Count::Guarded } else { Count::GuardedLate });
         if done {
-            hold!(token >= *newest, "lock", "a write with token {token} is done after one with {newest}");
+            hold!(
+                token >= *newest,
+                "lock",
+                "a write with token {token} succeeded after one with token {newest}"
+            );
             *newest = token;
         }
         Ok(())
     }
 
-    /// What was changed of these keys in these revisions is what the log has made; of those up to `forgotten` nobody knows what was
-    /// there before.
+    /// Checks the reported changes of a key range against the ledger. Previous values are unavailable up to
+    /// revision `forgotten`.
     fn check_told(
         &self,
         found: &[Event],
@@ -183,16 +192,21 @@ impl Audit {
         let Some((at, expected)) = wrong else { return Ok(()) };
         let found = found.get(at);
         let what =
-            format!("from revision {from} on, change {at} is told as {found:?}, and must be {expected:?}");
+            format!("change {at} since revision {from} is reported as {found:?}, expected {expected:?}");
         Err(Broken("watch", what))
     }
 
-    /// Whoever keeps up hears of all, whatever was compacted; `None` if the replica doesn't know.
+    /// Checks the recent changes, which compaction must not affect. Returns `None` if the replica lacks them.
     fn check_recent(&self, store: &Machine, from: i64, most: usize) -> Result<Option<()>, Broken> {
         let Some(known) = store.recent(from, most) else { return Ok(None) };
         let (begin, end) = everything();
         let whole = known.upto == store.revision() || known.events.len() >= most;
-        hold!(whole, "watch", "from revision {from} on, {most} are asked for, and told up to {}", known.upto);
+        hold!(
+            whole,
+            "watch",
+            "up to {most} changes since revision {from} were requested, but they stop at revision {}",
+            known.upto
+        );
         self.check_told(&known.events, (&begin, &end), from..=known.upto, 0).map(Some)
     }
 
@@ -204,7 +218,7 @@ impl Audit {
         hold!(
             wrong.is_none() && found.kvs.len() == self.ledger.keys.len(),
             "kv",
-            "the log has made {} keys, and there are {}; {wrong:?} is none of them",
+            "the log produces {} keys and the store has {}; first unexpected key: {wrong:?}",
             self.ledger.keys.len(),
             found.kvs.len()
         );
@@ -240,7 +254,11 @@ impl Auditor for Audit {
             (Command::LeaseRenew(renewal), Ok(Response::LeaseRenew(renewed))) => {
                 for (id, ttl) in renewal.ids.iter().zip(renewed.ttls) {
                     let known = self.leases.get(id).map_or(0, |lease| lease.ttl);
-                    hold!(known == ttl, "lease", "lease {id} has {known} s, and is renewed for {ttl}");
+                    hold!(
+                        known == ttl,
+                        "lease",
+                        "lease {id} has a TTL of {known} s, but is renewed for {ttl} s"
+                    );
                     if ttl > 0 {
                         self.renew(*id, ttl, now, jumped);
                     }
@@ -251,22 +269,22 @@ impl Auditor for Audit {
                 self.ledger.end_lease(revoke.id);
             }
             (Command::Tick(_), Ok(_)) => self.ticked(now, jumped, store, counts)?,
-            // What was refused has changed nothing, and nothing else changes what is followed here.
+            // Failed commands change nothing, and the remaining ones do not affect the ledger.
             (_, Ok(_) | Err(_)) => {}
         }
         let expected = self.ledger.revision;
         hold!(revision == expected, "kv", "{command:?} leads to revision {revision}, not {expected}");
         if expected > before {
             let known = self.check_recent(store, before + 1, usize::MAX)?;
-            hold!(known.is_some(), "watch", "the newest change is not known, in revision {revision}");
+            hold!(known.is_some(), "watch", "the change in the newest revision {revision} is missing");
         }
         self.commands += 1;
         if self.commands.is_multiple_of(WHOLE) { self.check_keys(store) } else { Ok(()) }
     }
 
-    /// Somebody watches, from some revision on: mostly from a short while ago.
+    /// Simulates a watch from some revision, usually a recent one.
     fn visited(&mut self, machine: &dyn Replica, dice: u64, counts: &mut Counts) -> Verdict {
-        // One of so many, by other dice than the last.
+        // Each `die` starts at a different byte of the random bits.
         let roll = |die: u32, sides: u64| (dice >> (8 * die)) % sides;
         if roll(0, 8) > 0 {
             return Ok(());
@@ -281,13 +299,13 @@ impl Auditor for Audit {
         };
         counts.bump(if newest - from < 40 { Count::Watched } else { Count::WatchedFar });
         if roll(3, 2) == 0 {
-            // He may be a little behind a compaction, too.
+            // A watcher may also be slightly behind a compaction.
             let from = from - somewhere % 8;
             let most = if roll(2, 2) == 0 { 3 } else { usize::MAX };
             hold!(
                 from >= store.recent_from() || store.recent(from, most).is_none(),
                 "watch",
-                "changes from revision {from} on are told by who doesn't know them"
+                "changes since revision {from} are reported by a replica that does not have them"
             );
             return self.check_recent(store, from, most).map(drop);
         }
@@ -301,14 +319,14 @@ impl Auditor for Audit {
                 hold!(
                     from >= store.compacted(),
                     "watch",
-                    "history is told from revision {from} on, which is gone"
+                    "history is returned from the compacted revision {from}"
                 );
                 let found: Vec<Event> = found.collect();
                 self.check_told(&found, (&begin, &end), from..=newest, store.compacted())
             }
             Err(error) => {
                 let gone = from < store.compacted() && error == KvError::Compacted;
-                hold!(gone, "watch", "history is not told from revision {from} on: {error}");
+                hold!(gone, "watch", "cannot read the history from revision {from}: {error}");
                 Ok(())
             }
         }
@@ -322,7 +340,7 @@ impl Auditor for Audit {
             hold!(
                 u128::from(lives) <= longest,
                 "lease",
-                "lease {id} of {} s is there {lives} µs after it was renewed, while somebody leads",
+                "lease {id} of {} s still exists {lives} µs after it was renewed, under a stable leader",
                 lease.ttl
             );
         }
@@ -330,7 +348,7 @@ impl Auditor for Audit {
     }
 }
 
-/// A lock, whose key is to be there, and since which revision: if it is a write that is guarded so.
+/// Returns the lock, key and fencing token of a guarded write.
 fn guard_of(txn: &TxnRequest) -> Option<(Bytes, &Bytes, i64)> {
     let [compare] = &txn.compare[..] else { return None };
     match compare.target_union {

@@ -1,6 +1,8 @@
-//! Clients that do what etcd's recipes do (`concurrency.Mutex`, `concurrency.Election`): a session is a lease that is renewed; who
-//! wants a lock puts a key of its own under the lock's name, bound to that lease, if it isn't there yet; whose key came first
-//! holds it, until that key is gone. The revision in which it came is the token that guards what the holder writes.
+//! Clients that follow etcd's `concurrency.Mutex` and `concurrency.Election` recipes.
+//!
+//! A session is a lease that is kept alive. To acquire a lock, a client creates a key under the lock's
+//! prefix, attached to its lease. The oldest key holds the lock until it is deleted, and its create revision
+//! is the fencing token for the holder's writes.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -22,55 +24,55 @@ use quorate_coord::{
 
 use crate::workload::{Crew, Op, Random, coord::CoordLoad};
 
-/// Few, so that they are fought for.
+/// There are few locks, to cause contention.
 const LOCKS: &[&str] = &["lock1", "lock2", "election"];
 
-/// After so many looks for something else to do, a client doesn't wait any longer.
+/// The number of draws after which a client stops waiting for a reply.
 const PATIENCE: u32 = 20;
 
 /// All clients.
 pub(super) struct Patrons {
     all: Vec<Patron>,
-    /// What they do beside.
+    /// The workload that runs between lock operations.
     load: CoordLoad,
-    /// Leases that there are, or were.
+    /// Recently requested lease ids, live or not.
     leases: Vec<i64>,
-    /// The newest revision that anybody has heard of.
+    /// The newest revision that any client has seen.
     revision: i64,
 }
 
 /// A client.
 #[derive(Clone, Default)]
 struct Patron {
-    /// Its session; 0: none.
+    /// The session's lease, or 0.
     lease: i64,
-    /// What it wants to hold.
+    /// The lock that the client wants.
     lock: usize,
-    /// The revision of its key there; 0: it has none, as far as it knows.
+    /// The create revision of its key, or 0 if it knows of none.
     token: i64,
     holds: bool,
-    /// What it may ask for next, and what it waits for.
+    /// The operation generated but not yet sent. `waits` holds the one in flight.
     drawn: Option<(Bytes, Step)>,
     waits: Option<(Bytes, Step)>,
     patience: u32,
 }
 
-/// What a client does for its lock.
+/// A step of the lock recipe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Step {
     Grant(i64),
     Renew,
-    /// Puts its key there, and sees who holds the lock.
+    /// Creates the client's key and reads the holder.
     Acquire,
-    /// Sees who holds it now.
+    /// Reads the holder.
     Look,
-    /// Writes what only the holder may.
+    /// Writes under the fencing token.
     Guarded,
     Release,
     Revoke,
 }
 
-/// The lock that such a key belongs to.
+/// Returns the lock that a key belongs to.
 pub(super) fn lock_of(key: &Bytes) -> Option<Bytes> {
     let slash = key.iter().position(|byte| *byte == b'/')?;
     Some(key.slice(..slash))
@@ -81,7 +83,7 @@ impl Patron {
         format!("{}/{:x}", LOCKS[self.lock], self.lease).into()
     }
 
-    /// Whose key under the lock's name came first.
+    /// Returns a request for the oldest key under the lock's prefix.
     fn holder(&self) -> RangeRequest {
         let name = LOCKS[self.lock];
         RangeRequest {
@@ -94,7 +96,7 @@ impl Patron {
         }
     }
 
-    /// If its key came into being in this revision; 0: if there is none.
+    /// Returns a comparison on the create revision of the client's key, where 0 means that it is absent.
     fn since(&self, revision: i64) -> Compare {
         Compare {
             result: CompareResult::Equal.into(),
@@ -135,7 +137,7 @@ impl Patron {
                 })
             }
             Step::Guarded => {
-                // Into the lock's own key, as who is elected proclaims something; or elsewhere.
+                // Write to the lock key itself, like an election's proclaim, or to another key.
                 let own = random.chance(0.5);
                 let put = PutRequest {
                     key: if own { key } else { format!("guarded by {}", LOCKS[self.lock]).into() },
@@ -157,7 +159,7 @@ impl Patron {
         (self.token, self.holds) = (0, false);
     }
 
-    /// Its session is over: it begins anew, somewhere else perhaps.
+    /// Ends the session. The client starts over, possibly with another lock.
     fn forget(&mut self) {
         self.leave();
         self.lock = (self.lock + self.lease as usize) % LOCKS.len();
@@ -165,7 +167,7 @@ impl Patron {
     }
 
     fn sees_holder(&mut self, found: &RangeResponse) {
-        // Whenever that was so, nobody came before, and nobody can since.
+        // Even a stale reply is conclusive, because an older key cannot appear later.
         self.holds = self.token > 0 && created(&found.kvs) == Some(self.token);
     }
 
@@ -216,9 +218,9 @@ impl Patrons {
         &mut self.all[client]
     }
 
-    /// Something that no lock is about; at times about leases, whoever's they are.
+    /// Generates a command unrelated to locks, which may use any client's lease.
     fn aside(&self, random: &mut Random) -> Command {
-        // Or one that there never was.
+        // Fall back to an arbitrary lease id.
         let any = |random: &mut Random| random.pick(&self.leases).copied().unwrap_or(7);
         let key = |n: u64| Bytes::from(format!("key{n}"));
         let bound = |n, lease| PutRequest { key: key(n), lease, ..PutRequest::default() };
@@ -276,7 +278,7 @@ impl Crew for Patrons {
     fn begun(&mut self, client: usize, op: &Bytes) {
         let patron = self.patron(client);
         let Some((_, step)) = patron.drawn.take_if(|(drawn, _)| drawn == op) else { return };
-        // Whatever becomes of these: it holds nothing any more.
+        // After these steps the client must assume that it holds nothing, whatever their outcome.
         match step {
             Step::Release => patron.leave(),
             Step::Revoke => patron.forget(),

@@ -1,4 +1,4 @@
-//! The store in the slow and obvious way: what the committed log makes of the keys, and every change in order.
+//! A simple model of the store: the keys that the committed log produces, and every change in order.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -8,7 +8,7 @@ use quorate_coord::pb::{
     mvccpb::{Event, KeyValue, event::EventType},
 };
 
-/// All keys, and how they came to be so.
+/// All keys and their history.
 #[derive(Default)]
 pub(super) struct Ledger {
     pub(super) keys: BTreeMap<Bytes, KeyValue>,
@@ -29,7 +29,7 @@ impl Ledger {
         self.revision_of(|ledger, next| ledger.delete_in(delete, next));
     }
 
-    /// One of its two lists; it isn't asked here why.
+    /// Applies the branch of a transaction that the store chose.
     pub(super) fn txn(&mut self, txn: &TxnRequest, succeeded: bool) {
         self.revision_of(|ledger, next| {
             for op in if succeeded { &txn.success } else { &txn.failure } {
@@ -43,7 +43,7 @@ impl Ledger {
         });
     }
 
-    /// Which keys live as long as it does, in order.
+    /// Returns the keys attached to a lease, in order.
     pub(super) fn bound_to(&self, lease: i64) -> Vec<Bytes> {
         self.keys.values().filter(|kv| kv.lease == lease).map(|kv| kv.key.clone()).collect()
     }
@@ -56,8 +56,8 @@ impl Ledger {
         });
     }
 
-    /// Where `found` is not what was changed of these keys in these revisions, and what should be there. What there was before
-    /// the last compaction is not known any more, and so not told.
+    /// Returns the position of the first difference between `found` and the expected changes, and the change
+    /// expected there. Previous values are not expected up to revision `compacted`.
     pub(super) fn first_difference(
         &self,
         found: &[Event],
@@ -81,7 +81,7 @@ impl Ledger {
         events.next().map(|missing| (found.len(), Some(missing)))
     }
 
-    /// All that is done in it is one revision, if it changes anything.
+    /// Runs `change` as one revision, if it changes anything.
     fn revision_of(&mut self, change: impl FnOnce(&mut Self, i64)) {
         let (before, next) = (self.events.len(), self.revision + 1);
         change(self, next);
@@ -117,12 +117,12 @@ impl Ledger {
     }
 }
 
-/// Which revision made it.
+/// Returns the revision of an event.
 pub(super) fn revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// As `key` and `range_end` of a request say.
+/// Returns whether `key` is in the range, with etcd's `key` and `range_end` semantics.
 fn within(key: &Bytes, (begin, end): (&Bytes, &Bytes)) -> bool {
     match &end[..] {
         [] => key == begin,

@@ -1,9 +1,8 @@
-//! The coordination engine as its users have it: leases that end by themselves, locks and elections held by them, and changes that
-//! are watched.
+//! A workload for the coordination service: expiring leases, locks and elections built on them, and watches.
 //!
-//! - [`crew`]: clients who do what etcd's recipes do, and know what they hold.
-//! - [`Clock`]: the server's part beside each core: it lets time go on while its node leads.
-//! - [`audit`]: what must hold, judged by true time and by a [`ledger`] that replays the committed log.
+//! - [`crew`]: clients that follow etcd's recipes and track what they hold.
+//! - [`Clock`]: the server's ticker, which advances the store's time while its node leads.
+//! - [`audit`]: the checks, based on true time and on a [`ledger`] that replays the committed log.
 
 mod audit;
 mod crew;
@@ -17,7 +16,7 @@ use quorate_core::{Instant, Term};
 
 use super::{Attendant, Company, Replica, Service, coord::Coord};
 
-/// The service of that name.
+/// Returns the `leases` service.
 pub(super) fn service(keys: u64, reads: f64) -> Service {
     let load = super::coord::CoordLoad { keys, reads };
     let company = Company {

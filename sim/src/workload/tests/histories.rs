@@ -49,7 +49,7 @@ fn impossible<O: Object>(history: &[Completed]) -> Option<usize> {
     match search::<O>(history, &Bounds::default()) {
         Opinion::Linearizable { undecided: 0, .. } => None,
         Opinion::Impossible { op, key: 0, what } => {
-            assert!(what.contains("fits nowhere"), "{what}");
+            assert!(what.contains("cannot be linearized"), "{what}");
             Some(op)
         }
         opinion => panic!("{opinion:?}"),

@@ -140,7 +140,7 @@ fn garbage_is_no_snapshot() {
         assert!(restored.is_err() || restored.unwrap().digest() != one.digest(), "cut to {len}");
     }
     let error = Sessions::<Counters>::restored(&State::new(&b"\x09"[..])).unwrap_err();
-    assert!(error.contains("version 9") && error.contains("knows 1"), "{error}");
+    assert!(error.contains("version 9") && error.contains("expected 1"), "{error}");
     let error = Sessions::<Counters>::restored(&State::new(&b"\x01garbage"[..])).unwrap_err();
     assert!(error.contains("table of sessions"), "{error}");
 }
