@@ -29,7 +29,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use serde::{Deserialize, Serialize};
 
-use workload::custom::Cast;
+use workload::custom::Custom;
 
 pub use actors::faults::{Faults, Planned, Strike};
 pub use check::violation::Violation;
@@ -107,28 +107,29 @@ pub struct Report {
 /// Returns the first violation. A panic is reported as `panic`, and a full-length run with too few commits or
 /// leader changes as `coverage`.
 pub fn run(options: &Options) -> Result<Report, Violation> {
-    run_with(options, &Cast::default())
+    run_with(options, &Custom::default())
 }
 
-pub(crate) fn run_with(options: &Options, cast: &Cast) -> Result<Report, Violation> {
-    run_watched(options, cast, Trace::Off, Vec::new()).0
+pub(crate) fn run_with(options: &Options, custom: &Custom) -> Result<Report, Violation> {
+    run_observed(options, custom, Trace::Off, Vec::new()).0
 }
 
 /// Runs a seed like [`run`], and writes every event to `trace`.
 pub fn run_traced(options: &Options, trace: Trace) -> (Result<Report, Violation>, Trace) {
-    run_watched(options, &Cast::default(), trace, Vec::new())
+    run_observed(options, &Custom::default(), trace, Vec::new())
 }
 
 /// Runs a seed with a trace and observers.
-pub(crate) fn run_watched(
+pub(crate) fn run_observed(
     options: &Options,
-    cast: &Cast,
+    custom: &Custom,
     trace: Trace,
-    watchers: Vec<Box<dyn report::observer::Watch>>,
+    observers: Vec<Box<dyn report::observer::Observer>>,
 ) -> (Result<Report, Violation>, Trace) {
-    let ended = catch_unwind(AssertUnwindSafe(|| engine::world::World::run(options, cast, trace, watchers)));
+    let ended =
+        catch_unwind(AssertUnwindSafe(|| engine::world::World::run(options, custom, trace, observers)));
     let (result, trace) = ended.unwrap_or_else(|payload| {
-        let what = words_of(&*payload);
+        let what = panic_message(&*payload);
         (Err(Violation { invariant: "panic", seed: options.seed, at: 0, what }), Trace::Off)
     });
     let enough = |report: Report| {
@@ -145,7 +146,7 @@ pub(crate) fn run_watched(
 }
 
 /// Extracts the message from a panic payload.
-pub(crate) fn words_of(payload: &(dyn std::any::Any + Send)) -> String {
+pub(crate) fn panic_message(payload: &(dyn std::any::Any + Send)) -> String {
     let text = payload.downcast_ref::<String>().cloned();
     let text = text.or_else(|| payload.downcast_ref::<&str>().map(|text| (*text).to_owned()));
     text.unwrap_or_else(|| "panic without a message".to_owned())

@@ -36,7 +36,8 @@ fn wait() {
 #[unsafe(no_mangle)]
 pub extern "C" fn fdatasync(file: c_int) -> c_int {
     wait();
-    // SAFETY: this is the system call that the caller asked for, with the caller's descriptor; it takes no memory.
+    // SAFETY: this is the system call that the caller asked for, with the caller's descriptor; it takes no
+    // memory.
     (unsafe { syscall(FDATASYNC, file) }) as c_int
 }
 

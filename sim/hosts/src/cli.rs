@@ -24,9 +24,6 @@ use quorate_hosts::{
 /// Each node runs in its own network namespace. Root is not needed if unprivileged user namespaces are
 /// enabled. Exit codes: 0 on success, 1 if a guarantee is violated, 3 if the scenario could not run, 77 if
 /// namespaces are unavailable.
-///
-/// Each node has a network namespace of its own; root is not needed where users may have namespaces. Ends with 0 if all
-/// is well, with 1 if a promise was broken, with 3 if it could not be run, with 77 and a reason if there are no namespaces.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Args {
@@ -163,7 +160,8 @@ pub(crate) fn main() -> ExitCode {
 
 fn block_on(args: Args) -> Result<bool> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    // Boxed, or all of it is compiled three times: once for each way in which the runtime waits for something.
+    // Boxed, or all of it is compiled three times: once for each way in which the runtime waits for
+    // something.
     let all: Pin<Box<dyn Future<Output = Result<bool>>>> = Box::pin(async {
         tokio::select! {
             ended = run(args) => ended,

@@ -25,7 +25,8 @@ const CLUSTER: u64 = 0x7e57_0000_0000_0077;
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 
-/// The election timeout of `quorate serve`: a follower that hears nothing for one to two of these begins an election.
+/// The election timeout of `quorate serve`: a follower that hears nothing for one to two of these begins an
+/// election.
 pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The library that makes a process's syncs slow.

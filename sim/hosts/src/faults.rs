@@ -72,7 +72,8 @@ pub const KINDS: [Kind; 18] = [
 ];
 
 impl Kind {
-    /// Does the leader stay in touch with a majority, without a packet late or lost? Then nobody has a reason to depose it.
+    /// Does the leader stay in touch with a majority, without a packet late or lost? Then nobody has a reason
+    /// to depose it.
     #[must_use]
     pub const fn spares_leader(self) -> bool {
         matches!(

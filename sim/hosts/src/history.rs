@@ -108,8 +108,8 @@ pub fn span(ops: &[Op], from: Duration, to: Duration) -> Span {
     Span { per_second, p50_ms: quantile(0.5), p99_ms: quantile(0.99) }
 }
 
-/// How long after `healed` the answered requests are at `enough` per second, over half a second; `None` if they aren't before
-/// `until`.
+/// How long after `healed` the answered requests are at `enough` per second, over half a second; `None` if
+/// they aren't before `until`.
 #[must_use]
 pub fn recovery(ops: &[Op], healed: Duration, until: Duration, enough: f64) -> Option<Duration> {
     const WINDOW: Duration = Duration::from_millis(500);

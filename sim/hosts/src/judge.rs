@@ -100,7 +100,8 @@ fn completed(op: &Op) -> Option<Completed> {
     })
 }
 
-/// Revisions go forward in real time, and each is of one write. At most one of each kind of violation is told.
+/// Revisions go forward in real time, and each is of one write. At most one of each kind of violation is
+/// told.
 fn revisions(ops: &[Op]) -> Vec<String> {
     let mut violations = Vec::new();
     let mut writes: BTreeMap<i64, &Op> = BTreeMap::new();

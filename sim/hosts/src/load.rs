@@ -103,8 +103,8 @@ impl Load {
         self.started.elapsed()
     }
 
-    /// Lets them end what they are at; then every node of these is read by, in full: what all clients have written and read
-    /// is the answer, in no order.
+    /// Lets them end what they are at; then every node of these is read by, in full: what all clients have
+    /// written and read is the answer, in no order.
     ///
     /// # Errors
     /// If a client has panicked, or a node can't be read within 30 s.
@@ -213,7 +213,8 @@ impl Client {
         let request = match self.random.below(100) {
             0..40 => Request::Get,
             40..75 => Request::Put { value: fresh() },
-            // A comparison has a chance only with what was there a moment ago. 0 stands for a key that isn't there.
+            // A comparison has a chance only with what was there a moment ago. 0 stands for a key that isn't
+            // there.
             _ => {
                 let expected = if self.seen.0 == key { self.seen.1 } else { 0 };
                 Request::Cas { expected, value: fresh() }
@@ -256,8 +257,9 @@ pub fn is_refusal(status: &Status) -> bool {
     ) || went_away_before(status)
 }
 
-/// Did it say that it goes away, and that this request was not one of those that it has begun (RFC 9113, 6.8)? One that
-/// was on its way then meets this. Other clients send it again by themselves; tonic calls it an internal error.
+/// Did it say that it goes away, and that this request was not one of those that it has begun (RFC 9113,
+/// 6.8)? One that was on its way then meets this. Other clients send it again by themselves; tonic calls it
+/// an internal error.
 fn went_away_before(status: &Status) -> bool {
     causes(status).any(|cause| {
         let error = cause.downcast_ref::<h2::Error>();

@@ -86,7 +86,8 @@ struct Delayed {
 type Late = (Instant, u64, usize, usize, Vec<u8>);
 
 impl Net {
-    /// So many nodes, each a host in a namespace, counted from 0; and this process, as the host of the clients.
+    /// So many nodes, each a host in a namespace, counted from 0; and this process, as the host of the
+    /// clients.
     ///
     /// # Errors
     /// If the kernel refuses a namespace or an interface.

@@ -149,8 +149,8 @@ fn run(args: &[&str]) -> Option<Value> {
     Some(serde_json::from_str(&text).unwrap())
 }
 
-/// The program `quorate`, as its sources are now: cargo builds it for the tests of its own package, and so has built it if
-/// all tests are run; if only these are, it is built here, which takes minutes.
+/// The program `quorate`, as its sources are now: cargo builds it for the tests of its own package, and so
+/// has built it if all tests are run; if only these are, it is built here, which takes minutes.
 fn quorate() -> &'static Path {
     static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
     PROGRAM.get_or_init(|| {

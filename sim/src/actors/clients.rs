@@ -12,8 +12,8 @@ use crate::{
     report::stats::{Count, Counts},
     rng::Rng,
     workload::{
-        Answer, Bounds, Checker, Client, Completed, Crew, History, Op, Opinion, Random, Request, Service,
-        custom::Cast,
+        Answer, Bounds, Checker, Client, Completed, History, Op, Opinion, Random, Request, Service,
+        StatefulClients, custom::Custom,
     },
 };
 
@@ -25,7 +25,7 @@ pub(crate) struct Clients {
     service: Service,
     random: Random,
     /// Stateful clients that replace the service's workload.
-    crew: Option<Box<dyn Crew>>,
+    stateful: Option<Box<dyn StatefulClients>>,
     sessions: bool,
     all: Vec<One>,
     asked: Vec<Asked>,
@@ -84,13 +84,13 @@ impl std::fmt::Debug for Clients {
 }
 
 impl Clients {
-    pub(crate) fn new(service: Service, sessions: bool, cast: &Cast, rng: &mut Rng) -> Self {
-        let checker = cast.checker.as_ref().map(|new| new());
+    pub(crate) fn new(service: Service, sessions: bool, custom: &Custom, rng: &mut Rng) -> Self {
+        let checker = custom.checker.as_ref().map(|new| new());
         let count = rng.between(2, 8) as usize;
         let history = (rng.chance(0.25) || checker.is_some()).then(History::default);
         Self {
             random: Random::new(rng.next()),
-            crew: service.company.as_ref().map(|company| (company.crew)()),
+            stateful: service.extensions.as_ref().map(|extensions| (extensions.stateful)()),
             service,
             sessions,
             all: std::iter::repeat_with(One::default).take(count).collect(),
@@ -103,8 +103,8 @@ impl Clients {
 
     /// Draws a client's next operation, preferring a read if `read` is set and a command otherwise.
     fn draw(&mut self, client: usize, read: bool) -> Op {
-        if let Some(crew) = &mut self.crew {
-            return crew.next(client, read, &mut self.random);
+        if let Some(stateful) = &mut self.stateful {
+            return stateful.next(client, read, &mut self.random);
         }
         let mut op = self.service.workload.next(client, &mut self.random);
         for _ in 0..8 {
@@ -117,8 +117,8 @@ impl Clients {
     }
 
     fn begin(&mut self, client: usize, what: Wants, now: u64) -> u32 {
-        if let (Some(crew), Some(op)) = (&mut self.crew, what.bytes()) {
-            crew.begun(client, op);
+        if let (Some(stateful), Some(op)) = (&mut self.stateful, what.bytes()) {
+            stateful.begun(client, op);
         }
         let history = self.history.as_mut();
         let place = history.and_then(|history| match &what {
@@ -148,7 +148,7 @@ impl Clients {
 
     /// Handles the reply to an operation.
     fn answered(&mut self, op: u32, answered: Answered, now: u64) -> Verdict {
-        let Self { asked, all, crew, history, checker, sessions, .. } = self;
+        let Self { asked, all, stateful, history, checker, sessions, .. } = self;
         let asked = &mut asked[op as usize];
         if asked.over {
             return Ok(());
@@ -183,8 +183,8 @@ impl Clients {
                 }
             }
         }
-        if let (Some(crew), Some(op)) = (crew, asked.what.bytes()) {
-            crew.ended(asked.client, op, Some(&reply));
+        if let (Some(stateful), Some(op)) = (stateful, asked.what.bytes()) {
+            stateful.ended(asked.client, op, Some(&reply));
         }
         let (Some(history), Some(place)) = (history, asked.place) else { return Ok(()) };
         history.effect(place, answered.index);
@@ -207,8 +207,8 @@ impl Clients {
     fn give_up(&mut self, op: u32) {
         let asked = &mut self.asked[op as usize];
         asked.over = true;
-        if let (Some(crew), Some(op)) = (&mut self.crew, asked.what.bytes()) {
-            crew.ended(asked.client, op, None);
+        if let (Some(stateful), Some(op)) = (&mut self.stateful, asked.what.bytes()) {
+            stateful.ended(asked.client, op, None);
         }
         let client = &mut self.all[asked.client];
         match asked.what {
@@ -247,7 +247,7 @@ impl World {
     pub(crate) fn request(&mut self) -> Verdict {
         let delay = 1 + self.client_rng.exponential(self.plan.request_every);
         self.push(delay, Event::Request);
-        if self.rest.is_quiet() || self.is_idle() {
+        if self.liveness.is_quiet() || self.is_idle() {
             return Ok(());
         }
         let slot = self.choose_node();
@@ -331,7 +331,7 @@ impl World {
 
     /// Handles a client timeout by retrying, possibly on another node, or giving up.
     pub(crate) fn ask_again(&mut self, op: u32) -> Verdict {
-        if self.rest.is_quiet() || self.clients.asked[op as usize].over {
+        if self.liveness.is_quiet() || self.clients.asked[op as usize].over {
             return Ok(());
         }
         let repeats =
@@ -340,7 +340,7 @@ impl World {
             self.clients.give_up(op);
             return Ok(());
         }
-        self.lab.counts.bump(Count::Retries);
+        self.cluster.counts.bump(Count::Retries);
         self.clients.asked[op as usize].tries += 1;
         let slot = self.choose_node();
         self.propose(slot, vec![op], false)
@@ -353,7 +353,7 @@ impl World {
                 if self.client_rng.chance(0.1) {
                     self.ask(slot, What::CancelRead)?;
                 }
-                ReadKind::AtLeast(Index(self.client_rng.below(self.lab.ghost.committed() + 2)))
+                ReadKind::AtLeast(Index(self.client_rng.below(self.cluster.ghost.committed() + 2)))
             }
             1..=6 if self.plan.setup.config.lease_reads => ReadKind::Lease,
             _ => ReadKind::Linearizable,
@@ -383,14 +383,14 @@ impl World {
             asked.tries += 1;
             let delay = 1000 + self.client_rng.exponential(self.plan.election());
             self.push(delay, Event::Repeat { op });
-        } else if let (Some(crew), Some(drawn)) = (&mut self.clients.crew, asked.what.bytes()) {
-            crew.ended(asked.client, drawn, None);
+        } else if let (Some(stateful), Some(drawn)) = (&mut self.clients.stateful, asked.what.bytes()) {
+            stateful.ended(asked.client, drawn, None);
         }
     }
 
     /// Retries a rejected request.
     pub(crate) fn repeat(&mut self, op: u32) -> Verdict {
-        if self.rest.is_quiet() || self.clients.asked[op as usize].over {
+        if self.liveness.is_quiet() || self.clients.asked[op as usize].over {
             return Ok(());
         }
         let slot = self.choose_node();
@@ -399,21 +399,21 @@ impl World {
 
     /// Delivers the replies and outcomes of the last operation to the clients.
     pub(crate) fn hear(&mut self) -> Verdict {
-        let outcome = &mut self.lab.outcome;
+        let outcome = &mut self.cluster.outcome;
         if outcome.answered.is_empty() && outcome.resolved.is_empty() {
             return Ok(());
         }
         let answered = std::mem::take(&mut outcome.answered);
         let resolved = std::mem::take(&mut outcome.resolved);
         for answer in answered {
-            self.attendants.resolved(answer.token);
+            self.tasks.resolved(answer.token);
             if let Some(op) = self.clients.by_token.remove(&answer.token) {
                 self.clients.answered(op, answer, self.now)?;
             }
         }
         for (tokens, how) in resolved {
             for token in tokens.iter() {
-                self.attendants.resolved(token.0);
+                self.tasks.resolved(token.0);
                 let Some(op) = self.clients.by_token.remove(&token.0) else { continue };
                 if let Outcome::Refused { .. } = how {
                     self.refused(op);

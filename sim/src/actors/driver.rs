@@ -5,12 +5,12 @@ use crate::{
     actors::faults::Fault,
     check::violation::Verdict,
     cluster::{
-        Outcome, Parcel,
+        Envelope, Outcome,
         node::Work,
         op::{Op, What},
     },
     engine::world::{Event, World},
-    report::{observer::Seen, stats::Count},
+    report::{observer::Observation, stats::Count},
 };
 
 impl World {
@@ -20,9 +20,9 @@ impl World {
     }
 
     /// Like `act`, with the message to deliver.
-    pub(crate) fn act_on(&mut self, slot: usize, what: What, parcel: Option<Parcel>) -> Verdict {
+    pub(crate) fn act_on(&mut self, slot: usize, what: What, envelope: Option<Envelope>) -> Verdict {
         let now = self.hosts[slot].clock.at(self.now).0;
-        self.lab.perform_with(self.now, Op::Input { slot, now, what }, parcel)?;
+        self.cluster.perform_with(self.now, Op::Input { slot, now, what }, envelope)?;
         self.follow_up(slot)
     }
 
@@ -34,26 +34,26 @@ impl World {
     /// Schedules the effects of a step. The process sometimes crashes partway through.
     pub(crate) fn follow_up(&mut self, slot: usize) -> Verdict {
         self.hear()?;
-        let Outcome { sends, wrote, work, loads, ships, .. } = &mut self.lab.outcome;
+        let Outcome { sends, wrote, work, loads, transfers, .. } = &mut self.cluster.outcome;
         let (wrote, work) = (*wrote, *work);
-        let (mut sends, loads, mut ships) =
-            (std::mem::take(sends), std::mem::take(loads), std::mem::take(ships));
-        let any = wrote || work || !(sends.is_empty() && loads.is_empty() && ships.is_empty());
+        let (mut sends, loads, mut transfers) =
+            (std::mem::take(sends), std::mem::take(loads), std::mem::take(transfers));
+        let any = wrote || work || !(sends.is_empty() && loads.is_empty() && transfers.is_empty());
         let crash = any && self.faulty && self.driver_rng.chance(self.plan.crash_at_action);
         if crash {
             // Any subset of the messages was sent, and the write may have started.
             sends.retain(|_| self.driver_rng.chance(0.5));
-            ships.retain(|_| self.driver_rng.chance(0.5));
+            transfers.retain(|_| self.driver_rng.chance(0.5));
         }
-        for parcel in sends.drain(..) {
-            self.send(parcel)?;
+        for envelope in sends.drain(..) {
+            self.send(envelope)?;
         }
-        for (to, nth) in ships.drain(..) {
+        for (to, nth) in transfers.drain(..) {
             self.send_snapshot(slot, to, nth);
         }
         if crash {
-            self.lab.counts.bump(Count::CrashesAtAction);
-            let waiting = self.lab.nodes[slot].process.as_ref().map_or(0, |process| process.writes.len());
+            self.cluster.counts.bump(Count::CrashesAtAction);
+            let waiting = self.cluster.nodes[slot].process.as_ref().map_or(0, |process| process.writes.len());
             let issued = waiting - usize::from(wrote && waiting > 0 && self.driver_rng.chance(0.5));
             let kept = self.driver_rng.index(issued + 1);
             self.crash_keeping(slot, kept)?;
@@ -72,24 +72,24 @@ impl World {
             self.begin_work(slot);
         }
         // Reuse the allocations in the next step.
-        let outcome = &mut self.lab.outcome;
-        (outcome.sends, outcome.loads, outcome.ships) = (sends, loads, ships);
+        let outcome = &mut self.cluster.outcome;
+        (outcome.sends, outcome.loads, outcome.transfers) = (sends, loads, transfers);
         self.plan_wake(slot);
         Ok(())
     }
 
-    fn send(&mut self, parcel: Parcel) -> Verdict {
-        let Self { network, queue, plan, lab, now, faulty, last_straggler, .. } = self;
-        let arrive = |at: u64, parcel| {
+    fn send(&mut self, envelope: Envelope) -> Verdict {
+        let Self { network, queue, plan, cluster, now, faulty, last_straggler, .. } = self;
+        let arrive = |at: u64, envelope| {
             if *faulty {
                 *last_straggler = at.max(*last_straggler);
             }
-            queue.push(at, Event::Deliver(parcel));
+            queue.push(at, Event::Deliver(envelope));
         };
-        let id = parcel.id;
-        let lost = network.send(*now, parcel, plan, &mut lab.counts, arrive)?;
+        let id = envelope.id;
+        let lost = network.send(*now, envelope, plan, &mut cluster.counts, arrive)?;
         match lost {
-            Some(why) => self.lab.see(&Seen::Lost { id, why }),
+            Some(why) => self.cluster.observe(&Observation::Lost { id, why }),
             None => Ok(()),
         }
     }
@@ -102,7 +102,7 @@ impl World {
         let stall = self.faulty && self.disk_rng.chance(self.plan.disk_stall);
         let mut delay = 20 + self.disk_rng.exponential(self.plan.disk_mean);
         let host = &mut self.hosts[slot];
-        let Some(process) = &self.lab.nodes[slot].process else { return };
+        let Some(process) = &self.cluster.nodes[slot].process else { return };
         if host.syncing > 0 || process.writes.is_empty() {
             return;
         }
@@ -110,7 +110,7 @@ impl World {
         host.syncs += 1;
         let number = host.syncs;
         if stall {
-            self.lab.counts.bump(Count::Stalls);
+            self.cluster.counts.bump(Count::Stalls);
             // Stall for seconds, or practically forever.
             delay +=
                 if self.disk_rng.chance(0.1) { 60_000_000 } else { self.disk_rng.exponential(3_000_000) };
@@ -127,7 +127,7 @@ impl World {
 
     pub(crate) fn synced(&mut self, slot: usize, life: u64, number: u64) -> Verdict {
         let host = &mut self.hosts[slot];
-        if self.lab.nodes[slot].life != life || host.syncs != number || host.syncing == 0 {
+        if self.cluster.nodes[slot].life != life || host.syncs != number || host.syncing == 0 {
             return Ok(());
         }
         if host.stalled_until > self.now && self.faulty {
@@ -141,7 +141,7 @@ impl World {
             return self.disk_fails(slot, count, full);
         }
         let now = self.hosts[slot].clock.at(self.now).0;
-        self.lab.perform(self.now, Op::Input { slot, now, what: What::Persist { count } })?;
+        self.cluster.perform(self.now, Op::Input { slot, now, what: What::Persist { count } })?;
         self.follow_up(slot)?;
         self.begin_sync(slot);
         Ok(())
@@ -170,7 +170,7 @@ impl World {
             delay += self.snapshot_rng.exponential(self.plan.snapshot_mean);
         }
         if self.faulty && self.rare_rng.chance(self.plan.apply_stall) {
-            self.lab.counts.bump(Count::SlowApplies);
+            self.cluster.counts.bump(Count::SlowApplies);
             delay += self.rare_rng.below(2_000_000);
         }
         self.hosts[slot].applying = true;

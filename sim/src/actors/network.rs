@@ -3,8 +3,8 @@
 use quorate_core::{Body, wire};
 
 use crate::{
-    check::violation::{Broken, hold},
-    cluster::Parcel,
+    check::violation::{Broken, ensure},
+    cluster::Envelope,
     engine::plan::{Delays, Plan},
     report::stats::{Count, Counts},
     rng::Rng,
@@ -20,7 +20,7 @@ pub(crate) struct Network {
     /// For each link, the time until which messages are held back.
     clogged: Vec<u64>,
     /// A sample of old messages to deliver again.
-    old: Vec<Parcel>,
+    old: Vec<Envelope>,
 }
 
 impl Network {
@@ -59,15 +59,15 @@ impl Network {
     pub(crate) fn send(
         &mut self,
         now: u64,
-        parcel: Parcel,
+        envelope: Envelope,
         plan: &Plan,
         counts: &mut Counts,
-        mut arrive: impl FnMut(u64, Parcel),
+        mut arrive: impl FnMut(u64, Envelope),
     ) -> Result<Option<&'static str>, Broken> {
         counts.bump(Count::Sent);
-        let parcel = self.make_vague(parcel, plan, counts);
-        let Some(parcel) = self.carry(parcel, plan, counts)? else { return Ok(Some("it was corrupted")) };
-        let link = parcel.from * self.nodes + parcel.to;
+        let envelope = self.make_vague(envelope, plan, counts);
+        let Some(envelope) = self.carry(envelope, plan, counts)? else { return Ok(Some("it was corrupted")) };
+        let link = envelope.from * self.nodes + envelope.to;
         let copies = 1 + usize::from(self.rng.chance(plan.duplicate));
         if copies > 1 {
             counts.bump(Count::Duplicated);
@@ -79,15 +79,15 @@ impl Network {
                 lost = Some("the network lost it");
             } else {
                 let sent = now.max(self.clogged[link]);
-                arrive(sent + self.delay(plan), parcel.clone());
+                arrive(sent + self.delay(plan), envelope.clone());
             }
         }
         if plan.replay > 0.0 {
             if self.old.len() < 64 {
-                self.old.push(parcel);
+                self.old.push(envelope);
             } else {
                 let at = self.rng.index(64);
-                self.old[at] = parcel;
+                self.old[at] = envelope;
             }
             if self.rng.chance(plan.replay) {
                 counts.bump(Count::Replayed);
@@ -100,12 +100,12 @@ impl Network {
     }
 
     /// Sometimes weakens a conflict hint, as another release might.
-    fn make_vague(&mut self, mut parcel: Parcel, plan: &Plan, counts: &mut Counts) -> Parcel {
-        if matches!(parcel.message.body, Body::Conflict { .. }) && self.rng.chance(plan.vague) {
+    fn make_vague(&mut self, mut envelope: Envelope, plan: &Plan, counts: &mut Counts) -> Envelope {
+        if matches!(envelope.message.body, Body::Conflict { .. }) && self.rng.chance(plan.vague) {
             counts.bump(Count::Vague);
-            parcel.make_vague();
+            envelope.make_vague();
         }
-        parcel
+        envelope
     }
 
     fn delay(&mut self, plan: &Plan) -> u64 {
@@ -128,11 +128,16 @@ impl Network {
     }
 
     /// Passes some messages through the wire codec, and drops those that it corrupts.
-    fn carry(&mut self, parcel: Parcel, plan: &Plan, counts: &mut Counts) -> Result<Option<Parcel>, Broken> {
+    fn carry(
+        &mut self,
+        envelope: Envelope,
+        plan: &Plan,
+        counts: &mut Counts,
+    ) -> Result<Option<Envelope>, Broken> {
         if !self.rng.chance(plan.as_bytes.max(plan.corrupt)) {
-            return Ok(Some(parcel));
+            return Ok(Some(envelope));
         }
-        let frame = wire::encode(&parcel.message).into_bytes();
+        let frame = wire::encode(&envelope.message).into_bytes();
         if self.rng.chance(plan.corrupt) {
             counts.bump(Count::Corrupted);
             let mut damaged = frame.to_vec();
@@ -146,7 +151,12 @@ impl Network {
             return Ok(None);
         }
         let decoded = wire::decode(&frame);
-        hold!(decoded.as_ref() == Ok(&parcel.message), "wire", "{:?} arrives as {decoded:?}", parcel.message);
-        Ok(Some(parcel))
+        ensure!(
+            decoded.as_ref() == Ok(&envelope.message),
+            "wire",
+            "{:?} arrives as {decoded:?}",
+            envelope.message
+        );
+        Ok(Some(envelope))
     }
 }

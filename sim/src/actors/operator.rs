@@ -17,7 +17,7 @@ impl World {
         self.push(delay, Event::Operate);
         self.dismiss();
         // Leave the cluster alone if only a bare quorum has recovered.
-        if self.rest.is_quiet() || self.is_idle() || !self.faulty && self.plan.quorum_only {
+        if self.liveness.is_quiet() || self.is_idle() || !self.faulty && self.plan.quorum_only {
             return Ok(());
         }
         let total: u64 = self.plan.operations.iter().sum();
@@ -53,7 +53,7 @@ impl World {
 
     /// Schedules the shutdown of removed nodes, or leaves them running.
     fn dismiss(&mut self) {
-        let latest = self.lab.ghost.membership().clone();
+        let latest = self.cluster.ghost.membership().clone();
         for slot in 0..self.hosts.len() {
             let id = NodeId(slot as u64 + 1);
             let left = id < latest.next_id() && !latest.contains(id);
@@ -64,7 +64,7 @@ impl World {
             let bearable = self.plan.setup.config.check_quorum;
             let lingers = bearable && self.operator_rng.chance(self.plan.linger);
             self.hosts[slot].stage = if lingers { Stage::Lingering } else { Stage::Leaving };
-            self.lab.counts.bump(if lingers { Count::Lingering } else { Count::Removed });
+            self.cluster.counts.bump(if lingers { Count::Lingering } else { Count::Removed });
             if !lingers {
                 let delay = self.operator_rng.exponential(3_000_000);
                 self.push(delay, Event::Retire { slot });
@@ -74,7 +74,7 @@ impl World {
 
     /// Shuts a node down permanently.
     pub(crate) fn retire(&mut self, slot: usize) -> Verdict {
-        self.lab.trace.line(self.now, || format!("n{} is shut down permanently", slot + 1));
+        self.cluster.trace.line(self.now, || format!("n{} is shut down permanently", slot + 1));
         self.hosts[slot].stage = Stage::Gone;
         self.crash(slot)
     }
@@ -85,8 +85,9 @@ impl World {
         let Some(raft) = self.raft(slot) else { return Ok(()) };
         let membership = raft.membership().clone();
         // Replace a member with a corrupt disk first, because removing another could lose the quorum.
-        let gone =
-            |id: &&NodeId| self.lab.nodes.get(id.0 as usize - 1).is_some_and(|node| node.disk.is_rotten());
+        let gone = |id: &&NodeId| {
+            self.cluster.nodes.get(id.0 as usize - 1).is_some_and(|node| node.disk.is_rotten())
+        };
         let members = membership.members();
         if let Some(gone) = members.iter().find(gone).copied() {
             return self.replace(slot, &membership, gone);
@@ -160,11 +161,11 @@ impl World {
             let began = self.operator_rng.chance(0.3);
             let membership = if began { self.plan.setup.membership.clone() } else { present.clone() };
             let joined = self.provision(membership)?;
-            self.lab.counts.bump(Count::Provisioned);
+            self.cluster.counts.bump(Count::Provisioned);
             let delay = self.operator_rng.exponential(200_000);
             self.push(delay, Event::Restart { slot: joined });
             if !self.faulty {
-                self.rest.add(joined);
+                self.liveness.add(joined);
             }
         }
         Ok(())
@@ -180,7 +181,7 @@ impl World {
         if membership.is_joint() {
             return self.ask_change(slot, MembershipChange::leave());
         }
-        self.lab.counts.bump(Count::Replaced);
+        self.cluster.counts.bump(Count::Replaced);
         self.ask_change(slot, MembershipChange { ops, transition: Transition::Auto })
     }
 
@@ -205,7 +206,7 @@ impl World {
         }
         if self.operator_rng.chance(0.15) {
             // Request more transfers before this one has finished.
-            self.lab.counts.bump(Count::Storms);
+            self.cluster.counts.bump(Count::Storms);
             for _ in 0..self.operator_rng.between(2, 8) {
                 let delay = self.operator_rng.exponential(self.plan.election() / 4);
                 self.push(delay, Event::Fault(crate::actors::faults::Fault::Transfer));
@@ -228,13 +229,13 @@ impl World {
         if !self.is_running(anyone) {
             return Ok(());
         }
-        self.lab.counts.bump(Count::Meddling);
+        self.cluster.counts.bump(Count::Meddling);
         match self.operator_rng.below(4) {
             0 => self.ask(anyone, What::Campaign),
             1 => self.ask(anyone, What::ForgetLeader),
             2 => self.ask(slot, What::AbortTransfer),
             _ => {
-                self.lose_touch(slot, anyone);
+                self.mark_unreachable(slot, anyone);
                 self.ask(slot, What::Unreachable { peer: id_of(anyone) })
             }
         }

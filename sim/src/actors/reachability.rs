@@ -14,7 +14,7 @@ use crate::{
 
 /// Each node's view of which peers are reachable.
 #[derive(Debug, Default)]
-pub(crate) struct Touch {
+pub(crate) struct Reachability {
     /// For each pair of slots, when contact was lost and whether the core has been told.
     lost: Vec<Vec<Option<(u64, bool)>>>,
     /// The process of each node that received those reports.
@@ -39,7 +39,7 @@ impl World {
             self.push(delay, Event::Fault(Fault::StepDown));
         }
         if self.may_sleep() {
-            self.push(self.plan.idle_timeout, Event::Touch);
+            self.push(self.plan.idle_timeout, Event::Reachability);
         }
     }
 
@@ -50,10 +50,10 @@ impl World {
         if self.sleep_rng.chance(0.3) {
             // Isolate a node for part of the period.
             self.push(length, Event::Fault(Fault::Isolate));
-            length += self.out_of_touch_for() + 2 * self.plan.election();
+            length += self.isolation_time() + 2 * self.plan.election();
         }
-        self.touch.idle_until = self.now + length;
-        self.lab.counts.bump(Count::IdleSpells);
+        self.reachability.idle_until = self.now + length;
+        self.cluster.counts.bump(Count::IdleSpells);
         let delay = length + self.sleep_rng.exponential(self.plan.idle_every);
         self.push(delay, Event::Fault(Fault::Idle));
         // End some periods with a leadership transfer or a read on a random node.
@@ -65,15 +65,15 @@ impl World {
             let what = What::Read { kind: quorate_core::ReadKind::Linearizable, query: None };
             self.push(length - 2, Event::Ask { slot, life: self.life(slot), what });
         }
-        self.lab.tell(&[], || format!("clients are idle for {length} µs"))
+        self.cluster.report_fault(&[], || format!("clients are idle for {length} µs"))
     }
 
     pub(crate) const fn is_idle(&self) -> bool {
-        self.now < self.touch.idle_until
+        self.now < self.reachability.idle_until
     }
 
     /// Returns an isolation time long enough for all nodes to detect it and quiesce again.
-    fn out_of_touch_for(&self) -> u64 {
+    fn isolation_time(&self) -> u64 {
         let quiesce = self.plan.setup.config.quiesce_after.as_micros() as u64;
         2 * self.plan.idle_timeout + quiesce + self.plan.election()
     }
@@ -86,15 +86,15 @@ impl World {
             self.network.set_cut(one, other, true);
             self.network.set_cut(other, one, true);
         }
-        self.push(self.out_of_touch_for(), Event::Fault(Fault::Mend));
-        self.lab.tell(&[one], || format!("n{} is cut off while clients are idle", one + 1))
+        self.push(self.isolation_time(), Event::Fault(Fault::Mend));
+        self.cluster.report_fault(&[one], || format!("n{} is cut off while clients are idle", one + 1))
     }
 
     /// Asks a node, usually the leader, to step down.
-    pub(crate) fn wish_step_down(&mut self) -> Verdict {
+    pub(crate) fn request_step_down(&mut self) -> Verdict {
         let delay = 1 + self.sleep_rng.exponential(self.plan.step_down_every);
         self.push(delay, Event::Fault(Fault::StepDown));
-        if self.rest.is_quiet() || !self.faulty && self.plan.quorum_only {
+        if self.liveness.is_quiet() || !self.faulty && self.plan.quorum_only {
             return Ok(());
         }
         let anyone = self.sleep_rng.index(self.hosts.len());
@@ -104,7 +104,7 @@ impl World {
 
     // ---- transports ----
 
-    fn in_touch(&self, one: usize, other: usize) -> bool {
+    fn is_reachable(&self, one: usize, other: usize) -> bool {
         let well = |slot: usize| {
             let stopped = self.raft(slot).is_none_or(quorate_core::Raft::is_stopped);
             !stopped && !self.hosts[slot].paused
@@ -115,45 +115,45 @@ impl World {
     /// Arranges to repeat all known losses to a node that has restarted.
     fn note_life(&mut self, one: usize) {
         let life = self.life(one);
-        if std::mem::replace(&mut self.touch.lives[one], life) != life {
-            for (_, told) in self.touch.lost[one].iter_mut().flatten() {
+        if std::mem::replace(&mut self.reachability.lives[one], life) != life {
+            for (_, told) in self.reachability.lost[one].iter_mut().flatten() {
                 *told = false;
             }
         }
     }
 
     /// Records a possibly false report of a lost peer, so that its recovery is reported too.
-    pub(crate) fn lose_touch(&mut self, one: usize, other: usize) {
-        if one >= self.touch.lives.len() {
+    pub(crate) fn mark_unreachable(&mut self, one: usize, other: usize) {
+        if one >= self.reachability.lives.len() {
             return;
         }
         self.note_life(one);
-        if let Some(lost) = self.touch.lost[one].get_mut(other) {
+        if let Some(lost) = self.reachability.lost[one].get_mut(other) {
             let since = lost.map_or(self.now, |(since, _)| since);
             *lost = Some((since, true));
         }
     }
 
     /// Polls every connection and reports the changes to the cores.
-    pub(crate) fn look_at_touch(&mut self) -> Verdict {
-        self.push(self.plan.idle_timeout / 4 + 1, Event::Touch);
+    pub(crate) fn poll_reachability(&mut self) -> Verdict {
+        self.push(self.plan.idle_timeout / 4 + 1, Event::Reachability);
         let count = self.hosts.len();
-        self.touch.lost.resize_with(count, Vec::new);
-        self.touch.lives.resize(count, 0);
+        self.reachability.lost.resize_with(count, Vec::new);
+        self.reachability.lives.resize(count, 0);
         for one in 0..count {
-            self.touch.lost[one].resize(count, None);
+            self.reachability.lost[one].resize(count, None);
             self.note_life(one);
             for other in (0..count).filter(|other| *other != one) {
-                let touch = self.in_touch(one, other);
+                let reachable = self.is_reachable(one, other);
                 let peer = id_of(other);
-                match self.touch.lost[one][other] {
-                    None if !touch => self.touch.lost[one][other] = Some((self.now, false)),
-                    Some((since, false)) if !touch && self.now >= since + self.plan.idle_timeout => {
-                        self.touch.lost[one][other] = Some((since, true));
+                match self.reachability.lost[one][other] {
+                    None if !reachable => self.reachability.lost[one][other] = Some((self.now, false)),
+                    Some((since, false)) if !reachable && self.now >= since + self.plan.idle_timeout => {
+                        self.reachability.lost[one][other] = Some((since, true));
                         self.ask(one, What::Unreachable { peer })?;
                     }
-                    Some((_, told)) if touch => {
-                        self.touch.lost[one][other] = None;
+                    Some((_, told)) if reachable => {
+                        self.reachability.lost[one][other] = None;
                         if told {
                             self.ask(one, What::Reachable { peer })?;
                         }

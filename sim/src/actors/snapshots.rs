@@ -4,7 +4,7 @@ use crate::{
     check::violation::Verdict,
     cluster::op::{Kind, Op, What},
     engine::world::{Event, World},
-    report::{observer::Seen, stats::Count},
+    report::{observer::Observation, stats::Count},
 };
 
 impl World {
@@ -12,13 +12,13 @@ impl World {
     pub(crate) fn take_snapshot(&mut self) -> Verdict {
         let delay = 1 + self.snapshot_rng.exponential(self.plan.snapshot_every);
         self.push(delay, Event::TakeSnapshot);
-        if self.rest.is_quiet() {
+        if self.liveness.is_quiet() {
             return Ok(());
         }
         let slot = self.snapshot_rng.index(self.hosts.len());
         let length = self.snapshot_rng.exponential(self.plan.snapshot_mean);
-        let Some(process) = &self.lab.nodes[slot].process else { return Ok(()) };
-        if self.hosts[slot].paused || process.picture.is_some() {
+        let Some(process) = &self.cluster.nodes[slot].process else { return Ok(()) };
+        if self.hosts[slot].paused || process.pending_snapshot.is_some() {
             return Ok(());
         }
         let applied = process.machine.0;
@@ -27,7 +27,7 @@ impl World {
             let snapshot = Some(applied + 1 + self.snapshot_rng.below(5));
             return self.act(slot, What::Compact { snapshot, keep: 0 });
         }
-        self.lab.perform(self.now, Op::TakeSnapshot { slot })?;
+        self.cluster.perform(self.now, Op::TakeSnapshot { slot })?;
         let life = self.life(slot);
         self.push(length, Event::SnapshotTaken { slot, life });
         Ok(())
@@ -38,8 +38,8 @@ impl World {
         if self.life(slot) != life {
             return Ok(());
         }
-        self.lab.perform(self.now, Op::SnapshotDurable { slot })?;
-        if self.lab.outcome.snapshot.is_none() {
+        self.cluster.perform(self.now, Op::SnapshotDurable { slot })?;
+        if self.cluster.outcome.snapshot.is_none() {
             return Ok(());
         }
         if self.faulty && self.plan.crash_every > 0 && self.snapshot_rng.chance(0.03) {
@@ -56,23 +56,23 @@ impl World {
         let mut delay = 1 + self.snapshot_rng.exponential(self.plan.snapshot_mean);
         if self.faulty && self.snapshot_rng.chance(self.plan.snapshot_fails) {
             // The sender sees a failure, although the snapshot may still arrive.
-            self.lab.counts.bump(Count::SnapshotsFailed);
+            self.cluster.counts.bump(Count::SnapshotsFailed);
             if self.snapshot_rng.chance(0.3) {
                 let late = delay + self.snapshot_rng.exponential(2_000_000);
-                self.plan_arrival(late, Event::Shipped { from, to, nth, tell: false });
+                self.plan_arrival(late, Event::SnapshotArrives { from, to, nth, tell: false });
             }
-            self.push(delay, Event::ShipEnded { slot: from, to, nth, arrived: false });
+            self.push(delay, Event::TransferEnded { slot: from, to, nth, arrived: false });
             return;
         }
         if self.faulty && self.snapshot_rng.chance(self.plan.snapshot_fails) {
             // Deliver a duplicate.
             let late = delay + self.snapshot_rng.exponential(2_000_000);
-            self.plan_arrival(late, Event::Shipped { from, to, nth, tell: false });
+            self.plan_arrival(late, Event::SnapshotArrives { from, to, nth, tell: false });
         }
         if self.faulty && self.snapshot_rng.chance(0.2) {
             delay += self.snapshot_rng.exponential(10 * self.plan.snapshot_mean);
         }
-        self.plan_arrival(delay, Event::Shipped { from, to, nth, tell: true });
+        self.plan_arrival(delay, Event::SnapshotArrives { from, to, nth, tell: true });
     }
 
     fn plan_arrival(&mut self, delay: u64, event: Event) {
@@ -83,22 +83,22 @@ impl World {
     }
 
     /// Completes a transfer, and notifies the sender if `tell` is set.
-    pub(crate) fn shipped(&mut self, from: usize, to: usize, nth: u32, tell: bool) -> Verdict {
+    pub(crate) fn finish_transfer(&mut self, from: usize, to: usize, nth: u32, tell: bool) -> Verdict {
         let arrives = to < self.hosts.len()
             && self.is_running(to)
             && !self.network.is_cut(from, to)
             && (self.sends_still(from, to, nth) || !tell || self.snapshot_rng.chance(0.3));
         if arrives {
-            let ago = self.lab.ago(from, to, Kind::InstallSnapshot, nth);
+            let ago = self.cluster.ago(from, to, Kind::InstallSnapshot, nth);
             self.act(to, What::Ship { from, ago })?;
-        } else if let Some(ship) = self.lab.shipment(from, to, nth) {
-            let id = ship.number;
-            self.lab.see(&Seen::Lost { id, why: "the snapshot transfer failed" })?;
+        } else if let Some(transfer) = self.cluster.snapshot_transfer(from, to, nth) {
+            let id = transfer.number;
+            self.cluster.observe(&Observation::Lost { id, why: "the snapshot transfer failed" })?;
         }
         if !tell {
             return Ok(());
         }
         // A paused sender is notified when it resumes.
-        self.happen(Event::ShipEnded { slot: from, to, nth, arrived: arrives })
+        self.happen(Event::TransferEnded { slot: from, to, nth, arrived: arrives })
     }
 }

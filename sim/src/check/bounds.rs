@@ -3,30 +3,30 @@
 use quorate_core::{Action, Apply, Body, Config, ENTRY_HEADER, NodeId, Run, Status, Write};
 
 use crate::{
-    check::violation::{Broken, Verdict, hold},
+    check::violation::{Broken, Verdict, ensure},
     cluster::{
-        Lab,
+        Cluster,
         node::{Process, Work},
     },
 };
 
-impl Lab {
+impl Cluster {
     /// Checks the sizes and counters in a node's status.
     pub(crate) fn check_bounds(&self, slot: usize) -> Verdict {
         let Some(process) = &self.nodes[slot].process else { return Ok(()) };
         let status = process.raft.status();
         check_status(&status, &self.setup.config, self.ghost.open_requests(slot))?;
-        hold!(
-            status.clock_regressions == process.told.regressions,
+        ensure!(
+            status.clock_regressions == process.shadow.regressions,
             "contract",
             "node {}'s clock went back {} times, but it counts {}",
             status.id,
-            process.told.regressions,
+            process.shadow.regressions,
             status.clock_regressions
         );
         // Nothing is uncommitted once the whole log has been handed to the state machine.
         let handed = process.raft.handed() >= status.last.index;
-        hold!(
+        ensure!(
             !handed || status.uncommitted_bytes == 0,
             "B1",
             "node {} has emitted its whole log for applying, but counts {} bytes as uncommitted",
@@ -93,7 +93,7 @@ impl Lab {
 pub(crate) fn check_status(status: &Status, config: &Config, open: u64) -> Verdict {
     let n: NodeId = status.id;
     let at_most = |what: &str, held: u64, bound: usize| {
-        hold!(held <= bound as u64, "B1", "node {n} has {held} {what}, but the bound is {bound}");
+        ensure!(held <= bound as u64, "B1", "node {n} has {held} {what}, but the bound is {bound}");
         Ok(())
     };
     at_most("uncommitted bytes", status.uncommitted_bytes, config.max_uncommitted_bytes)?;
@@ -101,7 +101,7 @@ pub(crate) fn check_status(status: &Status, config: &Config, open: u64) -> Verdi
     // Entries that are not durable stay cached, whatever their size.
     let cached = config.max_cached_bytes.max(status.unpersisted_bytes as usize);
     at_most("cached bytes", status.cached_bytes, cached)?;
-    hold!(
+    ensure!(
         status.pending >= open,
         "T1",
         "node {n} reports {} pending requests, but has {open} unresolved requests other than reads",
@@ -120,7 +120,7 @@ pub(crate) fn check_status(status: &Status, config: &Config, open: u64) -> Verdi
 /// Checks the size of one append sent by node `n`.
 pub(crate) fn check_append(n: u64, config: &Config, entries: &[Run]) -> Verdict {
     let (bytes, bound) = (bytes_of(entries), config.max_append_bytes);
-    hold!(
+    ensure!(
         bytes <= bound || is_single(entries),
         "B1",
         "node {n} sends {bytes} bytes in one append, but the bound is {bound}"
@@ -133,7 +133,7 @@ pub(crate) fn check_append(n: u64, config: &Config, entries: &[Run]) -> Verdict 
 pub(crate) fn check_write(n: u64, config: &Config, write: &Write, waiting: usize) -> Verdict {
     let (bytes, bound) = (write.bytes(), config.max_unpersisted_bytes);
     let own = write.entries.iter().all(|run| run.count() == 1 && run.has_membership());
-    hold!(
+    ensure!(
         bytes <= ENTRY_HEADER || own || waiting == 0 || waiting + bytes <= bound,
         "B1",
         "node {n} writes {bytes} bytes while {waiting} are not durable, but the bound is {bound}"
@@ -145,7 +145,7 @@ pub(crate) fn check_write(n: u64, config: &Config, write: &Write, waiting: usize
 pub(crate) fn check_apply(n: u64, config: &Config, apply: &Apply, handed: usize) -> Result<usize, Broken> {
     let (bytes, bound) = (bytes_of(apply.entries.as_slice()), config.max_applying_bytes);
     let fits = handed + bytes <= bound || handed < bound && is_single(apply.entries.as_slice());
-    hold!(
+    ensure!(
         fits,
         "B1",
         "node {n} emits {bytes} bytes to apply while {handed} are unapplied, but the bound is {bound}"

@@ -9,7 +9,7 @@ use crate::{
     },
     check::{
         ghost::agree,
-        violation::{Broken, Verdict, hold},
+        violation::{Broken, Verdict, ensure},
     },
     cluster::op::{Op, What},
     engine::{
@@ -24,7 +24,7 @@ const PATIENCE: u64 = 60;
 
 /// The state of the liveness check at the end of a run.
 #[derive(Debug, Default)]
-pub(crate) struct Rest {
+pub(crate) struct Liveness {
     stage: Stage,
     /// The slots of the nodes that have recovered.
     back: Vec<usize>,
@@ -59,7 +59,7 @@ enum Stage {
     Steady { term: u64, highest: u64, until: u64 },
 }
 
-impl Rest {
+impl Liveness {
     /// Adds a node that joined after the fault phase.
     pub(crate) fn add(&mut self, slot: usize) {
         self.back.push(slot);
@@ -86,8 +86,8 @@ impl World {
         // leader changes cannot.
         let (now, duration) = (self.now, self.plan.duration);
         let calm = self.plan.profile == Profile::Calm;
-        let longest = if self.lab.counts[Count::LeaderChanges] < LEAST_LEADER_CHANGES { 20 } else { 3 };
-        if reached_enough(&self.lab.counts, calm).is_err() && now < longest * duration {
+        let longest = if self.cluster.counts[Count::LeaderChanges] < LEAST_LEADER_CHANGES { 20 } else { 3 };
+        if reached_enough(&self.cluster.counts, calm).is_err() && now < longest * duration {
             if now >= 2 * duration {
                 // Gradually reduce fault rates that prevent almost every election.
                 let plan = &mut self.plan;
@@ -114,31 +114,31 @@ impl World {
         plan.snapshot_mean = plan.snapshot_mean.min(heartbeat / 4);
         // Expose undetected corruption now, so that it does not disturb the check.
         for slot in 0..self.hosts.len() {
-            if self.hosts[slot].exists() && self.lab.nodes[slot].disk.is_rotten() {
+            if self.hosts[slot].exists() && self.cluster.nodes[slot].disk.is_rotten() {
                 self.crash(slot)?;
                 self.start(slot)?;
             }
         }
-        self.rest.back = self.choose_back();
-        self.lab.trace.line(self.now, || format!("faults end for {:?}", self.rest.back));
+        self.liveness.back = self.choose_recovered();
+        self.cluster.trace.line(self.now, || format!("faults end for {:?}", self.liveness.back));
         for slot in 0..self.hosts.len() {
             self.bring_back(slot);
         }
         self.hand_over_to_nobody()?;
-        self.rest.stage = Stage::Leader;
-        self.rest.began = self.now;
-        self.rest.deadline = self.now + PATIENCE * self.plan.election();
-        self.push(heartbeat, Event::Rest);
+        self.liveness.stage = Stage::Leader;
+        self.liveness.began = self.now;
+        self.liveness.deadline = self.now + PATIENCE * self.plan.election();
+        self.push(heartbeat, Event::Liveness);
         Ok(())
     }
 
     /// Requests a leadership transfer to a node that will not recover. The transfer must time out.
     fn hand_over_to_nobody(&mut self) -> Verdict {
-        let Some(leader) = self.leader().filter(|leader| self.rest.back.contains(leader)) else {
+        let Some(leader) = self.leader().filter(|leader| self.liveness.back.contains(leader)) else {
             return Ok(());
         };
         let Some(raft) = self.raft(leader) else { return Ok(()) };
-        let away = |id: &&NodeId| !self.rest.back.contains(&(id.0 as usize - 1));
+        let away = |id: &&NodeId| !self.liveness.back.contains(&(id.0 as usize - 1));
         let to = raft.membership().voters().iter().find(away).copied();
         if self.plan.operations[1] > 0 && to.is_some() {
             return self.ask(leader, What::Transfer { to });
@@ -147,12 +147,12 @@ impl World {
     }
 
     /// Chooses the nodes that recover: all of them, or just a quorum of every possible membership.
-    fn choose_back(&mut self) -> Vec<usize> {
+    fn choose_recovered(&mut self) -> Vec<usize> {
         let nodes = self.hosts.len();
         let mut back = self.fault_rng.sample(nodes, nodes);
         back.retain(|slot| self.hosts[*slot].exists());
         if self.plan.quorum_only {
-            let possible = self.lab.ghost.possible_memberships();
+            let possible = self.cluster.ghost.possible_memberships();
             let enough = (1..=back.len())
                 .find(|size| possible.iter().all(|set| agree(set, |slot| back[..*size].contains(&slot))));
             back.truncate(enough.unwrap_or(nodes));
@@ -180,7 +180,7 @@ impl World {
         if self.hosts[slot].paused {
             self.push(0, Event::Resume { slot, life: self.life(slot) });
         }
-        if !self.rest.back.contains(&slot) {
+        if !self.liveness.back.contains(&slot) {
             for other in 0..self.hosts.len() {
                 self.network.set_cut(other, slot, true);
             }
@@ -188,26 +188,26 @@ impl World {
         self.push(1, Event::Restart { slot });
     }
 
-    pub(crate) fn check_rest(&mut self) -> Verdict {
+    pub(crate) fn check_liveness(&mut self) -> Verdict {
         let heartbeat = self.plan.setup.config.heartbeat_interval.as_micros() as u64;
         if self.progressed() {
             // Progress extends the deadline, up to a limit, because a lagging node may need long to catch up.
             let patience = PATIENCE * self.plan.election();
-            self.rest.deadline = (self.now + patience).min(self.rest.began + 30 * patience);
+            self.liveness.deadline = (self.now + patience).min(self.liveness.began + 30 * patience);
         }
-        match self.rest.stage {
+        match self.liveness.stage {
             Stage::Faults => return Ok(()),
             Stage::Leader => {
                 // A run that committed too little under faults makes up for it now.
-                let enough = self.lab.counts[Count::Commits] >= LEAST_COMMITS;
+                let enough = self.cluster.counts[Count::Commits] >= LEAST_COMMITS;
                 // The operator also continues for a while.
                 let pause = if self.plan.operate_every > 0 { 10 * self.plan.election() } else { 0 };
                 if let Some((_, term)) = self.settled_leader()
                     && enough
-                    && self.now >= self.rest.began + pause
+                    && self.now >= self.liveness.began + pause
                 {
-                    let goes_on = self.lab.goes_on(self.now)?;
-                    self.rest.stage =
+                    let goes_on = self.cluster.goes_on(self.now)?;
+                    self.liveness.stage =
                         if goes_on { Stage::WindDown { term, since: self.now } } else { Stage::Converge };
                 }
             }
@@ -217,8 +217,9 @@ impl World {
                     let status = self.raft(leader).map(Raft::status);
                     let behind = status.map_or(0, |status| status.last.index.0 - status.applied.0);
                     let since = if term == before && behind < 4 { since } else { self.now };
-                    let goes_on = self.lab.goes_on(since)?;
-                    self.rest.stage = if goes_on { Stage::WindDown { term, since } } else { Stage::Converge };
+                    let goes_on = self.cluster.goes_on(since)?;
+                    self.liveness.stage =
+                        if goes_on { Stage::WindDown { term, since } } else { Stage::Converge };
                 }
             }
             Stage::Converge => {
@@ -230,33 +231,33 @@ impl World {
                 // Without pre-vote, an isolated node may answer a delayed message from an old leader with a
                 // higher term. Wait until the last such message has arrived.
                 if self.now < self.last_straggler {
-                    self.rest.deadline = self.now + PATIENCE * self.plan.election();
+                    self.liveness.deadline = self.now + PATIENCE * self.plan.election();
                 } else if let Some(term) = self.converged() {
                     if let Some(to) = self.successor() {
-                        return self.hand_over_in_peace(to);
+                        return self.transfer_when_healthy(to);
                     }
-                    let members = self.members_back();
-                    self.lab.perform(self.now, Op::AllResolved { slots: members })?;
+                    let members = self.recovered_members();
+                    self.cluster.perform(self.now, Op::AllResolved { slots: members })?;
                     if self.can_all_sleep() {
                         return self.go_to_sleep();
                     }
                     // With a joint initial membership, the first leader may leave before it learns the
                     // outcome of its last requests.
                     if self.plan.all_well && !self.plan.setup.membership.is_joint() {
-                        kept_calm(&self.lab.counts).map_err(|why| Broken("liveness", why))?;
+                        kept_calm(&self.cluster.counts).map_err(|why| Broken("liveness", why))?;
                     }
                     self.cut_off_a_follower();
                     let until = self.now + 8 * self.plan.election();
                     let highest = self.highest_term();
-                    self.rest.stage = Stage::Steady { term, highest, until };
+                    self.liveness.stage = Stage::Steady { term, highest, until };
                 }
             }
             Stage::Handover { to, until } => {
                 let leads = self.settled_leader().map(|(slot, _)| slot);
                 if leads == Some(to) {
-                    self.rest.stage = Stage::Converge;
+                    self.liveness.stage = Stage::Converge;
                 }
-                hold!(
+                ensure!(
                     leads == Some(to) || self.now < until,
                     "liveness",
                     "leadership was transferred to the caught-up node {}, but the leader is {leads:?}",
@@ -264,10 +265,10 @@ impl World {
                 );
             }
             Stage::Sleep { until } => {
-                let members = self.members_back();
+                let members = self.recovered_members();
                 let awake = |slot: &&usize| self.raft(**slot).is_some_and(|raft| !raft.is_asleep());
                 let awake = members.iter().find(awake).copied();
-                hold!(
+                ensure!(
                     awake.is_none() || self.now < until,
                     "liveness",
                     "the group is idle, but node {} does not quiesce: {}",
@@ -280,15 +281,15 @@ impl World {
             }
             Stage::Orphaned { until } => {
                 let leads = self.settled_leader();
-                hold!(
+                ensure!(
                     leads.is_some() || self.now < until,
                     "liveness",
                     "no leader was elected after the quiesced group lost its leader: {}",
                     self.describe()
                 );
                 if leads.is_some() {
-                    self.rest.stage = Stage::Converge;
-                    self.rest.deadline = self.now + PATIENCE * self.plan.election();
+                    self.liveness.stage = Stage::Converge;
+                    self.liveness.deadline = self.now + PATIENCE * self.plan.election();
                 }
             }
             Stage::Steady { term, highest, until } => {
@@ -297,12 +298,12 @@ impl World {
                 // candidate's own term keeps rising.
                 let sticky = self.plan.setup.config.check_quorum;
                 let promised = self.plan.setup.config.pre_vote && sticky;
-                hold!(
+                ensure!(
                     leads == Some(term) || !sticky,
                     "liveness",
                     "the leader of term {term} had a healthy quorum, but the leader's term is now {leads:?}"
                 );
-                hold!(
+                ensure!(
                     self.highest_term() <= highest || !promised,
                     "liveness",
                     "the highest term rose from {highest} to {} under a leader with a healthy quorum",
@@ -312,12 +313,12 @@ impl World {
                     self.done = true;
                     return Ok(());
                 }
-                self.rest.deadline = u64::MAX;
-                self.push(heartbeat, Event::Rest);
+                self.liveness.deadline = u64::MAX;
+                self.push(heartbeat, Event::Liveness);
                 return Ok(());
             }
         }
-        if self.now > self.rest.deadline {
+        if self.now > self.liveness.deadline {
             return Err(Broken(
                 "liveness",
                 format!(
@@ -326,37 +327,41 @@ impl World {
                 ),
             ));
         }
-        self.push(heartbeat, Event::Rest);
+        self.push(heartbeat, Event::Liveness);
         Ok(())
     }
 
     /// Picks the target of the final leadership transfer, unless it was tried or non-members could interfere.
     fn successor(&mut self) -> Option<usize> {
         let (leader, _) = self.settled_leader()?;
-        let others = self.members_back();
-        if self.rest.handed || self.plan.quorum_only || others != self.rest.back {
+        let others = self.recovered_members();
+        if self.liveness.handed || self.plan.quorum_only || others != self.liveness.back {
             return None;
         }
-        self.rest.handed = true;
-        let voter = |slot: &usize| *slot != leader && self.lab.ghost.membership().is_voter(id_of(*slot));
+        self.liveness.handed = true;
+        let voter = |slot: &usize| *slot != leader && self.cluster.ghost.membership().is_voter(id_of(*slot));
         others.into_iter().filter(voter).max_by_key(|slot| (self.now ^ *slot as u64) % 7)
     }
 
     /// Transfers leadership in a healthy cluster, where it must succeed promptly.
-    fn hand_over_in_peace(&mut self, to: usize) -> Verdict {
+    fn transfer_when_healthy(&mut self, to: usize) -> Verdict {
         let Some((leader, _)) = self.settled_leader() else { return Ok(()) };
         let election = self.plan.election();
-        self.rest.stage = Stage::Handover { to, until: self.now + 4 * election };
-        self.rest.deadline = self.now + PATIENCE * election;
-        self.push(election / 8, Event::Rest);
+        self.liveness.stage = Stage::Handover { to, until: self.now + 4 * election };
+        self.liveness.deadline = self.now + PATIENCE * election;
+        self.push(election / 8, Event::Liveness);
         self.ask(leader, What::Transfer { to: Some(id_of(to)) })
     }
 
     /// Returns whether the group must quiesce, because nothing is left that could wake it.
     fn can_all_sleep(&self) -> bool {
-        let members = self.members_back();
+        let members = self.recovered_members();
         let others = (0..self.hosts.len()).all(|slot| members.contains(&slot) || !self.is_running(slot));
-        self.may_sleep() && !self.rest.slept && others && self.plan.early_tick_every == 0 && members.len() > 1
+        self.may_sleep()
+            && !self.liveness.slept
+            && others
+            && self.plan.early_tick_every == 0
+            && members.len() > 1
     }
 
     fn go_to_sleep(&mut self) -> Verdict {
@@ -364,79 +369,81 @@ impl World {
         let quiesce = self.plan.setup.config.quiesce_after.as_micros() as u64;
         // Allow for slow clocks, and for the time to detect unreachable peers.
         let patience = 2 * (quiesce + self.plan.idle_timeout) + 10 * election;
-        self.rest.slept = true;
-        self.rest.stage = Stage::Sleep { until: self.now + patience };
-        self.rest.deadline = u64::MAX;
-        self.push(election / 8, Event::Rest);
+        self.liveness.slept = true;
+        self.liveness.stage = Stage::Sleep { until: self.now + patience };
+        self.liveness.deadline = u64::MAX;
+        self.push(election / 8, Event::Liveness);
         Ok(())
     }
 
     /// Usually shuts down the leader of a quiesced group, if a quorum remains without it.
     fn lose_the_leader_asleep(&mut self) -> Verdict {
         let election = self.plan.election();
-        self.rest.stage = Stage::Converge;
-        self.rest.deadline = self.now + PATIENCE * election;
-        self.push(election / 8, Event::Rest);
+        self.liveness.stage = Stage::Converge;
+        self.liveness.deadline = self.now + PATIENCE * election;
+        self.push(election / 8, Event::Liveness);
         let Some((leader, _)) = self.settled_leader() else { return Ok(()) };
-        let enough = agree(self.lab.ghost.membership(), |other| {
-            other != leader && self.rest.back.contains(&other) && self.is_running(other)
+        let enough = agree(self.cluster.ghost.membership(), |other| {
+            other != leader && self.liveness.back.contains(&other) && self.is_running(other)
         });
         if !enough || self.sleep_rng.chance(0.3) {
             return Ok(());
         }
-        self.lab.counts.bump(Count::LostAsleep);
-        self.rest.back.retain(|other| *other != leader);
+        self.cluster.counts.bump(Count::LostAsleep);
+        self.liveness.back.retain(|other| *other != leader);
         let until = self.now + 2 * self.plan.idle_timeout + 20 * election;
-        self.rest.stage = Stage::Orphaned { until };
+        self.liveness.stage = Stage::Orphaned { until };
         self.retire(leader)
     }
 
     /// Sometimes cuts one follower off from the leader only. The other nodes must refuse it their votes.
     fn cut_off_a_follower(&mut self) {
         let Some((leader, _)) = self.settled_leader() else { return };
-        let mut followers = self.members_back();
+        let mut followers = self.recovered_members();
         followers.retain(|slot| *slot != leader);
         if followers.is_empty() || self.fault_rng.chance(0.5) {
             return;
         }
         let slot = self.fault_rng.pick(&followers);
-        if !agree(self.lab.ghost.membership(), |other| other != slot && self.rest.back.contains(&other)) {
+        if !agree(self.cluster.ghost.membership(), |other| {
+            other != slot && self.liveness.back.contains(&other)
+        }) {
             return;
         }
-        self.lab.trace.line(self.now, || format!("n{} is cut off from the leader", slot + 1));
+        self.cluster.trace.line(self.now, || format!("n{} is cut off from the leader", slot + 1));
         self.network.set_cut(leader, slot, true);
         if self.sleep_rng.chance(0.5) {
             // Cut the other direction too, so that the leader learns of it only from the peers that it wakes.
             self.network.set_cut(slot, leader, true);
         }
-        self.rest.back.retain(|other| *other != slot);
+        self.liveness.back.retain(|other| *other != slot);
     }
 
     /// Returns the highest term of any member, including isolated ones. Removed nodes are ignored.
     fn highest_term(&self) -> u64 {
-        let membership = self.lab.ghost.membership();
-        let rafts = self.lab.nodes.iter().filter_map(|node| node.raft());
+        let membership = self.cluster.ghost.membership();
+        let rafts = self.cluster.nodes.iter().filter_map(|node| node.raft());
         let members = rafts.filter(|raft| membership.contains(raft.id()));
         members.map(|raft| raft.term().0).max().unwrap_or_default()
     }
 
     /// Returns the recovered nodes that are in the committed membership.
-    fn members_back(&self) -> Vec<usize> {
-        let membership = self.lab.ghost.membership();
+    fn recovered_members(&self) -> Vec<usize> {
+        let membership = self.cluster.ghost.membership();
         let member = |slot: &usize| membership.contains(id_of(*slot));
-        self.rest.back.iter().copied().filter(member).collect()
+        self.liveness.back.iter().copied().filter(member).collect()
     }
 
     /// Returns whether the last or applied indexes changed since the previous call.
     fn progressed(&mut self) -> bool {
-        let rafts = self.lab.nodes.iter().filter_map(|node| node.raft());
+        let rafts = self.cluster.nodes.iter().filter_map(|node| node.raft());
         let sum = rafts.map(|raft| raft.status().applied.0 + raft.last().index.0).sum();
-        std::mem::replace(&mut self.rest.sum, sum) != sum
+        std::mem::replace(&mut self.liveness.sum, sum) != sum
     }
 
     /// Returns the leader and its term, if it has recovered and committed an entry in that term.
     fn settled_leader(&self) -> Option<(usize, u64)> {
-        let slot = self.leader().filter(|slot| self.rest.back.contains(slot))?;
+        let slot = self.leader().filter(|slot| self.liveness.back.contains(slot))?;
         let raft = self.raft(slot)?;
         let settled = raft.term_at(raft.commit()) == Some(raft.term());
         settled.then_some((slot, raft.term().0))
@@ -447,10 +454,10 @@ impl World {
         let (leader, term) = self.settled_leader()?;
         let raft = self.raft(leader)?;
         let (last, membership) = (raft.last(), raft.membership());
-        let members = self.members_back();
+        let members = self.recovered_members();
         // Pending membership changes must finish, and reachable joining learners must become voters.
         let joins = membership.joining().iter().any(|id| members.contains(&(id.0 as usize - 1)));
-        if membership != self.lab.ghost.membership() || membership.is_joint() || joins {
+        if membership != self.cluster.ghost.membership() || membership.is_joint() || joins {
             return None;
         }
         let same = |slot: &usize| {
@@ -476,7 +483,7 @@ impl World {
     }
 
     fn describe(&self) -> String {
-        let nodes = self.rest.back.iter().map(|slot| match self.raft(*slot) {
+        let nodes = self.liveness.back.iter().map(|slot| match self.raft(*slot) {
             None => format!("n{} is down", slot + 1),
             Some(raft) => {
                 let role = match raft.role() {

@@ -6,15 +6,15 @@ use quorate_core::{Action, Body, Config, Event, Input, Instant, NodeId, Raft, Re
 use crate::{
     check::{
         ghost::agree,
-        violation::{Verdict, hold},
+        violation::{Verdict, ensure},
     },
-    cluster::Lab,
+    cluster::Cluster,
     report::stats::{Count, Counts},
 };
 
 /// The part of an input that matters to quiescence.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Word {
+pub(crate) enum SleepInput {
     /// A heartbeat reply, which says whether the peer sleeps.
     Answer {
         from: NodeId,
@@ -37,7 +37,7 @@ pub(crate) enum Word {
     Cause(Option<Count>, Option<Count>),
 }
 
-impl Word {
+impl SleepInput {
     pub(crate) const fn of(input: &Input) -> Self {
         match input {
             Input::Receive { from, message } => match &message.body {
@@ -100,7 +100,7 @@ struct Peer {
 
 /// A process's quiescence state, reconstructed from its inputs and actions.
 #[derive(Debug)]
-pub(crate) struct Vigil {
+pub(crate) struct SleepState {
     asleep: bool,
     /// The first of the latest consecutive heartbeat rounds that requested quiescence.
     asks_since: Option<u64>,
@@ -112,7 +112,7 @@ pub(crate) struct Vigil {
     began: Instant,
 }
 
-impl Vigil {
+impl SleepState {
     pub(crate) const fn new(now: Instant) -> Self {
         Self { asleep: false, asks_since: None, peers: Vec::new(), heard: (0, 0), woke: None, began: now }
     }
@@ -130,15 +130,15 @@ impl Vigil {
         &mut self,
         raft: &Raft,
         config: &Config,
-        word: Word,
+        input: SleepInput,
         actions: &[Action],
         now: Instant,
         counts: &mut Counts,
     ) -> Verdict {
         let n = raft.id();
         let election = config.election_timeout.as_micros() as u64;
-        match word {
-            Word::Answer { from, term, round, asleep }
+        match input {
+            SleepInput::Answer { from, term, round, asleep }
                 if term == raft.term().0 && raft.role() == RoleKind::Leader =>
             {
                 let peer = self.peer(from);
@@ -147,37 +147,38 @@ impl Vigil {
                     (peer.answered, peer.asleep) = (round, asleep);
                 }
             }
-            Word::Lost(id) => self.peer(id).lost = true,
-            Word::Back(id) => self.peer(id).lost = false,
-            Word::StepDown => {
+            SleepInput::Lost(id) => self.peer(id).lost = true,
+            SleepInput::Back(id) => self.peer(id).lost = false,
+            SleepInput::StepDown => {
                 counts.bump(Count::StepDowns);
                 // A pending transfer can outlive the leadership, and its deadline may come first.
                 let due = raft.deadline().filter(|(_, reason)| *reason == Reason::Election);
                 let due = due.map_or(2 * election, |(at, _)| at.0.saturating_sub(now.0));
-                hold!(
+                ensure!(
                     raft.role() == RoleKind::Follower && raft.leader().is_none(),
                     "contract",
                     "node {n} was asked to step down, but is a {:?} with leader {:?}",
                     raft.role(),
                     raft.leader()
                 );
-                hold!(
+                ensure!(
                     (2 * election..=3 * election).contains(&due),
                     "liveness",
-                    "node {n} stepped down with an election deadline {due} µs away, outside two to three election timeouts"
+                    "node {n} stepped down with an election deadline {due} µs away, outside two to three \
+                     election timeouts"
                 );
             }
-            Word::Tick => {
+            SleepInput::Tick => {
                 let leads_still = raft.role() == RoleKind::Leader;
                 let early = self.woke.is_some_and(|woke| now.0 - woke.0 < election);
-                hold!(
+                ensure!(
                     leads_still || !early,
                     "liveness",
                     "node {n} woke at {:?} and steps down before its peers could have answered",
                     self.woke
                 );
             }
-            Word::Answer { .. } | Word::Beat { .. } | Word::Cause(..) => {}
+            SleepInput::Answer { .. } | SleepInput::Beat { .. } | SleepInput::Cause(..) => {}
         }
         for action in actions {
             match action {
@@ -190,8 +191,8 @@ impl Vigil {
                 Action::Event(Event::Asleep) => {
                     self.asleep = true;
                     self.check_asleep(raft, counts)?;
-                    if let Word::Beat { term, round } = word {
-                        hold!(
+                    if let SleepInput::Beat { term, round } = input {
+                        ensure!(
                             (term, round) > self.heard,
                             "quiescence",
                             "node {n} quiesces on round {round} although it has already received {:?}",
@@ -203,7 +204,7 @@ impl Vigil {
                     self.asleep = false;
                     let leads = raft.role() == RoleKind::Leader;
                     self.woke = leads.then_some(now);
-                    if let Some(count) = word.count(leads) {
+                    if let Some(count) = input.count(leads) {
                         counts.bump(count);
                     }
                 }
@@ -215,16 +216,16 @@ impl Vigil {
                 _ => {}
             }
         }
-        if let Word::Beat { term, round } = word {
+        if let SleepInput::Beat { term, round } = input {
             self.heard = self.heard.max((term, round));
         }
-        hold!(
+        ensure!(
             self.asleep == raft.is_asleep(),
             "contract",
             "node {n} {}, but its events say otherwise",
             if raft.is_asleep() { "sleeps" } else { "wakes" }
         );
-        hold!(
+        ensure!(
             !raft.is_asleep() || raft.deadline().is_none(),
             "contract",
             "node {n} is quiesced but has the deadline {:?}",
@@ -235,7 +236,7 @@ impl Vigil {
 
     fn check_asleep(&mut self, raft: &Raft, counts: &mut Counts) -> Verdict {
         let (n, last) = (raft.id(), raft.last());
-        hold!(
+        ensure!(
             last.term == raft.term() && raft.commit() == last.index && raft.durable() == last.index,
             "quiescence",
             "node {n} quiesces at {last}, committed {}, durable {}",
@@ -252,17 +253,18 @@ impl Vigil {
         let peers: Vec<NodeId> = raft.progress().map(|peer| peer.id).collect();
         for id in peers {
             let peer = *self.peer(id);
-            hold!(
+            ensure!(
                 asked.is_some() && (peer.lost || sleeps(&peer)),
                 "quiescence",
-                "leader {n} quiesces without consent from node {id} (requested since round {asked:?}): {peer:?}"
+                "leader {n} quiesces without consent from node {id} (requested since round {asked:?}): \
+                 {peer:?}"
             );
         }
         let has_leave = |slot: usize| {
             let id = NodeId(slot as u64 + 1);
             id == n || self.peers.iter().any(|(other, peer)| *other == id && sleeps(peer))
         };
-        hold!(
+        ensure!(
             agree(raft.membership(), has_leave),
             "quiescence",
             "leader {n} quiesces without a quiesced quorum"
@@ -271,7 +273,7 @@ impl Vigil {
     }
 }
 
-impl Lab {
+impl Cluster {
     /// Checks that, while a leader holds a lease, enough nodes are awake to prevent another election.
     pub(crate) fn check_lease(&self, slot: usize) -> Verdict {
         let config = &self.setup.config;
@@ -288,7 +290,7 @@ impl Lab {
                 return false;
             };
             // A node that has just started withholds its vote in any case.
-            let settled = self.nodes[other].seen.0 - process.vigil.began.0 >= election;
+            let settled = self.nodes[other].seen.0 - process.sleep_state.began.0 >= election;
             let follows = process.raft.term() == raft.term() && process.raft.leader() == raft.leader();
             process.raft.is_asleep() && follows && settled
         };
@@ -296,7 +298,7 @@ impl Lab {
             return Ok(());
         }
         let until = raft.status().lease_until;
-        hold!(
+        ensure!(
             until.is_none_or(|until| until <= self.nodes[leader].seen),
             "R2",
             "node {} has a lease until {until:?}, but enough followers are quiesced to elect another leader",

@@ -8,11 +8,11 @@ use quorate_core::{
     RoleKind, Term,
 };
 
-use crate::check::violation::{Verdict, hold};
+use crate::check::violation::{Verdict, ensure};
 
 /// A core's state as its driver knows it from events.
 #[derive(Debug)]
-pub(crate) struct Told {
+pub(crate) struct Shadow {
     role: (Term, RoleKind),
     leader: Option<NodeId>,
     membership: Membership,
@@ -23,7 +23,7 @@ pub(crate) struct Told {
     pub(crate) regressions: u64,
 }
 
-impl Told {
+impl Shadow {
     pub(crate) fn new(raft: &Raft) -> Self {
         Self {
             role: (raft.term(), raft.role()),
@@ -64,15 +64,15 @@ impl Told {
             return Ok(());
         }
         let role = (raft.term(), raft.role());
-        hold!(self.role == role, "contract", "node {n} is {role:?}, but its events say {:?}", self.role);
-        hold!(
+        ensure!(self.role == role, "contract", "node {n} is {role:?}, but its events say {:?}", self.role);
+        ensure!(
             self.leader == raft.leader(),
             "contract",
             "node {n} follows {:?}, but its events say {:?}",
             raft.leader(),
             self.leader
         );
-        hold!(
+        ensure!(
             !moved || self.membership == *raft.membership(),
             "contract",
             "node {n} uses {:?}, but its events say {:?}",
@@ -92,7 +92,7 @@ impl Told {
     }
 }
 
-impl Told {
+impl Shadow {
     /// Records a peer's reply in the term that this node leads.
     pub(crate) fn answered(&mut self, from: NodeId, now: Instant) {
         self.answered.retain(|(id, _)| *id != from);
@@ -109,10 +109,11 @@ impl Told {
         let voters = || raft.progress().filter(|peer| raft.membership().is_voter(peer.id));
         let chosen = voters().find(|peer| peer.id == to).map(|peer| peer.match_index);
         let better = voters().find(|peer| lately(peer.id) && Some(peer.match_index) > chosen);
-        hold!(
+        ensure!(
             better.is_none(),
             "transfer",
-            "node {n} transfers leadership to node {to} at {chosen:?}, although another voter is ahead: {better:?}"
+            "node {n} transfers leadership to node {to} at {chosen:?}, although another voter is ahead: \
+             {better:?}"
         );
         Ok(())
     }
@@ -126,10 +127,11 @@ fn check_timer(raft: &Raft, config: &Config, now: Instant, asks: bool) -> Verdic
     let election = micros(config.election_timeout);
     let patience = if asks { 0 } else { election * u64::from(u8::MAX - config.priority) / 255 };
     let wait = due.0.saturating_sub(now.0);
-    hold!(
+    ensure!(
         (election + patience..=2 * election + patience).contains(&wait),
         "liveness",
-        "node {} would campaign after {wait} µs, which is out of range for an election timeout of {election} µs and priority {}",
+        "node {} would campaign after {wait} µs, which is out of range for an election timeout of {election} \
+         µs and priority {}",
         raft.id(),
         config.priority
     );
@@ -183,6 +185,6 @@ pub(crate) fn check_reason(raft: &Raft, config: &Config, rejected: &Rejected, by
         },
         _ => true,
     };
-    hold!(true_reason, "contract", "node {} rejects an input for a false reason: {rejected}", raft.id());
+    ensure!(true_reason, "contract", "node {} rejects an input for a false reason: {rejected}", raft.id());
     Ok(())
 }

@@ -44,7 +44,7 @@ pub(crate) type Verdict = Result<(), Broken>;
 pub(crate) struct Broken(pub(crate) &'static str, pub(crate) String);
 
 /// Returns early with the invariant id and a formatted message unless the condition holds.
-macro_rules! hold {
+macro_rules! ensure {
     ($condition:expr, $invariant:literal, $($what:tt)+) => {
         if !$condition {
             return Err($crate::check::violation::Broken($invariant, format!($($what)+)));
@@ -52,4 +52,4 @@ macro_rules! hold {
     };
 }
 
-pub(crate) use hold;
+pub(crate) use ensure;

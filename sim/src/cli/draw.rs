@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf, process::ExitCode};
 use anyhow::Context as _;
 use quorate_sim::Schedule;
 
-use super::{hush_panics, write_schedule};
+use super::{silence_panics, write_schedule};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -18,7 +18,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let bytes = fs::read(&args.file).with_context(|| format!("opening {}", args.file.display()))?;
-    hush_panics();
+    silence_panics();
     let Err(schedule) = Schedule::draw(&bytes) else {
         println!("ok: no violation, no schedule written");
         return Ok(ExitCode::SUCCESS);

@@ -22,7 +22,7 @@ pub(crate) const fn code(violation: Option<&Violation>) -> ExitCode {
 }
 
 /// Silences the panic hook, because panics are caught and reported as violations.
-pub(crate) fn hush_panics() {
+pub(crate) fn silence_panics() {
     std::panic::set_hook(Box::new(|_| {}));
 }
 

@@ -5,7 +5,7 @@ use std::{path::PathBuf, process::ExitCode};
 use anyhow::Context;
 use quorate_sim::{Replayed, Trace};
 
-use super::{code, hush_panics, read_schedule, write_page};
+use super::{code, read_schedule, silence_panics, write_page};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -24,7 +24,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let schedule = read_schedule(&args.file)?;
-    hush_panics();
+    silence_panics();
     let replayed = match &args.html {
         None => schedule.replay(if args.trace { Trace::Print } else { Trace::Off }),
         Some(path) => {
@@ -38,12 +38,12 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         let result = serde_json::json!({ "violation": violation, "same": same, "to_the_bit": to_the_bit });
         println!("{}", serde_json::to_string(&result).context("encoding the result as JSON")?);
     } else {
-        println!("{}", told(&replayed));
+        println!("{}", describe(&replayed));
     }
     Ok(code(replayed.violation.as_ref()))
 }
 
-fn told(replayed: &Replayed) -> String {
+fn describe(replayed: &Replayed) -> String {
     let Replayed { violation, same, to_the_bit } = replayed;
     let how = match (same, to_the_bit) {
         (true, true) => "identical to the recorded run",

@@ -14,7 +14,7 @@ use quorate_sim::{
     workload::Service,
 };
 
-use super::{clock, code, hush_panics, progress_bar, write_page, write_schedule};
+use super::{clock, code, progress_bar, silence_panics, write_page, write_schedule};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -83,7 +83,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         workload: args.workload.clone(),
         ..Options::new(args.seed.unwrap_or_default())
     };
-    hush_panics();
+    silence_panics();
     if args.trace {
         let violation = run_traced(&options, Trace::Print).0.err();
         if let Some(violation) = &violation {
@@ -125,7 +125,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if let Some(violation) = &summary.violation
         && !args.no_schedule
     {
-        write_down(&Options { seed: violation.seed, ..options }, args.schedule.as_deref())?;
+        save_schedule(&Options { seed: violation.seed, ..options }, args.schedule.as_deref())?;
     }
     Ok(code(summary.violation.as_ref()))
 }
@@ -166,7 +166,7 @@ fn run_all(args: &Args, options: &Options, seeds: Range<u64>) -> (Summary, f64) 
 }
 
 /// Reruns the failing seed and saves its schedule.
-fn write_down(options: &Options, path: Option<&Path>) -> anyhow::Result<()> {
+fn save_schedule(options: &Options, path: Option<&Path>) -> anyhow::Result<()> {
     let Some(schedule) = Schedule::record(options) else { return Ok(()) };
     let profile = serde_json::to_value(options.profile).context("encoding the profile name")?;
     let name = format!("quorate-sim-{}-{}.jsonl", profile.as_str().unwrap_or("run"), options.seed);

@@ -4,7 +4,7 @@ use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::bail;
 
-use super::{hush_panics, progress_bar, read_schedule, write_schedule};
+use super::{progress_bar, read_schedule, silence_panics, write_schedule};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -20,7 +20,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let schedule = read_schedule(&args.file)?;
-    hush_panics();
+    silence_panics();
     let before = schedule.replay(quorate_sim::Trace::Off);
     if !before.same || before.violation.is_none() {
         bail!("{} no longer reproduces its violation: there is nothing to shrink", args.file.display());

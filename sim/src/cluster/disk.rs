@@ -8,13 +8,13 @@ use quorate_core::{
 };
 
 use crate::{
-    check::violation::{Verdict, hold},
+    check::violation::{Verdict, ensure},
     workload::State,
 };
 
 /// A snapshot's metadata and contents.
 #[derive(Clone, Debug)]
-pub(crate) struct Picture {
+pub(crate) struct StoredSnapshot {
     pub(crate) of: Snapshot,
     pub(crate) state: u64,
     /// The state machine's own snapshot.
@@ -42,9 +42,9 @@ pub(crate) struct Disk {
     base_membership: Membership,
     log: Vec<Run>,
     /// Snapshots taken or installed here, oldest first.
-    pictures: Vec<Picture>,
+    snapshots: Vec<StoredSnapshot>,
     /// Snapshots received but not yet installed.
-    staged: Vec<Picture>,
+    staged: Vec<StoredSnapshot>,
     incarnation: u64,
     /// The index up to which the applied state is durable.
     pub(crate) applied: u64,
@@ -61,7 +61,7 @@ pub(crate) struct Disk {
 struct Past {
     hard_state: HardState,
     /// The previous log base and snapshots, if the write moved the base.
-    before: Option<(LogId, Membership, Vec<Picture>)>,
+    before: Option<(LogId, Membership, Vec<StoredSnapshot>)>,
     /// The number of runs that the write left unchanged. `rest` holds those that followed.
     same: usize,
     rest: Vec<Run>,
@@ -75,7 +75,7 @@ impl Disk {
             base: LogId::ZERO,
             base_membership: membership,
             log: Vec::new(),
-            pictures: Vec::new(),
+            snapshots: Vec::new(),
             staged: Vec::new(),
             incarnation: 0,
             applied: 0,
@@ -113,16 +113,16 @@ impl Disk {
                 self.begin_after(snapshot);
             }
             Some(Rebase::Install(snapshot)) => {
-                let at = self.staged.iter().position(|picture| picture.of == *snapshot);
-                hold!(
+                let at = self.staged.iter().position(|stored| stored.of == *snapshot);
+                ensure!(
                     at.is_some(),
                     "P3",
                     "the snapshot at {} is installed without being staged",
                     snapshot.last
                 );
                 if let Some(at) = at {
-                    let picture = self.staged.remove(at);
-                    self.add_picture(picture);
+                    let stored = self.staged.remove(at);
+                    self.add_snapshot(stored);
                 }
                 self.log.clear();
                 self.begin_after(snapshot);
@@ -143,7 +143,7 @@ impl Disk {
     fn remember(&mut self, write: &Write) {
         let Some(past) = &mut self.past else { return };
         let rebases = write.rebase.is_some();
-        let before = rebases.then(|| (self.base, self.base_membership.clone(), self.pictures.clone()));
+        let before = rebases.then(|| (self.base, self.base_membership.clone(), self.snapshots.clone()));
         let kept = |from| self.log.partition_point(|run| run.last() < from);
         let same = if rebases { 0 } else { write.truncate.map_or(self.log.len(), kept) };
         past.truncate(PAST - 1);
@@ -181,27 +181,27 @@ impl Disk {
 
     /// The index of the newest snapshot; 0 without one.
     pub(crate) fn newest(&self) -> u64 {
-        self.pictures.last().map_or(0, |picture| picture.of.last.index.0)
+        self.snapshots.last().map_or(0, |stored| stored.of.last.index.0)
     }
 
     /// Returns the snapshot whose last entry is `last`.
-    pub(crate) fn picture(&self, last: LogId) -> Option<&Picture> {
-        self.pictures.iter().find(|picture| picture.of.last == last)
+    pub(crate) fn snapshot_at(&self, last: LogId) -> Option<&StoredSnapshot> {
+        self.snapshots.iter().find(|stored| stored.of.last == last)
     }
 
     /// Returns the newest snapshot.
-    pub(crate) fn newest_picture(&self) -> Option<&Picture> {
-        self.pictures.last()
+    pub(crate) fn newest_snapshot(&self) -> Option<&StoredSnapshot> {
+        self.snapshots.last()
     }
 
     /// Returns the contents of the snapshot at `index`.
     pub(crate) fn newest_body(&self, index: u64) -> Option<State> {
-        let picture = self.pictures.iter().rev().find(|picture| picture.of.last.index.0 == index)?;
-        Some(picture.body.clone())
+        let stored = self.snapshots.iter().rev().find(|stored| stored.of.last.index.0 == index)?;
+        Some(stored.body.clone())
     }
 
     /// Stores the state at `index` as a snapshot, unless a newer one exists.
-    pub(crate) fn take_picture(&mut self, index: Index, state: u64, body: State) {
+    pub(crate) fn take_snapshot(&mut self, index: Index, state: u64, body: State) {
         if index.0 <= self.newest() || index <= self.base.index {
             return;
         }
@@ -209,25 +209,29 @@ impl Disk {
         let memberships = self.log.iter().take_while(|run| run.first() <= index).flat_map(Run::memberships);
         let membership = memberships.filter(|(at, _)| *at <= index).last().map(|(_, membership)| membership);
         let membership = membership.unwrap_or_else(|| self.base_membership.clone());
-        self.add_picture(Picture { of: Snapshot { last: LogId::new(term, index), membership }, state, body });
+        self.add_snapshot(StoredSnapshot {
+            of: Snapshot { last: LogId::new(term, index), membership },
+            state,
+            body,
+        });
     }
 
-    fn add_picture(&mut self, picture: Picture) {
-        if picture.of.last.index.0 > self.newest() {
-            self.pictures.push(picture);
+    fn add_snapshot(&mut self, stored: StoredSnapshot) {
+        if stored.of.last.index.0 > self.newest() {
+            self.snapshots.push(stored);
         }
-        let many = self.pictures.len().saturating_sub(KEPT);
-        self.pictures.drain(..many);
+        let many = self.snapshots.len().saturating_sub(KEPT);
+        self.snapshots.drain(..many);
     }
 
     /// Stages a fully received snapshot, which may be a duplicate.
-    pub(crate) fn stage(&mut self, picture: Picture) {
-        self.staged.push(picture);
+    pub(crate) fn stage(&mut self, stored: StoredSnapshot) {
+        self.staged.push(stored);
     }
 
     /// Discards one staged copy of a snapshot.
     pub(crate) fn unstage(&mut self, last: LogId) {
-        if let Some(at) = self.staged.iter().position(|picture| picture.of.last == last) {
+        if let Some(at) = self.staged.iter().position(|stored| stored.of.last == last) {
             self.staged.swap_remove(at);
         }
     }
@@ -252,8 +256,8 @@ impl Disk {
             self.hard_state = hard_state;
             self.log.truncate(same);
             self.log.extend(rest);
-            if let Some((base, membership, pictures)) = before {
-                (self.base, self.base_membership, self.pictures) = (base, membership, pictures);
+            if let Some((base, membership, snapshots)) = before {
+                (self.base, self.base_membership, self.snapshots) = (base, membership, snapshots);
             }
         }
         count > 0
@@ -299,7 +303,7 @@ impl Disk {
         let mut recovered = Recovered::fresh(Incarnation(self.incarnation), self.base_membership.clone());
         recovered.hard_state = self.hard_state;
         recovered.base = self.base;
-        recovered.snapshot = self.pictures.last().map(|picture| picture.of.clone());
+        recovered.snapshot = self.snapshots.last().map(|stored| stored.of.clone());
         recovered.last = self.last().index;
         recovered.applied = Index(self.applied);
         for run in &self.log {

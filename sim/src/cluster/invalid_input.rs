@@ -10,12 +10,18 @@ use quorate_core::{
     Token, Write,
 };
 
-use super::Lab;
-use crate::check::violation::{Verdict, hold};
+use super::Cluster;
+use crate::check::violation::{Verdict, ensure};
 
-impl Lab {
+impl Cluster {
     /// Runs all injections on a crashed core. `writes` are the writes not yet reported as durable.
-    pub(super) fn question(&self, slot: usize, life: u64, mut raft: Raft, writes: Vec<Write>) -> Verdict {
+    pub(super) fn inject_invalid_inputs(
+        &self,
+        slot: usize,
+        life: u64,
+        mut raft: Raft,
+        writes: Vec<Write>,
+    ) -> Verdict {
         let (n, now) = (slot + 1, self.nodes[slot].seen);
         if raft.status().stopped {
             return Ok(());
@@ -33,20 +39,20 @@ impl Lab {
         let n = slot + 1;
         let mut open = self.ghost.open_tokens(slot, life);
         let failed = raft.step(now, Input::StorageFailed);
-        hold!(failed.is_ok(), "contract", "node {n} answers StorageFailed with {failed:?}");
+        ensure!(failed.is_ok(), "contract", "node {n} answers StorageFailed with {failed:?}");
         for action in raft.drain() {
             match action {
                 Action::Resolve { tokens, outcome: Outcome::Unknown } => {
                     open.retain(|token| !tokens.iter().any(|ended| ended.0 == *token));
                 }
                 Action::Event(_) => {}
-                other => hold!(false, "D4", "node {n} acts after its store failed: {other:?}"),
+                other => ensure!(false, "D4", "node {n} acts after its store failed: {other:?}"),
             }
         }
-        hold!(open.is_empty(), "T1", "node {n}'s store fails, and {open:?} are never resolved");
+        ensure!(open.is_empty(), "T1", "node {n}'s store fails, and {open:?} are never resolved");
         let after = raft.step(now, Input::Tick);
         let over = after == Err(Rejected::Stopped) && raft.deadline().is_none();
-        hold!(
+        ensure!(
             over,
             "D4",
             "the store of node {n} has failed, but the node has a deadline or answers a tick with {after:?}"
@@ -78,7 +84,7 @@ pub(super) fn check_starts(n: usize, config: &Config, recovered: &Recovered, now
         spoil("snapshot", |_, recovered| recovered.snapshot = None);
     }
     let taken: Vec<&str> = wrong.into_iter().filter(|(_, taken)| *taken).map(|(name, _)| name).collect();
-    hold!(taken.is_empty(), "contract", "node {n} starts despite invalid fields: {taken:?}");
+    ensure!(taken.is_empty(), "contract", "node {n} starts despite invalid fields: {taken:?}");
     Ok(())
 }
 
@@ -165,14 +171,14 @@ fn refuses(n: usize, now: Instant, raft: &mut Raft, input: Input, wanted: Wanted
     let before = raft.status();
     let what = format!("{input:?}");
     let said = raft.step(now, input);
-    hold!(
+    ensure!(
         said.as_ref().is_err_and(wanted),
         "contract",
         "node {n} answers the invalid input {what} with {said:?}"
     );
     let actions: Vec<Action> = raft.drain().collect();
     let same = actions.is_empty() && raft.status() == before;
-    hold!(
+    ensure!(
         same,
         "contract",
         "node {n} rejects {what}, but its state changed or it emitted actions: {actions:?}"
@@ -194,7 +200,7 @@ fn overfill(n: usize, now: Instant, raft: &mut Raft, config: &Config) -> Verdict
             // The limit on waiting reads was already reached.
             Err(_) => break false,
         }
-        hold!(
+        ensure!(
             answered <= config.max_actions,
             "B1",
             "node {n} has {answered} undrained actions, but the bound is {}",
@@ -209,15 +215,15 @@ fn overfill(n: usize, now: Instant, raft: &mut Raft, config: &Config) -> Verdict
             let what = format!("{input:?}");
             let said = raft.step(now, input);
             let right = matches!(said, Err(Rejected::Overloaded { what: Resource::Actions, .. }));
-            hold!(right, "B1", "node {n} answers {what} with {said:?} although its action queue is full");
+            ensure!(right, "B1", "node {n} answers {what} with {said:?} although its action queue is full");
         }
     }
     let actions = raft.drain().count();
-    hold!(actions <= config.max_actions, "B1", "node {n} has {actions} undrained actions");
+    ensure!(actions <= config.max_actions, "B1", "node {n} has {actions} undrained actions");
     let mut waiting = 0;
     while ask(raft, Index(Index::LIMIT.0 - 1)).is_ok() {
         waiting += 1;
-        hold!(
+        ensure!(
             waiting <= config.max_reads,
             "B1",
             "node {n} has {waiting} reads waiting for an index, but the bound is {}",

@@ -2,14 +2,14 @@
 
 use quorate_core::{Done, Input, Instant, Receipt, Write};
 
-use super::Lab;
+use super::Cluster;
 use crate::{
-    check::violation::{Broken, Verdict, hold},
+    check::violation::{Broken, Verdict, ensure},
     cluster::node::Work,
-    report::{observer::Seen, stats::Count},
+    report::{observer::Observation, stats::Count},
 };
 
-impl Lab {
+impl Cluster {
     // ---- the disk ----
 
     /// Persists a write whose process has already crashed.
@@ -21,7 +21,7 @@ impl Lab {
     fn note_durable(&mut self, slot: usize, write: &Write) -> Verdict {
         let newest = self.nodes[slot].disk.newest();
         // Notify observers first, so that they see the write that causes a violation.
-        self.see(&Seen::Durable { slot, write })?;
+        self.observe(&Observation::Durable { slot, write })?;
         self.ghost.on_durable(slot, write, newest)
     }
 
@@ -36,7 +36,7 @@ impl Lab {
         done?;
         let writes: Vec<Write> = process.writes.drain(..count).collect();
         let failed = self.nodes[slot].disk.has_failed();
-        hold!(!failed, "D4", "node {}'s store commits {count} writes after a sync has failed", slot + 1);
+        ensure!(!failed, "D4", "node {}'s store commits {count} writes after a sync has failed", slot + 1);
         let mut merged: Option<Receipt> = None;
         for write in writes {
             self.note_durable(slot, &write)?;
@@ -55,7 +55,7 @@ impl Lab {
 
     /// Fails the sync of a commit of `count` writes.
     pub(super) fn disk_fails(&mut self, slot: usize, now: Instant, count: usize) -> Verdict {
-        self.tell(&[slot], || format!("n{}: sync fails for {count} writes", slot + 1))?;
+        self.report_fault(&[slot], || format!("n{}: sync fails for {count} writes", slot + 1))?;
         self.counts.bump(Count::DiskFailures);
         self.nodes[slot].disk.fail();
         self.persist(slot, now, count)
@@ -103,11 +103,11 @@ impl Lab {
                 self.apply_runs(slot, apply.entries.as_slice(), token_of)?;
                 apply.last()
             }
-            Work::Restore(snapshot, picture) => {
+            Work::Restore(snapshot, stored) => {
                 self.counts.bump(Count::Restores);
                 let index = snapshot.last.index;
-                let (state, body) = picture.map(|picture| (picture.state, picture.body)).unzip();
-                hold!(
+                let (state, body) = stored.map(|stored| (stored.state, stored.body)).unzip();
+                ensure!(
                     state.is_some() && state == self.ghost.state_at(index.0),
                     "P1",
                     "node {} restores {snapshot:?}, whose state {state:?} is not the one at its index",
@@ -122,7 +122,7 @@ impl Lab {
             self.nodes[slot].disk.applied = up_to.0;
         }
         self.answer_queries(slot)?;
-        self.see(&Seen::Applied { slot, index: up_to.0, restored })?;
+        self.observe(&Observation::Applied { slot, index: up_to.0, restored })?;
         self.step(slot, now, 0, Input::Applied { up_to })
     }
 }

@@ -6,9 +6,9 @@
 use bytes::Bytes;
 use quorate_core::{Entry, EntryKind, Run};
 
-use super::{Lab, TAG};
+use super::{Cluster, TAG};
 use crate::{
-    check::violation::{Broken, Verdict, hold},
+    check::violation::{Broken, Verdict, ensure},
     cluster::node::Process,
     report::stats::Counts,
     rng::mix,
@@ -19,7 +19,7 @@ use crate::{
 const WINDOW: usize = 4096;
 
 /// The reference state machine and the checkers that follow the committed log.
-pub(crate) struct Judge {
+pub(crate) struct Reference {
     service: Service,
     sessions: bool,
     witness: Witness,
@@ -46,18 +46,18 @@ pub(crate) struct Answered {
     pub(crate) reply: Bytes,
 }
 
-impl std::fmt::Debug for Judge {
+impl std::fmt::Debug for Reference {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Judge").field("service", &self.service.name).finish_non_exhaustive()
+        f.debug_struct("Reference").field("service", &self.service.name).finish_non_exhaustive()
     }
 }
 
-impl Judge {
+impl Reference {
     pub(super) fn new(service: Service, sessions: bool, drift: u64) -> Self {
         let machines = if sessions { &service.with_sessions } else { &service.plain };
         let witness = Witness::new(machines, WINDOW);
         let oracle = sessions.then(|| SessionOracle::new((service.plain)(), Service::SESSIONS));
-        let auditor = service.company.as_ref().map(|company| (company.auditor)(drift));
+        let auditor = service.extensions.as_ref().map(|extensions| (extensions.auditor)(drift));
         let digests = vec![witness.digest()];
         Self { service, sessions, witness, oracle, auditor, digests }
     }
@@ -92,7 +92,7 @@ impl Judge {
             {
                 let expected = Bytes::from(oracle.expect(&entry));
                 let right = self.witness.check_reply(index, &expected);
-                hold!(
+                ensure!(
                     right.is_ok(),
                     "X1",
                     "the reference state machine violates session semantics at entry {index}: {right:?}"
@@ -103,7 +103,7 @@ impl Judge {
     }
 }
 
-impl Lab {
+impl Cluster {
     /// Applies entries to a node's state machine, and replies to the proposals made on that node.
     pub(super) fn apply_runs(
         &mut self,
@@ -112,7 +112,7 @@ impl Lab {
         token_of: impl Fn(u64) -> Option<u64>,
     ) -> Verdict {
         let node = &mut self.nodes[slot];
-        let machine = node.machine.get_or_insert_with(|| self.judge.machine());
+        let machine = node.machine.get_or_insert_with(|| self.reference.machine());
         let mut last = 0;
         for entry in runs.iter().flat_map(Run::entries) {
             last = entry.id.index.0;
@@ -125,7 +125,7 @@ impl Lab {
                 continue;
             }
             let reply = machine.apply(&stripped(entry));
-            self.judge.witness.check_reply(last, &reply).map_err(broken)?;
+            self.reference.witness.check_reply(last, &reply).map_err(broken)?;
             if let Some(token) = token_of(last) {
                 self.outcome.answered.push(Answered { token, index: last, reply });
             }
@@ -137,11 +137,11 @@ impl Lab {
     /// Restores a node's state machine from a snapshot.
     pub(super) fn restore_machine(&mut self, slot: usize, index: u64, body: Option<State>) -> Verdict {
         let node = &mut self.nodes[slot];
-        let machine = node.machine.insert(self.judge.machine());
+        let machine = node.machine.insert(self.reference.machine());
         if index > 0 {
             let restored =
                 body.map_or_else(|| Err("the snapshot is missing".to_owned()), |body| machine.restore(&body));
-            hold!(
+            ensure!(
                 restored.is_ok(),
                 "P1",
                 "node {} can't restore the snapshot at {index}: {restored:?}",
@@ -154,7 +154,7 @@ impl Lab {
 
     /// Lets the auditor inspect a node's state machine at `index`.
     fn visit(&mut self, slot: usize, index: u64) -> Verdict {
-        let (Some(auditor), Some(machine)) = (&mut self.judge.auditor, &self.nodes[slot].machine) else {
+        let (Some(auditor), Some(machine)) = (&mut self.reference.auditor, &self.nodes[slot].machine) else {
             return Ok(());
         };
         auditor.visited(&**machine, mix(index ^ (slot as u64) << 56), &mut self.counts)
@@ -162,11 +162,11 @@ impl Lab {
 
     /// Calls [`Auditor::goes_on`]. Returns `false` if there is no auditor.
     pub(crate) fn goes_on(&self, since: u64) -> Result<bool, Broken> {
-        self.judge.auditor.as_ref().map_or(Ok(false), |auditor| auditor.goes_on(since, self.now))
+        self.reference.auditor.as_ref().map_or(Ok(false), |auditor| auditor.goes_on(since, self.now))
     }
 
     fn check_digest(&self, slot: usize, index: u64, invariant: &'static str) -> Verdict {
-        let expected = self.judge.digests.get(index as usize).copied();
+        let expected = self.reference.digests.get(index as usize).copied();
         let found = self.nodes[slot].machine.as_ref().map(|machine| machine.digest());
         if expected != found {
             let what =
@@ -191,7 +191,7 @@ impl Lab {
         });
         for (token, query) in ready {
             let reply = machine.read(&query);
-            self.judge.witness.check_read(*applied, &query, &reply).map_err(broken)?;
+            self.reference.witness.check_read(*applied, &query, &reply).map_err(broken)?;
             self.outcome.answered.push(Answered { token, index: *applied, reply });
         }
         Ok(())
@@ -199,7 +199,7 @@ impl Lab {
 
     /// Checks the queries whose verification was deferred.
     pub(crate) fn finish(&mut self) -> Verdict {
-        self.judge.witness.finish().map_err(broken)
+        self.reference.witness.finish().map_err(broken)
     }
 }
 

@@ -24,9 +24,9 @@ use serde::{Deserialize, Serialize};
 use crate::{
     check::{
         ghost::{Floor, Ghost, Kind as Request},
-        quiescence::Vigil,
-        shadow::Told,
-        violation::{Broken, Verdict, hold},
+        quiescence::SleepState,
+        shadow::Shadow,
+        violation::{Broken, Verdict, ensure},
     },
     cluster::{
         disk::{Damaged, Disk},
@@ -35,16 +35,16 @@ use crate::{
     },
     report::{
         digest::Digest,
-        observer::{Seen, Watch},
+        observer::{Observation, Observer},
         stats::{Count, Counts},
         trace::Trace,
     },
     workload::Service,
 };
 use clocks::Clocks;
-use machines::Judge;
+use machines::Reference;
 pub(crate) use machines::{Answered, Query};
-pub(crate) use snapshots::Shipment;
+pub(crate) use snapshots::SnapshotTransfer;
 
 /// The cluster's initial configuration: everything needed to replay a list of operations.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -88,7 +88,7 @@ impl Setup {
 
 /// A message in flight, with its addresses and identifiers.
 #[derive(Clone, Debug)]
-pub(crate) struct Parcel {
+pub(crate) struct Envelope {
     /// Identifies the message to observers. Duplicates share it.
     pub(crate) id: u64,
     pub(crate) from: usize,
@@ -102,14 +102,14 @@ pub(crate) struct Parcel {
 /// The effects of one operation, for the caller to schedule.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
-    pub(crate) sends: Vec<Parcel>,
+    pub(crate) sends: Vec<Envelope>,
     /// A write was issued.
     pub(crate) wrote: bool,
     /// The state machine received work.
     pub(crate) work: bool,
     pub(crate) loads: Vec<LoadId>,
     /// Snapshot transfers to start, as receiver and sequence number.
-    pub(crate) ships: Vec<(usize, u32)>,
+    pub(crate) transfers: Vec<(usize, u32)>,
     /// Why the core rejected the input.
     pub(crate) refused: Option<Rejected>,
     /// The index of a snapshot that has just become the newest durable one.
@@ -123,13 +123,14 @@ pub(crate) struct Outcome {
 
 impl Outcome {
     fn clear(&mut self) {
-        let Self { sends, wrote, work, loads, ships, refused, snapshot, asked, answered, resolved } = self;
+        let Self { sends, wrote, work, loads, transfers, refused, snapshot, asked, answered, resolved } =
+            self;
         sends.clear();
         loads.clear();
         answered.clear();
         resolved.clear();
         *asked = None;
-        ships.clear();
+        transfers.clear();
         (*wrote, *work) = (false, false);
         (*refused, *snapshot) = (None, None);
     }
@@ -137,7 +138,7 @@ impl Outcome {
 
 /// The simulated cluster and its checkers.
 #[derive(Debug)]
-pub(crate) struct Lab {
+pub(crate) struct Cluster {
     pub(crate) setup: Setup,
     /// µs of true time.
     pub(crate) now: u64,
@@ -147,23 +148,28 @@ pub(crate) struct Lab {
     pub(crate) counts: Counts,
     pub(crate) trace: Trace,
     pub(crate) digest: Digest,
-    pub(crate) watchers: Vec<Box<dyn Watch>>,
+    pub(crate) observers: Vec<Box<dyn Observer>>,
     pub(crate) outcome: Outcome,
     /// Messages sent so far.
     numbers: u64,
     /// The number of messages sent, by link and kind.
     sent: Vec<u32>,
     /// Every message sent, kept during replay so that operations can refer to it.
-    mail: Option<BTreeMap<(usize, usize, Kind, u32), Parcel>>,
+    messages: Option<BTreeMap<(usize, usize, Kind, u32), Envelope>>,
     /// The operations performed, if a schedule is being recorded.
-    pub(crate) tape: Option<Vec<Timed>>,
-    ships: BTreeMap<(usize, usize, u32), Shipment>,
-    judge: Judge,
+    pub(crate) recorded: Option<Vec<Timed>>,
+    transfers: BTreeMap<(usize, usize, u32), SnapshotTransfer>,
+    reference: Reference,
     clocks: Clocks,
 }
 
-impl Lab {
-    pub(crate) fn new(setup: Setup, service: Service, trace: Trace, watchers: Vec<Box<dyn Watch>>) -> Self {
+impl Cluster {
+    pub(crate) fn new(
+        setup: Setup,
+        service: Service,
+        trace: Trace,
+        observers: Vec<Box<dyn Observer>>,
+    ) -> Self {
         let slots = setup.slots;
         Self {
             now: 0,
@@ -172,14 +178,14 @@ impl Lab {
             counts: Counts::default(),
             trace,
             digest: Digest::default(),
-            watchers,
+            observers,
             outcome: Outcome::default(),
             numbers: 0,
             sent: vec![0; slots * slots * Kind::COUNT],
-            mail: None,
-            tape: None,
-            ships: BTreeMap::new(),
-            judge: Judge::new(service, setup.sessions, setup.drift),
+            messages: None,
+            recorded: None,
+            transfers: BTreeMap::new(),
+            reference: Reference::new(service, setup.sessions, setup.drift),
             clocks: Clocks::new(setup.drift),
             setup,
         }
@@ -187,12 +193,12 @@ impl Lab {
 
     /// Starts recording operations.
     pub(crate) fn record(&mut self) {
-        self.tape = Some(Vec::new());
+        self.recorded = Some(Vec::new());
     }
 
     /// Starts keeping sent messages, so that operations can refer to them.
-    pub(crate) fn keep_mail(&mut self) {
-        self.mail = Some(BTreeMap::new());
+    pub(crate) fn keep_messages(&mut self) {
+        self.messages = Some(BTreeMap::new());
     }
 
     /// Performs an operation at true time `at`. Does nothing if its node, message or write does not exist.
@@ -204,11 +210,11 @@ impl Lab {
     }
 
     /// Like `perform`, with the message that the operation refers to supplied by the caller.
-    pub(crate) fn perform_with(&mut self, at: u64, op: Op, parcel: Option<Parcel>) -> Verdict {
+    pub(crate) fn perform_with(&mut self, at: u64, op: Op, envelope: Option<Envelope>) -> Verdict {
         self.now = at;
         self.outcome.clear();
-        if let Some(tape) = &mut self.tape {
-            tape.push(Timed(at, op.clone()));
+        if let Some(recorded) = &mut self.recorded {
+            recorded.push(Timed(at, op.clone()));
         }
         if op.slot().is_some_and(|slot| slot >= self.nodes.len()) {
             return Ok(());
@@ -222,7 +228,7 @@ impl Lab {
             Op::Start { slot, now } => self.start(slot, Instant(now)),
             Op::Crash { slot, kept } => self.crash(slot, kept),
             Op::Reopen { slot, kept, now } => self.reopen(slot, kept, Instant(now)),
-            Op::Input { slot, now, what } => self.input(slot, Instant(now), what, parcel),
+            Op::Input { slot, now, what } => self.input(slot, Instant(now), what, envelope),
             Op::TakeSnapshot { slot } => self.take_snapshot(slot),
             Op::SnapshotDurable { slot } => self.snapshot_durable(slot),
             Op::Forget { slot, writes } => self.forget(slot, writes),
@@ -274,7 +280,7 @@ impl Lab {
             stale: Vec::new(),
         });
         self.ghost.provision(slot, membership.clone());
-        self.see(&Seen::Provisioned { slot, membership })
+        self.observe(&Observation::Provisioned { slot, membership })
     }
 
     fn start(&mut self, slot: usize, now: Instant) -> Verdict {
@@ -288,7 +294,8 @@ impl Lab {
             Ok(recovered) => recovered,
             Err(Damaged) => {
                 self.counts.bump(Count::Damaged);
-                return self.tell(&[slot], || format!("n{} does not start: its disk is corrupt", slot + 1));
+                return self
+                    .report_fault(&[slot], || format!("n{} does not start: its disk is corrupt", slot + 1));
             }
         };
         let newest = node.disk.newest();
@@ -302,8 +309,8 @@ impl Lab {
         };
         self.ghost.on_start(slot, &raft)?;
         self.ghost.on_durable_snapshot(slot, newest)?;
-        for watcher in &mut self.watchers {
-            watcher.see(self.now, &Seen::Started { slot, raft: &raft })?;
+        for observer in &mut self.observers {
+            observer.observe(self.now, &Observation::Started { slot, raft: &raft })?;
         }
         let machine = (applied, self.ghost.state_at(applied).unwrap_or_default());
         self.nodes[slot].process = Some(Process::new(raft, machine, now));
@@ -332,9 +339,9 @@ impl Lab {
         for write in &writes {
             self.make_durable(slot, write)?;
         }
-        self.see(&Seen::Crashed { slot, kept, lost: lost.len() })?;
+        self.observe(&Observation::Crashed { slot, kept, lost: lost.len() })?;
         writes.extend(lost);
-        self.question(slot, life, raft, writes)
+        self.inject_invalid_inputs(slot, life, raft, writes)
     }
 
     /// Restarts the group within its process, with writes, loads and snapshots still in flight. The store
@@ -343,20 +350,20 @@ impl Lab {
         let Some(process) = self.nodes[slot].process.take() else { return Ok(()) };
         self.nodes[slot].life += 1;
         self.counts.bump(Count::Reopened);
-        self.tell(&[slot], || format!("n{} restarts within its process", slot + 1))?;
+        self.report_fault(&[slot], || format!("n{} restarts within its process", slot + 1))?;
         let mut writes: Vec<Write> = process.writes.into();
         let late = writes.split_off(kept.min(writes.len()));
         for write in &writes {
             self.make_durable(slot, write)?;
         }
-        self.see(&Seen::Crashed { slot, kept: writes.len(), lost: late.len() })?;
+        self.observe(&Observation::Crashed { slot, kept: writes.len(), lost: late.len() })?;
         self.start(slot, now)?;
         if self.nodes[slot].process.is_none() {
             return Ok(());
         }
         for write in writes.into_iter().chain(late) {
             let stale = self.nodes[slot].disk.is_stale(&write);
-            hold!(stale, "D3", "node {}'s store accepts a write from an earlier incarnation", slot + 1);
+            ensure!(stale, "D3", "node {}'s store accepts a write from an earlier incarnation", slot + 1);
             self.nodes[slot].stale.push(write.into_receipt());
         }
         let many = self.nodes[slot].stale.len().saturating_sub(MOST_STALE);
@@ -373,7 +380,12 @@ impl Lab {
         let refused = self.outcome.refused.as_ref();
         // A node whose store has failed rejects every input as `Stopped`.
         let right = refused.is_some_and(|refused| right(refused) || matches!(refused, Rejected::Stopped));
-        hold!(right, "contract", "node {} accepts {what} from an earlier incarnation: {refused:?}", slot + 1);
+        ensure!(
+            right,
+            "contract",
+            "node {} accepts {what} from an earlier incarnation: {refused:?}",
+            slot + 1
+        );
         Ok(())
     }
 
@@ -381,14 +393,14 @@ impl Lab {
     fn forget(&mut self, slot: usize, writes: usize) -> Verdict {
         if self.nodes[slot].process.is_none() && self.nodes[slot].disk.forget(writes) {
             self.counts.bump(Count::Forgotten);
-            return self.tell(&[slot], || format!("the disk of n{} loses {writes} writes", slot + 1));
+            return self.report_fault(&[slot], || format!("the disk of n{} loses {writes} writes", slot + 1));
         }
         Ok(())
     }
 
     // ---- inputs ----
 
-    fn input(&mut self, slot: usize, now: Instant, what: What, parcel: Option<Parcel>) -> Verdict {
+    fn input(&mut self, slot: usize, now: Instant, what: What, envelope: Option<Envelope>) -> Verdict {
         if self.nodes[slot].process.is_none() {
             return Ok(());
         }
@@ -400,19 +412,19 @@ impl Lab {
                 Input::Tick
             }
             What::Deliver { from, kind, ago, vague } => {
-                let Some(parcel) = parcel.or_else(|| self.fetch(from, slot, kind, ago, vague)) else {
+                let Some(envelope) = envelope.or_else(|| self.fetch(from, slot, kind, ago, vague)) else {
                     return Ok(());
                 };
                 let from = NodeId(from as u64 + 1);
-                return self.step(slot, now, parcel.id, Input::Receive { from, message: parcel.message });
+                return self.step(slot, now, envelope.id, Input::Receive { from, message: envelope.message });
             }
             What::Ship { from, ago } => {
                 let nth = self.nth(from, slot, Kind::InstallSnapshot, ago);
-                return self.ship(slot, now, from, nth);
+                return self.receive_snapshot(slot, now, from, nth);
             }
             What::Shipped { to, ago, arrived } => {
                 let nth = self.nth(slot, to, Kind::InstallSnapshot, ago);
-                return self.shipped(slot, now, to, nth, arrived);
+                return self.finish_transfer(slot, now, to, nth, arrived);
             }
             What::Persist { count } => return self.persist(slot, now, count),
             What::DiskFails { count } => return self.disk_fails(slot, now, count),
@@ -481,13 +493,13 @@ impl Lab {
         Ok(())
     }
 
-    fn fetch(&self, from: usize, to: usize, kind: Kind, ago: u32, vague: bool) -> Option<Parcel> {
+    fn fetch(&self, from: usize, to: usize, kind: Kind, ago: u32, vague: bool) -> Option<Envelope> {
         let nth = self.nth(from, to, kind, ago);
-        let mut parcel = self.mail.as_ref()?.get(&(from, to, kind, nth))?.clone();
+        let mut envelope = self.messages.as_ref()?.get(&(from, to, kind, nth))?.clone();
         if vague {
-            parcel.make_vague();
+            envelope.make_vague();
         }
-        Some(parcel)
+        Some(envelope)
     }
 
     /// Allocates a message id for observers.
@@ -522,17 +534,17 @@ impl Lab {
     // ---- observers ----
 
     /// Notifies the observers.
-    pub(crate) fn see(&mut self, seen: &Seen<'_>) -> Verdict {
-        self.watchers.iter_mut().try_for_each(|watcher| watcher.see(self.now, seen))
+    pub(crate) fn observe(&mut self, seen: &Observation<'_>) -> Verdict {
+        self.observers.iter_mut().try_for_each(|observer| observer.observe(self.now, seen))
     }
 
     /// Reports the start or end of a fault to the trace and the observers.
-    pub(crate) fn tell(&mut self, slots: &[usize], what: impl Fn() -> String) -> Verdict {
+    pub(crate) fn report_fault(&mut self, slots: &[usize], what: impl Fn() -> String) -> Verdict {
         self.trace.line(self.now, &what);
-        if self.watchers.is_empty() {
+        if self.observers.is_empty() {
             return Ok(());
         }
-        self.see(&Seen::Fault { slots, what: &what() })
+        self.observe(&Observation::Fault { slots, what: &what() })
     }
 }
 
@@ -552,7 +564,7 @@ const MOST_STALE: usize = 64;
 /// Length of a command's prefix: its token and the length of the padding.
 const TAG: usize = 12;
 
-impl Parcel {
+impl Envelope {
     /// Replaces a conflict hint with an earlier, still valid one. The leader then backs up further than
     /// needed, and sends appends that end before the logs diverge.
     pub(crate) fn make_vague(&mut self) {

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use quorate_core::{Apply, Instant, Load, Raft, Receipt, Snapshot, Write};
 
 use crate::{
-    check::{quiescence::Vigil, shadow::Told},
+    check::{quiescence::SleepState, shadow::Shadow},
     cluster::{
         Query,
-        disk::{Disk, Picture},
+        disk::{Disk, StoredSnapshot},
     },
     workload::{Replica, State},
 };
@@ -40,7 +40,7 @@ impl Node {
 pub(crate) enum Work {
     Apply(Apply),
     /// A snapshot to restore, with its contents as of when the restore was requested.
-    Restore(Box<Snapshot>, Option<Picture>),
+    Restore(Box<Snapshot>, Option<StoredSnapshot>),
 }
 
 /// A running process.
@@ -55,27 +55,27 @@ pub(crate) struct Process {
     /// The applied index and the log hash at that index.
     pub(crate) machine: (u64, u64),
     /// The snapshot being written.
-    pub(crate) picture: Option<(u64, u64, State)>,
+    pub(crate) pending_snapshot: Option<(u64, u64, State)>,
     /// Queries whose reads the core has not yet confirmed. Confirmed ones wait in `queries`.
     pub(crate) reads: Vec<(u64, Bytes)>,
     pub(crate) queries: Vec<Query>,
     /// The core's state, reconstructed from its events.
-    pub(crate) told: Told,
+    pub(crate) shadow: Shadow,
     /// Quiescence state, reconstructed from the core's inputs and actions.
-    pub(crate) vigil: Vigil,
+    pub(crate) sleep_state: SleepState,
 }
 
 impl Process {
     pub(crate) fn new(raft: Raft, machine: (u64, u64), now: Instant) -> Self {
         Self {
-            told: Told::new(&raft),
-            vigil: Vigil::new(now),
+            shadow: Shadow::new(&raft),
+            sleep_state: SleepState::new(now),
             raft,
             writes: VecDeque::new(),
             work: VecDeque::new(),
             loads: Vec::new(),
             machine,
-            picture: None,
+            pending_snapshot: None,
             reads: Vec::new(),
             queries: Vec::new(),
         }

@@ -5,17 +5,17 @@ use quorate_core::{
     Tokens, Write,
 };
 
-use super::{Lab, Parcel, Query};
+use super::{Cluster, Envelope, Query};
 use crate::{
     check::{
         ghost::{Cause, Wanted},
-        quiescence::Word,
+        quiescence::SleepInput,
         shadow::{bytes_of, check_reason},
-        violation::{Verdict, hold},
+        violation::{Verdict, ensure},
     },
     cluster::{node::Work, op::Kind},
     report::{
-        observer::{Seen, Step, Stimulus},
+        observer::{Observation, Step, Stimulus},
         stats::Count,
     },
 };
@@ -41,12 +41,12 @@ struct Asked {
     /// The term, if the input is a message from a leader.
     leads: Option<quorate_core::Term>,
     ticked: bool,
-    sleep: Word,
+    sleep: SleepInput,
     /// The input belongs to an earlier incarnation and must be rejected.
     stale: bool,
 }
 
-impl Lab {
+impl Cluster {
     /// Steps one core. `id` is the message id if the input is a message.
     pub(super) fn step(&mut self, slot: usize, now: Instant, id: u64, input: Input) -> Verdict {
         let config = self.setup.config_of(slot);
@@ -55,9 +55,9 @@ impl Lab {
         let back = now < node.seen;
         node.seen = now.max(node.seen);
         let Some(process) = &mut node.process else { return Ok(()) };
-        process.told.regressions += u64::from(back);
+        process.shadow.regressions += u64::from(back);
         self.counts.bump(Count::Steps);
-        hold!(
+        ensure!(
             self.counts[Count::Steps] <= MOST_STEPS,
             "liveness",
             "message storm: the run has not ended after {MOST_STEPS} steps"
@@ -68,15 +68,15 @@ impl Lab {
         let asked = asked(&input, raft.membership(), node.disk.incarnation());
         let bytes = bytes_of(&input);
         let base = asked.compacts.map_or(0, |_| raft.status().base.index.0);
-        let stimulus = (!self.watchers.is_empty()).then(|| Stimulus::of(&input, id));
+        let stimulus = (!self.observers.is_empty()).then(|| Stimulus::of(&input, id));
         let result = raft.step(now, input);
         let actions: Vec<Action> = raft.drain().collect();
         self.outcome.refused = result.err();
         // Notify observers first, so that a diagram includes the step that causes a violation.
         if let Some(stimulus) = &stimulus {
             let step = Step { slot, now, stimulus, result, actions: &actions, raft };
-            let seen = Seen::Stepped(step);
-            self.watchers.iter_mut().try_for_each(|watcher| watcher.see(self.now, &seen))?;
+            let seen = Observation::Stepped(step);
+            self.observers.iter_mut().try_for_each(|observer| observer.observe(self.now, &seen))?;
         }
         if let Err(rejected) = result {
             self.trace.line(self.now, || format!("n{} rejects: {rejected}", slot + 1));
@@ -86,10 +86,11 @@ impl Lab {
         } else if let Some((snapshot, keep)) = asked.compacts {
             let (wanted, base) = (base.max(snapshot.saturating_sub(keep)), raft.status().base.index.0);
             let n = slot + 1;
-            hold!(
+            ensure!(
                 base == wanted,
                 "contract",
-                "node {n} has a snapshot at {snapshot} and must keep {keep} entries, but its log starts after {base}, not {wanted}"
+                "node {n} has a snapshot at {snapshot} and must keep {keep} entries, but its log starts \
+                 after {base}, not {wanted}"
             );
         }
         for action in &actions {
@@ -117,21 +118,21 @@ impl Lab {
         let ticked = asked.ticked && result.is_ok();
         self.ghost.check_heard(slot, raft, &self.setup.config, node.seen, asked.from_peer, ticked)?;
         let from = asked.from_peer.filter(|_| result.is_ok() && asked.leads == Some(raft.term()));
-        process.told.check(raft, &config, &actions, node.seen, from)?;
+        process.shadow.check(raft, &config, &actions, node.seen, from)?;
         if result.is_ok() {
-            process.vigil.check(raft, &config, asked.sleep, &actions, node.seen, &mut self.counts)?;
+            process.sleep_state.check(raft, &config, asked.sleep, &actions, node.seen, &mut self.counts)?;
         }
         if let Some(from) = asked.from_peer
             && result.is_ok()
             && raft.role() == RoleKind::Leader
             && asked.answers == Some(raft.term())
         {
-            process.told.answered(from, node.seen);
+            process.shadow.answered(from, node.seen);
         }
         if asked.chooses
             && let Some(Action::Event(Event::Transfer { to: Some(to) })) = actions.first()
         {
-            process.told.check_choice(raft, &config, *to, node.seen)?;
+            process.shadow.check_choice(raft, &config, *to, node.seen)?;
         }
         for action in &actions {
             self.ghost.on_action(slot, life, raft, action, &mut self.counts)?;
@@ -154,7 +155,7 @@ impl Lab {
         self.check_size(slot, &action)?;
         let node = &mut self.nodes[slot];
         let (asks, life) = (question_of(&action), node.disk.incarnation());
-        hold!(
+        ensure!(
             asks.is_none_or(|id| id.incarnation.0 == life),
             "contract",
             "node {} uses request id {asks:?} in incarnation {life}, so it could accept a stale reply",
@@ -164,16 +165,16 @@ impl Lab {
         match action {
             Action::Send { to, message } => {
                 let (to, kind) = (to.0 as usize - 1, Kind::of(&message.body));
-                hold!(to < self.setup.slots && to != slot, "M5", "node {} sends to {to}", slot + 1);
+                ensure!(to < self.setup.slots && to != slot, "M5", "node {} sends to {to}", slot + 1);
                 let (id, nth) = (self.number(), self.count_sent(slot, to, kind));
-                if !self.watchers.is_empty() {
-                    self.see(&Seen::Sent { id, from: slot, to, message: &message })?;
+                if !self.observers.is_empty() {
+                    self.observe(&Observation::Sent { id, from: slot, to, message: &message })?;
                 }
-                let parcel = Parcel { id, from: slot, to, nth, vague: false, message };
-                if let Some(mail) = &mut self.mail {
-                    mail.insert((slot, to, kind, nth), parcel.clone());
+                let envelope = Envelope { id, from: slot, to, nth, vague: false, message };
+                if let Some(messages) = &mut self.messages {
+                    messages.insert((slot, to, kind, nth), envelope.clone());
                 }
-                self.outcome.sends.push(parcel);
+                self.outcome.sends.push(envelope);
             }
             Action::Write(write) => {
                 process.writes.push_back(write);
@@ -181,13 +182,13 @@ impl Lab {
             }
             Action::Apply(apply) => {
                 let (now, jumped) = (self.now, self.clocks.jumped());
-                self.judge.follow_all(apply.entries.as_slice(), now, jumped, &mut self.counts)?;
+                self.reference.follow_all(apply.entries.as_slice(), now, jumped, &mut self.counts)?;
                 process.work.push_back(Work::Apply(apply));
                 self.outcome.work = true;
             }
             Action::Restore(snapshot) => {
-                let picture = node.disk.picture(snapshot.last).cloned();
-                process.work.push_back(Work::Restore(snapshot, picture));
+                let stored = node.disk.snapshot_at(snapshot.last).cloned();
+                process.work.push_back(Work::Restore(snapshot, stored));
                 self.outcome.work = true;
             }
             Action::Load(load) => {
@@ -279,7 +280,7 @@ fn asked(input: &Input, membership: &Membership, incarnation: u64) -> Asked {
             _ => None,
         },
         ticked: matches!(input, Input::Tick),
-        sleep: Word::of(input),
+        sleep: SleepInput::of(input),
         stale,
     }
 }
@@ -288,14 +289,18 @@ fn check_refusal(slot: usize, rejected: &Rejected, asked: &Asked, actions: &[Act
     let n = slot + 1;
     let wrongly =
         matches!(rejected, Rejected::BadLoad | Rejected::StaleReceipt | Rejected::BadApplied { .. });
-    hold!(!wrongly || asked.stale, "contract", "node {n} rejects a valid input from its driver: {rejected}");
+    ensure!(
+        !wrongly || asked.stale,
+        "contract",
+        "node {n} rejects a valid input from its driver: {rejected}"
+    );
     let impossible = matches!(rejected, Rejected::Malformed(_) | Rejected::Unexpected { .. });
-    hold!(
+    ensure!(
         !(asked.from_peer.is_some() && impossible),
         "refused",
         "node {n} rejects a message from a correct node: {rejected}"
     );
-    hold!(actions.is_empty(), "contract", "node {n} rejects an input ({rejected}) but emits {actions:?}");
+    ensure!(actions.is_empty(), "contract", "node {n} rejects an input ({rejected}) but emits {actions:?}");
     Ok(())
 }
 

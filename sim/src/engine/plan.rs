@@ -10,7 +10,7 @@ use crate::{
     actors::faults::{Faults, Planned},
     cluster::Setup,
     rng::{Purpose, Rng},
-    workload::{Service, custom::Cast},
+    workload::{Service, custom::Custom},
 };
 
 /// A fault profile: the kinds of faults that a seed may enable.
@@ -264,7 +264,7 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    pub(crate) fn draw(options: &Options, cast: &Cast) -> (Self, Service) {
+    pub(crate) fn draw(options: &Options, custom: &Custom) -> (Self, Service) {
         let rng = &mut Rng::new(options.seed, Purpose::Plan);
         let nodes = options.nodes.unwrap_or_else(|| rng.pick(&[3, 3, 3, 5, 5, 5, 4, 1, 7, 2]));
         let profile = options.profile;
@@ -387,12 +387,12 @@ impl Plan {
         // The user's service takes precedence over a named workload, and that over the random one.
         let rng = &mut Rng::new(options.seed, Purpose::Service);
         let drawn = rng.pick(&["register", "counter", "append-list"]);
-        let own = cast.service.as_ref().map(|own| own.name);
+        let own = custom.service.as_ref().map(|own| own.name);
         let name = own.or(options.workload.as_deref()).unwrap_or(drawn);
-        let service = cast.service(name).or_else(|| Service::named(drawn)).unwrap_or_default();
+        let service = custom.service(name).or_else(|| Service::named(drawn)).unwrap_or_default();
         plan.setup.service = service.name.to_owned();
-        plan.setup.sessions = cast.sessions.unwrap_or(rng.chance(0.75)) && service.company.is_none();
-        plan.setup.drift = if service.company.is_some() { plan.drift } else { 0 };
+        plan.setup.sessions = custom.sessions.unwrap_or(rng.chance(0.75)) && service.extensions.is_none();
+        plan.setup.drift = if service.extensions.is_some() { plan.drift } else { 0 };
         (plan, service)
     }
 

@@ -9,7 +9,7 @@ use std::{
     thread,
 };
 
-use crate::{Counts, Options, Report, Violation, run_with, workload::custom::Cast};
+use crate::{Counts, Options, Report, Violation, run_with, workload::custom::Custom};
 
 /// The combined result of many runs.
 #[derive(Clone, Debug, Default)]
@@ -37,13 +37,13 @@ pub fn run_seeds(
     go_on: impl Fn() -> bool + Sync,
     progress: impl Fn(&Result<Report, Violation>) + Sync,
 ) -> Summary {
-    run_seeds_with(seeds, template, &Cast::default(), jobs, go_on, progress)
+    run_seeds_with(seeds, template, &Custom::default(), jobs, go_on, progress)
 }
 
 pub(crate) fn run_seeds_with(
     seeds: Range<u64>,
     template: &Options,
-    cast: &Cast,
+    custom: &Custom,
     jobs: usize,
     go_on: impl Fn() -> bool + Sync,
     progress: impl Fn(&Result<Report, Violation>) + Sync,
@@ -57,7 +57,7 @@ pub(crate) fn run_seeds_with(
             if !seeds.contains(&seed) {
                 return;
             }
-            let result = run_with(&Options { seed, ..template.clone() }, cast);
+            let result = run_with(&Options { seed, ..template.clone() }, custom);
             progress(&result);
             stop.fetch_or(result.is_err(), Ordering::Relaxed);
             if let Ok(mut results) = results.lock() {

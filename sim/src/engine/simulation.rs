@@ -8,8 +8,8 @@ use crate::{
     Faults, Options, Planned, Profile, Replayed, Schedule, Strike, Summary, Trace, Violation, Without,
     engine::runner::run_seeds_with,
     report::picture::{MOST_EVENTS, run_pictured_with},
-    run_watched,
-    workload::{Checker, Machines, Replicated, Service, Sessions, Workload, custom::Cast, machines},
+    run_observed,
+    workload::{Checker, Machines, Replicated, Service, Sessions, Workload, custom::Custom, machines},
 };
 
 /// Simulates clusters that run your state machine and your workload under faults.
@@ -74,7 +74,7 @@ impl Simulation {
             jobs: std::thread::available_parallelism().map_or(1, usize::from),
             machines: None,
             workload: None,
-            cast: Cast::default(),
+            custom: Custom::default(),
         }
     }
 }
@@ -89,7 +89,7 @@ pub struct Builder {
     /// State machine factories without and with sessions.
     machines: Option<(Machines, Machines)>,
     workload: Option<Arc<dyn Workload>>,
-    cast: Cast,
+    custom: Custom,
 }
 
 impl fmt::Debug for Builder {
@@ -117,14 +117,14 @@ impl Builder {
 
     /// Sets a checker for client replies. `new` is called once per run and may return a closure.
     pub fn checker<C: Checker + 'static>(mut self, new: impl Fn() -> C + Send + Sync + 'static) -> Self {
-        self.cast.checker = Some(Arc::new(move || Box::new(new())));
+        self.custom.checker = Some(Arc::new(move || Box::new(new())));
         self
     }
 
     /// Enables or disables client sessions (dissertation 6.3). With sessions, clients retry unanswered
     /// commands, and each command is applied once. Drawn from the seed by default.
     pub fn sessions(mut self, sessions: bool) -> Self {
-        self.cast.sessions = Some(sessions);
+        self.custom.sessions = Some(sessions);
         self
     }
 
@@ -188,13 +188,13 @@ impl Builder {
     /// # Errors
     /// Returns the violation with everything needed to reproduce it.
     pub fn run(self) -> Result<Summary, Box<Failure>> {
-        let (options, cast) = (self.options.clone(), self.cast());
-        let summary = run_seeds_with(self.seeds.clone(), &options, &cast, self.jobs, || true, |_| {});
+        let (options, custom) = (self.options.clone(), self.custom());
+        let summary = run_seeds_with(self.seeds.clone(), &options, &custom, self.jobs, || true, |_| {});
         match summary.violation.clone() {
             None => Ok(summary),
             Some(violation) => {
                 let options = Options { seed: violation.seed, ..options };
-                Err(Box::new(Failure { violation, options, cast }))
+                Err(Box::new(Failure { violation, options, custom }))
             }
         }
     }
@@ -202,20 +202,21 @@ impl Builder {
     /// Replays a schedule with this builder's state machine.
     #[must_use]
     pub fn replay(&self, schedule: &Schedule) -> Replayed {
-        schedule.clone().with_cast(&self.cast()).replay(Trace::Off)
+        schedule.clone().with_custom(&self.custom()).replay(Trace::Off)
     }
 
-    fn cast(&self) -> Cast {
-        let mut cast = self.cast.clone();
+    fn custom(&self) -> Custom {
+        let mut custom = self.custom.clone();
         if self.machines.is_some() || self.workload.is_some() {
             let counters = Service::default();
             let (plain, with_sessions) =
                 self.machines.clone().unwrap_or((counters.plain, counters.with_sessions));
             let workload = self.workload.clone().unwrap_or(counters.workload);
-            let own = Service { name: "user", workload, plain, with_sessions, search: None, company: None };
-            cast.service = Some(own);
+            let own =
+                Service { name: "user", workload, plain, with_sessions, search: None, extensions: None };
+            custom.service = Some(own);
         }
-        cast
+        custom
     }
 }
 
@@ -223,7 +224,7 @@ impl Builder {
 pub struct Failure {
     violation: Violation,
     options: Options,
-    cast: Cast,
+    custom: Custom,
 }
 
 impl Failure {
@@ -242,7 +243,7 @@ impl Failure {
     /// Reruns the seed and returns its trace, one line per event.
     #[must_use]
     pub fn trace(&self) -> Vec<String> {
-        match run_watched(&self.options, &self.cast, Trace::Lines(Vec::new()), Vec::new()).1 {
+        match run_observed(&self.options, &self.custom, Trace::Lines(Vec::new()), Vec::new()).1 {
             Trace::Lines(lines) => lines,
             Trace::Off | Trace::Print => Vec::new(),
         }
@@ -254,13 +255,13 @@ impl Failure {
     /// not deterministic.
     #[must_use]
     pub fn schedule(&self) -> Option<Schedule> {
-        Schedule::record_with(&self.options, &self.cast)
+        Schedule::record_with(&self.options, &self.custom)
     }
 
     /// Reruns the seed and returns its space-time diagram as a self-contained HTML page.
     #[must_use]
     pub fn page(&self) -> String {
-        run_pictured_with(&self.options, &self.cast, MOST_EVENTS).1
+        run_pictured_with(&self.options, &self.custom, MOST_EVENTS).1
     }
 
     /// Writes the schedule (`seed-N.jsonl`), trace (`seed-N.trace`) and diagram (`seed-N.html`) to `folder`.

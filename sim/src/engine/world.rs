@@ -1,4 +1,4 @@
-//! The event loop of one run. `World` decides what happens when, and applies it through [`Lab::perform`].
+//! The event loop of one run. `World` decides what happens when, and applies it through [`Cluster::perform`].
 
 use std::collections::VecDeque;
 
@@ -8,31 +8,32 @@ use quorate_core::{Instant, Membership, NodeId, Raft, RoleKind};
 use crate::{
     Options, Report,
     actors::{
-        background::Attendants, clients::Clients, faults::Fault, network::Network, reachability::Touch,
+        background::BackgroundTasks, clients::Clients, faults::Fault, network::Network,
+        reachability::Reachability,
     },
     check::{
-        liveness::Rest,
+        liveness::Liveness,
         violation::{Broken, Verdict, Violation},
     },
     cluster::{
-        Lab, Parcel,
+        Cluster, Envelope,
         node::Work,
         op::{Kind, Op, What},
     },
     engine::{plan::Plan, queue::Queue},
     report::{
-        observer::{Seen, Watch},
+        observer::{Observation, Observer},
         stats::Count,
         trace::Trace,
     },
     rng::{Purpose, Rng},
-    workload::custom::Cast,
+    workload::custom::Custom,
 };
 
 /// A scheduled event. `life` identifies the process that it is meant for.
 #[derive(Debug)]
 pub(crate) enum Event {
-    Deliver(Parcel),
+    Deliver(Envelope),
     /// An input other than a client request reaches a node.
     Ask {
         slot: usize,
@@ -66,14 +67,14 @@ pub(crate) enum Event {
         life: u64,
     },
     /// A snapshot transfer completes. `tell` says whether the sender is notified.
-    Shipped {
+    SnapshotArrives {
         from: usize,
         to: usize,
         nth: u32,
         tell: bool,
     },
     /// The sender learns the result of a snapshot transfer.
-    ShipEnded {
+    TransferEnded {
         slot: usize,
         to: usize,
         nth: u32,
@@ -112,13 +113,13 @@ pub(crate) enum Event {
     /// The fault phase ends.
     Heal,
     /// The liveness check polls the cluster.
-    Rest,
+    Liveness,
     /// Transports check which peers are reachable.
-    Touch,
+    Reachability,
     /// Background tasks poll their nodes.
-    Attend,
+    PollTasks,
     /// A background task proposes a command.
-    Attended {
+    TaskProposal {
         slot: usize,
         life: u64,
         command: Bytes,
@@ -199,13 +200,13 @@ impl Clock {
 #[derive(Debug)]
 pub(crate) struct World {
     pub(crate) plan: Plan,
-    pub(crate) lab: Lab,
+    pub(crate) cluster: Cluster,
     pub(crate) now: u64,
     pub(crate) queue: Queue<Event>,
     pub(crate) hosts: Vec<Host>,
     pub(crate) network: Network,
     pub(crate) clients: Clients,
-    pub(crate) attendants: Attendants,
+    pub(crate) tasks: BackgroundTasks,
     pub(crate) disk_rng: Rng,
     pub(crate) driver_rng: Rng,
     pub(crate) fault_rng: Rng,
@@ -214,14 +215,14 @@ pub(crate) struct World {
     pub(crate) snapshot_rng: Rng,
     pub(crate) operator_rng: Rng,
     pub(crate) sleep_rng: Rng,
-    pub(crate) touch: Touch,
+    pub(crate) reachability: Reachability,
     /// The fault phase is in progress.
     pub(crate) faulty: bool,
     /// Clients only read before this time.
     pub(crate) no_writes_before: u64,
     /// Arrival time of the last message sent during the fault phase.
     pub(crate) last_straggler: u64,
-    pub(crate) rest: Rest,
+    pub(crate) liveness: Liveness,
     pub(crate) done: bool,
 }
 
@@ -229,14 +230,14 @@ impl World {
     /// Runs a seed to its end.
     pub(crate) fn run(
         options: &Options,
-        cast: &Cast,
+        custom: &Custom,
         trace: Trace,
-        watchers: Vec<Box<dyn Watch>>,
+        observers: Vec<Box<dyn Observer>>,
     ) -> (Result<Report, Violation>, Trace) {
-        let mut world = Self::new(options, cast, trace, watchers);
+        let mut world = Self::new(options, custom, trace, observers);
         let verdict = world.go();
-        let World { now, lab, .. } = world;
-        let Lab { counts, digest, trace, .. } = lab;
+        let World { now, cluster, .. } = world;
+        let Cluster { counts, digest, trace, .. } = cluster;
         let result = match verdict {
             Ok(()) => Ok(Report { seed: options.seed, simulated: now, counts, digest: digest.value() }),
             Err(Broken(invariant, what)) => Err(Violation { invariant, seed: options.seed, at: now, what }),
@@ -244,15 +245,20 @@ impl World {
         (result, trace)
     }
 
-    pub(crate) fn new(options: &Options, cast: &Cast, trace: Trace, watchers: Vec<Box<dyn Watch>>) -> Self {
-        let (plan, service) = Plan::draw(options, cast);
+    pub(crate) fn new(
+        options: &Options,
+        custom: &Custom,
+        trace: Trace,
+        observers: Vec<Box<dyn Observer>>,
+    ) -> Self {
+        let (plan, service) = Plan::draw(options, custom);
         let rng = |purpose| Rng::new(options.seed, purpose);
         let mut client_rng = rng(Purpose::Clients);
         Self {
             now: 0,
-            lab: Lab::new(plan.setup.clone(), service.clone(), trace, watchers),
-            attendants: Attendants::new(service.company.clone()),
-            clients: Clients::new(service, plan.setup.sessions, cast, &mut client_rng),
+            cluster: Cluster::new(plan.setup.clone(), service.clone(), trace, observers),
+            tasks: BackgroundTasks::new(service.extensions.clone()),
+            clients: Clients::new(service, plan.setup.sessions, custom, &mut client_rng),
             queue: Queue::new(),
             hosts: Vec::new(),
             network: Network::new(rng(Purpose::Network), plan.setup.slots),
@@ -264,11 +270,11 @@ impl World {
             snapshot_rng: rng(Purpose::Snapshots),
             operator_rng: rng(Purpose::Operator),
             sleep_rng: rng(Purpose::Sleep),
-            touch: Touch::default(),
+            reachability: Reachability::default(),
             faulty: true,
             no_writes_before: 0,
             last_straggler: 0,
-            rest: Rest::default(),
+            liveness: Liveness::default(),
             done: false,
             plan,
         }
@@ -276,7 +282,7 @@ impl World {
 
     /// Starts the cluster, processes events until the run ends, and runs the final checks.
     pub(crate) fn go(&mut self) -> Verdict {
-        self.lab.trace.line(self.now, || format!("plan: {:?}", self.plan));
+        self.cluster.trace.line(self.now, || format!("plan: {:?}", self.plan));
         for _ in 0..self.plan.setup.nodes {
             self.provision(self.plan.setup.membership.clone())?;
         }
@@ -286,7 +292,7 @@ impl World {
         self.plan_faults();
         self.plan_sleep();
         self.push(self.plan.request_every, Event::Request);
-        self.plan_attendance();
+        self.plan_tasks();
         if self.plan.operate_every > 0 {
             self.push(self.plan.operate_every, Event::Operate);
         }
@@ -299,8 +305,8 @@ impl World {
             self.now = at;
             self.happen(event)?;
         }
-        self.lab.finish()?;
-        let settled = self.leader().and_then(|slot| self.lab.nodes[slot].machine.as_deref());
+        self.cluster.finish()?;
+        let settled = self.leader().and_then(|slot| self.cluster.nodes[slot].machine.as_deref());
         self.clients.judge(settled)
     }
 
@@ -322,7 +328,7 @@ impl World {
             full_until: 0,
             stalled_until: 0,
         });
-        self.lab.perform(self.now, Op::Provision { membership })?;
+        self.cluster.perform(self.now, Op::Provision { membership })?;
         Ok(self.hosts.len() - 1)
     }
 
@@ -343,7 +349,7 @@ impl World {
             return Ok(());
         }
         match event {
-            Event::Deliver(parcel) => self.deliver(parcel),
+            Event::Deliver(envelope) => self.deliver(envelope),
             Event::Ask { slot, life, what } => {
                 if self.life(slot) == life {
                     self.act(slot, what)
@@ -356,8 +362,8 @@ impl World {
                     return Ok(());
                 }
                 let now = self.hosts[slot].clock.at(self.now).0;
-                self.lab.perform(self.now, Op::Input { slot, now, what })?;
-                let (asked, refused) = (self.lab.outcome.asked, self.lab.outcome.refused.is_some());
+                self.cluster.perform(self.now, Op::Input { slot, now, what })?;
+                let (asked, refused) = (self.cluster.outcome.asked, self.cluster.outcome.refused.is_some());
                 self.note_tokens(asked, refused, &ops);
                 self.follow_up(slot)
             }
@@ -367,7 +373,7 @@ impl World {
             Event::Synced { slot, life, number } => self.synced(slot, life, number),
             Event::Applied { slot, life } => self.applied(slot, life),
             Event::Loaded { slot, life, load } => {
-                let loads = self.lab.nodes[slot].process.as_ref().map(|process| &process.loads);
+                let loads = self.cluster.nodes[slot].process.as_ref().map(|process| &process.loads);
                 let nth = loads.and_then(|loads| loads.iter().position(|open| open.id == load));
                 match nth {
                     Some(nth) if self.life(slot) == life => self.act(slot, What::Load { nth }),
@@ -375,16 +381,16 @@ impl World {
                 }
             }
             Event::SnapshotTaken { slot, life } => self.snapshot_taken(slot, life),
-            Event::Shipped { from, to, nth, tell } => self.shipped(from, to, nth, tell),
-            Event::ShipEnded { slot, to, nth, arrived } => {
-                let ago = self.lab.ago(slot, to, Kind::InstallSnapshot, nth);
+            Event::SnapshotArrives { from, to, nth, tell } => self.finish_transfer(from, to, nth, tell),
+            Event::TransferEnded { slot, to, nth, arrived } => {
+                let ago = self.cluster.ago(slot, to, Kind::InstallSnapshot, nth);
                 self.act(slot, What::Shipped { to, ago, arrived })
             }
             Event::TakeSnapshot => self.take_snapshot(),
             Event::Operate => self.operate(),
             Event::Retire { slot } => self.retire(slot),
             Event::Restart { slot } => {
-                if self.lab.nodes[slot].process.is_none() && self.hosts[slot].exists() {
+                if self.cluster.nodes[slot].process.is_none() && self.hosts[slot].exists() {
                     self.start(slot)
                 } else {
                     Ok(())
@@ -394,29 +400,29 @@ impl World {
             Event::Fault(fault) => self.strike(fault),
             Event::Request => self.request(),
             Event::Heal => self.heal(),
-            Event::Rest => self.check_rest(),
-            Event::Touch => self.look_at_touch(),
-            Event::Attend => {
-                self.attend();
+            Event::Liveness => self.check_liveness(),
+            Event::Reachability => self.poll_reachability(),
+            Event::PollTasks => {
+                self.poll_tasks();
                 Ok(())
             }
-            Event::Attended { slot, life, command } => self.attended(slot, life, command),
+            Event::TaskProposal { slot, life, command } => self.propose_for_task(slot, life, command),
         }
     }
 
     /// Returns the slot whose process must not be paused to handle `event`.
     const fn whom(&self, event: &Event) -> Option<usize> {
         match event {
-            Event::Deliver(parcel) => Some(parcel.to),
-            Event::Shipped { to, .. } => Some(*to),
+            Event::Deliver(envelope) => Some(envelope.to),
+            Event::SnapshotArrives { to, .. } => Some(*to),
             Event::Ask { slot, .. }
             | Event::Called { slot, .. }
             | Event::Synced { slot, .. }
             | Event::Applied { slot, .. }
             | Event::Loaded { slot, .. }
             | Event::SnapshotTaken { slot, .. }
-            | Event::ShipEnded { slot, .. }
-            | Event::Attended { slot, .. } => Some(*slot),
+            | Event::TransferEnded { slot, .. }
+            | Event::TaskProposal { slot, .. } => Some(*slot),
             Event::Wake { .. }
             | Event::Restart { .. }
             | Event::Resume { .. }
@@ -428,40 +434,40 @@ impl World {
             | Event::Operate
             | Event::Retire { .. }
             | Event::Heal
-            | Event::Rest
-            | Event::Attend
-            | Event::Touch => None,
+            | Event::Liveness
+            | Event::PollTasks
+            | Event::Reachability => None,
         }
     }
 
-    fn deliver(&mut self, parcel: Parcel) -> Verdict {
-        let Parcel { id, from, to, nth, vague, .. } = parcel;
+    fn deliver(&mut self, envelope: Envelope) -> Verdict {
+        let Envelope { id, from, to, nth, vague, .. } = envelope;
         // A cut link also drops the messages in flight.
         if self.network.is_cut(from, to) {
-            self.lab.counts.bump(Count::Cut);
-            return self.lab.see(&Seen::Lost { id, why: "the link is cut" });
+            self.cluster.counts.bump(Count::Cut);
+            return self.cluster.observe(&Observation::Lost { id, why: "the link is cut" });
         }
-        if self.lab.nodes[to].process.is_none() {
-            return self.lab.see(&Seen::Lost { id, why: "the receiver is down" });
+        if self.cluster.nodes[to].process.is_none() {
+            return self.cluster.observe(&Observation::Lost { id, why: "the receiver is down" });
         }
-        self.lab.counts.bump(Count::Delivered);
-        let kind = Kind::of(&parcel.message.body);
-        let ago = self.lab.ago(from, to, kind, nth);
-        self.act_on(to, What::Deliver { from, kind, ago, vague }, Some(parcel))
+        self.cluster.counts.bump(Count::Delivered);
+        let kind = Kind::of(&envelope.message.body);
+        let ago = self.cluster.ago(from, to, kind, nth);
+        self.act_on(to, What::Deliver { from, kind, ago, vague }, Some(envelope))
     }
 
     // ---- queries ----
 
     pub(crate) fn life(&self, slot: usize) -> u64 {
-        self.lab.nodes[slot].life
+        self.cluster.nodes[slot].life
     }
 
     pub(crate) fn raft(&self, slot: usize) -> Option<&Raft> {
-        self.lab.nodes[slot].raft()
+        self.cluster.nodes[slot].raft()
     }
 
     pub(crate) fn is_running(&self, slot: usize) -> bool {
-        self.lab.nodes[slot].process.is_some()
+        self.cluster.nodes[slot].process.is_some()
     }
 
     pub(crate) fn leads(&self, slot: usize) -> bool {
@@ -490,7 +496,7 @@ impl World {
             return Ok(());
         }
         host.began();
-        self.lab.perform(self.now, Op::Start { slot, now })?;
+        self.cluster.perform(self.now, Op::Start { slot, now })?;
         if !self.is_running(slot) {
             // The disk is corrupt, so the node never returns under this id.
             self.hosts[slot].stage = Stage::Gone;
@@ -502,7 +508,7 @@ impl World {
 
     /// Crashes the process. A random prefix of its pending writes survives.
     pub(crate) fn crash(&mut self, slot: usize) -> Verdict {
-        let Some(process) = &self.lab.nodes[slot].process else { return Ok(()) };
+        let Some(process) = &self.cluster.nodes[slot].process else { return Ok(()) };
         // Any write may have reached the disk, whole or in part. Recovery stops at the first incomplete one,
         // so only the length of the complete prefix matters.
         let survives = self.disk_rng.pick(&[0.0, 0.5, 0.9, 1.0]);
@@ -511,7 +517,7 @@ impl World {
         whole.resize_with(waiting, || self.disk_rng.chance(survives));
         let kept = whole.iter().take_while(|whole| **whole).count();
         if whole[kept..].contains(&true) {
-            self.lab.counts.bump(Count::TornWrites);
+            self.cluster.counts.bump(Count::TornWrites);
         }
         self.crash_keeping(slot, kept)
     }
@@ -519,7 +525,7 @@ impl World {
     pub(crate) fn crash_keeping(&mut self, slot: usize, kept: usize) -> Verdict {
         self.hosts[slot].paused = false;
         self.hosts[slot].inbox.clear();
-        self.lab.perform(self.now, Op::Crash { slot, kept })?;
+        self.cluster.perform(self.now, Op::Crash { slot, kept })?;
         self.lose_what_was_durable(slot)
     }
 
@@ -527,7 +533,7 @@ impl World {
         if self.life(slot) != life || !self.hosts[slot].paused {
             return Ok(());
         }
-        self.lab.tell(&[slot], || format!("n{} resumes", slot + 1))?;
+        self.cluster.report_fault(&[slot], || format!("n{} resumes", slot + 1))?;
         self.hosts[slot].paused = false;
         // A new lease read may overtake the queued events.
         if self.plan.setup.config.lease_reads && self.rare_rng.chance(0.5) {
@@ -547,7 +553,7 @@ impl World {
 
     pub(crate) fn plan_wake(&mut self, slot: usize) {
         let jitter = self.driver_rng.below(self.plan.tick_jitter + 1);
-        let Some((deadline, _)) = self.lab.nodes[slot].raft().and_then(Raft::deadline) else { return };
+        let Some((deadline, _)) = self.cluster.nodes[slot].raft().and_then(Raft::deadline) else { return };
         let life = self.life(slot);
         let host = &mut self.hosts[slot];
         let due = host.clock.when(deadline).max(self.now).max(host.ticks_from) + jitter;
@@ -559,7 +565,7 @@ impl World {
 
     fn wake(&mut self, slot: usize, life: u64) -> Verdict {
         let host = &mut self.hosts[slot];
-        if self.lab.nodes[slot].life != life || host.wake_at != self.now {
+        if self.cluster.nodes[slot].life != life || host.wake_at != self.now {
             return Ok(());
         }
         host.wake_at = u64::MAX;
@@ -582,13 +588,13 @@ impl World {
 
     /// Returns the state machine's next work item.
     pub(crate) fn next_work(&self, slot: usize) -> Option<&Work> {
-        self.lab.nodes[slot].process.as_ref()?.work.front()
+        self.cluster.nodes[slot].process.as_ref()?.work.front()
     }
 
     /// Returns whether the process that started this snapshot transfer is still running.
     pub(crate) fn sends_still(&self, from: usize, to: usize, nth: u32) -> bool {
-        let ship = self.lab.shipment(from, to, nth);
-        self.is_running(from) && ship.is_some_and(|ship| ship.life == self.life(from))
+        let transfer = self.cluster.snapshot_transfer(from, to, nth);
+        self.is_running(from) && transfer.is_some_and(|transfer| transfer.life == self.life(from))
     }
 }
 

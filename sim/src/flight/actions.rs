@@ -9,14 +9,14 @@ use super::{
 };
 use crate::check::{
     bounds,
-    violation::{Verdict, hold},
+    violation::{Verdict, ensure},
 };
 
 impl View {
     /// Checks an action other than a write.
     pub(super) fn on_action(&mut self, action: &Action, raft: &Raft, known: &mut Known) -> Verdict {
         let n = self.node;
-        hold!(is_silent(action) || !self.stopped, "D4", "node {n} acts after its disk failed: {action:?}");
+        ensure!(is_silent(action) || !self.stopped, "D4", "node {n} acts after its disk failed: {action:?}");
         match action {
             Action::Send { to, message } => {
                 if let Body::Append { entries, .. } = &message.body {
@@ -43,13 +43,13 @@ impl View {
             Body::Vote { last, .. } => {
                 self.term_is_durable(message)?;
                 let vote = self.durable_votes.get(&term).copied().flatten();
-                hold!(
+                ensure!(
                     vote == Some(NodeId(n)),
                     "D1",
                     "node {n} requests votes before its own vote is durable"
                 );
                 let log = self.is_claim_durable(term, last.index.0);
-                hold!(log, "D1", "node {n} requests votes for a log up to {last} that is not durable");
+                ensure!(log, "D1", "node {n} requests votes for a log up to {last} that is not durable");
                 known.note_vote(n, term, n)
             }
             Body::VoteReply { granted, .. } => {
@@ -58,13 +58,13 @@ impl View {
                     return Ok(());
                 }
                 let vote = self.durable_votes.get(&term).copied().flatten();
-                hold!(vote == Some(to), "D1", "node {n} grants node {to} a vote that is not durable");
+                ensure!(vote == Some(to), "D1", "node {n} grants node {to} a vote that is not durable");
                 known.note_vote(n, term, to.0)
             }
             Body::Appended { up_to } => {
                 self.term_is_durable(message)?;
                 let log = self.is_claim_durable(term, up_to.0);
-                hold!(log, "D2", "node {n} acknowledges {up_to}, which is not durable");
+                ensure!(log, "D2", "node {n} acknowledges {up_to}, which is not durable");
                 Ok(())
             }
             Body::Append { prev, entries, .. } => {
@@ -72,12 +72,12 @@ impl View {
                 // A leader sends only entries from its own log.
                 let last = self.live.last();
                 let end = entries.last().map_or(prev.index, quorate_core::Run::last).0;
-                hold!(
+                ensure!(
                     end <= last || term < self.durable_state.term.0,
                     "S9",
                     "node {n} sends up to {end}, but its log ends at {last}"
                 );
-                hold!(
+                ensure!(
                     self.led.contains(&term),
                     "S1",
                     "node {n} sends entries in term {term}, which it does not lead"
@@ -98,7 +98,7 @@ impl View {
     /// Checks that the message's term was durable at some point. A later term may have replaced it before the
     /// action was polled.
     fn term_is_durable(&self, message: &Message) -> Verdict {
-        hold!(
+        ensure!(
             self.durable_votes.contains_key(&message.term.0),
             "D1",
             "node {} sends a message in term {}, but its durable term is {}: {:?}",
@@ -121,9 +121,9 @@ impl View {
         let (n, before) = (self.node, self.handed);
         let first = apply.entries.first().map_or(0, |run| run.first().0);
         let last = apply.last().0;
-        hold!(first == before + 1, "S6", "node {n} applies {first} after {before}");
-        hold!(last <= raft.commit().0, "S6", "node {n} applies {last}, which is not committed");
-        hold!(self.durable_up_to(last), "D2", "node {n} applies {last}, which is not durable there");
+        ensure!(first == before + 1, "S6", "node {n} applies {first} after {before}");
+        ensure!(last <= raft.commit().0, "S6", "node {n} applies {last}, which is not committed");
+        ensure!(self.durable_up_to(last), "D2", "node {n} applies {last}, which is not durable there");
         known.check_applied(n, &self.live, apply)?;
         let handed = self.applying.iter().map(|(_, bytes)| bytes).sum();
         let bytes = bounds::check_apply(n, &self.config, apply, handed)?;
@@ -134,12 +134,12 @@ impl View {
 
     fn on_restore(&mut self, snapshot: &Snapshot) -> Verdict {
         let (n, index) = (self.node, snapshot.last.index.0);
-        hold!(
+        ensure!(
             self.durable.base() >= index && self.snapshot >= index,
             "P3",
             "node {n} restores a snapshot at {index} before it is installed and durable"
         );
-        hold!(
+        ensure!(
             index > self.handed,
             "P2",
             "node {n} restores a snapshot at {index} after it applied {}",
@@ -152,10 +152,10 @@ impl View {
     fn on_send_snapshot(&mut self, send: &SendSnapshot, known: &mut Known) -> Verdict {
         let n = self.node;
         let Body::InstallSnapshot { snapshot } = &send.message.body else {
-            hold!(false, "P1", "node {n} sends a snapshot with the message {:?}", send.message.body);
+            ensure!(false, "P1", "node {n} sends a snapshot with the message {:?}", send.message.body);
             return Ok(());
         };
-        hold!(
+        ensure!(
             snapshot.last.index.0 <= self.snapshot,
             "P3",
             "node {n} sends a snapshot at {}, but its newest is at {}",

@@ -2,8 +2,8 @@
 
 use std::{path::PathBuf, process::ExitCode};
 
-use super::{FlightError, FlightReport, FlightViolation, Totals, how, replay_watched};
-use crate::{MOST_EVENTS, Trace, Violation, report::picture::watched};
+use super::{FlightError, FlightReport, FlightViolation, Totals, how, replay_observed};
+use crate::{MOST_EVENTS, Trace, Violation, report::picture::observed};
 
 /// Replay flight recordings of real nodes and check the invariants
 #[derive(Clone, Debug, clap::Args)]
@@ -56,9 +56,9 @@ pub fn main(args: &FlightArgs) -> ExitCode {
 /// Replays the recordings, and writes a diagram if one was requested.
 fn fly(args: &FlightArgs) -> Result<FlightReport, FlightError> {
     let trace = if args.trace { Trace::Print } else { Trace::Off };
-    let Some(path) = &args.html else { return replay_watched(&args.files, trace, Vec::new()).0 };
-    let (result, page) = watched(MOST_EVENTS, "quorate: flight recording", |watcher| {
-        let (result, _) = replay_watched(&args.files, trace, vec![watcher]);
+    let Some(path) = &args.html else { return replay_observed(&args.files, trace, Vec::new()).0 };
+    let (result, page) = observed(MOST_EVENTS, "quorate: flight recording", |observer| {
+        let (result, _) = replay_observed(&args.files, trace, vec![observer]);
         let violation = match &result {
             Err(FlightError::Violated(violation)) => {
                 let FlightViolation { invariant, at, what, .. } = &**violation;
@@ -85,19 +85,24 @@ fn as_text(report: &FlightReport) -> String {
     let steps: u64 = nodes.iter().map(|node| node.steps).sum();
     let actions: u64 = nodes.iter().map(|node| node.actions).sum();
     let mut text = format!(
-        "ok: {} nodes, {steps} steps and {actions} actions reproduced over {:.3} s; committed up to {committed}, {leaders} terms with a leader, {messages} messages matched to their sender, {messages_from_elsewhere} unmatched",
+        "ok: {} nodes, {steps} steps and {actions} actions reproduced over {:.3} s; committed up to \
+         {committed}, {leaders} terms with a leader, {messages} messages matched to their sender, \
+         {messages_from_elsewhere} unmatched",
         nodes.len(),
         *duration as f64 / 1e6
     );
     for Totals { node, lives, segments, midway, gaps, steps, refused, ended, torn, .. } in nodes {
         let torn = if *torn { ", with a torn chunk" } else { "" };
         text.push_str(&format!(
-            "\n  node {node}: {lives} incarnations in {segments} segments, {steps} steps, {refused} rejected; last incarnation: {}{torn}",
+            "\n  node {node}: {lives} incarnations in {segments} segments, {steps} steps, {refused} \
+             rejected; last incarnation: {}{torn}",
             how(*ended)
         ));
         if midway + gaps > 0 {
             text.push_str(&format!(
-                "\n    {midway} incarnations start midway and {gaps} gaps occur; not checked there: the votes of that term (S1), the durability of pending writes (D1 to D3, S8) and pending requests (T1, R1)"
+                "\n    {midway} incarnations start midway and {gaps} gaps occur; not checked there: the \
+                 votes of that term (S1), the durability of pending writes (D1 to D3, S8) and pending \
+                 requests (T1, R1)"
             ));
         }
     }

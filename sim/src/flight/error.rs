@@ -58,7 +58,8 @@ pub enum FlightError {
 /// An invariant violation found in a recording.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, thiserror::Error)]
 #[error(
-    "{invariant} violated by node {node} at step {step} of incarnation {incarnation}, {:.6} s ({}, note {note}): {what}",
+    "{invariant} violated by node {node} at step {step} of incarnation {incarnation}, {:.6} s ({}, note \
+     {note}): {what}",
     *at as f64 / 1e6, file.display()
 )]
 pub struct FlightViolation {

@@ -9,7 +9,7 @@ use quorate_core::{
 };
 
 use super::log::Log;
-use crate::check::violation::{Verdict, hold};
+use crate::check::violation::{Verdict, ensure};
 
 /// What is known about an entry.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +51,7 @@ impl Known {
     /// A node has voted (S2).
     pub(super) fn note_vote(&mut self, node: u64, term: u64, candidate: u64) -> Verdict {
         let before = *self.votes.entry((node, term)).or_insert(candidate);
-        hold!(before == candidate, "S2", "in term {term} node {node} votes for {before} and {candidate}");
+        ensure!(before == candidate, "S2", "in term {term} node {node} votes for {before} and {candidate}");
         Ok(())
     }
 
@@ -64,10 +64,11 @@ impl Known {
             let content = self.contents.of(entry.kind, entry.payload);
             let fact = self.entries.entry((index, term)).or_insert(Fact { before, content });
             let follows = before.is_none() || fact.before.is_none() || fact.before == before;
-            hold!(
+            ensure!(
                 fact.content == content && follows,
                 "S4",
-                "node {node} has an entry {index} of term {term} that differs from another's, or follows other entries"
+                "node {node} has an entry {index} of term {term} that differs from another's, or follows \
+                 other entries"
             );
             fact.before = fact.before.or(before);
             before = Some(term);
@@ -86,10 +87,11 @@ impl Known {
             let differs = |(f, l, t): &&(u64, u64, u64)| *f <= last && first <= *l && *t != term;
             if let Some((f, _, other)) = self.committed.iter().find(differs) {
                 let index = first.max(*f);
-                hold!(
+                ensure!(
                     false,
                     "S6",
-                    "node {node} commits its entry {index} of term {term}, but the committed entry has term {other}"
+                    "node {node} commits its entry {index} of term {term}, but the committed entry has term \
+                     {other}"
                 );
             }
             let (mut first, mut last) = (first, last);
@@ -118,7 +120,7 @@ impl Known {
     pub(super) fn check_applied(&mut self, node: u64, log: &Log, apply: &Apply) -> Verdict {
         for run in &apply.entries {
             for (index, _) in (run.first().0..).zip(run.iter()) {
-                hold!(
+                ensure!(
                     log.term_at(index) == Some(run.term().0),
                     "S6",
                     "node {node} applies an entry {index} of term {}, which is not in its log",
@@ -133,7 +135,7 @@ impl Known {
     /// Records a leader. It must be the term's only one (S1) and have the commits of earlier terms (S5).
     pub(super) fn note_leader(&mut self, node: u64, term: u64, log: &Log) -> Verdict {
         let (first, _) = self.leaders.entry(term).or_insert_with(|| (node, log.clone()));
-        hold!(*first == node, "S1", "nodes {first} and {node} both lead term {term}");
+        ensure!(*first == node, "S1", "nodes {first} and {node} both lead term {term}");
         let earlier = self.decided.range(..term).map(|(_, index)| *index).max().unwrap_or(0);
         self.check_complete(node, term, log, earlier)
     }
@@ -148,7 +150,7 @@ impl Known {
 
     fn check_complete(&self, node: u64, term: u64, log: &Log, index: u64) -> Verdict {
         let has = index < log.base() || log.term_at(index) == self.committed_term(index) || index == 0;
-        hold!(
+        ensure!(
             has,
             "S5",
             "node {node} leads term {term} without entry {index}, which was committed in an earlier one"

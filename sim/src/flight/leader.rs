@@ -8,7 +8,7 @@ use super::{
 };
 use crate::check::{
     ghost::{agree, reached},
-    violation::{Verdict, hold},
+    violation::{Verdict, ensure},
 };
 
 impl View {
@@ -17,7 +17,7 @@ impl View {
         let Decision { term, after, commit, led, leads } = decision;
         let n = self.node;
         let of = self.live.term_at(commit);
-        hold!(
+        ensure!(
             of.is_some() || commit < self.live.base(),
             "S9",
             "node {n} commits {commit}, which its log does not have"
@@ -26,23 +26,25 @@ impl View {
         // decided.
         let decided = (led || leads && of == Some(term)) && of.is_some();
         if decided {
-            hold!(of == Some(term), "S8", "node {n} commits {commit} of term {of:?} in term {term}");
+            ensure!(of == Some(term), "S8", "node {n} commits {commit} of term {of:?} in term {term}");
             // A joint membership is left in the step that commits it, so the previous membership also counts.
             let (now, before) = (self.live.membership().1, &self.settled_membership);
             let between = self.live.memberships_after(after).iter().map(|(_, membership)| membership);
             let quorum = between.chain([now, before]).any(|membership| self.is_acked(membership, commit));
-            hold!(
+            ensure!(
                 quorum,
                 "S8",
-                "node {n} commits {commit}, acknowledged by {:?} (and durable here: {}), which is not a quorum of {now:?}",
+                "node {n} commits {commit}, acknowledged by {:?} (and durable here: {}), which is not a \
+                 quorum of {now:?}",
                 self.acked,
                 self.durable_up_to(commit)
             );
             for (index, membership) in self.live.memberships_after(after) {
-                hold!(
+                ensure!(
                     *index > commit || self.is_acked(membership, *index),
                     "S8",
-                    "node {n} commits {membership:?} at {index}, acknowledged by {:?}, which is not a quorum of it",
+                    "node {n} commits {membership:?} at {index}, acknowledged by {:?}, which is not a quorum \
+                     of it",
                     self.acked
                 );
             }
@@ -68,18 +70,19 @@ impl View {
         matches.retain(|id, _| raft.progress().any(|peer| peer.id.0 == *id));
         for peer in raft.progress() {
             let (id, matched) = (peer.id.0, peer.match_index.0);
-            hold!(peer.next_index.0 > matched, "S7", "node {n}: next is not above match for node {id}");
+            ensure!(peer.next_index.0 > matched, "S7", "node {n}: next is not above match for node {id}");
             let before = matches.insert(id, matched).unwrap_or(0);
-            hold!(
+            ensure!(
                 matched >= before,
                 "S7",
                 "node {n}: match of node {id} goes back from {before} to {matched}"
             );
             let acked = self.acked.get(&id).copied().unwrap_or(0);
-            hold!(
+            ensure!(
                 matched <= acked,
                 "S7",
-                "node {n} records that node {id} matches up to {matched}, but that node acknowledged only up to {acked}"
+                "node {n} records that node {id} matches up to {matched}, but that node acknowledged only up \
+                 to {acked}"
             );
         }
         self.matches = matches;
@@ -91,7 +94,7 @@ impl View {
         };
         let (since, membership) = live.membership();
         let may = reached(membership, match_of);
-        hold!(
+        ensure!(
             may <= raft.commit().0 || live.term_at(may) != Some(term.0),
             "S9",
             "node {n} has {may} on a quorum, but commits only {}",
@@ -99,7 +102,7 @@ impl View {
         );
         // A leader must step down once its removal is committed.
         let settled = live.term_at(raft.commit().0) == Some(term.0);
-        hold!(
+        ensure!(
             membership.is_voter(raft.id()) || !settled || since > raft.commit().0,
             "M5",
             "node {n} still leads although {membership:?} is committed"

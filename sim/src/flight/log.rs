@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_core::{LogId, Membership, Rebase, Recovered, Term, TermStart, Write};
 
-use crate::check::violation::{Verdict, hold};
+use crate::check::violation::{Verdict, ensure};
 
 /// A log that is compared by terms only. `known.rs` checks that index and term identify an entry (S4).
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -97,15 +97,15 @@ impl Log {
             None => {}
         }
         if let Some(from) = write.truncate {
-            hold!(from.0 > self.base(), "S9", "a write truncates at {from}, which is inside the snapshot");
+            ensure!(from.0 > self.base(), "S9", "a write truncates at {from}, which is inside the snapshot");
             self.last = self.last.min(from.0 - 1);
             self.starts.retain(|start| start.first < from);
             self.memberships.retain(|(since, _)| *since < from.0);
         }
         for run in &write.entries {
-            hold!(run.first().0 == self.last + 1, "S9", "a write leaves a gap before {}", run.first());
+            ensure!(run.first().0 == self.last + 1, "S9", "a write leaves a gap before {}", run.first());
             let before = self.starts.last().map_or(self.base.term, |start| start.term);
-            hold!(before <= run.term(), "S9", "terms decrease at {}", run.first());
+            ensure!(before <= run.term(), "S9", "terms decrease at {}", run.first());
             if before != run.term() || self.starts.is_empty() {
                 self.starts.push(TermStart { first: run.first(), term: run.term() });
             }
@@ -118,7 +118,11 @@ impl Log {
 
     fn compact(&mut self, to: LogId) -> Verdict {
         let (first, last, index) = (self.base(), self.last, to.index.0);
-        hold!((first..=last).contains(&index), "P3", "a log of {first} to {last} is compacted up to {index}");
+        ensure!(
+            (first..=last).contains(&index),
+            "P3",
+            "a log of {first} to {last} is compacted up to {index}"
+        );
         let kept = self.memberships.partition_point(|(since, _)| *since <= index).max(1) - 1;
         self.memberships.drain(..kept);
         self.memberships[0].0 = index;

@@ -75,7 +75,7 @@ use quorate_core::{
     recording::{Ended, Payloads},
 };
 
-use crate::{Trace, report::observer::Watch};
+use crate::{Trace, report::observer::Observer};
 
 pub use command::{FlightArgs, main};
 pub use error::{FlightError, FlightViolation};
@@ -142,16 +142,16 @@ pub fn replay(files: &[PathBuf]) -> Result<FlightReport, FlightError> {
 
 /// Like [`replay`], and writes every event to `trace`.
 pub fn replay_traced(files: &[PathBuf], trace: Trace) -> (Result<FlightReport, FlightError>, Trace) {
-    replay_watched(files, trace, Vec::new())
+    replay_observed(files, trace, Vec::new())
 }
 
 /// Like [`replay_traced`], with observers.
-pub(crate) fn replay_watched(
+pub(crate) fn replay_observed(
     files: &[PathBuf],
     trace: Trace,
-    watchers: Vec<Box<dyn Watch>>,
+    observers: Vec<Box<dyn Observer>>,
 ) -> (Result<FlightReport, FlightError>, Trace) {
-    let mut wire = Wire::new(trace, watchers);
+    let mut wire = Wire::new(trace, observers);
     let result = read::find(files).and_then(|segments| fly(segments, &mut wire));
     (result, wire.trace)
 }

@@ -59,7 +59,7 @@ struct Open {
     at: usize,
 }
 
-/// The segments in these files and directories. A directory is a group's, or holds those of one or several groups.
+/// Finds the segments in these files and directories. A directory is a group's, or contains such directories.
 pub(super) fn find(paths: &[PathBuf]) -> Result<Vec<Segment>, FlightError> {
     let mut found = Vec::new();
     for path in paths {
@@ -216,7 +216,8 @@ impl Recording {
         if next.is_some() && next == self.segments.front().map(|segment| segment.head.incarnation) {
             self.note += 1;
             return Err(self.malformed(
-                "the segment is corrupt here, but its incarnation continues in the next segment: replay the earlier and later segments separately",
+                "the segment is corrupt here, but its incarnation continues in the next segment: replay the \
+                 earlier and later segments separately",
             ));
         }
         self.torn = true;

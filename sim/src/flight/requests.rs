@@ -13,7 +13,7 @@ use super::{
 };
 use crate::check::{
     ghost::Wanted,
-    violation::{Verdict, hold},
+    violation::{Verdict, ensure},
 };
 
 /// The kind of a request.
@@ -81,7 +81,7 @@ impl Requests {
                 wanted.check_taken(node as usize, raft.membership())?;
             }
             let before = self.open.insert(token, kind);
-            hold!(before.is_none(), "T1", "request {token} was accepted twice by node {node}");
+            ensure!(before.is_none(), "T1", "request {token} was accepted twice by node {node}");
         }
         if let Some(NodeId(leader)) = raft.leader() {
             self.leaders.insert(leader, raft.term().0);
@@ -105,7 +105,7 @@ impl Requests {
     /// Checks that no request is pending.
     pub(super) fn all_resolved(&self, node: u64) -> Verdict {
         let first = self.open.first_key_value();
-        hold!(first.is_none(), "T1", "request {first:?} at node {node} was never resolved");
+        ensure!(first.is_none(), "T1", "request {first:?} at node {node} was never resolved");
         Ok(())
     }
 
@@ -114,18 +114,18 @@ impl Requests {
         let last = apply.last().0;
         for Done { first, tokens } in &apply.done {
             for (index, token) in (first.0..).zip(tokens.iter()) {
-                hold!(index <= last, "T1", "{token:?} completes at {index}, which was not applied");
+                ensure!(index <= last, "T1", "{token:?} completes at {index}, which was not applied");
                 let asked = self.open.remove(&token.0);
                 if self.is_earlier(asked.is_some()) {
                     self.floor = self.floor.max(index);
                     continue;
                 }
                 let Some(Kind::Proposal(content)) = asked else {
-                    hold!(false, "T1", "node {node} completes {token:?}, which is not a pending proposal");
+                    ensure!(false, "T1", "node {node} completes {token:?}, which is not a pending proposal");
                     continue;
                 };
                 let there = log.term_at(index).and_then(|term| known.content(index, term));
-                hold!(
+                ensure!(
                     there.is_none_or(|there| there == content),
                     "T1",
                     "{token:?} completes at {index}, but that entry holds another command"
@@ -153,20 +153,22 @@ impl Requests {
             }
             match (outcome, &kind) {
                 (Outcome::Read { index: Index(index) }, Some(Kind::Read(floor))) => {
-                    hold!(
+                    ensure!(
                         index >= *floor,
                         "R1",
-                        "a read at node {node} sees up to {index}, but {floor} was requested or acknowledged before it began"
+                        "a read at node {node} sees up to {index}, but {floor} was requested or acknowledged \
+                         before it began"
                     );
-                    hold!(
+                    ensure!(
                         index <= handed,
                         "R1",
-                        "a read at node {node} is served at {index}, but entries were emitted for applying only up to {handed}"
+                        "a read at node {node} is served at {index}, but entries were emitted for applying \
+                         only up to {handed}"
                     );
                     self.floor = self.floor.max(index);
                 }
                 (Outcome::Changed { index }, Some(Kind::Change(wanted))) => {
-                    hold!(
+                    ensure!(
                         index <= raft.commit(),
                         "T1",
                         "change {token} is reported complete at {index}, which is not committed"
@@ -177,7 +179,7 @@ impl Requests {
                 (Outcome::Transferred { to }, Some(Kind::Transfer(term))) => {
                     let leads = raft.leader() == Some(to) && raft.term() > Term(*term)
                         || self.leaders.get(&to.0).is_some_and(|last| last > term);
-                    hold!(
+                    ensure!(
                         leads,
                         "T1",
                         "transfer {token} is reported complete, but node {to} was not seen to lead"
@@ -186,7 +188,7 @@ impl Requests {
                 (Outcome::Refused { .. }, Some(Kind::Read(_) | Kind::Transfer(_)))
                 | (Outcome::Unknown, Some(_)) => {}
                 (_, kind) => {
-                    hold!(false, "T1", "request {token} at node {node}, {kind:?}, ends as {outcome:?}");
+                    ensure!(false, "T1", "request {token} at node {node}, {kind:?}, ends as {outcome:?}");
                 }
             }
         }

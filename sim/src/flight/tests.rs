@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::{
     check::violation::Verdict,
-    report::observer::{Seen, Watch},
+    report::observer::{Observation, Observer},
 };
 
 /// A segment: the notes in it.
@@ -53,7 +53,8 @@ fn start(recovered: &Recovered) -> Vec<u8> {
     begin(&head(incarnation, 0, 0), Origin::Start(&Config::new(NodeId(1)), recovered))
 }
 
-/// A cluster of one, recorded: it is elected, and takes some words. Each step of it is in a segment of its own.
+/// A cluster of one, recorded: it is elected, and takes some words. Each step of it is in a segment of its
+/// own.
 fn recorded() -> Vec<Notes> {
     let mut raft = Raft::new(Config::new(NodeId(1)), fresh(), Instant(50)).unwrap();
     let (mut segments, mut steps, mut applied) = (vec![vec![start(&fresh())]], 0, Vec::new());
@@ -91,8 +92,8 @@ fn recorded() -> Vec<Notes> {
 #[derive(Clone, Default, Debug)]
 struct Onlooker(Rc<RefCell<BTreeMap<String, u64>>>);
 
-impl Watch for Onlooker {
-    fn see(&mut self, _: u64, seen: &Seen<'_>) -> Verdict {
+impl Observer for Onlooker {
+    fn observe(&mut self, _: u64, seen: &Observation<'_>) -> Verdict {
         let text = format!("{seen:?}");
         let kind = text.split([' ', '(']).next().unwrap_or_default().to_owned();
         *self.0.borrow_mut().entry(kind).or_insert(0) += 1;
@@ -121,8 +122,8 @@ fn write(segments: &[Notes], at_once: usize) -> (TempDir, Vec<PathBuf>) {
 fn flown(segments: &[Notes]) -> (Result<FlightReport, FlightError>, BTreeMap<String, u64>) {
     let (dir, _) = write(segments, 3);
     let onlooker = Onlooker::default();
-    let watchers: Vec<Box<dyn Watch>> = vec![Box::new(onlooker.clone())];
-    let (result, _) = replay_watched(&[dir.path().to_owned()], Trace::Off, watchers);
+    let observers: Vec<Box<dyn Observer>> = vec![Box::new(onlooker.clone())];
+    let (result, _) = replay_observed(&[dir.path().to_owned()], Trace::Off, observers);
     let seen = onlooker.0.borrow().clone();
     (result, seen)
 }
@@ -265,8 +266,8 @@ fn what_a_recording_says_that_cannot_be_is_refused_by_note() {
     }
 }
 
-/// As a killed process leaves it: wherever the file ends, what is there replays, and a part of a chunk is no error. In the middle
-/// of a life it is one.
+/// As a killed process leaves it: wherever the file ends, what is there replays, and a part of a chunk is no
+/// error. In the middle of a life it is one.
 #[test]
 fn a_recording_may_be_cut_off_anywhere_but_not_in_the_middle() {
     let segments = recorded();

@@ -9,15 +9,15 @@ use super::{
     FlightError, FlightViolation, Totals,
     known::Known,
     read::{Item, Recording},
-    view::{Told, View},
+    view::{InputSummary, View},
     wire::Wire,
 };
 use crate::{
     check::{
         bounds,
-        violation::{Broken, Verdict, hold},
+        violation::{Broken, Verdict, ensure},
     },
-    report::observer::{Seen, Step, Stimulus},
+    report::observer::{Observation, Step, Stimulus},
 };
 
 /// The replay of one node's recordings, in incarnation order.
@@ -169,8 +169,8 @@ impl Track {
         wire.trace.line(at, || format!("n{} starts, incarnation {incarnation}", self.node));
         let checked = match &self.view {
             None => {
-                let seen = Seen::Provisioned { slot, membership: &recovered.base_membership };
-                wire.see(at, &seen)
+                let seen = Observation::Provisioned { slot, membership: &recovered.base_membership };
+                wire.observe(at, &seen)
             }
             Some(view) => self.is_later(incarnation).and_then(|()| {
                 // An incarnation in between may not have been recorded.
@@ -187,14 +187,14 @@ impl Track {
         let mut view = viewed.map_err(|broken| self.violated(broken))?;
         view.requests.floor = floor;
         self.view = Some(view);
-        let seen = wire.see(at, &Seen::Started { slot, raft: &raft });
+        let seen = wire.observe(at, &Observation::Started { slot, raft: &raft });
         self.life = Some(Life::new(raft, head));
         seen.map_err(|broken| self.violated(broken))
     }
 
     fn is_later(&self, incarnation: u64) -> Verdict {
         let (n, last) = (self.node, self.totals.incarnation);
-        hold!(
+        ensure!(
             incarnation > last,
             "contract",
             "incarnation {incarnation} of node {n} comes after incarnation {last}"
@@ -206,7 +206,7 @@ impl Track {
     fn go_on(&mut self, head: &Head, raft: &Raft) -> Verdict {
         let n = self.node;
         let Some(life) = &mut self.life else { return Ok(()) };
-        hold!(
+        ensure!(
             life.steps == head.steps,
             "replay",
             "node {n} has taken {} steps before segment {}, but {} were recorded",
@@ -219,10 +219,11 @@ impl Track {
             pack(raft, Payloads::LeftOut, &mut bytes);
             bytes
         };
-        hold!(
+        ensure!(
             packed(raft) == packed(&life.raft),
             "replay",
-            "the core state at the start of segment {} of node {n} differs from the replayed state: {:?}, {:?}",
+            "the core state at the start of segment {} of node {n} differs from the replayed state: {:?}, \
+             {:?}",
             head.segment,
             raft.status(),
             life.raft.status()
@@ -259,9 +260,9 @@ impl Track {
                 view.requests.floor = before.requests.floor;
             } else {
                 let recovered = raft.as_recovered();
-                wire.see(at, &Seen::Provisioned { slot, membership: &recovered.base_membership })?;
+                wire.observe(at, &Observation::Provisioned { slot, membership: &recovered.base_membership })?;
             }
-            wire.see(at, &Seen::Started { slot, raft: &raft })?;
+            wire.observe(at, &Observation::Started { slot, raft: &raft })?;
             Ok(view)
         });
         self.view = Some(viewed.map_err(|broken| self.violated(broken))?);
@@ -290,23 +291,27 @@ impl Track {
         if let Input::Loaded { result: quorate_core::Loaded::Entries(runs), .. } = &input {
             runs.iter().try_for_each(|run| known.note_run(n, None, run))?;
         }
-        let told = Told::of(&input);
+        let summary = InputSummary::of(&input);
         let asked = view.requests.ask(&input, &life.raft);
         let stimulus = Stimulus::of(&input, id);
         let result = life.raft.step(now, input);
         match result {
             Ok(()) => {
-                view.on_taken(&told, &life.raft);
+                view.on_taken(&summary, &life.raft);
                 view.requests.take(n, asked, &life.raft)?;
-                if let Told::Persisted(seq) = told {
-                    view.on_persisted(seq, known, |write| wire.see(at, &Seen::Durable { slot, write }))?;
+                if let InputSummary::Persisted(seq) = summary {
+                    view.on_persisted(seq, known, |write| {
+                        wire.observe(at, &Observation::Durable { slot, write })
+                    })?;
                 }
-                let seen = match told {
-                    Told::Applied(index) => Some(Seen::Applied { slot, index, restored: false }),
-                    Told::Snapshot(index) => Some(Seen::SnapshotTaken { slot, index }),
+                let seen = match summary {
+                    InputSummary::Applied(index) => {
+                        Some(Observation::Applied { slot, index, restored: false })
+                    }
+                    InputSummary::Snapshot(index) => Some(Observation::SnapshotTaken { slot, index }),
                     _ => None,
                 };
-                seen.map_or(Ok(()), |seen| wire.see(at, &seen))?;
+                seen.map_or(Ok(()), |seen| wire.observe(at, &seen))?;
             }
             Err(rejected) => {
                 self.totals.refused += 1;
@@ -315,7 +320,7 @@ impl Track {
                     rejected,
                     Rejected::BadLoad | Rejected::StaleReceipt | Rejected::BadApplied { .. }
                 );
-                hold!(!wrongly, "contract", "node {n} rejects a valid input from its driver: {rejected}");
+                ensure!(!wrongly, "contract", "node {n} rejects a valid input from its driver: {rejected}");
             }
         }
         life.step = Some((now, stimulus, result));
@@ -342,7 +347,7 @@ impl Track {
         let same = actions.len() == wanted && life.digest.value().to_le_bytes() == polled.digest;
         let difference = || difference(&actions, polled, recorded);
         if same || recorded.is_none() {
-            hold!(same, "replay", "{}", difference());
+            ensure!(same, "replay", "{}", difference());
         }
         self.totals.actions += actions.len() as u64;
         for action in &actions {
@@ -353,7 +358,7 @@ impl Track {
         let done = others.unwrap_or(&actions);
         for action in done {
             if let Action::Write(write) = action {
-                hold!(!view.stopped, "D4", "node {n} acts after its disk failed: {action:?}");
+                ensure!(!view.stopped, "D4", "node {n} acts after its disk failed: {action:?}");
                 let waiting = view.waiting();
                 bounds::check_write(n, &view.config, write, waiting)?;
                 view.on_write(write, &life.raft, known)?;
@@ -370,7 +375,7 @@ impl Track {
             let status = life.raft.status();
             bounds::check_status(&status, &view.config, view.requests.open(status.pending))?;
         }
-        hold!(same, "replay", "{}", difference());
+        ensure!(same, "replay", "{}", difference());
         if view.stopped && !polled.more {
             view.requests.all_resolved(n)?;
         }
@@ -395,7 +400,7 @@ impl Track {
         wire.trace.line(at, || format!("n{n} ends: {}", super::how(ended)));
         let lost = self.view.as_ref().map_or(0, |view| view.writes.len());
         life.tell(slot, at, &[], wire)?;
-        wire.see(at, &Seen::Crashed { slot, kept: 0, lost })
+        wire.observe(at, &Observation::Crashed { slot, kept: 0, lost })
     }
 
     fn slot(&self) -> usize {
@@ -436,7 +441,7 @@ impl Life {
     fn tell(&mut self, slot: usize, at: u64, actions: &[Action], wire: &mut Wire) -> Verdict {
         let Some((now, stimulus, result)) = self.step.take() else { return Ok(()) };
         let step = Step { slot, now, stimulus: &stimulus, result, actions, raft: &self.raft };
-        wire.see(at, &Seen::Stepped(step))
+        wire.observe(at, &Observation::Stepped(step))
     }
 }
 

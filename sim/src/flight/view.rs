@@ -17,7 +17,7 @@ use quorate_core::{
 use super::{known::Known, log::Log, requests::Requests};
 use crate::check::{
     ghost::{agree, check_succession},
-    violation::{Verdict, hold},
+    violation::{Verdict, ensure},
 };
 
 /// The checker's state for one node.
@@ -148,10 +148,11 @@ impl View {
     /// Checks that nothing went backwards across a gap within an incarnation (S7).
     pub(super) fn check_gap(&self, later: &Self) -> Verdict {
         let forth = later.term >= self.term && later.commit >= self.commit && later.handed >= self.handed;
-        hold!(
+        ensure!(
             forth,
             "S7",
-            "node {} had term {}, commit {} and apply index {} before a gap, but term {}, commit {} and apply index {} after it",
+            "node {} had term {}, commit {} and apply index {} before a gap, but term {}, commit {} and \
+             apply index {} after it",
             self.node,
             self.term,
             self.commit,
@@ -177,10 +178,11 @@ impl View {
             issued = write.hard_state.unwrap_or(issued);
             between |= found == log && state == issued;
         }
-        hold!(
+        ensure!(
             between || !complete,
             "D3",
-            "node {n} recovered {state:?} and a log up to {}, which is not between its durable state ({:?}, {}) and its issued state",
+            "node {n} recovered {state:?} and a log up to {}, which is not between its durable state ({:?}, \
+             {}) and its issued state",
             recovered.last,
             self.durable_state,
             self.durable.last()
@@ -188,9 +190,9 @@ impl View {
         let kept = state.term > self.durable_state.term
             || state.term == self.durable_state.term
                 && (self.durable_state.vote.is_none() || state.vote == self.durable_state.vote);
-        hold!(kept, "D3", "node {n} recovered {state:?}, though {:?} was durable", self.durable_state);
+        ensure!(kept, "D3", "node {n} recovered {state:?}, though {:?} was durable", self.durable_state);
         let safe = self.commit.min(self.durable.last());
-        hold!(
+        ensure!(
             found.agrees(&self.durable, safe),
             "D3",
             "node {n} recovered a log up to {} that lacks durable, committed entries up to {safe}",
@@ -200,36 +202,39 @@ impl View {
     }
 
     /// Records an input that the core accepted.
-    pub(super) fn on_taken(&mut self, input: &Told, raft: &Raft) {
+    pub(super) fn on_taken(&mut self, input: &InputSummary, raft: &Raft) {
         if raft.term().0 != self.term {
             self.grants.clear();
             self.acked.clear();
             self.matches.clear();
         }
         match *input {
-            Told::Granted { by, term } if term == raft.term().0 => {
+            InputSummary::Granted { by, term } if term == raft.term().0 => {
                 self.grants.insert(by);
             }
-            Told::Acked { by, term, up_to } if term == raft.term().0 => {
+            InputSummary::Acked { by, term, up_to } if term == raft.term().0 => {
                 let most = self.acked.entry(by).or_insert(0);
                 *most = up_to.max(*most);
             }
-            Told::Applied(up_to) => {
+            InputSummary::Applied(up_to) => {
                 while self.applying.front().is_some_and(|(last, _)| *last <= up_to) {
                     self.applying.pop_front();
                 }
             }
-            Told::Snapshot(index) => self.snapshot = self.snapshot.max(index),
-            Told::Failed => self.stopped = true,
-            Told::Granted { .. } | Told::Acked { .. } | Told::Persisted(_) | Told::Else => {}
+            InputSummary::Snapshot(index) => self.snapshot = self.snapshot.max(index),
+            InputSummary::Failed => self.stopped = true,
+            InputSummary::Granted { .. }
+            | InputSummary::Acked { .. }
+            | InputSummary::Persisted(_)
+            | InputSummary::Else => {}
         }
     }
 
     /// Checks the node's state after a step.
     pub(super) fn after_step(&mut self, raft: &Raft) -> Verdict {
         let (n, term, role, commit) = (self.node, raft.term().0, raft.role(), raft.commit().0);
-        hold!(term >= self.term, "S7", "the term of node {n} goes back from {} to {term}", self.term);
-        hold!(
+        ensure!(term >= self.term, "S7", "the term of node {n} goes back from {} to {term}", self.term);
+        ensure!(
             commit >= self.commit,
             "S7",
             "the commit index of node {n} goes back from {} to {commit}",
@@ -250,10 +255,14 @@ impl View {
 
     fn check_elected(&self, raft: &Raft) -> Verdict {
         let (n, term, state) = (self.node, raft.term().0, raft.hard_state());
-        hold!(state.vote == Some(NodeId(n)), "S9", "node {n} leads term {term}, but did not vote for itself");
-        hold!(self.durable_state == state, "D1", "node {n} leads term {term}, but its vote is not durable");
+        ensure!(
+            state.vote == Some(NodeId(n)),
+            "S9",
+            "node {n} leads term {term}, but did not vote for itself"
+        );
+        ensure!(self.durable_state == state, "D1", "node {n} leads term {term}, but its vote is not durable");
         let voted = |slot: usize| slot as u64 + 1 == n || self.grants.contains(&(slot as u64 + 1));
-        hold!(
+        ensure!(
             self.unseen.votes == Some(term) || agree(raft.membership(), voted),
             "S1",
             "node {n} leads term {term} by its own vote and those of {:?}, which is not a quorum of {:?}",
@@ -268,7 +277,7 @@ impl View {
         let n = self.node;
         if let Some(state) = write.hard_state {
             let before = self.state;
-            hold!(
+            ensure!(
                 state.term >= before.term,
                 "S7",
                 "the term that node {n} writes goes back from {} to {}",
@@ -276,7 +285,7 @@ impl View {
                 state.term
             );
             let changed = state.term == before.term && before.vote.is_some() && state.vote != before.vote;
-            hold!(!changed, "S2", "node {n} writes another vote in one term: {before:?}, then {state:?}");
+            ensure!(!changed, "S2", "node {n} writes another vote in one term: {before:?}, then {state:?}");
             self.state = state;
         }
         let term = self.state.term.0;
@@ -285,15 +294,15 @@ impl View {
         }
         if let Some(from) = write.truncate {
             let leads = self.led.contains(&term);
-            hold!(!leads, "S3", "node {n} truncates its log at {from} in term {term}, which it leads");
+            ensure!(!leads, "S3", "node {n} truncates its log at {from} in term {term}, which it leads");
             let committed = self.settled_commit;
-            hold!(from.0 > committed, "S6", "node {n} truncates {from}, which it knows to be committed");
+            ensure!(from.0 > committed, "S6", "node {n} truncates {from}, which it knows to be committed");
         }
         self.live.change(write)?;
         let Some(first) = write.entries.first().map(|run| run.first().0) else { return Ok(()) };
         let mut before = self.live.term_at(first - 1);
         for run in &write.entries {
-            hold!(
+            ensure!(
                 run.term().0 <= term,
                 "S9",
                 "node {n} appends an entry of term {} in term {term}",
@@ -319,13 +328,13 @@ impl View {
             if !own || *index == 1 {
                 continue;
             }
-            hold!(
+            ensure!(
                 before <= commit,
                 "M1",
                 "node {n} appends a membership at {index} while the one at {before} is not committed"
             );
             let settled = self.live.term_at(commit) == Some(term) || commit < self.live.base();
-            hold!(
+            ensure!(
                 settled,
                 "M4",
                 "node {n} appends a membership at {index} before it has committed anything in term {term}"
@@ -340,15 +349,19 @@ impl View {
         let (Rebase::Compact(snapshot) | Rebase::Install(snapshot)) = rebase;
         let (last, index) = (snapshot.last, snapshot.last.index.0);
         let committed = known.committed_term(index).is_none_or(|term| term == last.term.0);
-        hold!(
+        ensure!(
             committed,
             "P1",
             "node {n} starts its log after {last}, which is not the committed entry at that index"
         );
         match rebase {
             Rebase::Compact(_) => {
-                hold!(index <= self.handed, "P3", "node {n} compacts up to {index}, which it hasn't applied");
-                hold!(
+                ensure!(
+                    index <= self.handed,
+                    "P3",
+                    "node {n} compacts up to {index}, which it hasn't applied"
+                );
+                ensure!(
                     index <= self.snapshot,
                     "P3",
                     "node {n} compacts up to {index}, but its newest durable snapshot is at {}",
@@ -356,7 +369,7 @@ impl View {
                 );
                 let (since, there) = self.live.membership_at(index);
                 let same = index < self.live.base() || snapshot.membership == **there;
-                hold!(
+                ensure!(
                     same,
                     "P1",
                     "node {n} compacts up to {last} with a membership that differs from the one at {since}"
@@ -364,15 +377,19 @@ impl View {
             }
             Rebase::Install(_) => {
                 let leads = self.led.contains(&self.state.term.0);
-                hold!(!leads, "S3", "node {n} replaces its log up to {last} in the term that it leads");
-                hold!(
+                ensure!(!leads, "S3", "node {n} replaces its log up to {last} in the term that it leads");
+                ensure!(
                     index > self.settled_commit,
                     "P2",
                     "node {n} installs {last} although its commit index is {}",
                     self.settled_commit
                 );
                 let matches = self.live.term_at(index) == Some(last.term.0);
-                hold!(!matches, "P2", "node {n} installs {last} and discards a log that contains that entry");
+                ensure!(
+                    !matches,
+                    "P2",
+                    "node {n} installs {last} and discards a log that contains that entry"
+                );
             }
         }
         Ok(())
@@ -391,7 +408,7 @@ impl View {
             let n = self.node;
             if let Some(state) = write.hard_state {
                 let before = self.durable_state.term;
-                hold!(
+                ensure!(
                     state.term >= before,
                     "S7",
                     "the durable term of node {n} goes back from {before} to {}",
@@ -418,10 +435,10 @@ impl View {
     /// Runs the checks that need an empty action queue, when all writes have been seen.
     pub(super) fn settle(&mut self, raft: &Raft, known: &mut Known) -> Verdict {
         let (n, last, commit) = (self.node, self.live.last(), raft.commit().0);
-        hold!(raft.last().index.0 == last, "S9", "node {n} has {} but wrote up to {last}", raft.last());
-        hold!(commit <= last, "S9", "node {n} commits {commit}, but its log ends at {last}");
+        ensure!(raft.last().index.0 == last, "S9", "node {n} has {} but wrote up to {last}", raft.last());
+        ensure!(commit <= last, "S9", "node {n} commits {commit}, but its log ends at {last}");
         let (since, membership) = self.live.membership();
-        hold!(
+        ensure!(
             raft.membership() == &**membership,
             "M3",
             "node {n} uses {:?}, but its log holds {membership:?} since {since}",
@@ -434,7 +451,7 @@ impl View {
             // (dissertation 4.2.2).
             let (_, before) = self.live.membership_at(since.max(1) - 1);
             let voter = membership.is_voter(NodeId(n)) || before.is_voter(NodeId(n));
-            hold!(voter, "M5", "node {n} leads term {term}, but is not a voter in {membership:?}");
+            ensure!(voter, "M5", "node {n} leads term {term}, but is not a voter in {membership:?}");
         }
         for decision in std::mem::take(&mut self.decisions) {
             self.check_decision(decision, known)?;
@@ -455,7 +472,7 @@ impl View {
 
 /// What the checks need to know about an input after the core has consumed it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Told {
+pub(super) enum InputSummary {
     Granted {
         by: u64,
         term: u64,
@@ -473,7 +490,7 @@ pub(super) enum Told {
     Else,
 }
 
-impl Told {
+impl InputSummary {
     pub(super) fn of(input: &Input) -> Self {
         match input {
             Input::Receive { from, message: Message { term, body } } => match body {

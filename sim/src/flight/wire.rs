@@ -7,7 +7,7 @@ use quorate_core::{Message, NodeId, recording::Digest};
 use crate::{
     Trace,
     check::violation::Verdict,
-    report::observer::{Seen, Watch},
+    report::observer::{Observation, Observer},
 };
 
 /// Identifies messages by content, because recordings have no message ids and a network may duplicate them.
@@ -16,7 +16,7 @@ pub(super) struct Wire {
     /// The ids of sent messages, by content hash.
     left: BTreeMap<u64, u64>,
     numbers: u64,
-    watchers: Vec<Box<dyn Watch>>,
+    observers: Vec<Box<dyn Observer>>,
     pub(super) trace: Trace,
     /// The number of received messages with a recorded send. `unseen` counts the others.
     pub(super) matched: u64,
@@ -24,8 +24,8 @@ pub(super) struct Wire {
 }
 
 impl Wire {
-    pub(super) fn new(trace: Trace, watchers: Vec<Box<dyn Watch>>) -> Self {
-        Self { left: BTreeMap::new(), numbers: 0, watchers, trace, matched: 0, unseen: 0 }
+    pub(super) fn new(trace: Trace, observers: Vec<Box<dyn Observer>>) -> Self {
+        Self { left: BTreeMap::new(), numbers: 0, observers, trace, matched: 0, unseen: 0 }
     }
 
     /// Returns whether the message's send has been replayed.
@@ -61,11 +61,11 @@ impl Wire {
 
     fn tell_sent(&mut self, at: u64, id: u64, from: u64, to: u64, message: &Message) -> Verdict {
         let slot = |node: u64| usize::try_from(node.saturating_sub(1)).unwrap_or(usize::MAX);
-        self.see(at, &Seen::Sent { id, from: slot(from), to: slot(to), message })
+        self.observe(at, &Observation::Sent { id, from: slot(from), to: slot(to), message })
     }
 
-    pub(super) fn see(&mut self, at: u64, seen: &Seen<'_>) -> Verdict {
-        self.watchers.iter_mut().try_for_each(|watcher| watcher.see(at, seen))
+    pub(super) fn observe(&mut self, at: u64, seen: &Observation<'_>) -> Verdict {
+        self.observers.iter_mut().try_for_each(|observer| observer.observe(at, seen))
     }
 }
 

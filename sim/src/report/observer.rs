@@ -11,22 +11,22 @@ use quorate_core::{
 use crate::check::violation::Verdict;
 
 /// Receives the events of a run.
-pub(crate) trait Watch: fmt::Debug {
+pub(crate) trait Observer: fmt::Debug {
     /// Handles an event at true time `at`, in µs.
     ///
     /// # Errors
     /// An error ends the run as a violation.
-    fn see(&mut self, at: u64, seen: &Seen<'_>) -> Verdict;
+    fn observe(&mut self, at: u64, seen: &Observation<'_>) -> Verdict;
 }
 
 /// An event in a run. A node's slot is its id minus one, and slots are never reused.
 #[derive(Debug)]
-pub(crate) enum Seen<'a> {
+pub(crate) enum Observation<'a> {
     /// A node was added, with `membership` on its empty disk.
     Provisioned { slot: usize, membership: &'a Membership },
     /// A process has started from what its disk holds.
     Started { slot: usize, raft: &'a Raft },
-    /// A process crashed. Its surviving writes were reported earlier as [`Seen::Durable`].
+    /// A process crashed. Its surviving writes were reported earlier as [`Observation::Durable`].
     Crashed { slot: usize, kept: usize, lost: usize },
     /// A core has taken a step.
     Stepped(Step<'a>),

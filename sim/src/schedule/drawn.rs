@@ -10,14 +10,14 @@ use crate::{
     Options, Trace, Violation,
     check::violation::{Broken, Verdict},
     cluster::{
-        Lab, Outcome, Parcel, Setup,
+        Cluster, Envelope, Outcome, Setup,
         op::{Kind, Op, What},
     },
     engine::{plan::configure, world::id_of},
+    panic_message,
     report::stats::Counts,
     rng::{Purpose, Rng},
-    words_of,
-    workload::{Op as Wish, Random, Service, custom::Cast},
+    workload::{Op as ClientOp, Random, Service, custom::Custom},
 };
 
 /// The workload on the nodes.
@@ -27,10 +27,10 @@ const SERVICE: &str = "append-list";
 const MORE: usize = 2;
 
 /// Maximum number of messages, and of snapshots, in flight. Beyond it the oldest are dropped.
-const MOST_UNDER_WAY: usize = 512;
+const MAX_IN_FLIGHT: usize = 512;
 
 /// The initial reading of all clocks, which do not drift.
-const MORNING: u64 = 1 << 40;
+const CLOCK_START: u64 = 1 << 40;
 
 /// Time between two operations in µs, unless one waits for a timer.
 const STEP: u64 = 50;
@@ -43,27 +43,28 @@ impl Schedule {
     /// On a violation, returns the schedule of the run, which can be replayed and shrunk.
     #[doc(alias = "fuzz")]
     pub fn draw(bytes: &[u8]) -> Result<Counts, Box<Self>> {
-        Self::draw_with(bytes, Cast::default())
+        Self::draw_with(bytes, Custom::default())
     }
 
-    fn draw_with(bytes: &[u8], cast: Cast) -> Result<Counts, Box<Self>> {
+    fn draw_with(bytes: &[u8], custom: Custom) -> Result<Counts, Box<Self>> {
         let mut choices = Choices(bytes);
         let setup = set_up(&mut choices);
-        let service = cast.service(SERVICE).unwrap_or_default();
-        let lab = Lab::new(setup.clone(), service.clone(), Trace::Off, Vec::new());
-        let mut drawn = Drawn { choices, service, lab, now: 0, under_way: Vec::new(), ships: Vec::new() };
-        drawn.lab.record();
+        let service = custom.service(SERVICE).unwrap_or_default();
+        let cluster = Cluster::new(setup.clone(), service.clone(), Trace::Off, Vec::new());
+        let mut drawn =
+            Drawn { choices, service, cluster, now: 0, in_flight: Vec::new(), transfers: Vec::new() };
+        drawn.cluster.record();
         let Broken(invariant, what) = match catch_unwind(AssertUnwindSafe(|| drawn.go())) {
-            Ok(Ok(())) => return Ok(drawn.lab.counts),
+            Ok(Ok(())) => return Ok(drawn.cluster.counts),
             Ok(Err(broken)) => broken,
-            Err(payload) => Broken("panic", words_of(&*payload)),
+            Err(payload) => Broken("panic", panic_message(&*payload)),
         };
-        let mut ops = drawn.lab.tape.take().unwrap_or_default();
-        let ended = perform(&setup, &cast, &ops, Trace::Off, Vec::new());
+        let mut ops = drawn.cluster.recorded.take().unwrap_or_default();
+        let ended = perform(&setup, &custom, &ops, Trace::Off, Vec::new());
         ops.truncate(ended.performed);
         let options = Options::new(0);
         let violation = Violation { invariant, seed: options.seed, at: drawn.now, what };
-        Err(Box::new(Self { options, setup, violation: Some(violation), digest: ended.digest, ops, cast }))
+        Err(Box::new(Self { options, setup, violation: Some(violation), digest: ended.digest, ops, custom }))
     }
 }
 
@@ -108,20 +109,20 @@ fn set_up(choices: &mut Choices<'_>) -> Setup {
 struct Drawn<'a> {
     choices: Choices<'a>,
     service: Service,
-    lab: Lab,
+    cluster: Cluster,
     now: u64,
     /// Messages in flight.
-    under_way: Vec<Parcel>,
+    in_flight: Vec<Envelope>,
     /// Snapshots in flight: sender, receiver and sequence number.
-    ships: Vec<(usize, usize, u32)>,
+    transfers: Vec<(usize, usize, u32)>,
 }
 
 impl Drawn<'_> {
     fn go(&mut self) -> Verdict {
-        for _ in 0..self.lab.setup.nodes {
-            self.perform(Op::Provision { membership: self.lab.setup.membership.clone() })?;
+        for _ in 0..self.cluster.setup.nodes {
+            self.perform(Op::Provision { membership: self.cluster.setup.membership.clone() })?;
         }
-        for slot in 0..self.lab.setup.nodes {
+        for slot in 0..self.cluster.setup.nodes {
             self.start(slot)?;
         }
         while let Some(choice) = self.choices.byte() {
@@ -142,7 +143,7 @@ impl Drawn<'_> {
             23 | 24 => self.propose(),
             25 => self.read(),
             26 => self.snapshot(),
-            27 => self.ship(),
+            27 => self.receive_snapshot(),
             28 => self.change(),
             29 => self.revive(),
             30 => self.meddle(),
@@ -155,22 +156,22 @@ impl Drawn<'_> {
     /// Delivers a message, usually an old one, and sometimes keeps it as a duplicate.
     fn deliver(&mut self) -> Verdict {
         let choice = self.choices.below(256);
-        let Some(last) = self.under_way.len().checked_sub(1) else { return Ok(()) };
+        let Some(last) = self.in_flight.len().checked_sub(1) else { return Ok(()) };
         let at = (choice & 0x3F).min(last);
         let comes_again = choice >= 0xE0;
-        let parcel = if comes_again { self.under_way[at].clone() } else { self.under_way.remove(at) };
-        let Parcel { from, to, nth, vague, .. } = parcel;
-        let kind = Kind::of(&parcel.message.body);
-        let what = What::Deliver { from, kind, ago: self.lab.ago(from, to, kind, nth), vague };
+        let envelope = if comes_again { self.in_flight[at].clone() } else { self.in_flight.remove(at) };
+        let Envelope { from, to, nth, vague, .. } = envelope;
+        let kind = Kind::of(&envelope.message.body);
+        let what = What::Deliver { from, kind, ago: self.cluster.ago(from, to, kind, nth), vague };
         let op = Op::Input { slot: to, now: self.shown(), what };
-        self.lab.perform_with(self.now, op, Some(parcel))?;
+        self.cluster.perform_with(self.now, op, Some(envelope))?;
         self.gather(Some(to));
         Ok(())
     }
 
     /// Restarts the first node that is down.
     fn revive(&mut self) -> Verdict {
-        let down = self.lab.nodes.iter().position(|node| node.process.is_none());
+        let down = self.cluster.nodes.iter().position(|node| node.process.is_none());
         down.map_or(Ok(()), |slot| self.start(slot))
     }
 
@@ -182,8 +183,8 @@ impl Drawn<'_> {
             0..=3 => self.perform(Op::Crash { slot, kept }),
             4 => self.perform(Op::Reopen { slot, kept, now }),
             5 => self.act(slot, What::DiskFails { count: kept }),
-            at if at < self.under_way.len() => {
-                self.under_way.remove(at);
+            at if at < self.in_flight.len() => {
+                self.in_flight.remove(at);
                 Ok(())
             }
             _ => Ok(()),
@@ -197,18 +198,18 @@ impl Drawn<'_> {
     /// Advances time until a node's timer fires.
     fn tick(&mut self) -> Verdict {
         let slot = self.slot();
-        let raft = self.lab.nodes.get(slot).and_then(|node| node.raft());
+        let raft = self.cluster.nodes.get(slot).and_then(|node| node.raft());
         let Some((deadline, _)) = raft.and_then(Raft::deadline) else { return Ok(()) };
-        self.now = self.now.max(deadline.0.saturating_sub(MORNING));
+        self.now = self.now.max(deadline.0.saturating_sub(CLOCK_START));
         self.act(slot, What::Tick)
     }
 
     // ---- requests ----
 
     fn propose(&mut self) -> Verdict {
-        let commands = (0..=self.choices.below(3)).filter_map(|_| match self.wish() {
-            Wish::Write(command) => Some(command),
-            Wish::Read(_) => None,
+        let commands = (0..=self.choices.below(3)).filter_map(|_| match self.client_op() {
+            ClientOp::Write(command) => Some(command),
+            ClientOp::Read(_) => None,
         });
         let commands: Vec<_> = commands.collect();
         if commands.is_empty() {
@@ -219,20 +220,20 @@ impl Drawn<'_> {
     }
 
     fn read(&mut self) -> Verdict {
-        let query = match self.wish() {
-            Wish::Read(query) => Some(query),
-            Wish::Write(_) => None,
+        let query = match self.client_op() {
+            ClientOp::Read(query) => Some(query),
+            ClientOp::Write(_) => None,
         };
         self.input(|_| What::Read { kind: ReadKind::Linearizable, query })
     }
 
-    fn wish(&mut self) -> Wish {
+    fn client_op(&mut self) -> ClientOp {
         let seed = self.choices.below(256);
         self.service.workload.next(seed % 3, &mut Random::new(seed as u64))
     }
 
     fn change(&mut self) -> Verdict {
-        let (known, id) = (self.lab.nodes.len(), self.slot());
+        let (known, id) = (self.cluster.nodes.len(), self.slot());
         let (any, new) = (id_of(id), id_of(known));
         let op = [
             ChangeOp::Remove(any),
@@ -243,14 +244,14 @@ impl Drawn<'_> {
             ChangeOp::Join(new),
         ];
         // Add nodes only while free slots remain.
-        let some = if known < self.lab.setup.slots { op.len() } else { 3 };
+        let some = if known < self.cluster.setup.slots { op.len() } else { 3 };
         let op = self.choices.below(some + 1).checked_sub(1).and_then(|at| op.get(at)).copied();
         let transition =
             [Transition::Auto, Transition::Implicit, Transition::Explicit][self.choices.below(3)];
         let change =
             op.map_or_else(MembershipChange::leave, |op| MembershipChange { ops: vec![op], transition });
         let slot = self.leader();
-        let before = self.lab.nodes.get(slot).and_then(|node| Some(node.raft()?.membership().clone()));
+        let before = self.cluster.nodes.get(slot).and_then(|node| Some(node.raft()?.membership().clone()));
         self.act(slot, What::Change { change })?;
         // A joining node starts with the membership from before the change.
         if op.map(ChangeOp::node) == Some(new)
@@ -284,12 +285,12 @@ impl Drawn<'_> {
     /// Starts a snapshot, or makes the pending one durable and compacts the log.
     fn snapshot(&mut self) -> Verdict {
         let slot = self.slot();
-        let process = self.lab.nodes.get(slot).and_then(|node| node.process.as_ref());
-        if process.is_some_and(|process| process.picture.is_none()) {
+        let process = self.cluster.nodes.get(slot).and_then(|node| node.process.as_ref());
+        if process.is_some_and(|process| process.pending_snapshot.is_none()) {
             return self.perform(Op::TakeSnapshot { slot });
         }
         self.perform(Op::SnapshotDurable { slot })?;
-        if self.lab.outcome.snapshot.is_none() {
+        if self.cluster.outcome.snapshot.is_none() {
             return Ok(());
         }
         let keep = [0, 1, 5, 50][self.choices.below(4)];
@@ -297,14 +298,14 @@ impl Drawn<'_> {
     }
 
     /// Completes or fails a snapshot transfer, and usually notifies the sender.
-    fn ship(&mut self) -> Verdict {
+    fn receive_snapshot(&mut self) -> Verdict {
         let (at, fate) = (self.choices.below(8), self.choices.below(4));
-        if at >= self.ships.len() {
+        if at >= self.transfers.len() {
             return Ok(());
         }
-        let (from, to, nth) = self.ships.remove(at);
-        let arrived = fate > 0 && self.lab.nodes.get(to).is_some_and(|node| node.process.is_some());
-        let ago = self.lab.ago(from, to, Kind::InstallSnapshot, nth);
+        let (from, to, nth) = self.transfers.remove(at);
+        let arrived = fate > 0 && self.cluster.nodes.get(to).is_some_and(|node| node.process.is_some());
+        let ago = self.cluster.ago(from, to, Kind::InstallSnapshot, nth);
         if arrived {
             self.act(to, What::Ship { from, ago })?;
         }
@@ -318,19 +319,19 @@ impl Drawn<'_> {
 
     /// Picks any node, running or not.
     fn slot(&mut self) -> usize {
-        self.choices.below(self.lab.nodes.len().max(1))
+        self.choices.below(self.cluster.nodes.len().max(1))
     }
 
     /// Picks a node, usually the leader.
     fn leader(&mut self) -> usize {
         let leads = |raft: &Raft| raft.role() == RoleKind::Leader;
-        let leader = self.lab.nodes.iter().position(|node| node.raft().is_some_and(leads));
+        let leader = self.cluster.nodes.iter().position(|node| node.raft().is_some_and(leads));
         let anyone = self.slot();
         leader.filter(|_| self.choices.below(4) > 0).unwrap_or(anyone)
     }
 
     const fn shown(&self) -> u64 {
-        MORNING + self.now
+        CLOCK_START + self.now
     }
 
     fn start(&mut self, slot: usize) -> Verdict {
@@ -350,23 +351,23 @@ impl Drawn<'_> {
 
     fn perform(&mut self, op: Op) -> Verdict {
         let slot = op.slot();
-        self.lab.perform(self.now, op)?;
+        self.cluster.perform(self.now, op)?;
         self.gather(slot);
         Ok(())
     }
 
     /// Collects the messages and snapshots that the last operation sent.
     fn gather(&mut self, from: Option<usize>) {
-        let Outcome { sends, ships, .. } = &mut self.lab.outcome;
-        self.under_way.append(sends);
-        self.ships.extend(ships.drain(..).filter_map(|(to, nth)| Some((from?, to, nth))));
-        forget_oldest(&mut self.under_way);
-        forget_oldest(&mut self.ships);
+        let Outcome { sends, transfers, .. } = &mut self.cluster.outcome;
+        self.in_flight.append(sends);
+        self.transfers.extend(transfers.drain(..).filter_map(|(to, nth)| Some((from?, to, nth))));
+        forget_oldest(&mut self.in_flight);
+        forget_oldest(&mut self.transfers);
     }
 }
 
 fn forget_oldest<T>(all: &mut Vec<T>) {
-    all.drain(..all.len().saturating_sub(MOST_UNDER_WAY));
+    all.drain(..all.len().saturating_sub(MAX_IN_FLIGHT));
 }
 
 #[cfg(test)]
@@ -407,13 +408,13 @@ mod tests {
 
     #[test]
     fn what_is_found_can_be_done_again_and_made_shorter() {
-        let load = |_client: usize, _random: &mut Random| Wish::Write("more".into());
+        let load = |_client: usize, _random: &mut Random| ClientOp::Write("more".into());
         let service = Service::new(SERVICE, load, Forgetful::default);
-        let cast = Cast { service: Some(service), ..Cast::default() };
+        let custom = Custom { service: Some(service), ..Custom::default() };
         let found = (0..200).find_map(|seed| {
             let mut random = Random::new(seed);
             let bytes: Vec<u8> = (0..8000).map(|_| random.bits() as u8).collect();
-            Schedule::draw_with(&bytes, cast.clone()).err()
+            Schedule::draw_with(&bytes, custom.clone()).err()
         });
         let found = found.unwrap();
         assert_eq!(found.violation().unwrap().invariant, "P1");

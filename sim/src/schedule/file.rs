@@ -137,7 +137,7 @@ impl Schedule {
             violation,
             digest,
             ops,
-            cast: crate::workload::custom::Cast::default(),
+            custom: crate::workload::custom::Custom::default(),
         })
     }
 }

@@ -17,11 +17,11 @@ pub use shrink::Shrinking;
 use crate::{
     Options, Trace, Violation,
     check::violation::Broken,
-    cluster::{Lab, Setup, op::Timed},
+    cluster::{Cluster, Setup, op::Timed},
     engine::world::World,
-    report::observer::Watch,
-    words_of,
-    workload::custom::Cast,
+    panic_message,
+    report::observer::Observer,
+    workload::custom::Custom,
 };
 
 /// A saved run that can be replayed and shrunk.
@@ -35,7 +35,7 @@ pub struct Schedule {
     digest: u64,
     ops: Vec<Timed>,
     /// The user's state machine and checker.
-    cast: Cast,
+    custom: Custom,
 }
 
 impl PartialEq for Schedule {
@@ -68,21 +68,21 @@ impl Schedule {
     /// Runs a seed, and returns its schedule if it violates an invariant.
     #[must_use]
     pub fn record(options: &Options) -> Option<Self> {
-        Self::record_with(options, &Cast::default())
+        Self::record_with(options, &Custom::default())
     }
 
-    pub(crate) fn record_with(options: &Options, cast: &Cast) -> Option<Self> {
+    pub(crate) fn record_with(options: &Options, custom: &Custom) -> Option<Self> {
         let recorded = catch_unwind(AssertUnwindSafe(|| {
-            let mut world = World::new(options, cast, Trace::Off, Vec::new());
-            world.lab.record();
+            let mut world = World::new(options, custom, Trace::Off, Vec::new());
+            world.cluster.record();
             let verdict = catch_unwind(AssertUnwindSafe(|| world.go()));
             let broken = match verdict {
                 Ok(Ok(())) => return None,
                 Ok(Err(broken)) => broken,
-                Err(payload) => Broken("panic", words_of(&*payload)),
+                Err(payload) => Broken("panic", panic_message(&*payload)),
             };
-            let ops = world.lab.tape.take().unwrap_or_default();
-            Some((world.lab.setup.clone(), ops, broken, world.now))
+            let ops = world.cluster.recorded.take().unwrap_or_default();
+            Some((world.cluster.setup.clone(), ops, broken, world.now))
         }));
         let (setup, ops, Broken(invariant, what), at) = recorded.ok().flatten()?;
         let violation = Violation { invariant, seed: options.seed, at, what };
@@ -92,7 +92,7 @@ impl Schedule {
             violation: Some(violation),
             digest: 0,
             ops,
-            cast: cast.clone(),
+            custom: custom.clone(),
         };
         let ended = schedule.perform(Trace::Off, Vec::new());
         if ended.broken.as_ref().map(|broken| broken.0) == Some(invariant) {
@@ -101,7 +101,7 @@ impl Schedule {
         } else {
             // The operations alone do not reproduce the violation, so a replay must rerun the seed.
             schedule.ops.clear();
-            schedule.digest = digest_of(options, cast);
+            schedule.digest = digest_of(options, custom);
         }
         Some(schedule)
     }
@@ -133,23 +133,23 @@ impl Schedule {
     /// Replays the schedule.
     #[must_use]
     pub fn replay(&self, trace: Trace) -> Replayed {
-        self.replay_watched(trace, Vec::new())
+        self.replay_observed(trace, Vec::new())
     }
 
-    pub(crate) fn replay_watched(&self, trace: Trace, watchers: Vec<Box<dyn Watch>>) -> Replayed {
+    pub(crate) fn replay_observed(&self, trace: Trace, observers: Vec<Box<dyn Observer>>) -> Replayed {
         let before = self.violation.as_ref();
         if self.ops.is_empty() {
-            let violation = crate::run_watched(&self.options, &self.cast, trace, watchers).0.err();
+            let violation = crate::run_observed(&self.options, &self.custom, trace, observers).0.err();
             // The description is not compared, because another release may word it differently.
             let identity = |violation: &Violation| (violation.invariant, violation.seed, violation.at);
             let same = violation.as_ref().map(identity) == before.map(identity);
             return Replayed {
                 violation,
                 same,
-                to_the_bit: digest_of(&self.options, &self.cast) == self.digest,
+                to_the_bit: digest_of(&self.options, &self.custom) == self.digest,
             };
         }
-        let ended = self.perform(trace, watchers);
+        let ended = self.perform(trace, observers);
         let seed = self.options.seed;
         let violation =
             ended.broken.map(|Broken(invariant, what)| Violation { invariant, seed, at: ended.at, what });
@@ -158,14 +158,14 @@ impl Schedule {
         Replayed { violation, same, to_the_bit: ended.digest == self.digest }
     }
 
-    fn perform(&self, trace: Trace, watchers: Vec<Box<dyn Watch>>) -> Ended {
-        perform(&self.setup, &self.cast, &self.ops, trace, watchers)
+    fn perform(&self, trace: Trace, observers: Vec<Box<dyn Observer>>) -> Ended {
+        perform(&self.setup, &self.custom, &self.ops, trace, observers)
     }
 
     /// Attaches the user's state machine and checker, which a file cannot hold.
     #[must_use]
-    pub(crate) fn with_cast(self, cast: &Cast) -> Self {
-        Self { cast: cast.clone(), ..self }
+    pub(crate) fn with_custom(self, custom: &Custom) -> Self {
+        Self { custom: custom.clone(), ..self }
     }
 
     fn header_parts(&self) -> (Options, Setup, Option<Violation>, u64) {
@@ -185,35 +185,41 @@ impl Schedule {
     }
 }
 
-fn perform(setup: &Setup, cast: &Cast, ops: &[Timed], trace: Trace, watchers: Vec<Box<dyn Watch>>) -> Ended {
+fn perform(
+    setup: &Setup,
+    custom: &Custom,
+    ops: &[Timed],
+    trace: Trace,
+    observers: Vec<Box<dyn Observer>>,
+) -> Ended {
     let mut ended = Ended { broken: None, at: 0, performed: 0, digest: 0 };
-    let Some(service) = cast.service(&setup.service) else {
+    let Some(service) = custom.service(&setup.service) else {
         ended.broken = Some(Broken("unknown", format!("unknown workload {:?}", setup.service)));
         return ended;
     };
-    let mut lab = Lab::new(setup.clone(), service, trace, watchers);
-    lab.keep_mail();
+    let mut cluster = Cluster::new(setup.clone(), service, trace, observers);
+    cluster.keep_messages();
     for Timed(at, op) in ops {
-        let verdict = catch_unwind(AssertUnwindSafe(|| lab.perform(*at, op.clone())));
+        let verdict = catch_unwind(AssertUnwindSafe(|| cluster.perform(*at, op.clone())));
         ended.at = *at;
         ended.performed += 1;
         ended.broken = match verdict {
             Ok(Ok(())) => continue,
             Ok(Err(broken)) => Some(broken),
-            Err(payload) => Some(Broken("panic", words_of(&*payload))),
+            Err(payload) => Some(Broken("panic", panic_message(&*payload))),
         };
         break;
     }
-    ended.digest = lab.digest.value();
+    ended.digest = cluster.digest.value();
     ended
 }
 
 /// Returns the digest of a seed's run, up to its violation if it has one.
-fn digest_of(options: &Options, cast: &Cast) -> u64 {
+fn digest_of(options: &Options, custom: &Custom) -> u64 {
     let run = catch_unwind(AssertUnwindSafe(|| {
-        let mut world = World::new(options, cast, Trace::Off, Vec::new());
+        let mut world = World::new(options, custom, Trace::Off, Vec::new());
         let _verdict = catch_unwind(AssertUnwindSafe(|| world.go()));
-        world.lab.digest.value()
+        world.cluster.digest.value()
     }));
     run.unwrap_or_default()
 }

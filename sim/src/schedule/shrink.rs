@@ -12,7 +12,7 @@ use crate::{
         op::{Op, Timed, What},
     },
     run_with,
-    workload::custom::Cast,
+    workload::custom::Custom,
 };
 
 /// The progress of [`Schedule::shrink`].
@@ -31,7 +31,7 @@ pub struct Shrinking {
 /// The state and budget of one shrink.
 struct Shrinker<'a> {
     invariant: &'static str,
-    cast: &'a Cast,
+    custom: &'a Custom,
     runs: u64,
     most: u64,
     progress: &'a mut dyn FnMut(Shrinking),
@@ -45,7 +45,7 @@ impl Schedule {
     pub fn shrink(&self, most: u64, progress: &mut dyn FnMut(Shrinking)) -> Self {
         let Some(violation) = &self.violation else { return self.clone() };
         let mut shrinker =
-            Shrinker { invariant: violation.invariant, cast: &self.cast, runs: 0, most, progress };
+            Shrinker { invariant: violation.invariant, custom: &self.custom, runs: 0, most, progress };
         if self.ops.is_empty() {
             return shrinker.simplify_run(self);
         }
@@ -63,14 +63,14 @@ impl Schedule {
                 break;
             }
         }
-        let ended = perform(&setup, &self.cast, &ops, Trace::Off, Vec::new());
+        let ended = perform(&setup, &self.custom, &ops, Trace::Off, Vec::new());
         let violation = ended.broken.map(|Broken(invariant, what)| Violation {
             invariant,
             seed: options.seed,
             at: ended.at,
             what,
         });
-        Self { options, setup, violation, digest: ended.digest, ops, cast: self.cast.clone() }
+        Self { options, setup, violation, digest: ended.digest, ops, custom: self.custom.clone() }
     }
 }
 
@@ -86,7 +86,7 @@ impl Shrinker<'_> {
         }
         self.runs += 1;
         (self.progress)(Shrinking { runs: self.runs, most: self.most, left: ops.len(), nodes: setup.nodes });
-        let Ended { broken, performed, .. } = perform(setup, self.cast, ops, Trace::Off, Vec::new());
+        let Ended { broken, performed, .. } = perform(setup, self.custom, ops, Trace::Off, Vec::new());
         (broken?.0 == self.invariant).then_some(performed)
     }
 
@@ -124,7 +124,7 @@ impl Shrinker<'_> {
         if best == schedule.options {
             return schedule.clone();
         }
-        let simpler = Schedule::record_with(&best, self.cast);
+        let simpler = Schedule::record_with(&best, self.custom);
         let same = |simpler: &Schedule| {
             let violation = simpler.violation.as_ref();
             violation.is_some_and(|violation| violation.invariant == self.invariant)
@@ -145,7 +145,7 @@ impl Shrinker<'_> {
                 // Another seed could draw a larger cluster.
                 options.nodes = Some(nodes);
             }
-            if run_with(&options, self.cast)
+            if run_with(&options, self.custom)
                 .err()
                 .is_some_and(|violation| violation.invariant == self.invariant)
             {

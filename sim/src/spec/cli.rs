@@ -101,7 +101,8 @@ pub fn run(
     }
     let Totals { runs, simulated_us, steps, actions, violation } = totals;
     let told = format!(
-        "{runs} seeds, {:.0} simulated s, {steps} steps checked against the specification in {seconds:.1} s ({:.0} steps/s)",
+        "{runs} seeds, {:.0} simulated s, {steps} steps checked against the specification in {seconds:.1} s \
+         ({:.0} steps/s)",
         simulated_us as f64 / 1e6,
         steps as f64 / seconds,
     );

@@ -3,7 +3,7 @@
 use quorate_core::{Body, Message, RoleKind};
 
 use super::{
-    judge::Event,
+    checker::Event,
     translate::{Heard, Shown, Translator},
 };
 use crate::check::violation::Verdict;

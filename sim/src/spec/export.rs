@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{
-    judge::Event,
+    checker::Event,
     log::{Entry, Log, entries_of},
     node::Node,
     translate::{ENOUGH, send_action},
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     check::violation::{Broken, Verdict},
-    report::observer::{Seen, Step, Stimulus, Watch},
+    report::observer::{Observation, Observer, Step, Stimulus},
 };
 
 /// The version of the export format. It increases when the meaning of a line changes.
@@ -27,9 +27,9 @@ pub const VERSION: u64 = 1;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Receptions(pub(super) BTreeMap<u64, u64>);
 
-impl Watch for Receptions {
-    fn see(&mut self, _: u64, seen: &Seen<'_>) -> Verdict {
-        if let Seen::Stepped(Step { stimulus: Stimulus::Receive { id, .. }, .. }) = seen {
+impl Observer for Receptions {
+    fn observe(&mut self, _: u64, seen: &Observation<'_>) -> Verdict {
+        if let Observation::Stepped(Step { stimulus: Stimulus::Receive { id, .. }, .. }) = seen {
             *self.0.entry(*id).or_default() += 1;
         }
         Ok(())
@@ -56,15 +56,15 @@ impl Exporter {
     }
 
     /// Exports network events. A node's steps are exported after translation.
-    pub(super) fn see(&mut self, at: u64, seen: &Seen<'_>, nodes: &[Node]) -> Verdict {
-        if let Seen::Stepped(step) = seen {
+    pub(super) fn observe(&mut self, at: u64, seen: &Observation<'_>, nodes: &[Node]) -> Verdict {
+        if let Observation::Stepped(step) = seen {
             self.heard = match step.stimulus {
                 Stimulus::Receive { id, .. } => Some(*id),
                 _ => None,
             };
         }
         match seen {
-            Seen::Sent { id, from, to, message } => {
+            Observation::Sent { id, from, to, message } => {
                 let value = message_json(*id, *from as u64 + 1, *to as u64 + 1, message);
                 self.flying.insert(*id, (1, value));
                 let action = send_action(&message.body);
@@ -75,11 +75,13 @@ impl Exporter {
                 };
                 self.line(at, (action, raft), *from as u64 + 1, Some(*id), nodes)
             }
-            Seen::Lost { id, .. } if self.flying.contains_key(id) && !self.receptions.0.contains_key(id) => {
+            Observation::Lost { id, .. }
+                if self.flying.contains_key(id) && !self.receptions.0.contains_key(id) =>
+            {
                 self.flying.remove(id);
                 self.line(at, ("Drop", Some("DropMessage")), 0, Some(*id), nodes)
             }
-            Seen::Stepped(Step { stimulus: Stimulus::Receive { id, .. }, .. }) => {
+            Observation::Stepped(Step { stimulus: Stimulus::Receive { id, .. }, .. }) => {
                 let left = self.receptions.0.get_mut(id);
                 let more = left.is_some_and(|left| {
                     *left = left.saturating_sub(1);

@@ -1,10 +1,10 @@
 //! Checks runs step by step against the TLA+ specification `spec/quorate.tla`, and exports steps for other
 //! specifications.
 
+mod checker;
 pub mod cli;
 mod elections;
 mod export;
-mod judge;
 mod log;
 mod node;
 #[cfg(test)]
@@ -23,12 +23,12 @@ use crate::{
     Options, Report, Trace, Violation,
     check::violation::{Broken, Verdict},
     engine::plan::Plan,
-    report::observer::{Seen, Watch},
-    run_watched,
-    workload::custom::Cast,
+    report::observer::{Observation, Observer},
+    run_observed,
+    workload::custom::Custom,
 };
+use checker::Checker;
 use export::{Exporter, Receptions};
-use judge::Judge;
 use translate::{ENOUGH, Translator};
 
 pub use export::VERSION as EXPORT_VERSION;
@@ -53,20 +53,23 @@ pub struct Held {
 #[derive(Debug)]
 struct Shared<W>(Arc<Mutex<W>>);
 
-impl<W: Watch> Watch for Shared<W> {
-    fn see(&mut self, at: u64, seen: &Seen<'_>) -> Verdict {
+impl<W: Observer> Observer for Shared<W> {
+    fn observe(&mut self, at: u64, seen: &Observation<'_>) -> Verdict {
         match self.0.lock() {
-            Ok(mut watcher) => watcher.see(at, seen),
+            Ok(mut observer) => observer.observe(at, seen),
             Err(_) => Err(Broken("panic", "an observer panicked".to_owned())),
         }
     }
 }
 
 /// Runs a seed with one observer, and returns both results.
-fn watched<W: Watch + 'static>(options: &Options, watcher: W) -> (Result<Report, Violation>, Arc<Mutex<W>>) {
-    let shared = Arc::new(Mutex::new(watcher));
+fn observed<W: Observer + 'static>(
+    options: &Options,
+    observer: W,
+) -> (Result<Report, Violation>, Arc<Mutex<W>>) {
+    let shared = Arc::new(Mutex::new(observer));
     let (result, _) =
-        run_watched(options, &Cast::default(), Trace::Off, vec![Box::new(Shared(Arc::clone(&shared)))]);
+        run_observed(options, &Custom::default(), Trace::Off, vec![Box::new(Shared(Arc::clone(&shared)))]);
     (result, shared)
 }
 
@@ -90,17 +93,17 @@ pub fn run_against_spec(options: &Options) -> Result<Held, Violation> {
 #[doc(alias = "check")]
 pub fn hold(options: &Options, most_steps: u64, whole: bool) -> Result<Held, Violation> {
     let violation = |Broken(invariant, what)| Violation { invariant, seed: options.seed, at: 0, what };
-    let (plan, _) = Plan::draw(options, &Cast::default());
-    let mut judge = Judge::new(plan.setup.slots, plan.setup.config.pre_vote).map_err(violation)?;
-    judge.whole = whole;
+    let (plan, _) = Plan::draw(options, &Custom::default());
+    let mut checker = Checker::new(plan.setup.slots, plan.setup.config.pre_vote).map_err(violation)?;
+    checker.whole = whole;
     let mut translator = Translator::new(plan.setup.slots, plan.setup.config.pre_vote, most_steps);
-    translator.judge = Some(judge);
-    let (result, shared) = watched(options, translator);
+    translator.checker = Some(checker);
+    let (result, shared) = observed(options, translator);
     let mut held = Held { seed: options.seed, ..Held::default() };
     if let Ok(translator) = shared.lock() {
         held.steps = translator.steps;
         held.simulated = translator.at;
-        held.actions = translator.judge.as_ref().map(|judge| judge.taken.clone()).unwrap_or_default();
+        held.actions = translator.checker.as_ref().map(|checker| checker.taken.clone()).unwrap_or_default();
     }
     match result {
         Err(violation) if violation.invariant == "spec" || violation.invariant == "panic" => Err(violation),
@@ -119,16 +122,16 @@ pub fn export_steps(
     most: u64,
     out: &mut dyn Write,
 ) -> io::Result<Result<Option<Report>, Violation>> {
-    let (_, receptions) = watched(options, Receptions::default());
+    let (_, receptions) = observed(options, Receptions::default());
     let receptions = receptions.lock().map(|receptions| receptions.clone()).unwrap_or_default();
-    let (plan, _) = Plan::draw(options, &Cast::default());
+    let (plan, _) = Plan::draw(options, &Custom::default());
     let (slots, asks_first) = (plan.setup.slots, plan.setup.config.pre_vote);
     writeln!(out, "{}", export::header(options.seed, options.profile, slots, asks_first))?;
     let (lines, written) = sync_channel(256);
     let mut translator = Translator::new(slots, asks_first, u64::MAX);
     translator.exporter = Some(Exporter::new(lines, receptions, most));
     let result = thread::scope(|scope| {
-        let run = scope.spawn(|| watched(options, translator).0);
+        let run = scope.spawn(|| observed(options, translator).0);
         let failed = written.iter().try_for_each(|line| writeln!(out, "{line}")).err();
         // Dropping the receiver stops a run that is still going.
         drop(written);

@@ -6,7 +6,7 @@ use quorate_core::{HardState, Membership, Rebase, RoleKind, Write};
 use tla_eval::Value;
 
 use super::{
-    judge::Change,
+    checker::Change,
     log::{Log, entries_of},
     value::{int, pair, record, role_value},
 };

@@ -1,5 +1,5 @@
-//! That the specification is not empty: steps that must never be, made by hand, and the conjunct that refuses each. And that it is
-//! not too strict: the same step as it should be.
+//! Hand-written steps that the specification must reject, each with the failing conjunct and a valid
+//! counterpart.
 
 use quorate_core::{
     Body, Few, Index, LogId, Membership, MembershipParts, Message, NodeId, RoleKind, Run, Term,
@@ -7,14 +7,15 @@ use quorate_core::{
 use tla_eval::Value;
 
 use super::{
-    judge::{Event, Judge, VARIABLES},
+    checker::{Checker, Event, VARIABLES},
     log::Entry,
     node::{Image, Node},
     value::{membership_value, message_value},
 };
 use crate::check::violation::{Broken, Verdict};
 
-/// Node 1 of three, in term 3. Its log has entries of terms 1, 1 and 2, the first of them committed; all is durable.
+/// Node 1 of three, in term 3. Its log has entries of terms 1, 1 and 2, the first of them committed; all is
+/// durable.
 fn node() -> Node {
     let mut node = Node::new(1, 3, Membership::of_voters((1..=3).map(NodeId)));
     for term in [1, 1, 2] {
@@ -55,12 +56,12 @@ fn vote(last: LogId) -> Value {
 /// Is it a step from `before` to what `change` makes of it?
 fn verdict(before: Node, event: &Event, sent: bool, change: impl FnOnce(&mut Node)) -> Verdict {
     let parts = |node: &Node| VARIABLES[..11].iter().map(|variable| node.part(variable)).collect::<Vec<_>>();
-    let mut judge = Judge::new(3, true)?;
+    let mut checker = Checker::new(3, true)?;
     let known: Vec<Value> = event.message.iter().filter(|_| sent).cloned().collect();
-    judge.put(1, parts(&before), &known);
+    checker.put(1, parts(&before), &known);
     let mut after = before;
     change(&mut after);
-    judge.take(event, parts(&after))
+    checker.take(event, parts(&after))
 }
 
 #[track_caller]

@@ -7,15 +7,15 @@ use quorate_core::{Action, Body, HardState, Membership, Message, Raft, Rebase, R
 use tla_eval::Value;
 
 use super::{
+    checker::{Checker, Event, VARIABLES},
     export::Exporter,
-    judge::{Event, Judge, VARIABLES},
     log::{Entry, Log, entries_of},
     node::Node,
     value::{membership_value, message_value},
 };
 use crate::{
-    check::violation::{Broken, Verdict, hold},
-    report::observer::{Seen, Step, Stimulus, Watch},
+    check::violation::{Broken, Verdict, ensure},
+    report::observer::{Observation, Observer, Step, Stimulus},
 };
 
 /// The specification sees this many committed, durable entries, up to twice as many. Long logs are slow to
@@ -28,7 +28,7 @@ pub(super) const ENOUGH: &str = "enough";
 /// The observer that tracks all nodes and emits specification steps.
 #[derive(Debug)]
 pub(super) struct Translator {
-    pub(super) judge: Option<Judge>,
+    pub(super) checker: Option<Checker>,
     pub(super) exporter: Option<Exporter>,
     pub(super) nodes: Vec<Node>,
     slots: usize,
@@ -61,30 +61,30 @@ pub(super) struct Shown {
     pub(super) commit: u64,
 }
 
-impl Watch for Translator {
-    fn see(&mut self, at: u64, seen: &Seen<'_>) -> Verdict {
+impl Observer for Translator {
+    fn observe(&mut self, at: u64, seen: &Observation<'_>) -> Verdict {
         self.at = at;
         if let Some(exporter) = &mut self.exporter {
-            exporter.see(at, seen, &self.nodes)?;
+            exporter.observe(at, seen, &self.nodes)?;
         }
         match seen {
-            Seen::Provisioned { slot, membership } => self.provisioned(*slot, membership),
-            Seen::Started { slot, raft } => self.started(*slot, raft),
-            Seen::Stepped(step) => self.stepped(step),
-            Seen::Durable { slot, .. } => self.durable(*slot),
+            Observation::Provisioned { slot, membership } => self.provisioned(*slot, membership),
+            Observation::Started { slot, raft } => self.started(*slot, raft),
+            Observation::Stepped(step) => self.stepped(step),
+            Observation::Durable { slot, .. } => self.durable(*slot),
             // A relayed snapshot may differ from the one that the core asked to send.
-            Seen::Sent {
+            Observation::Sent {
                 from,
                 to,
                 message: message @ Message { body: Body::InstallSnapshot { .. }, .. },
                 ..
             } => self.send(*from, &[(*to as u64 + 1, message)], |_, _| true),
-            Seen::Crashed { .. }
-            | Seen::Sent { .. }
-            | Seen::Lost { .. }
-            | Seen::Applied { .. }
-            | Seen::SnapshotTaken { .. }
-            | Seen::Fault { .. } => Ok(()),
+            Observation::Crashed { .. }
+            | Observation::Sent { .. }
+            | Observation::Lost { .. }
+            | Observation::Applied { .. }
+            | Observation::SnapshotTaken { .. }
+            | Observation::Fault { .. } => Ok(()),
         }
     }
 }
@@ -92,7 +92,7 @@ impl Watch for Translator {
 impl Translator {
     pub(super) fn new(slots: usize, asks_first: bool, most_steps: u64) -> Self {
         Self {
-            judge: None,
+            checker: None,
             exporter: None,
             nodes: Vec::new(),
             slots,
@@ -105,13 +105,13 @@ impl Translator {
     }
 
     fn provisioned(&mut self, slot: usize, membership: &Membership) -> Verdict {
-        hold!(slot == self.nodes.len(), "spec", "node {} is set up out of order", slot + 1);
+        ensure!(slot == self.nodes.len(), "spec", "node {} is set up out of order", slot + 1);
         let node = Node::new(slot as u64 + 1, self.slots, membership.clone());
         let variables = VARIABLES.iter().filter(|variable| **variable != "msgs");
         let parts = variables.map(|variable| node.part(variable)).collect();
         let id = node.id;
         self.nodes.push(node);
-        self.judge.as_mut().map_or(Ok(()), |judge| judge.begin(id, parts))
+        self.checker.as_mut().map_or(Ok(()), |checker| checker.begin(id, parts))
     }
 
     fn started(&mut self, slot: usize, raft: &Raft) -> Verdict {
@@ -248,7 +248,7 @@ impl Translator {
             let event = Event::new("AdvanceCommit", id).at(index);
             self.nodes[slot].commit = index;
             let changes = self.nodes[slot].parts(["commit"]);
-            if self.judge.as_mut().is_none_or(|judge| judge.allows(&event, &changes)) {
+            if self.checker.as_mut().is_none_or(|checker| checker.allows(&event, &changes)) {
                 return self.take(slot, &event, ["commit"]);
             }
         }
@@ -297,7 +297,7 @@ impl Translator {
             return Ok(());
         }
         let Some(heard) = heard else {
-            hold!(!news, "spec", "node {} commits {} without receiving a message", slot + 1, shown.commit);
+            ensure!(!news, "spec", "node {} commits {} without receiving a message", slot + 1, shown.commit);
             return Ok(());
         };
         let (id, current) = (node.id, heard.message.term.0 == node.term);
@@ -352,21 +352,22 @@ impl Translator {
         let (id, last) = (node.id, raft.last());
         let Shown { term, vote, role, commit } = *shown;
         let same = (node.term, node.vote, node.role) == (term, vote, role);
-        hold!(
+        ensure!(
             same,
             "spec",
-            "node {id} is {role:?} in term {term} with vote {vote}, but its steps have led to {:?} in {} with {}",
+            "node {id} is {role:?} in term {term} with vote {vote}, but its steps have led to {:?} in {} \
+             with {}",
             node.role,
             node.term,
             node.vote
         );
-        hold!(
+        ensure!(
             node.commit == commit,
             "spec",
             "node {id} has committed {commit}, but its translated steps reach {}",
             node.commit
         );
-        hold!(
+        ensure!(
             node.log.last() == last.index.0 && (node.log.term_at(last.index.0) == last.term.0),
             "spec",
             "the log of node {id} ends at {last}, but its translated steps end at {} in term {}",
@@ -378,14 +379,14 @@ impl Translator {
                 let term = raft
                     .term_at(quorate_core::Index(index))
                     .map_or_else(|| node.log.term_at(index), |term| term.0);
-                hold!(
+                ensure!(
                     term == node.log.term_at(index),
                     "spec",
                     "entry {index} of node {id} is of term {term}, not {}",
                     node.log.term_at(index)
                 );
             }
-            hold!(
+            ensure!(
                 node.log.membership() == Some(raft.membership()),
                 "spec",
                 "node {id} uses {:?}, but its translated steps lead to {:?}",
@@ -400,7 +401,7 @@ impl Translator {
     fn forget(&mut self, slot: usize) -> Verdict {
         let node = &mut self.nodes[slot];
         let end = node.commit.saturating_sub(KEPT);
-        if end < node.log.base + KEPT || !node.is_durable(end) || self.judge.is_none() {
+        if end < node.log.base + KEPT || !node.is_durable(end) || self.checker.is_none() {
             return Ok(());
         }
         node.log.compact(end);
@@ -418,8 +419,8 @@ impl Translator {
         self.steps += 1;
         // Long logs are slow to evaluate.
         self.cost += 1 + self.nodes[slot].shown() / 64;
-        if let Some(judge) = &mut self.judge {
-            judge.take(event, self.nodes[slot].parts(changed))?;
+        if let Some(checker) = &mut self.checker {
+            checker.take(event, self.nodes[slot].parts(changed))?;
         }
         if let Some(exporter) = &mut self.exporter {
             exporter.step(self.at, event, &self.nodes)?;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{
-    Company, Workload,
+    Extensions, Workload,
     counter::{Counter, CounterLoad},
     history::Completed,
     keyed::Keyed,
@@ -32,7 +32,7 @@ pub struct Service {
     /// The linearizability checker for its histories, if it has one.
     pub search: Option<Search>,
     /// Stateful clients, background tasks and an auditor. Sessions are disabled if this is set.
-    pub(crate) company: Option<Company>,
+    pub(crate) extensions: Option<Extensions>,
 }
 
 impl std::fmt::Debug for Service {
@@ -102,7 +102,7 @@ impl Service {
     ) -> Self {
         let plain = machines(machine.clone());
         let with_sessions = machines(move || Sessions::new(machine(), Self::SESSIONS));
-        Self { name, workload: Arc::new(workload), plain, with_sessions, search: None, company: None }
+        Self { name, workload: Arc::new(workload), plain, with_sessions, search: None, extensions: None }
     }
 
     /// Adds a linearizability checker.

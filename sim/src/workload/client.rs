@@ -1,4 +1,4 @@
-//! A client's side of its session.
+//! The client side of a session.
 
 use std::collections::BTreeMap;
 

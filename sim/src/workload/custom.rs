@@ -9,20 +9,20 @@ pub(crate) type Checkers = Arc<dyn Fn() -> Box<dyn Checker> + Send + Sync>;
 
 /// The user-supplied parts of a run. Each is optional.
 #[derive(Clone, Default)]
-pub(crate) struct Cast {
+pub(crate) struct Custom {
     pub(crate) service: Option<Service>,
     /// Whether clients use sessions. The user's state machine never sees the session headers.
     pub(crate) sessions: Option<bool>,
     pub(crate) checker: Option<Checkers>,
 }
 
-impl fmt::Debug for Cast {
+impl fmt::Debug for Custom {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Cast").field("service", &self.service).finish_non_exhaustive()
+        f.debug_struct("Custom").field("service", &self.service).finish_non_exhaustive()
     }
 }
 
-impl Cast {
+impl Custom {
     /// Returns the user's service if it has this name, and otherwise the built-in one.
     pub(crate) fn service(&self, name: &str) -> Option<Service> {
         self.service.clone().filter(|own| own.name == name).or_else(|| Service::named(name))

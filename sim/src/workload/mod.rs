@@ -10,11 +10,11 @@
 mod builtin;
 mod client;
 mod codec;
-mod company;
 #[cfg(feature = "coord")]
 pub mod coord;
 pub mod counter;
 pub(crate) mod custom;
+mod extensions;
 mod history;
 mod keyed;
 #[cfg(feature = "coord")]
@@ -38,7 +38,7 @@ use bytes::Bytes;
 
 pub use builtin::{Search, Service};
 pub use client::Client;
-pub(crate) use company::{Attendant, Auditor, Company, Crew};
+pub(crate) use extensions::{Auditor, BackgroundTask, Extensions, StatefulClients};
 pub use history::{Completed, History};
 pub use keyed::{Keyed, MALFORMED, Object, command, query};
 pub use machine::{Machines, Replica, Replicated, State, machines, replica};

@@ -265,7 +265,8 @@ impl<'a, O: Object> Search<'a, O> {
         let shown: Vec<_> = states.iter().take(SHOWN).collect();
         let open: Vec<Shown<'_>> = self.open.iter().flatten().map(|operation| Shown(operation)).collect();
         let what = format!(
-            "operation {op} cannot be linearized: {} states are possible before it, such as {shown:?}; pending: {open:?}",
+            "operation {op} cannot be linearized: {} states are possible before it, such as {shown:?}; \
+             pending: {open:?}",
             states.len()
         );
         Stopped::Impossible { op, what }

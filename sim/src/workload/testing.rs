@@ -1,4 +1,4 @@
-//! What the tests of workloads share.
+//! Helpers for the workload tests.
 
 use bytes::Bytes;
 use quorate_core::{Entry, EntryKind, Index, LogId, Term};

@@ -1,5 +1,5 @@
-//! Commands of all kinds for the coordination engine's machine, and two replicas that they are given to. Whoever includes this says what is drawn
-//! from: `Random`, of a seed or of a fuzzer's bytes.
+//! Generates commands of every kind for the coordination state machine and applies them to two replicas. The
+//! including module supplies `Random`, backed by a seed or by fuzzer input.
 
 use bytes::Bytes;
 use quorate_coord::{

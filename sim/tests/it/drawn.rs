@@ -1,4 +1,4 @@
-//! Schedules out of any bytes: what the fuzz target `cluster` does.
+//! Schedules from arbitrary bytes, as in the `cluster` fuzz target.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The page that shows a run: whole in itself, and true to it. What it does in a browser is tried by `.ci/picture`.
+//! The HTML diagram is self-contained and matches the run. `.ci/picture` tests it in a browser.
 
 use quorate_sim::{Options, Profile, Schedule, Violation, run, run_pictured, run_pictured_within};
 use serde_json::Value;

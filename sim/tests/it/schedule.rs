@@ -1,4 +1,4 @@
-//! Runs that failed are written down, done again to the bit, and made shorter; and those that were kept stay clean.
+//! Recording, replaying and shrinking schedules.
 
 use std::{fs, io::BufReader, path::Path};
 
@@ -66,7 +66,7 @@ fn a_run_becomes_a_few_steps_that_break_the_same() {
     }
 }
 
-/// Each made of a run that broke a core with a bug in it, as its name says. The core without it must stay whole.
+/// Each schedule exposes the bug that it is named after. The real core must pass them all.
 #[test]
 fn schedules_that_were_kept_stay_clean() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/schedules");

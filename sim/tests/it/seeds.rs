@@ -1,4 +1,4 @@
-//! A share of the seeds that the command line runs, in the quick tests; and that a seed is one run.
+//! A quick sample of seeds, and the determinism of runs.
 
 use quorate_sim::{Count, Options, Profile, Summary, Trace, run, run_seeds, run_traced};
 
@@ -47,8 +47,7 @@ fn the_other_profiles_are_clean() {
     assert_eq!(calm.counts[Count::Crashes] + calm.counts[Count::Lost] + calm.counts[Count::Cuts], 0);
 }
 
-/// Clocks that drift further than the configuration allows for do break leases, and a disk that loses what it said was durable
-/// breaks everything: then that must be seen.
+/// Excess clock drift and disks that lose acknowledged writes must be detected as violations.
 #[test]
 fn what_no_core_survives_is_noticed() {
     for (profile, expected) in [(Profile::Drift, "R2"), (Profile::Lies, "D3"), (Profile::Stale, "D3")] {

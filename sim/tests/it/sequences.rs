@@ -1,9 +1,9 @@
-//! The coordination engine's machine is deterministic: whoever applies the same commands comes to the same state and gives the same
-//! replies, whatever the commands are, in any process, on any day, in debug and release builds, and with snapshots in between.
+//! The coordination state machine is deterministic: the same commands give the same state and replies in
+//! every process and build, with or without snapshots in between.
 //!
-//! What it comes to is written down here. **If this test fails, nodes of this version and of the last one would part** where they
-//! run side by side: a change that is meant must belong to a newer format of commands, or be in nobody's log yet. Then the
-//! values that the test prints take the place of these.
+//! The expected digests are fixed here. **If this test fails, nodes of this release and the previous one
+//! would diverge.** An intended change must belong to a newer command format, or affect only commands that no
+//! log holds yet. In that case, replace the digests with those that the test prints.
 
 use std::collections::BTreeMap;
 

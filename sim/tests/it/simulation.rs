@@ -1,4 +1,4 @@
-//! A user's own state machine: what is wrong with it is found, told, and made small.
+//! Finding, reporting and shrinking bugs in a user's state machine.
 
 use std::time::Duration;
 

@@ -29,8 +29,8 @@ fn seeds_of_all_profiles_are_allowed() {
     assert_eq!(taken.len(), 35, "{taken:?}");
 }
 
-/// The quick way shows the specification one node and one message, and asks for one action. Shown everything, and asked for any, it
-/// says the same.
+/// The quick way shows the specification one node and one message, and asks for one action. Shown everything,
+/// and asked for any, it says the same.
 #[test]
 fn the_whole_of_next_allows_the_same() {
     for seed in [3, 4, 7] {

@@ -7,7 +7,8 @@ use crate::history::{Op, Span};
 /// By how much the slowest requests may be slower while something is wrong.
 pub(crate) const MOST: f64 = 3.0;
 
-/// What is noise, whatever the ratio: a control run this fast has no bad luck in it that a disturbed one could not have.
+/// What is noise, whatever the ratio: a control run this fast has no bad luck in it that a disturbed one
+/// could not have.
 const FLOOR_MS: f64 = 5.0;
 
 /// A run: when, on the clock of the load, and whether something was wrong.
@@ -60,8 +61,8 @@ pub(crate) fn compare(what: &str, ops: &[Op], windows: &[Window]) -> Compared {
     }
 }
 
-/// All requests that ended in any of these. One that was begun before a run, while something else was wrong, is not the
-/// run's.
+/// All requests that ended in any of these. One that was begun before a run, while something else was wrong,
+/// is not the run's.
 fn whole(ops: &[Op], windows: &[Window]) -> Span {
     let within = |op: &&Op| {
         windows.iter().any(|window| window.from <= op.invoked && (window.from..window.to).contains(&op.ended))

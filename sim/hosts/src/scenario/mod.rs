@@ -25,7 +25,8 @@ pub struct Common {
     pub strict: bool,
 }
 
-/// What a scenario has found: printed, as a table or as JSON; and what is wrong, which is empty if all is well.
+/// What a scenario has found: printed, as a table or as JSON; and what is wrong, which is empty if all is
+/// well.
 pub trait Report: serde::Serialize + std::fmt::Display {
     /// What is wrong, in words.
     fn failures(&self) -> Vec<String>;

@@ -35,8 +35,8 @@ pub struct Options {
     pub calm: Duration,
     /// How many clients.
     pub clients: usize,
-    /// How long each waits between an answer and its next request: far below what the cluster can take, the throughput is
-    /// theirs, and steady.
+    /// How long each waits between an answer and its next request: far below what the cluster can take, the
+    /// throughput is theirs, and steady.
     pub pause: Duration,
     /// Only these kinds, if any are given.
     pub only: Vec<Kind>,
@@ -75,8 +75,8 @@ pub struct Strike {
     pub during: f64,
     /// Milliseconds from the heal until a write was done; none if that took more than half a minute.
     pub served_ms: Option<f64>,
-    /// Milliseconds from the heal until there were four fifths of that before again; none if that was not before the next
-    /// fault.
+    /// Milliseconds from the heal until there were four fifths of that before again; none if that was not
+    /// before the next fault.
     pub recovery_ms: Option<f64>,
     /// Terms that began meanwhile.
     pub elections: u64,

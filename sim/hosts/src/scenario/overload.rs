@@ -20,7 +20,8 @@ use tonic::{Code, transport::Channel};
 use super::{Common, Report};
 use crate::cluster::{Cluster, kv};
 
-/// Few requests are let be under way: on a slow machine, a node may never have as many as it lets by default, for those who ask share the processor.
+/// Few requests are let be under way: on a slow machine, a node may never have as many as it lets by default,
+/// for those who ask share the processor.
 const LIMITS: &str = "[limits]\nrequests = 256\n";
 
 /// Connections to each node.
@@ -81,7 +82,8 @@ pub struct Outcome {
     pub done_p99_ms: f64,
     /// Of each node: MiB of memory when it began, a quarter into it, and at its end; and the most.
     pub memory_mib: Vec<[f64; 4]>,
-    /// Of each node: MiB of the state, old revisions included, at the same times. What is not compacted is kept in memory.
+    /// Of each node: MiB of the state, old revisions included, at the same times. What is not compacted is
+    /// kept in memory.
     pub state_mib: Vec<[f64; 4]>,
     /// Terms that began meanwhile.
     pub elections: u64,
@@ -277,8 +279,8 @@ fn put(n: u64, value: &Bytes) -> PutRequest {
     PutRequest { key: format!("over/{:04}", n % 1_000).into(), value: value.clone(), ..PutRequest::default() }
 }
 
-/// Old revisions are kept in memory until they are compacted, as in etcd: an operator has this done. It is refused like any
-/// other request, and tried again, for as long as that takes.
+/// Old revisions are kept in memory until they are compacted, as in etcd: an operator has this done. It is
+/// refused like any other request, and tried again, for as long as that takes.
 async fn compact(mut connection: KvClient<Channel>) {
     loop {
         tokio::time::sleep(Duration::from_millis(500)).await;

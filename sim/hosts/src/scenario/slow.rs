@@ -195,8 +195,8 @@ impl Trouble {
 impl Report for Outcome {
     fn failures(&self) -> Vec<String> {
         let compared = self.compared.iter().flat_map(|compared| {
-            // A node answers when it has the entry on its own disk (only what is durable is applied), and the leader answers
-            // everybody: of its disk its clients do notice.
+            // A node answers when it has the entry on its own disk (only what is durable is applied), and the
+            // leader answers everybody: of its disk its clients do notice.
             let noticed = [LEADER_DISK, EVERY_DISK].contains(&compared.what.as_str());
             compared.failures(self.strict && !noticed)
         });

@@ -99,8 +99,8 @@ pub async fn run(options: &Options) -> Result<Outcome> {
     Ok(outcome)
 }
 
-/// As the program has it, unless the state is so small that it would not come to a snapshot, or that a node which was away
-/// would be sent what stays in the log.
+/// As the program has it, unless the state is so small that it would not come to a snapshot, or that a node
+/// which was away would be sent what stays in the log.
 fn policy(options: &Options) -> String {
     let mut text = "[snapshots]\n".to_owned();
     if options.mib < 256 {
@@ -122,8 +122,8 @@ async fn flight(
 ) -> Result<[Window; 2]> {
     let others: Vec<usize> = (0..cluster.nodes.len()).filter(|node| *node != away).collect();
     cluster.nodes[away].kill()?;
-    // The log is compacted past what the node has: as much again is written, over what is there, until there is another
-    // snapshot.
+    // The log is compacted past what the node has: as much again is written, over what is there, until there
+    // is another snapshot.
     let had = snapshots(&cluster.nodes[leader], true);
     let deadline = Instant::now() + FLIGHT;
     let mut at = 0;
@@ -158,8 +158,8 @@ async fn flight(
     Ok([control, disturbed])
 }
 
-/// Waits until no node that runs takes a snapshot, and the log has been cut: that is its own business, and no part of what is
-/// compared.
+/// Waits until no node that runs takes a snapshot, and the log has been cut: that is its own business, and no
+/// part of what is compared.
 async fn settled(cluster: &Cluster, away: usize) -> Result<()> {
     let deadline = Instant::now() + FLIGHT;
     for (place, node) in cluster.nodes.iter().enumerate().filter(|(place, _)| *place != away) {

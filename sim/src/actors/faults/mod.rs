@@ -34,7 +34,7 @@ pub(crate) enum Fault {
     /// Cuts the leader off from some followers.
     Split,
     /// Delays the leader's traffic, and prompts a follower that still hears it to support an election.
-    Wish { slot: usize },
+    AssistElection { slot: usize },
     /// Crashes or isolates the leader, so that every run has leader changes.
     TakeLeader,
     /// Ends a process whose disk has failed.
@@ -124,7 +124,7 @@ impl World {
             return self.tick_early();
         }
         if let Fault::StepDown = fault {
-            return self.wish_step_down();
+            return self.request_step_down();
         }
         if !self.faulty {
             return Ok(());
@@ -160,7 +160,7 @@ impl World {
                 Ok(())
             }
             Fault::Mend => {
-                self.lab.tell(&[], || "all links are healed".into())?;
+                self.cluster.report_fault(&[], || "all links are healed".into())?;
                 self.network.heal();
                 Ok(())
             }
@@ -179,7 +179,7 @@ impl World {
                 }
             }
             Fault::Split => self.split(false),
-            Fault::Wish { slot } => {
+            Fault::AssistElection { slot } => {
                 // The nodes that lost the leader campaign at once, while its lease is still valid.
                 if let Some(leader) = self.leader() {
                     for other in 0..self.hosts.len() {
@@ -239,7 +239,7 @@ impl World {
     fn jump(&mut self) -> Verdict {
         let slot = self.rare_rng.index(self.hosts.len());
         let most = 2 * self.plan.election();
-        self.lab.counts.bump(Count::Jumps);
+        self.cluster.counts.bump(Count::Jumps);
         if self.plan.setup.config.lease_reads {
             // Leases forbid forward jumps, so only set the clock back, to before the process's last reading.
             // Tick at once, because the process could not detect the jump otherwise.
@@ -247,14 +247,14 @@ impl World {
             if host.paused {
                 return Ok(());
             }
-            let seen = host.clock.at(self.now).since(self.lab.nodes[slot].seen);
+            let seen = host.clock.at(self.now).since(self.cluster.nodes[slot].seen);
             host.clock.jump -= (seen + 1 + self.rare_rng.below(most)) as i64;
-            self.lab.tell(&[slot], || format!("the clock of n{} is set back", slot + 1))?;
+            self.cluster.report_fault(&[slot], || format!("the clock of n{} is set back", slot + 1))?;
             self.plan_wake(slot);
             return self.act(slot, What::Tick);
         }
         let jump = self.rare_rng.below(2 * most + 1) as i64 - most as i64;
-        self.lab.tell(&[slot], || format!("the clock of n{} is now {jump} µs off", slot + 1))?;
+        self.cluster.report_fault(&[slot], || format!("the clock of n{} is now {jump} µs off", slot + 1))?;
         self.hosts[slot].clock.jump = jump;
         self.plan_wake(slot);
         Ok(())
@@ -268,7 +268,7 @@ impl World {
         if self.hosts[slot].paused || !self.is_running(slot) {
             return Ok(());
         }
-        self.lab.counts.bump(Count::EarlyTicks);
+        self.cluster.counts.bump(Count::EarlyTicks);
         self.act(slot, What::Tick)
     }
 
@@ -280,7 +280,7 @@ impl World {
     /// logs stay current and one more vote could elect one of them.
     fn split_from_leader(&mut self) -> Verdict {
         let election = self.plan.election();
-        self.lab.counts.bump(Count::Splits);
+        self.cluster.counts.bump(Count::Splits);
         if self.rare_rng.chance(0.3) {
             return self.split(true);
         }
@@ -300,14 +300,16 @@ impl World {
         }
         let far = if most { others.len() - 1 } else { others.len() / 2 };
         let lost = &others[..far];
-        let told = self.lab.tell(&[leader], || format!("n{} loses contact with {}", leader + 1, names(lost)));
+        let told = self
+            .cluster
+            .report_fault(&[leader], || format!("n{} loses contact with {}", leader + 1, names(lost)));
         for other in &others[..far] {
             self.network.set_cut(leader, *other, true);
             self.network.set_cut(*other, leader, true);
         }
         let election = self.plan.election();
         if !most {
-            self.push(2 * election, Event::Fault(Fault::Wish { slot: others[far] }));
+            self.push(2 * election, Event::Fault(Fault::AssistElection { slot: others[far] }));
         }
         self.push(4 * election, Event::Fault(Fault::Mend));
         told
@@ -317,8 +319,8 @@ impl World {
     pub(crate) fn hold_up(&mut self, leader: usize) -> Verdict {
         let election = self.plan.election();
         let until = self.now + self.rare_rng.between(election, 5 * election);
-        self.lab.counts.bump(Count::Holds);
-        let told = self.lab.tell(&[leader], || {
+        self.cluster.counts.bump(Count::Holds);
+        let told = self.cluster.report_fault(&[leader], || {
             format!("the traffic of n{} is delayed for {} µs", leader + 1, until - self.now)
         });
         for other in (0..self.hosts.len()).filter(|other| *other != leader) {
@@ -348,7 +350,7 @@ impl World {
             self.crash(slot)?;
             self.push(long, Event::Restart { slot });
         } else {
-            self.lab.tell(&[slot], || format!("n{} is cut off", slot + 1))?;
+            self.cluster.report_fault(&[slot], || format!("n{} is cut off", slot + 1))?;
             for other in 0..self.hosts.len() {
                 self.network.set_cut(slot, other, true);
                 self.network.set_cut(other, slot, true);
@@ -362,7 +364,7 @@ impl World {
     /// followers are still persisting the entries that it sent.
     fn lose_the_tail(&mut self, slot: usize) -> Verdict {
         let election = self.plan.election();
-        self.lab.counts.bump(Count::LostTails);
+        self.cluster.counts.bump(Count::LostTails);
         for other in (0..self.hosts.len()).filter(|other| *other != slot) {
             if self.fault_rng.chance(0.5) {
                 let length = self.fault_rng.between(election / 4, 3 * election);
@@ -380,7 +382,7 @@ impl World {
         // Sometimes restart at once, which may start a crash loop.
         let at_once = self.fault_rng.chance(0.2);
         if self.faulty && self.plan.crash_every > 0 && self.fault_rng.chance(0.03) {
-            self.lab.counts.bump(Count::CrashLoops);
+            self.cluster.counts.bump(Count::CrashLoops);
             let left = self.fault_rng.between(2, 8);
             self.push(1000, Event::Restart { slot });
             self.push(2000, Event::Fault(Fault::CrashLoop { slot, left }));
@@ -396,9 +398,9 @@ impl World {
         }
         self.hosts[slot].paused = true;
         let life = self.life(slot);
-        self.lab.counts.bump(Count::Pauses);
+        self.cluster.counts.bump(Count::Pauses);
         self.push(length, Event::Resume { slot, life });
-        self.lab.tell(&[slot], || format!("n{} is paused for {length} µs", slot + 1))
+        self.cluster.report_fault(&[slot], || format!("n{} is paused for {length} µs", slot + 1))
     }
 
     fn cut_some_links(&mut self) -> Verdict {
@@ -406,7 +408,7 @@ impl World {
         if nodes < 2 {
             return Ok(());
         }
-        self.lab.counts.bump(Count::Cuts);
+        self.cluster.counts.bump(Count::Cuts);
         let kind = self.fault_rng.below(if self.plan.clogs { 5 } else { 4 });
         let mut cuts = Vec::new();
         match kind {
@@ -424,7 +426,7 @@ impl World {
             }
             // One node that cannot receive, or cannot send.
             2 => {
-                self.lab.counts.bump(Count::OneWay);
+                self.cluster.counts.bump(Count::OneWay);
                 let one = self.victim();
                 let deaf = self.fault_rng.chance(0.5);
                 cuts.extend(links(nodes).filter(|(from, to)| if deaf { *to == one } else { *from == one }));
@@ -444,7 +446,7 @@ impl World {
             }
         }
         let list = || cuts.iter().map(|(from, to)| format!("n{}>n{}", from + 1, to + 1)).collect::<Vec<_>>();
-        self.lab.tell(&[], || format!("cut: {}", list().join(" ")))?;
+        self.cluster.report_fault(&[], || format!("cut: {}", list().join(" ")))?;
         for (from, to) in cuts {
             self.network.set_cut(from, to, true);
         }
@@ -457,14 +459,15 @@ impl World {
         let all: Vec<(usize, usize)> = links(nodes).collect();
         let (from, to) = self.fault_rng.pick(&all);
         let length = self.fault_rng.exponential(self.plan.cut_mean.max(1000));
-        self.lab.counts.bump(Count::Clogs);
+        self.cluster.counts.bump(Count::Clogs);
         self.network.clog(from, to, self.now + length);
         if left > 1 {
             let delay = self.fault_rng.exponential(length / 2 + 1);
             self.push(delay, Event::Fault(Fault::Swizzle { left: left - 1 }));
         }
-        self.lab
-            .tell(&[from, to], || format!("the link n{}>n{} is clogged for {length} µs", from + 1, to + 1))
+        self.cluster.report_fault(&[from, to], || {
+            format!("the link n{}>n{} is clogged for {length} µs", from + 1, to + 1)
+        })
     }
 
     /// Toggles links quickly: long enough to lose messages, too briefly to be detected.
@@ -478,8 +481,8 @@ impl World {
         } else {
             let next = self.rare_rng.exponential(self.plan.flap_every);
             self.push(next, Event::Fault(Fault::Flap { left: 0 }));
-            self.lab.counts.bump(Count::Flaps);
-            self.lab.tell(&[], || "links flap".into())?;
+            self.cluster.counts.bump(Count::Flaps);
+            self.cluster.report_fault(&[], || "links flap".into())?;
             self.rare_rng.between(10, 60)
         };
         let all: Vec<(usize, usize)> = links(nodes).collect();
@@ -510,7 +513,7 @@ impl World {
         let delay = self.rare_rng.exponential(self.plan.reopen_every);
         self.push(delay, Event::Fault(Fault::Reopen));
         let slot = self.victim();
-        let Some(process) = &self.lab.nodes[slot].process else { return Ok(()) };
+        let Some(process) = &self.cluster.nodes[slot].process else { return Ok(()) };
         if self.hosts[slot].paused || self.hosts[slot].full_until > self.now || process.raft.status().stopped
         {
             return Ok(());
@@ -518,7 +521,7 @@ impl World {
         let kept = self.rare_rng.index(process.writes.len() + 1);
         let now = self.hosts[slot].clock.at(self.now).0;
         self.hosts[slot].began();
-        self.lab.perform(self.now, Op::Reopen { slot, kept, now })?;
+        self.cluster.perform(self.now, Op::Reopen { slot, kept, now })?;
         if !self.is_running(slot) {
             self.hosts[slot].stage = crate::engine::world::Stage::Gone;
             return Ok(());
@@ -530,10 +533,10 @@ impl World {
         let delay = self.rare_rng.exponential(self.plan.full_every);
         self.push(delay, Event::Fault(Fault::Full));
         let slot = self.victim();
-        self.lab.counts.bump(Count::Full);
+        self.cluster.counts.bump(Count::Full);
         let length = self.rare_rng.exponential(2_000_000);
         self.hosts[slot].full_until = self.now + length;
-        self.lab.tell(&[slot], || format!("the disk of n{} is full for {length} µs", slot + 1))
+        self.cluster.report_fault(&[slot], || format!("the disk of n{} is full for {length} µs", slot + 1))
     }
 
     /// Corrupts a disk, but only if every possible membership keeps a quorum.
@@ -543,25 +546,25 @@ impl World {
         let slot = self.victim();
         let well = |other: usize| {
             let there = self.hosts.get(other).is_some_and(crate::engine::world::Host::exists);
-            other != slot && there && !self.lab.nodes[other].disk.is_rotten()
+            other != slot && there && !self.cluster.nodes[other].disk.is_rotten()
         };
-        let memberships = self.lab.ghost.possible_memberships();
+        let memberships = self.cluster.ghost.possible_memberships();
         // Later memberships may have one voter fewer.
         let enough = memberships.iter().all(|set| agree(set, well) && set.voters().len() > 2);
         // Spare non-members, which could become the only voter, and joining learners, which are promoted
         // without a health check.
         let id = crate::engine::world::id_of(slot);
-        let member = self.lab.ghost.membership().contains(id)
+        let member = self.cluster.ghost.membership().contains(id)
             && memberships.iter().all(|set| !set.joining().contains(&id));
-        if !enough || !member || !self.hosts[slot].exists() || self.lab.nodes[slot].disk.is_rotten() {
+        if !enough || !member || !self.hosts[slot].exists() || self.cluster.nodes[slot].disk.is_rotten() {
             return Ok(());
         }
         for other in 0..self.hosts.len() {
             self.forget_changes(other);
         }
-        self.lab.counts.bump(Count::Rotten);
-        self.lab.tell(&[slot], || format!("the disk of n{} is corrupted", slot + 1))?;
-        self.lab.perform(self.now, Op::Rot { slot })?;
+        self.cluster.counts.bump(Count::Rotten);
+        self.cluster.report_fault(&[slot], || format!("the disk of n{} is corrupted", slot + 1))?;
+        self.cluster.perform(self.now, Op::Rot { slot })?;
         // The process eventually reads the corrupt data and fails.
         let delay = self.rare_rng.exponential(1_000_000);
         let life = self.life(slot);
@@ -582,7 +585,7 @@ impl World {
             return Ok(());
         }
         let writes = self.rare_rng.between(1, self.plan.forgets_most.max(1)) as usize;
-        self.lab.perform(self.now, Op::Forget { slot, writes })
+        self.cluster.perform(self.now, Op::Forget { slot, writes })
     }
 }
 

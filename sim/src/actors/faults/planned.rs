@@ -115,7 +115,7 @@ impl World {
                     self.network.set_cut(other, one, true);
                 }
                 self.push(us(length), Event::Fault(Fault::Mend));
-                self.lab.tell(&part, || "a partition begins".into())
+                self.cluster.report_fault(&part, || "a partition begins".into())
             }
         }
     }

@@ -3,7 +3,7 @@
 use quorate_core::{Config, Instant, NodeId, Raft, RoleKind};
 
 use super::{Ghost, membership::agree};
-use crate::check::violation::{Verdict, hold};
+use crate::check::violation::{Verdict, ensure};
 
 /// When a leader last heard from each peer in its term, by its own clock.
 #[derive(Clone, Debug, Default)]
@@ -67,7 +67,7 @@ impl Ghost {
         // The leader checks at least once per election timeout.
         let longest = 2 * config.election_timeout.as_micros() as u64;
         let lately = |other: usize| other == slot || now.0.saturating_sub(since(other)) <= longest;
-        hold!(
+        ensure!(
             agree(membership, lately),
             "liveness",
             "node {} still leads term {} after two election timeouts without hearing from a quorum",

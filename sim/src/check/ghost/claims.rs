@@ -3,7 +3,7 @@
 use quorate_core::{Body, Message, NodeId, Term};
 
 use super::Ghost;
-use crate::check::violation::{Verdict, hold};
+use crate::check::violation::{Verdict, ensure};
 
 impl Ghost {
     pub(super) fn check_claims(&mut self, slot: usize, to: NodeId, message: &Message) -> Verdict {
@@ -13,13 +13,13 @@ impl Ghost {
             Body::Vote { last, .. } => {
                 self.term_is_durable(slot, message)?;
                 let vote = self.nodes[slot].durable_state.vote;
-                hold!(
+                ensure!(
                     vote == Some(NodeId(n as u64)),
                     "D1",
                     "node {n} requests votes before its own vote is durable"
                 );
                 let log = self.durable_up_to(slot, last.index.0);
-                hold!(log, "D1", "node {n} requests votes for a log up to {last} that is not durable");
+                ensure!(log, "D1", "node {n} requests votes for a log up to {last} that is not durable");
                 self.note_vote(slot, message.term.0, n as u64)
             }
             Body::VoteReply { granted, .. } => {
@@ -28,20 +28,20 @@ impl Ghost {
                     return Ok(());
                 }
                 let vote = self.nodes[slot].durable_state.vote;
-                hold!(vote == Some(to), "D1", "node {n} grants node {to} a vote that is not durable");
+                ensure!(vote == Some(to), "D1", "node {n} grants node {to} a vote that is not durable");
                 self.note_vote(slot, message.term.0, to.0)
             }
             Body::Appended { up_to } => {
                 self.term_is_durable(slot, message)?;
                 let log = self.durable_up_to(slot, up_to.0);
-                hold!(log, "D2", "node {n} acknowledges {up_to}, which is not durable");
+                ensure!(log, "D2", "node {n} acknowledges {up_to}, which is not durable");
                 Ok(())
             }
             Body::Append { prev, entries, .. } => {
                 // A leader sends only entries from its own log.
                 let last = self.nodes[slot].live.last();
                 let end = entries.last().map_or(prev.index, quorate_core::Run::last).0;
-                hold!(end <= last, "S9", "node {n} sends up to {end}, but its log ends at {last}");
+                ensure!(end <= last, "S9", "node {n} sends up to {end}, but its log ends at {last}");
                 self.term_is_durable(slot, message)
             }
             Body::Conflict { .. }
@@ -60,7 +60,7 @@ impl Ghost {
 
     fn term_is_durable(&self, slot: usize, message: &Message) -> Verdict {
         let durable: Term = self.nodes[slot].durable_state.term;
-        hold!(
+        ensure!(
             durable == message.term,
             "D1",
             "node {} sends a message in term {}, but its durable term is {durable}: {:?}",
@@ -81,7 +81,7 @@ impl Ghost {
     /// Records a vote seen in a message or on disk, and checks that it is the node's only vote in the term.
     pub(super) fn note_vote(&mut self, slot: usize, term: u64, candidate: u64) -> Verdict {
         let before = *self.votes.entry((slot, term)).or_insert(candidate);
-        hold!(
+        ensure!(
             before == candidate,
             "S2",
             "in term {term} node {} votes for {before} and {candidate}",

@@ -7,11 +7,11 @@ use quorate_core::{Apply, Membership, Raft, RoleKind};
 
 use super::{
     Ghost,
-    image::{Stone, chain_after},
+    image::{EntryInfo, chain_after},
     membership::{agree, reached},
 };
 use crate::{
-    check::violation::{Verdict, hold},
+    check::violation::{Verdict, ensure},
     report::stats::{Count, Counts},
 };
 
@@ -19,19 +19,19 @@ impl Ghost {
     /// A node's commit index has advanced.
     pub(super) fn on_commit(&mut self, slot: usize, raft: &Raft, counts: &mut Counts) -> Verdict {
         let (n, commit) = (slot + 1, raft.commit().0);
-        let stone = self.nodes[slot].live.get(commit);
-        hold!(stone.is_some(), "S9", "node {n} commits {commit}, which its log does not have");
-        let Some(stone) = stone else { return Ok(()) };
+        let info = self.nodes[slot].live.get(commit);
+        ensure!(info.is_some(), "S9", "node {n} commits {commit}, which its log does not have");
+        let Some(info) = info else { return Ok(()) };
         // The vote that elects a leader can carry a commit index, which the leader learned rather than
         // decided.
         let images = &self.nodes[slot];
-        let learned = images.role != RoleKind::Leader && stone.term != raft.term().0;
+        let learned = images.role != RoleKind::Leader && info.term != raft.term().0;
         // A removed leader steps down in the same step in which it commits its removal.
         let led = images.role == RoleKind::Leader && images.term == raft.term().0;
         if led || raft.role() == RoleKind::Leader && !learned {
-            self.on_decided(slot, raft, stone, counts)?;
+            self.on_decided(slot, raft, info, counts)?;
         }
-        hold!(
+        ensure!(
             commit <= self.committed.last(),
             "S6",
             "node {n} commits {commit}, but the cluster has committed only up to {}",
@@ -41,19 +41,19 @@ impl Ghost {
     }
 
     /// Checks a commit index that a leader has decided, and extends the committed log.
-    fn on_decided(&mut self, slot: usize, raft: &Raft, stone: Stone, counts: &mut Counts) -> Verdict {
+    fn on_decided(&mut self, slot: usize, raft: &Raft, info: EntryInfo, counts: &mut Counts) -> Verdict {
         let (n, commit, term) = (slot + 1, raft.commit().0, raft.term());
-        hold!(stone.term == term.0, "S8", "node {n} commits {commit} of term {} in term {term}", stone.term);
+        ensure!(info.term == term.0, "S8", "node {n} commits {commit} of term {} in term {term}", info.term);
         // A joint membership is left in the step that commits it, so the previous membership also counts.
         let images = &self.nodes[slot];
         let (now, before) = (images.live.membership().1, &images.membership);
-        let quorum = self.is_durable_on_quorum(now, commit, stone)
-            || now != before && self.is_durable_on_quorum(before, commit, stone);
-        hold!(
+        let quorum = self.is_durable_on_quorum(now, commit, info)
+            || now != before && self.is_durable_on_quorum(before, commit, info);
+        ensure!(
             quorum,
             "S8",
             "node {n} commits {commit}, durable on {:?}, which is not a quorum of {now:?}",
-            self.disks_with(commit, stone)
+            self.disks_with(commit, info)
         );
         let known = self.committed.last();
         if commit > known {
@@ -63,10 +63,11 @@ impl Ghost {
                 if *index <= commit
                     && let Some(entry) = self.nodes[slot].live.get(*index)
                 {
-                    hold!(
+                    ensure!(
                         self.is_durable_on_quorum(membership, *index, entry),
                         "S8",
-                        "node {n} commits {membership:?} at {index}, durable on {:?}, which is not a quorum of it",
+                        "node {n} commits {membership:?} at {index}, durable on {:?}, which is not a quorum \
+                         of it",
                         self.disks_with(*index, entry)
                     );
                 }
@@ -87,15 +88,13 @@ impl Ghost {
         Ok(())
     }
 
-    fn is_durable_on_quorum(&self, membership: &Membership, index: u64, stone: Stone) -> bool {
-        agree(membership, |other| {
-            self.nodes[other].durable.chain(index, &self.committed) == Some(stone.chain)
-        })
+    fn is_durable_on_quorum(&self, membership: &Membership, index: u64, info: EntryInfo) -> bool {
+        agree(membership, |other| self.nodes[other].durable.chain(index, &self.committed) == Some(info.chain))
     }
 
-    fn disks_with(&self, index: u64, stone: Stone) -> Vec<usize> {
+    fn disks_with(&self, index: u64, info: EntryInfo) -> Vec<usize> {
         let has =
-            |other: &usize| self.nodes[*other].durable.chain(index, &self.committed) == Some(stone.chain);
+            |other: &usize| self.nodes[*other].durable.chain(index, &self.committed) == Some(info.chain);
         (0..self.nodes.len()).filter(has).map(|slot| slot + 1).collect()
     }
 
@@ -104,7 +103,7 @@ impl Ghost {
         let chain = self.committed.chain(index, &self.committed);
         for (slot, images) in self.nodes.iter().enumerate() {
             let later = images.role == RoleKind::Leader && images.term > term;
-            hold!(
+            ensure!(
                 !later || images.live.chain(index, &self.committed) == chain,
                 "S5",
                 "node {} leads term {} without entry {index}, which is committed in term {term}",
@@ -118,7 +117,7 @@ impl Ghost {
     /// Checks that the node's log matches the committed log up to `index`.
     pub(super) fn check_prefix(&self, slot: usize, index: u64) -> Verdict {
         let chain = self.committed.chain(index, &self.committed);
-        hold!(
+        ensure!(
             chain.is_some() && self.nodes[slot].live.chain(index, &self.committed) == chain,
             "S6",
             "the log of node {} differs from what is committed, up to {index}",
@@ -133,12 +132,12 @@ impl Ghost {
         let before = self.nodes[slot].applied;
         let first = apply.entries.first().map_or(0, |run| run.first().0);
         let last = apply.last().0;
-        hold!(first == before + 1, "S6", "node {n} applies {first} after {before}");
-        hold!(last <= self.committed.last(), "S6", "node {n} applies {last}, which is not committed");
-        hold!(self.durable_up_to(slot, last), "D2", "node {n} applies {last}, which is not durable there");
+        ensure!(first == before + 1, "S6", "node {n} applies {first} after {before}");
+        ensure!(last <= self.committed.last(), "S6", "node {n} applies {last}, which is not committed");
+        ensure!(self.durable_up_to(slot, last), "D2", "node {n} applies {last}, which is not durable there");
         let state = self.state_at(before).map(|state| chain_after(state, apply.entries.iter()));
         let same = state == self.state_at(last);
-        hold!(same, "S6", "node {n} applies entries that differ from those committed at {first} to {last}");
+        ensure!(same, "S6", "node {n} applies entries that differ from those committed at {first} to {last}");
         self.nodes[slot].applied = last;
         self.on_done(slot, life, &apply.done, last, counts)
     }
@@ -154,7 +153,7 @@ impl Ghost {
         let mut count = 0;
         for (k, peer) in raft.progress().enumerate() {
             let (id, matched) = (peer.id.0, peer.match_index.0);
-            hold!(peer.next_index.0 > matched, "S7", "node {n}: next is not above match for node {id}");
+            ensure!(peer.next_index.0 > matched, "S7", "node {n}: next is not above match for node {id}");
             // Both lists are sorted by id. Drop removed peers and insert new ones.
             while matches.get(k).is_some_and(|(other, _)| *other < id) {
                 matches.remove(k);
@@ -164,7 +163,7 @@ impl Ghost {
             }
             count = k + 1;
             let before = matches[k].1;
-            hold!(
+            ensure!(
                 matched >= before,
                 "S7",
                 "node {n}: match of node {id} goes back from {before} to {matched}"
@@ -183,8 +182,8 @@ impl Ghost {
             if other == slot { raft.durable().0 } else { peer.map_or(0, |(_, matched)| *matched) }
         };
         let may = reached(live.membership().1, match_of);
-        let own_term = || live.get(may).is_some_and(|stone| stone.term == raft.term().0);
-        hold!(
+        let own_term = || live.get(may).is_some_and(|info| info.term == raft.term().0);
+        ensure!(
             may <= raft.commit().0 || !own_term(),
             "S9",
             "node {n} has {may} on a quorum, but commits only {}",
@@ -192,9 +191,9 @@ impl Ghost {
         );
         // A leader must step down once its removal is committed.
         let (since, membership) = live.membership();
-        let settled = live.get(raft.commit().0).is_some_and(|stone| stone.term == raft.term().0);
+        let settled = live.get(raft.commit().0).is_some_and(|info| info.term == raft.term().0);
         let voter = membership.is_voter(raft.id());
-        hold!(
+        ensure!(
             voter || !settled || since > raft.commit().0,
             "M5",
             "node {n} still leads although {membership:?} is committed"
@@ -209,7 +208,7 @@ impl Ghost {
         let moved_on = peer.durable_state.term > raft.term();
         let chain = peer.durable.chain(matched, &self.committed);
         let same = chain.is_some() && chain == self.nodes[slot].live.chain(matched, &self.committed);
-        hold!(
+        ensure!(
             moved_on || same,
             "S7",
             "node {} records that node {id} matches up to {matched}, but that node's disk differs",

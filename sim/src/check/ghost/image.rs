@@ -6,14 +6,14 @@ use quorate_core::{EntryKind, Membership, Rebase, Run, Write};
 
 use super::requests;
 use crate::{
-    check::violation::{Verdict, hold},
+    check::violation::{Verdict, ensure},
     report::digest::Digest,
     rng::mix,
 };
 
 /// What the checks need to identify an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Stone {
+pub(crate) struct EntryInfo {
     pub(crate) term: u64,
     /// A hash of this entry and all earlier ones. It also stands for the state after applying them.
     pub(crate) chain: u64,
@@ -22,14 +22,14 @@ pub(crate) struct Stone {
 }
 
 /// The placeholder at index 0.
-const NOTHING: Stone = Stone { term: 0, chain: 0, token: requests::NO_TOKEN };
+const NOTHING: EntryInfo = EntryInfo { term: 0, chain: 0, token: requests::NO_TOKEN };
 
 /// A node's in-memory log, its durable log, or the cluster's committed log.
 #[derive(Clone, Debug)]
 pub(super) struct Image {
     base: u64,
     /// Starts with the entry at `base`, which the real log has compacted.
-    stones: Vec<Stone>,
+    entries: Vec<EntryInfo>,
     /// Each membership with its index. The first is the one in effect at `base`.
     memberships: Vec<(u64, Arc<Membership>)>,
 }
@@ -37,7 +37,7 @@ pub(super) struct Image {
 impl Image {
     /// Creates an empty log with an initial membership.
     pub(super) fn new(membership: Arc<Membership>) -> Self {
-        Self { base: 0, stones: vec![NOTHING], memberships: vec![(0, membership)] }
+        Self { base: 0, entries: vec![NOTHING], memberships: vec![(0, membership)] }
     }
 
     pub(super) const fn base(&self) -> u64 {
@@ -45,18 +45,18 @@ impl Image {
     }
 
     pub(super) const fn last(&self) -> u64 {
-        self.base + self.stones.len() as u64 - 1
+        self.base + self.entries.len() as u64 - 1
     }
 
     /// Returns the entry at `index`, if it lies between the base and the last entry, inclusive.
-    pub(super) fn get(&self, index: u64) -> Option<Stone> {
-        self.stones.get(index.checked_sub(self.base)? as usize).copied()
+    pub(super) fn get(&self, index: u64) -> Option<EntryInfo> {
+        self.entries.get(index.checked_sub(self.base)? as usize).copied()
     }
 
     /// Returns the hash chain at `index`. Indexes below the base are looked up in `committed`.
     pub(super) fn chain(&self, index: u64, committed: &Self) -> Option<u64> {
-        let stone = if index < self.base { committed.get(index) } else { self.get(index) };
-        stone.map(|stone| stone.chain)
+        let info = if index < self.base { committed.get(index) } else { self.get(index) };
+        info.map(|info| info.chain)
     }
 
     /// Returns the latest membership and its index.
@@ -84,20 +84,20 @@ impl Image {
             None => {}
         }
         if let Some(from) = write.truncate {
-            hold!(from.0 > self.base, "S9", "a write truncates at {from}, which is inside the snapshot");
-            self.stones.truncate((from.0 - self.base) as usize);
+            ensure!(from.0 > self.base, "S9", "a write truncates at {from}, which is inside the snapshot");
+            self.entries.truncate((from.0 - self.base) as usize);
             let kept = self.memberships.partition_point(|(since, _)| *since < from.0);
             self.memberships.truncate(kept);
         }
         for run in &write.entries {
-            hold!(run.first().0 == self.last() + 1, "S9", "a write leaves a gap before {}", run.first());
+            ensure!(run.first().0 == self.last() + 1, "S9", "a write leaves a gap before {}", run.first());
             self.extend(run);
         }
         Ok(())
     }
 
     fn compact(&mut self, base: u64) -> Verdict {
-        hold!(
+        ensure!(
             (self.base..=self.last()).contains(&base),
             "P3",
             "a log of {} to {} is compacted up to {base}",
@@ -106,16 +106,16 @@ impl Image {
         );
         let kept = self.memberships.partition_point(|(since, _)| *since <= base).max(1) - 1;
         self.memberships.drain(..kept);
-        self.stones.drain(..(base - self.base) as usize);
+        self.entries.drain(..(base - self.base) as usize);
         self.base = base;
         Ok(())
     }
 
     fn install(&mut self, base: u64, committed: &Self) -> Verdict {
-        let stone = committed.get(base);
-        hold!(stone.is_some(), "P1", "a snapshot at {base} is installed, but that is not committed");
-        self.stones.clear();
-        self.stones.extend(stone);
+        let info = committed.get(base);
+        ensure!(info.is_some(), "P1", "a snapshot at {base} is installed, but that is not committed");
+        self.entries.clear();
+        self.entries.extend(info);
         let (since, membership) = committed.membership_at(base);
         self.memberships = vec![(since, Arc::clone(membership))];
         self.base = base;
@@ -123,17 +123,17 @@ impl Image {
     }
 
     /// Adds one entry of another log.
-    pub(super) fn push(&mut self, stone: Stone, membership: Option<Arc<Membership>>) {
-        self.stones.push(stone);
+    pub(super) fn push(&mut self, info: EntryInfo, membership: Option<Arc<Membership>>) {
+        self.entries.push(info);
         let index = self.last();
         self.memberships.extend(membership.map(|membership| (index, membership)));
     }
 
     fn extend(&mut self, run: &Run) {
-        let mut chain = self.stones.last().map_or(0, |stone| stone.chain);
+        let mut chain = self.entries.last().map_or(0, |info| info.chain);
         for entry in run.entries() {
             chain = link(chain, entry.id.term.0, entry.kind as u64, &entry.payload);
-            self.stones.push(Stone { term: entry.id.term.0, chain, token: requests::token_of(&entry) });
+            self.entries.push(EntryInfo { term: entry.id.term.0, chain, token: requests::token_of(&entry) });
             if entry.kind == EntryKind::Membership
                 && let Ok(membership) = Membership::decode(&entry.payload)
             {

@@ -4,7 +4,7 @@ use quorate_core::{ChangeOp, Membership, MembershipChange, NodeId, Raft, RoleKin
 
 use super::{Cause, Ghost};
 use crate::{
-    check::violation::{Verdict, hold},
+    check::violation::{Verdict, ensure},
     report::stats::{Count, Counts},
 };
 
@@ -74,7 +74,7 @@ impl Wanted {
 
     /// Checks the membership that node `n` appended for an accepted change.
     pub(crate) fn check_taken(&self, n: usize, membership: &Membership) -> Verdict {
-        hold!(
+        ensure!(
             self.is(membership) && membership.is_held() == self.held,
             "M3",
             "node {n} was asked for {self:?}, but appends {membership:?}"
@@ -90,10 +90,11 @@ impl Wanted {
         since: u64,
         membership: &Membership,
     ) -> Verdict {
-        hold!(
+        ensure!(
             since == index && self.is(membership) && membership.is_joint() == self.held,
             "T1",
-            "change {token} to {self:?} is reported complete at {index}, but the membership since {since} is {membership:?}"
+            "change {token} to {self:?} is reported complete at {index}, but the membership since {since} is \
+             {membership:?}"
         );
         Ok(())
     }
@@ -138,13 +139,13 @@ impl Ghost {
             // A requested change is appended first in its step, so the previous commit index applies. Leaving
             // a joint membership or promoting a learner follows a commit in the same step.
             let commit = if leads_on && cause.change { images.commit } else { raft.commit().0 };
-            hold!(
+            ensure!(
                 before <= commit,
                 "M1",
                 "node {n} appends a membership at {index} while the one at {before} is not committed"
             );
-            let settled = images.live.get(commit).is_some_and(|stone| stone.term == raft.term().0);
-            hold!(
+            let settled = images.live.get(commit).is_some_and(|info| info.term == raft.term().0);
+            ensure!(
                 settled || commit < images.live.base(),
                 "M4",
                 "node {n} appends a membership at {index} before it has committed anything in term {}",
@@ -161,7 +162,7 @@ impl Ghost {
 
     /// Checks a change that is reported as complete at `index`.
     pub(super) fn check_changed(&self, token: u64, index: u64, wanted: &Wanted) -> Verdict {
-        hold!(
+        ensure!(
             index <= self.committed.last(),
             "T1",
             "change {token} is reported complete at {index}, which is not committed"
@@ -186,10 +187,10 @@ pub(crate) fn check_succession(n: usize, index: u64, old: &Membership, new: &Mem
             |a: &Membership, b: &Membership| a.voters().iter().filter(|id| !b.voters().contains(id)).count();
         differ(old, new) + differ(new, old) <= 1
     };
-    hold!(right, "M2", "node {n} has {new:?} at {index} after {old:?}");
+    ensure!(right, "M2", "node {n} has {new:?} at {index} after {old:?}");
     let fresh = |id: &NodeId| old.contains(*id) || *id >= old.next_id();
     let fits = new.members().iter().all(fresh) && new.next_id() >= old.next_id();
-    hold!(fits, "M5", "node {n} has {new:?} at {index} after {old:?}: a node id is reused");
+    ensure!(fits, "M5", "node {n} has {new:?} at {index} after {old:?}: a node id is reused");
     Ok(())
 }
 

@@ -24,7 +24,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use quorate_core::{Action, Body, HardState, Membership, Raft, RoleKind, Write};
 
 use crate::{
-    check::violation::{Verdict, hold},
+    check::violation::{Verdict, ensure},
     report::stats::{Count, Counts},
 };
 
@@ -127,9 +127,9 @@ impl Ghost {
         images.stopped = false;
         images.membership = Arc::clone(images.live.membership().1);
         let (n, last, state) = (slot + 1, images.live.last(), images.durable_state);
-        hold!(raft.last().index.0 == last, "D3", "node {n} recovered {} of {last} entries", raft.last());
-        hold!(raft.hard_state() == state, "D3", "node {n} recovered {:?}", raft.hard_state());
-        hold!(*raft.membership() == *images.membership, "M3", "node {n} recovered {:?}", raft.membership());
+        ensure!(raft.last().index.0 == last, "D3", "node {n} recovered {} of {last} entries", raft.last());
+        ensure!(raft.hard_state() == state, "D3", "node {n} recovered {:?}", raft.hard_state());
+        ensure!(*raft.membership() == *images.membership, "M3", "node {n} recovered {:?}", raft.membership());
         self.check_prefix(slot, raft.commit().0)
     }
 
@@ -144,7 +144,7 @@ impl Ghost {
     ) -> Verdict {
         // After a storage failure, a node may only resolve requests and emit events.
         let silent = matches!(action, Action::Resolve { .. } | Action::Event(_));
-        hold!(
+        ensure!(
             silent || !self.nodes[slot].stopped,
             "D4",
             "node {} acts after its disk failed: {action:?}",
@@ -194,15 +194,15 @@ impl Ghost {
         }
         if let Some(from) = write.truncate {
             counts.bump(Count::Truncations);
-            hold!(!leads_on, "S3", "node {n} truncates its log at {from} in the term that it leads");
+            ensure!(!leads_on, "S3", "node {n} truncates its log at {from} in the term that it leads");
             let committed = self.nodes[slot].commit;
-            hold!(from.0 > committed, "S6", "node {n} truncates {from}, which it knows to be committed");
+            ensure!(from.0 > committed, "S6", "node {n} truncates {from}, which it knows to be committed");
         }
         let images = &mut self.nodes[slot];
         let before = images.live.last();
         images.live.change(write, &self.committed)?;
         let Some(first) = write.entries.first().map(|run| run.first().0) else { return Ok(()) };
-        hold!(first <= before + 1, "S9", "node {n} writes {first} after {before}");
+        ensure!(first <= before + 1, "S9", "node {n} writes {first} after {before}");
         self.check_matching(slot, first, raft.term().0)?;
         self.check_memberships(slot, first, raft, leads_on, cause, counts)
     }
@@ -211,22 +211,23 @@ impl Ghost {
     fn check_matching(&mut self, slot: usize, first: u64, term: u64) -> Verdict {
         let n = slot + 1;
         let live = &self.nodes[slot].live;
-        let mut before = live.get(first - 1).map_or(0, |stone| stone.term);
+        let mut before = live.get(first - 1).map_or(0, |info| info.term);
         for index in first..=live.last() {
-            let Some(stone) = live.get(index) else { break };
-            hold!(stone.term <= term, "S9", "node {n} appends an entry of a later term");
-            hold!(before <= stone.term, "S9", "in the log of node {n} terms decrease at {index}");
-            before = stone.term;
+            let Some(info) = live.get(index) else { break };
+            ensure!(info.term <= term, "S9", "node {n} appends an entry of a later term");
+            ensure!(before <= info.term, "S9", "in the log of node {n} terms decrease at {index}");
+            before = info.term;
             let at = index as usize;
             if self.known.len() <= at {
                 self.known.resize_with(at + 1, Vec::new);
             }
-            match self.known[at].iter().find(|(term, _)| *term == stone.term) {
-                None => self.known[at].push((stone.term, stone.chain)),
-                Some((term, chain)) => hold!(
-                    *chain == stone.chain,
+            match self.known[at].iter().find(|(term, _)| *term == info.term) {
+                None => self.known[at].push((info.term, info.chain)),
+                Some((term, chain)) => ensure!(
+                    *chain == info.chain,
                     "S4",
-                    "node {n} has an entry {index} of term {term} whose contents or predecessors differ from another node's"
+                    "node {n} has an entry {index} of term {term} whose contents or predecessors differ from \
+                     another node's"
                 ),
             }
         }
@@ -237,7 +238,7 @@ impl Ghost {
     pub(crate) fn on_durable(&mut self, slot: usize, write: &Write, snapshot: u64) -> Verdict {
         let images = &mut self.nodes[slot];
         if let Some(state) = write.hard_state {
-            hold!(
+            ensure!(
                 state.term >= images.durable_state.term,
                 "S7",
                 "the durable term of node {} goes back from {} to {}",
@@ -266,19 +267,19 @@ impl Ghost {
         let n = slot + 1;
         let (term, role, commit) = (raft.term().0, raft.role(), raft.commit().0);
         let images = &self.nodes[slot];
-        hold!(term >= images.term, "S7", "the term of node {n} goes back from {} to {term}", images.term);
-        hold!(
+        ensure!(term >= images.term, "S7", "the term of node {n} goes back from {} to {term}", images.term);
+        ensure!(
             commit >= images.commit,
             "S7",
             "the commit index of node {n} goes back from {} to {commit}",
             images.commit
         );
         let last = images.live.last();
-        hold!(raft.last().index.0 == last, "S9", "node {n} has {} but wrote up to {last}", raft.last());
-        hold!(commit <= last, "S9", "node {n} commits {commit}, but its log ends at {last}");
+        ensure!(raft.last().index.0 == last, "S9", "node {n} has {} but wrote up to {last}", raft.last());
+        ensure!(commit <= last, "S9", "node {n} commits {commit}, but its log ends at {last}");
         if wrote {
             let (since, membership) = images.live.membership();
-            hold!(
+            ensure!(
                 *raft.membership() == **membership,
                 "M3",
                 "node {n} uses {:?}, but its log holds {membership:?} since {since}",
@@ -345,6 +346,6 @@ impl Ghost {
 
     /// Returns the committed log's hash chain at `index`.
     pub(crate) fn state_at(&self, index: u64) -> Option<u64> {
-        self.committed.get(index).map(|stone| stone.chain)
+        self.committed.get(index).map(|info| info.chain)
     }
 }

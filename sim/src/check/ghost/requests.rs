@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use quorate_core::{Done, Entry, EntryKind, Few, Index, Outcome, Term, Tokens};
 
-use super::{Ghost, Wanted, image::Stone};
+use super::{Ghost, Wanted, image::EntryInfo};
 use crate::{
-    check::violation::{Verdict, hold},
+    check::violation::{Verdict, ensure},
     report::stats::{Count, Counts},
 };
 
@@ -141,7 +141,7 @@ impl Ghost {
                 continue;
             }
             self.requests.open[slot] += 1;
-            hold!(
+            ensure!(
                 wanted.is_none_or(|wanted| wanted == term),
                 "T1",
                 "node {} accepts proposal {token:?} for term {wanted:?} in term {term}",
@@ -152,7 +152,7 @@ impl Ghost {
             if let Kind::Transfer { .. } = kind {
                 self.requests.handing[slot] = Some((token.0, life, term.0));
             } else {
-                hold!(
+                ensure!(
                     handing.is_none(),
                     "transfer",
                     "node {} accepts request {token:?} during the leadership transfer {handing:?}",
@@ -199,26 +199,26 @@ impl Ghost {
     }
 
     /// Records that entry `index` is committed.
-    pub(super) fn on_committed(&mut self, index: u64, stone: Stone) -> Verdict {
-        if stone.token == NO_TOKEN {
+    pub(super) fn on_committed(&mut self, index: u64, info: EntryInfo) -> Verdict {
+        if info.token == NO_TOKEN {
             return Ok(());
         }
-        let Some(request) = self.requests.all.get_mut(stone.token as usize) else {
-            hold!(false, "S6", "entry {index} carries an unknown proposal");
+        let Some(request) = self.requests.all.get_mut(info.token as usize) else {
+            ensure!(false, "S6", "entry {index} carries an unknown proposal");
             return Ok(());
         };
-        hold!(
+        ensure!(
             request.index == 0,
             "T1",
             "proposal {} is committed at {} and at {index}",
-            stone.token,
+            info.token,
             request.index
         );
-        hold!(
+        ensure!(
             request.state != State::Refused,
             "T1",
             "proposal {} was refused, and is committed",
-            stone.token
+            info.token
         );
         request.index = index;
         Ok(())
@@ -236,9 +236,9 @@ impl Ghost {
         for Done { first, tokens } in done {
             for (offset, token) in tokens.iter().enumerate() {
                 let index = first.0 + offset as u64;
-                hold!(index <= last, "T1", "{token:?} completes at {index}, which was not applied");
-                let carried = self.committed.get(index).map_or(NO_TOKEN, |stone| stone.token);
-                hold!(
+                ensure!(index <= last, "T1", "{token:?} completes at {index}, which was not applied");
+                let carried = self.committed.get(index).map_or(NO_TOKEN, |info| info.token);
+                ensure!(
                     carried == token.0,
                     "T1",
                     "{token:?} completes at {index}, but that entry carries token {carried}"
@@ -301,7 +301,7 @@ impl Ghost {
                     self.close(slot, life, token.0, State::Unknown)?;
                     counts.bump(Count::Unknown);
                 }
-                (_, kind) => hold!(false, "T1", "{token:?}, {kind:?}, ends as {outcome:?}"),
+                (_, kind) => ensure!(false, "T1", "{token:?}, {kind:?}, ends as {outcome:?}"),
             }
         }
         Ok(())
@@ -310,40 +310,41 @@ impl Ghost {
     fn check_read(&self, slot: usize, index: u64, floor: u64, why: Floor) -> Verdict {
         let n = slot + 1;
         match why {
-            Floor::Acknowledged => hold!(
+            Floor::Acknowledged => ensure!(
                 index >= floor,
                 "R1",
                 "a read at node {n} sees up to {index}, but {floor} was acknowledged before it began"
             ),
-            Floor::Leased => hold!(
+            Floor::Leased => ensure!(
                 index >= floor,
                 "R2",
                 "a lease read at node {n} sees up to {index}, but {floor} was acknowledged before it began"
             ),
-            Floor::Asked => hold!(
+            Floor::Asked => ensure!(
                 index >= floor,
                 "R1",
                 "node {n} was asked to read at {floor} or later, but reads at {index}"
             ),
         }
         let applied = self.nodes[slot].applied;
-        hold!(
+        ensure!(
             index <= applied,
             "R1",
-            "a read at node {n} is served at {index}, but entries were emitted for applying only up to {applied}"
+            "a read at node {n} is served at {index}, but entries were emitted for applying only up to \
+             {applied}"
         );
         Ok(())
     }
 
     fn close(&mut self, slot: usize, life: u64, token: u64, state: State) -> Verdict {
         let request = &mut self.requests.all[token as usize];
-        hold!(
+        ensure!(
             request.state == State::Open,
             "T1",
             "request {token} was {:?}, and ends as {state:?}",
             request.state
         );
-        hold!(
+        ensure!(
             (request.slot, request.life) == (slot, life),
             "T1",
             "request {token} was made to node {} in process {}, but is resolved elsewhere",
@@ -365,7 +366,7 @@ impl Ghost {
     pub(crate) fn all_resolved(&self, life: impl Fn(usize) -> Option<u64>) -> Verdict {
         for (token, request) in self.requests.all.iter().enumerate() {
             let waits = request.state == State::Open && life(request.slot) == Some(request.life);
-            hold!(!waits, "T1", "request {token} at node {} was never resolved", request.slot + 1);
+            ensure!(!waits, "T1", "request {token} at node {} was never resolved", request.slot + 1);
         }
         Ok(())
     }

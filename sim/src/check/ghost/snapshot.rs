@@ -5,7 +5,7 @@ use quorate_core::{Rebase, SendSnapshot, Snapshot};
 
 use super::Ghost;
 use crate::{
-    check::violation::{Verdict, hold},
+    check::violation::{Verdict, ensure},
     report::stats::{Count, Counts},
 };
 
@@ -13,14 +13,14 @@ impl Ghost {
     /// Checks that a snapshot's last entry and membership match the committed log.
     fn check_point(&self, slot: usize, what: &str, snapshot: &Snapshot) -> Verdict {
         let (n, last) = (slot + 1, snapshot.last);
-        let stone = self.committed.get(last.index.0);
-        hold!(
-            stone.is_some_and(|stone| stone.term == last.term.0),
+        let info = self.committed.get(last.index.0);
+        ensure!(
+            info.is_some_and(|info| info.term == last.term.0),
             "P1",
             "node {n} {what} {last}, which is not committed"
         );
         let (since, membership) = self.committed.membership_at(last.index.0);
-        hold!(
+        ensure!(
             snapshot.membership == **membership,
             "P1",
             "node {n} {what} {last} with {:?}, but {membership:?} is in effect there, since {since}",
@@ -43,7 +43,7 @@ impl Ghost {
                 counts.bump(Count::Compactions);
                 self.check_point(slot, "compacts up to", snapshot)?;
                 let index = snapshot.last.index.0;
-                hold!(
+                ensure!(
                     index <= images.applied,
                     "P3",
                     "node {n} compacts up to {index}, which it hasn't applied"
@@ -54,15 +54,19 @@ impl Ghost {
                 counts.bump(Count::Installs);
                 self.check_point(slot, "installs", snapshot)?;
                 let last = snapshot.last;
-                hold!(!leads, "S3", "node {n} replaces its log up to {last} in the term that it leads");
-                hold!(
+                ensure!(!leads, "S3", "node {n} replaces its log up to {last} in the term that it leads");
+                ensure!(
                     last.index.0 > images.commit,
                     "P2",
                     "node {n} installs {last} although its commit index is {}",
                     images.commit
                 );
-                let matches = images.live.get(last.index.0).is_some_and(|stone| stone.term == last.term.0);
-                hold!(!matches, "P2", "node {n} installs {last} and discards a log that contains that entry");
+                let matches = images.live.get(last.index.0).is_some_and(|info| info.term == last.term.0);
+                ensure!(
+                    !matches,
+                    "P2",
+                    "node {n} installs {last} and discards a log that contains that entry"
+                );
                 Ok(())
             }
         }
@@ -72,7 +76,7 @@ impl Ghost {
     pub(crate) fn on_durable_snapshot(&mut self, slot: usize, snapshot: u64) -> Verdict {
         let images = &mut self.nodes[slot];
         let n = slot + 1;
-        hold!(
+        ensure!(
             snapshot >= images.snapshot,
             "S7",
             "the newest snapshot of node {n} goes back from {} to {snapshot}",
@@ -80,7 +84,7 @@ impl Ghost {
         );
         images.snapshot = snapshot;
         let base = images.durable.base();
-        hold!(
+        ensure!(
             base <= snapshot,
             "P3",
             "the log of node {n} begins after {base}, but its newest durable snapshot is at {snapshot}"
@@ -93,12 +97,12 @@ impl Ghost {
         self.check_point(slot, "restores", snapshot)?;
         let (n, index) = (slot + 1, snapshot.last.index.0);
         let images = &mut self.nodes[slot];
-        hold!(
+        ensure!(
             images.durable.base() >= index && images.snapshot >= index,
             "P3",
             "node {n} restores a snapshot at {index} before it is installed and durable"
         );
-        hold!(
+        ensure!(
             index > images.applied,
             "P2",
             "node {n} restores a snapshot at {index} after it applied {}",
@@ -110,12 +114,18 @@ impl Ghost {
 
     pub(super) fn on_send_snapshot(&mut self, slot: usize, send: &SendSnapshot) -> Verdict {
         let quorate_core::Body::InstallSnapshot { snapshot } = &send.message.body else {
-            hold!(false, "P1", "node {} sends a snapshot with the message {:?}", slot + 1, send.message.body);
+            ensure!(
+                false,
+                "P1",
+                "node {} sends a snapshot with the message {:?}",
+                slot + 1,
+                send.message.body
+            );
             return Ok(());
         };
         self.check_point(slot, "sends", snapshot)?;
         let newest = self.nodes[slot].snapshot;
-        hold!(
+        ensure!(
             snapshot.last.index.0 <= newest,
             "P3",
             "node {} sends a snapshot at {}, but its newest is at {newest}",

@@ -3,7 +3,7 @@
 use quorate_core::{NodeId, Term};
 
 use super::Ghost;
-use crate::check::violation::{Verdict, hold};
+use crate::check::violation::{Verdict, ensure};
 
 impl Ghost {
     /// Checks a `TimeoutNow` message.
@@ -18,7 +18,7 @@ impl Ghost {
         let last = self.nodes[slot].live.last();
         let has = self.nodes[peer].durable.chain(last, &self.committed);
         let moved_on = self.nodes[peer].durable_state.term > term;
-        hold!(
+        ensure!(
             moved_on || has.is_some() && has == self.nodes[slot].live.chain(last, &self.committed),
             "transfer",
             "node {n} transfers leadership to node {to}, which lacks part of its log up to {last}"
@@ -29,7 +29,7 @@ impl Ghost {
     /// Checks a transfer that the leader of `term` reports as complete.
     pub(super) fn check_transferred(&self, token: u64, to: NodeId, term: u64) -> Verdict {
         let leads = self.leaders.range(term + 1..).any(|(_, slot)| *slot + 1 == to.0 as usize);
-        hold!(leads, "T1", "transfer {token} is reported complete, but node {to} led no term after {term}");
+        ensure!(leads, "T1", "transfer {token} is reported complete, but node {to} led no term after {term}");
         Ok(())
     }
 
@@ -42,7 +42,11 @@ impl Ghost {
         told_before: bool,
     ) -> Verdict {
         let told = self.requests.told.get(&slot) == Some(&term);
-        hold!(told_before || !told, "T1", "transfer {token} is reported as refused, but TimeoutNow was sent");
+        ensure!(
+            told_before || !told,
+            "T1",
+            "transfer {token} is reported as refused, but TimeoutNow was sent"
+        );
         Ok(())
     }
 }

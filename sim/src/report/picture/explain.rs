@@ -29,12 +29,14 @@ const EXPLAINED: &[Explained] = &[
     explained(
         "S1",
         "At most one leader is ever elected in a term (Election Safety).",
-        "Search for the term's VoteReply messages. Two quorums share a node, so either that node voted for both candidates or a vote was miscounted. Check its disk at each vote.",
+        "Search for the term's VoteReply messages. Two quorums share a node, so either that node voted for \
+         both candidates or a vote was miscounted. Check its disk at each vote.",
     ),
     explained(
         "S2",
         "A node casts at most one vote per term, even across crashes.",
-        "Compare the node's votes in that term with its durable writes. Was the first vote on disk before it was sent?",
+        "Compare the node's votes in that term with its durable writes. Was the first vote on disk before it \
+         was sent?",
     ),
     explained(
         "S3",
@@ -44,31 +46,38 @@ const EXPLAINED: &[Explained] = &[
     explained(
         "S4",
         "Two logs that share an entry's index and term are identical up to that entry (Log Matching).",
-        "Compare the append's prev with the receiver's entry at that index. Otherwise, two leaders wrote in that term (S1).",
+        "Compare the append's prev with the receiver's entry at that index. Otherwise, two leaders wrote in \
+         that term (S1).",
     ),
     explained(
         "S5",
         "Every committed entry is in the log or snapshot of every later leader (Leader Completeness).",
-        "Check that leader's election. At least one of its voters had the entry. Did that voter still have it when it voted?",
+        "Check that leader's election. At least one of its voters had the entry. Did that voter still have \
+         it when it voted?",
     ),
     explained(
         "S6",
         "A node commits and applies only what the cluster has committed (State Machine Safety).",
-        "Compare the commit index in the last append or heartbeat with the index up to which the logs were known to match.",
+        "Compare the commit index in the last append or heartbeat with the index up to which the logs were \
+         known to match.",
     ),
     explained(
         "S7",
-        "Term, commit, applied and snapshot indexes never decrease, nor does a match index within a term. Next is above match, and match agrees with the peer's disk.",
+        "Term, commit, applied and snapshot indexes never decrease, nor does a match index within a term. \
+         Next is above match, and match agrees with the peer's disk.",
         "Check the message at the cursor. Is it stale, or does it acknowledge entries that a crash has lost?",
     ),
     explained(
         "S8",
-        "A leader commits only an entry of its own term that is durable on a quorum, in both voter sets if the membership is joint.",
-        "Compare the commit index with each node's disk and the membership in effect. Replicas of an earlier term's entry must not be counted (Figure 8 of the paper).",
+        "A leader commits only an entry of its own term that is durable on a quorum, in both voter sets if \
+         the membership is joint.",
+        "Compare the commit index with each node's disk and the membership in effect. Replicas of an earlier \
+         term's entry must not be counted (Figure 8 of the paper).",
     ),
     explained(
         "S9",
-        "Each node is well-formed: log terms never decrease or exceed the current term, snapshot ≤ commit ≤ last, and a leader has voted for itself and commits as soon as it can.",
+        "Each node is well-formed: log terms never decrease or exceed the current term, snapshot ≤ commit ≤ \
+         last, and a leader has voted for itself and commits as soon as it can.",
         "Compare the node's state before and after the step at the cursor.",
     ),
     explained(
@@ -114,12 +123,16 @@ const EXPLAINED: &[Explained] = &[
     explained(
         "R1",
         "A linearizable read sees everything that was acknowledged before it began.",
-        "Check who led when the read was confirmed. Did a quorum answer a heartbeat sent after the read arrived?",
+        "Check who led when the read was confirmed. Did a quorum answer a heartbeat sent after the read \
+         arrived?",
     ),
     explained(
         "R2",
-        "No lease read is served after another leader has committed, as long as clock drift stays within its bound.",
-        "The gold line is the lease as its holder sees it. Another leader was elected during it. Compare the nodes' clocks in the details, and look for a node that voted despite its promise. The drift profile exceeds the bound on purpose, so it is expected to fail this way.",
+        "No lease read is served after another leader has committed, as long as clock drift stays within its \
+         bound.",
+        "The gold line is the lease as its holder sees it. Another leader was elected during it. Compare the \
+         nodes' clocks in the details, and look for a node that voted despite its promise. The drift profile \
+         exceeds the bound on purpose, so it is expected to fail this way.",
     ),
     explained(
         "X1",
@@ -144,7 +157,8 @@ const EXPLAINED: &[Explained] = &[
     explained("D4", "A node stops after its disk fails.", "Check what the node did after the failure."),
     explained(
         "D5",
-        "An unacknowledged torn tail may be dropped. A corrupt entry that was acknowledged is never dropped, voted with or acknowledged again.",
+        "An unacknowledged torn tail may be dropped. A corrupt entry that was acknowledged is never dropped, \
+         voted with or acknowledged again.",
         "Check what the node acknowledged before the corruption, and what it did at its next start.",
     ),
     explained(
@@ -155,7 +169,8 @@ const EXPLAINED: &[Explained] = &[
     explained(
         "T1",
         "Each request is resolved once and correctly: done, refused or unknown.",
-        "Search for its token to see where it was submitted, how it was resolved, and whether it is in the log.",
+        "Search for its token to see where it was submitted, how it was resolved, and whether it is in the \
+         log.",
     ),
     explained(
         "B1",
@@ -165,11 +180,13 @@ const EXPLAINED: &[Explained] = &[
     explained(
         "liveness",
         "After the faults end, the cluster elects a leader, commits, answers requests and converges.",
-        "Check the end of the run. If terms keep rising, which nodes request and refuse votes? If nothing happens, what is each node waiting for?",
+        "Check the end of the run. If terms keep rising, which nodes request and refuse votes? If nothing \
+         happens, what is each node waiting for?",
     ),
     explained(
         "contract",
-        "The core follows its contract with the driver: it accepts valid inputs, and a rejection changes nothing.",
+        "The core follows its contract with the driver: it accepts valid inputs, and a rejection changes \
+         nothing.",
         "Check the input and the actions of the step at the cursor.",
     ),
     explained(
@@ -200,7 +217,8 @@ const EXPLAINED: &[Explained] = &[
     explained(
         "history",
         "The clients' history is linearizable.",
-        "Search for the tokens of the requests in the violation. Check when each began and ended, and which entries lie between.",
+        "Search for the tokens of the requests in the violation. Check when each began and ended, and which \
+         entries lie between.",
     ),
     explained(
         "user",

@@ -5,17 +5,17 @@
 //! together with the scripts in this directory.
 
 mod explain;
+mod labels;
 mod page;
 mod recorder;
 mod state;
-mod words;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use self::recorder::{Recorder, Recording};
 use crate::{
-    Options, Replayed, Report, Schedule, Trace, Violation, report::observer::Watch, run_watched,
-    workload::custom::Cast,
+    Options, Replayed, Report, Schedule, Trace, Violation, report::observer::Observer, run_observed,
+    workload::custom::Custom,
 };
 
 /// The default number of events in a diagram, counted from the end of the run. Such a page takes a few MB.
@@ -31,16 +31,16 @@ pub fn run_pictured(options: &Options) -> (Result<Report, Violation>, String) {
 
 /// Like [`run_pictured`], but renders the last `most` events.
 pub fn run_pictured_within(options: &Options, most: usize) -> (Result<Report, Violation>, String) {
-    run_pictured_with(options, &Cast::default(), most)
+    run_pictured_with(options, &Custom::default(), most)
 }
 
 pub(crate) fn run_pictured_with(
     options: &Options,
-    cast: &Cast,
+    custom: &Custom,
     most: usize,
 ) -> (Result<Report, Violation>, String) {
-    watched(most, &title("seed", options), |watcher| {
-        let (result, _) = run_watched(options, cast, Trace::Off, vec![watcher]);
+    observed(most, &title("seed", options), |observer| {
+        let (result, _) = run_observed(options, custom, Trace::Off, vec![observer]);
         let violation = result.as_ref().err().cloned();
         (result, violation)
     })
@@ -50,8 +50,8 @@ impl Schedule {
     /// Replays the schedule, and renders its last [`MOST_EVENTS`] events as a self-contained HTML page.
     #[must_use]
     pub fn replay_pictured(&self) -> (Replayed, String) {
-        watched(MOST_EVENTS, &title("a replay of seed", &self.options), |watcher| {
-            let replayed = self.replay_watched(Trace::Off, vec![watcher]);
+        observed(MOST_EVENTS, &title("a replay of seed", &self.options), |observer| {
+            let replayed = self.replay_observed(Trace::Off, vec![observer]);
             let violation = replayed.violation.clone();
             (replayed, violation)
         })
@@ -59,10 +59,10 @@ impl Schedule {
 }
 
 /// Calls `happen` with a recorder, and renders what it recorded.
-pub(crate) fn watched<R>(
+pub(crate) fn observed<R>(
     most: usize,
     title: &str,
-    happen: impl FnOnce(Box<dyn Watch>) -> (R, Option<Violation>),
+    happen: impl FnOnce(Box<dyn Observer>) -> (R, Option<Violation>),
 ) -> (R, String) {
     let recording = Arc::new(Mutex::new(Recording::new(most)));
     let (result, violation) = happen(Box::new(Recorder(Arc::clone(&recording))));

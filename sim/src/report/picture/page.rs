@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::{
     explain::{Explained, explain},
-    recorder::{Event, Letter, Recording},
+    recorder::{DrawnMessage, Event, Recording},
     state::State,
 };
 use crate::Violation;
@@ -29,7 +29,7 @@ struct Data<'a> {
     violation: Option<Broken<'a>>,
     before: &'a [State],
     events: Vec<&'a Event>,
-    letters: Vec<&'a Letter>,
+    letters: Vec<&'a DrawnMessage>,
 }
 
 #[derive(Serialize)]

@@ -9,12 +9,12 @@ use quorate_core::{Action, Message, Raft};
 use serde::Serialize;
 
 use super::{
+    labels,
     state::{Delta, State},
-    words,
 };
 use crate::{
     check::violation::Verdict,
-    report::observer::{Seen, Step, Stimulus, Watch},
+    report::observer::{Observation, Observer, Step, Stimulus},
 };
 
 /// One event in the diagram.
@@ -53,7 +53,7 @@ pub(crate) struct Event {
 
 /// A message in the diagram.
 #[derive(Debug, Serialize)]
-pub(crate) struct Letter {
+pub(crate) struct DrawnMessage {
     #[serde(rename = "i")]
     id: u64,
     #[serde(rename = "f")]
@@ -87,7 +87,7 @@ pub(crate) struct Recording {
     pub(crate) before: Vec<State>,
     now: Vec<State>,
     pub(crate) events: VecDeque<Event>,
-    pub(crate) letters: BTreeMap<u64, Letter>,
+    pub(crate) letters: BTreeMap<u64, DrawnMessage>,
 }
 
 impl Recording {
@@ -104,7 +104,7 @@ impl Recording {
     }
 
     /// Returns the messages that the retained events refer to.
-    pub(crate) fn letters(&self) -> impl Iterator<Item = &Letter> {
+    pub(crate) fn letters(&self) -> impl Iterator<Item = &DrawnMessage> {
         let start = self.events.front().map_or(0, |event| event.at);
         self.letters.values().filter(move |letter| {
             letter.sent.is_some_and(|sent| sent >= start)
@@ -113,64 +113,64 @@ impl Recording {
         })
     }
 
-    fn note(&mut self, seen: &Seen<'_>, at: u64) {
+    fn note(&mut self, seen: &Observation<'_>, at: u64) {
         match seen {
-            Seen::Provisioned { slot, membership } => {
-                let label = format!("provisioned: {}", words::membership(membership));
+            Observation::Provisioned { slot, membership } => {
+                let label = format!("provisioned: {}", labels::membership(membership));
                 let fresh = State::fresh(membership);
                 self.change(at, *slot, "provisioned", label, |state| *state = fresh);
             }
-            Seen::Started { slot, raft } => {
+            Observation::Started { slot, raft } => {
                 let label = format!("starts in T{}, log up to {}", raft.term(), raft.last());
                 self.change(at, *slot, "start", label, |state| state.start(raft));
             }
-            Seen::Crashed { slot, kept, lost } => {
+            Observation::Crashed { slot, kept, lost } => {
                 let label = format!("crashes: {kept} unfinished writes kept, {lost} lost");
                 self.change(at, *slot, "crash", label, State::crash);
             }
-            Seen::Stepped(step) => self.step(at, step),
-            Seen::Durable { slot, write } => {
-                let label = format!("durable: {}", words::write(write));
+            Observation::Stepped(step) => self.step(at, step),
+            Observation::Durable { slot, write } => {
+                let label = format!("durable: {}", labels::write(write));
                 self.change(at, *slot, "durable", label, |state| state.on_disk(write));
             }
-            Seen::Sent { id, from, to, message } => {
+            Observation::Sent { id, from, to, message } => {
                 let letter = letter(*id, *from as u64 + 1, *to as u64 + 1, message);
-                self.letters.insert(*id, Letter { sent: Some(at), ..letter });
+                self.letters.insert(*id, DrawnMessage { sent: Some(at), ..letter });
             }
-            Seen::Lost { id, why } => {
+            Observation::Lost { id, why } => {
                 if let Some(letter) = self.letters.get_mut(id) {
                     letter.lost.push((at, why));
                 }
             }
             // The core's `Applied` step already shows this.
-            Seen::Applied { restored: false, .. } => {}
-            Seen::Applied { slot, index, restored: true } => {
+            Observation::Applied { restored: false, .. } => {}
+            Observation::Applied { slot, index, restored: true } => {
                 self.change(at, *slot, "snapshot", format!("restored the snapshot at {index}"), |_| ());
             }
-            Seen::SnapshotTaken { slot, index } => {
+            Observation::SnapshotTaken { slot, index } => {
                 self.change(at, *slot, "snapshot", format!("has a durable snapshot at {index}"), |_| ());
             }
-            Seen::Fault { slots, what } => self.fault(at, slots, what),
+            Observation::Fault { slots, what } => self.fault(at, slots, what),
         }
     }
 
     fn step(&mut self, at: u64, step: &Step<'_>) {
         let Step { slot, now, stimulus, result, actions, raft } = step;
-        let (kind, mut label) = words::stimulus(stimulus);
-        for headline in actions.iter().filter_map(words::headline) {
+        let (kind, mut label) = labels::stimulus(stimulus);
+        for headline in actions.iter().filter_map(labels::headline) {
             label.push_str(" → ");
             label.push_str(&headline);
         }
         let mut ends = Vec::new();
-        let asks = words::asks(stimulus);
+        let asks = labels::asks(stimulus);
         if let Err(rejected) = result {
             label.push_str(" ✗ ");
             label.push_str(&rejected.to_string());
             ends.extend(asks.map(|(first, count)| (first, count, format!("refused: {rejected}"))));
         }
-        let details = actions.iter().filter_map(words::action).collect();
+        let details = actions.iter().filter_map(labels::action).collect();
         for action in *actions {
-            words::ends(action, |first, count, how| ends.push((first, count, how)));
+            labels::ends(action, |first, count, how| ends.push((first, count, how)));
         }
         let message = match stimulus {
             Stimulus::Receive { id, from, message } => {
@@ -191,8 +191,8 @@ impl Recording {
     /// Records a fault. A pause or resumption is visible only in the fault's description.
     fn fault(&mut self, at: u64, slots: &[usize], what: &str) {
         let stops =
-            ["is stopped", "is paused", "pauses", "stops for"].iter().any(|words| what.contains(words));
-        let goes_on = ["goes on", "resumes", "is resumed"].iter().any(|words| what.contains(words));
+            ["is stopped", "is paused", "pauses", "stops for"].iter().any(|labels| what.contains(labels));
+        let goes_on = ["goes on", "resumes", "is resumed"].iter().any(|labels| what.contains(labels));
         let single = match slots {
             [slot] if *slot < self.now.len() => Some(*slot),
             _ => None,
@@ -275,14 +275,14 @@ fn event(at: u64, node: u64, kind: &'static str, label: String, delta: Delta) ->
     }
 }
 
-fn letter(id: u64, from: u64, to: u64, message: &Message) -> Letter {
-    Letter {
+fn letter(id: u64, from: u64, to: u64, message: &Message) -> DrawnMessage {
+    DrawnMessage {
         id,
         from,
         to,
-        kind: words::kind(message),
+        kind: labels::kind(message),
         term: message.term.0,
-        says: words::message(message),
+        says: labels::message(message),
         sent: None,
         lost: Vec::new(),
         seen: 0,
@@ -293,8 +293,8 @@ fn letter(id: u64, from: u64, to: u64, message: &Message) -> Letter {
 #[derive(Debug)]
 pub(crate) struct Recorder(pub(crate) Arc<Mutex<Recording>>);
 
-impl Watch for Recorder {
-    fn see(&mut self, at: u64, seen: &Seen<'_>) -> Verdict {
+impl Observer for Recorder {
+    fn observe(&mut self, at: u64, seen: &Observation<'_>) -> Verdict {
         // The lock is uncontended during the run, and the data stays usable after a panic.
         let mut recording = self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         recording.note(seen, at);
@@ -317,15 +317,15 @@ mod tests {
         let mut recording = Recording::new(100);
         let membership = Membership::of_voters([quorate_core::NodeId(1), quorate_core::NodeId(2)]);
         for slot in 0..2 {
-            recording.note(&Seen::Provisioned { slot, membership: &membership }, 0);
+            recording.note(&Observation::Provisioned { slot, membership: &membership }, 0);
             recording.now[slot].life = 'U';
         }
-        recording.note(&Seen::Fault { slots: &[1], what: "n2 is stopped for 5 µs" }, 1);
+        recording.note(&Observation::Fault { slots: &[1], what: "n2 is stopped for 5 µs" }, 1);
         assert_eq!([life(&recording, 0), life(&recording, 1)], ['U', 'P']);
-        recording.note(&Seen::Fault { slots: &[1], what: "n2 goes on" }, 2);
+        recording.note(&Observation::Fault { slots: &[1], what: "n2 goes on" }, 2);
         assert_eq!(life(&recording, 1), 'U');
-        recording.note(&Seen::Fault { slots: &[0, 1], what: "cut: n1 and n2" }, 3);
-        recording.note(&Seen::Crashed { slot: 1, kept: 0, lost: 1 }, 4);
+        recording.note(&Observation::Fault { slots: &[0, 1], what: "cut: n1 and n2" }, 3);
+        recording.note(&Observation::Crashed { slot: 1, kept: 0, lost: 1 }, 4);
         assert_eq!(life(&recording, 1), 'D');
         let last = recording.events.iter().rev().nth(1).unwrap();
         assert_eq!((last.node, &last.whom[..]), (0, &[1, 2][..]));
@@ -335,7 +335,7 @@ mod tests {
     fn remembers_no_more_than_it_may() {
         let mut recording = Recording::new(3);
         for at in 0..10 {
-            recording.note(&Seen::Fault { slots: &[], what: "x" }, at);
+            recording.note(&Observation::Fault { slots: &[], what: "x" }, at);
         }
         assert_eq!((recording.events.len(), recording.forgotten), (3, 7));
     }

@@ -3,7 +3,7 @@
 use quorate_core::{Index, Instant, Membership, Mode, PeerStatus, Raft, Rebase, RoleKind, Run, Write};
 use serde::Serialize;
 
-use super::words;
+use super::labels;
 
 /// Declares `State` and `Delta` from one list of fields.
 macro_rules! state {
@@ -76,7 +76,7 @@ state! {
 impl State {
     /// Returns the state of a newly provisioned node.
     pub(crate) fn fresh(membership: &Membership) -> Self {
-        let memberships = vec![(0, words::membership(membership))];
+        let memberships = vec![(0, labels::membership(membership))];
         Self { life: 'D', role: 'F', memberships, ..Self::default() }
     }
 
@@ -191,7 +191,7 @@ impl State {
 
     fn force(&mut self, index: u64, membership: &Membership) {
         if !self.memberships.iter().any(|(at, _)| *at == index) {
-            self.memberships.push((index, words::membership(membership)));
+            self.memberships.push((index, labels::membership(membership)));
             self.memberships.sort_unstable();
         }
     }

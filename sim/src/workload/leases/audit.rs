@@ -24,11 +24,11 @@ use quorate_coord::{
 };
 
 use super::{
-    crew,
+    clients,
     ledger::{Ledger, revision},
 };
 use crate::{
-    check::violation::{Broken, Verdict, hold},
+    check::violation::{Broken, Verdict, ensure},
     report::stats::{Count, Counts},
     workload::{Auditor, Replica, coord::Coord},
 };
@@ -109,20 +109,21 @@ impl Audit {
             let least = (lease.ttl as u128 * 1_000_000 * 1_000_000 / fast) as u64;
             let ahead = jumped - lease.jumped;
             // Allow one millisecond for rounding.
-            hold!(
+            ensure!(
                 lived + ahead + 1000 >= least,
                 "lease",
-                "lease {id} of {} s expired {lived} µs after it was renewed; clocks were set forward by {ahead} µs",
+                "lease {id} of {} s expired {lived} µs after it was renewed; clocks were set forward by \
+                 {ahead} µs",
                 lease.ttl
             );
-            hold!(
+            ensure!(
                 ticks >= lease.ttl as u64 + 2,
                 "lease",
                 "lease {id} of {} s expired only {ticks} ticks after it was renewed",
                 lease.ttl
             );
         }
-        hold!(
+        ensure!(
             left.len() + over.len() == self.leases.len(),
             "lease",
             "the store has leases that were never granted"
@@ -139,7 +140,7 @@ impl Audit {
             }
             let key = event.kv.map(|kv| kv.key).unwrap_or_default();
             let lease = self.ledger.keys.get(&key).map_or(0, |kv| kv.lease);
-            hold!(
+            ensure!(
                 over.contains(&lease),
                 "lease",
                 "a tick deleted {key:?}, but its lease {lease} did not expire"
@@ -148,7 +149,7 @@ impl Audit {
         }
         for id in over {
             let left = self.ledger.bound_to(id);
-            hold!(left.is_empty(), "lease", "lease {id} expired, but its keys {left:?} remain");
+            ensure!(left.is_empty(), "lease", "lease {id} expired, but its keys {left:?} remain");
         }
         Ok(())
     }
@@ -156,11 +157,11 @@ impl Audit {
     /// Checks a transaction if it is guarded by a fencing token.
     fn check_guard(&mut self, txn: &TxnRequest, done: bool, counts: &mut Counts) -> Verdict {
         let Some((lock, key, token)) = guard_of(txn) else { return Ok(()) };
-        let keys = self.ledger.keys.values().filter(|kv| crew::lock_of(&kv.key).as_ref() == Some(&lock));
+        let keys = self.ledger.keys.values().filter(|kv| clients::lock_of(&kv.key).as_ref() == Some(&lock));
         let holder = keys.min_by_key(|kv| kv.create_revision).map(|kv| (&kv.key, kv.create_revision));
         let newest = self.tokens.entry(lock.clone()).or_default();
         let holds = holder == Some((key, token));
-        hold!(
+        ensure!(
             done == holds,
             "lock",
             "a write by {key:?} with token {token} is {}, but {lock:?} is held by {holder:?}",
@@ -168,7 +169,7 @@ impl Audit {
         );
         counts.bump(if done { Count::Guarded } else { Count::GuardedLate });
         if done {
-            hold!(
+            ensure!(
                 token >= *newest,
                 "lock",
                 "a write with token {token} succeeded after one with token {newest}"
@@ -201,7 +202,7 @@ impl Audit {
         let Some(known) = store.recent(from, most) else { return Ok(None) };
         let (begin, end) = everything();
         let whole = known.upto == store.revision() || known.events.len() >= most;
-        hold!(
+        ensure!(
             whole,
             "watch",
             "up to {most} changes since revision {from} were requested, but they stop at revision {}",
@@ -215,7 +216,7 @@ impl Audit {
         let found = store.range(&RangeRequest { key, range_end, ..RangeRequest::default() });
         let found = found.map_err(|error| Broken("kv", format!("the keys can't be read: {error}")))?;
         let wrong = found.kvs.iter().find(|kv| self.ledger.keys.get(&kv.key) != Some(kv));
-        hold!(
+        ensure!(
             wrong.is_none() && found.kvs.len() == self.ledger.keys.len(),
             "kv",
             "the log produces {} keys and the store has {}; first unexpected key: {wrong:?}",
@@ -254,7 +255,7 @@ impl Auditor for Audit {
             (Command::LeaseRenew(renewal), Ok(Response::LeaseRenew(renewed))) => {
                 for (id, ttl) in renewal.ids.iter().zip(renewed.ttls) {
                     let known = self.leases.get(id).map_or(0, |lease| lease.ttl);
-                    hold!(
+                    ensure!(
                         known == ttl,
                         "lease",
                         "lease {id} has a TTL of {known} s, but is renewed for {ttl} s"
@@ -273,10 +274,10 @@ impl Auditor for Audit {
             (_, Ok(_) | Err(_)) => {}
         }
         let expected = self.ledger.revision;
-        hold!(revision == expected, "kv", "{command:?} leads to revision {revision}, not {expected}");
+        ensure!(revision == expected, "kv", "{command:?} leads to revision {revision}, not {expected}");
         if expected > before {
             let known = self.check_recent(store, before + 1, usize::MAX)?;
-            hold!(known.is_some(), "watch", "the change in the newest revision {revision} is missing");
+            ensure!(known.is_some(), "watch", "the change in the newest revision {revision} is missing");
         }
         self.commands += 1;
         if self.commands.is_multiple_of(WHOLE) { self.check_keys(store) } else { Ok(()) }
@@ -302,7 +303,7 @@ impl Auditor for Audit {
             // A watcher may also be slightly behind a compaction.
             let from = from - somewhere % 8;
             let most = if roll(2, 2) == 0 { 3 } else { usize::MAX };
-            hold!(
+            ensure!(
                 from >= store.recent_from() || store.recent(from, most).is_none(),
                 "watch",
                 "changes since revision {from} are reported by a replica that does not have them"
@@ -316,7 +317,7 @@ impl Auditor for Audit {
         };
         match store.history(&begin, &end, from) {
             Ok(found) => {
-                hold!(
+                ensure!(
                     from >= store.compacted(),
                     "watch",
                     "history is returned from the compacted revision {from}"
@@ -326,7 +327,7 @@ impl Auditor for Audit {
             }
             Err(error) => {
                 let gone = from < store.compacted() && error == KvError::Compacted;
-                hold!(gone, "watch", "cannot read the history from revision {from}: {error}");
+                ensure!(gone, "watch", "cannot read the history from revision {from}: {error}");
                 Ok(())
             }
         }
@@ -337,7 +338,7 @@ impl Auditor for Audit {
             let slow = u128::from(1_000_000 - self.drift);
             let longest = (lease.ttl as u128 * 1_000_000 + u128::from(SLACK)) * 1_000_000 / slow;
             let lives = now.saturating_sub(since.max(lease.renewed));
-            hold!(
+            ensure!(
                 u128::from(lives) <= longest,
                 "lease",
                 "lease {id} of {} s still exists {lives} µs after it was renewed, under a stable leader",
@@ -353,7 +354,7 @@ fn guard_of(txn: &TxnRequest) -> Option<(Bytes, &Bytes, i64)> {
     let [compare] = &txn.compare[..] else { return None };
     match compare.target_union {
         Some(TargetUnion::CreateRevision(token)) if token > 0 => {
-            Some((crew::lock_of(&compare.key)?, &compare.key, token))
+            Some((clients::lock_of(&compare.key)?, &compare.key, token))
         }
         _ => None,
     }

@@ -1,11 +1,11 @@
 //! A workload for the coordination service: expiring leases, locks and elections built on them, and watches.
 //!
-//! - [`crew`]: clients that follow etcd's recipes and track what they hold.
+//! - [`clients`]: clients that follow etcd's recipes and track what they hold.
 //! - [`Clock`]: the server's ticker, which advances the store's time while its node leads.
 //! - [`audit`]: the checks, based on true time and on a [`ledger`] that replays the committed log.
 
 mod audit;
-mod crew;
+mod clients;
 mod ledger;
 
 use std::sync::Arc;
@@ -14,23 +14,23 @@ use bytes::Bytes;
 use quorate_coord::machine::{Command, Ticker};
 use quorate_core::{Instant, Term};
 
-use super::{Attendant, Company, Replica, Service, coord::Coord};
+use super::{BackgroundTask, Extensions, Replica, Service, coord::Coord};
 
 /// Returns the `leases` service.
 pub(super) fn service(keys: u64, reads: f64) -> Service {
     let load = super::coord::CoordLoad { keys, reads };
-    let company = Company {
-        crew: Arc::new(move || Box::new(crew::Patrons::new(load))),
-        attendant: Arc::new(|| Box::new(Clock(Ticker::new()))),
+    let extensions = Extensions {
+        stateful: Arc::new(move || Box::new(clients::LockClients::new(load))),
+        task: Arc::new(|| Box::new(Clock(Ticker::new()))),
         auditor: Arc::new(|drift| Box::new(audit::Audit::new(drift))),
     };
-    Service { company: Some(company), ..Service::new("leases", load, Coord::default) }
+    Service { extensions: Some(extensions), ..Service::new("leases", load, Coord::default) }
 }
 
 /// Sends ticks as long as there are leases.
 struct Clock(Ticker);
 
-impl Attendant for Clock {
+impl BackgroundTask for Clock {
     fn next(&mut self, term: Term, machine: &dyn Replica, now: Instant) -> Option<Bytes> {
         let store = machine.machine().downcast_ref::<Coord>()?.store();
         if !store.needs_ticks() {

@@ -1,4 +1,4 @@
-//! The search against every order there is, on tiny histories.
+//! Compares the linearizability search with brute force on tiny histories.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -52,8 +52,8 @@ fn operation() -> impl Strategy<Value = Completed> {
     )
 }
 
-/// A history in which each answer is right at some moment between beginning and end, and then perhaps one is changed: so
-/// that about as many are possible as not.
+/// A history in which each answer is right at some moment between beginning and end, and then perhaps one is
+/// changed: so that about as many are possible as not.
 fn history() -> impl Strategy<Value = Vec<Completed>> {
     let operations = prop::collection::vec((operation(), 0_u64..7), 1..8);
     (operations, prop::option::of((any::<prop::sample::Index>(), 0_u64..3))).prop_map(|(drawn, change)| {

@@ -1,4 +1,4 @@
-//! Histories made by hand, each held against both judges; and long ones.
+//! Runs both linearizability checkers on hand-written and on long generated histories.
 
 use bytes::Bytes;
 use quorate_core::Entry;
@@ -143,8 +143,8 @@ fn what_nobody_has_heard_of_may_have_happened_late_or_never() {
 
 #[test]
 fn a_write_that_jumps_the_queue_is_caught() {
-    // Answered right by the log, whose order is not that of time. Blind adds of 0 can be put in any order: only the
-    // witness, who holds the log to be the order, minds.
+    // Answered right by the log, whose order is not that of time. Blind adds of 0 can be put in any order:
+    // only the witness, who holds the log to be the order, minds.
     let log = log(&[add(0, 0), add(0, 0)]);
     let history = [wrote(add(0, 0), 0, 10, 2, 0), wrote(add(0, 0), 11, 20, 1, 0)];
     let anomaly = witness(&history, &log, &machines(Counters::default));
@@ -197,8 +197,8 @@ fn objects_beyond_a_bound_are_counted_and_no_more() {
     assert_eq!(search::<Counter>(&adds, &Bounds::default()), undecided, "any of them, in any order");
 }
 
-/// A history as clients of a correct cluster have it: each operation takes effect at a moment of its own between beginning
-/// and end; some are never heard of.
+/// A history as clients of a correct cluster have it: each operation takes effect at a moment of its own
+/// between beginning and end; some are never heard of.
 fn play(service: &Service, seed: u64, count: u64, unknown: f64) -> (Vec<Completed>, Vec<Entry>) {
     let mut rng = Random::new(seed);
     let (mut history, mut log) = (History::default(), Vec::new());

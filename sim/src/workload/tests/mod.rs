@@ -1,4 +1,4 @@
-//! Sessions against their oracle; histories against both judges.
+//! Tests of sessions and of the linearizability checkers.
 
 mod brute;
 mod histories;

@@ -1,4 +1,4 @@
-//! What sessions promise (X1).
+//! The guarantees of client sessions (X1).
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -146,7 +146,8 @@ fn garbage_is_no_snapshot() {
 }
 
 proptest! {
-    /// Any log is answered as the oracle has it, by a replica that restarts from its snapshot now and then, too.
+    /// Any log is answered as the oracle has it, by a replica that restarts from its snapshot now and then,
+    /// too.
     #[test]
     fn sessions_are_as_the_oracle_has_it(
         limit in 1_u32..4,

@@ -14,15 +14,15 @@ use crate::{
 
 /// Factories for the extensions of a service.
 #[derive(Clone)]
-pub(crate) struct Company {
-    pub(crate) crew: Arc<dyn Fn() -> Box<dyn Crew> + Send + Sync>,
-    pub(crate) attendant: Arc<dyn Fn() -> Box<dyn Attendant> + Send + Sync>,
+pub(crate) struct Extensions {
+    pub(crate) stateful: Arc<dyn Fn() -> Box<dyn StatefulClients> + Send + Sync>,
+    pub(crate) task: Arc<dyn Fn() -> Box<dyn BackgroundTask> + Send + Sync>,
     /// Takes the maximum clock drift in parts per million.
     pub(crate) auditor: Arc<dyn Fn(u64) -> Box<dyn Auditor> + Send + Sync>,
 }
 
 /// Clients whose next operation depends on earlier replies.
-pub(crate) trait Crew: Send {
+pub(crate) trait StatefulClients: Send {
     /// Generates a client's next operation: a read if `read` is set, and a command otherwise.
     fn next(&mut self, client: usize, read: bool, random: &mut Random) -> Op;
 
@@ -34,7 +34,7 @@ pub(crate) trait Crew: Send {
 }
 
 /// A task that runs beside a core. Each process gets a new one.
-pub(crate) trait Attendant: Send {
+pub(crate) trait BackgroundTask: Send {
     /// Returns a command to propose, if any. Called periodically while the node leads, but not until the
     /// previous command has ended or timed out.
     fn next(&mut self, term: Term, machine: &dyn Replica, now: Instant) -> Option<Bytes>;

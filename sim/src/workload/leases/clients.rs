@@ -22,7 +22,7 @@ use quorate_coord::{
     },
 };
 
-use crate::workload::{Crew, Op, Random, coord::CoordLoad};
+use crate::workload::{Op, Random, StatefulClients, coord::CoordLoad};
 
 /// There are few locks, to cause contention.
 const LOCKS: &[&str] = &["lock1", "lock2", "election"];
@@ -31,8 +31,8 @@ const LOCKS: &[&str] = &["lock1", "lock2", "election"];
 const PATIENCE: u32 = 20;
 
 /// All clients.
-pub(super) struct Patrons {
-    all: Vec<Patron>,
+pub(super) struct LockClients {
+    all: Vec<LockClient>,
     /// The workload that runs between lock operations.
     load: CoordLoad,
     /// Recently requested lease ids, live or not.
@@ -43,7 +43,7 @@ pub(super) struct Patrons {
 
 /// A client.
 #[derive(Clone, Default)]
-struct Patron {
+struct LockClient {
     /// The session's lease, or 0.
     lease: i64,
     /// The lock that the client wants.
@@ -78,7 +78,7 @@ pub(super) fn lock_of(key: &Bytes) -> Option<Bytes> {
     Some(key.slice(..slash))
 }
 
-impl Patron {
+impl LockClient {
     fn key(&self) -> Bytes {
         format!("{}/{:x}", LOCKS[self.lock], self.lease).into()
     }
@@ -204,15 +204,15 @@ fn op(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-impl Patrons {
+impl LockClients {
     pub(super) const fn new(load: CoordLoad) -> Self {
         Self { all: Vec::new(), load, leases: Vec::new(), revision: 1 }
     }
 
-    fn patron(&mut self, client: usize) -> &mut Patron {
+    fn lock_client(&mut self, client: usize) -> &mut LockClient {
         if self.all.len() <= client {
             let first = self.all.len();
-            let new = |at| Patron { lock: at % LOCKS.len(), ..Patron::default() };
+            let new = |at| LockClient { lock: at % LOCKS.len(), ..LockClient::default() };
             self.all.extend((first..=client).map(new));
         }
         &mut self.all[client]
@@ -249,42 +249,42 @@ impl Patrons {
     }
 }
 
-impl Crew for Patrons {
+impl StatefulClients for LockClients {
     fn next(&mut self, client: usize, read: bool, random: &mut Random) -> Op {
         let load = self.load;
-        let patron = self.patron(client);
-        patron.drawn = None;
-        patron.patience = patron.patience.saturating_sub(1);
-        if patron.patience == 0 {
-            patron.waits = None;
+        let lock_client = self.lock_client(client);
+        lock_client.drawn = None;
+        lock_client.patience = lock_client.patience.saturating_sub(1);
+        if lock_client.patience == 0 {
+            lock_client.waits = None;
         }
-        let busy = patron.waits.is_some() || random.chance(0.2);
+        let busy = lock_client.waits.is_some() || random.chance(0.2);
         if read {
-            let looks = !busy && patron.token > 0 && !patron.holds;
-            let query = if looks { patron.holder() } else { load.range(random) };
+            let looks = !busy && lock_client.token > 0 && !lock_client.holds;
+            let query = if looks { lock_client.holder() } else { load.range(random) };
             let query = Bytes::from(query.encode_to_vec());
-            patron.drawn = looks.then(|| (query.clone(), Step::Look));
+            lock_client.drawn = looks.then(|| (query.clone(), Step::Look));
             return Op::Read(query);
         }
         if busy {
             return Op::Write(self.aside(random).encode());
         }
-        let step = patron.next_step(random);
-        let command = patron.command(step, random).encode();
-        patron.drawn = Some((command.clone(), step));
+        let step = lock_client.next_step(random);
+        let command = lock_client.command(step, random).encode();
+        lock_client.drawn = Some((command.clone(), step));
         Op::Write(command)
     }
 
     fn begun(&mut self, client: usize, op: &Bytes) {
-        let patron = self.patron(client);
-        let Some((_, step)) = patron.drawn.take_if(|(drawn, _)| drawn == op) else { return };
+        let lock_client = self.lock_client(client);
+        let Some((_, step)) = lock_client.drawn.take_if(|(drawn, _)| drawn == op) else { return };
         // After these steps the client must assume that it holds nothing, whatever their outcome.
         match step {
-            Step::Release => patron.leave(),
-            Step::Revoke => patron.forget(),
+            Step::Release => lock_client.leave(),
+            Step::Revoke => lock_client.forget(),
             Step::Grant(_) | Step::Renew | Step::Acquire | Step::Look | Step::Guarded => {}
         }
-        (patron.waits, patron.patience) = (Some((op.clone(), step)), PATIENCE);
+        (lock_client.waits, lock_client.patience) = (Some((op.clone(), step)), PATIENCE);
         if let Step::Grant(id) = step {
             self.leases.push(id);
             let many = self.leases.len().saturating_sub(12);
@@ -293,17 +293,17 @@ impl Crew for Patrons {
     }
 
     fn ended(&mut self, client: usize, op: &Bytes, reply: Option<&Bytes>) {
-        let waits = self.patron(client).waits.take_if(|(waits, _)| waits == op);
+        let waits = self.lock_client(client).waits.take_if(|(waits, _)| waits == op);
         let Some(reply) = reply else { return };
         if let Some((_, Step::Look)) = waits {
             let found = reply.strip_prefix(&[0]).and_then(|found| RangeResponse::decode(found).ok());
-            found.iter().for_each(|found| self.patron(client).sees_holder(found));
+            found.iter().for_each(|found| self.lock_client(client).sees_holder(found));
             return;
         }
         let Ok(reply) = Reply::try_from(reply.clone()) else { return };
         self.revision = self.revision.max(reply.revision);
         if let Some((_, step)) = waits {
-            self.patron(client).hear(step, reply.result.ok());
+            self.lock_client(client).hear(step, reply.result.ok());
         }
     }
 }

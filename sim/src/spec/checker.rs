@@ -2,7 +2,7 @@
 //!
 //! Each action reads and changes one node's part of each variable, and one message in `msgs`. The evaluator
 //! therefore sees only that node, and that message if it was sent. This is sound because neither the action
-//! nor the step touches anything else. [`Judge::whole`] passes the full state and evaluates `Next` instead.
+//! nor the step touches anything else. [`Checker::whole`] passes the full state and evaluates `Next` instead.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -91,7 +91,7 @@ struct View {
     to: State,
 }
 
-pub(super) struct Judge {
+pub(super) struct Checker {
     evaluator: Evaluator<'static>,
     views: Vec<View>,
     sent: BTreeSet<Value>,
@@ -101,13 +101,13 @@ pub(super) struct Judge {
     pub(super) taken: BTreeMap<&'static str, u64>,
 }
 
-impl fmt::Debug for Judge {
+impl fmt::Debug for Checker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Judge").field("taken", &self.taken).finish_non_exhaustive()
+        f.debug_struct("Checker").field("taken", &self.taken).finish_non_exhaustive()
     }
 }
 
-impl Judge {
+impl Checker {
     pub(super) fn new(slots: usize, asks_first: bool) -> Result<Self, Broken> {
         let spec = SPEC.as_ref().map_err(|error| Broken("spec", error.clone()))?;
         let constants = BTreeMap::from([
