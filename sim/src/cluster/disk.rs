@@ -279,7 +279,7 @@ impl Disk {
         self.incarnation
     }
 
-    /// Returns whether `write` belongs to an earlier incarnation and must be rejected (contract, point 7).
+    /// Returns whether `write` belongs to an earlier incarnation and must be rejected (contract rule 7).
     pub(crate) fn is_stale(&self, write: &Write) -> bool {
         write.receipt().incarnation() != Incarnation(self.incarnation)
     }

@@ -1,8 +1,8 @@
 //! Invalid-input injection into a core that is about to be discarded by a crash.
 //!
 //! The core must reject inputs that no correct driver or peer sends, with the right reason and no state
-//! change (contract, points 6 and 9). It must respect its bounds when its actions are not drained (points 4
-//! and 13), and resolve every pending request when its store fails (points 8 and 14).
+//! change (contract rules 6 and 9). It must respect its bounds when its actions are not drained (rules 4
+//! and 13), and resolve every pending request when its store fails (rules 8 and 14).
 
 use quorate_core::{
     Action, Body, Config, Few, Incarnation, Index, Input, Instant, LoadId, Loaded, LogId, Message, NodeId,

@@ -24,8 +24,6 @@ use serde::{Deserialize, Serialize};
 use crate::{
     check::{
         ghost::{Floor, Ghost, Kind as Request},
-        quiescence::SleepState,
-        shadow::Shadow,
         violation::{Broken, Verdict, ensure},
     },
     cluster::{
@@ -345,7 +343,7 @@ impl Cluster {
     }
 
     /// Restarts the group within its process, with writes, loads and snapshots still in flight. The store
-    /// must reject the old incarnation's writes, and the core its completions (contract, point 7).
+    /// must reject the old incarnation's writes, and the core its completions (contract rule 7).
     fn reopen(&mut self, slot: usize, kept: usize, now: Instant) -> Verdict {
         let Some(process) = self.nodes[slot].process.take() else { return Ok(()) };
         self.nodes[slot].life += 1;

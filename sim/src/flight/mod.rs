@@ -2,7 +2,7 @@
 //! checks the invariants.
 //!
 //! A recording holds a core's initial state, each input with its time, and each poll of the action queue. The
-//! core is deterministic (contract, point 3), so the replay must produce identical actions. The first step
+//! core is deterministic (contract rule 3), so the replay must produce identical actions. The first step
 //! that does not is reported as a `replay` violation. A recording is a ring of segments, and the core state
 //! at the start of each must equal the replayed state, apart from payloads.
 //!
