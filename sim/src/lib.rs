@@ -1,5 +1,5 @@
-//! Whole quorate clusters in virtual time: cores, disks, a network and clocks, with faults drawn from a seed, and every
-//! invariant checked after every step by an observer who sees everything.
+//! Deterministic simulation testing for quorate. Runs whole clusters in virtual time, with simulated disks,
+//! network and clocks, injects faults drawn from a seed, and checks every invariant after every step.
 //!
 //! ```
 //! use quorate_sim::{Options, run};
@@ -9,87 +9,69 @@
 //! # Ok::<(), quorate_sim::Violation>(())
 //! ```
 //!
-//! One seed is one run, on every machine. See the folder's README for what is checked and what is not there yet.
+//! A seed produces the same run on every platform. Use [`Simulation`] to test your own state machine,
+//! [`Schedule`] to replay and shrink a failure, [`flight`] to replay recordings of real nodes, and [`spec`]
+//! to check runs against the TLA+ specification. The crate's README lists the invariants and the limits.
 
-mod attend;
-mod bounds;
-mod cast;
-mod clients;
-mod digest;
-mod disk;
-mod driver;
-mod faults;
+mod actors;
+mod check;
+mod cluster;
+mod engine;
+#[doc(alias = "replay", alias = "recording")]
 pub mod flight;
-mod ghost;
-mod lab;
-mod network;
-mod node;
-mod op;
-mod operator;
-mod picture;
-mod plan;
-mod queue;
-mod rest;
+mod report;
 mod rng;
-mod runner;
 mod schedule;
-mod simulation;
-mod snapshots;
 pub mod spec;
-mod stats;
-mod touch;
-mod trace;
-mod violation;
-mod watch;
 pub mod workload;
-mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use serde::{Deserialize, Serialize};
 
-use cast::Cast;
+use workload::custom::Custom;
 
-pub use faults::{Faults, Planned, Strike};
-pub use picture::{MOST_EVENTS, run_pictured, run_pictured_within};
-pub use plan::{Profile, Without};
-pub use runner::{Summary, run_seeds};
+pub use actors::faults::{Faults, Planned, Strike};
+pub use check::violation::Violation;
+pub use engine::plan::{Profile, Without};
+pub use engine::runner::{Summary, run_seeds};
+pub use engine::simulation::{Builder, Failure, Simulation};
+pub use report::picture::{MOST_EVENTS, run_pictured, run_pictured_within};
+pub use report::stats::{Count, Counts};
+pub use report::trace::Trace;
 pub use schedule::{Replayed, Schedule, ScheduleError, Shrinking};
-pub use simulation::{Builder, Failure, Simulation};
-pub use stats::{Count, Counts};
-pub use trace::Trace;
-pub use violation::Violation;
 
-/// What to run.
+/// The parameters of one run.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Options {
-    /// Everything follows from it.
+    /// The seed from which every random choice derives.
     pub seed: u64,
-    /// Which faults may be drawn.
+    /// The kinds of faults that the seed may enable.
     pub profile: Profile,
-    /// How many nodes; drawn if not said.
+    /// The initial number of nodes. Drawn from the seed if `None`.
     pub nodes: Option<usize>,
-    /// µs of virtual time with faults; 60 s if not said. Such a shorter run may not reach the least that is asked of one.
+    /// Length of the fault phase in µs of virtual time; 60 s if `None`. Setting it disables the `coverage`
+    /// check, which a short run may not satisfy.
     pub duration: Option<u64>,
-    /// What is left out of whatever the seed draws.
+    /// Kinds of faults to disable.
     #[serde(default)]
     pub without: Vec<Without>,
-    /// What runs on the nodes: one of [`workload::Service::NAMES`]; drawn if not said.
+    /// The workload, one of [`workload::Service::NAMES`]. Drawn from the seed if `None`.
     #[serde(default)]
     pub workload: Option<String>,
-    /// How strong faults are, in place of what is drawn.
+    /// Fault rates that override those drawn from the seed.
     #[serde(default)]
     pub faults: Faults,
-    /// What happens in any case.
+    /// Scripted faults, injected in addition to the random ones.
     #[serde(default)]
     pub planned: Vec<Planned>,
-    /// The nodes' configuration, but for id, seed and priority, in place of the one that is drawn.
+    /// Overrides the node configuration drawn from the seed, except for `id`, `seed` and `priority`.
     #[serde(default)]
     pub config: Option<quorate_core::Config>,
 }
 
 impl Options {
-    /// A whole run of everything.
+    /// Returns the options for a full-length run with [`Profile::Everything`].
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
@@ -106,14 +88,14 @@ impl Options {
     }
 }
 
-/// A run without a violation.
+/// The result of a run that violated no invariant.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Its seed.
+    /// The seed of the run.
     pub seed: u64,
-    /// µs of virtual time.
+    /// Length of the run in µs of virtual time.
     pub simulated: u64,
-    /// What has happened how often.
+    /// How often each kind of event occurred.
     pub counts: Counts,
     /// A hash of every input and every action, in order.
     pub digest: u64,
@@ -122,36 +104,38 @@ pub struct Report {
 /// Runs a seed.
 ///
 /// # Errors
-/// The first violation, a panic included, or `coverage` if a whole run with faults has met too little.
+/// Returns the first violation. A panic is reported as `panic`, and a full-length run with too few commits or
+/// leader changes as `coverage`.
 pub fn run(options: &Options) -> Result<Report, Violation> {
-    run_with(options, &Cast::default())
+    run_with(options, &Custom::default())
 }
 
-pub(crate) fn run_with(options: &Options, cast: &Cast) -> Result<Report, Violation> {
-    run_watched(options, cast, Trace::Off, Vec::new()).0
+pub(crate) fn run_with(options: &Options, custom: &Custom) -> Result<Report, Violation> {
+    run_observed(options, custom, Trace::Off, Vec::new()).0
 }
 
-/// Runs a seed, and tells of everything that happens.
+/// Runs a seed like [`run`], and writes every event to `trace`.
 pub fn run_traced(options: &Options, trace: Trace) -> (Result<Report, Violation>, Trace) {
-    run_watched(options, &Cast::default(), trace, Vec::new())
+    run_observed(options, &Custom::default(), trace, Vec::new())
 }
 
-/// The same, with onlookers.
-pub(crate) fn run_watched(
+/// Runs a seed with a trace and observers.
+pub(crate) fn run_observed(
     options: &Options,
-    cast: &Cast,
+    custom: &Custom,
     trace: Trace,
-    watchers: Vec<Box<dyn watch::Watch>>,
+    observers: Vec<Box<dyn report::observer::Observer>>,
 ) -> (Result<Report, Violation>, Trace) {
-    let ended = catch_unwind(AssertUnwindSafe(|| world::World::run(options, cast, trace, watchers)));
+    let ended =
+        catch_unwind(AssertUnwindSafe(|| engine::world::World::run(options, custom, trace, observers)));
     let (result, trace) = ended.unwrap_or_else(|payload| {
-        let what = words_of(&*payload);
+        let what = panic_message(&*payload);
         (Err(Violation { invariant: "panic", seed: options.seed, at: 0, what }), Trace::Off)
     });
     let enough = |report: Report| {
         let whole = options.duration.is_none() && report.counts[Count::Steps] > 0;
         let calm = options.profile == Profile::Calm;
-        match clients::reached_enough(&report.counts, calm) {
+        match actors::clients::reached_enough(&report.counts, calm) {
             Err(what) if whole => {
                 Err(Violation { invariant: "coverage", seed: options.seed, at: report.simulated, what })
             }
@@ -161,9 +145,9 @@ pub(crate) fn run_watched(
     (result.and_then(enough), trace)
 }
 
-/// What a panic has said.
-pub(crate) fn words_of(payload: &(dyn std::any::Any + Send)) -> String {
+/// Extracts the message from a panic payload.
+pub(crate) fn panic_message(payload: &(dyn std::any::Any + Send)) -> String {
     let text = payload.downcast_ref::<String>().cloned();
     let text = text.or_else(|| payload.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-    text.unwrap_or_else(|| "a panic without words".to_owned())
+    text.unwrap_or_else(|| "panic without a message".to_owned())
 }

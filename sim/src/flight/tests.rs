@@ -10,8 +10,8 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::{
-    violation::Verdict,
-    watch::{Seen, Watch},
+    check::violation::Verdict,
+    report::observer::{Observation, Observer},
 };
 
 /// A segment: the notes in it.
@@ -53,7 +53,8 @@ fn start(recovered: &Recovered) -> Vec<u8> {
     begin(&head(incarnation, 0, 0), Origin::Start(&Config::new(NodeId(1)), recovered))
 }
 
-/// A cluster of one, recorded: it is elected, and takes some words. Each step of it is in a segment of its own.
+/// A cluster of one, recorded: it is elected, and takes some words. Each step of it is in a segment of its
+/// own.
 fn recorded() -> Vec<Notes> {
     let mut raft = Raft::new(Config::new(NodeId(1)), fresh(), Instant(50)).unwrap();
     let (mut segments, mut steps, mut applied) = (vec![vec![start(&fresh())]], 0, Vec::new());
@@ -91,8 +92,8 @@ fn recorded() -> Vec<Notes> {
 #[derive(Clone, Default, Debug)]
 struct Onlooker(Rc<RefCell<BTreeMap<String, u64>>>);
 
-impl Watch for Onlooker {
-    fn see(&mut self, _: u64, seen: &Seen<'_>) -> Verdict {
+impl Observer for Onlooker {
+    fn observe(&mut self, _: u64, seen: &Observation<'_>) -> Verdict {
         let text = format!("{seen:?}");
         let kind = text.split([' ', '(']).next().unwrap_or_default().to_owned();
         *self.0.borrow_mut().entry(kind).or_insert(0) += 1;
@@ -121,8 +122,8 @@ fn write(segments: &[Notes], at_once: usize) -> (TempDir, Vec<PathBuf>) {
 fn flown(segments: &[Notes]) -> (Result<FlightReport, FlightError>, BTreeMap<String, u64>) {
     let (dir, _) = write(segments, 3);
     let onlooker = Onlooker::default();
-    let watchers: Vec<Box<dyn Watch>> = vec![Box::new(onlooker.clone())];
-    let (result, _) = replay_watched(&[dir.path().to_owned()], Trace::Off, watchers);
+    let observers: Vec<Box<dyn Observer>> = vec![Box::new(onlooker.clone())];
+    let (result, _) = replay_observed(&[dir.path().to_owned()], Trace::Off, observers);
     let seen = onlooker.0.borrow().clone();
     (result, seen)
 }
@@ -250,12 +251,12 @@ fn what_a_recording_says_that_cannot_be_is_refused_by_note() {
     let few = packed(&NoteRef::Polled(Polled { count: 3, more: false, digest: [0; 8] }));
     let action = packed(&NoteRef::Action(&Action::Event(quorate_core::Event::Stopped)));
     for (at, note, expected) in [
-        (1, vec![9], "note 1: it doesn't say whose it is"),
-        (1, other, "note 1: another node or life starts"),
-        (1, invalid, "note 1: no node starts from this"),
+        (1, vec![9], "note 1: invalid segment header"),
+        (1, other, "note 1: the initial state does not match"),
+        (1, invalid, "note 1: invalid initial state"),
         (2, vec![9], "note 2: "),
         (2, vec![1], "note 2: "),
-        (2, [action, few].concat(), "note 3: other actions than are counted"),
+        (2, [action, few].concat(), "note 3: wrong number of actions"),
     ] {
         let mut segments = segments.clone();
         segments[0][at - 1] = note;
@@ -265,8 +266,8 @@ fn what_a_recording_says_that_cannot_be_is_refused_by_note() {
     }
 }
 
-/// As a killed process leaves it: wherever the file ends, what is there replays, and a part of a chunk is no error. In the middle
-/// of a life it is one.
+/// As a killed process leaves it: wherever the file ends, what is there replays, and a part of a chunk is no
+/// error. In the middle of a life it is one.
 #[test]
 fn a_recording_may_be_cut_off_anywhere_but_not_in_the_middle() {
     let segments = recorded();
@@ -288,7 +289,7 @@ fn a_recording_may_be_cut_off_anywhere_but_not_in_the_middle() {
     let whole = fs::read(&files[1]).unwrap();
     fs::write(&files[1], &whole[..whole.len() - 1]).unwrap();
     let error = replay(&[dir.path().to_owned()]).unwrap_err();
-    assert!(error.to_string().contains("that life goes on in the next segment"), "{error}");
+    assert!(error.to_string().contains("its incarnation continues in the next segment"), "{error}");
     // What is damaged in the middle of a file was no crash.
     let mut damaged = whole.clone();
     let middle = damaged.len() / 2;

@@ -1,4 +1,4 @@
-//! What is under way between nodes whose recordings are here, and who looks on.
+//! Matches sent and received messages across recordings, and notifies the observers.
 
 use std::collections::BTreeMap;
 
@@ -6,29 +6,29 @@ use quorate_core::{Message, NodeId, recording::Digest};
 
 use crate::{
     Trace,
-    violation::Verdict,
-    watch::{Seen, Watch},
+    check::violation::Verdict,
+    report::observer::{Observation, Observer},
 };
 
-/// Messages by what they are: a recording has no names for them, and a network may double them.
+/// Identifies messages by content, because recordings have no message ids and a network may duplicate them.
 #[derive(Debug)]
 pub(super) struct Wire {
-    /// Those that have left, and their numbers.
+    /// The ids of sent messages, by content hash.
     left: BTreeMap<u64, u64>,
     numbers: u64,
-    watchers: Vec<Box<dyn Watch>>,
+    observers: Vec<Box<dyn Observer>>,
     pub(super) trace: Trace,
-    /// Messages that came from a recording that is here, or from elsewhere.
+    /// The number of received messages with a recorded send. `unseen` counts the others.
     pub(super) matched: u64,
     pub(super) unseen: u64,
 }
 
 impl Wire {
-    pub(super) fn new(trace: Trace, watchers: Vec<Box<dyn Watch>>) -> Self {
-        Self { left: BTreeMap::new(), numbers: 0, watchers, trace, matched: 0, unseen: 0 }
+    pub(super) fn new(trace: Trace, observers: Vec<Box<dyn Observer>>) -> Self {
+        Self { left: BTreeMap::new(), numbers: 0, observers, trace, matched: 0, unseen: 0 }
     }
 
-    /// Has it left?
+    /// Returns whether the message's send has been replayed.
     pub(super) fn has_left(&self, from: NodeId, to: u64, message: &Message) -> bool {
         self.left.contains_key(&key(from.0, to, message))
     }
@@ -40,14 +40,14 @@ impl Wire {
         self.tell_sent(at, id, from, to.0, message)
     }
 
-    /// It arrives: which number has it? One that wasn't seen to leave is taken to leave now.
+    /// Returns the id of a received message. One without a recorded send counts as sent now.
     pub(super) fn received(
         &mut self,
         at: u64,
         from: NodeId,
         to: u64,
         message: &Message,
-    ) -> Result<u64, crate::violation::Broken> {
+    ) -> Result<u64, crate::check::violation::Broken> {
         if let Some(id) = self.left.get(&key(from.0, to, message)) {
             self.matched += 1;
             return Ok(*id);
@@ -61,11 +61,11 @@ impl Wire {
 
     fn tell_sent(&mut self, at: u64, id: u64, from: u64, to: u64, message: &Message) -> Verdict {
         let slot = |node: u64| usize::try_from(node.saturating_sub(1)).unwrap_or(usize::MAX);
-        self.see(at, &Seen::Sent { id, from: slot(from), to: slot(to), message })
+        self.observe(at, &Observation::Sent { id, from: slot(from), to: slot(to), message })
     }
 
-    pub(super) fn see(&mut self, at: u64, seen: &Seen<'_>) -> Verdict {
-        self.watchers.iter_mut().try_for_each(|watcher| watcher.see(at, seen))
+    pub(super) fn observe(&mut self, at: u64, seen: &Observation<'_>) -> Verdict {
+        self.observers.iter_mut().try_for_each(|observer| observer.observe(at, seen))
     }
 }
 

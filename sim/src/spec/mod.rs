@@ -1,9 +1,10 @@
-//! Runs held against a TLA+ specification (`spec/quorate.tla`), step by step, and exported for other specifications.
+//! Checks runs step by step against the TLA+ specification `spec/quorate.tla`, and exports steps for other
+//! specifications.
 
+mod checker;
 pub mod cli;
 mod elections;
 mod export;
-mod judge;
 mod log;
 mod node;
 #[cfg(test)]
@@ -20,82 +21,89 @@ use std::{
 
 use crate::{
     Options, Report, Trace, Violation,
-    cast::Cast,
-    plan::Plan,
-    run_watched,
-    violation::{Broken, Verdict},
-    watch::{Seen, Watch},
+    check::violation::{Broken, Verdict},
+    engine::plan::Plan,
+    report::observer::{Observation, Observer},
+    run_observed,
+    workload::custom::Custom,
 };
+use checker::Checker;
 use export::{Exporter, Receptions};
-use judge::Judge;
 use translate::{ENOUGH, Translator};
 
 pub use export::VERSION as EXPORT_VERSION;
 
-/// So many steps of a run are held against the specification, if nothing else is said.
+/// The default number of steps per run that are checked against the specification.
 pub const MOST_STEPS: u64 = 8_000;
 
-/// A run of which every step was allowed.
+/// The result of a run in which the specification allowed every checked step.
 #[derive(Clone, Debug, Default)]
 pub struct Held {
-    /// Its seed.
+    /// The seed of the run.
     pub seed: u64,
-    /// µs of virtual time.
+    /// Virtual time checked, in µs.
     pub simulated: u64,
-    /// Steps of the specification.
+    /// Number of specification steps checked.
     pub steps: u64,
-    /// How often each of its actions was taken.
+    /// How often each action of the specification was taken.
     pub actions: BTreeMap<&'static str, u64>,
 }
 
-/// A watcher whose findings are there when the run is over.
+/// Shares an observer, so that its results can be read after the run.
 #[derive(Debug)]
 struct Shared<W>(Arc<Mutex<W>>);
 
-impl<W: Watch> Watch for Shared<W> {
-    fn see(&mut self, at: u64, seen: &Seen<'_>) -> Verdict {
+impl<W: Observer> Observer for Shared<W> {
+    fn observe(&mut self, at: u64, seen: &Observation<'_>) -> Verdict {
         match self.0.lock() {
-            Ok(mut watcher) => watcher.see(at, seen),
-            Err(_) => Err(Broken("panic", "whoever looks on has panicked".to_owned())),
+            Ok(mut observer) => observer.observe(at, seen),
+            Err(_) => Err(Broken("panic", "an observer panicked".to_owned())),
         }
     }
 }
 
-/// Runs a seed under somebody's eyes.
-fn watched<W: Watch + 'static>(options: &Options, watcher: W) -> (Result<Report, Violation>, Arc<Mutex<W>>) {
-    let shared = Arc::new(Mutex::new(watcher));
+/// Runs a seed with one observer, and returns both results.
+fn observed<W: Observer + 'static>(
+    options: &Options,
+    observer: W,
+) -> (Result<Report, Violation>, Arc<Mutex<W>>) {
+    let shared = Arc::new(Mutex::new(observer));
     let (result, _) =
-        run_watched(options, &Cast::default(), Trace::Off, vec![Box::new(Shared(Arc::clone(&shared)))]);
+        run_observed(options, &Custom::default(), Trace::Off, vec![Box::new(Shared(Arc::clone(&shared)))]);
     (result, shared)
 }
 
-/// Runs a seed, and holds its first [`MOST_STEPS`] protocol steps against the specification. It alone judges: what else is wrong with
-/// the run is for [`run`](crate::run) to say.
+/// Runs a seed, and checks its first [`MOST_STEPS`] protocol steps against the specification.
+///
+/// Violations of other invariants end the run but are not reported. Use [`run`](crate::run) for those.
 ///
 /// # Errors
-/// The first step that it doesn't allow, as a violation of `spec`.
+/// Returns a `spec` violation for the first step that the specification does not allow.
 pub fn run_against_spec(options: &Options) -> Result<Held, Violation> {
     hold(options, MOST_STEPS, false)
 }
 
-/// The same, of as many steps as you like. `whole`: the specification's `Next` is asked, not just the action that a step is meant to
-/// be, and is shown all nodes and all messages. That is slow.
+/// Like [`run_against_spec`], but checks up to `most_steps` steps.
+///
+/// If `whole` is set, evaluates the full `Next` relation over all nodes and messages instead of the one
+/// action that each step claims to be. This is slow.
 ///
 /// # Errors
-/// The same.
+/// The same as for [`run_against_spec`].
+#[doc(alias = "check")]
 pub fn hold(options: &Options, most_steps: u64, whole: bool) -> Result<Held, Violation> {
     let violation = |Broken(invariant, what)| Violation { invariant, seed: options.seed, at: 0, what };
-    let (plan, _) = Plan::draw(options, &Cast::default());
-    let mut judge = Judge::new(plan.setup.slots, plan.setup.config.pre_vote).map_err(violation)?;
-    judge.whole = whole;
+    let (plan, _) = Plan::draw(options, &Custom::default());
+    let mut checker = Checker::new(plan.setup.slots, plan.setup.config.pre_vote).map_err(violation)?;
+    checker.whole = whole;
     let mut translator = Translator::new(plan.setup.slots, plan.setup.config.pre_vote, most_steps);
-    translator.judge = Some(judge);
-    let (result, shared) = watched(options, translator);
+    translator.checker = Some(checker);
+    let (result, shared) = observed(options, translator);
     let mut held = Held { seed: options.seed, ..Held::default() };
     if let Ok(translator) = shared.lock() {
         held.steps = translator.steps;
         held.simulated = translator.at;
-        held.actions = translator.judge.as_ref().map(|judge| judge.taken.clone()).unwrap_or_default();
+        held.actions = translator.checker.as_ref().map(|checker| checker.taken.clone()).unwrap_or_default();
     }
     match result {
         Err(violation) if violation.invariant == "spec" || violation.invariant == "panic" => Err(violation),
@@ -103,28 +111,29 @@ pub fn hold(options: &Options, most_steps: u64, whole: bool) -> Result<Held, Vio
     }
 }
 
-/// Runs a seed, and writes its first `most` protocol steps as lines of JSON, after one that says what they are (`spec/README.md`).
-/// The run ends there: without a report then, as without a violation.
+/// Runs a seed, and writes a header and its first `most` protocol steps as JSON Lines (see `spec/README.md`).
+///
+/// If the run is cut off at `most` steps, the inner result is `Ok(None)`.
 ///
 /// # Errors
-/// If `out` takes no more.
+/// Fails if writing to `out` fails.
 pub fn export_steps(
     options: &Options,
     most: u64,
     out: &mut dyn Write,
 ) -> io::Result<Result<Option<Report>, Violation>> {
-    let (_, receptions) = watched(options, Receptions::default());
+    let (_, receptions) = observed(options, Receptions::default());
     let receptions = receptions.lock().map(|receptions| receptions.clone()).unwrap_or_default();
-    let (plan, _) = Plan::draw(options, &Cast::default());
+    let (plan, _) = Plan::draw(options, &Custom::default());
     let (slots, asks_first) = (plan.setup.slots, plan.setup.config.pre_vote);
     writeln!(out, "{}", export::header(options.seed, options.profile, slots, asks_first))?;
     let (lines, written) = sync_channel(256);
     let mut translator = Translator::new(slots, asks_first, u64::MAX);
     translator.exporter = Some(Exporter::new(lines, receptions, most));
     let result = thread::scope(|scope| {
-        let run = scope.spawn(|| watched(options, translator).0);
+        let run = scope.spawn(|| observed(options, translator).0);
         let failed = written.iter().try_for_each(|line| writeln!(out, "{line}")).err();
-        // Whoever still runs finds nobody who reads.
+        // Dropping the receiver stops a run that is still going.
         drop(written);
         let result = run.join().unwrap_or_else(|_| {
             Err(Violation { invariant: "panic", seed: options.seed, at: 0, what: "in the export".to_owned() })

@@ -1,4 +1,4 @@
-//! Runs that failed are written down, done again to the bit, and made shorter; and those that were kept stay clean.
+//! Recording, replaying and shrinking schedules.
 
 use std::{fs, io::BufReader, path::Path};
 
@@ -28,6 +28,19 @@ fn what_failed_is_done_again_to_the_bit_also_from_a_file() {
 }
 
 #[test]
+fn a_schedule_without_operations_replays_despite_a_reworded_violation() {
+    let text = String::from_utf8(written(&failing(Profile::Lies))).unwrap();
+    let mut header: serde_json::Value = serde_json::from_str(text.lines().next().unwrap()).unwrap();
+    let same = |header: &serde_json::Value| {
+        Schedule::read(header.to_string().as_bytes()).unwrap().replay(Trace::Off).same
+    };
+    header["violation"]["what"] = "the wording of another release".into();
+    assert!(same(&header));
+    header["violation"]["at"] = 1.into();
+    assert!(!same(&header));
+}
+
+#[test]
 fn a_run_becomes_a_few_steps_that_break_the_same() {
     let schedule = failing(Profile::Stale);
     let mut told = 0;
@@ -53,7 +66,7 @@ fn a_run_becomes_a_few_steps_that_break_the_same() {
     }
 }
 
-/// Each made of a run that broke a core with a bug in it, as its name says. The core without it must stay whole.
+/// Each schedule exposes the bug that it is named after. The real core must pass them all.
 #[test]
 fn schedules_that_were_kept_stay_clean() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/schedules");

@@ -1,4 +1,4 @@
-//! What sessions promise (X1).
+//! The guarantees of client sessions (X1).
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -140,13 +140,14 @@ fn garbage_is_no_snapshot() {
         assert!(restored.is_err() || restored.unwrap().digest() != one.digest(), "cut to {len}");
     }
     let error = Sessions::<Counters>::restored(&State::new(&b"\x09"[..])).unwrap_err();
-    assert!(error.contains("version 9") && error.contains("knows 1"), "{error}");
+    assert!(error.contains("version 9") && error.contains("expected 1"), "{error}");
     let error = Sessions::<Counters>::restored(&State::new(&b"\x01garbage"[..])).unwrap_err();
     assert!(error.contains("table of sessions"), "{error}");
 }
 
 proptest! {
-    /// Any log is answered as the oracle has it, by a replica that restarts from its snapshot now and then, too.
+    /// Any log is answered as the oracle has it, by a replica that restarts from its snapshot now and then,
+    /// too.
     #[test]
     fn sessions_are_as_the_oracle_has_it(
         limit in 1_u32..4,
