@@ -1,10 +1,10 @@
-//! What the flight recorder costs: a cluster of one on a store in memory, so that nothing else hides it. Rounds with and without it
-//! take turns, and the medians are compared.
+//! Measures the flight recorder's overhead on a single node with an in-memory store, so that no other cost
+//! hides it. Alternates rounds with and without recording, and compares the medians.
 //!
 //!     cargo run --release --example recording -p quorate-runtime-tokio --features record -- [callers] [rounds] [ms] [bytes]
 //!
-//! With `on`, `out` or `off` in front it does only that, for as many proposals as are given instead of the time: for counting
-//! instructions, as in `valgrind --tool=callgrind recording on 64 20000`.
+//! With `on`, `out` or `off` as the first argument, runs only that mode, for a given number of proposals
+//! instead of a duration. Use this to count instructions: `valgrind --tool=callgrind recording on 64 20000`.
 
 use std::{
     env, fs,
@@ -31,11 +31,11 @@ impl StateMachine for Nothing {
 #[derive(Clone, Copy)]
 enum Until {
     Passed(Duration),
-    /// So many proposals of each.
+    /// After this many proposals each.
     Done(u64),
 }
 
-/// Proposals a second, by so many callers that each wait for an answer; and how the recording is at the end.
+/// Returns the proposals per second of closed-loop callers, and the final status of the recording.
 async fn measure(
     callers: u64,
     until: Until,
@@ -48,8 +48,8 @@ async fn measure(
     if let Some(payloads) = record {
         builder = builder.record(Recording::to_dir(&dir).payloads(payloads));
     }
-    let node = builder.start(Nothing).await.expect("a node on a store in memory starts");
-    node.propose("first").await.expect("it is alone");
+    let node = builder.start(Nothing).await.expect("a node with an in-memory store starts");
+    node.propose("first").await.expect("a single node elects itself");
     let begun = Instant::now();
     let command = Bytes::from(vec![7; bytes]);
     let callers: Vec<_> = (0..callers)
@@ -61,7 +61,7 @@ async fn measure(
                     Until::Passed(time) => begun.elapsed() < time,
                     Until::Done(proposals) => count < proposals,
                 } {
-                    node.propose(command.clone()).await.expect("it is alone");
+                    node.propose(command.clone()).await.expect("a single node commits every proposal");
                     count += 1;
                 }
                 count
@@ -113,7 +113,7 @@ async fn main() {
         without.push(measure(callers, until, bytes, None).await.0);
         let (rate, count, status) = measure(callers, until, bytes, Some(Payloads::Kept)).await;
         with.push(rate);
-        let status = status.expect("it is recorded");
+        let status = status.expect("recording is enabled");
         assert_eq!(status.gaps, 0, "the disk can't keep up: {status:?}");
         written = status.bytes as f64 / count as f64;
         left_out.push(measure(callers, until, bytes, Some(Payloads::LeftOut)).await.0);

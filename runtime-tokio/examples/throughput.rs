@@ -1,4 +1,4 @@
-//! How many proposals a second a node replicates in memory, and how long each takes: what the driver itself costs.
+//! Measures in-memory proposal throughput and latency, which shows the cost of the driver itself.
 //!
 //!     cargo run --release --example throughput -p quorate-runtime-tokio -- [proposers] [nodes] [seconds]
 
@@ -12,7 +12,7 @@ use quorate_core::{Entry, Membership, NodeId, StateMachine};
 use quorate_runtime_tokio::{MemoryNetwork, MemoryStore, Node};
 use tokio::task::JoinSet;
 
-/// Counts what it is given.
+/// Counts the commands applied.
 struct Count(u64);
 
 impl StateMachine for Count {
@@ -41,7 +41,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     nodes.first().ok_or("at least one node")?.propose("first").await?;
     let leader = nodes[0].leadership().borrow().leader;
-    let node = nodes.iter().find(|node| Some(node.id()) == leader).ok_or("nobody leads")?;
+    let node = nodes.iter().find(|node| Some(node.id()) == leader).ok_or("no leader")?;
 
     let command = Bytes::from(vec![b'x'; 256]);
     let before = node.status().await?.counts;

@@ -1,5 +1,5 @@
-//! What nodes say to each other beside the protocol's messages, as a fuzzer would have it (feature `fuzz`): whatever the bytes are, they
-//! are read or refused, and what was read is written and read again the same.
+//! Fuzz entry points for node-to-node formats other than Raft messages (feature `fuzz`). Any input must be
+//! either decoded or rejected, and a decoded value must survive a round trip.
 
 use std::{
     pin::pin,
@@ -15,10 +15,10 @@ use crate::{
     transport::forward,
 };
 
-/// Bytes as all that they could be meant as.
+/// Decodes `bytes` as each of the formats.
 ///
 /// # Panics
-/// If something that was read is not written the same.
+/// If a decoded value does not survive a round trip.
 pub fn peer(bytes: &[u8]) {
     snapshots(bytes);
     let request = Bytes::copy_from_slice(bytes);
@@ -43,7 +43,8 @@ pub fn peer(bytes: &[u8]) {
     }
 }
 
-/// As a stream of a snapshot; and as one frame of it whose checksum is right, which no fuzzer finds.
+/// Decodes `bytes` as a snapshot stream, and as one frame with a valid checksum, which a fuzzer would never
+/// guess.
 fn snapshots(bytes: &[u8]) {
     let mut stream = bytes;
     let mut next = now(frame::read_opening(&mut stream));
@@ -60,12 +61,12 @@ fn snapshots(bytes: &[u8]) {
 
 fn check(frame: &Frame) {
     let written = frame.encode();
-    let again = now(frame::read(&mut &written[..])).expect("what was written can be read");
-    // Texts are cut, and may be cut within a letter.
+    let again = now(frame::read(&mut &written[..])).expect("an encoded frame decodes");
+    // Texts are truncated, possibly within a character.
     assert!(again == *frame || matches!(frame, Frame::Refused { .. }), "{frame:?} became {again:?}");
 }
 
-/// What reads from memory never waits.
+/// Runs a future that reads from memory, and so never waits.
 fn now<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => value,

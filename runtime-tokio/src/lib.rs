@@ -1,8 +1,8 @@
-//! The driver: feeds a [`quorate_core::Raft`] with what happens, and does what it asks for.
+//! A tokio runtime for [`quorate_core::Raft`]: it feeds inputs to the core and performs its actions.
 //!
-//! A [`Node`] is a replica of a [`StateMachine`](quorate_core::StateMachine). It is given a
-//! [`Store`](quorate_core::Store) and, unless it is alone, a [`Transport`]; then any node takes proposals and serves
-//! linearizable reads.
+//! A [`Node`] is a replica of a [`StateMachine`](quorate_core::StateMachine). It needs a
+//! [`Store`](quorate_core::Store) and, unless it is the only member, a [`Transport`]. Any node accepts
+//! proposals and serves linearizable reads.
 //!
 //! ```
 //! use bytes::Bytes;
@@ -34,97 +34,102 @@
 //! # How it works
 //!
 //! ```text
-//!   callers ──┐                                    ┌──► store thread ── one durable commit for all that waits
+//!   callers ──┐                                    ┌──► store thread ── one group commit for all queued writes
 //!   peers ────┼──► inbox ──► the task that owns ───┼──► read thread ─── old entries, for a slow follower or apply
 //!   threads ──┘              the Raft              ├──► apply thread ── the state machine: commands, reads
-//!                            (does nothing slow)   └──► transport ───── messages to peers
+//!                            (never blocks)        └──► transport ───── messages to peers
 //! ```
 //!
-//! Proposals that have come together are proposed together: one block in the log, one write. Those that come before it is committed make
-//! the next one, unless others are far away. Reads that have come together share a read index. The store thread makes all writes that it
-//! finds durable with one commit, so the slower the disk, the bigger the commits. Each thread wakes the task when it has
-//! done something, and the task sleeps until then, or until the core's next deadline. A slow state machine or disk
-//! delays its own callers, and never a heartbeat.
+//! Concurrent proposals are batched into one log block and one write. Proposals that arrive before that batch
+//! commits form the next one, unless the peers are far away. Concurrent reads share a read index. The store
+//! thread persists all queued writes with one group commit, so a slower disk makes larger commits. The driver
+//! task sleeps until a thread finishes some work or the core's next deadline arrives. A slow state machine or
+//! disk delays its own callers, but never a heartbeat.
 //!
-//! A state machine that says which commands are [brief](quorate_core::StateMachine::is_brief) has them applied by the task itself where nothing
-//! else waits to be applied, and so has whoever [glances](Node::glance) at the state: the answer does not wait for a thread to wake up.
+//! When no entries are waiting to be applied, the driver task runs [short
+//! commands](quorate_core::StateMachine::is_brief) and [short reads](Node::glance) inline, which saves a
+//! thread wakeup.
 //!
-//! Time is measured by a clock that goes on while the machine is suspended (CLOCK_BOOTTIME on Linux, where
-//! `std::time::Instant` stands still then), for a leader's lease rests on it.
+//! Leader leases depend on the clock, so it counts time during which the machine is suspended (CLOCK_BOOTTIME
+//! on Linux, where `std::time::Instant` does not).
 //!
 //! # Snapshots
 //!
-//! When the log has grown by so many entries or bytes ([`SnapshotPolicy`]), or [`Node::snapshot`] asks for it, the apply
-//! thread has the state machine [hold its state still](quorate_core::StateMachine::freeze), which should take no time; another
-//! thread writes it, no faster than [`SnapshotLimits`] say, while commands go on being applied. Once it is durable the log is cut to it,
-//! a piece at a time. A follower that lacks what was cut gets the newest snapshot over a stream of its own, which gives
-//! way to all else; it goes on where it was if it is cut short; and a leader that sends as many as it may already has another
-//! member send its own. The follower's core hears of it when it is published in its store, and not before.
-//! [`Node::snapshot_progress`] shows what is going on, [`Node::snapshot_counts`] what was.
+//! A snapshot starts when the log has grown by enough entries or bytes ([`SnapshotPolicy`]), or on a call to
+//! [`Node::snapshot`]. The apply thread takes a [point-in-time view](quorate_core::StateMachine::freeze) of
+//! the state, which should be cheap. Another thread writes the view, at the rate that [`SnapshotLimits`]
+//! allows, while commands continue to be applied. Once the snapshot is durable, the log is compacted
+//! incrementally.
 //!
-//! # What is bounded, and by what
+//! A follower that needs compacted entries receives the newest snapshot over a separate, low-priority stream.
+//! An interrupted transfer resumes where it stopped. A leader at its limit of concurrent sends asks another
+//! member to send its own snapshot. The follower's core learns of the snapshot only after it is published in
+//! the store. [`Node::snapshot_progress`] shows current activity, and [`Node::snapshot_counts`] the totals.
 //!
-//! | queue | bound | beyond it |
+//! # Queue limits
+//!
+//! | queue | limit | when exceeded |
 //! | --- | --- | --- |
-//! | proposals without an outcome | [`Builder::max_pending`] | [`ProposeError::Overloaded`] |
-//! | time that the oldest of 256 and more proposals have waited, but for a few, while somebody leads | a quarter of [`Builder::request_timeout`] | the same |
-//! | bytes of proposals not yet taken up | `Config::max_uncommitted_bytes` | the same |
+//! | pending proposals | [`Builder::max_pending`] | [`ProposeError::Overloaded`] |
+//! | queueing time of the oldest proposals (ignoring a few), with 256 or more pending and a known leader | a quarter of [`Builder::request_timeout`] | the same |
+//! | bytes of proposals in the inbox | `Config::max_uncommitted_bytes` | the same |
 //! | bytes of proposals not yet committed | `Config::max_uncommitted_bytes`, in the core | the same |
-//! | bytes of commands for another node, or until one leads | `Config::max_uncommitted_bytes` | [`ProposeError::Overloaded`] |
-//! | reads without an answer | [`Builder::max_pending`] | [`ReadError::Overloaded`] |
-//! | messages not yet taken up | 16,384, and `Config::max_unpersisted_bytes` | dropped |
+//! | bytes being forwarded or awaiting a leader | `Config::max_uncommitted_bytes` | the same |
+//! | pending reads | [`Builder::max_pending`] | [`ReadError::Overloaded`] |
+//! | messages in the inbox | 16,384, and `Config::max_unpersisted_bytes` | dropped |
 //! | bytes of entries for the store thread | `Config::max_unpersisted_bytes` | proposals are refused, appends dropped |
-//! | entries for the apply thread | `Config::max_applying_bytes`, in the core | no more come |
-//! | requests about the cluster | [`Builder::max_pending`]; under way: one transfer and one change, in the core | [`ControlError::Overloaded`], or why not now |
-//! | snapshots being taken | one in a process; others wait | |
-//! | snapshots being sent, and received | [`SnapshotLimits`]; others wait their turn | refused as busy after a while, and offered again |
-//! | bytes of a snapshot in memory | one or two chunks for each transfer | the stream slows the sender down |
-//! | streams of which nobody knows yet what they want | 64 | dropped |
-//! | questions for the read thread | one for each peer and one for apply, in the core; one for each feed | no more come |
-//! | entries kept for feeds, all together | [`Builder::feed_bytes`], and 128 bytes for each run of entries count as well; nothing without feeds | feeds that lag read the log |
-//! | entries that a feed holds | what was asked for last: [`Feed::max_bytes`], or one entry | it is told no more before it is asked |
-//! | hashes of states to be compared | the last 256 of each replica | who lags by more is not compared |
-//! | reports of hashes under way | one to each peer, of 16 hashes | the next one says it all |
-//! | divergences that are told | one for each replica | the newest counts |
+//! | entries for the apply thread | `Config::max_applying_bytes`, in the core | the core holds them back |
+//! | admin requests | [`Builder::max_pending`]; one transfer and one membership change in progress, in the core | [`ControlError::Overloaded`], or the specific error |
+//! | snapshots being taken | one per process | others wait |
+//! | snapshots being sent or received | [`SnapshotLimits`]; others are queued | refused as busy after a timeout, then retried |
+//! | bytes of a snapshot in memory | one or two chunks per transfer | backpressure on the sender |
+//! | streams awaiting their first frame | 64 | dropped |
+//! | log reads | one per peer and one for apply, in the core; one per feed | no more are issued |
+//! | entries cached for all feeds | [`Builder::feed_bytes`], counting 128 extra bytes per entry batch; none without feeds | lagging feeds read the log |
+//! | entries held by one feed | one item: [`Feed::max_bytes`], or one entry | nothing more is read until it is polled |
+//! | state hashes kept for comparison | the last 256 per replica | a replica that lags further is not compared |
+//! | hash reports in flight | one per peer, with 16 hashes | the next report covers the rest |
+//! | reported divergences | one per replica | the newest is kept |
 //!
-//! # What was applied, for others
+//! # Changefeeds
 //!
-//! [`Node::subscribe`] feeds a program with the entries that its node applies, from any index on, in order. Whoever keeps up
-//! is told from memory; who lags, from the log; and where a snapshot has taken the place of the log the [`Feed`] says so and goes
-//! on after the gap. A slow reader delays nobody.
+//! [`Node::subscribe`] delivers the entries that a node applies, in order, from any index. A subscriber that
+//! keeps up is served from memory, and one that lags from the log. Where a snapshot has replaced entries, the
+//! [`Feed`] reports the gap and continues after it. A slow subscriber never delays the node.
 //!
-//! # Replicas that are not the same
+//! # Divergence detection
 //!
-//! With [`Builder::compare_state_every`] the replicas tell each other what their [states hash
-//! to](quorate_core::StateMachine::state_hash) at the same indexes. Two that have applied the same and differ are found by both:
-//! [`Node::divergences`] says which, and between which two entries they began to.
+//! With [`Builder::compare_state_every`], replicas exchange [state
+//! hashes](quorate_core::StateMachine::state_hash) taken at the same indexes. If two replicas differ after
+//! applying the same entries, both detect it. [`Node::divergences`] reports the peer and the range of entries
+//! in which they diverged.
 //!
 //! # Settings from a file
 //!
-//! [`NodeConfig`] is all settings of a node in one value, with the same defaults; [`Builder::with_config`] takes it. With the feature
-//! `serde` it is read from TOML or whatever else serde reads.
+//! [`NodeConfig`] holds a node's settings in one value, with the builder's defaults. Pass it to
+//! [`Builder::with_config`]. With the `serde` feature it can be read from TOML or any other serde format.
 //!
-//! # Tests without waiting
+//! # Testing in virtual time
 //!
-//! With the feature `virtual-time` a host can live in the time of a tokio runtime whose clock is paused
-//! (`HostBuilder::in_virtual_time`): it starts no threads, and a run is the same whenever its seed is taken again.
+//! With the `virtual-time` feature, a host can run on a tokio runtime's paused clock
+//! (`HostBuilder::in_virtual_time`). It starts no threads, and the same seed reproduces the same run.
 //!
-//! # Seeing what it does
+//! # Observability
 //!
-//! A node tells its [`metrics`](mod@metrics) to whatever recorder is installed, and makes [spans](trace) for each proposal, which
-//! join up over all nodes, if a subscriber wants them.
+//! A node reports [`metrics`](mod@metrics) to the installed recorder. If a tracing subscriber enables them,
+//! it also creates [spans](trace) for each proposal, linked across nodes.
 //!
-//! # Stores of your own
+//! # Custom stores
 //!
-//! What a [`Store`](quorate_core::Store) promises is held against a suite that any store can be run with: see the module `conformance`,
-//! behind the feature of that name.
+//! The `conformance` module, behind the feature of that name, tests any implementation against the
+//! [`Store`](quorate_core::Store) contract.
 //!
-//! # What it does not do
+//! # Limitations
 //!
-//! A [`Node`] is one replica of one group; a [`Host`] has those of many. A machine whose
-//! [`freeze`](quorate_core::StateMachine::freeze) gives nothing takes no snapshots, and its log grows for ever. Over a
-//! [`Transport`] that carries no streams none are sent, and who lags too far can't be helped. A snapshot is written
-//! whole each time: there are no incremental ones.
+//! A [`Node`] is one replica of one group; use a [`Host`] for many groups. If
+//! [`freeze`](quorate_core::StateMachine::freeze) returns `None`, no snapshots are taken and the log grows
+//! without bound. A [`Transport`] without streams can't send snapshots, so a follower that needs one can't
+//! catch up. Snapshots are always full, never incremental.
 
 // Layers, from the top. A module imports only from modules in later groups; `.ci/layers` checks this.
 #[cfg(feature = "fuzz")]

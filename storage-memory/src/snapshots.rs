@@ -74,7 +74,7 @@ impl Catalog {
     }
 }
 
-/// Keeps the snapshots of a [`MemoryStore`].
+/// The snapshot store of a [`MemoryStore`].
 #[derive(Clone, Debug)]
 pub struct MemorySnapshots(pub(super) MemoryStore);
 

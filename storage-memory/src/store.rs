@@ -13,8 +13,8 @@ use quorate_core::{
     Recovered, Run, Snapshot, Store, TermStart, Write, WriteSeq,
 };
 
-/// A [`Store`] that remembers for as long as one of its clones lives: a node started from another clone finds what the
-/// one before it has written, as after a restart.
+/// An in-memory [`Store`] whose clones share their contents. A node started from another clone recovers what
+/// the previous node wrote, as after a restart.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStore {
     inner: Arc<Mutex<Inner>>,
@@ -23,7 +23,7 @@ pub struct MemoryStore {
 #[derive(Debug, Default)]
 struct Inner {
     groups: BTreeMap<GroupId, Group>,
-    /// Those that were here, and must never be again.
+    /// Removed groups, which can never be created again.
     removed: BTreeSet<GroupId>,
     metadata: Vec<u8>,
     /// Commit hints that wait for the next commit.
@@ -38,101 +38,104 @@ struct Inner {
 #[derive(Debug)]
 struct Group {
     incarnation: Incarnation,
-    /// The write that is next; none before the group was recovered.
+    /// The next expected write, or `None` until the group is recovered.
     next: Option<WriteSeq>,
     hard_state: HardState,
     hint: Index,
-    /// Where the log begins, and the membership there.
+    /// The log's base, and the membership at it.
     base: Snapshot,
-    /// Right above the base, without a gap.
+    /// Consecutive entries, starting right after the base.
     log: Vec<Run>,
     snapshots: Catalog,
 }
 
-/// Why a [`MemoryStore`] refuses.
+/// An error from a [`MemoryStore`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MemoryStoreError {
-    /// It holds no such group.
+    /// The group does not exist.
     #[error("there is no group {0} in this store: add it first")]
     NoGroup(GroupId),
-    /// It holds the group already.
-    #[error("group {0} is in this store already")]
+    /// The group already exists.
+    #[error("group {0} already exists in this store")]
     Exists(GroupId),
-    /// The group was removed, and is not taken again.
-    #[error("group {0} was removed from this store: it is not taken again")]
+    /// The group was removed, and can't be created again.
+    #[error("group {0} was removed from this store and can't be added again")]
     Removed(GroupId),
-    /// The group has been opened again since.
-    #[error("a write of {found} came after {current} had opened group {group}")]
+    /// The write belongs to an earlier incarnation of the group.
+    #[error("a write from {found} arrived after {current} opened group {group}")]
     Superseded {
-        /// Which group.
+        /// The group.
         group: GroupId,
-        /// Whose write it is.
+        /// The write's incarnation.
         found: Incarnation,
-        /// Who has it now.
+        /// The current incarnation.
         current: Incarnation,
     },
-    /// A write that is not the next one.
-    #[error("write {found} came where {} was next", .expected.map_or_else(|| "none".to_owned(), |seq| seq.to_string()))]
+    /// The write is out of sequence.
+    #[error("received write {found}, expected {}", .expected.map_or_else(|| "none".to_owned(), |seq| seq.to_string()))]
     Order {
-        /// Which is next; none before the group is recovered.
+        /// The next expected write, or `None` until the group is recovered.
         expected: Option<WriteSeq>,
-        /// Which came.
+        /// The write received.
         found: WriteSeq,
     },
-    /// A term that goes back, or another vote in the same term.
+    /// The write lowers the term, or changes the vote within a term.
     #[error("term {} with the vote {:?} can't follow term {} with the vote {:?}", .found.term, .found.vote, .current.term, .current.vote)]
     HardState {
-        /// What is there.
+        /// The stored hard state.
         current: HardState,
-        /// What should take its place.
+        /// The hard state in the write.
         found: HardState,
     },
-    /// Entries that don't follow what is there.
+    /// The entries don't follow the end of the log.
     #[error("entries from {first} can't follow {last}")]
     Gap {
-        /// The first of them.
+        /// The first entry in the write.
         first: LogId,
         /// The last entry of the log.
         last: LogId,
     },
-    /// A truncation of what is not in the log any more.
+    /// The write truncates entries that are already compacted.
     #[error("a log that begins after {base} can't be truncated from index {from}")]
     BelowBase {
-        /// Where it begins.
+        /// The log's base.
         base: LogId,
-        /// Where it should be truncated.
+        /// The requested truncation index.
         from: Index,
     },
-    /// A log that should begin where it has begun already, or with an entry that it does not hold.
-    #[error("a log that begins after {base} and ends with index {last} can't begin after {found}")]
+    /// The new base is not after the current one, or is not an entry of the log.
+    #[error("a log that begins after {base} and ends with index {last} can't be rebased to {found}")]
     Base {
-        /// Where it begins.
+        /// The log's base.
         base: LogId,
-        /// Where it ends.
+        /// The last index of the log.
         last: Index,
-        /// Where it should begin.
+        /// The requested base.
         found: LogId,
     },
-    /// A log that should begin where no snapshot replaces what is before.
-    #[error("the log can't begin after {0}: no snapshot replaces what is before")]
+    /// No snapshot covers the entries up to the requested base.
+    #[error("the log can't be rebased to {0}: no snapshot covers the earlier entries")]
     NoSnapshot(LogId),
-    /// A snapshot that newer ones make useless.
-    #[error("a snapshot at {found} is of no use: there is one at {newest}")]
+    /// The snapshot is obsolete, because the store has one that is at least as new.
+    #[error("the snapshot at {found} is obsolete: the store already has one at {newest}")]
     Newer {
-        /// The newest one.
+        /// The newest snapshot.
         newest: LogId,
-        /// The one that should be staged.
+        /// The snapshot to be staged.
         found: LogId,
     },
-    /// One is being staged already.
+    /// Another snapshot is already being staged.
     #[error("another snapshot of this group is being staged")]
     Busy,
-    /// What was received is not what was announced.
-    #[error("the snapshot received is not the one announced: {found} bytes of {expected}, or others")]
+    /// The received bytes differ from the announced snapshot.
+    #[error(
+        "the received snapshot differs in length or content from the one announced: {found} bytes of \
+         {expected}"
+    )]
     OtherBytes {
-        /// How many bytes it has.
+        /// The announced length.
         expected: u64,
-        /// How many came.
+        /// The received length.
         found: u64,
     },
     /// [`MemoryStore::fail`] was called.
@@ -141,14 +144,13 @@ pub enum MemoryStoreError {
 }
 
 impl MemoryStore {
-    /// A store that holds group 0, new, with this membership.
+    /// Creates a store that holds a new group 0 with this membership.
     #[must_use]
     pub fn new(membership: Membership) -> Self {
         Self::default().with_group(GroupId(0), membership)
     }
 
-    /// The same store, and in it another group, new, with this membership. One that is there already stays as it is, and one that was
-    /// removed stays removed.
+    /// Adds a new group with this membership. Does nothing if the group exists or was removed.
     #[must_use]
     pub fn with_group(self, group: GroupId, membership: Membership) -> Self {
         {
@@ -160,46 +162,47 @@ impl MemoryStore {
         self
     }
 
-    /// How often something was committed.
+    /// Returns the number of commits.
     #[must_use]
     pub fn commits(&self) -> u64 {
         self.lock().commits
     }
 
-    /// How often the driver has found nothing to write for a while, after a commit.
+    /// Returns the number of idle syncs, which the driver requests when no write follows a commit for a
+    /// while.
     #[must_use]
     pub fn settled(&self) -> u64 {
         self.lock().settled
     }
 
-    /// How many writes those commits held.
+    /// Returns the total number of writes in all commits.
     #[must_use]
     pub fn writes(&self) -> u64 {
         self.lock().writes
     }
 
-    /// The log of `group`, as far as it is not compacted.
+    /// Returns the uncompacted log of `group`.
     #[must_use]
     pub fn log(&self, group: GroupId) -> Vec<Run> {
         self.lock().groups.get(&group).map_or_else(Vec::new, |group| group.log.clone())
     }
 
-    /// From now on each commit takes this long, as on a disk.
+    /// Makes each later commit take this long, to simulate a disk.
     pub fn set_commit_time(&self, time: Duration) {
         self.lock().commit_time = time;
     }
 
-    /// From now on every commit and every load fails, with these words.
+    /// Makes every later commit and load fail with this message.
     pub fn fail(&self, why: &str) {
         self.lock().failure = Some(why.to_owned());
     }
 
-    /// Works again.
+    /// Undoes [`MemoryStore::fail`].
     pub fn repair(&self) {
         self.lock().failure = None;
     }
 
-    /// Does something with the snapshots of a group.
+    /// Runs a closure on a group's snapshot catalog.
     pub(super) fn catalog<T>(
         &self,
         id: GroupId,
@@ -296,14 +299,14 @@ impl Store for MemoryStore {
     }
 
     fn commit(&mut self, writes: &[Write]) -> Result<(), MemoryStoreError> {
-        // Not under the lock: who looks at the store doesn't wait for its "disk".
+        // Sleep outside the lock, so that readers do not wait for the simulated disk.
         let commit_time = self.lock().commit_time;
         if !commit_time.is_zero() {
             thread::sleep(commit_time);
         }
         let mut inner = self.lock();
         inner.check()?;
-        // Of a write that comes too late nothing is left, nor of those beside it: see `refused`.
+        // A stale write must leave no trace of itself or of the rest of its commit: see `refused`.
         for write in writes {
             inner.group(write.receipt().group())?.check_incarnation(write)?;
         }
@@ -316,7 +319,7 @@ impl Store for MemoryStore {
         Ok(())
     }
 
-    /// Only of writes that come too late: of a group that is not here, or of an earlier life of one.
+    /// Names a group only for stale writes: those of a missing group or an earlier incarnation.
     fn refused(error: &MemoryStoreError) -> Option<GroupId> {
         match error {
             MemoryStoreError::NoGroup(group)
@@ -410,17 +413,17 @@ impl Group {
         }
     }
 
-    /// The end of the log.
+    /// Returns the last entry of the log.
     fn last(&self) -> LogId {
         self.log.last().map_or(self.base.last, Run::last_id)
     }
 
-    /// Is this entry in the log, or its base?
+    /// Returns whether `id` is in the log or is its base.
     fn holds(&self, id: LogId) -> bool {
         self.id_at(id.index) == Some(id)
     }
 
-    /// The entry there, if it is in the log or is its base.
+    /// Returns the id at `index`, if that is in the log or is its base.
     fn id_at(&self, index: Index) -> Option<LogId> {
         if index == self.base.last.index {
             return Some(self.base.last);
@@ -429,7 +432,7 @@ impl Group {
         self.log.get(at).filter(|run| run.first() <= index).map(|run| LogId::new(run.term(), index))
     }
 
-    /// Removes snapshots that are of no use any more.
+    /// Removes obsolete snapshots.
     fn prune(&mut self) {
         let mut snapshots = std::mem::take(&mut self.snapshots);
         snapshots.prune(self.last(), |last| self.holds(last));
@@ -464,7 +467,7 @@ impl Group {
         Ok(())
     }
 
-    /// Is it of the life that the group is in?
+    /// Checks that the write belongs to the group's current incarnation.
     fn check_incarnation(&self, write: &Write) -> Result<(), MemoryStoreError> {
         let (found, current) = (write.receipt().incarnation(), self.incarnation);
         if found == current {
@@ -473,7 +476,7 @@ impl Group {
         Err(MemoryStoreError::Superseded { group: write.receipt().group(), found, current })
     }
 
-    /// Does it fit what is there? Nothing is changed before all of it does.
+    /// Validates the whole write before anything is changed.
     fn check(&self, write: &Write) -> Result<(), MemoryStoreError> {
         if self.next != Some(write.seq()) {
             return Err(MemoryStoreError::Order { expected: self.next, found: write.seq() });
@@ -521,7 +524,7 @@ impl Group {
         Ok(())
     }
 
-    /// The log may begin after one of its entries, if there is a snapshot at it or later.
+    /// The new base must be in the log, with a snapshot at or after it.
     fn check_compaction(&self, found: LogId) -> Result<(), MemoryStoreError> {
         let base = self.base.last;
         if found.index <= base.index || !self.holds(found) {

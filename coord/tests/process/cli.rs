@@ -169,7 +169,7 @@ async fn stopped_leader_hands_over(cluster: &mut Cluster, signal: &str) -> bool 
     let node = usize::try_from(leader).unwrap() - 1;
     let term = cluster.nodes[node].status().await.unwrap().raft_term;
     cluster.nodes[node].stop(signal);
-    let handed_over = cluster.nodes[node].log_text().matches("leadership handed over").count();
+    let handed_over = cluster.nodes[node].log_text().matches("leadership transferred").count();
     let next = cluster.wait_for_leader().await;
     assert_ne!(next, leader);
     let next = &cluster.nodes[usize::try_from(next).unwrap() - 1];

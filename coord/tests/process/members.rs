@@ -178,7 +178,7 @@ async fn nodes_that_have_all_moved_find_each_other_after_all_were_down() {
     cluster.wait_for_leader().await;
     let writer = Writer::start(cluster.nodes.iter().map(|node| node.port).collect());
     for node in &cluster.nodes {
-        until("it has a snapshot", LONG, async || node.log_text().contains("a snapshot was taken")).await;
+        until("it has a snapshot", LONG, async || node.log_text().contains("snapshot taken")).await;
     }
     writer.stop().await;
 

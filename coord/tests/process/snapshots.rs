@@ -70,15 +70,14 @@ async fn a_node_that_was_away_until_its_entries_were_compacted_comes_back_by_a_s
     put(&cluster.nodes[leader], 20..500).await;
     for at in [leader, other] {
         let node = &cluster.nodes[at];
-        until("the others take a snapshot", LIMIT, async || node.log_text().contains("a snapshot was taken"))
-            .await;
+        until("the others take a snapshot", LIMIT, async || node.log_text().contains("snapshot taken")).await;
     }
     // What it lacks is gone with them.
     cluster.nodes[away].start();
     put(&cluster.nodes[leader], 500..600).await;
     until("the node is back", LIMIT, async || count(&cluster.nodes[away]).await == Some(600)).await;
     let log = cluster.nodes[away].log_text();
-    assert!(log.contains("a snapshot was installed"), "it came by a snapshot");
+    assert!(log.contains("snapshot installed"), "it came by a snapshot");
     let hashes = async || {
         let mut all = Vec::new();
         for node in &cluster.nodes {
@@ -120,7 +119,7 @@ async fn start_for_repair(size: u16) -> Cluster {
 
 /// Waits for the node's first snapshot and flips a bit in it.
 async fn damage_snapshot(node: &Node) {
-    until("a snapshot is taken", LIMIT, async || node.log_text().contains("a snapshot was taken")).await;
+    until("a snapshot is taken", LIMIT, async || node.log_text().contains("snapshot taken")).await;
     let files = std::fs::read_dir(node.data()).unwrap().map(|entry| entry.unwrap().path());
     let file = files.filter(|file| file.extension() == Some("snapshot".as_ref())).max().unwrap();
     let mut bytes = std::fs::read(&file).unwrap();

@@ -40,7 +40,7 @@ async fn the_file_gets_shorter_while_clients_write_and_the_quota_holds() {
         let compact = CompactionRequest { revision: last, physical: false };
         let _nothing_new = node.kv().compact(compact).await;
     }
-    until("a snapshot is taken", LIMIT, async || node.log_text().contains("a snapshot was taken")).await;
+    until("a snapshot is taken", LIMIT, async || node.log_text().contains("snapshot taken")).await;
 
     let file = node.data().join("quorate.store");
     let len = || fs::metadata(&file).unwrap().len();

@@ -26,8 +26,8 @@ pub enum SessionsError {
     /// The state machine is durable. It could get ahead of the in-memory session table and apply a retry
     /// again.
     #[error(
-        "the state machine keeps its state in storage of its own (applied up to {applied}): the table of \
-         sessions, which is in memory, would be behind it"
+        "sessions require an in-memory state machine, but this one persists its own state (applied up to \
+         {applied}): the in-memory session table would lag behind it"
     )]
     Durable {
         /// The last entry that it reports as applied.

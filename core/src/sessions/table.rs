@@ -43,7 +43,7 @@ pub struct Limits {
 
 /// A field of [`Limits`] is out of range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{field} of sessions is {value}, but must be {rule}")]
+#[error("session setting {field} is {value}, but must be {rule}")]
 pub struct LimitsError {
     /// The field's name.
     pub field: &'static str,
@@ -57,16 +57,16 @@ pub struct LimitsError {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// The snapshot does not start with a session table.
-    #[error("it is no snapshot of a state machine with sessions")]
+    #[error("not a snapshot of a state machine with sessions")]
     Foreign,
     /// The format version is unknown.
-    #[error("unknown version {0} of snapshots with sessions; this release knows 1")]
+    #[error("unknown version {0} of the session snapshot format; this release supports version 1")]
     Version(u8),
     /// The snapshot ends inside the table.
-    #[error("its table of sessions is cut short")]
+    #[error("the session table is truncated")]
     Short,
     /// The table is inconsistent.
-    #[error("its table of sessions is damaged: {0}")]
+    #[error("the session table is damaged: {0}")]
     Damaged(&'static str),
 }
 
@@ -325,7 +325,7 @@ impl Table {
         limits.validate()?;
         let mut table = Self { clock: from.u64()?, ..Self::new(limits) };
         let count = from.u32()?;
-        check(count <= sessions, "more sessions than there may be")?;
+        check(count <= sessions, "more sessions than the limit")?;
         for _ in 0..count {
             table.read_session(&mut from)?;
         }
@@ -341,7 +341,7 @@ impl Table {
         check(session.used >= id.0 && session.seen <= self.clock, "a session used before it was registered")?;
         check(self.by_use.insert(session.used, id).is_none(), "two sessions used by one entry")?;
         let replies = from.u32()?;
-        check(replies <= MAX_OUTSTANDING, "more replies than there may be")?;
+        check(replies <= MAX_OUTSTANDING, "more replies than the limit")?;
         for _ in 0..replies {
             let (seq, len) = (from.u64()?, from.u32()?);
             let last = session.replies.last_key_value().map_or(session.acknowledged, |(last, _)| *last);

@@ -98,16 +98,16 @@ pub enum Reply {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WireError {
     /// The input is truncated.
-    #[error("it is empty or cut short")]
+    #[error("the input is empty or truncated")]
     Short,
     /// The input has trailing bytes.
-    #[error("{0} bytes are left over")]
+    #[error("{0} unexpected trailing bytes")]
     Long(usize),
     /// The version is unknown.
-    #[error("unknown version {0} of session commands; this release knows 1")]
+    #[error("unknown version {0} of the session command format; this release supports version 1")]
     Version(u8),
     /// The kind is unknown.
-    #[error("unknown kind {found}; this release knows {known}")]
+    #[error("unknown kind {found}; this release supports {known}")]
     Kind {
         /// The kind found.
         found: u8,

@@ -44,7 +44,8 @@ use crate::{
     },
 };
 
-/// A node to be: made by [`Node::builder`] or [`Host::group`], ended by [`Builder::start`]. Only the store has no default.
+/// Configures and starts a node. Create one with [`Node::builder`] or [`Host::group`], and finish with
+/// [`Builder::start`]. Every setting except the store has a default.
 #[must_use = "a builder starts nothing before `start` is called"]
 pub struct Builder<S> {
     config: Config,
@@ -57,18 +58,18 @@ pub struct Builder<S> {
     disk_stall_timeout: Option<Duration>,
     feed_bytes: usize,
     compare_state_every: Option<NonZeroU64>,
-    /// What was wrong with the settings in [`Builder::with_config`].
+    /// The validation error from [`Builder::with_config`], reported at start.
     config_error: Option<NodeConfigError>,
     machine: PhantomData<fn(S)>,
     #[cfg(feature = "record")]
     recording: Option<Recording>,
 }
 
-/// Where a node is to live.
+/// The host that the node will run on.
 enum Home {
-    /// At a host that is there.
+    /// An existing host.
     Host(Host),
-    /// At one of its own.
+    /// A host created for this node alone.
     Own { host: HostBuilder, store: Option<OpenStore> },
 }
 
@@ -104,15 +105,16 @@ impl<S: StateMachine> Builder<S> {
         }
     }
 
-    /// Which group, of those that are in the store. Default 0, or the one that the host was asked for.
+    /// Selects which of the store's groups to open. Default 0, or the group passed to [`Host::group`].
     pub const fn group(mut self, group: GroupId) -> Self {
         self.config.group = group;
         self
     }
 
-    /// Takes all settings at once, from a file maybe: each of them is as in `config` then, whatever was said before; what is
-    /// said afterwards counts. Who the node is, and its metrics, stay as they are. If they are not valid,
-    /// [`Builder::start`] says so. A node of a [`Host`] must leave `snapshot_limits` out: those are the host's.
+    /// Replaces all settings with those in `config`, which may come from a file. This overrides earlier
+    /// builder calls, and later calls override it. The node's identity and metrics level are unchanged.
+    /// [`Builder::start`] reports invalid settings. A node of a [`Host`] must leave `snapshot_limits` out,
+    /// because the host owns those limits.
     ///
     #[cfg_attr(feature = "serde", doc = "```")]
     #[cfg_attr(not(feature = "serde"), doc = "```ignore")]
@@ -152,7 +154,7 @@ impl<S: StateMachine> Builder<S> {
         });
         self.config_error = valid.err();
         config.apply_to(&mut self.config);
-        // What is the core's was applied.
+        // The core's settings were applied above.
         let NodeConfig {
             request_timeout,
             shutdown_timeout,
@@ -174,7 +176,8 @@ impl<S: StateMachine> Builder<S> {
         self.snapshot_limits(snapshot_limits)
     }
 
-    /// Changes anything in the protocol's configuration. Whose it is, [`Node::builder`] or [`Host::group`] has said.
+    /// Modifies the Raft configuration directly. The node's identity comes from [`Node::builder`] or
+    /// [`Host::group`].
     pub fn config(mut self, change: impl FnOnce(&mut Config)) -> Self {
         let (id, group) = (self.config.id, self.config.group);
         change(&mut self.config);
@@ -182,50 +185,52 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// A follower that hears nothing for one to two of these begins an election; a leader is heard five times in one.
-    /// Default 1 s.
+    /// Sets the election timeout. A follower starts an election after one to two timeouts without hearing
+    /// from a leader, and a leader sends five heartbeats per timeout. Default 1 s.
     pub fn election_timeout(mut self, timeout: Duration) -> Self {
         self.config.election_timeout = timeout;
         self.config.heartbeat_interval = timeout / 5;
         self
     }
 
-    /// Serves [`Consistency::Lease`](crate::Consistency::Lease) from a lease. On in the whole cluster, with the same
-    /// election timeout, or nowhere; default off. The clock that the lease is measured with counts the time that a machine
-    /// is suspended (CLOCK_BOOTTIME on Linux); of a virtual machine that is stopped and resumed with its clocks, no clock
-    /// within it can tell.
+    /// Enables leader leases for [`Consistency::Lease`](crate::Consistency::Lease) reads. Enable this on
+    /// every node, with the same election timeout, or on none. Default off.
+    ///
+    /// The lease clock counts time during which the machine is suspended (CLOCK_BOOTTIME on Linux). No guest
+    /// clock can detect that a virtual machine was paused and resumed together with its clocks.
     pub const fn lease_reads(mut self, on: bool) -> Self {
         self.config.lease_reads = on;
         self
     }
 
-    /// Who campaigns first when a leader is lost: `Config::priority`. Default 255, the highest.
+    /// Sets the election priority (`Config::priority`), which decides who campaigns first when the leader is
+    /// lost. Default 255, the highest.
     pub const fn priority(mut self, priority: u8) -> Self {
         self.config.priority = priority;
         self
     }
 
-    /// How long a call may take, with all its attempts, before it ends in an error. Default 5 s.
+    /// Sets the timeout for a request, including all of its retries. Default 5 s.
     pub const fn request_timeout(mut self, timeout: Duration) -> Self {
         self.request_timeout = timeout;
         self
     }
 
-    /// How long [`Node::shutdown`] may take to let requests under way end, and then to hand leadership over; what has not
-    /// ended by then ends as unknown. Default 1 s.
+    /// Sets how long [`Node::shutdown`] may spend finishing in-flight requests and then transferring
+    /// leadership. Requests still pending after that fail with an unknown outcome. Default 1 s.
     pub const fn shutdown_timeout(mut self, timeout: Duration) -> Self {
         self.shutdown_timeout = timeout;
         self
     }
 
-    /// How many proposals, and how many reads, may be without an outcome; beyond it they are refused as overloaded.
-    /// Default 65,536 of each.
+    /// Limits the number of pending proposals and, separately, of pending reads. Further requests are
+    /// rejected as overloaded. Default 65,536 each.
     pub const fn max_pending(mut self, count: usize) -> Self {
         self.max_pending = count;
         self
     }
 
-    /// When to take snapshots, and how much of the log to keep then.
+    /// Sets when to take snapshots and how much of the log to keep afterwards.
     pub fn snapshots(mut self, policy: SnapshotPolicy) -> Self {
         self.snapshots = policy;
         self
@@ -238,7 +243,7 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// How much snapshots may take of the process. A node of a [`Host`] has that one's limits.
+    /// Sets the process-wide snapshot rate and concurrency limits. A node of a [`Host`] uses the host's.
     pub fn snapshot_limits(mut self, limits: SnapshotLimits) -> Self {
         self.home = match self.home {
             Home::Own { host, store } => Home::Own { host: host.snapshot_limits(limits), store },
@@ -247,40 +252,46 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// A leader whose store makes nothing durable for so long, though something waits, hands leadership over, or gives it up.
-    /// Default: an election timeout.
+    /// Sets how long a leader's store may leave pending writes unpersisted before the leader transfers
+    /// leadership or steps down. Default: one election timeout.
     pub const fn disk_stall_timeout(mut self, timeout: Duration) -> Self {
         self.disk_stall_timeout = Some(timeout);
         self
     }
 
-    /// Looks for replicas that have applied the same and are not the same, as a state machine that is not deterministic, or bad
-    /// memory, would make them: after every so many entries each replica tells the others what its state
-    /// [hashes to](StateMachine::state_hash), in a small request of its own. The first difference with each of the others is
-    /// logged as an error, counted ([`DIVERGENCES`](crate::metrics::names::DIVERGENCES)) and told by [`Node::divergences`]. Give all
-    /// nodes the same number: they compare where both have hashed. A node of a version that knows no such requests refuses
-    /// them, with a warning in its log. Default: never.
+    /// Enables divergence detection, which finds replicas whose states differ after applying the same
+    /// entries, for example because of a nondeterministic state machine or faulty memory. Default: disabled.
+    ///
+    /// Every `entries` entries, each replica sends its [state hash](StateMachine::state_hash) to the others
+    /// in a small, separate request. The first mismatch with each peer is logged as an error, counted in
+    /// [`DIVERGENCES`](crate::metrics::names::DIVERGENCES) and reported by [`Node::divergences`].
+    ///
+    /// Use the same interval on all nodes: two replicas compare only indexes that both have hashed. A node
+    /// whose version does not support these requests rejects them and logs a warning.
     pub const fn compare_state_every(mut self, entries: NonZeroU64) -> Self {
         self.compare_state_every = Some(entries);
         self
     }
 
-    /// So many bytes of what was applied last stay in memory for [feeds](Node::subscribe), all together; nothing as long as
-    /// there are none. They are the log's own blocks, not copies. 0: feeds are told from the log. Default 1 MiB.
+    /// Sets how many bytes of recently applied entries are cached for all [feeds](Node::subscribe) together.
+    /// The cache shares the log's buffers and is empty while there are no feeds. With 0, feeds always read
+    /// from the log. Default 1 MiB.
     pub const fn feed_bytes(mut self, bytes: usize) -> Self {
         self.feed_bytes = bytes;
         self
     }
 
-    /// A group that has had nothing to do for so long falls asleep: it sends no heartbeats, and costs nothing, until
-    /// something happens. On in the whole cluster, or nowhere; at least an election timeout, or zero for never, which is the
-    /// default. While it sleeps, a leader that is gone is noticed by the transport, not by its silence.
+    /// Quiesces the group after it has been idle this long. A quiescent group sends no heartbeats and does no
+    /// work until there is new activity, and it relies on the transport to detect a lost leader.
+    ///
+    /// Enable this on every node or on none. `idle` must be at least one election timeout, or zero (the
+    /// default) to disable quiescence.
     pub const fn quiesce_after(mut self, idle: Duration) -> Self {
         self.config.quiesce_after = idle;
         self
     }
 
-    /// Where what is durable lies. A node of a [`Host`] has that one's.
+    /// Sets the store for the node's durable state. A node of a [`Host`] uses the host's.
     pub fn store(mut self, store: impl Store) -> Self {
         if let Home::Own { store: slot, .. } = &mut self.home {
             *slot = Some(Box::new(|host| host.start(store)));
@@ -288,7 +299,8 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// How to reach the others. A node that is alone needs none; one of a [`Host`] has that one's.
+    /// Sets the transport for reaching peers. A single-node group needs none, and a node of a [`Host`] uses
+    /// the host's.
     pub fn transport(mut self, transport: Arc<dyn Transport>) -> Self {
         self.home = match self.home {
             Home::Own { host, store } => Home::Own { host: host.transport(transport), store },
@@ -297,7 +309,7 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// How finely [metrics](crate::metrics) are told apart; a node of a [`Host`] has that one's. Default
+    /// Sets the label granularity of [metrics](crate::metrics). A node of a [`Host`] uses the host's. Default
     /// [`MetricsLevel::PerHost`].
     pub fn metrics(mut self, level: MetricsLevel) -> Self {
         self.home = match self.home {
@@ -307,26 +319,26 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// Takes down all that the node's core is told, to be replayed by `quorate-sim flight`. Whatever becomes of the
-    /// recording, the node goes on: see [`Recording`].
+    /// Records every input to the node's core for replay with `quorate-sim flight`. A recording failure never
+    /// stops the node: see [`Recording`].
     #[cfg(feature = "record")]
     pub fn record(mut self, recording: Recording) -> Self {
         self.recording = Some(recording);
         self
     }
 
-    /// Opens the group and starts the node. `machine` is fresh, or holds what it has
-    /// [applied](StateMachine::applied) itself: what the newest snapshot holds is put into it first if need be, then the log
-    /// is applied from there.
+    /// Opens the group and starts the node. `machine` is either empty or holds the state it has
+    /// [applied](StateMachine::applied) and persisted itself. It is restored from the newest snapshot if
+    /// necessary, and then the rest of the log is applied.
     ///
     /// If the snapshot is damaged and cannot be rebuilt locally, this fetches one from a peer, and waits up to
     /// [`SnapshotLimits::stall_timeout`] for a peer that can provide it.
     ///
-    /// If this is given up while the state machine is being restored, that goes on until it is done: one with storage of its own must not be
-    /// opened again before it has been dropped.
+    /// Dropping this future does not interrupt a restore in progress. A state machine with its own storage
+    /// must not be reopened until it has been dropped.
     ///
     /// # Errors
-    /// If the configuration or what the store holds is not valid, or the store or a thread fails.
+    /// If the configuration or the stored state is invalid, the store fails, or a thread can't be started.
     pub async fn start(mut self, machine: S) -> Result<Node<S>, StartError> {
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         if let Some(config_error) = self.config_error.take() {
@@ -350,7 +362,7 @@ impl<S: StateMachine> Builder<S> {
                 Ok(Node::new(shared))
             }
             Err(error) => {
-                // What was opened is closed when this returns: it may be opened again.
+                // Wait until everything is closed, so that the caller can reopen it.
                 ended.wait().await;
                 if own {
                     host.shutdown().await;
@@ -376,15 +388,16 @@ impl<S: StateMachine> Builder<S> {
         let (requests, feeds) = (self.request_timeout, self.feed_bytes);
         let shared = Shared::new(group, self.limits(), host.shared.clone(), requests, feeds);
 
-        // From here on the group may be open in the store's thread, until this is dropped: also if nobody waits any more for
-        // this to end.
+        // From here on the store thread may have the group open. The guard closes it, even if this future is
+        // dropped.
         let mut guard = ShutdownGuard::new(shared.clone(), slot, own.then(|| host.clone()));
         let (answer, opened) = oneshot::channel();
         let job = host::Job::Open(Opening { group, handle: shared.clone(), answer });
         queues.writes.send(job).map_err(|_| StartError::HostClosed)?;
-        // Whoever closes the host waits until nobody has these, and this may not go on for long, or ever.
+        // Closing the host waits for all queue handles to drop, and this future may stay unpolled
+        // indefinitely.
         drop(queues);
-        // Dropped, if the store has failed before it came to this.
+        // The sender is dropped if the store failed before it reached this request.
         let Open { mut recovered, commit_hint } = opened.await.map_err(|_| StartError::HostClosed)??;
 
         let membership = recovered.memberships.last().map_or(&recovered.base_membership, |(_, last)| last);
@@ -393,14 +406,18 @@ impl<S: StateMachine> Builder<S> {
             return Err(StartError::NoTransport { members });
         }
         if !membership.contains(id) {
-            warn!(node = %id, %group, ?membership, "this node is no member of its group: it waits to be added");
+            warn!(
+                node = %id, %group, ?membership,
+                "this node is not a member of its group; waiting to be added"
+            );
         }
 
         let quit = Arc::new(AtomicBool::new(false));
         let base = Snapshot { last: recovered.base, membership: recovered.base_membership.clone() };
         let worker = apply::Applier::new(machine, base, shared.clone(), quit.clone(), alive.clone());
         let name = || format!("quorate-{id}-apply-{group}");
-        // Alone, it is worth a thread of its own; of thousands of groups most have nothing to do.
+        // A lone group gets a dedicated thread. Among thousands of groups most are idle, so they share a
+        // pool.
         let usage = if own { ThreadUse::Dedicated } else { ThreadUse::Pooled };
         let jobs = host.shared.runner.spawn_serial(name, Kind::Apply, usage, worker)?;
         let snapshot = Box::pin(shared.open_intact_snapshot(&mut recovered, &jobs, &guard)).await?;
@@ -441,7 +458,7 @@ impl<S: StateMachine> Builder<S> {
         let origin = self.recording.map(|recording| (recording, self.config.clone(), recovered.clone()));
         let vote_gate = VoteGate::unless_member(id, &recovered);
         let raft = Raft::new(self.config, recovered, now)?;
-        // Not before the core has found what was recovered to be in order.
+        // Start recording only after the core has validated the recovered state.
         #[cfg(feature = "record")]
         let recorder = origin.map(|(recording, config, recovered)| {
             let (recorder, record_queue) = recording.start(&config, &recovered, now, snapshots.alive());
@@ -486,7 +503,7 @@ impl<S: StateMachine> Builder<S> {
 }
 
 impl Host {
-    /// Begins to open `group`, which is in the store: [`Builder::start`] does it.
+    /// Returns a builder for `group`, which must exist in the store. [`Builder::start`] opens it.
     pub fn group<S: StateMachine>(&self, group: GroupId) -> Builder<S> {
         Builder::on(self.clone(), group)
     }

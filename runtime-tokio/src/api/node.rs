@@ -27,39 +27,42 @@ use crate::{
     },
 };
 
-/// A running node of one group: a handle, cheap to clone. When the last one is dropped the node stops.
+/// A handle to a running replica of one Raft group. It is cheap to clone, and the node stops when the last
+/// handle is dropped.
 ///
-/// Every call may be given up by dropping its future. What it was to change may happen all the same: a proposal, another
-/// membership or leader, a campaign, a snapshot, a shutdown. Else nothing is left behind.
+/// Any call can be cancelled by dropping its future. Its effect may still take place: a proposal, membership
+/// change, leadership transfer, campaign, snapshot or shutdown. Cancellation leaves nothing else behind.
 pub struct Node<S: StateMachine> {
     inner: Arc<NodeInner<S>>,
 }
 
 impl<S: StateMachine> Node<S> {
-    /// Begins to set up node `id`.
+    /// Returns a builder for node `id`.
     pub fn builder(id: NodeId) -> Builder<S> {
         Builder::new(id)
     }
 
-    /// Has the cluster apply `command`, and returns what the state machine replied to it.
+    /// Replicates and applies `command`, and returns the state machine's reply.
     ///
-    /// On any node: a follower hands it on to the leader. What certainly did not happen is tried again, while there is
-    /// time ([`Builder::request_timeout`]): no leader yet, or it has moved. What may have happened never is.
+    /// Works on any node: a follower forwards the proposal to the leader. Attempts that certainly had no
+    /// effect, because there is no leader yet or it changed, are retried until [`Builder::request_timeout`].
+    /// An attempt that may have taken effect is never retried.
     ///
     /// # Errors
-    /// As [`ProposeError`] says; [`ProposeError::Unknown`] if it may have been applied, or may yet be.
+    /// See [`ProposeError`]. [`ProposeError::Unknown`] means that the command may have been, or may still be,
+    /// applied.
     pub async fn propose(&self, command: impl Into<S::Command>) -> Result<S::Reply, ProposeError> {
         self.shared().propose(&command.into().into()).await
     }
 
-    /// Runs `read` on the state machine once that reflects everything acknowledged before this call, by any node:
-    /// a linearizable read (dissertation 6.4). On any node; nothing is written to any log.
+    /// Performs a linearizable read (dissertation 6.4): runs `read` once the state machine reflects every
+    /// write that any node acknowledged before this call. Works on any node and writes nothing to the log.
     ///
-    /// The closure runs on the apply thread, between two entries: while it runs nothing is applied, so it should copy
-    /// out what it needs and return.
+    /// The closure runs on the apply thread, between two entries. It blocks applying, so it should copy what
+    /// it needs and return.
     ///
     /// # Errors
-    /// As [`ReadError`] says.
+    /// See [`ReadError`].
     pub async fn read<F, R>(&self, read: F) -> Result<R, ReadError>
     where
         F: FnOnce(&S) -> R + Send + 'static,
@@ -68,10 +71,11 @@ impl<S: StateMachine> Node<S> {
         self.read_with(Consistency::Linearizable, read).await
     }
 
-    /// Runs `read` on the state machine as it is on this node, which may lag behind by any amount.
+    /// Runs `read` on this node's current state, which may be arbitrarily stale.
     ///
     /// # Errors
-    /// As [`ReadError`] says; never for want of a leader, but [`ReadError::Behind`] if the state machine has too much to do.
+    /// See [`ReadError`]. It needs no leader, but fails with [`ReadError::Behind`] if the state machine is
+    /// too busy.
     pub async fn read_stale<F, R>(&self, read: F) -> Result<R, ReadError>
     where
         F: FnOnce(&S) -> R + Send + 'static,
@@ -80,11 +84,11 @@ impl<S: StateMachine> Node<S> {
         self.read_with(Consistency::Stale, read).await
     }
 
-    /// Runs `read` on the state machine once that is as fresh as `consistency` says; else as [`Node::read`].
+    /// Like [`Node::read`], but with the given consistency level.
     ///
     /// # Errors
-    /// As [`ReadError`] says. One that waits for an index may end as [`ReadError::NoLeader`] as well, if too little came
-    /// from the leader in time.
+    /// See [`ReadError`]. A read that waits for an index can also fail with [`ReadError::NoLeader`] if the
+    /// entries do not arrive from the leader in time.
     pub async fn read_with<F, R>(&self, consistency: Consistency, read: F) -> Result<R, ReadError>
     where
         F: FnOnce(&S) -> R + Send + 'static,
@@ -93,14 +97,16 @@ impl<S: StateMachine> Node<S> {
         self.shared().read(|machine: &S, _: &Snapshot| read(machine), consistency, false).await
     }
 
-    /// As [`Node::read_with`], for a closure that returns within some ten µs, such as a look at one key. Where nothing waits to be applied it runs
-    /// without a thread being woken for it, and the answer is there sooner.
+    /// Performs a short read that may run inline on the driver task. Like [`Node::read_with`], but for a
+    /// closure that returns within tens of microseconds, such as a single-key lookup. If no entries are
+    /// waiting to be applied, it runs without waking the apply thread, which lowers latency.
     ///
-    /// One that takes long holds up whatever else this node does, heartbeats included; and it may run on a worker of the runtime, where nothing may
-    /// block.
+    /// A slow closure delays everything else the node does, including heartbeats. It may run on a tokio
+    /// worker, so it must not block.
     ///
     /// # Errors
-    /// As [`Node::read_with`].
+    /// Same as [`Node::read_with`].
+    #[doc(alias = "read_inline")]
     pub async fn glance<F, R>(&self, consistency: Consistency, read: F) -> Result<R, ReadError>
     where
         F: FnOnce(&S) -> R + Send + 'static,
@@ -109,39 +115,44 @@ impl<S: StateMachine> Node<S> {
         self.shared().read(|machine: &S, _: &Snapshot| read(machine), consistency, true).await
     }
 
-    /// The state with everything in it that was acknowledged before this call, by any node, held still to be written out
-    /// elsewhere; and where in the log that is, with the membership in force there. On any node.
+    /// Returns a point-in-time view of the state for the caller to serialize, with its log position and the
+    /// membership at that position. The view includes every write that any node acknowledged before this
+    /// call. Works on any node.
     ///
-    /// [`StateMachine::freeze`] runs on the apply thread, between two entries; [`Frozen::write`] wherever the caller
-    /// likes, but not on a worker of the runtime if it takes long.
+    /// [`StateMachine::freeze`] runs on the apply thread, between two entries. The caller may run
+    /// [`Frozen::write`] anywhere, but should keep a slow write off tokio's workers.
     ///
     /// # Errors
-    /// As [`FreezeError`] says.
+    /// See [`FreezeError`].
+    #[doc(alias = "point_in_time_snapshot")]
     pub async fn freeze(&self) -> Result<(Snapshot, Box<dyn Frozen>), FreezeError> {
         let freeze = |machine: &S, at: &Snapshot| machine.freeze().map(|frozen| (at.clone(), frozen));
         let frozen = self.shared().read(freeze, Consistency::Linearizable, false).await?;
         frozen.ok_or(FreezeError::Unsupported)
     }
 
-    /// Takes a snapshot now, of all that is applied here, and returns where it is once it is durable. The log is cut to it
-    /// then, as the policy says ([`Builder::snapshots`]). If nothing was applied since the last one it returns that. On any
-    /// node; a process takes one at a time, so it may have to wait for those of other groups.
+    /// Takes a snapshot of everything this node has applied, and returns its log position once it is durable.
+    /// The log is then compacted according to the policy ([`Builder::snapshots`]). If nothing was applied
+    /// since the last snapshot, returns that one. Works on any node. A process takes one snapshot at a time,
+    /// so this may wait for other groups.
     ///
     /// # Errors
-    /// As [`SnapshotError`] says. Giving the call up doesn't stop it.
+    /// See [`SnapshotError`]. Cancelling the call does not cancel the snapshot.
     pub async fn snapshot(&self) -> Result<LogId, SnapshotError> {
         self.shared().snapshot().await
     }
 
-    /// Has the store give space back, as [`Host::reclaim`](crate::Host::reclaim) does: the whole process's, not only this group's.
+    /// Releases unused store space, like [`Host::reclaim`](crate::Host::reclaim). This affects the whole
+    /// store, not only this group.
     ///
     /// # Errors
-    /// As there.
+    /// Same as [`Host::reclaim`](crate::Host::reclaim).
+    #[doc(alias = "defragment")]
     pub async fn reclaim(&self) -> Result<Option<Reclaimed>, GroupError> {
         self.shared().host.reclaim().await
     }
 
-    /// The snapshots of this group that are being taken, sent and received; the oldest first.
+    /// Returns this group's snapshots that are being taken, sent or received, oldest first.
     #[must_use]
     pub fn snapshot_progress(&self) -> Vec<SnapshotProgress> {
         let mut progress = self.shared().host.scheduler.tracker.progress();
@@ -149,18 +160,18 @@ impl<S: StateMachine> Node<S> {
         progress
     }
 
-    /// What has become of snapshots since the host was started: of all the groups that it has.
+    /// Returns snapshot counters for all of the host's groups since the host started.
     #[must_use]
     pub fn snapshot_counts(&self) -> SnapshotCounts {
         self.shared().host.scheduler.tracker.counts()
     }
 
-    /// Changes who is a member, in one step, and returns where in the log the final membership is (or the joint one, if it
-    /// is to be left on request) once it is committed. Only on the leader.
+    /// Changes the membership in one step. Once the change is committed, returns the index of the final
+    /// membership, or of the joint one if that is to be left on request. Leader only.
     ///
     /// # Errors
-    /// As [`ControlError`] says. Giving the call up, or its timeout ([`Builder::request_timeout`]), doesn't take the change
-    /// back.
+    /// See [`ControlError`]. Neither cancellation nor a timeout ([`Builder::request_timeout`]) undoes the
+    /// change.
     pub async fn change_membership(&self, change: MembershipChange) -> Result<Index, ControlError> {
         match self.shared().admin(AdminOp::Change(change)).await? {
             Some(Outcome::Changed { index }) => Ok(index),
@@ -168,21 +179,23 @@ impl<S: StateMachine> Node<S> {
         }
     }
 
-    /// Adds a node that gets the log but has no vote (dissertation 4.2.1), and returns where in the log that is. Only on the
-    /// leader. It is given a vote by [`Node::change_membership`], with [`ChangeOp::Promote`](quorate_core::ChangeOp) once it has
-    /// caught up; one that is to be given it by itself is added with [`ChangeOp::Join`](quorate_core::ChangeOp).
+    /// Adds a learner, which receives the log but does not vote (dissertation 4.2.1), and returns the index
+    /// of the change. Leader only. Once it has caught up, promote it by passing
+    /// [`ChangeOp::Promote`](quorate_core::ChangeOp) to [`Node::change_membership`]. For automatic promotion,
+    /// add it with [`ChangeOp::Join`](quorate_core::ChangeOp) instead.
     ///
     /// # Errors
-    /// As [`ControlError`] says.
+    /// See [`ControlError`].
     pub async fn add_learner(&self, id: NodeId) -> Result<Index, ControlError> {
         self.change_membership(MembershipChange::new(vec![ChangeOp::AddLearner(id)])).await
     }
 
-    /// Hands leadership over to `to`, or to the voter that has most of the log; returns who leads then. Only on the leader,
-    /// which refuses proposals meanwhile; they are tried again. After an election timeout it is given up.
+    /// Transfers leadership to `to`, or by default to the most up-to-date voter, and returns the new leader.
+    /// Leader only. During the transfer the leader rejects proposals, which are retried. The transfer is
+    /// aborted after one election timeout.
     ///
     /// # Errors
-    /// As [`ControlError`] says.
+    /// See [`ControlError`].
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, ControlError> {
         match self.shared().admin(AdminOp::Transfer(to)).await? {
             Some(Outcome::Transferred { to }) => Ok(to),
@@ -190,48 +203,51 @@ impl<S: StateMachine> Node<S> {
         }
     }
 
-    /// Campaigns now, instead of when the leader has been silent. It forces nothing: as long as the others hear a leader
-    /// they refuse. Returns once the campaign has begun; [`Node::leadership`] says what comes of it.
+    /// Starts an election without waiting for the election timeout. This forces nothing: voters refuse while
+    /// they hear from a leader. Returns once the campaign has started; watch [`Node::leadership`] for the
+    /// result.
     ///
     /// # Errors
-    /// As [`ControlError`] says.
+    /// See [`ControlError`].
     pub async fn campaign(&self) -> Result<(), ControlError> {
         self.shared().admin(AdminOp::Campaign).await.map(drop)
     }
 
-    /// What the node knows and does.
+    /// Returns the node's Raft state and counters.
     ///
     /// # Errors
-    /// If it has stopped.
+    /// If the node has stopped.
     pub async fn status(&self) -> Result<NodeStatus, Stopped> {
         let shared = self.shared();
         let DriverStatus { raft, live_peers: answering, .. } = shared.driver_status().await?;
         Ok(NodeStatus { raft, answering, counts: shared.counters.load() })
     }
 
-    /// Who leads, and how that changes.
+    /// Returns a watch channel with the current term, leader and role.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.shared().leadership.subscribe()
     }
 
-    /// The replicas that were found to differ from this one since it started, one entry for each at most, and how that changes:
-    /// [`Builder::compare_state_every`] looks for them. What to do about it is for the program, or whoever runs it, to say; the
-    /// node goes on.
+    /// Returns a watch channel with the replicas found to differ from this one since it started, at most one
+    /// entry per replica. [`Builder::compare_state_every`] enables detection. The node keeps running; the
+    /// application or operator decides how to respond.
     #[must_use]
     pub fn divergences(&self) -> watch::Receiver<Vec<Divergence>> {
         self.shared().divergences.subscribe()
     }
 
-    /// How far the node has come, and how that changes.
+    /// Returns a watch channel with the node's leadership and log indexes.
     #[must_use]
     pub fn progress(&self) -> watch::Receiver<Progress> {
         self.shared().progress.subscribe()
     }
 
-    /// The entries of the log from `from` on, in order, each once, as this node applies them: for whoever keeps something beside
-    /// the state machine up to date. On any node. Whoever keeps up is told from memory ([`Builder::feed_bytes`]), and who lags
-    /// is told what the log still has; nobody waits for a feed. Of what a snapshot has taken the place of, only that is told.
+    /// Subscribes to a changefeed of applied entries, starting at `from`, for example to maintain data
+    /// outside the state machine. Each entry is delivered once, in order. Works on any node.
+    ///
+    /// A subscriber that keeps up is served from memory ([`Builder::feed_bytes`]), and one that lags from the
+    /// log. The node never waits for a feed. Entries that a snapshot has replaced are reported as a gap.
     ///
     /// ```
     /// # use quorate_core::{EntryKind, Index, StateMachine};
@@ -251,13 +267,15 @@ impl<S: StateMachine> Node<S> {
     /// # }
     /// ```
     ///
-    /// It ends with the node, and doesn't keep it alive.
+    /// The feed ends when the node stops, and does not keep it alive.
+    #[doc(alias = "changefeed")]
     #[must_use]
     pub fn subscribe(&self, from: Index) -> Feed {
         self.shared().subscribe(from)
     }
 
-    /// Waits until `enough` is true of the node's progress, and returns that. It has no deadline of its own.
+    /// Waits until `enough` returns `true` for the node's progress, and returns that progress. Has no
+    /// timeout.
     ///
     /// ```
     /// # use quorate_core::StateMachine;
@@ -269,7 +287,7 @@ impl<S: StateMachine> Node<S> {
     /// ```
     ///
     /// # Errors
-    /// If the node has stopped, and it is not true of what it had come to.
+    /// If the node has stopped and its final progress does not satisfy `enough`.
     pub async fn until(&self, mut enough: impl FnMut(&Progress) -> bool) -> Result<Progress, Stopped> {
         let (mut progress, mut stopped) = (self.progress(), self.shared().stopped.subscribe());
         loop {
@@ -289,16 +307,17 @@ impl<S: StateMachine> Node<S> {
         }
     }
 
-    /// Waits until this node knows a leader, and returns who that is.
+    /// Waits until this node knows a leader, and returns the leader's id.
     ///
     /// # Errors
     /// If the node has stopped.
+    #[doc(alias = "wait_for_leader")]
     pub async fn until_led(&self) -> Result<NodeId, Stopped> {
         let led = self.until(|now| now.leadership.leader.is_some()).await?;
         led.leadership.leader.ok_or_else(|| self.shared().why())
     }
 
-    /// Waits until this node knows that `id` leads.
+    /// Waits until this node knows that `id` is the leader.
     ///
     /// # Errors
     /// If the node has stopped.
@@ -314,30 +333,30 @@ impl<S: StateMachine> Node<S> {
         self.until(|now| now.applied >= index).await.map(drop)
     }
 
-    /// Who it is.
+    /// Returns the node's id.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.shared().id()
     }
 
-    /// In which group.
+    /// Returns the node's group id.
     #[must_use]
     pub fn group(&self) -> GroupId {
         self.shared().group
     }
 
-    /// How its recording is: nothing if it is none of [`Builder::record`]'s.
+    /// Returns the recording's status, or `None` if [`Builder::record`] was not used.
     #[cfg(feature = "record")]
     #[must_use]
     pub fn recording(&self) -> Option<RecordingStatus> {
         self.shared().record_queue.get().map(|record_queue| record_queue.status())
     }
 
-    /// Copies the ring of its recording, with all that has happened so far, into a directory that isn't there yet, while the
-    /// node goes on.
+    /// Copies the recording's ring buffer, including all inputs so far, into a directory that must not exist
+    /// yet. The node keeps running.
     ///
     /// # Errors
-    /// As [`DumpError`] says.
+    /// See [`DumpError`].
     #[cfg(feature = "record")]
     pub async fn dump_recording(
         &self,
@@ -347,11 +366,14 @@ impl<S: StateMachine> Node<S> {
         record_queue.dump(dir.into()).await
     }
 
-    /// Stops the node: takes no more requests, lets those under way end, hands leadership over if it leads and another voter
-    /// is in touch (both within [`Builder::shutdown_timeout`], from the first call on), writes what is queued. When it returns
-    /// nothing runs for the node any more, and its state machine is dropped. Store and transport are the host's: of a node that
-    /// has one of its own ([`Node::builder`]) the threads have ended then, the store is dropped, and the transport shut down; those
-    /// of a [`Host`](crate::Host) go on. A call of the state machine or the store that doesn't return holds it up.
+    /// Shuts the node down gracefully. It rejects new requests, finishes those in flight, and transfers
+    /// leadership if it leads and another voter is reachable, all within [`Builder::shutdown_timeout`] of the
+    /// first call. It then writes what is queued.
+    ///
+    /// On return, none of the node's work is running and its state machine has been dropped. If the node has
+    /// its own host ([`Node::builder`]), the threads have exited, the store is dropped and the transport is
+    /// shut down. A shared [`Host`](crate::Host) keeps running. A state machine or store call that never
+    /// returns blocks shutdown.
     pub async fn shutdown(&self) {
         self.shared().stop_and_wait().await;
     }
@@ -363,7 +385,7 @@ impl<S: StateMachine> Node<S> {
         self.shared().host.verifier.fenced()
     }
 
-    /// Waits until the node has stopped, for whatever reason, and says why.
+    /// Waits until the node has stopped for any reason, and returns the reason.
     pub async fn stopped(&self) -> Stopped {
         let shared = self.shared();
         let mut stopped = shared.stopped.subscribe();
@@ -400,12 +422,12 @@ impl<S: StateMachine> fmt::Debug for Node<S> {
     }
 }
 
-/// The core gives each request the outcome that belongs to it.
+/// Reports an outcome of the wrong kind. The core never produces one.
 fn unexpected(outcome: Option<Outcome>) -> ControlError {
-    ControlError::Unknown { why: format!("the core answered it as something else: {outcome:?}") }
+    ControlError::Unknown { why: format!("unexpected outcome from the core: {outcome:?}") }
 }
 
-/// What all clones of a handle share; its end is the node's.
+/// State shared by all clones of a handle. Dropping it stops the node.
 struct NodeInner<S: StateMachine> {
     shared: Arc<Shared<S>>,
 }

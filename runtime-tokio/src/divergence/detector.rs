@@ -20,7 +20,7 @@ use crate::{
     types::error::Refusal,
 };
 
-/// How long a report may be under way. Whatever became of it, the next one says the same and more.
+/// The timeout for sending a report. A lost report does no harm, because the next one repeats its hashes.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Compares one replica with the others of its group.
@@ -29,7 +29,7 @@ pub(crate) struct DivergenceDetector {
     stride: Stride,
     host: Arc<host::Shared>,
     meter: Arc<Meter>,
-    /// All that were found.
+    /// All divergences found.
     found: watch::Sender<Vec<Divergence>>,
     state: Mutex<State>,
 }
@@ -37,15 +37,15 @@ pub(crate) struct DivergenceDetector {
 struct State {
     comparison: Comparison,
     others: Vec<NodeId>,
-    /// Those that a report is under way to: one at a time.
+    /// Peers with a report in flight. Each has at most one.
     busy: BTreeSet<NodeId>,
-    /// Those of them that have not been told the newest.
+    /// Peers that have not been sent the newest report.
     behind: BTreeSet<NodeId>,
     stopped: bool,
 }
 
 impl DivergenceDetector {
-    /// For the replica of `group` at `host`, whose state comes from `origin`.
+    /// Creates the detector for the replica of `group` on `host`, whose state comes from `origin`.
     pub(crate) fn new(
         group: GroupId,
         stride: Stride,
@@ -62,12 +62,12 @@ impl DivergenceDetector {
         Arc::new(Self { group, stride, host, meter, found, state })
     }
 
-    /// Is the state to be hashed after this entry?
+    /// Returns whether the state must be hashed after this entry.
     pub(crate) fn is_due(&self, applied: Index) -> bool {
         self.stride.next(applied) == applied
     }
 
-    /// The state here hashes to `hash` after the entry at `index`: compares it and tells all the others. Waits for nobody.
+    /// Compares the local `hash` at `index` and reports it to all peers. Never blocks.
     pub(crate) fn own(self: &Arc<Self>, index: Index, hash: u64) {
         let mut state = self.lock();
         let found = state.comparison.own(index, hash);
@@ -80,14 +80,14 @@ impl DivergenceDetector {
         }
     }
 
-    /// These are the members now.
+    /// Updates the members.
     pub(crate) fn members(&self, members: Vec<NodeId>) {
         let mut state = self.lock();
         state.comparison.members(members.iter().copied());
         state.others = others(self.host.id, members);
     }
 
-    /// A snapshot at `to` has taken the place of the state.
+    /// Notes that the state was restored from a snapshot at `to`.
     pub(crate) fn restored(&self, to: Index, members: Vec<NodeId>) {
         let mut state = self.lock();
         state.comparison.restored(to);
@@ -95,12 +95,12 @@ impl DivergenceDetector {
         self.members(members);
     }
 
-    /// Nothing is told any more.
+    /// Stops sending reports.
     pub(crate) fn stop(&self) {
         self.lock().stopped = true;
     }
 
-    /// Takes a [report](Report::is_report) of another node, and answers it.
+    /// Handles a peer's [report](Report::is_report), and returns the response.
     pub(crate) fn take(&self, from: NodeId, request: &[u8]) -> Bytes {
         match Report::decode(request) {
             Ok(report) => {
@@ -118,9 +118,9 @@ impl DivergenceDetector {
         }
     }
 
-    /// Tells what was found; and what is known by now of what was found before.
+    /// Publishes new divergences, and updates to earlier ones.
     fn publish(&self, state: MutexGuard<'_, State>, found: &[Divergence]) {
-        // Before it is told: who hears of it finds it counted.
+        // Count first, so that a watcher sees the metric already updated.
         found.iter().for_each(|_| self.meter.diverged());
         let all = state.comparison.divergences();
         if !all.is_empty() {
@@ -138,12 +138,12 @@ impl DivergenceDetector {
             error!(
                 node = %self.host.id, group = %self.group, %other, %last_equal, %first_different,
                 ours = format_args!("{ours:016x}"), theirs = format_args!("{theirs:016x}"), ?minority,
-                "the state differs from another replica's"
+                "replica divergence: state differs from another replica's"
             );
         }
     }
 
-    /// The newest report for `to`, on its way; `None`: it has it.
+    /// Starts sending the newest report to `to`. Returns `None` if that peer is up to date.
     fn next(&self, to: NodeId) -> Option<BoxFuture<Result<Bytes, ForwardError>>> {
         let mut state = self.lock();
         let transport = self.host.transport.as_ref().filter(|_| !state.stopped);
@@ -164,7 +164,7 @@ impl DivergenceDetector {
 }
 
 impl State {
-    /// All the others are to be told the newest. Returns those whom nobody is just telling something.
+    /// Marks all peers as needing the newest report. Returns those with no send in progress.
     fn mark_all_behind(&mut self) -> Vec<NodeId> {
         let Self { others, busy, behind, stopped, .. } = self;
         if *stopped {
@@ -175,7 +175,7 @@ impl State {
     }
 }
 
-/// Tells one of them the newest until it has it. Holds nothing while it waits.
+/// Sends reports to one peer until it has the newest. Does not keep the detector alive while waiting.
 async fn send(detector: Weak<DivergenceDetector>, to: NodeId) {
     while let Some(sending) = detector.upgrade().and_then(|detector| detector.next(to)) {
         let _whatever_became_of_it = timeout(SEND_TIMEOUT, sending).await;

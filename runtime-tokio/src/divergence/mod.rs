@@ -25,55 +25,56 @@ use quorate_core::{Incarnation, Index, NodeId};
 pub(crate) use detector::DivergenceDetector;
 pub(crate) use wire::{Report, accepted};
 
-/// So many hashes of each replica are kept to be compared: one that lags by more is not compared.
+/// Hashes kept per replica. A replica that lags further is not compared.
 const KEPT: usize = 256;
 
-/// So many of them go with each report.
+/// Hashes included in each report.
 const REPEATED: usize = 16;
 
-/// Where replicas hash their states: at multiples of N.
+/// The hashing interval: replicas hash their states at multiples of N.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Stride(NonZeroU64);
 
 impl Stride {
-    /// Every `every` entries.
+    /// Hashes every `every` entries.
     pub(crate) const fn new(every: NonZeroU64) -> Self {
         Self(every)
     }
 
-    /// The first such index at `from` or after: where apply has to stop for a hash.
+    /// Returns the first index at or after `from` at which applying must pause for a hash.
     pub(crate) const fn next(self, from: Index) -> Index {
         let rest = from.0 % self.0.get();
         if rest == 0 { from } else { from.plus(self.0.get() - rest) }
     }
 }
 
-/// From what a replica's state has come: hashes of two origins have nothing to do with each other. A later one is greater.
+/// Where a replica's state came from. Hashes from different origins are unrelated, and later origins compare
+/// greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(crate) struct Origin {
-    /// In which of its lives.
+    /// The replica's incarnation.
     pub(crate) incarnation: Incarnation,
-    /// Where the snapshot stands that it was restored from; 0 for none.
+    /// The index of the snapshot that it was restored from, or 0.
     pub(crate) restored: Index,
 }
 
-/// Two replicas have applied the same entries, and are not the same: see
+/// Two replicas have different states after applying the same entries. See
 /// [`Builder::compare_state_every`](crate::Builder::compare_state_every).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Divergence {
     /// The replica that differs from this one.
     pub node: NodeId,
-    /// The last index at which the two are known to have been the same; 0 if none is. The entry that led to the difference
-    /// is after this one, if the two began the same.
+    /// The last index at which their states are known to match, or 0 if there is none. If they started from
+    /// the same state, they diverged after this entry.
     pub last_equal: Index,
-    /// The first index at which they are known to differ: the entry is this one or before it.
+    /// The first index at which their states are known to differ. They diverged at or before this entry.
     pub first_different: Index,
-    /// What this replica's state hashed to there.
+    /// This replica's state hash at that index.
     pub ours: u64,
-    /// What the other's did.
+    /// The other replica's state hash at that index.
     pub theirs: u64,
-    /// Those that differ, there or later, from what more than half of the members agree on, as far as they have said. None before
-    /// it is known what the majority has, or if there is none.
+    /// The replicas whose reported hashes, at that index or later, differ from those of a majority of
+    /// members. Empty until a majority is known, or if there is none.
     pub minority: Vec<NodeId>,
 }
 
@@ -82,40 +83,40 @@ impl fmt::Display for Divergence {
         let Self { node, last_equal, first_different, ours, theirs, minority } = self;
         write!(
             f,
-            "the state differs from node {node}'s since some entry after {last_equal} and up to {first_different} \
-             ({ours:016x} here, {theirs:016x} there)"
+            "the state diverged from node {node}'s after entry {last_equal} and by entry {first_different} \
+             (local hash {ours:016x}, peer hash {theirs:016x})"
         )?;
         match minority.as_slice() {
             [] => Ok(()),
-            [one] => write!(f, "; node {one} is alone with it"),
+            [one] => write!(f, "; only node {one} differs from the majority"),
             several => write!(f, "; nodes {several:?} differ from the majority"),
         }
     }
 }
 
-/// What one replica knows of itself and the others. It costs what it is given: some compares for each hash.
+/// One replica's record of its own and its peers' hashes. Each hash costs a few comparisons.
 #[derive(Debug)]
 pub(crate) struct Comparison {
     me: NodeId,
     own: Replica,
     peers: BTreeMap<NodeId, Replica>,
-    /// One for each peer at most, from when it was found until the node ends.
+    /// At most one per peer, kept until the node stops.
     divergences: Vec<Divergence>,
 }
 
 #[derive(Default, Debug)]
 struct Replica {
     origin: Origin,
-    /// Its last hashes, by index.
+    /// The replica's latest hashes, by index.
     hashes: BTreeMap<Index, u64>,
-    /// Of a peer: where it was last found to be as we are.
+    /// For a peer, the last index at which it matched this replica.
     equal: Index,
-    /// Of a peer: the alarm was raised.
+    /// For a peer, whether its divergence was reported.
     alarmed: bool,
 }
 
 impl Comparison {
-    /// For replica `me`, of which the newest state comes from `origin`; `members` are all that should be the same.
+    /// Creates the comparison for replica `me`, whose state comes from `origin`, with the other `members`.
     pub(crate) fn new(me: NodeId, origin: Origin, members: impl IntoIterator<Item = NodeId>) -> Self {
         let own = Replica { origin, ..Replica::default() };
         let mut comparison = Self { me, own, peers: BTreeMap::new(), divergences: Vec::new() };
@@ -123,14 +124,14 @@ impl Comparison {
         comparison
     }
 
-    /// These are the members now: what others say is not listened to.
+    /// Updates the members. Reports from other nodes are ignored.
     pub(crate) fn members(&mut self, members: impl IntoIterator<Item = NodeId>) {
         let mut before = std::mem::take(&mut self.peers);
         let others = members.into_iter().filter(|id| *id != self.me);
         self.peers = others.map(|id| (id, before.remove(&id).unwrap_or_default())).collect();
     }
 
-    /// This replica was restored from a snapshot: it starts anew, and may diverge anew.
+    /// Resets this replica's history after a restore from a snapshot. It may then diverge again.
     pub(crate) fn restored(&mut self, to: Index) {
         let origin = Origin { restored: to, ..self.own.origin };
         self.own = Replica { origin, ..Replica::default() };
@@ -139,7 +140,7 @@ impl Comparison {
         }
     }
 
-    /// The state here hashes to `hash` after the entry at `index`. Returns the divergences that are found by that.
+    /// Records the local `hash` at `index`. Returns the divergences that this reveals.
     pub(crate) fn own(&mut self, index: Index, hash: u64) -> Vec<Divergence> {
         self.own.keep(index, hash);
         let peers: Vec<_> = self.peers.keys().copied().collect();
@@ -148,19 +149,19 @@ impl Comparison {
         found.into_iter().map(|at| self.divergences[at].clone()).collect()
     }
 
-    /// What this replica tells all the others, after [`Comparison::own`].
+    /// Returns the report to send to all peers after [`Comparison::own`].
     pub(crate) fn to_send(&self) -> Report {
         let skip = self.own.hashes.len().saturating_sub(REPEATED);
         let hashes = self.own.hashes.iter().skip(skip).map(|(index, hash)| (*index, *hash)).collect();
         Report { origin: self.own.origin, hashes }
     }
 
-    /// What another replica tells. Returns the divergence that is found by that: once for each, and not again before one of
-    /// the two has started anew.
+    /// Records a peer's report, and returns any new divergence. Each is returned once, until one of the two
+    /// replicas has a new origin.
     pub(crate) fn report(&mut self, node: NodeId, report: &Report) -> Option<Divergence> {
         let peer = self.peers.get_mut(&node)?;
         if report.origin < peer.origin {
-            // Delayed, from before it started anew.
+            // A delayed report from an earlier origin.
             return None;
         }
         if report.origin > peer.origin {
@@ -173,17 +174,17 @@ impl Comparison {
             }
             found = found.or(self.compare(node, *index));
         }
-        // What a third one says may tell who of two is wrong.
+        // A third replica's report may show which of two is wrong.
         self.judge();
         found.map(|at| self.divergences[at].clone())
     }
 
-    /// All that were found since this node has started, with what is known of them by now.
+    /// Returns all divergences found since the node started, with their latest details.
     pub(crate) fn divergences(&self) -> &[Divergence] {
         &self.divergences
     }
 
-    /// Where the divergence is that is found by comparing with `node` at `index`.
+    /// Compares with `node` at `index`, and returns the position of any divergence found.
     fn compare(&mut self, node: NodeId, index: Index) -> Option<usize> {
         let ours = *self.own.hashes.get(&index)?;
         let peer = self.peers.get_mut(&node)?;
@@ -203,17 +204,17 @@ impl Comparison {
         Some(self.divergences.len() - 1)
     }
 
-    /// Says who is in the minority, where that isn't known yet.
+    /// Determines the minority of each divergence that has none yet.
     fn judge(&mut self) {
         let Self { me, peers, divergences, own } = self;
         for divergence in divergences.iter_mut().filter(|divergence| divergence.minority.is_empty()) {
             let Divergence { node, first_different, ours, theirs, .. } = *divergence;
-            // Others may have had no hash just there.
+            // Other replicas may have no hash at exactly that index.
             let later = own.hashes.range(first_different..).filter_map(|(at, ours)| {
                 let theirs = peers.get(&node)?.hashes.get(at)?;
                 (ours != theirs).then_some((*at, *ours, *theirs))
             });
-            // What the two had at first is known even when it is not kept any more.
+            // The first differing hashes are remembered even after they leave the history.
             for (at, ours, theirs) in iter::once((first_different, ours, theirs)).chain(later) {
                 let mut said = BTreeMap::from([(*me, ours)]);
                 said.extend(peers.iter().filter_map(|(id, peer)| Some((*id, *peer.hashes.get(&at)?))));

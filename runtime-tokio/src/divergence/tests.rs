@@ -50,7 +50,7 @@ fn the_first_difference_is_alarmed_once_with_its_range_and_who_is_alone_with_it(
     assert_eq!(one.report(THREE, &report(&[(30, 30), (40, 40)])), None);
     let [published] = one.divergences() else { panic!("{one:?}") };
     assert_eq!((range(published), &published.minority[..]), ((2, 20, 30), &[TWO][..]));
-    assert!(published.to_string().ends_with("; node 2 is alone with it"), "{published}");
+    assert!(published.to_string().ends_with("; only node 2 differs from the majority"), "{published}");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //!
 //! | request | answer |
 //! | --- | --- |
-//! | `1`, `3` (report), incarnation and index of the snapshot in 8 bytes each, a count in 1, so many times index and hash in 8 each | `1`, `0` |
+//! | `1`, `3` (report), incarnation (8 bytes), snapshot index (8), count (1), then `count` pairs of index (8) and hash (8) | `1`, `0` |
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_core::{Incarnation, Index};
@@ -11,33 +11,33 @@ use quorate_core::{Incarnation, Index};
 use super::{Origin, REPEATED};
 use crate::transport::forward::{Kind, VERSION};
 
-/// Before the hashes: incarnation, snapshot, count.
+/// The bytes before the hashes: incarnation, snapshot index and count.
 const HEADER: usize = 8 + 8 + 1;
 
-/// What a replica's state hashed to lately.
+/// A replica's recent state hashes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Report {
     /// Where that state comes from.
     pub(crate) origin: Origin,
-    /// By index, the oldest first.
+    /// The hashes by index, oldest first.
     pub(crate) hashes: Vec<(Index, u64)>,
 }
 
-/// Why a request is no report.
+/// Why a report can't be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum ReportError {
-    #[error("it is cut short, or too long")]
+    #[error("the report is truncated or too long")]
     Length,
-    #[error("it is no report of this version (1)")]
+    #[error("not a version 1 report")]
     Foreign,
-    #[error("it has {0} hashes, and no report has more than {REPEATED}")]
+    #[error("the report has {0} hashes; the maximum is {REPEATED}")]
     TooMany(usize),
-    #[error("its indexes are not in order")]
+    #[error("the report's indexes are out of order")]
     Order,
 }
 
 impl Report {
-    /// Is this forwarded request a report, whatever is in it?
+    /// Returns whether a forwarded request has the report kind, whether or not it is valid.
     pub(crate) fn is_report(request: &[u8]) -> bool {
         request.starts_with(&Kind::Report.head())
     }
@@ -78,7 +78,7 @@ impl Report {
     }
 }
 
-/// The answer to a report: it was taken. Whoever sent it need not look.
+/// Returns the acknowledgement of a report, which the sender may ignore.
 pub(crate) fn accepted() -> Bytes {
     Bytes::from_static(&[VERSION, 0])
 }

@@ -44,7 +44,7 @@ impl AdminRequests {
             Outcome::Refused { leader } => Err(ControlError::NotLeader { leader }),
             // An admin request never ends in `Read`, but "unknown" would be safe if it did.
             Outcome::Unknown | Outcome::Read { .. } => Err(ControlError::Unknown {
-                why: "leadership was lost meanwhile, or another leads now".into(),
+                why: "leadership was lost or moved to another node before the request completed".into(),
             }),
         };
         let _gone = answer.send(result);

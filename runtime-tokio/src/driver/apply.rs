@@ -271,7 +271,7 @@ impl<S: StateMachine> Applier<S> {
                 let source = Box::new(AnySource::new(reader));
                 self.restore_from(Metered { source, meter }).map(|()| bytes)
             }
-            Ok(None) => Err("the store does not have it".into()),
+            Ok(None) => Err("the snapshot is missing from the store".into()),
             Err(error) => Err(error),
         };
         match restored {
@@ -342,7 +342,7 @@ impl Source for Metered {
 }
 
 fn panicked(panic: &(dyn Any + Send)) -> StateError {
-    format!("it panicked: {}", panic_message(panic)).into()
+    format!("the state machine panicked: {}", panic_message(panic)).into()
 }
 
 /// Returns the term of a recovered entry.

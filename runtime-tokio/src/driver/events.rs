@@ -13,30 +13,33 @@ pub(super) fn report(node: NodeId, group: GroupId, meter: &Meter, event: &Event)
         _ => {}
     }
     match event {
-        Event::Role { term, role } => debug!(%node, %group, %term, ?role, "this node plays another part"),
+        Event::Role { term, role } => debug!(%node, %group, %term, ?role, "role changed"),
         Event::Leader { term, leader: Some(leader) } => {
             info!(%node, %group, %term, %leader, "leader elected");
         }
         Event::Leader { term, leader: None } => {
-            info!(%node, %group, %term, "no leader is known any more");
+            info!(%node, %group, %term, "leader lost");
         }
         Event::Truncated { from, last } => {
-            info!(%node, %group, %from, %last, "the end of the log was replaced by the leader's");
+            info!(%node, %group, %from, %last, "conflicting log entries truncated");
         }
         Event::Membership { index, membership } => {
             let (voters, learners) = (membership.voters(), membership.learners());
-            info!(%node, %group, %index, ?voters, ?learners, joint = membership.is_joint(), "another membership is in force");
+            info!(
+                %node, %group, %index, ?voters, ?learners, joint = membership.is_joint(),
+                "membership changed"
+            );
         }
-        Event::Compacted { base } => debug!(%node, %group, %base, "the log was compacted"),
-        Event::Installed { last } => info!(%node, %group, %last, "a snapshot was installed"),
+        Event::Compacted { base } => debug!(%node, %group, %base, "log compacted"),
+        Event::Installed { last } => info!(%node, %group, %last, "snapshot installed"),
         Event::Peer { id, mode } => {
-            debug!(%node, %group, peer = %id, ?mode, "a peer is sent to in another way");
+            debug!(%node, %group, peer = %id, ?mode, "peer replication state changed");
         }
-        Event::Transfer { to: Some(to) } => info!(%node, %group, %to, "handing leadership over"),
+        Event::Transfer { to: Some(to) } => info!(%node, %group, %to, "transferring leadership"),
         // Logged with the transfer's outcome.
         Event::Transfer { to: None } => {}
-        Event::Asleep => debug!(%node, %group, "the group sleeps"),
-        Event::Awake => debug!(%node, %group, "the group is awake"),
+        Event::Asleep => debug!(%node, %group, "group quiesced"),
+        Event::Awake => debug!(%node, %group, "group left quiescence"),
         // The shutdown guard logs the reason.
         Event::Stopped => {}
     }

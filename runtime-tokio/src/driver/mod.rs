@@ -688,10 +688,12 @@ impl<S: StateMachine> Driver<S> {
             let refusal = match outcome {
                 Outcome::Refused { leader } => Refusal::NotLeader(leader),
                 Outcome::Unknown if storage => Refusal::Unknown("the leader's store failed".into()),
-                Outcome::Unknown => Refusal::Unknown("leadership was lost after it was appended".into()),
+                Outcome::Unknown => {
+                    Refusal::Unknown("leadership was lost after the entry was appended".into())
+                }
                 // A proposal never ends this way, but "unknown" would be safe if it did.
                 Outcome::Read { .. } | Outcome::Changed { .. } | Outcome::Transferred { .. } => {
-                    Refusal::Unknown("the core answered it as something else".into())
+                    Refusal::Unknown("unexpected outcome from the core".into())
                 }
             };
             answer.send(Err(refusal));
@@ -701,7 +703,7 @@ impl<S: StateMachine> Driver<S> {
     fn resolve_admin(&mut self, token: Token, outcome: Outcome) {
         let (node, group) = (self.shared.id(), self.shared.group);
         if let Outcome::Transferred { to } = outcome {
-            info!(%node, %group, %to, "leadership handed over");
+            info!(%node, %group, %to, "leadership transferred");
         }
         self.admin.resolve(token, outcome, node);
     }
@@ -762,7 +764,10 @@ impl<S: StateMachine> Driver<S> {
         let Some(input) = self.snapshots.next_compaction(&self.raft, self.applied) else { return };
         if let Err(rejected) = self.raft.step(self.now, input) {
             // A newer snapshot was installed.
-            debug!(node = %self.shared.id(), group = %self.shared.group, %rejected, "the log is not cut yet");
+            debug!(
+                node = %self.shared.id(), group = %self.shared.group, %rejected,
+                "log compaction deferred"
+            );
         }
         self.run_actions();
     }
@@ -792,7 +797,7 @@ impl<S: StateMachine> Driver<S> {
         match self.raft.step(self.now, Input::TransferLeadership { token, to }) {
             Ok(()) => {
                 let (node, group) = (self.shared.id(), self.shared.group);
-                warn!(%node, %group, ?stalled, ?to, "the store makes no progress: handing leadership over");
+                warn!(%node, %group, ?stalled, ?to, "the store is stalled: transferring leadership");
             }
             Err(why) => self.step_down_if_stalled(&why),
         }
@@ -803,7 +808,10 @@ impl<S: StateMachine> Driver<S> {
     fn step_down_if_stalled(&mut self, why: &dyn Display) {
         if self.disk.transfer_ended(self.raft.role()) {
             let (node, group) = (self.shared.id(), self.shared.group);
-            error!(%node, %group, %why, "the store makes no progress, and leadership can't be handed over: stepping down");
+            error!(
+                %node, %group, %why,
+                "the store is stalled and leadership can't be transferred: stepping down"
+            );
             self.step(Input::StepDown);
         }
     }
@@ -895,7 +903,10 @@ impl<S: StateMachine> Driver<S> {
             return;
         }
         let Some(to) = self.successor() else {
-            return debug!(node = %self.shared.id(), group = %self.shared.group, "nobody to hand leadership over to");
+            return debug!(
+                node = %self.shared.id(), group = %self.shared.group,
+                "no voter to transfer leadership to"
+            );
         };
         let token = self.next_token();
         match self.raft.step(self.now, Input::TransferLeadership { token, to: Some(to) }) {

@@ -272,18 +272,21 @@ impl SnapshotManager {
         }
         match taken {
             Ok(Taken { last, bytes: Some(bytes) }) => {
-                info!(%node, %group, at = %last, bytes, "a snapshot was taken");
+                info!(%node, %group, at = %last, bytes, "snapshot taken");
                 self.log.published(last.index, *bytes);
             }
             Ok(Taken { bytes: None, .. }) => {}
             Err(SnapshotError::Unsupported) => {
                 self.unsupported = true;
-                warn!(%node, %group, "the state machine takes no snapshots: the log grows for ever");
+                warn!(
+                    %node, %group,
+                    "the state machine does not support snapshots: the log will grow without bound"
+                );
             }
             Err(error @ (SnapshotError::Superseded | SnapshotError::Stopped(_))) => {
-                debug!(%node, %group, %error, "no snapshot was taken");
+                debug!(%node, %group, %error, "snapshot not taken");
             }
-            Err(error) => warn!(%node, %group, %error, "no snapshot was taken"),
+            Err(error) => warn!(%node, %group, %error, "snapshot not taken"),
         }
         waiting.unwrap_or_default()
     }
@@ -432,7 +435,7 @@ async fn freeze_and_write<S: StateMachine>(
         ReadError::Stopped(stopped) => SnapshotError::Stopped(stopped),
         ReadError::Overloaded { what } => SnapshotError::Overloaded { what },
         ReadError::Behind { waited } => {
-            failed(format!("the state machine did not come to hold its state still within {waited:?}"))
+            failed(format!("timed out after {waited:?} waiting for the state machine to freeze its state"))
         }
         ReadError::NoLeader { .. } | ReadError::Refused { .. } | ReadError::Panicked { .. } => {
             failed(error.to_string())

@@ -6,15 +6,16 @@ use tracing::debug;
 
 use super::serial::Runner;
 
-/// By how much, as Unix counts: where all cores are busy it gets about a tenth of what others get; and else all that they leave.
+/// The niceness increment. When all cores are busy, the thread gets about a tenth of a normal thread's share.
+/// Otherwise it gets all the idle time.
 #[cfg(target_os = "linux")]
 const NICE: i32 = 10;
 
 impl Runner {
-    /// Does something that takes much of a processor, and waits for it: on a thread of its own, whose priority is low where
-    /// that can be said of one thread. Commits go on beside it, of other groups and of other nodes on this machine.
+    /// Runs CPU-bound work on a new thread and waits for it. The thread has low priority where the OS
+    /// supports that per thread, so that commits of other groups and other nodes on this machine continue.
     ///
-    /// A thread can't take its old priority back without privileges: so none is lent for this that has other things to do.
+    /// An unprivileged thread can't raise its priority again, so no pool thread is used.
     pub(crate) fn at_low_priority<T: Send>(&self, name: &str, mut work: impl FnMut() -> T + Send) -> T {
         let runtime = match self {
             Self::Threads(runtime) => runtime,
@@ -30,22 +31,22 @@ impl Runner {
                 done = Some(work());
             });
             if let Err(error) = started {
-                debug!(%error, "no thread that gives way");
+                debug!(%error, "could not start a low-priority thread");
             }
         });
         done.unwrap_or_else(work)
     }
 }
 
-/// Elsewhere than on Linux it would be the whole process that does.
+/// Linux only: elsewhere this would lower the priority of the whole process.
 fn lower_priority() {
     #[cfg(target_os = "linux")]
     {
         use rustix::process::{getpriority_process, setpriority_process};
-        // The whole process may be small already.
+        // The whole process may already have a low priority.
         let smaller = getpriority_process(None).and_then(|now| setpriority_process(None, now.max(NICE)));
         if let Err(error) = smaller {
-            debug!(%error, "a thread keeps its priority");
+            debug!(%error, "could not lower a thread's priority");
         }
     }
 }

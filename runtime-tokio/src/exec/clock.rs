@@ -3,30 +3,30 @@
 use quorate_core::Instant;
 use rustix::time::{ClockId, clock_gettime};
 
-/// Counts while the machine is suspended, as a lease needs it: a leader that slept through its lease must not wake up
-/// and believe that no time has passed. On Linux that is CLOCK_BOOTTIME (CLOCK_MONOTONIC, and so `std::time::Instant`,
-/// stands still in suspension); on macOS it is CLOCK_MONOTONIC (there `std::time::Instant` stands still as well).
+/// A clock that advances while the machine is suspended. Leases require this: a leader that slept through its
+/// lease must notice. It is CLOCK_BOOTTIME on Linux, where CLOCK_MONOTONIC stops during suspension, and
+/// CLOCK_MONOTONIC on macOS. `std::time::Instant` stops on both.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 const CLOCK: ClockId = ClockId::Monotonic;
 
-/// Which time a node lives in.
+/// A node's time source.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Clock {
-    /// That of the machine.
+    /// The machine's clock.
     Boot,
-    /// That of the runtime, which a test may have stopped and moves by itself. µs since this.
+    /// The tokio runtime's clock, which a test may pause and advance. Measured in µs since this instant.
     #[cfg(feature = "virtual-time")]
     Virtual(tokio::time::Instant),
 }
 
 impl Clock {
-    /// The time of the runtime. All nodes of a process tell the same.
+    /// Uses the tokio runtime's clock, which all nodes of the process share.
     #[cfg(feature = "virtual-time")]
     pub(crate) fn in_virtual_time() -> Self {
-        // A paused clock shows every task of its runtime the same time; some nodes begin earlier than others, and what they
-        // tell each other never holds a time.
+        // All tasks see the same paused clock. Nodes may have different epochs, because no message contains a
+        // time.
         Self::Virtual(tokio::time::Instant::now())
     }
 
@@ -48,7 +48,7 @@ fn boot() -> Instant {
     Instant(seconds.saturating_mul(1_000_000).saturating_add(nanos / 1000))
 }
 
-/// The time by the wall clock, in µs since 1970.
+/// The wall-clock time, in µs since the Unix epoch.
 #[cfg(feature = "record")]
 pub(crate) fn wall() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);

@@ -7,20 +7,20 @@ use std::{io, thread};
 use quorate_core::NodeId;
 use tokio::sync::mpsc;
 
-/// Held by each thread for as long as it runs: when the last one is gone, [`Ended`] knows.
+/// Held by each running thread. [`Ended`] completes when the last one is dropped.
 pub(crate) type Alive = mpsc::Sender<()>;
 
 /// Waits for the threads.
 pub(crate) struct Ended(mpsc::Receiver<()>);
 
-/// A pair to wait for threads with.
+/// Returns a token for threads to hold, and a handle that waits for them.
 pub(crate) fn track_threads() -> (Alive, Ended) {
     let (alive, ended) = mpsc::channel(1);
     (alive, Ended(ended))
 }
 
 impl Ended {
-    /// Until no thread is left.
+    /// Waits until all threads have exited.
     pub(crate) async fn wait(&mut self) {
         let _nothing_is_ever_sent = self.0.recv().await;
     }
@@ -36,7 +36,7 @@ pub(crate) fn spawn(
 ) -> io::Result<()> {
     let alive = alive.clone();
     thread::Builder::new().name(format!("quorate-{node}-{job}")).spawn(move || {
-        // What `run` owns, a store maybe, is dropped before the thread counts as ended.
+        // Drop what `run` owns, such as a store, before the thread counts as ended.
         run();
         drop(alive);
     })?;

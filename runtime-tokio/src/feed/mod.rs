@@ -1,9 +1,9 @@
-//! A feed of what is committed: [`Feed`], and where it comes from.
+//! The changefeed of applied entries: [`Feed`].
 //!
-//! The apply worker [pushes](Recent::push) what it has applied into a ring that is bounded in bytes and holds references to
-//! the runs of the log, not copies. Each [`Feed`] has a position of its own: as long as that is in the ring it reads there;
-//! behind it, it asks for the log ([`LoadLog`]); and where the log has been compacted it says so and goes on after the gap.
-//! Nobody waits for a feed: a slow one only falls back to the log, and then maybe over a gap.
+//! The apply worker [pushes](Recent::push) applied entries into a ring buffer that is bounded in bytes and
+//! shares the log's buffers. Each [`Feed`] has its own position. It reads from the ring while that position
+//! is in it, and otherwise from the log ([`LoadLog`]). If the log has been compacted, it reports a gap and
+//! continues after it. The node never waits for a slow feed.
 
 mod recent;
 #[cfg(test)]
@@ -26,27 +26,27 @@ pub(crate) use recent::{FromLog, LoadLog, Recent};
 use crate::{transport::BoxFuture, types::error::Stopped};
 use recent::{Position, Progress};
 
-/// How many bytes of entries one [`FeedItem`] holds at most, unless it is of one entry.
+/// The default limit on the bytes in one [`FeedItem`]. A single entry may exceed it.
 pub const DEFAULT_BATCH_BYTES: usize = 256 << 10;
 
-/// What a [`Feed`] tells.
+/// An item delivered by a [`Feed`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FeedItem {
-    /// The next entries, all kinds of them: applied on this node, and so committed.
+    /// The next entries, of every kind. They are applied on this node, and therefore committed.
     Entries(FeedEntries),
-    /// Entries that the log of this node does not hold any more: the feed goes on after them. Whoever needs what they led to
-    /// reads the state machine, or its snapshot.
+    /// Entries that are no longer in this node's log. The feed continues after them. To see their effect,
+    /// read the state machine or its snapshot.
     Gap {
-        /// The first that is missing.
+        /// The first missing index.
         from: Index,
-        /// The last that is missing.
+        /// The last missing index.
         to: Index,
-        /// This node has a snapshot of the state there, or later.
+        /// A local snapshot that covers the gap.
         snapshot: LogId,
     },
 }
 
-/// Consecutive entries: at least one. They share the log's own blocks: cheap to clone.
+/// One or more consecutive entries. Cheap to clone, because they share the log's buffers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FeedEntries(Few<Run>);
 
@@ -56,67 +56,69 @@ pub enum FeedError {
     /// The node has stopped.
     #[error(transparent)]
     Stopped(#[from] Stopped),
-    /// The log gave other entries than those asked for, which would be a bug of its store.
-    #[error("the log gave no entry at {wanted}, which was applied (it gave {found:?})")]
+    /// The log returned entries other than those requested, which is a bug in the store.
+    #[error("the log did not return applied entry {wanted} (it returned {found:?})")]
     Missing {
-        /// The entry that comes next.
+        /// The expected index.
         wanted: Index,
-        /// Where what came instead begins.
+        /// The first index that the log returned.
         found: Option<Index>,
     },
 }
 
-/// The entries that this node applies, from some index on, in order, each once: see
-/// [`Node::subscribe`](crate::Node::subscribe).
+/// A changefeed: delivers the entries that this node applies, from a given index, in order and once each.
+/// Created by [`Node::subscribe`](crate::Node::subscribe).
 ///
 /// It is also a [`Stream`], which ends after an error.
+#[doc(alias = "changefeed")]
+#[doc(alias = "subscription")]
 pub struct Feed {
     recent: Arc<Recent>,
-    /// What comes next.
+    /// The next index to deliver.
     next: Index,
     max_bytes: usize,
     state: State,
 }
 
 enum State {
-    /// To look at the ring.
+    /// About to check the ring.
     Looking(watch::Receiver<Progress>),
-    /// Everything there is has been told.
+    /// Caught up, and waiting for new entries.
     Waiting(BoxFuture<watch::Receiver<Progress>>),
-    /// The log was asked.
+    /// Waiting for a log read.
     Loading(watch::Receiver<Progress>, BoxFuture<Result<FromLog, Stopped>>),
     Ended(FeedError),
 }
 
 impl Feed {
-    /// From `from` on. Entries before the first are none: 0 is the same as 1.
+    /// Starts at `from`. Index 0 is treated as 1.
     pub(crate) fn new(recent: Arc<Recent>, from: Index) -> Self {
         let state = State::Looking(recent.watch());
         Self { recent, next: from.max(Index(1)), max_bytes: DEFAULT_BATCH_BYTES, state }
     }
 
-    /// So many bytes of entries are told at once, at most, but one entry at least. Default 256 KiB.
+    /// Limits the bytes of entries per item. An item always has at least one entry. Default 256 KiB.
     #[must_use]
     pub fn max_bytes(mut self, bytes: usize) -> Self {
         self.max_bytes = bytes;
         self
     }
 
-    /// What comes next: the first entry that has not been told, or whose gap has not.
+    /// Returns the first index that has been neither delivered nor reported in a gap.
     #[must_use]
     pub const fn position(&self) -> Index {
         self.next
     }
 
-    /// The next entries, or a gap, as soon as there is something. Nothing is lost if the future is dropped.
+    /// Waits for the next entries or gap. Cancel safe: dropping the future loses nothing.
     ///
     /// # Errors
-    /// When the feed has ended, as [`FeedError`] says; then always.
+    /// See [`FeedError`]. Once the feed has ended, every call fails.
     pub async fn next(&mut self) -> Result<FeedItem, FeedError> {
         poll_fn(|context| self.poll_item(context)).await
     }
 
-    /// All that is under way is in `self.state`, and a position is passed when its entries are returned.
+    /// Cancel safe, because pending work lives in `self.state` and the position advances only on return.
     fn poll_item(&mut self, context: &mut Context<'_>) -> Poll<Result<FeedItem, FeedError>> {
         loop {
             match &mut self.state {
@@ -127,7 +129,7 @@ impl Feed {
                 }
                 State::Loading(progress, load) => {
                     let loaded = ready!(load.as_mut().poll(context));
-                    // Whoever could not be asked may not know why the node has stopped.
+                    // A failed log read may not carry the reason why the node stopped.
                     let loaded =
                         loaded.map_err(|stopped| progress.borrow().stopped.clone().unwrap_or(stopped));
                     self.state = State::Looking(progress.clone());
@@ -142,12 +144,13 @@ impl Feed {
                     }
                 }
                 State::Looking(progress) => {
-                    // Seen before the ring is looked at: what changes from here on wakes.
+                    // Mark progress as seen before checking the ring, so that any later change wakes the
+                    // feed.
                     let stopped = progress.borrow_and_update().stopped.clone();
                     let mut progress = progress.clone();
                     self.state = match (self.recent.at(self.next, self.max_bytes), stopped) {
                         (Position::Here(runs), _) => return Poll::Ready(Ok(self.deliver(runs))),
-                        // What has stopped has no log either.
+                        // A stopped node can't read its log.
                         (Position::InLog { .. } | Position::Ahead, Some(stopped)) => {
                             State::Ended(stopped.into())
                         }
@@ -156,7 +159,7 @@ impl Feed {
                             State::Loading(progress, load)
                         }
                         (Position::Ahead, None) => State::Waiting(Box::pin(async move {
-                            // The sender is in `self.recent`, and lives as long as this.
+                            // Can't fail: `self.recent` keeps the sender alive.
                             let _changed = progress.changed().await;
                             progress
                         })),
@@ -185,7 +188,7 @@ impl Feed {
         Ok(self.deliver(runs))
     }
 
-    /// Everything up to `base` is gone.
+    /// Reports the compacted entries up to `base` as a gap.
     fn gap(&mut self, base: Index, snapshot: LogId) -> Result<FeedItem, FeedError> {
         let from = self.next;
         if base < from {
@@ -209,7 +212,7 @@ impl Stream for Feed {
 }
 
 impl FusedStream for Feed {
-    /// Has the error been told?
+    /// Returns whether the final error has been delivered.
     fn is_terminated(&self) -> bool {
         matches!(self.state, State::Ended(_))
     }
@@ -225,30 +228,30 @@ impl fmt::Debug for Feed {
 }
 
 impl FeedEntries {
-    /// Each entry, in order.
+    /// Iterates over the entries in order.
     pub fn iter(&self) -> impl Iterator<Item = Entry> + '_ {
         self.0.iter().flat_map(Run::entries)
     }
 
-    /// The same in runs, of which each is of one term and one block.
+    /// Returns the entries as batches, each with one term and one buffer.
     #[must_use]
     pub fn runs(&self) -> &[Run] {
         self.0.as_slice()
     }
 
-    /// The index of the first.
+    /// Returns the index of the first entry.
     #[must_use]
     pub fn first(&self) -> Index {
         self.0.first().map_or(Index(0), Run::first)
     }
 
-    /// The index of the last.
+    /// Returns the index of the last entry.
     #[must_use]
     pub fn last(&self) -> Index {
         self.0.last().map_or(Index(0), Run::last)
     }
 
-    /// How many bytes they have in the log.
+    /// Returns the entries' size in the log, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.0.iter().map(Run::bytes).sum()

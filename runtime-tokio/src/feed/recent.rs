@@ -1,4 +1,4 @@
-//! What was applied lately, shared by all feeds.
+//! The ring buffer of recently applied entries, shared by all feeds.
 
 use std::{
     collections::VecDeque,
@@ -11,29 +11,28 @@ use tokio::sync::watch;
 
 use crate::{transport::BoxFuture, types::error::Stopped};
 
-/// What a run costs beside its bytes.
+/// The memory charged for each entry batch on top of its bytes.
 const RUN_OVERHEAD: usize = 128;
 
 /// Reads the log for feeds that are behind the ring.
 pub(crate) trait LoadLog: Send + Sync + 'static {
-    /// The entries from `first` to `last`, as many as fit into `max_bytes` but one at least. All of them are applied here,
-    /// so that they never change. One question at a time for each feed.
+    /// Reads entries `first` to `last`, up to `max_bytes` but at least one. They are all applied, so they
+    /// never change. Each feed has at most one read in flight.
     fn load(&self, first: Index, last: Index, max_bytes: usize) -> BoxFuture<Result<FromLog, Stopped>>;
 }
 
-/// What the log says.
+/// The result of a log read.
 #[derive(Debug)]
 pub(crate) enum FromLog {
-    /// From the first one asked for, without a gap; one at least.
+    /// One or more consecutive entries, starting at the requested index.
     Entries(Few<Run>),
-    /// The log begins after `base`, which is not before the first one asked for. There is a snapshot at `snapshot`, which
-    /// includes it.
+    /// The log starts after `base`, which is at or after the requested index. `snapshot` covers `base`.
     Compacted { base: Index, snapshot: LogId },
 }
 
-/// The runs that were applied last, by reference, up to a bound in bytes; and how far that is.
+/// References to the most recently applied entries, up to a byte limit, and the applied index.
 ///
-/// Without feeds it holds nothing, and costs the apply worker a look at a counter.
+/// Without feeds it holds nothing, and the apply worker only checks a counter.
 pub(crate) struct Recent {
     ring: Mutex<Ring>,
     progress: watch::Sender<Progress>,
@@ -41,7 +40,7 @@ pub(crate) struct Recent {
     max_bytes: usize,
 }
 
-/// What wakes a feed.
+/// The state whose changes wake a feed.
 #[derive(Debug)]
 pub(super) struct Progress {
     pub(super) stopped: Option<Stopped>,
@@ -49,26 +48,26 @@ pub(super) struct Progress {
 
 #[derive(Default)]
 struct Ring {
-    /// Consecutive, up to `last`; or none.
+    /// Consecutive entries ending at `last`; may be empty.
     runs: VecDeque<Run>,
     bytes: usize,
-    /// The last that was applied.
+    /// The last applied index.
     last: Index,
 }
 
-/// Where an index is.
+/// Where the entry at an index can be found.
 #[derive(Debug)]
 pub(super) enum Position {
-    /// In the ring: these.
+    /// In the ring, which holds these entries from that index.
     Here(Few<Run>),
-    /// Before the ring. This is the last that has to come from the log.
+    /// Before the ring. Entries up to `last` must be read from the log.
     InLog { last: Index },
     /// Not applied yet.
     Ahead,
 }
 
 impl Recent {
-    /// Of a node that has applied everything up to `applied`, and whose log is read through `log`.
+    /// Creates the ring for a node that has applied everything up to `applied`.
     pub(crate) fn new(applied: Index, max_bytes: usize, log: impl LoadLog) -> Self {
         Self {
             ring: Mutex::new(Ring { last: applied, ..Ring::default() }),
@@ -78,7 +77,7 @@ impl Recent {
         }
     }
 
-    /// These have been applied, in order. To be called after they were, by whoever does it.
+    /// Adds entries. The caller must have applied them already, and must push them in order.
     pub(crate) fn push(&self, runs: &Few<Run>) {
         let mut ring = self.lock();
         let heard = self.progress.receiver_count() > 0;
@@ -94,13 +93,13 @@ impl Recent {
         }
     }
 
-    /// The state has come from a snapshot at `to`: what lies before was never applied here.
+    /// Notes a restore from the snapshot at `to`. The entries that it skips were never applied on this node.
     pub(crate) fn restored(&self, to: LogId) {
         self.lock().skip(to.index);
         self.progress.send_modify(|_| {});
     }
 
-    /// The node has stopped: feeds end with what is in the ring.
+    /// Notes that the node has stopped. Feeds deliver what is in the ring, then end.
     pub(crate) fn stop(&self, stopped: Stopped) {
         self.progress.send_modify(|progress| progress.stopped = Some(stopped));
     }
@@ -129,7 +128,7 @@ impl Recent {
                 }
             }
         };
-        // Not under the lock: to cut a run is to look through it.
+        // Slice outside the lock, because slicing a batch scans it.
         let (mut runs, mut left) = (Few::new(), max_bytes);
         for run in whole.into_iter().filter_map(|run| run.starting_at(next)) {
             if runs.is_empty() || run.bytes() <= left {
@@ -160,7 +159,7 @@ impl Recent {
 
 impl Ring {
     fn push(&mut self, run: &Run, max_bytes: usize) {
-        // Applied in order and once. If it were not, what can't be told from here is told from the log.
+        // Entries are applied once and in order. Should there be a gap anyway, feeds fall back to the log.
         if run.first() != self.last.next() {
             self.skip(self.last.max(run.last()));
             return;
@@ -175,18 +174,18 @@ impl Ring {
         }
     }
 
-    /// Everything up to here has to come from the log.
+    /// Empties the ring, so that entries up to `last` come from the log.
     fn skip(&mut self, last: Index) {
-        // Gives its memory back, too.
+        // Replacing the ring also frees its memory.
         *self = Self { last, ..Self::default() };
     }
 
-    /// Runs that hold `next` and what follows, of `max_bytes` or somewhat more.
+    /// Returns batches that hold `next` and later entries, totalling `max_bytes` or slightly more.
     fn from(&self, next: Index, max_bytes: usize) -> Vec<Run> {
         let first = self.runs.partition_point(|run| run.last() < next);
         let mut bytes = 0_usize;
         let wanted = self.runs.iter().skip(first).take_while(|run| {
-            // The first may begin long before `next`.
+            // The first batch may start long before `next`.
             let enough = bytes > max_bytes;
             bytes += if run.first() < next { 0 } else { run.bytes() };
             !enough

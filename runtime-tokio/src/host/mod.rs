@@ -1,4 +1,4 @@
-//! What all the groups of a process share: a store with its threads, a transport, a clock.
+//! The multi-Raft host: the store, store threads, transport and clock that a process's groups share.
 
 mod reader;
 mod sampler;
@@ -39,8 +39,8 @@ pub(crate) use table::{GroupSlot, SlotError};
 use verifier::Verifier;
 pub(crate) use writer::{Job, Open, Opening};
 
-/// A process's part in the groups that it has replicas of: they share its store, which makes what all of them write durable
-/// with one commit; its transport, with one connection to each peer; and its clock. Cheap to clone.
+/// A multi-Raft host: runs one node's replicas of many groups. The groups share a store, which persists all
+/// their writes with one commit; a transport, with one connection per peer; and a clock. Cheap to clone.
 ///
 /// ```
 /// # use bytes::Bytes;
@@ -65,14 +65,16 @@ pub(crate) use writer::{Job, Open, Opening};
 /// # }
 /// ```
 ///
-/// Groups are created, opened and stopped while others run. When the last handle of a host and of its nodes is dropped, all
-/// of it stops; [`Host::shutdown`] does so in good order.
+/// Groups can be created, opened and stopped while others run. Everything stops when the last handle to the
+/// host and its nodes is dropped. Use [`Host::shutdown`] to stop gracefully.
+#[doc(alias = "multi_raft")]
+#[doc(alias = "MultiRaft")]
 #[derive(Clone)]
 pub struct Host {
     pub(crate) shared: Arc<Shared>,
 }
 
-/// A host to be: made by [`Host::builder`], ended by [`HostBuilder::start`].
+/// Configures and starts a host. Create one with [`Host::builder`], and finish with [`HostBuilder::start`].
 #[must_use = "a builder starts nothing before `start` is called"]
 #[derive(Clone)]
 pub struct HostBuilder {
@@ -96,28 +98,29 @@ impl HostBuilder {
         }
     }
 
-    /// How finely [metrics](crate::metrics) are told apart. Default [`MetricsLevel::PerHost`].
+    /// Sets the label granularity of [metrics](crate::metrics). Default [`MetricsLevel::PerHost`].
     pub const fn metrics(mut self, level: MetricsLevel) -> Self {
         self.metrics = level;
         self
     }
 
-    /// How much snapshots may take, all groups together.
+    /// Sets the snapshot rate and concurrency limits that all groups share.
     pub fn snapshot_limits(mut self, limits: SnapshotLimits) -> Self {
         self.snapshots = limits;
         self
     }
 
-    /// How to reach the other nodes. Whoever is alone needs none.
+    /// Sets the transport for reaching peers. A host without peers needs none.
     pub fn transport(mut self, transport: Arc<dyn Transport>) -> Self {
         self.transport = Some(transport);
         self
     }
 
-    /// Lives in the time of its tokio runtime, and starts no threads: all that would be done on one is done by the runtime
-    /// after as long as `duration` says. On a current-thread runtime whose clock is paused, with a store in memory and a network
-    /// whose chances come from a seed, a run is the same whenever that seed is taken again, and takes no longer than its
-    /// processor time.
+    /// Runs the host on its tokio runtime's clock, without threads. Work that would run on a thread runs on
+    /// the runtime instead, after the delay that `duration` returns.
+    ///
+    /// With a paused current-thread runtime, an in-memory store and a seeded network, the same seed
+    /// reproduces the same run, and a run takes only its CPU time.
     #[cfg(feature = "virtual-time")]
     pub fn in_virtual_time(
         mut self,
@@ -130,7 +133,7 @@ impl HostBuilder {
     /// Starts the store's threads and the transport. No group is opened yet.
     ///
     /// # Errors
-    /// If a thread can't be started, the limits are not valid, or this is no tokio runtime; or if an
+    /// If a thread can't be started, the limits are invalid, the call is made outside a tokio runtime, or an
     /// earlier run found a [`StateMismatch`](crate::StateMismatch) in this store.
     pub fn start<St: Store>(self, store: St) -> Result<Host, StartError> {
         let runtime = Handle::try_current().map_err(|_| StartError::NoRuntime)?;
@@ -160,7 +163,7 @@ impl HostBuilder {
             ended: tokio::sync::Mutex::new(ended),
         });
         shared.verifier.attach(&shared);
-        // Before any group is opened: nothing is sent before the transport has started.
+        // Start the transport before any group opens, because it must be started before the first send.
         if let Some(transport) = &shared.transport {
             transport.start(Arc::new(table::Dispatcher::new(&shared)));
         }
@@ -183,25 +186,25 @@ impl fmt::Debug for HostBuilder {
 }
 
 impl Host {
-    /// Begins to set up the host of node `id`.
+    /// Returns a builder for the host of node `id`.
     pub const fn builder(id: NodeId) -> HostBuilder {
         HostBuilder::new(id)
     }
 
-    /// Creates `group` in the store, durably. On each of its first members it is given the same membership; on one that joins
-    /// later, any without itself. It is not opened by this.
+    /// Durably creates `group` in the store, without opening it. Pass the same membership on every initial
+    /// member. On a node that joins later, pass any membership that excludes that node.
     ///
     /// # Errors
-    /// As [`GroupError`] says.
+    /// See [`GroupError`].
     pub async fn create(&self, group: GroupId, membership: Membership) -> Result<(), GroupError> {
         self.shared.ask(|answer| Job::Create { group, membership, answer }).await
     }
 
-    /// Removes `group` with all that is durable of it: this node will never be a member of it again under its id, so it
-    /// is to be removed from the membership first.
+    /// Removes `group` and all its durable state. This node can never rejoin the group under the same id, so
+    /// remove it from the membership first.
     ///
     /// # Errors
-    /// As [`GroupError`] says: also if it is open.
+    /// See [`GroupError`]. Fails if the group is open.
     pub async fn remove(&self, group: GroupId) -> Result<(), GroupError> {
         let _reserved = GroupSlot::take(&self.shared, group).map_err(|why| match why {
             SlotError::Taken => GroupError::Open(group),
@@ -210,50 +213,51 @@ impl Host {
         self.shared.ask(|answer| Job::Remove { group, answer }).await
     }
 
-    /// The groups that the store holds, in order.
+    /// Returns the groups in the store, sorted by id.
     ///
     /// # Errors
-    /// As [`GroupError`] says.
+    /// See [`GroupError`].
     pub async fn groups(&self) -> Result<Vec<GroupId>, GroupError> {
         self.shared.ask(|answer| Job::Groups { answer }).await
     }
 
-    /// Gives space that the store doesn't need any more back to the file system, if it holds any back, and says how much it takes. The
-    /// groups' writes wait meanwhile: a leader whose followers are well may hand over.
+    /// Releases unused store space to the file system, if the store retains any, and reports the store's
+    /// size. All groups' writes wait meanwhile, so a leader with healthy followers may transfer leadership.
     ///
     /// # Errors
-    /// As [`GroupError`] says. One of the store's stops all groups.
+    /// See [`GroupError`]. A store error stops all groups.
+    #[doc(alias = "defragment")]
     pub async fn reclaim(&self) -> Result<Option<Reclaimed>, GroupError> {
         self.shared.reclaim().await
     }
 
-    /// Those of them that are open, in order.
+    /// Returns the open groups, sorted by id.
     #[must_use]
     pub fn open_groups(&self) -> Vec<GroupId> {
         self.shared.groups.open()
     }
 
-    /// The snapshots that are being taken, sent and received, of all groups; the oldest first.
+    /// Returns the snapshots of all groups that are being taken, sent or received, oldest first.
     #[must_use]
     pub fn snapshot_progress(&self) -> Vec<SnapshotProgress> {
         self.shared.scheduler.tracker.progress()
     }
 
-    /// What has become of snapshots since the host was started, of all groups.
+    /// Returns snapshot counters for all groups since the host started.
     #[must_use]
     pub fn snapshot_counts(&self) -> SnapshotCounts {
         self.shared.scheduler.tracker.counts()
     }
 
-    /// Which node this is.
+    /// Returns the node's id.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.shared.id
     }
 
-    /// Stops all groups in good order, as [`Node::shutdown`](crate::Node::shutdown) does, all at once; then the transport
-    /// and the store. When it returns all threads have ended. A group that is still being opened is not: its start ends in
-    /// [`StartError::HostClosed`].
+    /// Gracefully stops all groups concurrently, as [`Node::shutdown`](crate::Node::shutdown) does, then the
+    /// transport and the store. On return, all threads have exited. A group that is still being opened fails
+    /// to start with [`StartError::HostClosed`].
     pub async fn shutdown(&self) {
         let mut stopping = JoinSet::new();
         for handle in self.shared.groups.close() {
@@ -286,22 +290,22 @@ pub(crate) struct Shared {
     pub(crate) groups: GroupTable,
     pub(crate) meters: Meters,
     pub(crate) verifier: Verifier,
-    /// Until the host is shut down.
+    /// `None` after shutdown.
     queues: Mutex<Option<StoreQueues>>,
     alive: Mutex<Option<Alive>>,
     ended: tokio::sync::Mutex<Ended>,
 }
 
-/// The way to the store's threads.
+/// The queues to the store's threads.
 #[derive(Clone)]
 pub(crate) struct StoreQueues {
-    /// To the one that writes. The core bounds what it has there by `max_unpersisted_bytes`: beyond it a follower drops
-    /// appends and a leader refuses proposals.
+    /// The writer's queue. Each core limits its share to `max_unpersisted_bytes`, beyond which a follower
+    /// drops appends and a leader rejects proposals.
     pub(crate) writes: serial::Sender<Job>,
-    /// To the one that reads the log beside it. A core asks at most one question at a time for each peer, and one for apply; a
-    /// feed asks one.
+    /// The log reader's queue. A core has at most one read in flight per peer and one for apply. A feed has
+    /// one.
     pub(crate) loads: serial::Sender<LoadRequest>,
-    /// The bytes of snapshots, for whoever may wait for the disk.
+    /// The snapshot store. Its calls may block on the disk.
     pub(crate) snapshots: Arc<dyn AnySnapshots>,
 }
 
@@ -323,12 +327,12 @@ fn start_workers<St: Store>(
 }
 
 impl Shared {
-    /// The way to the store's threads, unless the host has been shut down.
+    /// Returns the store's queues, or `None` after shutdown.
     pub(crate) fn queues(&self) -> Option<StoreQueues> {
         lock(&self.queues).clone()
     }
 
-    /// How many jobs wait for the store.
+    /// Returns the number of jobs queued for the store.
     fn store_queue(&self) -> usize {
         self.queues().map_or(0, |queues| queues.writes.len())
     }
@@ -348,7 +352,7 @@ impl Shared {
         answered.await.unwrap_or(Err(GroupError::Closed))
     }
 
-    /// Ends the transport and the store's threads, and waits for them.
+    /// Stops the transport and the store's threads, and waits for them.
     pub(crate) async fn close(&self) {
         if let Some(transport) = &self.transport {
             transport.shutdown().await;
@@ -359,7 +363,7 @@ impl Shared {
     }
 }
 
-/// Nobody has shut it down: there is nobody left who could wait for it.
+/// Cleans up a host that was dropped without a shutdown. No caller remains to wait for that.
 impl Drop for Shared {
     fn drop(&mut self) {
         let open = lock(&self.queues).is_some();
@@ -375,28 +379,28 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// An open group, as the host's threads and the transport see it.
 pub(crate) trait GroupHandle: Send + Sync {
-    /// A message has come.
+    /// Delivers a message.
     fn receive(&self, from: NodeId, message: Message);
-    /// Touch with a peer is lost.
+    /// Reports that a peer is unreachable.
     fn unreachable(&self, peer: NodeId);
-    /// The transport is in touch with a peer.
+    /// Reports that a peer is reachable.
     fn reachable(&self, peer: NodeId);
-    /// A request has been forwarded here.
+    /// Delivers a forwarded request.
     fn forwarded(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<Result<Bytes, ForwardError>>;
-    /// A peer has opened a stream.
+    /// Delivers a stream that a peer opened.
     fn opened(self: Arc<Self>, from: NodeId, stream: BoxStream);
-    /// One of the host's threads has done something for it.
+    /// Delivers a result from one of the host's threads.
     fn input(&self, input: Input);
-    /// Its log begins with this snapshot from now on, which is open already. That this is durable is said next.
+    /// Passes an open reader for the snapshot that was just installed. The write's acknowledgement follows.
     fn installed(&self, snapshot: Box<dyn AnyReader>);
-    /// It has to stop.
+    /// Stops the group because of a failure.
     fn fail(&self, why: StopReason);
-    /// It is to stop in good order; ready when it has.
+    /// Stops the group gracefully. The future completes once it has stopped.
     fn shutdown(self: Arc<Self>) -> BoxFuture<()>;
-    /// Its account.
+    /// Returns the group's counters.
     fn counters(&self) -> &Counters;
-    /// Goes up whenever something is different.
+    /// Returns a number that increases whenever the group's state changes.
     fn version(&self) -> u64;
-    /// How it is, unless it is stopping.
+    /// Samples the group's state, or returns `None` if it is stopping.
     fn sample(self: Arc<Self>) -> BoxFuture<Option<GroupSample>>;
 }

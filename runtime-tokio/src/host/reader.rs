@@ -1,4 +1,4 @@
-//! Reads the log, beside whoever writes it.
+//! The log reader, which runs concurrently with the writer.
 
 use std::{
     collections::VecDeque,
@@ -21,7 +21,7 @@ use crate::{
     },
 };
 
-/// A question to the log of a group.
+/// A request to read a group's log.
 pub(crate) struct LoadRequest {
     pub(crate) group: GroupId,
     pub(crate) load: Load,
@@ -29,15 +29,15 @@ pub(crate) struct LoadRequest {
     pub(crate) requester: Requester,
 }
 
-/// Who asks. If the log can't be read the group stops, whoever it was.
+/// The origin of a log read. A failed read stops the group in either case.
 pub(crate) enum Requester {
     /// The group's core.
     Core,
-    /// A feed. If the log can't be read this is dropped, after the group was told why it has to stop.
+    /// A feed. If the read fails, the sender is dropped after the group has been given its stop reason.
     Feed(oneshot::Sender<Loaded>),
 }
 
-/// Answers questions, for all groups.
+/// Serves log reads for all groups.
 pub(super) struct Reader<R> {
     reader: R,
     meter: Arc<StoreMeter>,
@@ -68,7 +68,7 @@ impl<R: LogReader> Worker<LoadRequest> for Reader<R> {
                     continue;
                 }
                 Ok(Err(error)) => chain(&error),
-                Err(panic) => format!("it panicked: {}. {STORE_BUG}", panic_message(&*panic)),
+                Err(panic) => format!("the store panicked: {}. {STORE_BUG}", panic_message(&*panic)),
             };
             handle.fail(StopReason::Storage(why.into()));
         }

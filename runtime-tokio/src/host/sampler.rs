@@ -1,4 +1,4 @@
-//! Looks at the groups now and then, for the gauges.
+//! Samples the groups periodically to update the gauges.
 
 use std::{
     collections::BTreeMap,
@@ -12,10 +12,10 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::{GroupHandle, Shared};
 use crate::telemetry::metrics::{Gauges, GroupSample, QueueSample};
 
-/// How often.
+/// The sampling interval.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// How each group was, and after which of its turns.
+/// Each group's last sample, with the version at which it was taken.
 type Samples = BTreeMap<GroupId, (u64, GroupSample)>;
 
 /// Runs until the host is gone.
@@ -34,12 +34,13 @@ pub(super) async fn run(host: Weak<Shared>, mut gauges: Gauges) {
     }
 }
 
-/// How they are now. A group in which nothing has happened since is not asked again: thousands of idle ones sleep on. But if
-/// something waited in it then, it may be done by now without a turn of its driver: by the state machine, say.
+/// Refreshes the samples. Skips unchanged groups, so that thousands of idle ones are not woken. A group that
+/// had queued work is sampled anyway, because the state machine, for example, can finish work without the
+/// driver running.
 async fn sample_groups(mut samples: Samples, handles: Vec<(GroupId, Arc<dyn GroupHandle>)>) -> Samples {
     let mut now = Samples::new();
     for (group, handle) in handles {
-        // Before it is asked: what happens meanwhile is for the next time.
+        // Read the version first, so that a concurrent change triggers another sample.
         let version = handle.version();
         let sample = match samples.remove(&group) {
             Some((before, sample)) if before == version && sample.queues == QueueSample::default() => {

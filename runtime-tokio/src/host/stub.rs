@@ -1,4 +1,4 @@
-//! A group for tests of what is around it.
+//! A stub group for testing the host.
 
 use std::sync::{
     Arc, Mutex, PoisonError,
@@ -16,13 +16,13 @@ use crate::{
     types::{error::StopReason, status::Counters},
 };
 
-/// Keeps what it is told, and counts how often it is asked.
+/// Records its inputs and counts how often it is sampled.
 #[derive(Default)]
 pub(super) struct Stub {
     pub(super) inputs: Mutex<Vec<Input>>,
     pub(super) version: AtomicU64,
     pub(super) asked: AtomicU64,
-    /// Reads that wait.
+    /// Pending reads.
     pub(super) reads: AtomicU64,
     pub(super) counters: Counters,
 }

@@ -1,4 +1,4 @@
-//! Which groups are open, and how what arrives finds them.
+//! The table of open groups, and the dispatch of incoming traffic to them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +12,7 @@ use tracing::debug;
 use super::{GroupHandle, Shared};
 use crate::transport::{BoxFuture, BoxStream, ForwardError, Handshake, Inbound};
 
-/// The open groups, and those that are being opened or removed; and who is in touch with them.
+/// The groups that are open, or being opened or removed, and the reachability of peers.
 #[derive(Default)]
 pub(crate) struct GroupTable {
     state: RwLock<State>,
@@ -21,9 +21,9 @@ pub(crate) struct GroupTable {
 #[derive(Default)]
 struct State {
     groups: BTreeMap<GroupId, Option<Arc<dyn GroupHandle>>>,
-    /// The nodes with which there is touch: the transport has said so, or they were heard, and it has not lost them since.
+    /// Peers that the transport reported as reachable or delivered a message from, and has not lost since.
     reachable: BTreeSet<NodeId>,
-    /// No group is opened any more.
+    /// Whether the host has stopped opening groups.
     closed: bool,
 }
 
@@ -38,23 +38,23 @@ impl State {
 }
 
 impl GroupTable {
-    /// Those that are open, in order.
+    /// Returns the open groups, sorted by id.
     pub(super) fn open(&self) -> Vec<GroupId> {
         let state = self.read();
         state.groups.iter().filter(|(_, handle)| handle.is_some()).map(|(group, _)| *group).collect()
     }
 
-    /// The same, with their ports.
+    /// Returns the open groups with their handles.
     pub(crate) fn all(&self) -> Vec<(GroupId, Arc<dyn GroupHandle>)> {
         self.read().groups.iter().filter_map(|(group, handle)| Some((*group, handle.clone()?))).collect()
     }
 
-    /// More than one group is here.
+    /// Returns whether the host has more than one group.
     pub(crate) fn many(&self) -> bool {
         self.read().groups.len() > 1
     }
 
-    /// Opens none any more. Says which are open: no other will be.
+    /// Prevents further groups from opening, and returns those that are open.
     pub(super) fn close(&self) -> Vec<Arc<dyn GroupHandle>> {
         let mut state = self.write();
         state.closed = true;
@@ -67,7 +67,8 @@ impl GroupTable {
         nodes.filter(|node| !state.reachable.contains(node)).collect()
     }
 
-    /// Whom to give what has come from this node. Of transports that say nothing of touch this is how it is known.
+    /// Returns the handle for a message from `from`, and marks that peer as reachable. Some transports report
+    /// reachability in no other way.
     fn route_from(&self, from: NodeId, group: GroupId) -> Option<Arc<dyn GroupHandle>> {
         let state = self.read();
         let (handle, known) = (state.of(group), state.reachable.contains(&from));
@@ -78,7 +79,7 @@ impl GroupTable {
         handle
     }
 
-    /// There is touch with a node, or none any more: says who is to be told.
+    /// Records a peer's reachability, and returns the groups to notify.
     fn set_unreachable(&self, peer: NodeId, lost: bool) -> Vec<Arc<dyn GroupHandle>> {
         let mut state = self.write();
         if lost {
@@ -98,23 +99,23 @@ impl GroupTable {
     }
 }
 
-/// Why a group has no place.
+/// Why a group's slot can't be taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SlotError {
-    /// Somebody has it.
+    /// The slot is in use.
     Taken,
     /// The host is being shut down.
     Closed,
 }
 
-/// A group's place at its host: nobody else opens or removes it meanwhile. Given back when dropped.
+/// The exclusive right to open or remove a group on its host. Released on drop.
 pub(crate) struct GroupSlot {
     host: Weak<Shared>,
     group: GroupId,
 }
 
 impl GroupSlot {
-    /// Takes it, if it is to be had.
+    /// Takes the slot if it is free.
     pub(crate) fn take(host: &Arc<Shared>, group: GroupId) -> Result<Self, SlotError> {
         let mut state = host.groups.write();
         if state.closed {
@@ -127,8 +128,8 @@ impl GroupSlot {
         Ok(Self { host: Arc::downgrade(host), group })
     }
 
-    /// What arrives for the group goes there from now on, unless the host is being shut down: then whoever does that doesn't
-    /// know of this group, and waits for it in vain.
+    /// Starts routing the group's traffic to `handle`. Fails during shutdown, which does not know about this
+    /// group and would wait for it forever.
     pub(crate) fn open(&self, handle: Arc<dyn GroupHandle>) -> Result<(), SlotError> {
         let host = self.host.upgrade().ok_or(SlotError::Closed)?;
         let mut state = host.groups.write();
@@ -144,13 +145,13 @@ impl Drop for GroupSlot {
     fn drop(&mut self) {
         if let Some(host) = self.host.upgrade() {
             let handle = host.groups.write().groups.remove(&self.group);
-            // Outside of the lock: it may be the last that knows the group.
+            // Drop outside the lock, because this may be the last reference to the group.
             drop(handle);
         }
     }
 }
 
-/// Where the transport delivers, for all groups.
+/// Receives from the transport for all groups.
 pub(super) struct Dispatcher(Weak<Shared>);
 
 impl Dispatcher {
@@ -170,7 +171,7 @@ impl Inbound for Dispatcher {
             Some(handle) => handle.receive(from, message),
             None => {
                 host.meters.message_unroutable();
-                debug!(%group, %from, "message dropped: its group is not open here");
+                debug!(%group, %from, "message dropped: its group is not open on this host");
             }
         }
     }
@@ -218,7 +219,7 @@ impl Inbound for Dispatcher {
     fn opened(&self, group: GroupId, from: NodeId, stream: BoxStream) {
         match self.handle(group) {
             Some(handle) => handle.opened(from, stream),
-            None => debug!(%group, %from, "stream dropped: its group is not open here"),
+            None => debug!(%group, %from, "stream dropped: its group is not open on this host"),
         }
     }
 }

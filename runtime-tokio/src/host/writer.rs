@@ -1,4 +1,4 @@
-//! Owns the store: makes all that waits, of whatever groups, durable with one commit.
+//! The store writer. It owns the store, and persists all groups' queued writes with one group commit.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -26,17 +26,18 @@ use crate::{
     },
 };
 
-/// Something for the store.
+/// A job for the store writer.
 pub(crate) enum Job {
-    /// Make it durable, along with its group's commit hint if that has advanced.
+    /// Persist a write, along with its group's commit hint if that has advanced.
     Write(Write, Option<Index>),
     /// A commit hint that no write has carried.
     Hint(GroupId, Index),
     /// Update the store's metadata.
     Metadata(Update),
-    /// A group begins a new life.
+    /// Open a group with a new incarnation.
     Open(Opening),
-    /// Its life is over, if it began: nothing of it comes after this, and another begins behind it.
+    /// Close a group, if it was opened. No job of this incarnation follows, and the next one opens after
+    /// this.
     Close {
         group: GroupId,
     },
@@ -52,35 +53,35 @@ pub(crate) enum Job {
     Groups {
         answer: oneshot::Sender<Result<Vec<GroupId>, GroupError>>,
     },
-    /// Give space back that isn't needed.
+    /// Release unused space.
     Reclaim {
         answer: oneshot::Sender<Result<Option<Reclaimed>, GroupError>>,
     },
 }
 
-/// A group that is to be opened.
+/// A request to open a group.
 pub(crate) struct Opening {
     pub(crate) group: GroupId,
     pub(crate) handle: Arc<dyn GroupHandle>,
     pub(crate) answer: oneshot::Sender<Result<Open, StartError>>,
 }
 
-/// A group that is open.
+/// The result of opening a group.
 pub(crate) struct Open {
     pub(crate) recovered: Recovered,
     pub(crate) commit_hint: Index,
 }
 
-/// How long a store is left alone after a commit before it settles.
+/// The idle time after a commit before the store's idle sync (`settle`).
 const QUIET: Duration = Duration::from_millis(50);
 
-/// The store's owner. While one commit is under way the writes behind it gather, and go into the next one together: the slower
-/// the disk, the bigger the commits.
+/// Owns the store. Writes that queue during one commit all go into the next, so a slower disk makes larger
+/// commits.
 pub(super) struct Writer<St> {
     store: St,
-    /// Who is told of what is durable.
+    /// The groups to notify of durable writes.
     handles: BTreeMap<GroupId, (Incarnation, Arc<dyn GroupHandle>)>,
-    /// What is to be committed next, and who is to be opened next: one of the two is empty.
+    /// The next writes to commit and the next groups to open. At least one of the two is empty.
     batch: Vec<Write>,
     opening: Vec<Opening>,
     meter: Arc<StoreMeter>,
@@ -116,7 +117,7 @@ impl<St: Store> Writer<St> {
             }
             job => job,
         };
-        // What came before is done before anything else happens.
+        // Commit the earlier writes first.
         self.flush()?;
         match job {
             Job::Write(..) | Job::Hint(..) | Job::Open(_) => {}
@@ -157,7 +158,7 @@ impl<St: Store> Writer<St> {
     /// A store that panics has failed like one that returns an error from a commit: it is never written again.
     fn guarded<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Result<T, Failed> {
         catch_unwind(AssertUnwindSafe(|| work(self)))
-            .map_err(|panic| Failed(format!("it panicked: {}. {STORE_BUG}", panic_message(&*panic))))
+            .map_err(|panic| Failed(format!("the store panicked: {}. {STORE_BUG}", panic_message(&*panic))))
     }
 
     /// Runs an operation whose failure stops the store.
@@ -165,11 +166,11 @@ impl<St: Store> Writer<St> {
         self.guarded(|writer| work(&mut writer.store))?.map_err(|error| Failed(chain(&error)))
     }
 
-    /// Opens those that wait for it: all of their new lives become durable with one commit.
+    /// Opens all waiting groups, persisting their new incarnations with one commit.
     fn open_all(&mut self) -> Result<(), Failed> {
         let opening = mem::take(&mut self.opening);
         let groups: Vec<GroupId> = opening.iter().map(|opening| opening.group).collect();
-        // Together only if all can be: else each learns what is wrong with itself.
+        // If opening them together fails, open each separately so that it gets its own error.
         let together = match groups.len() {
             0 | 1 => Ok(None),
             _ => self.guarded(|writer| writer.store.recover_many(&groups)).map(Result::ok),
@@ -186,7 +187,7 @@ impl<St: Store> Writer<St> {
                         if let Ok(open) = &result {
                             self.handles.insert(group, (open.recovered.incarnation, handle));
                         }
-                        // Whoever has gone meanwhile closes it, behind this.
+                        // A caller that was cancelled queues a close after this job.
                         let _gone = answer.send(result);
                         continue;
                     }
@@ -225,7 +226,7 @@ impl<St: Store> Writer<St> {
         let bytes = self.batch.iter().map(Write::bytes).sum();
         self.meter.committed(begun.elapsed(), self.batch.len(), bytes);
         self.open_installed()?;
-        // Each group's side by side, in their order: it is woken once.
+        // Sort stably by group, so that each group is woken once and keeps its write order.
         self.batch.sort_by_key(|write| write.receipt().group());
         let mut merged: Option<(usize, Receipt)> = None;
         for receipt in self.batch.drain(..).map(Write::into_receipt) {
@@ -246,8 +247,8 @@ impl<St: Store> Writer<St> {
         Ok(())
     }
 
-    /// Opens the snapshots that logs begin with from now on. A state machine may take long to come to its own, and the next may have
-    /// taken that one's place here by then; one that is open can be read to its end.
+    /// Opens the snapshots that this batch installed. A newer snapshot may replace one before a slow state
+    /// machine gets to it, but an open snapshot stays readable.
     fn open_installed(&mut self) -> Result<(), Failed> {
         let installed = |write: &Write| match write.rebase.as_deref() {
             Some(Rebase::Install(snapshot)) => Some((write.receipt().group(), snapshot.last)),
@@ -255,7 +256,7 @@ impl<St: Store> Writer<St> {
         };
         let installed: Vec<_> = self.batch.iter().filter_map(installed).collect();
         for (group, last) in installed {
-            // If it can't be opened, whoever wants to read it finds out why.
+            // If this fails, the error surfaces when the snapshot is read.
             let opened = self.guarded(|writer| writer.store.snapshots().open(group, last))?;
             if let (Ok(Some(reader)), Some((_, handle))) = (opened, self.handles.get(&group)) {
                 handle.installed(Box::new(reader));
@@ -264,12 +265,15 @@ impl<St: Store> Writer<St> {
         Ok(())
     }
 
-    /// The store refuses one group's writes, and goes on: that group ends, and no other.
+    /// Handles a store that rejected one group's writes but remains usable. Stops only that group.
     fn leave_out(&mut self, group: GroupId, why: &St::Error) -> Result<(), Failed> {
         let before = self.batch.len();
         self.batch.retain(|write| write.receipt().group() != group);
         if self.batch.len() == before {
-            return Err(Failed(format!("it refuses what it was not given: {}. {STORE_BUG}", chain(why))));
+            return Err(Failed(format!(
+                "the store rejected a write that it was not given: {}. {STORE_BUG}",
+                chain(why)
+            )));
         }
         if let Some((_, handle)) = self.handles.remove(&group) {
             handle.fail(StopReason::Storage(chain(why).into()));
@@ -277,7 +281,7 @@ impl<St: Store> Writer<St> {
         Ok(())
     }
 
-    /// Nobody's writes may be called durable any more: the receipts of the batch are dropped.
+    /// Stops all groups and drops the batch's receipts, so that no write is acknowledged as durable.
     fn fail(&self, Failed(why): Failed) -> ControlFlow<()> {
         if self.handles.is_empty() {
             error!(%why, "the store failed while no group was open");
@@ -295,7 +299,7 @@ fn hand_in(
     writes: usize,
     receipt: Receipt,
 ) {
-    // Lookup only. Of a life that is over nobody waits to hear.
+    // Lookup only. Receipts of an ended incarnation have no recipient.
     let handle = handles.get(&receipt.group()).filter(|(current, _)| *current == receipt.incarnation());
     if let Some((_, handle)) = handle {
         count(&handle.counters().commits, 1);

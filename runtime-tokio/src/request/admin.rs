@@ -36,7 +36,10 @@ impl<S: StateMachine> Shared<S> {
                 Ok(Ok(result)) => result,
                 Ok(Err(_dropped)) => return unknown(self.why().to_string()),
                 Err(_elapsed) => {
-                    return unknown(format!("it had not ended after {:?}", self.request_timeout));
+                    return unknown(format!(
+                        "the request did not complete within {:?}",
+                        self.request_timeout
+                    ));
                 }
             };
             // A new leader must commit an entry before it accepts a change, which takes one round trip.

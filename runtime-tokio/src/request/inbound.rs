@@ -31,7 +31,7 @@ impl<S: StateMachine> GroupHandle for Shared<S> {
             count(&self.counters.messages_refused, 1);
             self.meter.message_refused();
             let (node, group) = (self.id(), self.group);
-            return warn!(%node, %group, %from, "a message that announces a snapshot without its bytes");
+            return warn!(%node, %group, %from, "a snapshot message arrived outside a snapshot transfer");
         }
         if !self.inbox.receive(from, message) {
             self.message_dropped();

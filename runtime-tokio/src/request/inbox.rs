@@ -166,13 +166,13 @@ impl<S: StateMachine> Inbox<S> {
         let size = self.limits.size_of(&command)?;
         if self.in_flight() >= pending {
             return Err(Refusal::Overloaded(format!(
-                "overloaded: pending proposals would pass their bound of {pending}"
+                "overloaded: pending proposals would exceed the limit of {pending}"
             )));
         }
         let bytes = state.work.proposal_bytes.saturating_add(size);
         if bytes > proposal_bytes {
             return Err(Refusal::Overloaded(format!(
-                "overloaded: bytes waiting to be proposed would pass their bound of {proposal_bytes}"
+                "overloaded: bytes waiting to be proposed would exceed the limit of {proposal_bytes}"
             )));
         }
         state.work.proposal_bytes = bytes;
@@ -227,7 +227,7 @@ impl<S: StateMachine> Inbox<S> {
     pub(crate) fn request_status(&self, request: oneshot::Sender<DriverStatus>) -> Result<(), Refusal> {
         let mut state = self.open()?;
         if state.work.status_requests.len() >= self.limits.pending {
-            return Err(Refusal::Overloaded("overloaded: too many questions for the status".into()));
+            return Err(Refusal::Overloaded("overloaded: too many pending status requests".into()));
         }
         state.work.status_requests.push(request);
         wake(state);
@@ -238,7 +238,7 @@ impl<S: StateMachine> Inbox<S> {
     pub(crate) fn admin(&self, request: AdminRequest) -> Result<(), Refusal> {
         let mut state = self.open()?;
         if state.work.admin_requests.len() >= self.limits.pending {
-            return Err(Refusal::Overloaded("overloaded: too many requests about the cluster".into()));
+            return Err(Refusal::Overloaded("overloaded: too many pending admin requests".into()));
         }
         state.work.admin_requests.push(request);
         wake(state);
@@ -249,7 +249,7 @@ impl<S: StateMachine> Inbox<S> {
     pub(crate) fn snapshot(&self, answer: SnapshotResponder) -> Result<(), Refusal> {
         let mut state = self.open()?;
         if state.work.snapshots.len() >= self.limits.pending {
-            return Err(Refusal::Overloaded("overloaded: too many wait for a snapshot".into()));
+            return Err(Refusal::Overloaded("overloaded: too many pending snapshot requests".into()));
         }
         state.work.snapshots.push(answer);
         wake(state);

@@ -76,11 +76,11 @@ impl<S: StateMachine> Shared<S> {
                 Err(Failed::Refused(Refusal::NotLeader(other))) => {
                     let asked = remote.unwrap_or(self.id());
                     hint = other.filter(|other| *other != asked);
-                    format!("node {asked} does not lead")
+                    format!("node {asked} is not the leader")
                 }
                 // The target is not the leader yet, so it is no useful hint.
                 Err(Failed::Refused(Refusal::Transferring(to))) => {
-                    format!("leadership is being handed over to node {to}")
+                    format!("leadership is being transferred to node {to}")
                 }
                 Err(Failed::NotDelivered(why)) => why,
                 Err(Failed::Refused(refusal)) => return Err(self.propose_error(refusal)),
@@ -98,7 +98,7 @@ impl<S: StateMachine> Shared<S> {
         let bound = self.inbox.limits().proposal_bytes.max(512);
         Permit::take(&self.forwarding, weight, bound).ok_or_else(|| {
             count(&self.counters.overloaded, 1);
-            let what = format!("overloaded: bytes waiting for the leader would pass their bound of {bound}");
+            let what = format!("overloaded: bytes waiting for the leader would exceed the limit of {bound}");
             ProposeError::Overloaded { what }
         })
     }
@@ -120,7 +120,7 @@ impl<S: StateMachine> Shared<S> {
             Ok(Ok(Err(refusal))) => refusal,
             Ok(Err(_dropped)) => Refusal::Unknown(self.why().to_string()),
             Err(_elapsed) => Refusal::Unknown(format!(
-                "node {} had not applied it after {:?}",
+                "node {} did not apply the proposal within {:?}",
                 self.id(),
                 self.request_timeout
             )),
@@ -140,7 +140,7 @@ impl<S: StateMachine> Shared<S> {
             return Err(Refusal::Stopped(stopped).into());
         }
         let Some(transport) = &self.host.transport else {
-            return Err(Failed::NotDelivered(format!("no transport to reach node {leader} with")));
+            return Err(Failed::NotDelivered(format!("no transport to reach node {leader}")));
         };
         let (span, trace) = request.forward(leader);
         let request = forward::encode_request(command, trace);
@@ -166,7 +166,7 @@ impl<S: StateMachine> Shared<S> {
                 return Err(Refusal::Unknown(error.to_string()).into());
             }
             Err(_elapsed) => {
-                let why = format!("node {leader} had not answered after {:?}", self.request_timeout);
+                let why = format!("node {leader} did not respond within {:?}", self.request_timeout);
                 return Err(Refusal::Unknown(why).into());
             }
         };
@@ -174,8 +174,12 @@ impl<S: StateMachine> Shared<S> {
             Ok(Ok(reply)) => Ok(reply),
             Ok(Err(refusal)) => Err(refusal.into()),
             Err(error) => {
-                warn!(node = %self.id(), group = %self.group, %leader, %error, "unreadable answer to a proposal");
-                Err(Refusal::Unknown(format!("the answer of node {leader} can't be read: {error}")).into())
+                warn!(
+                    node = %self.id(), group = %self.group, %leader, %error,
+                    "unreadable response to a forwarded proposal"
+                );
+                Err(Refusal::Unknown(format!("the response from node {leader} can't be read: {error}"))
+                    .into())
             }
         }
     }

@@ -39,7 +39,7 @@ impl<S: StateMachine> Shared<S> {
             let bound = self.inbox.limits().pending;
             let Some(permit) = Permit::take(&self.reads, 1, bound) else {
                 self.overloaded();
-                let what = format!("overloaded: pending reads would pass their bound of {bound}");
+                let what = format!("overloaded: pending reads would exceed the limit of {bound}");
                 return Err(ReadError::Overloaded { what });
             };
             // Declared before the channel, so that it is dropped after it: the driver must find the channel
@@ -66,7 +66,7 @@ impl<S: StateMachine> Shared<S> {
                 Err(_elapsed) if consistency == Consistency::Stale => {
                     return Err(ReadError::Behind { waited: self.request_timeout });
                 }
-                Err(_elapsed) => return Err(no_leader("no quorum, or a state machine that lags")),
+                Err(_elapsed) => return Err(no_leader("no quorum, or the state machine is lagging")),
             };
             match refusal {
                 // A read has no effects, so it is always safe to retry.

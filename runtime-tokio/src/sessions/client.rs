@@ -1,4 +1,4 @@
-//! A client with a session: sends a command until it knows what has become of it.
+//! A session client, which retries a command until it knows the outcome.
 
 use std::{
     collections::BTreeSet,
@@ -18,24 +18,25 @@ use tokio::{
 use super::{Command, Reply, SessionId, Sessions};
 use crate::{api::Node, types::error::ProposeError};
 
-/// Whoever proposes for a client: a node of the group, or something that reaches one from afar.
+/// Submits a [`Client`]'s proposals: either a local node, or a connection to a remote one.
 pub trait Propose: Send + Sync {
-    /// Why a proposal has no reply.
+    /// The error of a failed proposal.
     type Error: std::error::Error + Send + Sync + 'static;
 
-    /// Has the cluster apply `command`, and returns what was replied.
+    /// Replicates and applies `command`, and returns the reply.
     fn propose(&self, command: Command) -> impl Future<Output = Result<Reply, Self::Error>> + Send;
 
-    /// What an error leaves open. To say that nothing happened when something did makes a client apply a command twice.
+    /// Classifies an error. Reporting no effect for a command that may have been applied can make the client
+    /// apply it twice.
     fn failure(error: &Self::Error) -> Failure;
 }
 
-/// What is to be made of an error.
+/// The classification of a proposal error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Failure {
-    /// The command may have been applied, or may yet be.
+    /// The command may have been, or may still be, applied.
     pub maybe_applied: bool,
-    /// There is a point in trying again.
+    /// A retry could succeed.
     pub again: bool,
 }
 
@@ -52,7 +53,7 @@ impl<M: StateMachine> Propose for Node<Sessions<M>> {
                 Failure { maybe_applied: false, again: true }
             }
             ProposeError::Unknown { .. } => Failure { maybe_applied: true, again: true },
-            // The reply was kept, and is no more readable the next time.
+            // A retry would return the same cached, undecodable reply.
             ProposeError::Reply { .. } => Failure { maybe_applied: true, again: false },
             ProposeError::TooBig { .. } | ProposeError::Refused { .. } | ProposeError::Stopped(_) => {
                 Failure { maybe_applied: false, again: false }
@@ -61,70 +62,68 @@ impl<M: StateMachine> Propose for Node<Sessions<M>> {
     }
 }
 
-/// Why a command has no reply.
+/// Why a session command failed.
 ///
-/// After [`SessionError::NotApplied`] and [`SessionError::Refused`] it certainly was not applied and never will be; after
-/// [`SessionError::Unreadable`] it was; after the others nobody knows.
+/// After [`SessionError::NotApplied`] and [`SessionError::Refused`], the command was not applied and never
+/// will be. After [`SessionError::Unreadable`], it was applied. After any other error the outcome is unknown.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SessionError<E: std::error::Error + 'static> {
-    /// Nobody took it in time. It was not applied.
-    #[error("the command was not applied: nobody took it within {waited:?} ({last})")]
+    /// No leader accepted the command in time. It was not applied.
+    #[error("the command was not applied: no leader accepted it within {waited:?} ({last})")]
     NotApplied {
-        /// How long was tried.
+        /// The time spent on all attempts.
         waited: Duration,
         /// How the last attempt ended.
         last: String,
     },
-    /// There is no point in trying again. It was not applied.
+    /// The command failed with an error that is not retryable. It was not applied.
     #[error("the command was not applied: {0}")]
     Refused(#[source] E),
-    /// The time is up, or there is no point in trying again, and an attempt may have succeeded, or may yet.
+    /// The call timed out or can't be retried, and an attempt may have succeeded or may still succeed.
     #[error("it is unknown whether the command was or will be applied, after {waited:?} ({last})")]
     Unknown {
-        /// How long was tried.
+        /// The time spent on all attempts.
         waited: Duration,
         /// How the last attempt ended.
         last: String,
     },
-    /// The session has expired between an attempt that may have succeeded and the next: it is not known any more whether the
-    /// command was applied. It won't be from now on.
-    #[error(
-        "session {session} has expired: it is not known any more whether the command was applied ({last})"
-    )]
+    /// The session expired after an attempt that may have succeeded. It is unknown whether the command was
+    /// applied, but it will not be applied from now on.
+    #[error("session {session} has expired: it is unknown whether the command was applied ({last})")]
     Expired {
-        /// Which.
+        /// The expired session.
         session: SessionId,
-        /// How the attempt before ended.
+        /// How the previous attempt ended.
         last: String,
     },
-    /// It was applied, but its reply can't be read.
+    /// The command was applied, but its reply can't be decoded.
     #[error("the command was applied, but its reply can't be read: {why}")]
     Unreadable {
-        /// What the reply's `TryFrom<Bytes>` said.
+        /// The error from the reply's `TryFrom<Bytes>`.
         why: String,
     },
-    /// What came back is no reply to this, such as when somebody else uses the same session.
-    #[error("it is unknown whether the command was applied: an unexpected reply came back ({reply:?})")]
+    /// The reply does not match the command, for example because another client uses the same session.
+    #[error("it is unknown whether the command was applied: unexpected reply ({reply:?})")]
     Unexpected {
-        /// What came back.
+        /// The reply received.
         reply: Reply,
     },
 }
 
-/// A client of a state machine with [`Sessions`], which has a session of its own: what it proposes is applied exactly once,
-/// however often it has to be sent.
+/// A client for a state machine wrapped in [`Sessions`]. It owns a session, so each command is applied
+/// exactly once, however often it is retried.
 ///
-/// Many tasks may share one. How many commands may be under way together is said when the session is registered
-/// ([`Limits::outstanding`](super::Limits::outstanding)); further ones wait for a place. Commands that are under way together
-/// are applied in any order; one that is proposed after another's reply has come is applied after it.
+/// Tasks may share a client. The limit on commands in flight is set when the session is registered
+/// ([`Limits::outstanding`](super::Limits::outstanding)), and further commands wait. Concurrent commands are
+/// applied in any order. A command proposed after another's reply arrived is applied after it.
 ///
-/// A call may be given up by dropping its future: then it may still be applied, once.
+/// A call can be cancelled by dropping its future. The command may still be applied, at most once.
 pub struct Client<M, P = Node<Sessions<M>>> {
     proposer: P,
     state: Mutex<State>,
-    /// Held by whoever registers: one at a time.
+    /// Held during registration, so that only one task registers.
     registering: tokio::sync::Mutex<()>,
-    /// A place has become free.
+    /// Notified when a slot becomes free.
     room: Notify,
     timeout: Duration,
     clock: Box<dyn Fn() -> u64 + Send + Sync>,
@@ -141,18 +140,18 @@ struct Open {
     /// How far the newest command may be ahead of what is acknowledged.
     outstanding: u64,
     next: u64,
-    /// Those that somebody waits for.
+    /// Sequence numbers whose replies are still awaited.
     waiting: BTreeSet<u64>,
 }
 
 impl Open {
-    /// Nobody waits for any up to here.
+    /// Returns the sequence number up to which no reply is awaited.
     fn acknowledged(&self) -> u64 {
         self.waiting.first().copied().unwrap_or(self.next) - 1
     }
 }
 
-/// How one command fares.
+/// The retry state of one command.
 struct Attempts {
     waited: Duration,
     deadline: Instant,
@@ -164,12 +163,12 @@ struct Attempts {
 enum Ended<E> {
     Replied(Reply),
     Failed(E, Failure),
-    /// It hadn't, when the time was up.
+    /// The deadline passed first.
     Late,
 }
 
 impl<M: StateMachine, P: Propose> Client<M, P> {
-    /// A client that proposes through `proposer`. It registers when it first has to.
+    /// Creates a client that proposes through `proposer`. It registers a session on first use.
     pub fn new(proposer: P) -> Self {
         Self {
             proposer,
@@ -182,42 +181,43 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
         }
     }
 
-    /// How long a call may take, with all its attempts. Default 30 s: several of a node's own
-    /// ([`Builder::request_timeout`](crate::Builder::request_timeout)), so that one lost answer is not the end.
+    /// Sets the timeout for a call, including all retries. Default 30 s, which is several times a node's
+    /// [`Builder::request_timeout`](crate::Builder::request_timeout), so that a call survives a lost reply.
     #[must_use]
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// What time it is, in ms, as [`Limits::idle`](super::Limits::idle) goes by. By default the system's, since 1970.
+    /// Sets the clock, in milliseconds, used for [`Limits::idle`](super::Limits::idle). Default: system time
+    /// since the Unix epoch.
     #[must_use]
     pub fn clock(mut self, clock: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         self.clock = Box::new(clock);
         self
     }
 
-    /// The session, if one is open as far as is known.
+    /// Returns the current session, if the client believes that one is open.
     #[must_use]
     pub fn session(&self) -> Option<SessionId> {
         self.lock().session.as_ref().map(|open| open.id)
     }
 
-    /// Opens a session now rather than at the first command; does nothing if there is one.
+    /// Opens a session now instead of at the first command. Does nothing if one is open.
     ///
     /// # Errors
-    /// As [`SessionError`] says; one that was registered without its name being heard expires when others are used.
+    /// See [`SessionError`]. A session whose registration reply was lost is eventually evicted as others are
+    /// used.
     pub async fn register(&self) -> Result<SessionId, SessionError<P::Error>> {
         self.open(&mut Attempts::new(self.timeout)).await
     }
 
-    /// Has the cluster apply `command` once, and returns what the state machine replied.
+    /// Applies `command` exactly once, and returns the state machine's reply.
     ///
-    /// A session that has expired is replaced by a new one, and the command sent again, if none of its attempts before may
-    /// have succeeded.
+    /// If the session has expired and no earlier attempt can have succeeded, opens a new session and retries.
     ///
     /// # Errors
-    /// As [`SessionError`] says.
+    /// See [`SessionError`].
     pub async fn propose(&self, command: impl Into<M::Command>) -> Result<M::Reply, SessionError<P::Error>> {
         let command: Bytes = command.into().into();
         let mut attempts = Attempts::new(self.timeout);
@@ -230,15 +230,15 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
         }
     }
 
-    /// Ends the session, if there is one. Commands under way may then end as [`SessionError::Expired`]; a later one opens a
-    /// new session.
+    /// Ends the session, if any. Commands in flight may then fail with [`SessionError::Expired`]. A later
+    /// command opens a new session.
     ///
     /// # Errors
-    /// As [`SessionError`] says: it expires in time all the same.
+    /// See [`SessionError`]. The session still expires eventually.
     pub async fn close(&self) -> Result<(), SessionError<P::Error>> {
         let Some(open) = self.lock().session.take() else { return Ok(()) };
         let mut attempts = Attempts::new(self.timeout);
-        // To end it twice does no harm.
+        // Expiry is idempotent.
         let expire = || Command::Expire { session: open.id, time: (self.clock)() };
         match self.send(expire, &mut attempts, &mut false).await? {
             Reply::Expired => Ok(()),
@@ -246,7 +246,7 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
         }
     }
 
-    /// The session that is open, or a new one.
+    /// Returns the open session, registering one if necessary.
     async fn open(&self, attempts: &mut Attempts) -> Result<SessionId, SessionError<P::Error>> {
         let Ok(_one) = timeout_at(attempts.deadline, self.registering.lock()).await else {
             return Err(attempts.not_applied());
@@ -254,7 +254,7 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
         if let Some(id) = self.session() {
             return Ok(id);
         }
-        // An attempt that succeeded unheard has opened a session that nobody uses.
+        // A lost reply only leaves an unused session behind.
         let register = || Command::Register { time: (self.clock)() };
         let registered = self.send(register, attempts, &mut false).await.map_err(|error| match error {
             SessionError::Unknown { waited, last } => SessionError::NotApplied { waited, last },
@@ -272,15 +272,15 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
         }
     }
 
-    /// A place for a command, as soon as there is one.
+    /// Waits for a free slot in the session.
     async fn slot(&self, attempts: &mut Attempts) -> Result<Slot<'_>, SessionError<P::Error>> {
         loop {
-            // Before it is looked: what becomes free from here on is heard.
+            // Register before checking, so that no wakeup is missed.
             let free: Notified<'_> = self.room.notified();
             match self.try_place() {
                 Ok(Some(slot)) => return Ok(slot),
                 Ok(None) => {
-                    attempts.last = "other commands of the session are in the way".to_owned();
+                    attempts.last = "blocked by the session's other pending commands".to_owned();
                     if timeout_at(attempts.deadline, free).await.is_err() {
                         return Err(attempts.not_applied());
                     }
@@ -301,14 +301,16 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
         }
         open.next += 1;
         open.waiting.insert(seq);
-        // Whoever waits is woken one by one: by who gives a place back, and by who finds that there is another.
+        // Waiters are woken one at a time: when a slot is released, and by a waiter that sees another free
+        // slot.
         if open.next - open.acknowledged() <= open.outstanding {
             self.room.notify_one();
         }
         Ok(Some(Slot { state: &self.state, room: &self.room, session: open.id, seq }))
     }
 
-    /// Sends the command at this place until its reply comes; nothing if the session has expired and it was not applied.
+    /// Sends the command in this slot until it gets a reply. Returns `None` if the session expired and the
+    /// command was not applied.
     async fn apply(
         &self,
         slot: &Slot<'_>,
@@ -338,7 +340,7 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
                     }
                     return Err(attempts.not_applied());
                 }
-                // There will be room when other commands are acknowledged; this one was not applied so far.
+                // Not applied yet. There will be room once other commands are acknowledged.
                 reply @ (Reply::TooFarAhead | Reply::Full) => {
                     attempts.last = format!("refused: {reply:?}");
                     if !attempts.pause().await {
@@ -350,7 +352,7 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
         }
     }
 
-    /// Proposes until there is a reply. Sets `maybe_applied` once an attempt may have succeeded unheard.
+    /// Proposes until there is a reply. Sets `maybe_applied` once an attempt has an unknown outcome.
     async fn send(
         &self,
         command: impl Fn() -> Command,
@@ -361,7 +363,7 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
             match self.attempt(command(), attempts.deadline).await {
                 Ended::Replied(reply) => return Ok(reply),
                 Ended::Late => {
-                    "no answer in time".clone_into(&mut attempts.last);
+                    "timed out waiting for a reply".clone_into(&mut attempts.last);
                     return Err(attempts.failed(true));
                 }
                 Ended::Failed(error, failure) => {
@@ -389,7 +391,7 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
         }
     }
 
-    /// The session is no more: the next command opens another.
+    /// Forgets an ended session, so that the next command opens a new one.
     fn forget(&self, session: SessionId) {
         let mut state = self.lock();
         if state.session.as_ref().is_some_and(|open| open.id == session) {
@@ -416,7 +418,7 @@ impl<M, P> fmt::Debug for Client<M, P> {
 
 struct NoSession;
 
-/// A command's place in its session: as long as it lives, nothing from there on is acknowledged.
+/// A command's sequence number. While the slot lives, neither it nor any later number is acknowledged.
 struct Slot<'a> {
     state: &'a Mutex<State>,
     room: &'a Notify,
@@ -446,20 +448,20 @@ impl Drop for Slot<'_> {
 }
 
 impl Attempts {
-    /// A leader that was just lost is replaced in about an election timeout: to ask much more often helps nobody.
+    /// Replacing a lost leader takes about an election timeout, so much faster retries would not help.
     const MAX_PAUSE: Duration = Duration::from_millis(100);
 
-    /// Longer than anybody waits, and not so long that no clock can tell when it is over.
+    /// Effectively infinite, yet small enough not to overflow a deadline.
     const FOR_EVER: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
     fn new(timeout: Duration) -> Self {
         let pause = Duration::from_millis(1);
-        let last = "another task registers".to_owned();
+        let last = "another task is registering the session".to_owned();
         let deadline = Instant::now() + timeout.min(Self::FOR_EVER);
         Self { waited: timeout, deadline, pause, last }
     }
 
-    /// Waits before another attempt; false if there is no time for one.
+    /// Waits before the next attempt. Returns `false` if no time remains for one.
     async fn pause(&mut self) -> bool {
         let until = Instant::now() + self.pause;
         if until >= self.deadline {

@@ -4,7 +4,7 @@ use quorate_core::{
     GroupId, LogId, Snapshot, SnapshotInfo, SnapshotReader, SnapshotWriter, Snapshots, Source, StateError,
 };
 
-/// What a store said went wrong.
+/// A type-erased store error.
 pub(crate) type StoreError = Box<dyn std::error::Error + Send + Sync>;
 
 /// [`Snapshots`], object-safe.
@@ -114,7 +114,7 @@ pub(crate) struct AnySource {
 }
 
 impl AnySource {
-    /// From the first byte.
+    /// Starts at the first byte.
     pub(crate) const fn new(reader: Box<dyn AnyReader>) -> Self {
         Self { reader, at: 0 }
     }

@@ -10,21 +10,21 @@ use crate::transport::ForwardError;
 /// Why a snapshot was not written.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TakeError {
-    /// The node stops, or has got a newer one from its leader.
-    #[error("it was given up")]
+    /// The node is stopping, or received a newer snapshot from the leader.
+    #[error("the snapshot was cancelled")]
     Cancelled,
-    /// The store can't take it.
-    #[error("the store: {0}")]
+    /// The store failed.
+    #[error("storage error: {0}")]
     Store(#[source] StoreError),
-    /// The state machine can't write it.
-    #[error("the state machine can't write its state: {0}")]
+    /// The state machine failed to serialize its state.
+    #[error("the state machine can't serialize its state: {0}")]
     State(#[source] StateError),
-    /// It panicked.
-    #[error("the state machine panicked while its state was written: {0}")]
+    /// The state machine panicked.
+    #[error("the state machine panicked while serializing its state: {0}")]
     Panicked(String),
 }
 
-/// Why a transfer has ended without its snapshot in the other's store.
+/// Why a snapshot transfer failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TransferError {
     /// The stream could not be opened.
@@ -33,51 +33,51 @@ pub(crate) enum TransferError {
     /// The stream was lost.
     #[error("the stream was lost: {0}")]
     Broken(#[from] io::Error),
-    /// Nothing has moved for too long.
-    #[error("nothing has moved for {0:?}")]
+    /// The transfer made no progress for too long.
+    #[error("no progress for {0:?}")]
     Stalled(Duration),
-    /// What came is no frame, or not one that may come now.
+    /// An invalid or unexpected frame arrived.
     #[error("{0}")]
     Frame(#[from] FrameError),
-    /// The other doesn't take it, or can't.
-    #[error("the peer has refused ({reason}): {text}")]
+    /// The peer refused the snapshot.
+    #[error("refused by the peer ({reason}): {text}")]
     Refused {
-        /// In one word.
+        /// The reason code.
         reason: Reason,
-        /// In many.
+        /// The explanation.
         text: String,
     },
-    /// This side doesn't take it, or can't; the other was told.
+    /// This node refused the snapshot, and told the peer.
     #[error("refused ({reason}): {text}")]
     Refusing {
-        /// In one word.
+        /// The reason code.
         reason: Reason,
-        /// In many.
+        /// The explanation.
         text: String,
     },
-    /// The own store.
-    #[error("the store: {0}")]
+    /// The local store failed.
+    #[error("storage error: {0}")]
     Store(#[source] StoreError),
-    /// The own store does not have it (any more).
-    #[error("there is no snapshot at {0} here (any more)")]
+    /// The snapshot is missing from the local store.
+    #[error("this node has no snapshot at {0}")]
     Gone(LogId),
-    /// The peer wants bytes that only the node had that has staged them.
-    #[error("the peer no longer has what another node has sent it")]
+    /// The peer needs bytes that only the delegated sender had.
+    #[error("the peer no longer has the snapshot that another node sent it")]
     Lost,
-    /// Another transfer to this node has taken its place.
-    #[error("a newer transfer has taken its place")]
+    /// Another transfer to this node superseded this one.
+    #[error("superseded by a newer transfer")]
     Superseded,
     /// A thread has panicked, or the runtime is being shut down.
-    #[error("the work was not finished: {0}")]
+    #[error("a background task did not finish: {0}")]
     Abandoned(String),
 }
 
 impl TransferError {
-    /// May the same snapshot, offered again, get through?
+    /// Returns whether retrying the same snapshot could succeed.
     pub(crate) const fn is_passing(&self) -> bool {
         match self {
             Self::Open(_) | Self::Broken(_) | Self::Stalled(_) => true,
-            // The bytes were damaged on their way, or something else was not as it should be: it goes on from what was staged.
+            // The bytes may have been corrupted in transit. A retry resumes from what was staged.
             Self::Frame(_) => true,
             Self::Refused { reason, .. } => reason.is_passing(),
             Self::Refusing { .. }
@@ -90,27 +90,27 @@ impl TransferError {
     }
 }
 
-/// What came is not what may come.
+/// An invalid or unexpected frame.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FrameError {
-    #[error("this is no stream of a snapshot")]
+    #[error("not a snapshot stream")]
     Magic,
-    #[error("unknown version {found} of snapshot streams; this node knows 1")]
+    #[error("unknown version {found} of the snapshot stream format; this node supports version 1")]
     Version { found: u8 },
-    #[error("a frame of {len} bytes is longer than {most}")]
+    #[error("a frame of {len} bytes exceeds the limit of {most}")]
     Long { len: usize, most: usize },
     #[error("a frame is damaged: its checksum is {found:08x} and should be {expected:08x}")]
     Checksum { expected: u32, found: u32 },
-    #[error("unknown kind {0} of frame")]
+    #[error("unknown frame kind {0}")]
     Kind(u8),
-    #[error("a frame of kind {0} is cut short, or too long")]
+    #[error("a frame of kind {0} is truncated or too long")]
     Size(u8),
-    #[error("what should name a snapshot can't be read: {0}")]
+    #[error("the snapshot message can't be decoded: {0}")]
     Message(#[from] DecodeError),
-    #[error("what should name a snapshot is another message")]
+    #[error("expected a snapshot message, found another kind")]
     NotInstall,
-    #[error("{what} came where it may not")]
+    #[error("unexpected frame: {what}")]
     Unexpected { what: &'static str },
-    #[error("bytes from {found} on came where those from {expected} on were next, of {total} in all")]
+    #[error("received a chunk at offset {found}, expected offset {expected} (snapshot size {total})")]
     Offset { expected: u64, found: u64, total: u64 },
 }

@@ -7,21 +7,22 @@ use quorate_core::Index;
 use crate::types::config::SnapshotPolicy;
 
 impl SnapshotPolicy {
-    /// From when on one is due, if the log is big enough for it.
+    /// Returns when the next snapshot is due, if the log has grown enough for one.
     pub(crate) fn due_at(&self, log: &LogSize) -> Option<Duration> {
         if !self.automatic {
             return None;
         }
         let (entries, bytes) = (log.applied.0.saturating_sub(log.snapshot.0), log.since_snapshot());
         let least = u128::from(log.snapshot_bytes) * u128::from(self.size_percent) / 100;
-        // Of a state machine that goes on where it was only what came since the start is counted: who starts often would never have enough.
+        // With a durable state machine, only bytes applied since startup are counted. A node that restarts
+        // often would never reach the threshold.
         let enough = u128::from(bytes) >= least || !log.is_known_from(log.snapshot);
         let due = enough && (entries >= self.entries || bytes >= self.bytes);
         (due && entries > 0).then(|| log.not_before.unwrap_or_default())
     }
 
-    /// Where the log may begin, with a snapshot at `log.snapshot`. Others need it from these indexes on; unless that is too much, which one who
-    /// never comes for it may bring about.
+    /// Returns the index to compact to, given the snapshot at `log.snapshot`. Keeps the entries from each
+    /// index in `needed`, unless that retains too much, as it would for a peer that never fetches them.
     pub(crate) fn base(&self, log: &LogSize, needed: impl IntoIterator<Item = Index>) -> Index {
         let snapshot = log.snapshot;
         let by_entries = Index(snapshot.0.saturating_sub(self.keep_entries));
@@ -31,12 +32,13 @@ impl SnapshotPolicy {
         held.fold(base, Index::min)
     }
 
-    /// The next piece of compaction: where the log, which begins after `log.base`, begins after it. `None` if `to` is reached.
+    /// Returns the log's base after the next compaction step from `log.base`, or `None` once `to` is reached.
     pub(crate) fn next_piece(&self, log: &LogSize, to: Index) -> Option<Index> {
         if to <= log.base {
             return None;
         }
-        // Pieces and commands take turns at the store: if the commands were more each time, the log would grow for ever.
+        // Compaction steps alternate with appends. If each step removed less than was appended, the log would
+        // grow without bound.
         let since = log.piece_began.unwrap_or(log.applied);
         let entries = log.applied.0.saturating_sub(since.0).saturating_mul(2).max(log.piece_entries());
         let bytes = log.between(since, log.applied).saturating_mul(2).max(self.piece_bytes);
@@ -47,23 +49,24 @@ impl SnapshotPolicy {
     }
 }
 
-/// How big the log is, as far as this node has applied it since it was started: bytes at some indexes, and a straight line between.
+/// An estimate of the size of the log applied since startup: cumulative bytes at some indexes (marks), with
+/// linear interpolation between them.
 ///
-/// Bounded: beyond [`MARKS`] of them every second mark is forgotten.
+/// Memory is bounded: beyond [`MARKS`] marks, every second one is dropped.
 #[derive(Debug)]
 pub(crate) struct LogSize {
     /// The log begins after this.
     base: Index,
-    /// The last snapshot that is published.
+    /// The last published snapshot.
     snapshot: Index,
     snapshot_bytes: u64,
     applied: Index,
     not_before: Option<Duration>,
-    /// While the log is cut: what was applied when the latest piece began.
+    /// During compaction, the applied index when the latest step began.
     piece_began: Option<Index>,
-    /// Bytes of all entries up to an index, counted from where the first mark is.
+    /// Cumulative bytes up to each index, counted from the first mark.
     marks: VecDeque<Mark>,
-    /// No two marks are closer than this, but for the last.
+    /// The minimum distance between marks, except for the last one.
     grain: u64,
 }
 
@@ -76,13 +79,13 @@ struct Mark {
 const MARKS: usize = 2048;
 const GRAIN: u64 = 64 << 10;
 
-/// Where it is not known how big the entries are, as few are cut at a time.
+/// Entries per compaction step when their sizes are unknown.
 const BLIND_PIECE: u64 = 2_048;
-/// However small they are, no more than these.
+/// The maximum entries per compaction step, however small they are.
 const MAX_PIECE: u64 = 65_536;
 
 impl LogSize {
-    /// A node starts: its log begins after `base`, its newest snapshot has so many bytes, and its state machine is at `applied`.
+    /// Starts with the log's `base`, the newest snapshot's index and size, and the `applied` index.
     pub(crate) fn new(base: Index, snapshot: Index, snapshot_bytes: u64, applied: Index) -> Self {
         let marks = VecDeque::from([Mark { index: applied, bytes: 0 }]);
         Self {
@@ -97,7 +100,7 @@ impl LogSize {
         }
     }
 
-    /// Entries up to `last`, of so many bytes, were handed to apply, after those before.
+    /// Notes that the next entries, up to `last` and totalling `bytes`, were passed to the apply worker.
     pub(crate) fn submitted(&mut self, last: Index, bytes: u64) {
         let Some(newest) = self.marks.back().copied().filter(|newest| newest.index < last) else { return };
         let mark = Mark { index: last, bytes: newest.bytes.saturating_add(bytes) };
@@ -117,17 +120,17 @@ impl LogSize {
         }
     }
 
-    /// The state machine is up to here.
+    /// Updates the applied index.
     pub(crate) fn applied(&mut self, up_to: Index) {
         self.applied = self.applied.max(up_to);
     }
 
-    /// One is begun, or has failed: the next one comes no sooner than the pause after `now`.
+    /// Notes that a snapshot started or failed. The next one is due no sooner than `pause` after `now`.
     pub(crate) fn attempted(&mut self, now: Duration, pause: Duration) {
         self.not_before = Some(now.saturating_add(pause));
     }
 
-    /// One was published, here.
+    /// Notes that a snapshot taken on this node was published.
     pub(crate) fn published(&mut self, at: Index, bytes: u64) {
         if at >= self.snapshot {
             self.snapshot = at;
@@ -135,39 +138,39 @@ impl LogSize {
         }
     }
 
-    /// Another piece begins to be cut, or none is left.
+    /// Notes that a compaction step is starting, or that none remains.
     pub(crate) fn cutting(&mut self, goes_on: bool) {
         self.piece_began = goes_on.then_some(self.applied);
     }
 
-    /// The log begins after `base` now.
+    /// Updates the log's base.
     pub(crate) fn compacted(&mut self, base: Index) {
         self.base = self.base.max(base);
-        // The mark before the base stays, to draw the line from.
+        // Keep the mark before the base, for interpolation.
         while self.marks.get(1).is_some_and(|second| second.index <= self.base) {
             self.marks.pop_front();
         }
     }
 
-    /// A snapshot has taken the place of the log.
+    /// Notes that an installed snapshot replaced the log.
     pub(crate) fn installed(&mut self, at: Index, bytes: u64) {
         let not_before = self.not_before;
         *self = Self { not_before, ..Self::new(at, at, bytes, at) };
     }
 
-    /// The state machine has come to an installed snapshot, and knows how big it is.
+    /// Notes that the state machine was restored from an installed snapshot, whose size is now known.
     pub(crate) fn restored(&mut self, at: Index, bytes: u64) {
         if at == self.snapshot {
             self.snapshot_bytes = bytes;
         }
     }
 
-    /// Where the log begins.
+    /// Returns the log's base.
     pub(crate) const fn base(&self) -> Index {
         self.base
     }
 
-    /// Where the last snapshot is.
+    /// Returns the index of the last snapshot.
     pub(crate) const fn snapshot(&self) -> Index {
         self.snapshot
     }
@@ -176,12 +179,12 @@ impl LogSize {
         self.between(self.snapshot, self.applied)
     }
 
-    /// Bytes of the entries after `from` up to `to`, as far as they are known.
+    /// Returns the known bytes of the entries after `from` and up to `to`.
     fn between(&self, from: Index, to: Index) -> u64 {
         self.bytes_at(to).saturating_sub(self.bytes_at(from))
     }
 
-    /// Bytes up to `index`, on the line between the marks beside it.
+    /// Returns the cumulative bytes at `index`, interpolated between marks.
     fn bytes_at(&self, index: Index) -> u64 {
         let at = self.marks.partition_point(|mark| mark.index <= index);
         let before = at.checked_sub(1).and_then(|at| self.marks.get(at)).copied();
@@ -196,20 +199,20 @@ impl LogSize {
         }
     }
 
-    /// The first index such that what is after it, up to `end`, has at most so many bytes.
+    /// Returns the first index after which the entries up to `end` total at most `bytes`.
     fn first_within(&self, end: Index, bytes: u64) -> Index {
         let least = self.bytes_at(end).saturating_sub(bytes);
         let at = self.marks.partition_point(|mark| mark.bytes < least);
-        // Below the first mark nothing is known, and so nothing is cut for its bytes.
+        // Sizes before the first mark are unknown, so the byte limit removes none of those entries.
         if at == 0 { Index(0) } else { self.marks.get(at).map_or(end, |mark| mark.index.min(end)) }
     }
 
-    /// The last index such that what is after `from` up to it has at most so many bytes, for all that is known.
+    /// Returns the last index up to which the entries after `from` total at most `bytes`, as far as is known.
     fn last_within(&self, from: Index, bytes: u64) -> Index {
         let most = self.bytes_at(from).saturating_add(bytes);
         let at = self.marks.partition_point(|mark| mark.bytes <= most);
         match self.marks.get(at) {
-            // On the line to the mark that is beyond.
+            // Interpolate towards the next mark.
             Some(after) => {
                 let before = at.checked_sub(1).and_then(|at| self.marks.get(at)).copied();
                 let before = before.unwrap_or(Mark { index: from, bytes: 0 });
@@ -227,7 +230,7 @@ impl LogSize {
         if self.is_known_from(self.base) { MAX_PIECE } else { BLIND_PIECE }
     }
 
-    /// Is it known how big all entries after this one are?
+    /// Returns whether the sizes of all entries after `index` are known.
     fn is_known_from(&self, index: Index) -> bool {
         self.marks.front().is_some_and(|first| first.index <= index)
     }

@@ -17,71 +17,71 @@ use crate::telemetry::metrics::{self, SnapshotKind, SnapshotMeter};
 /// A snapshot that is being taken, sent or received.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotProgress {
-    /// Of which group.
+    /// The group.
     pub group: GroupId,
-    /// What is done with it.
+    /// The operation in progress.
     pub activity: SnapshotActivity,
     /// The last entry that it includes.
     pub last: LogId,
-    /// How many bytes are done: written, or handed to the transport, or staged. A transfer that is resumed begins where it was.
+    /// Bytes written, passed to the transport or staged so far. A resumed transfer starts at its offset.
     pub done: u64,
-    /// How many there will be; `None` while it is taken, when nobody knows yet.
+    /// The total size, or `None` while the snapshot is being taken.
     pub total: Option<u64>,
-    /// For how long it has been under way, time in queues included.
+    /// The time since the operation started, including time in queues.
     pub elapsed: Duration,
 }
 
-/// What is done with a snapshot.
+/// An operation on a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum SnapshotActivity {
-    /// This node writes its own state.
+    /// This node is writing its own state.
     Taking,
-    /// It sends one of its snapshots.
+    /// This node is sending one of its snapshots.
     Sending {
-        /// To whom.
+        /// The recipient.
         to: NodeId,
     },
-    /// It has asked another node to send one of its own.
+    /// This node has asked another node to send that node's own snapshot.
     Relaying {
-        /// To whom.
+        /// The recipient.
         to: NodeId,
         /// The node that was asked.
         source: NodeId,
     },
-    /// It stages one that a peer sends.
+    /// This node is staging a snapshot from a peer.
     Receiving {
-        /// Who sends it.
+        /// The sender.
         from: NodeId,
     },
 }
 
-/// What has become of snapshots since the start.
+/// Snapshot counters since the host started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SnapshotCounts {
-    /// Taken and published.
+    /// Snapshots taken and published.
     pub taken: u64,
-    /// Bytes of those.
+    /// Total bytes of the snapshots taken.
     pub taken_bytes: u64,
-    /// Not taken after all: the store or the state machine has failed, or it was cancelled.
+    /// Attempts to take a snapshot that were cancelled, or failed in the store or the state machine.
     pub takes_failed: u64,
-    /// Sent to a peer that has them whole, those that another node has sent on this one's behalf included. When the peer's log
-    /// shows that it has caught up before the transfer itself has heard so, nobody waits for that, and it is not counted.
+    /// Snapshots that a peer received in full, including those sent by another node on this node's behalf. A
+    /// transfer is abandoned, and not counted, if the peer's log catches up before the transfer is confirmed.
     pub sent: u64,
     /// Of [`SnapshotCounts::sent`], those that another node has sent.
     pub relayed: u64,
-    /// Bytes of chunks handed to the transport, also of transfers that were cut short.
+    /// Bytes of chunks passed to the transport, including those of interrupted transfers.
     pub sent_bytes: u64,
-    /// Given up.
+    /// Sends that were abandoned.
     pub sends_failed: u64,
-    /// Received and published.
+    /// Snapshots received and published.
     pub received: u64,
-    /// Bytes staged of what peers have sent, also of transfers that were cut short.
+    /// Bytes staged from peers, including those of interrupted transfers.
     pub received_bytes: u64,
-    /// Cut short, refused, or found to be wrong. A transfer that goes on later counts here each time it was cut.
+    /// Receives that were interrupted, refused or invalid. A resumed transfer counts once per interruption.
     pub receives_failed: u64,
 }
 
-/// Keeps count of all that is going on in one process.
+/// Tracks all snapshot operations in a process.
 #[derive(Debug, Default)]
 pub(crate) struct ProgressTracker {
     active: Mutex<Active>,
@@ -103,7 +103,7 @@ struct Active {
     entries: BTreeMap<u64, Arc<Meter>>,
 }
 
-/// How far something is.
+/// The progress of one operation.
 #[derive(Debug)]
 pub(crate) struct Meter {
     group: GroupId,
@@ -114,19 +114,19 @@ pub(crate) struct Meter {
     started: Instant,
 }
 
-/// Something that is on the board for as long as this lives. Dropped before it is [finished](ProgressGuard::finish), it came to
-/// nothing, as far as metrics are concerned.
+/// Keeps an operation listed while it lives. Dropping it before [finishing](ProgressGuard::finish) counts as
+/// a failure in the metrics.
 #[derive(Debug)]
 pub(crate) struct ProgressGuard {
     tracker: Arc<ProgressTracker>,
     number: u64,
     meter: Arc<Meter>,
-    /// None for what another node does, and counts.
+    /// `None` for work that another node performs and counts.
     metrics: Option<SnapshotMeter>,
 }
 
 impl ProgressTracker {
-    /// Lists something that begins now, and tells the group's metrics of it.
+    /// Lists a new operation and reports it to the group's metrics.
     pub(crate) fn list(
         self: &Arc<Self>,
         metrics: &metrics::Meter,
@@ -151,13 +151,13 @@ impl ProgressTracker {
         ProgressGuard { tracker: self.clone(), number, meter, metrics }
     }
 
-    /// What is going on, the oldest first.
+    /// Returns the operations in progress, oldest first.
     pub(crate) fn progress(&self) -> Vec<SnapshotProgress> {
         let active = self.active.lock().unwrap_or_else(PoisonError::into_inner);
         active.entries.values().map(|meter| meter.read()).collect()
     }
 
-    /// What has become of all that was.
+    /// Returns the counters.
     pub(crate) fn counts(&self) -> SnapshotCounts {
         SnapshotCounts {
             taken: self.taken.load(Relaxed),
@@ -174,7 +174,7 @@ impl ProgressTracker {
     }
 }
 
-/// One more, or so many.
+/// Adds `n` to a counter.
 pub(crate) fn add(counter: &AtomicU64, n: u64) {
     counter.fetch_add(n, Relaxed);
 }
@@ -193,7 +193,7 @@ impl Meter {
 }
 
 impl ProgressGuard {
-    /// So many bytes are done now.
+    /// Sets the number of bytes done.
     pub(crate) fn set(&self, done: u64) {
         self.meter.done.store(done, Relaxed);
         if let Some(metrics) = &self.metrics {
@@ -201,7 +201,7 @@ impl ProgressGuard {
         }
     }
 
-    /// So many bytes were done before, by a transfer that was cut short.
+    /// Sets the number of bytes already done by an interrupted transfer.
     pub(crate) fn resume(&self, done: u64) {
         self.meter.done.store(done, Relaxed);
         if let Some(metrics) = &self.metrics {
@@ -209,14 +209,14 @@ impl ProgressGuard {
         }
     }
 
-    /// It came to its end.
+    /// Marks the operation as successful.
     pub(crate) fn finish(&self) {
         if let Some(metrics) = &self.metrics {
             metrics.done();
         }
     }
 
-    /// How many bytes are done.
+    /// Returns the number of bytes done.
     pub(crate) fn done(&self) -> u64 {
         self.meter.done.load(Relaxed)
     }

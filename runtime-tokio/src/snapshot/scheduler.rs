@@ -14,17 +14,17 @@ use crate::{
     types::config::SnapshotLimits,
 };
 
-/// Shared by all that is done with snapshots in a process.
+/// State shared by all snapshot operations in a process.
 #[derive(Debug)]
 pub(crate) struct SnapshotScheduler {
     pub(crate) limits: SnapshotLimits,
-    /// Where what blocks is done.
+    /// Runs blocking work.
     pub(crate) runner: Runner,
-    /// One is taken at a time.
+    /// Allows one snapshot to be taken at a time.
     pub(crate) taking: Arc<Semaphore>,
     pub(crate) sending: Arc<Semaphore>,
     pub(crate) receiving: Arc<Semaphore>,
-    /// Streams whose first frame has not come yet: more are dropped.
+    /// Limits the streams awaiting their first frame. Further streams are dropped.
     pub(crate) opening: Arc<Semaphore>,
     pub(crate) take_throttle: Throttle,
     pub(crate) send_throttle: Throttle,
@@ -34,22 +34,22 @@ pub(crate) struct SnapshotScheduler {
     slots: Mutex<BTreeMap<GroupId, Slot>>,
 }
 
-/// How many streams may be open of which nobody knows yet what they want.
+/// The maximum number of streams awaiting their first frame.
 const OPENING: usize = 64;
 
 /// A group receives one snapshot at a time.
 #[derive(Debug, Default)]
 struct Slot {
-    /// Held for as long as something is staged.
+    /// Held while a snapshot is being staged.
     staging: Arc<tokio::sync::Mutex<()>>,
-    /// Who holds it, or waits for it.
+    /// The claim that holds or is waiting for the lock.
     current: Option<Current>,
-    /// How many turns there have been. Some that were lost may not be dropped yet, so none has the number of another.
+    /// Numbers the claims. Superseded claims may still be alive, so numbers are never reused.
     claims: u64,
 }
 
 impl Slot {
-    /// Nobody waits, and nothing is staged.
+    /// Returns whether nothing is waiting or being staged.
     fn is_idle(&self) -> bool {
         self.current.is_none() && Arc::strong_count(&self.staging) == 1
     }
@@ -62,7 +62,7 @@ struct Current {
     superseded: watch::Sender<bool>,
 }
 
-/// The right to stage a snapshot of a group, until another comes that has a better one.
+/// The right to stage a group's snapshot, until a newer claim supersedes it.
 #[derive(Debug)]
 pub(crate) struct StagingClaim {
     scheduler: Arc<SnapshotScheduler>,
@@ -74,7 +74,7 @@ pub(crate) struct StagingClaim {
 
 impl SnapshotScheduler {
     pub(crate) fn new(limits: SnapshotLimits, runner: Runner) -> Arc<Self> {
-        // Where time is virtual nobody can sleep while he holds up the runtime.
+        // In virtual time, sleeping would block the runtime.
         let take_rate = limits.take_rate.filter(|_| matches!(runner, Runner::Threads(_)));
         Arc::new(Self {
             runner,
@@ -92,12 +92,13 @@ impl SnapshotScheduler {
         })
     }
 
-    /// A snapshot of `group` is offered for a leader of `term`. It takes the place of one that is under way, for whoever sends
-    /// the next one has given up that one, or deposed its leader. `None` if that one's leader is of a later term.
+    /// Claims staging for a snapshot of `group` offered for the leader of `term`. This supersedes a transfer
+    /// in progress, which its sender has abandoned or whose leader was deposed. Returns `None` if that
+    /// transfer belongs to a later term.
     pub(crate) fn claim_staging(self: &Arc<Self>, group: GroupId, term: Term) -> Option<StagingClaim> {
         let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
-        // Forgotten, so that groups that come and go leave nothing behind. Not only when a turn is over: a thread may be
-        // staging for a while after that.
+        // Remove idle slots, so that removed groups leak nothing. Doing so only when a claim ends is not
+        // enough, because a thread may keep staging for a while.
         slots.retain(|other, slot| *other == group || !slot.is_idle());
         let slot = slots.entry(group).or_default();
         match &slot.current {
@@ -115,9 +116,9 @@ impl SnapshotScheduler {
 }
 
 impl StagingClaim {
-    /// Returns when another has taken its place.
+    /// Waits until another claim supersedes this one.
     pub(crate) async fn superseded(&self) {
-        // If the sender were gone another would have taken its place, too.
+        // A dropped sender also means that the claim was superseded.
         let mut superseded = self.superseded.clone();
         let _closed = superseded.wait_for(|superseded| *superseded).await;
     }
@@ -128,7 +129,7 @@ impl Drop for StagingClaim {
         let mut slots = self.scheduler.slots.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(slot) = slots.get_mut(&self.group) {
             slot.current.take_if(|current| current.number == self.number);
-            // Let go of under the lock: of two that go at once the second sees that it is the last.
+            // Release under the lock, so that the second of two concurrent drops sees that it is the last.
             self.staging = Arc::default();
             if slot.is_idle() {
                 slots.remove(&self.group);

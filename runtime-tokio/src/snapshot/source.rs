@@ -10,7 +10,7 @@ pub struct SnapshotSource<R> {
 }
 
 impl<R: SnapshotReader> SnapshotSource<R> {
-    /// From the first byte.
+    /// Starts at the first byte.
     pub const fn new(reader: R) -> Self {
         Self { reader, at: 0 }
     }

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{telemetry::metrics::Meter, types::error::panic_message};
 
-/// Tells whoever writes a snapshot to give it up.
+/// Cancels the writing of a snapshot.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Cancel(Arc<AtomicBool>);
 
@@ -34,13 +34,13 @@ impl Cancel {
     }
 }
 
-/// So long is slept at a time while the throttle has to be waited for: a snapshot that is given up ends soon.
+/// The longest single sleep while throttled, so that cancellation is noticed soon.
 const SLICE: Duration = Duration::from_millis(20);
 
 /// Writes and publishes the snapshot. The caller holds [`SnapshotScheduler::taking`].
 ///
 /// # Errors
-/// If it is given up, or the store or the state machine fails. Nothing is left of it then.
+/// If it is cancelled, or the store or the state machine fails. Nothing is left behind.
 pub(crate) fn take(
     scheduler: &SnapshotScheduler,
     store: &dyn AnySnapshots,
@@ -76,7 +76,7 @@ fn write(
     let writer = store.take(group, snapshot).map_err(TakeError::Store)?;
     let mut out = Out { scheduler, cancel, writer, listed, unsynced: 0, failed: None };
     let written = catch_unwind(AssertUnwindSafe(|| frozen.write(&mut out)));
-    // What the sink has said is why; the state machine may have wrapped it, or have passed over it.
+    // Prefer the sink's own error, which the state machine may have wrapped or ignored.
     if let Some(failed) = out.failed {
         return Err(failed);
     }
@@ -89,7 +89,7 @@ fn write(
     out.writer.publish().map_err(TakeError::Store)
 }
 
-/// Where the state machine writes to.
+/// The sink that the state machine writes to.
 struct Out<'a> {
     scheduler: &'a SnapshotScheduler,
     cancel: &'a Cancel,

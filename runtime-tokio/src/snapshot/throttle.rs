@@ -8,26 +8,25 @@ use std::{
 
 use tokio::time::Instant;
 
-/// A bucket that refills at a steady rate. Those who share it take turns: each is told how long to wait for its bytes, behind all
-/// that were asked for before.
+/// A token bucket. Its users are served in order: each is told how long to wait, behind all earlier requests.
 #[derive(Debug)]
 pub(crate) struct Throttle {
     rate: Option<NonZeroU64>,
     started: Instant,
-    /// When all that was asked for until now is paid for, since `started`.
+    /// The time since `started` at which all requests so far are paid for.
     paid: Mutex<Duration>,
 }
 
-/// What was not used is saved up for as long as this: short, so that a pause is not followed by a burst that commits would feel.
+/// How long unused capacity accumulates. Kept short, so that a burst after a pause does not slow commits.
 const BURST: Duration = Duration::from_millis(20);
 
 impl Throttle {
-    /// So many bytes a second; `None`: as fast as it goes.
+    /// Limits to `rate` bytes per second; `None` is unlimited.
     pub(crate) fn new(rate: Option<NonZeroU64>) -> Self {
         Self { rate, started: Instant::now(), paid: Mutex::new(Duration::ZERO) }
     }
 
-    /// Waits until so many bytes may go. Given up while it waits, they are paid for all the same.
+    /// Waits until `bytes` may pass. They are charged even if the wait is cancelled.
     pub(crate) async fn pass(&self, bytes: usize) {
         let wait = self.reserve(bytes, self.started.elapsed());
         if !wait.is_zero() {
@@ -35,7 +34,7 @@ impl Throttle {
         }
     }
 
-    /// How long to wait before so many bytes may go, on a thread that waits by itself.
+    /// Returns how long to wait before `bytes` may pass, for a thread that sleeps by itself.
     pub(crate) fn delay(&self, bytes: usize) -> Duration {
         self.reserve(bytes, self.started.elapsed())
     }

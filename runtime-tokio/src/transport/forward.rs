@@ -22,14 +22,14 @@ use crate::{telemetry::trace::TraceContext, types::error::Refusal};
 /// The version that is written.
 pub(crate) const VERSION: u8 = 1;
 
-/// What nodes ask of each other in forwarded requests: all of it is here, so that no two kinds have one number.
+/// The kinds of forwarded request. All are listed here, so that their numbers can't collide.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub(crate) enum Kind {
     Propose = 1,
-    /// The same, with the trace that it belongs to. Written only if there is one.
+    /// A proposal with a trace context. Sent only if there is a context.
     ProposeTraced = 2,
-    /// What a replica's state hashed to: see [`divergence`](crate::divergence).
+    /// A replica's state hashes: see [`divergence`](crate::divergence).
     Report = 3,
     /// A position in the sender's run history. The host handles it, whatever group it names.
     Checkpoint = 4,
@@ -38,29 +38,29 @@ pub(crate) enum Kind {
 impl Kind {
     const ALL: [Self; 3] = [Self::Propose, Self::ProposeTraced, Self::Report];
 
-    /// What such a request begins with.
+    /// Returns the header of a request of this kind.
     pub(crate) const fn head(self) -> [u8; 2] {
         [VERSION, self as u8]
     }
 }
 
-/// Texts are cut to this: they are for people.
+/// Error texts are only for display, and are truncated to this length.
 const MAX_TEXT: usize = 1024;
 
-/// Why bytes are no request, or no answer.
+/// Why a request or response can't be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum DecodeError {
-    #[error("it is empty or cut short")]
+    #[error("the input is empty or truncated")]
     Short,
-    #[error("unknown version {0} of forwarded requests; this node knows 1")]
+    #[error("unknown version {0} of the forwarded request format; this node supports version 1")]
     Version(u8),
-    #[error("unknown kind {0}; this node knows {1}")]
+    #[error("unknown kind {0}; this node supports {1}")]
     Kind(u8, &'static str),
-    #[error("its trace context is all zeros")]
+    #[error("the trace context is all zeros")]
     Trace,
 }
 
-/// A command as a request, in the trace that it belongs to.
+/// Encodes a command and its trace context as a request.
 pub(crate) fn encode_request(command: &[u8], trace: Option<TraceContext>) -> Bytes {
     let mut request = BytesMut::with_capacity(2 + TraceContext::BYTES + command.len());
     match trace {
@@ -74,7 +74,7 @@ pub(crate) fn encode_request(command: &[u8], trace: Option<TraceContext>) -> Byt
     request.freeze()
 }
 
-/// The command in a request, and the trace that it belongs to.
+/// Decodes a request into its command and trace context.
 pub(crate) fn decode_request(mut request: Bytes) -> Result<(Bytes, Option<TraceContext>), DecodeError> {
     let kind = take_head(&mut request)?;
     match Kind::ALL.into_iter().find(|known| *known as u8 == kind) {
@@ -84,14 +84,14 @@ pub(crate) fn decode_request(mut request: Bytes) -> Result<(Bytes, Option<TraceC
             let trace = TraceContext::from_bytes(trace).ok_or(DecodeError::Trace)?;
             Ok((request.split_off(TraceContext::BYTES), Some(trace)))
         }
-        // Reports and checkpoints do not come here.
+        // Reports and checkpoints are dispatched before this point.
         Some(Kind::Report | Kind::Checkpoint) | None => {
             Err(DecodeError::Kind(kind, "1 (propose), 2 (propose in a trace) and 3 (report)"))
         }
     }
 }
 
-/// A proposal's outcome as an answer.
+/// Encodes a proposal's outcome as a response.
 pub(crate) fn encode_answer(answer: Result<Bytes, Refusal>) -> Bytes {
     let mut bytes = BytesMut::new();
     bytes.put_u8(VERSION);
@@ -102,7 +102,7 @@ pub(crate) fn encode_answer(answer: Result<Bytes, Refusal>) -> Bytes {
             bytes.put_slice(&reply);
         }
         Err(Refusal::NotLeader(leader)) => put_not_leader(&mut bytes, leader),
-        // Somebody else will lead soon.
+        // Another node will be the leader soon.
         Err(Refusal::Stopped(_) | Refusal::Transferring(_)) => put_not_leader(&mut bytes, None),
         Err(Refusal::Overloaded(what)) => put_text(&mut bytes, 2, &what),
         Err(Refusal::TooBig { bytes: size, bound }) => {
@@ -116,7 +116,7 @@ pub(crate) fn encode_answer(answer: Result<Bytes, Refusal>) -> Bytes {
     bytes.freeze()
 }
 
-/// The outcome in an answer.
+/// Decodes a response into a proposal's outcome.
 pub(crate) fn decode_answer(mut answer: Bytes) -> Result<Result<Bytes, Refusal>, DecodeError> {
     Ok(Err(match take_head(&mut answer)? {
         0 => return Ok(Ok(answer)),

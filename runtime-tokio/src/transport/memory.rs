@@ -18,9 +18,9 @@ const MAX_HELD: usize = 4096;
 /// The pause before a handshake is tried again on a link that is cut or was refused.
 const RETRY: Duration = Duration::from_millis(20);
 
-/// Connects nodes within one process, until links are [cut](MemoryNetwork::cut). What is sent is at its goal at once: there are
-/// no queues but the nodes' own inboxes. Only messages that are sent during the [handshake](crate::Handshake)
-/// of two nodes wait for it.
+/// An in-memory network that connects nodes in one process, with links that can be [cut](MemoryNetwork::cut).
+/// Messages go straight to the receiver's inbox, except that they are held during the
+/// [handshake](crate::Handshake) of two nodes.
 #[derive(Clone, Default)]
 pub struct MemoryNetwork {
     inner: Arc<Mutex<Inner>>,
@@ -31,14 +31,14 @@ struct Inner {
     nodes: BTreeMap<NodeId, Arc<dyn Inbound>>,
     /// The nodes that have a handshake.
     verifying: BTreeSet<NodeId>,
-    /// From, to.
+    /// Cut links, as (from, to).
     cut: BTreeSet<(NodeId, NodeId)>,
     /// Links (from, to) whose handshake has not succeeded, with the messages that wait for it.
     unverified: BTreeMap<(NodeId, NodeId), Vec<(GroupId, Message)>>,
 }
 
 impl Inner {
-    /// Those who notice that `id` is gone: a cut link tells nothing.
+    /// Returns the nodes that notice when `id` stops. A node behind a cut link does not.
     fn in_touch_with(&self, id: NodeId) -> impl Iterator<Item = (NodeId, &Arc<dyn Inbound>)> {
         let cut = move |other: NodeId| self.cut.contains(&(id, other));
         let others = self.nodes.iter().map(|(other, node)| (*other, node));
@@ -47,36 +47,37 @@ impl Inner {
 }
 
 impl MemoryNetwork {
-    /// A network without nodes.
+    /// Creates an empty network.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The transport of node `id`. One that is started later for the same node takes its place.
+    /// Returns a transport for node `id`. A transport started later for the same node replaces it.
     #[must_use]
     pub fn transport(&self, id: NodeId) -> Arc<dyn Transport> {
         Arc::new(Endpoint { id, network: self.clone(), started: Mutex::new(None) })
     }
 
-    /// Nothing gets from one of the two to the other any more.
+    /// Cuts the link between two nodes in both directions.
+    #[doc(alias = "partition")]
     pub fn cut(&self, a: NodeId, b: NodeId) {
         self.lock().cut.extend([(a, b), (b, a)]);
     }
 
-    /// Nothing gets from `from` to `to` any more; the other way is as it was.
+    /// Cuts the link from `from` to `to`, leaving the other direction unchanged.
     pub fn cut_one_way(&self, from: NodeId, to: NodeId) {
         self.lock().cut.insert((from, to));
     }
 
-    /// Cuts `id` off from everyone who has started.
+    /// Cuts the links between `id` and every started node.
     pub fn isolate(&self, id: NodeId) {
         let mut inner = self.lock();
         let others: Vec<NodeId> = inner.nodes.keys().copied().filter(|other| *other != id).collect();
         inner.cut.extend(others.into_iter().flat_map(|other| [(id, other), (other, id)]));
     }
 
-    /// Mends all links.
+    /// Restores all links.
     pub fn heal(&self) {
         self.lock().cut.clear();
     }
@@ -89,7 +90,7 @@ impl MemoryNetwork {
         if inner.unverified.contains_key(&(from, to)) {
             return Err("the handshake has not succeeded");
         }
-        inner.nodes.get(&to).cloned().ok_or("it isn't running")
+        inner.nodes.get(&to).cloned().ok_or("the node isn't running")
     }
 
     /// Repeats the handshake of two nodes until it succeeds or one of them stops.
@@ -159,7 +160,7 @@ struct Endpoint {
     started: Mutex<Option<Started>>,
 }
 
-/// What an endpoint was started with: it takes only that off the network again.
+/// The receiver that an endpoint was started with. On shutdown, the endpoint removes only this one.
 struct Started(Arc<dyn Inbound>);
 
 impl fmt::Debug for Started {

@@ -9,60 +9,69 @@ use bytes::Bytes;
 use quorate_core::{GroupId, Message, NodeId};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// A stream of bytes in both directions. Its end, or its loss, is an error or the end for whoever reads or writes.
+/// A bidirectional byte stream. Readers and writers see a closed or lost stream as an error or as EOF.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for T {}
 
-/// A stream, whatever carries it.
+/// A boxed [`Stream`].
 pub type BoxStream = Box<dyn Stream>;
 
-/// A future that owns all it needs.
+/// A boxed, `'static` future.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send + 'static>>;
 
-/// Carries messages between nodes, as well as it can: it may lose, delay, repeat and reorder them, but it vouches for who
-/// sent them. Its queues are bounded: what does not fit is dropped, never waited for.
+/// Best-effort message delivery between nodes. A transport may lose, delay, duplicate and reorder messages,
+/// but must identify their sender reliably. Its queues must be bounded, and must drop rather than block when
+/// full.
 pub trait Transport: Debug + Send + Sync + 'static {
-    /// Brings in what arrives from now on. Called once, before the first send.
+    /// Starts delivering to `inbound`. Called once, before the first send.
     fn start(&self, inbound: Arc<dyn Inbound>);
 
     /// Sends a message of `group` to `to`, or drops it. Never blocks.
     fn send(&self, group: GroupId, to: NodeId, message: Message);
 
-    /// Hands a request to `to` and brings back its answer. Unlike messages, a request goes at most once.
+    /// Sends a request to `to` and returns its response. Unlike a message, a request is delivered at most
+    /// once.
     fn forward(&self, group: GroupId, to: NodeId, request: Bytes) -> BoxFuture<Result<Bytes, ForwardError>>;
 
-    /// The longest request that [`Transport::forward`] would ever deliver: a longer one is not handed to it. No bound by default.
+    /// Returns the maximum size of a request for [`Transport::forward`]. The runtime never passes a larger
+    /// one. Unlimited by default.
     fn longest_request(&self) -> usize {
         usize::MAX
     }
 
-    /// Opens a stream to `to` for something long, such as a snapshot. It gives way to all else that is under way between
-    /// the two nodes, and whoever reads slowly slows down whoever writes. It ends with the connection.
-    /// A transport that carries none, as by default, never delivers one: then followers that lag too far can't be helped.
+    /// Opens a stream to `to` for bulk data, such as a snapshot. The stream has lower priority than all other
+    /// traffic between the two nodes, applies backpressure, and ends with the connection.
+    ///
+    /// The default implementation always fails. Without streams, a follower that needs a snapshot can't catch
+    /// up.
     fn open(&self, _group: GroupId, to: NodeId) -> BoxFuture<Result<BoxStream, ForwardError>> {
-        Box::pin(async move { Err(ForwardError::NotDelivered { to, why: "no streams are carried".into() }) })
+        Box::pin(async move {
+            Err(ForwardError::NotDelivered { to, why: "this transport does not support streams".into() })
+        })
     }
 
-    /// Stops: closes connections and takes nothing in any more.
+    /// Closes all connections and stops receiving.
     fn shutdown(&self) -> BoxFuture<()>;
 }
 
-/// Where a transport delivers.
+/// The receiver to which a transport delivers.
 pub trait Inbound: Send + Sync + 'static {
-    /// A message has arrived. Never blocks; drops it if the node can't keep up.
+    /// Delivers a message. Never blocks, and drops the message if the node can't keep up.
     fn receive(&self, group: GroupId, from: NodeId, message: Message);
 
-    /// Touch with `peer` is lost, and with it whatever was under way to it: its connection was closed, or is dead. Said after all
-    /// that has come by that connection was delivered, and also if another took its place at once: who was started anew may
-    /// not lead any more. Never blocks. Does nothing by default; a transport that can't know it need not say it.
+    /// Reports that the connection to `peer` closed or died, losing whatever was in flight to it. Call this
+    /// after delivering everything received on that connection, even if a new connection replaced it at once,
+    /// because a restarted peer may no longer be the leader.
+    ///
+    /// Never blocks, and does nothing by default. A transport that can't detect this need not call it.
     fn unreachable(&self, _peer: NodeId) {}
 
-    /// The transport is in touch with `peer`, for the first time or again; so is a node of whom a message comes. Never blocks. Does
-    /// nothing by default; a transport that can't know it need not say it.
+    /// Reports that `peer` is reachable, for the first time or again. A message from the peer implies the
+    /// same. Never blocks, and does nothing by default. A transport that can't detect this need not call it.
     fn reachable(&self, _peer: NodeId) {}
 
-    /// A request has been forwarded here.
+    /// Delivers a forwarded request, and returns its response.
     fn forwarded(
         &self,
         group: GroupId,
@@ -70,7 +79,7 @@ pub trait Inbound: Send + Sync + 'static {
         request: Bytes,
     ) -> BoxFuture<Result<Bytes, ForwardError>>;
 
-    /// A peer has [opened](Transport::open) a stream. Never blocks; whoever doesn't want it drops it, as by default.
+    /// Delivers a stream that a peer [opened](Transport::open). Never blocks. The default drops the stream.
     fn opened(&self, _group: GroupId, _from: NodeId, _stream: BoxStream) {}
 
     /// The handshake to run on each new connection. `None`, the default, means that this node has an empty
@@ -96,30 +105,30 @@ pub trait Handshake: Send + Sync + 'static {
     fn admit(&self, peer: NodeId, greeting: Bytes) -> BoxFuture<Result<(), Box<dyn Error + Send + Sync>>>;
 }
 
-/// Why a forwarded request has no answer.
+/// Why a forwarded request got no response.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ForwardError {
-    /// It never left, or was refused before anything was done: it may be tried again.
+    /// The request was not sent, or was refused before it had any effect. It is safe to retry.
     #[error("not delivered to node {to}: {why}")]
     NotDelivered {
-        /// Where it should have gone.
+        /// The destination.
         to: NodeId,
-        /// Why it didn't.
+        /// The reason.
         why: String,
     },
-    /// Nothing was done, for there is too much under way to that node, or at it. Trying again at once would only add to it:
-    /// whoever asked is told of overload.
+    /// The request had no effect, because the destination or the path to it is overloaded. An immediate retry
+    /// would add to the load, so the caller gets an overload error.
     #[error("node {to} is busy: {why}")]
     Busy {
-        /// Where it should have gone.
+        /// The destination.
         to: NodeId,
-        /// What there is too much of.
+        /// Describes the limit that was reached.
         why: String,
     },
-    /// It left, and what became of it is not known.
+    /// The request was sent, and its outcome is unknown.
     #[error("no answer from node {to}: {why}")]
     Unknown {
-        /// Where it went.
+        /// The destination.
         to: NodeId,
         /// What happened.
         why: String,

@@ -10,16 +10,16 @@ use super::config::{NodeConfigError, SnapshotConfigError};
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The configuration is not valid.
-    #[error("the configuration: {0}")]
+    #[error("invalid configuration: {0}")]
     Config(#[from] ConfigError),
-    /// A setting of the builder's own is not valid, or one that [`Builder::with_config`] was given.
-    #[error("the settings: {0}")]
+    /// A builder setting is invalid, or one passed to [`Builder::with_config`].
+    #[error("invalid node settings: {0}")]
     NodeConfig(#[from] NodeConfigError),
-    /// What was said about snapshots is not valid.
+    /// The snapshot policy or limits are invalid.
     #[error(transparent)]
     Snapshots(#[from] SnapshotConfigError),
-    /// It was given no store.
-    #[error("a node needs a store: Builder::store gives it one")]
+    /// No store was set.
+    #[error("a node needs a store: set one with Builder::store")]
     NoStore,
     /// The store can't be opened.
     #[error("the store can't be opened: {0}")]
@@ -27,44 +27,47 @@ pub enum StartError {
     /// The store panicked.
     #[error("the store panicked while it was being opened. {STORE_BUG}")]
     StorePanicked,
-    /// The store names a snapshot that it does not hold.
+    /// The store refers to a snapshot that is missing.
     #[error(
-        "the store names a snapshot at {at} and does not hold it. Keep the data, and replace the node under a new id"
+        "the store refers to a snapshot at {at}, but that snapshot is missing. Keep the data, and replace \
+         the node under a new id"
     )]
     NoSnapshot {
-        /// Which.
+        /// The snapshot's last entry.
         at: LogId,
     },
-    /// The state machine can't take the state that the snapshot holds.
+    /// The state machine can't be restored from the snapshot.
     #[error("the state machine can't be restored from the snapshot at {at}: {source}. {WRONG_VERSION}")]
     Restore {
-        /// Which.
+        /// The snapshot's last entry.
         at: LogId,
-        /// Why not.
+        /// The state machine's error.
         source: StateError,
     },
-    /// The state machine has applied what is not in the log: it belongs to another log, or this one has lost something.
+    /// The state machine has applied an entry that is not in the log. Either it belongs to another log, or
+    /// this log has lost entries.
     #[error(
-        "the state machine has applied up to {applied}, which the log up to {last} does not hold. Check that both \
-         belong to this node; if the log was lost, keep the data and replace the node under a new id"
+        "the state machine has applied up to {applied}, which is not in the log (it ends at {last}). Check \
+         that both belong to this node; if the log was lost, keep the data and replace the node under a \
+         new id"
     )]
     Foreign {
-        /// What it has applied.
+        /// The last applied entry.
         applied: LogId,
-        /// Where the log ends.
+        /// The last entry of the log.
         last: LogId,
     },
-    /// What the store holds is not what a node can start from.
-    #[error("can't start from what the store holds: {0}. Keep the data and replace the node under a new id")]
+    /// The core rejected the stored state.
+    #[error("can't start from the stored state: {0}. Keep the data and replace the node under a new id")]
     Core(#[from] quorate_core::StartError),
-    /// There are others in the group, and no way to reach them.
-    #[error("the group has {members} members, but the node was given no transport to reach the others")]
+    /// The group has other members, but no transport was set.
+    #[error("the group has {members} members, but the node has no transport to reach the others")]
     NoTransport {
-        /// How many there are.
+        /// The number of members.
         members: usize,
     },
-    /// The group is open at this host, or is being opened or removed.
-    #[error("group {0} is open at this host, or is being opened or removed")]
+    /// The group is already open on this host, or is being opened or removed.
+    #[error("group {0} is already open on this host, or is being opened or removed")]
     AlreadyOpen(GroupId),
     /// The host has been shut down, or its store has failed.
     #[error("the host has been shut down, or its store has failed")]
@@ -72,96 +75,96 @@ pub enum StartError {
     /// One of the node's threads can't be started.
     #[error("a thread can't be started: {0}")]
     Thread(#[from] io::Error),
-    /// Not within a tokio runtime.
-    #[error("a node runs on a tokio runtime with its timers on: start it within one")]
+    /// The call was made outside a tokio runtime.
+    #[error("a node must be started within a tokio runtime that has timers enabled")]
     NoRuntime,
 }
 
-/// Why a proposal has no reply.
+/// Why a proposal failed.
 ///
-/// Only [`ProposeError::Unknown`] and [`ProposeError::Reply`] leave room for the command to have been applied; after
-/// all others certainly nothing happened, and proposing it again is safe.
+/// With [`ProposeError::Unknown`] the command may be applied, and with [`ProposeError::Reply`] it was. Every
+/// other error means that it had no effect and is safe to propose again.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// Nobody took it in time. Nothing happened.
-    #[error("no leader took the proposal within {waited:?} ({last})")]
+    /// No leader accepted the proposal in time. It had no effect.
+    #[error("no leader accepted the proposal within {waited:?} ({last})")]
     NoLeader {
-        /// How long was tried.
+        /// The time spent on all attempts.
         waited: Duration,
         /// How the last attempt ended.
         last: String,
     },
-    /// A bound would be passed. Nothing happened; try again when some of it has been worked off.
+    /// A limit would be exceeded. The proposal had no effect; retry when the backlog has drained.
     #[error("{what}")]
     Overloaded {
-        /// Which bound, of which node.
+        /// Describes the limit and the node that enforced it.
         what: String,
     },
-    /// No log would ever take a command of this size, or no transport would bring it to the leader. Nothing happened.
-    #[error("a command of {bytes} bytes is too big: at most {bound} are taken")]
+    /// The command is too large for the log, or for the transport to forward. It had no effect.
+    #[error("a command of {bytes} bytes is too big: the limit is {bound}")]
     TooBig {
-        /// Its size in the log, or on its way.
+        /// Its size in the log or on the wire.
         bytes: u64,
-        /// The bound.
+        /// The limit.
         bound: u64,
     },
-    /// Refused for another reason, given here. Nothing happened.
+    /// The proposal was rejected for another reason. It had no effect.
     #[error("the proposal was refused: {why}")]
     Refused {
         /// The reason.
         why: String,
     },
-    /// It may have been applied, may yet be, or never will be. It was not tried again, for then it might happen twice.
+    /// The command may or may not be applied, now or later. It was not retried, because it could then be
+    /// applied twice.
     #[error("it is unknown whether the proposal was or will be applied: {why}")]
     Unknown {
         /// What happened.
         why: String,
     },
-    /// It was applied, but the reply that came back can't be read.
+    /// The command was applied, but its reply can't be decoded.
     #[error("the proposal was applied, but its reply can't be read: {why}")]
     Reply {
-        /// What the reply's `TryFrom<Bytes>` said.
+        /// The error from the reply's `TryFrom<Bytes>`.
         why: String,
     },
-    /// This node has stopped. Nothing happened.
+    /// This node has stopped. The proposal had no effect.
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }
 
-/// Why a read has no answer. A read changes nothing, so it may always be tried again.
+/// Why a read failed. Reads have no side effects, so a retry is always safe.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReadError {
-    /// Nobody could say in time from where on the read would be linearizable; or what it is to see had not come here, or not
-    /// to the state machine, in time.
-    #[error("the read was not answered within {waited:?} ({last})")]
+    /// The read timed out waiting for a read index, or for the required entries to arrive and be applied.
+    #[error("read timed out after {waited:?} ({last})")]
     NoLeader {
-        /// How long was tried.
+        /// The time spent on all attempts.
         waited: Duration,
         /// How the last attempt ended.
         last: String,
     },
-    /// A stale read, which asks nobody: this node's state machine has not come to it in time.
-    #[error("the state machine did not come to the read within {waited:?}")]
+    /// A stale read, which contacts no other node, timed out waiting for the local state machine.
+    #[error("read timed out after {waited:?} waiting for the state machine")]
     Behind {
-        /// How long it had.
+        /// The time waited.
         waited: Duration,
     },
-    /// A bound would be passed; try again when some of it has been worked off.
+    /// A limit would be exceeded; retry when the backlog has drained.
     #[error("{what}")]
     Overloaded {
-        /// Which bound.
+        /// Describes the limit.
         what: String,
     },
-    /// Refused for another reason, given here.
+    /// The read was rejected for another reason.
     #[error("the read was refused: {why}")]
     Refused {
         /// The reason.
         why: String,
     },
-    /// The closure panicked. The node lives on.
+    /// The closure panicked. The node keeps running.
     #[error("the read panicked: {message}")]
     Panicked {
-        /// What it said.
+        /// The panic message.
         message: String,
     },
     /// This node has stopped.
@@ -172,11 +175,11 @@ pub enum ReadError {
 /// Why a group was not created, removed or listed.
 #[derive(Debug, thiserror::Error)]
 pub enum GroupError {
-    /// It is open, or about to be: shut its node down first.
+    /// The group is open or being opened: shut its node down first.
     #[error("group {0} is open: shut its node down first")]
     Open(GroupId),
-    /// The store refuses, or can't.
-    #[error("the store: {0}")]
+    /// The store rejected the operation or failed.
+    #[error("storage error: {0}")]
     Store(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// The host has been shut down, or its store has failed.
     #[error("the host has been shut down, or its store has failed")]
@@ -189,13 +192,14 @@ impl GroupError {
     }
 }
 
-/// Why a state was not held still.
+/// Why a point-in-time view of the state could not be taken.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FreezeError {
-    /// The state machine takes no snapshots: its [`freeze`](quorate_core::StateMachine::freeze) gives nothing.
-    #[error("the state machine takes no snapshots")]
+    /// The state machine does not support snapshots: [`freeze`](quorate_core::StateMachine::freeze) returned
+    /// `None`.
+    #[error("the state machine does not support snapshots")]
     Unsupported,
-    /// It could not be looked at.
+    /// The linearizable read failed.
     #[error(transparent)]
     Read(#[from] ReadError),
 }
@@ -203,22 +207,23 @@ pub enum FreezeError {
 /// Why no snapshot was taken.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The state machine takes no snapshots: its [`freeze`](quorate_core::StateMachine::freeze) gives nothing.
-    #[error("the state machine takes no snapshots")]
+    /// The state machine does not support snapshots: [`freeze`](quorate_core::StateMachine::freeze) returned
+    /// `None`.
+    #[error("the state machine does not support snapshots")]
     Unsupported,
-    /// The leader has sent a newer one meanwhile.
-    #[error("a snapshot from the leader has taken its place")]
+    /// A newer snapshot arrived from the leader in the meantime.
+    #[error("the snapshot was superseded by one from the leader")]
     Superseded,
-    /// The store or the state machine has failed at it. The node lives on.
+    /// The store or the state machine failed to write the snapshot. The node keeps running.
     #[error("the snapshot could not be taken: {why}")]
     Failed {
-        /// What was said.
+        /// The error message.
         why: String,
     },
-    /// A bound would be passed; try again when some of it has been worked off.
+    /// A limit would be exceeded; retry when the backlog has drained.
     #[error("{what}")]
     Overloaded {
-        /// Which bound.
+        /// Describes the limit.
         what: String,
     },
     /// This node has stopped.
@@ -226,53 +231,52 @@ pub enum SnapshotError {
     Stopped(#[from] Stopped),
 }
 
-/// Why a request about the cluster itself ([`Node::transfer_leadership`](crate::Node::transfer_leadership) and others) was
-/// not carried out.
+/// Why an admin request, such as [`Node::transfer_leadership`](crate::Node::transfer_leadership), failed.
 ///
-/// Only [`ControlError::Unknown`] leaves room for it to happen, or to have happened.
+/// Every error except [`ControlError::Unknown`] means that the request had no effect.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ControlError {
-    /// Only the leader can do that.
-    #[error("this node does not lead{}", .leader.map_or_else(String::new, |leader| format!(": ask node {leader}")))]
+    /// Only the leader can serve this request.
+    #[error("this node is not the leader{}", .leader.map_or_else(String::new, |leader| format!(": ask node {leader}")))]
     NotLeader {
-        /// Who leads, as far as is known.
+        /// The leader, if known.
         leader: Option<NodeId>,
     },
-    /// Not while leadership is handed over: ask again in a moment, the node that leads then.
-    #[error("leadership is being handed over to node {to}: ask again when that is done")]
+    /// A leadership transfer is in progress. Retry shortly on the new leader.
+    #[error("leadership is being transferred to node {to}: retry when the transfer ends")]
     Transferring {
-        /// To whom.
+        /// The transfer target.
         to: NodeId,
     },
-    /// The membership can't be changed like this, or not now.
-    #[error("the membership: {0}")]
+    /// The membership change is invalid, or not allowed at the moment.
+    #[error("membership change rejected: {0}")]
     Membership(#[from] ChangeError),
-    /// There is no other voter of that id, or none at all.
-    #[error("there is no such other voter to hand leadership over to")]
+    /// The target is not another voter, or there is no other voter.
+    #[error("there is no such voter to transfer leadership to")]
     NoSuchVoter,
-    /// Only a voter campaigns.
-    #[error("this node has no vote, so it can't campaign")]
+    /// Only a voter can campaign.
+    #[error("this node is not a voter, so it can't campaign")]
     NotVoter,
-    /// Lease reads are on, and a leader may rest on having been heard here.
-    #[error("a leader was heard lately, and may hold a lease: try again when it is silent")]
+    /// Lease reads are enabled, and a leader's lease may depend on this node's recent acknowledgement.
+    #[error("a leader was heard from recently and may hold a lease: retry once it is silent")]
     Leased,
-    /// Leadership could not be handed over in time: the other has not caught up. This node leads on.
-    #[error("the other node has not caught up in time: this one leads on")]
+    /// The transfer target did not catch up in time. This node remains the leader.
+    #[error("the transfer target did not catch up in time: this node remains the leader")]
     GivenUp,
-    /// A bound would be passed; try again when some of it has been worked off.
+    /// A limit would be exceeded; retry when the backlog has drained.
     #[error("{what}")]
     Overloaded {
-        /// Which bound.
+        /// Describes the limit.
         what: String,
     },
-    /// Refused for another reason, given here.
+    /// The request was rejected for another reason.
     #[error("refused: {why}")]
     Refused {
         /// The reason.
         why: String,
     },
-    /// It may have happened, may yet happen, or never will.
-    #[error("it is unknown what became of it: {why}")]
+    /// The request may or may not take effect, now or later.
+    #[error("the outcome of the request is unknown: {why}")]
     Unknown {
         /// What happened.
         why: String,
@@ -319,11 +323,11 @@ pub(crate) const STORE_BUG: &str =
 pub(crate) const WRONG_VERSION: &str =
     "Keep the data, and start the node with a version of the application that can read this snapshot";
 
-/// The node has stopped, for ever: only a new one, started from its store, goes on.
+/// The node has stopped permanently. To continue, start a new node from its store.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the node has stopped: {why}")]
 pub struct Stopped {
-    /// Why.
+    /// The reason.
     pub why: StopReason,
 }
 
@@ -336,59 +340,60 @@ pub enum StopReason {
     /// Its last handle was dropped.
     #[error("its last handle was dropped")]
     Dropped,
-    /// Its store failed. There is no retry: what a failed write has left behind is known only to a new start.
+    /// Its store failed. The write is not retried, because only recovery at startup can tell what it left
+    /// behind.
     ///
     /// This is also the reason when the store has [lost state](crate::StateMismatch), and when the leader lacks
     /// entries that this node knows to be committed.
     #[error("storage error: {0}")]
     Storage(Arc<str>),
-    /// Its state machine could not be brought to a snapshot that its leader has sent: the store doesn't have it (any more), or the
-    /// state machine can't take what it holds.
+    /// Its state machine could not be restored from a snapshot sent by the leader. Either the snapshot is
+    /// missing from the store, or the state machine rejected it.
     #[error("its state machine could not be restored from the snapshot at {at}: {message}. {WRONG_VERSION}")]
     Restore {
-        /// What the snapshot includes.
+        /// The snapshot's last entry.
         at: LogId,
-        /// Why not.
+        /// The error message.
         message: Arc<str>,
     },
-    /// What its state machine keeps its state in has failed.
+    /// The state machine's own storage failed.
     #[error("its state machine's storage failed at entry {at}: {message}")]
     StateMachine {
-        /// After applying which entry.
+        /// The last applied entry.
         at: LogId,
-        /// What it said.
+        /// The error message.
         message: Arc<str>,
     },
-    /// Its state machine panicked, and may be in any state now. Or something else did on its thread: what a read has returned, as it was
-    /// dropped, for nobody waited any more.
+    /// Its state machine panicked and may be inconsistent. Also covers other panics on the apply thread, such
+    /// as while dropping the result of a cancelled read.
     #[error("its state machine panicked at entry {at}: {message}")]
     Panicked {
-        /// Applying which entry.
+        /// The entry being applied.
         at: LogId,
-        /// What it said.
+        /// The panic message.
         message: Arc<str>,
     },
-    /// The tokio runtime that it ran on was shut down, or its driver panicked, which would be a bug.
+    /// Its tokio runtime was shut down, or its driver panicked, which would be a bug.
     #[error("its runtime was shut down, or its driver panicked")]
     Died,
 }
 
-/// Why a request was not served here, as the parts of the driver tell each other.
+/// Why this node did not serve a request. Internal to the runtime.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Refusal {
-    /// Somebody else leads, or nobody. Nothing happened.
+    /// This node is not the leader. The request had no effect.
     NotLeader(Option<NodeId>),
-    /// Leadership is being handed over to this node. Nothing happened: it will be the one to ask in a moment.
+    /// Leadership is being transferred to the given node; retry there shortly. The request had no effect.
     Transferring(NodeId),
-    /// A bound. Nothing happened.
+    /// A limit would be exceeded. The request had no effect.
     Overloaded(String),
-    /// It would never fit. Nothing happened.
+    /// The request is too large ever to be accepted. It had no effect.
     TooBig { bytes: u64, bound: u64 },
-    /// Something else. Nothing happened.
+    /// Any other reason. The request had no effect.
     Other(String),
-    /// The node asked has stopped. Nothing happened.
+    /// The node has stopped. The request had no effect.
     Stopped(Stopped),
-    /// It may have happened.
+    /// The request may have taken effect.
     Unknown(String),
 }
 
@@ -421,7 +426,7 @@ impl From<Rejected> for Refusal {
     }
 }
 
-/// An error with what has caused it.
+/// Formats an error with its chain of sources.
 pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -436,7 +441,7 @@ pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// What a panic said.
+/// Extracts the message from a panic payload.
 pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied();
     let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));

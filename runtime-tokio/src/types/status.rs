@@ -4,14 +4,14 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use quorate_core::{Index, NodeId, Raft, RoleKind, Status, Term};
 
-/// Who leads, as a node knows it. Watch it with [`Node::leadership`](crate::Node::leadership).
+/// A node's view of the current term and leader. Watch it with [`Node::leadership`](crate::Node::leadership).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Leadership {
     /// The node's term.
     pub term: Term,
-    /// Who leads in it, as far as is known.
+    /// The leader of that term, if known.
     pub leader: Option<NodeId>,
-    /// The node's own part.
+    /// The node's role.
     pub role: RoleKind,
 }
 
@@ -21,15 +21,15 @@ impl Leadership {
     }
 }
 
-/// How far a node has come. Watch it with [`Node::progress`](crate::Node::progress), or wait for what it should be with
-/// [`Node::until`](crate::Node::until).
+/// A node's leadership and log indexes. Watch it with [`Node::progress`](crate::Node::progress), or wait for
+/// a condition with [`Node::until`](crate::Node::until).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Progress {
-    /// Who leads.
+    /// The term, leader and role.
     pub leadership: Leadership,
-    /// The end of the log.
+    /// The last log index.
     pub last: Index,
-    /// The end of its durable part.
+    /// The last durable log index.
     pub durable: Index,
     /// commitIndex, as far as the node knows.
     pub commit: Index,
@@ -49,26 +49,26 @@ impl Progress {
     }
 }
 
-/// What a node knows and does, and has done since it started.
+/// A node's Raft state and its counters since it started.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeStatus {
     /// The protocol's state.
     pub raft: Status,
-    /// Of a leader: the others that have answered it within the last election timeout. In a group that sleeps nobody does.
+    /// On a leader, the peers that responded within the last election timeout. Empty in a quiescent group.
     pub answering: Vec<NodeId>,
-    /// What was done so far.
+    /// Counters since the node started.
     pub counts: Counts,
 }
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
-        /// How often things have happened since the node started.
+        /// Event counters since the node started.
         #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
         pub struct Counts {
             $($(#[$doc])* pub $name: u64,)*
         }
 
-        /// [`Counts`], while they count.
+        /// The atomic counters behind [`Counts`].
         #[derive(Default, Debug)]
         pub(crate) struct Counters {
             $(pub(crate) $name: AtomicU64,)*
@@ -83,31 +83,31 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Commands that this node's core took, to replicate them.
+    /// Commands that this node's core accepted for replication.
     proposals,
-    /// In how many batches.
+    /// Proposal batches.
     batches,
-    /// Reads that its core took, to say when they may be served: all but stale ones.
+    /// Reads that the core accepted, which excludes stale reads.
     reads,
-    /// In how many batches.
+    /// Read batches.
     read_batches,
-    /// Proposals handed on to the leader.
+    /// Proposals forwarded to the leader.
     forwarded,
-    /// Messages taken in.
+    /// Messages received.
     messages,
-    /// Messages that the core refused: malformed, or from somebody who can't have sent them.
+    /// Messages that the core rejected as malformed or from an invalid sender.
     messages_refused,
     /// Messages dropped because the inbox was full.
     messages_dropped,
-    /// Requests that ended as overloaded.
+    /// Requests rejected as overloaded.
     overloaded,
     /// Durable commits by the storage thread.
     commits,
-    /// Writes that they made durable.
+    /// Writes persisted by those commits.
     writes,
-    /// How often leadership was given up because the store made no progress.
+    /// Times that the node gave up leadership because its store stalled.
     disk_stalls,
-    /// Questions to the log.
+    /// Log reads.
     loads,
     /// Entries applied.
     applied,

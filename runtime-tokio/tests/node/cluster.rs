@@ -309,7 +309,10 @@ async fn what_others_send_is_looked_at_before_it_is_believed() {
     stranger.start(Arc::new(Deaf));
     let answer = within(stranger.forward(GROUP, leader, Bytes::from_static(&[9, 1, 2]))).await.unwrap();
     let text = String::from_utf8_lossy(&answer).into_owned();
-    assert!(text.ends_with("unknown version 9 of forwarded requests; this node knows 1"), "{text}");
+    assert!(
+        text.ends_with("unknown version 9 of the forwarded request format; this node supports version 1"),
+        "{text}"
+    );
     let wrong_group = within(stranger.forward(GroupId(5), leader, Bytes::new())).await;
     assert!(matches!(wrong_group, Err(ForwardError::NotDelivered { .. })), "{wrong_group:?}");
     stranger.send(GroupId(5), leader, message(7));

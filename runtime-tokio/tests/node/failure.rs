@@ -252,7 +252,7 @@ async fn a_failure_is_told_although_a_shutdown_comes_with_it() {
 async fn a_store_that_panics_has_failed() {
     let faulty = Faulty { panics: true, ..Faulty::unreadable(alone()) };
     let node = Node::builder(NodeId(1)).store(faulty).start(Words::default()).await.unwrap();
-    let why = "it panicked: disk on fire. Keep the data, report this as a bug in the store, and start the node again";
+    let why = "the store panicked: disk on fire. Keep the data, report this as a bug in the store, and start the node again";
     assert_stopped(&node, &storage(why)).await;
 }
 
@@ -264,7 +264,7 @@ async fn a_node_that_another_has_taken_the_store_from_stops() {
     let new = start_alone(&store).await;
     let outcome = within(old.propose("too late")).await;
     assert!(matches!(outcome, Err(ProposeError::Unknown { .. })), "{outcome:?}");
-    assert_stopped(&old, &storage("a write of 1 came after 2 had opened group 0")).await;
+    assert_stopped(&old, &storage("a write from 1 arrived after 2 opened group 0")).await;
     assert_eq!(new.propose("new").await, Ok(Place(2)));
     assert_eq!(store.log(GROUP).last().unwrap().term().0, 2);
 }

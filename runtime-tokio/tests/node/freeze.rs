@@ -120,7 +120,7 @@ async fn a_snapshot_that_the_machine_can_not_take_is_named_and_harms_nothing() {
     for (bytes, why) in [
         (&b"numbers:1"[..], "these are no words"),
         (b"words:\xFF", "invalid utf-8"),
-        (b"panic", "it panicked: no such state"),
+        (b"panic", "the state machine panicked: no such state"),
         (b"", "these are no words"),
     ] {
         let store = alone();

@@ -30,10 +30,7 @@ async fn storm(node: &Node<Words>, words: impl IntoIterator<Item = String>) -> (
         match outcome.unwrap() {
             Ok(_) => done += 1,
             Err(ProposeError::Overloaded { what }) => {
-                assert!(
-                    what.contains("would exceed the limit") || what.contains("would pass their bound"),
-                    "{what}"
-                );
+                assert!(what.contains("would exceed the limit"), "{what}");
                 refused += 1;
             }
             Err(error) => panic!("{error}"),
@@ -339,7 +336,7 @@ async fn a_stale_read_that_the_state_machine_does_not_come_to_says_so() {
     assert_eq!(within(reading).await.unwrap(), Err(behind));
     let outcome = within(node.snapshot()).await;
     let Err(SnapshotError::Failed { why }) = outcome else { panic!("{outcome:?}") };
-    assert_eq!(why, "the state machine did not come to hold its state still within 500ms");
+    assert_eq!(why, "timed out after 500ms waiting for the state machine to freeze its state");
     drop(go);
     assert_eq!(within(node.propose("in time again")).await, Ok(Place(1)));
 }

@@ -13,11 +13,11 @@ use super::{
     subject::{GROUP, Subject},
 };
 
-/// What is recovered is what was written: random calls on several groups, with recoveries and reopenings in between, held
-/// against a model. Commits hold writes of several groups.
+/// Checks that recovery returns what was written. Compares random calls on several groups with a model,
+/// recovering and reopening in between. Commits contain writes of several groups.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn round_trips(setup: &impl Setup) {
     for seed in 0..8 {
         let plan = Plan::new(seed, 60);
@@ -38,11 +38,11 @@ pub fn round_trips(setup: &impl Setup) {
     }
 }
 
-/// Each recovery issues an incarnation that the group has never had, before and after the store is reopened. A group that
-/// does not exist is not recovered, nor can it be read.
+/// Checks that each recovery issues an incarnation that the group has never had, even across reopening. A
+/// group that does not exist can be neither recovered nor read.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn incarnations_are_new(setup: &impl Setup) {
     let groups = [(GROUP, voters(3)), (GroupId(u64::MAX), voters(1))];
     let mut subject = Subject::with_groups(setup, "incarnations", &groups);
@@ -53,7 +53,10 @@ pub fn incarnations_are_new(setup: &impl Setup) {
                 let recovered = subject.store().recover(*group);
                 let issued = subject.good("recovery", recovered).incarnation;
                 if issued <= newest[n] {
-                    subject.fail(format!("group {group} has had {}, and {issued} is issued", newest[n]));
+                    subject.fail(format!(
+                        "group {group} already had incarnation {}, but {issued} was issued",
+                        newest[n]
+                    ));
                 }
                 newest[n] = issued;
             }
@@ -117,10 +120,10 @@ fn truncation(from: u64, then: Option<u64>) -> Spec {
 
 /// In a log of 1 to 4 in term 2 and 5 to 8 in term 5, whose vote is for node 1, with a snapshot at 6; it begins after 2.
 const MISFITS: &[Misfit] = &[
-    Misfit { life: -1, ..misfit("a write of the incarnation before", empty) },
-    Misfit { life: 1, ..misfit("a write of an incarnation that is not yet", empty) },
-    Misfit { seq: -1, ..misfit("a write that was made already", empty) },
-    Misfit { seq: 1, ..misfit("a write after one that is missing", empty) },
+    Misfit { life: -1, ..misfit("a write of the previous incarnation", empty) },
+    Misfit { life: 1, ..misfit("a write of a future incarnation", empty) },
+    Misfit { seq: -1, ..misfit("a duplicate write", empty) },
+    Misfit { seq: 1, ..misfit("a write that skips a sequence number", empty) },
     misfit("entries after a gap", |_| spec_of(5, 10)),
     misfit("entries that are there already", |_| spec_of(5, 8)),
     misfit("entries from the beginning", |_| spec_of(5, 1)),
@@ -157,12 +160,13 @@ fn spec_of(term: u64, first: u64) -> Spec {
     spec
 }
 
-/// What does not fit is refused, and leaves nothing: writes of another incarnation or out of order, entries that don't
-/// follow, terms and votes that go back, truncations below the base, compactions and installations whose snapshot is not
-/// published. A write before it in the same commit may be there; those after it are not.
+/// Checks that invalid writes are rejected and leave no trace. These are writes of another incarnation or out
+/// of order, entries that don't follow the log, terms and votes that go back, truncations below the base, and
+/// compactions and installations without a published snapshot. Earlier writes in the same commit may persist;
+/// later ones must not.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn refuses_what_does_not_fit(setup: &impl Setup) {
     for alone in [true, false] {
         for misfit in MISFITS {
@@ -215,11 +219,11 @@ pub fn refuses_what_does_not_fit(setup: &impl Setup) {
     subject.reopen();
 }
 
-/// What a truncation removes is gone, whether it is in the middle of a batch, between two, or right above the base, and
-/// whether what takes its place is shorter or longer: for readers at once, and after the store was reopened.
+/// Checks that truncated entries are gone, both for current readers and after reopening. Truncates within a
+/// batch, between batches and right above the base, with shorter and longer replacements.
 ///
 /// # Panics
-/// If anything of the old tail is left, or of the rest is missing.
+/// If a truncated entry remains, or any other entry is missing.
 pub fn truncates(setup: &impl Setup) {
     for base in [0, 3] {
         for from in base + 1..=13 {
@@ -260,11 +264,13 @@ pub fn truncates(setup: &impl Setup) {
     subject.reopen();
 }
 
-/// A log begins later where it is told to, in the middle of a batch as well: what is before is said to be compacted, what
-/// comes after is there, with the membership at the base. A snapshot takes the place of any log, shorter or longer.
+/// Checks log compaction, including within a batch. Earlier entries must be reported as compacted, and later
+/// entries and the membership at the base must remain. Installing a snapshot must replace a log of any
+/// length.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
+#[doc(alias = "compaction")]
 pub fn begins_later(setup: &impl Setup) {
     for at in 1..=12 {
         let mut subject = Subject::new(setup, "a compaction");
@@ -282,7 +288,7 @@ pub fn begins_later(setup: &impl Setup) {
         subject.commit(&compaction);
         for below in [0, 1, at] {
             if subject.loads(below, 12, usize::MAX).is_some() {
-                subject.fail(format!("{below} is not said to be compacted, but the log begins after {at}"));
+                subject.fail(format!("{below} is not reported as compacted, but the log begins after {at}"));
             }
         }
         subject.check();
@@ -301,7 +307,7 @@ pub fn begins_later(setup: &impl Setup) {
         }
         subject.commit(&installation);
         if subject.loads(index, 99, usize::MAX).is_some() {
-            subject.fail(format!("{index} is not said to be compacted, but a snapshot there was installed"));
+            subject.fail(format!("{index} is not reported as compacted, but a snapshot there was installed"));
         }
         let (last, found) = (subject.model.last().index.0, subject.loads(index + 1, 99, usize::MAX));
         if found != Some((index + 1..=last).collect()) {
@@ -313,10 +319,11 @@ pub fn begins_later(setup: &impl Setup) {
     }
 }
 
-/// A commit holds any number of writes of any groups: each group has its own, whichever numbers they have.
+/// Checks that a commit can hold any number of writes of any groups, and that each group gets only its own,
+/// whatever the group ids.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn keeps_groups_apart(setup: &impl Setup) {
     let ids = [0, 1, 1 << 32, (1 << 32) + 1, u64::MAX].map(GroupId);
     let groups: Vec<_> = (1..).zip(ids).map(|(n, id)| (id, voters(n))).collect();
@@ -350,11 +357,11 @@ pub fn keeps_groups_apart(setup: &impl Setup) {
     }
 }
 
-/// Any size is taken: empty payloads, one of 1 MiB, thousands of entries in a batch, hundreds of batches in a write, and the
-/// largest numbers that there are.
+/// Checks extreme sizes: empty payloads, a 1 MiB payload, thousands of entries in a batch, hundreds of
+/// batches in a write, and the largest possible numbers.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn takes_any_size(setup: &impl Setup) {
     let mut subject = Subject::new(setup, "sizes");
     let mut spec = subject.entries(1, 1, &[0, 0, 1 << 20, 0, 1]);
@@ -368,7 +375,7 @@ pub fn takes_any_size(setup: &impl Setup) {
     subject.commit(&spec);
     subject.commit(&Spec::new(GROUP));
     let nothing = subject.store().commit(&[]);
-    subject.good("a commit of nothing", nothing);
+    subject.good("an empty commit", nothing);
     subject.check();
     subject.reopen();
 
@@ -385,10 +392,10 @@ pub fn takes_any_size(setup: &impl Setup) {
     subject.reopen();
 }
 
-/// [`Store::settle`](quorate_core::Store::settle) may be called at any time, and changes nothing.
+/// Checks that [`Store::settle`](quorate_core::Store::settle) can be called at any time and changes nothing.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn settles(setup: &impl Setup) {
     let mut subject = Subject::new(setup, "settling");
     for term in 1..6 {

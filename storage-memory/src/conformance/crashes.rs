@@ -22,16 +22,16 @@ use super::{
     run::{Run, check_resumed},
 };
 
-/// What was tried.
+/// Counts of the crashes tested.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Report {
-    /// Images of a crash, each opened and compared.
+    /// Crash images that were opened and compared.
     pub points: u64,
-    /// How many of them crashed once more while they were opened and recovered.
+    /// Images that were crashed again during opening and recovery.
     pub second_crashes: u64,
-    /// I/Os of the workloads, between which the crashes were.
+    /// I/O operations in the workloads.
     pub ios: u64,
-    /// Calls of the stores in those workloads.
+    /// Store calls in the workloads.
     pub steps: u64,
 }
 
@@ -55,45 +55,48 @@ impl fmt::Display for Report {
     }
 }
 
-/// Whatever a crash leaves, at whichever I/O: what was acknowledged is there, what was under way is there whole or not at
-/// all, and nothing else is.
+/// Checks crash consistency at every I/O operation. Acknowledged data must survive, the operation in progress
+/// must be all or nothing, and nothing else may appear.
 ///
-/// Each seed is a workload of so many commits, over three groups: appends, truncations, votes, compactions, installations,
-/// snapshots taken and received, cut short and resumed, recoveries and reopenings. It is crashed after each I/O and after
-/// each call, with each kind of [`Left`]: nothing of what was not synced, all of it, any sectors of it in any order, only the
-/// newest of it. Each image is opened, and all that is in it read and compared. Some of them crash again while they are opened:
-/// then what a recovery had returned is there still. So it is if only the process was killed at first, and nothing that it had
-/// left unsynced is durable yet when the power fails.
+/// Each seed generates a workload of `commits` commits on three groups: appends, truncations, votes,
+/// compactions, installations, snapshots (taken, received, interrupted and resumed), recoveries and
+/// reopenings. It is crashed after each I/O and each call, with each kind of [`Left`]: of the unsynced data,
+/// none survives, all of it, arbitrary sectors in any order, or only the newest.
+///
+/// Each image is opened, read in full and compared. Some are crashed again while being opened, and whatever a
+/// recovery returned must survive that. This also holds if the first crash only killed the process, so that
+/// its unsynced data is still not durable when the power fails.
 ///
 /// # Panics
-/// If not: with the seed, the point, what was acknowledged and what was found.
+/// If the check fails. The message gives the seed, the crash point, what was acknowledged and what was found.
 pub fn crash_points<H: Harness>(harness: &H, seeds: std::ops::Range<u64>, commits: usize) -> Report {
     on_two_threads(seeds, Report::add, |seed| crash_plan(harness, &Plan::new(seed, commits), 1))
 }
 
-/// The same, with little but snapshots: interrupted after each I/O they are listed whole or not at all, with all their bytes, and
-/// what was synced of a transfer is there to be resumed.
+/// Like [`crash_points`], with a workload of mostly snapshots. After a crash, a snapshot must be either
+/// complete or not listed, and a transfer must be resumable from its synced bytes.
 ///
 /// # Panics
-/// If not: as [`crash_points`].
+/// As for [`crash_points`].
 pub fn snapshot_crash_points<H: Harness>(harness: &H, seeds: std::ops::Range<u64>, commits: usize) -> Report {
     on_two_threads(seeds, Report::add, |seed| crash_plan(harness, &Plan::of_snapshots(seed, commits), 1))
 }
 
-/// The same, with groups that are created, several at once, recovered many at once, and removed, while snapshots of them are staged as
-/// well: a group is listed and here as a whole, or not at all; one that was removed can't be created any more; and of the
-/// writes of several groups in one commit one is there only if those before it are.
+/// Like [`crash_points`], with groups that are created and recovered in bulk, and removed, even while their
+/// snapshots are being staged. A group must be either listed and complete, or absent. A removed group can't
+/// be created again. In a commit that spans groups, a write may survive only if all earlier ones do.
 ///
 /// # Panics
-/// If not: as [`crash_points`].
+/// As for [`crash_points`].
 pub fn group_crash_points<H: Harness>(harness: &H, seeds: std::ops::Range<u64>, commits: usize) -> Report {
     on_two_threads(seeds, Report::add, |seed| crash_plan(harness, &Plan::of_groups(seed, commits), 1))
 }
 
-/// The same for a fuzzer: its bytes choose the workload, of at most `commits`, and only one in some 300 of the crashes is looked at.
+/// Like [`crash_points`], for a fuzzer. `choices` selects a workload of at most `commits` commits, and only
+/// about one crash in 300 is checked.
 ///
 /// # Panics
-/// If not: as [`crash_points`].
+/// As for [`crash_points`].
 pub fn chosen_crash_points<H: Harness>(harness: &H, choices: &[u8], commits: usize) -> Report {
     crash_plan(harness, &Plan::of_choices(choices, commits), 300)
 }
@@ -289,16 +292,16 @@ impl Crashed<'_> {
                 self.maker.make(image, &self.plan.groups).map_err(|error| {
                     tell(
                         error.damage,
-                        &format!("the bootstrap was cut short, and the next one fails: {error}"),
+                        &format!("the bootstrap was interrupted, and the next one fails: {error}"),
                     )
                 })?
             }
-            Err(error) => return Err(tell(error.damage, &format!("it can't be opened: {error}"))),
+            Err(error) => return Err(tell(error.damage, &format!("the store can't be opened: {error}"))),
         };
         let listed = store.groups().map_err(|error| tell(error.damage, &error.to_string()))?;
         if !listed.is_sorted_by(|one, next| one < next) || listed.iter().any(|id| !self.plan.all.contains(id))
         {
-            return Err(tell(false, &format!("the groups that are listed are {listed:?}")));
+            return Err(tell(false, &format!("the listed groups are {listed:?}")));
         }
         let mut now = AllSeen::new();
         let mut absent = Vec::new();
@@ -321,7 +324,7 @@ impl Crashed<'_> {
             if let Some(before) = before {
                 fitting.retain(|(nth, _)| before.states.contains(nth));
                 if fitting.is_empty() {
-                    return Err(of_group("what the recovery before had returned is not there any more"));
+                    return Err(of_group("data returned by the previous recovery is missing"));
                 }
             }
             let states = fitting.iter().map(|(nth, _)| *nth).collect();
@@ -388,7 +391,7 @@ impl Crashed<'_> {
             return Ok(());
         }
         let states: Vec<_> = now.iter().map(|(group, seen)| (group, &seen.states)).collect();
-        Err(format!("of the commit's writes some are there, but not those before them: {states:?}"))
+        Err(format!("some of the commit's writes survived without the earlier ones: {states:?}"))
     }
 
     /// Which of the states that a group may be in it was found in, with their numbers.
@@ -405,8 +408,8 @@ impl Crashed<'_> {
             };
             let state = match nth {
                 0 => "what was acknowledged".to_owned(),
-                n if n + 1 == count => "that and the call that was under way".to_owned(),
-                n => format!("that and {n} writes of the commit under way"),
+                n if n + 1 == count => "that plus the call in progress".to_owned(),
+                n => format!("that plus {n} writes of the commit in progress"),
             };
             reasons = format!("{reasons}\n    it isn't {state}: {why}");
         }
@@ -466,8 +469,7 @@ impl Crashed<'_> {
             Some(steps) => self.plan.tell(steps - 1),
         };
         let under_way = self.acknowledged.map_or_else(|| "the bootstrap".to_owned(), |at| self.plan.tell(at));
-        let damage =
-            if damage { "\n  the store says that it is damaged, but nothing was damaged" } else { "" };
+        let damage = if damage { "\n  the store reports damage, but nothing was damaged" } else { "" };
         format!("  acknowledged last: {acknowledged}\n  under way: {under_way}{damage}\n  found: {why}")
     }
 }

@@ -10,16 +10,18 @@ use super::{
     run::Run,
 };
 
-/// What became of bytes that were changed behind a store's back.
+/// The results of the bit rot check, [`notices_damage`].
+#[doc(alias = "bit_rot")]
+#[doc(alias = "corruption")]
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Rot {
-    /// Bytes that were changed, each alone.
+    /// Bytes that were corrupted, one at a time.
     pub flips: u64,
-    /// Those that the store has told of as damage.
+    /// Corruptions that the store reported as damage.
     pub told: u64,
-    /// Those that mattered to nothing.
+    /// Corruptions that had no effect.
     pub harmless: u64,
-    /// Those after which the newest commit was gone, without a word.
+    /// Corruptions that silently lost the newest commit.
     pub forgotten: u64,
 }
 
@@ -33,14 +35,15 @@ impl Rot {
     }
 }
 
-/// What was acknowledged and is damaged is never taken for something else, nor for a write that was cut short.
+/// Checks that corruption of acknowledged data is never mistaken for valid data or for a torn write.
 ///
-/// One byte after the other, drawn from all that are on the disk after a workload, is changed, and the store opened: it holds all
-/// that it should, or it says that it is damaged. Only of the newest commit alone can a store without a second place to look at think
-/// that it was never finished; [`Rot::forgotten`] counts that, for those that promise more.
+/// After a workload, corrupts one randomly chosen byte at a time and opens the store. It must either hold the
+/// expected contents or report damage. There is one exception: a store with no second record of its newest
+/// commit may treat that commit as unfinished. [`Rot::forgotten`] counts these cases, for stores that promise
+/// more.
 ///
 /// # Panics
-/// If anything else is found: with the seed, the file and the byte.
+/// On any other result. The message gives the seed, the file and the byte.
 pub fn notices_damage<H: Harness>(harness: &H, seeds: std::ops::Range<u64>, flips: u64) -> Rot {
     on_two_threads(seeds, Rot::add, |seed| rot(harness, seed, flips))
 }
@@ -60,7 +63,7 @@ fn rot(maker: &dyn Maker, seed: u64, flips: u64) -> Rot {
     drop(run);
     let mut rng = Rng::new(seed ^ 0x0B17_F11B);
     let mut rot = Rot::default();
-    let names = image.list().expect("a disk that nothing is wrong with");
+    let names = image.list().expect("opening an undamaged disk");
     for _ in 0..flips {
         let rotten = image.copy();
         let name = &names[rng.below(names.len() as u64) as usize];
@@ -75,8 +78,12 @@ fn rot(maker: &dyn Maker, seed: u64, flips: u64) -> Rot {
             Ok(0) => rot.harmless += 1,
             Ok(_) => rot.forgotten += 1,
             Err(Some(error)) if error.damage => rot.told += 1,
-            Err(Some(error)) => what(&format!("the store says, and not that it is damaged: {error}")),
-            Err(None) => what("neither what was acknowledged is found, nor that without the newest commit"),
+            Err(Some(error)) => {
+                what(&format!("the store returned an error that does not report damage: {error}"))
+            }
+            Err(None) => {
+                what("the contents match the acknowledged state neither with nor without the newest commit")
+            }
         }
     }
     rot

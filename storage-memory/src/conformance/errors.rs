@@ -14,14 +14,14 @@ use super::{
     run::{Run, Stop},
 };
 
-/// What was tried.
+/// Counts of the faults tested.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Faults {
-    /// Runs of a workload in which something was made to fail.
+    /// Workload runs with an injected fault.
     pub runs: u64,
-    /// Those in which the store has told of it. In the others it could do without what has failed.
+    /// Runs in which the store reported the error. In the others, it did not need the failed operation.
     pub told: u64,
-    /// Those that went on afterwards: what has failed was the staging of a snapshot, and no sync.
+    /// Runs in which the store continued, because the fault hit snapshot staging and was not in a sync.
     pub went_on: u64,
 }
 
@@ -37,28 +37,30 @@ impl Faults {
 impl fmt::Display for Faults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { runs, told, went_on } = self;
-        write!(f, "{runs} runs with a fault, {told} of them told, {went_on} went on afterwards")
+        write!(f, "{runs} runs with a fault, {told} of them reported, {went_on} continued afterwards")
     }
 }
 
-/// After an I/O error nothing is acknowledged, and nothing acknowledged is lost.
+/// Checks that after an I/O error nothing is acknowledged, and nothing already acknowledged is lost.
 ///
-/// Each I/O of a workload fails, in a run of its own: once, or with all that follow. Either way the store says so, and does not
-/// say that it is damaged; then it refuses every further commit and recovery, for nobody knows what is on the disk after
-/// a sync that has failed. Only if what has failed was the staging of a snapshot, and was no sync, may it go on; if it does,
-/// the snapshot can be staged again. What a crash leaves afterwards is opened and compared, as in
-/// [`crash_points`](super::crash_points).
+/// Fails each I/O operation of a workload in a separate run, either once or permanently. The store must
+/// report the error, and not as damage. It must then reject every further commit and recovery, because the
+/// disk's contents are unknown after a failed sync. It may continue only if the fault hit snapshot staging
+/// and was not in a sync, and then it must be able to stage the snapshot again. Finally, crash images are
+/// opened and compared as in [`crash_points`](super::crash_points).
 ///
 /// # Panics
-/// If not: with the seed, the I/O that has failed, what was acknowledged and what was found.
+/// If the check fails. The message gives the seed, the failed operation, what was acknowledged and what was
+/// found.
 pub fn io_errors<H: Harness>(harness: &H, seeds: std::ops::Range<u64>, commits: usize) -> Faults {
     on_two_threads(seeds, Faults::add, |seed| each_fails(harness, &Plan::new(seed, commits)))
 }
 
-/// The same, where groups come and go, as in [`group_crash_points`](super::group_crash_points).
+/// Like [`io_errors`], with groups being created and removed as in
+/// [`group_crash_points`](super::group_crash_points).
 ///
 /// # Panics
-/// If not: as [`io_errors`].
+/// As for [`io_errors`].
 pub fn group_io_errors<H: Harness>(harness: &H, seeds: std::ops::Range<u64>, commits: usize) -> Faults {
     on_two_threads(seeds, Faults::add, |seed| each_fails(harness, &Plan::of_groups(seed, commits)))
 }
@@ -74,15 +76,16 @@ fn each_fails(maker: &dyn Maker, plan: &Plan) -> Faults {
     faults
 }
 
-/// When the disk is full, nothing is acknowledged that is not there; and once there is space again, the store that is opened
-/// then works.
+/// Checks that a store on a full disk acknowledges only what it persisted, and works when it is reopened with
+/// space available.
 ///
-/// The disk of a workload fills up before each I/O that needs space, in a run of its own, and at many sizes, so that writes are cut
-/// short. As after other errors, nothing is acknowledged from then on. Of a transfer that has found no room nothing need be left. When there
-/// is space again, the store is closed and opened, holds all that it had acknowledged, and takes more.
+/// Fills the disk before each I/O operation that needs space, in a separate run, and at many capacities so
+/// that writes are partial. As after other errors, nothing more may be acknowledged. A transfer that ran out
+/// of space may be discarded. Once there is space, the store is closed and reopened. It must hold everything
+/// it acknowledged, and accept new writes.
 ///
 /// # Panics
-/// If not: as [`io_errors`].
+/// As for [`io_errors`].
 pub fn full_disk<H: Harness>(harness: &H, seeds: std::ops::Range<u64>, commits: usize) -> Faults {
     on_two_threads(seeds, Faults::add, |seed| {
         let plan = Plan::new(seed, commits);
@@ -245,7 +248,8 @@ impl Failing<'_> {
                 if latched && (committed || recovered) {
                     let what = if committed { "a commit" } else { "a recovery" };
                     return Err(format!(
-                        "an error was told, and after it {what} of group {group} succeeds: the store must be latched"
+                        "{what} of group {group} succeeded after an error was reported: the store must be \
+                         latched"
                     ));
                 }
                 latched |= !committed;
@@ -348,8 +352,8 @@ impl Failing<'_> {
 fn is_io(error: &Trouble) -> Result<(), String> {
     match (error.damage, error.absent) {
         (false, false) => Ok(()),
-        (true, _) => Err(format!("an I/O error is told as damage: {error}")),
-        (_, true) => Err(format!("an I/O error is told as a store that isn't there: {error}")),
+        (true, _) => Err(format!("an I/O error is reported as damage: {error}")),
+        (_, true) => Err(format!("an I/O error is reported as a missing store: {error}")),
     }
 }
 

@@ -18,10 +18,10 @@ use super::{
 /// Ids that are easily mistaken for one another, or for the end of all.
 const IDS: [u64; 7] = [0, 1, 7, (1 << 32) + 7, 1 << 40, u64::MAX - 1, u64::MAX];
 
-/// The groups that are here are listed, in order, whenever they came: none, one, many.
+/// Checks that existing groups are listed in id order, whenever they were created, with none, one and many.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn lists_groups(setup: &impl Setup) {
     let mut started = setup.start(&[]);
     let mut here: Vec<GroupId> = Vec::new();
@@ -42,11 +42,11 @@ pub fn lists_groups(setup: &impl Setup) {
     }
 }
 
-/// A group that is created is new, with its own membership, and takes writes; one that is here already is refused, and stays as
-/// it was. Those that are created at once are as those that are created one by one.
+/// Checks that a created group is empty, has its own membership and accepts writes. Creating an existing
+/// group must fail and leave it unchanged. Bulk creation must match creating groups one by one.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn creates_groups(setup: &impl Setup) {
     let mut subject = Subject::new(setup, "a group beside which others are created");
     subject.append(1, 5);
@@ -65,26 +65,27 @@ pub fn creates_groups(setup: &impl Setup) {
     for life in 1..4_u64 {
         for (id, membership) in groups(&IDS[1..]) {
             let again = subject.store().create(id, &voters(4));
-            subject.refused("creating a group that is here", again);
+            subject.refused("creating an existing group", again);
             let again = subject.store().create_many(&[(id, voters(4))]);
-            subject.refused("creating a group that is here, at once with others", again);
+            subject.refused("creating an existing group together with others", again);
             let found = observe(subject.store(), id);
             let found = subject.good("recovering a group that was created", found).recovered;
             let expected = (Incarnation(life), membership, Index(life - 1));
             if (found.incarnation, found.base_membership.clone(), found.last) != expected {
-                subject
-                    .fail(format!("group {id} should be {expected:?} in its life {life}, but is {found:?}"));
+                subject.fail(format!(
+                    "group {id} should be {expected:?} in incarnation {life}, but is {found:?}"
+                ));
             }
             let written = subject.store().commit(&[noop(id, life).mint(found.incarnation, 1)]);
             subject.good("a commit of a group that was created", written);
         }
         let again = subject.store().create(GROUP, &voters(4));
-        subject.refused("creating a group that is here from the beginning", again);
+        subject.refused("creating a bootstrapped group again", again);
         subject.reopen();
     }
 }
 
-/// An entry in each life: that of life *n* at index *n*.
+/// Returns one entry per incarnation: that of incarnation *n* is at index *n*.
 fn noop(group: GroupId, life: u64) -> Spec {
     let mut spec = Spec::new(group);
     spec.hard_state = Some(HardState { term: Term(life), vote: None });
@@ -92,12 +93,12 @@ fn noop(group: GroupId, life: u64) -> Spec {
     spec
 }
 
-/// A group that was removed is gone and never comes back, at once, after the store was reopened, and after other logs were
-/// compacted: it is not listed, can't be created, recovered, written or read, and has no snapshots; a write that was
-/// minted before is refused. Its neighbours stay as they were.
+/// Checks that a removed group stays gone: immediately, after reopening, and after other logs are compacted.
+/// It must not be listed or have snapshots, and can't be created, recovered, written or read. A write issued
+/// before the removal must be rejected. Other groups must be unaffected.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn removes_groups(setup: &impl Setup) {
     for (n, removed) in IDS.iter().map(|id| GroupId(*id)).enumerate() {
         let mut started = setup.start(&IDS.map(|id| (GroupId(id), voters(3))));
@@ -114,8 +115,8 @@ pub fn removes_groups(setup: &impl Setup) {
         if n % 2 == 0 {
             gone(started.store(), removed);
         } else {
-            // Whether the store goes on after that is another check's.
-            bad("a write that was minted before", started.store().commit(&[late]));
+            // Another check covers whether the store stays usable after this.
+            bad("a write issued before the removal", started.store().commit(&[late]));
         }
         started.reopen();
         gone(started.store(), removed);
@@ -129,19 +130,19 @@ pub fn removes_groups(setup: &impl Setup) {
             assert_eq!(kept, (Index(4), Index(9), 1), "{what}");
             lives.insert(*id, found.recovered.incarnation);
         }
-        // The store may write all it has anew.
+        // This may make the store rewrite all its data.
         let id = rest[n % rest.len()];
         compact_to(started.store(), id, 6, lives[&id], 1);
         gone(started.store(), removed);
         started.reopen();
         gone(started.store(), removed);
-        bad("removing a group that was never here", started.store().remove(GroupId(12)));
+        bad("removing a group that never existed", started.store().remove(GroupId(12)));
         let created = started.store().create(GroupId(12), &voters(1));
-        good("creating a group after removing it was refused, for it was not here", created);
+        good("creating a group after its removal was refused because it did not exist", created);
     }
 }
 
-/// Nine entries, a snapshot at 4, and the log begins after it. Gives its incarnation; write 4 is next.
+/// Writes nine entries, takes a snapshot at 4 and compacts to it. Returns the incarnation; write 4 is next.
 fn fill(store: &mut (dyn AnyStore<'_> + '_), id: GroupId) -> Incarnation {
     let incarnation = good("a recovery", store.recover(id)).incarnation;
     let mut spec = Spec::new(id);
@@ -185,11 +186,12 @@ fn gone(store: &mut (dyn AnyStore<'_> + '_), id: GroupId) {
     }
 }
 
-/// A snapshot that is being read when its group is removed can be read to its end. Those that are being staged can't go on: no
-/// more is taken, or else they can't be published; and nobody who lets go of one brings the group back.
+/// Checks removing a group whose snapshots are in use. An open snapshot must stay readable to its end. One
+/// being staged must reject further bytes or fail to publish, and dropping its writer must not bring the
+/// group back.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn removes_what_is_staged(setup: &impl Setup) {
     let mut rng = Rng::new(23);
     for publish in [false, true] {
@@ -244,11 +246,11 @@ pub fn removes_what_is_staged(setup: &impl Setup) {
     }
 }
 
-/// Recovering many at once gives what recovering one after the other does, and new incarnations that are durable: however many there are, in any
-/// order, and none at all. With one that is not here among them all of it is refused.
+/// Checks that bulk recovery matches recovering groups one by one, and issues new, durable incarnations, for
+/// any number of groups (including none) in any order. If one group is missing, the whole call must fail.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn recovers_many(setup: &impl Setup) {
     let ids = IDS.map(GroupId);
     let mut started = setup.start(&IDS.map(|id| (GroupId(id), voters(1 + id % 5))));
@@ -266,7 +268,7 @@ pub fn recovers_many(setup: &impl Setup) {
             started.reopen();
         }
         let at_once = good("a recovery of many", started.store().recover_many(&order));
-        assert_eq!(at_once.len(), order.len(), "so many are recovered");
+        assert_eq!(at_once.len(), order.len(), "the number of groups recovered");
         for ((id, one), mut found) in order.iter().zip(one_by_one).zip(at_once) {
             let (first, second) = (one.incarnation, found.incarnation);
             let before = newest.get(id).copied().unwrap_or_default();
@@ -286,7 +288,10 @@ pub fn recovers_many(setup: &impl Setup) {
         order.swap(0, 1);
     }
     assert_eq!(good("a recovery of none", started.store().recover_many(&[])), []);
-    bad("recovering one that is not here", started.store().recover_many(&[ids[1], GroupId(12), ids[2]]));
+    bad(
+        "recovering a group that does not exist",
+        started.store().recover_many(&[ids[1], GroupId(12), ids[2]]),
+    );
     for (id, before) in newest {
         let found = good("a recovery after one was refused", started.store().recover(id)).incarnation;
         assert!(found > before, "group {id} has {found} after {before}");
@@ -296,18 +301,18 @@ pub fn recovers_many(setup: &impl Setup) {
 /// Makes the write that is refused; `None`: it is one of a group that is removed first.
 type Culprit = fn(Incarnation) -> Option<Write>;
 
-/// If a store says that a commit was refused for the sake of one group, then it says of which, nothing of the commit is there, and it goes
-/// on: the writes of the others are taken.
+/// Checks commits that the store rejects because of one group. It must name that group, persist nothing of
+/// the commit, and still accept the other groups' writes.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn refuses_one_group_alone(setup: &impl Setup) {
     let ids = [1, 2, 3].map(GroupId);
     let culprits: [(&str, Culprit); 4] = [
         ("a group that was removed", |_| None),
-        ("a group that was never here", |_| Some(noop(GroupId(9), 1).mint(Incarnation(1), 1))),
-        ("an earlier life", |now| Some(noop(GroupId(2), 1).mint(Incarnation(now.0 - 1), 1))),
-        ("a write that is not the next", |now| Some(noop(GroupId(2), 1).mint(now, 5))),
+        ("a group that never existed", |_| Some(noop(GroupId(9), 1).mint(Incarnation(1), 1))),
+        ("an earlier incarnation", |now| Some(noop(GroupId(2), 1).mint(Incarnation(now.0 - 1), 1))),
+        ("an out-of-sequence write", |now| Some(noop(GroupId(2), 1).mint(now, 5))),
     ];
     for (what, culprit) in culprits {
         for place in 0..3 {
@@ -359,11 +364,11 @@ pub fn refuses_one_group_alone(setup: &impl Setup) {
     }
 }
 
-/// What a removed group had does not fill the disk: its log, its snapshots, and what was staged when it went, whoever let go of that, and
-/// whenever the process died.
+/// Checks that a removed group's log, snapshots and staged data do not leak disk space, regardless of when
+/// their writers are dropped or the process dies.
 ///
 /// # Panics
-/// If it does.
+/// If space leaks.
 pub fn leaves_nothing_of_removed_groups<H: Harness>(harness: &H) {
     const LEN: usize = 256 << 10;
     const ROUNDS: u64 = 24;

@@ -9,7 +9,8 @@ use super::{
     erased::{AnyStore, Erased, Judge, Trouble, Unjudged, Verdict},
 };
 
-/// A store whose I/O can be put on a [`Disk`]: so it can be crashed at every I/O, and each of them can fail.
+/// Creates and opens the store under test on a [`Disk`], so that the suite can crash it at, or fail, any I/O
+/// operation.
 ///
 /// ```ignore
 /// struct MyHarness;
@@ -39,41 +40,42 @@ pub trait Harness: Sync {
     /// The store.
     type Store: Store;
 
-    /// Bootstraps a store on an empty disk, or where a bootstrap was cut short, with these groups, each with the membership that
-    /// it begins with. It is durable when this returns.
+    /// Bootstraps a store with these groups and their initial memberships, on a disk that is empty or holds
+    /// an interrupted bootstrap. The store must be durable when this returns.
     ///
     /// # Errors
-    /// What the store says.
+    /// The store's error.
     fn create(
         &self,
         disk: &Disk,
         groups: &[(GroupId, Membership)],
     ) -> Result<Self::Store, <Self::Store as Store>::Error>;
 
-    /// Opens the store that is there.
+    /// Opens the existing store.
     ///
     /// # Errors
-    /// What the store says.
+    /// The store's error.
     fn open(&self, disk: &Disk) -> Result<Self::Store, <Self::Store as Store>::Error>;
 
-    /// Does this error of [`Harness::open`] say that there is no store, for its bootstrap has never come to its end?
+    /// Returns whether this error from [`Harness::open`] means that there is no store, because no bootstrap
+    /// completed.
     fn is_absent(&self, error: &<Self::Store as Store>::Error) -> bool;
 
-    /// Does this error say that something which was acknowledged is damaged or missing?
+    /// Returns whether this error means that acknowledged data is damaged or missing.
     fn is_damage(&self, error: &<Self::Store as Store>::Error) -> bool;
 
-    /// A transfer is resumed exactly where it was synced, or this many bytes before at most: for a store that keeps whole
+    /// Returns how many bytes before its last sync a transfer may resume, for a store that keeps only whole
     /// blocks.
     fn resume_slack(&self) -> u64 {
         0
     }
 }
 
-/// A store that is made and opened again by closures, for those whose I/O can't be put on a [`Disk`]: nothing of it is crashed,
-/// and nothing fails.
+/// Creates and reopens a store with closures, for stores that can't run on a [`Disk`]. No crashes or faults
+/// are injected.
 ///
-/// The first makes a store in a new place, and gives both; the second opens the store that is in that place, once the other is
-/// dropped. The place is dropped last.
+/// The first closure creates a store in a new location and returns both. The second reopens the store at that
+/// location after the previous one is dropped. The location is dropped last.
 ///
 /// ```
 /// # use quorate_storage_memory::{MemoryStore, conformance::{self, Closures}};
@@ -100,7 +102,7 @@ where
     C: Fn(&[(GroupId, Membership)]) -> (P, S) + Sync,
     R: Fn(&P) -> S + Sync,
 {
-    /// These two.
+    /// Creates a setup from the two closures.
     pub const fn new(create: C, reopen: R) -> Self {
         Self { create, reopen, resume_slack: 0, made: PhantomData }
     }
@@ -119,9 +121,9 @@ impl<P, S, C, R> fmt::Debug for Closures<P, S, C, R> {
     }
 }
 
-/// What checks without faults are run with: any [`Harness`], or [`Closures`].
+/// Provides stores to the checks that inject no faults. Implemented by every [`Harness`] and by [`Closures`].
 pub trait Setup: Sync {
-    /// Makes a store in a new place.
+    /// Creates a store in a new location.
     #[doc(hidden)]
     fn start(&self, groups: &[(GroupId, Membership)]) -> Started<'_>;
 
@@ -130,27 +132,27 @@ pub trait Setup: Sync {
     fn slack(&self) -> u64;
 }
 
-/// A store in its place.
+/// A store together with its location.
 #[doc(hidden)]
 pub struct Started<'a> {
-    // Dropped before its place is, which the closure holds.
+    // Dropped before its location, which the closure owns.
     store: Option<Box<dyn AnyStore<'a> + 'a>>,
     reopen: Box<dyn Fn() -> Box<dyn AnyStore<'a> + 'a> + 'a>,
 }
 
-/// A store, and what opens it again once it is dropped.
+/// A store, and a closure that reopens it after it is dropped.
 type Parts<'a> = (Box<dyn AnyStore<'a> + 'a>, Box<dyn Fn() -> Box<dyn AnyStore<'a> + 'a> + 'a>);
 
 impl<'a> Started<'a> {
     pub(super) fn into_parts(self) -> Parts<'a> {
-        (self.store.expect("it is there but while it is reopened"), self.reopen)
+        (self.store.expect("the store is absent only while it is being reopened"), self.reopen)
     }
 
     pub(super) fn store(&mut self) -> &mut (dyn AnyStore<'a> + 'a) {
-        self.store.as_deref_mut().expect("it is there but while it is reopened")
+        self.store.as_deref_mut().expect("the store is absent only while it is being reopened")
     }
 
-    /// Drops it and opens it again.
+    /// Drops the store and reopens it.
     pub(super) fn reopen(&mut self) -> &mut (dyn AnyStore<'a> + 'a) {
         self.store = None;
         &mut **self.store.insert((self.reopen)())
@@ -198,10 +200,10 @@ where
     }
 }
 
-/// A store, or why there is none.
+/// The result of creating or opening a store.
 pub(super) type Made<'a> = Result<Box<dyn AnyStore<'a> + 'a>, Trouble>;
 
-/// A harness whose types are not known.
+/// A type-erased harness.
 pub(super) trait Maker: Sync {
     fn make<'a>(&'a self, disk: &Disk, groups: &[(GroupId, Membership)]) -> Made<'a>;
     fn reopen<'a>(&'a self, disk: &Disk) -> Made<'a>;

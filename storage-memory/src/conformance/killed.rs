@@ -11,11 +11,11 @@ use super::{
     run::Run,
 };
 
-/// What a process does until it is killed: the workload of a seed, with so many commits. After each call that has returned `tell` is
-/// called with how many have, 0 when the store is there.
+/// Runs the workload for `seed`, with `commits` commits, in a process that is to be killed. Calls `tell` with
+/// 0 once the store exists, and then with the number of completed calls after each one.
 ///
 /// # Panics
-/// If the store does what it must not.
+/// If the store violates its contract.
 pub fn work(setup: &dyn Setup, seed: u64, commits: usize, mut tell: impl FnMut(usize)) {
     let plan = Plan::new(seed, commits);
     let mut run = Run::in_place(setup, &plan);
@@ -28,11 +28,12 @@ pub fn work(setup: &dyn Setup, seed: u64, commits: usize, mut tell: impl FnMut(u
     }
 }
 
-/// What a process has left that did [`work`] and was killed: all of what it had told, and what was under way whole or not at all.
-/// `told` is what it told last, if anything; `left` holds its files.
+/// Checks the files left by a process that was killed during [`work`]. Every reported call must have
+/// survived, and the call in progress must be all or nothing. `told` is the last number reported, if any, and
+/// `left` holds the files.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn check_killed<H: Harness>(harness: &H, left: &Disk, seed: u64, commits: usize, told: Option<usize>) {
     let plan = Plan::new(seed, commits);
     // Each recovery has issued a new one.

@@ -321,7 +321,7 @@ fn read_log<'a>(
 /// Is that an answer to this, if all of it is in the log? Gives the index that is next.
 pub(super) fn check_loaded(load: &Load, loaded: &Loaded) -> Result<Index, String> {
     let Loaded::Entries(runs) = loaded else {
-        return Err(format!("{} is said to be compacted", load.first));
+        return Err(format!("{} is reported as compacted", load.first));
     };
     let bytes: usize = runs.iter().map(Run::bytes).sum();
     let count: u64 = runs.iter().map(Run::count).sum();

@@ -18,11 +18,12 @@ use super::{
     subject::{GROUP, Subject},
 };
 
-/// A load gives what it is asked for: from the first entry on, without a gap, never beyond the last, no more bytes than it
-/// may, but one entry at least. Below the log it says that it is compacted; what was truncated since is not there.
+/// Checks that a load returns consecutive entries from the first requested index, never beyond the last, and
+/// within the byte limit but at least one. It must report entries below the base as compacted, and must not
+/// return truncated entries.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn loads_what_is_asked_for(setup: &impl Setup) {
     // Ten bytes of header and payload an entry, in batches of 4, 4 and 1, then one of 1,000.
     let mut subject = Subject::new(setup, "loads");
@@ -36,7 +37,7 @@ pub fn loads_what_is_asked_for(setup: &impl Setup) {
                 for max_bytes in [0, 1, 9, 10, 11, 35, 40, 41, 89, 999, 1_000, 1_090, usize::MAX] {
                     let found = subject.loads(first, last, max_bytes);
                     let Some(found) = found else {
-                        subject.fail(format!("{first} is said to be compacted, but nothing is"));
+                        subject.fail(format!("{first} is reported as compacted, but nothing was compacted"));
                     };
                     let asked = format!("{first} to {last} in {max_bytes} bytes: found {found:?}");
                     let end = last.min(10);
@@ -76,8 +77,9 @@ pub fn loads_what_is_asked_for(setup: &impl Setup) {
     for (first, gone) in [(0, true), (3, true), (5, true), (6, false), (7, false)] {
         let found = before.load(GROUP, &load(first));
         if (subject.good("a load", found) == Loaded::Compacted) != gone {
-            subject
-                .fail(format!("the log begins after 5: is {first} compacted? It is said that it isn't so"));
+            subject.fail(format!(
+                "the log begins after 5, but the compaction status of {first} is reported wrongly"
+            ));
         }
     }
 }
@@ -122,11 +124,12 @@ impl State {
 /// `None`: compacted.
 type Found = Option<Vec<LogId>>;
 
-/// Readers on other threads see the log as it was at one moment, while the writer appends, truncates, compacts and installs: never
-/// entries of two logs, none that was never written, none from before a commit that had returned.
+/// Checks that readers on other threads see a consistent log while the writer appends, truncates, compacts
+/// and installs. A read must never mix two logs, return an entry that was never written, or predate a
+/// completed commit.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn reads_beside_the_writer(setup: &impl Setup) {
     let mut subject = Subject::new(setup, "readers beside a writer");
     let states = States { all: Mutex::new(vec![State { base: 0, terms: Vec::new() }]), ..States::default() };

@@ -2,7 +2,7 @@
 
 use std::vec;
 
-/// A small generator (SplitMix64): the same seed gives the same run.
+/// A small deterministic random number generator (SplitMix64).
 #[derive(Clone, Debug)]
 pub struct Rng {
     state: u64,
@@ -11,26 +11,27 @@ pub struct Rng {
 }
 
 impl Rng {
-    /// From this seed.
+    /// Creates a generator from a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self { state: seed, choices: Vec::new().into_iter() }
     }
 
-    /// Whatever is drawn [below](Self::below) a number these bytes say, one or a few each time, so that a fuzzer that changes one changes one choice.
-    /// Once they are used up, as if from a seed that follows from them.
+    /// Creates a generator whose [below](Self::below) results come from `choices`, one or a few bytes each,
+    /// so that a fuzzer changes one choice by changing one byte. Once the bytes run out, it continues from a
+    /// seed derived from them.
     #[must_use]
     pub fn of_choices(choices: &[u8]) -> Self {
         Self { choices: Vec::from(choices).into_iter(), ..Self::new(seed_of(choices)) }
     }
 
-    /// Are all choices made? Without any, that was always so.
+    /// Returns whether all choices have been consumed. Always `true` for a generator without any.
     #[must_use]
     pub fn is_spent(&self) -> bool {
         self.choices.as_slice().is_empty()
     }
 
-    /// Any number.
+    /// Returns a random number.
     pub const fn next(&mut self) -> u64 {
         self.state = self.state.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let z = (self.state ^ (self.state >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -38,17 +39,17 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// One of `0..n`; 0 if there is none.
+    /// Returns a number in `0..n`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
         if n == 0 { 0 } else { self.choose(n).unwrap_or_else(|| self.next()) % n }
     }
 
-    /// True in so many of a hundred cases.
+    /// Returns `true` with a probability of `percent` percent.
     pub fn chance(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
 
-    /// Bytes to tell one piece of data from another.
+    /// Returns `len` random bytes, to make test data distinguishable.
     pub fn bytes(&mut self, len: usize) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(len.next_multiple_of(8));
         while bytes.len() < len {

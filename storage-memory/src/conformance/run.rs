@@ -56,7 +56,7 @@ impl From<Trouble> for Stop {
 impl fmt::Display for Stop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Trouble(trouble) => write!(f, "the store says: {trouble}"),
+            Self::Trouble(trouble) => write!(f, "store error: {trouble}"),
             Self::Wrong(why) => f.write_str(why),
         }
     }
@@ -286,7 +286,7 @@ pub(super) fn check_resumed(model: &Model, lane: Lane, staged: u64, slack: u64) 
         return Ok(());
     }
     Err(format!(
-        "the transfer of the snapshot at {} goes on at byte {staged}; {} were synced, {} staged",
+        "the transfer of the snapshot at {} resumes at byte {staged}; {} were synced, {} staged",
         partial.shot.last(),
         partial.synced,
         partial.written

@@ -10,11 +10,12 @@ use super::{
     subject::{GROUP, Subject},
 };
 
-/// What is published is listed, with its length and checksum, and read as it was written: at any offset, in any size, empty or of
-/// 6 MiB, before and after the store was reopened. What is staged is not listed before.
+/// Checks that a published snapshot is listed with its length and checksum and reads back unchanged, at any
+/// offset and read size, whether empty or 6 MiB, before and after reopening. A staged snapshot must not be
+/// listed.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn publishes_snapshots(setup: &impl Setup) {
     let mut rng = Rng::new(3);
     for len in [0, 1, 4_096, 70_001, 6 << 20] {
@@ -31,7 +32,7 @@ pub fn publishes_snapshots(setup: &impl Setup) {
             rest = later;
             let staged = (len - rest.len()) as u64;
             if writer.staged() != staged {
-                subject.fail(format!("{} bytes are said to be staged of {staged}", writer.staged()));
+                subject.fail(format!("{} bytes are reported as staged, out of {staged}", writer.staged()));
             }
             if rng.chance(20) {
                 let synced = writer.sync();
@@ -82,12 +83,13 @@ fn read_everywhere(subject: &mut Subject<'_>, shot: &Shot, rng: &mut Rng) {
     }
 }
 
-/// One snapshot of a group is taken at a time, and one received; another group's, and the other kind, don't matter. One that is
-/// dropped makes room for the next, and leaves nothing. None is taken where there is one or a later one, and none
-/// received before a later one; one of the same entry can be received again, and takes the place of the one that is there.
+/// Checks that a group can take one snapshot and receive one at a time, independently of other groups.
+/// Dropping a writer must free its slot and leave nothing behind. Taking must fail if a snapshot exists at
+/// that index or later, and receiving if a later one exists. A snapshot received again for the same entry
+/// replaces the existing one.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn stages_one_at_a_time(setup: &impl Setup) {
     let other = GroupId(1);
     let groups = [(GROUP, voters(3)), (other, voters(3))];
@@ -146,22 +148,24 @@ pub fn stages_one_at_a_time(setup: &impl Setup) {
     subject.reopen();
 }
 
-/// A transfer that was cut short goes on where it was last synced or later, in this life or the next, and only if it is the same snapshot
-/// to the byte: of another one nothing is left.
+/// Checks that an interrupted transfer resumes at or after its last sync, even after reopening, and only for
+/// a byte-identical snapshot. Staged data of any other snapshot must be discarded.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn resumes_transfers(setup: &impl Setup) {
     let mut rng = Rng::new(5);
     let slack = setup.slack();
     // What was written after the last sync may be there or not.
     let close = |subject: &Subject<'_>, staged: u64, synced: u64, written: u64| {
         if staged > written || staged < synced.saturating_sub(slack) {
-            subject.fail(format!("it goes on at byte {staged}, and was synced at {synced} of {written}"));
+            subject.fail(format!(
+                "the transfer resumes at byte {staged}, but was synced at {synced} of {written}"
+            ));
         }
     };
     for reopened in [false, true] {
-        let mut subject = Subject::new(setup, "a transfer that was cut short");
+        let mut subject = Subject::new(setup, "an interrupted transfer");
         subject.append(1, 3);
         let shot = Subject::shot(2, 20, rng.bytes(3 << 20));
         let (mut synced, mut written) = (0, 0);
@@ -207,13 +211,17 @@ pub fn resumes_transfers(setup: &impl Setup) {
         drop(writer);
         let mut writer = begin(&mut subject, other);
         if writer.staged() > 0 {
-            subject.fail(format!("one {what} goes on at byte {}, with what is not its own", writer.staged()));
+            subject.fail(format!(
+                "a transfer {what} resumes at byte {}, reusing another snapshot's data",
+                writer.staged()
+            ));
         }
         write_to(&subject, &mut *writer, other, 10);
         drop(writer);
         begun = begin(&mut subject, &first).staged();
         if begun > 0 {
-            subject.fail(format!("one {what} was begun since, but {begun} bytes of the first are left"));
+            subject
+                .fail(format!("a transfer {what} was started since, but {begun} bytes of the first remain"));
         }
     }
     let writer = begin(&mut subject, &same_entry);
@@ -232,11 +240,11 @@ fn write_to(subject: &Subject<'_>, writer: &mut dyn AnyWriter, shot: &Shot, to: 
     subject.good("staging", written);
 }
 
-/// What was received is published only if it is what was announced: not more bytes, not fewer, not others. After that the
-/// same snapshot can be received as it should be.
+/// Checks that a received snapshot is published only if its length and contents match the announcement, and
+/// that it can be received correctly after a mismatch.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn refuses_other_bytes(setup: &impl Setup) {
     let mut rng = Rng::new(11);
     let shot = Subject::shot(2, 20, rng.bytes(50_000));
@@ -270,11 +278,11 @@ pub fn refuses_other_bytes(setup: &impl Setup) {
     }
 }
 
-/// A snapshot that is being read can be read to its end, though newer ones have taken its place; and they do take its place:
-/// those that were replaced are not kept for ever.
+/// Checks that an open snapshot stays readable to its end after newer ones replace it, and that replaced
+/// snapshots are eventually deleted.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn reads_what_is_removed(setup: &impl Setup) {
     let mut rng = Rng::new(13);
     let mut subject = Subject::new(setup, "reading a snapshot that is replaced");
@@ -310,12 +318,12 @@ pub fn reads_what_is_removed(setup: &impl Setup) {
     subject.reopen();
 }
 
-/// Recovery names the newest snapshot that the log can rest on, and never one beyond the end of the log, or of another log,
-/// that was received and not installed. Those stay, for any of them may be about to be installed; and however many there are,
-/// the one that the log rests on stays as well.
+/// Checks that recovery reports the newest snapshot that matches the log. It must never report a received but
+/// uninstalled snapshot that is beyond the log's end or from another log. The store must keep those, because
+/// any of them may be about to be installed, and must keep the matching snapshot however many there are.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn names_what_the_log_rests_on(setup: &impl Setup) {
     let mut subject = Subject::new(setup, "the snapshot that recovery names");
     subject.append(1, 30);
@@ -373,11 +381,11 @@ pub fn names_what_the_log_rests_on(setup: &impl Setup) {
     subject.reopen();
 }
 
-/// What was staged and never published does not fill the disk, however often the process dies over it; nor do snapshots that
-/// were replaced.
+/// Checks that unpublished staged data and replaced snapshots do not leak disk space, however often the
+/// process dies.
 ///
 /// # Panics
-/// If it does.
+/// If space leaks.
 pub fn leaves_nothing_behind<H: Harness>(harness: &H) {
     const LEN: usize = 256 << 10;
     const ROUNDS: u64 = 24;

@@ -16,7 +16,7 @@ use super::{
 pub(super) const GROUP: GroupId = GroupId(0);
 
 pub(super) struct Subject<'a> {
-    /// What is said when it fails.
+    /// The description used in failure messages.
     what: &'static str,
     started: Started<'a>,
     pub(super) model: Model,
@@ -26,7 +26,7 @@ pub(super) struct Subject<'a> {
 }
 
 impl<'a> Subject<'a> {
-    /// A new store with one group, recovered.
+    /// Creates a store with one group, and recovers it.
     pub(super) fn new(setup: &'a (impl Setup + ?Sized), what: &'static str) -> Self {
         Self::with_groups(setup, what, &[(GROUP, voters(3))])
     }
@@ -51,7 +51,7 @@ impl<'a> Subject<'a> {
         self.started.store().snapshots()
     }
 
-    /// Says what is wrong.
+    /// Panics with a failure message.
     pub(super) fn fail(&self, why: impl std::fmt::Display) -> ! {
         panic!("{}: {why}", self.what)
     }
@@ -68,7 +68,7 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// Tries a write, which is not made here.
+    /// Attempts a write without updating the model.
     pub(super) fn try_commit(&mut self, spec: &Spec) -> Result<(), Trouble> {
         let write = spec.mint(self.incarnation, self.next);
         let result = self.store().commit(&[write]);
@@ -82,7 +82,7 @@ impl<'a> Subject<'a> {
         self.model.apply(spec);
     }
 
-    /// A write of entries in this term, and with it the term, if it is a new one.
+    /// Returns a write of entries in `term`, which also stores the term if it is new.
     pub(super) fn entries(&self, term: u64, first: u64, sizes: &[usize]) -> Spec {
         let mut spec = Spec::new(GROUP);
         if Term(term) > self.model.hard_state.term {
@@ -95,7 +95,7 @@ impl<'a> Subject<'a> {
         spec
     }
 
-    /// Appends a batch of so many small entries.
+    /// Appends a batch of `count` small entries.
     pub(super) fn append(&mut self, term: u64, count: usize) {
         let spec = self.entries(term, self.model.last().index.0 + 1, &vec![20; count]);
         self.commit(&spec);
@@ -110,7 +110,7 @@ impl<'a> Subject<'a> {
         self.commit(&spec);
     }
 
-    /// What there is to be said of the entry there.
+    /// Returns the snapshot metadata for the entry at `index`.
     pub(super) fn snapshot_at(&self, index: u64) -> Snapshot {
         let last = self.model.id_at(Index(index)).expect("it is in the log");
         Snapshot { last, membership: self.model.membership_at(Index(index)) }
@@ -132,13 +132,13 @@ impl<'a> Subject<'a> {
         spec
     }
 
-    /// A snapshot of an entry that may not be here.
+    /// Returns a snapshot at an entry that need not be in the log.
     pub(super) fn shot(term: u64, index: u64, bytes: Vec<u8>) -> Arc<Shot> {
         let last = LogId::new(Term(term), Index(index));
         Shot::new(Snapshot { last, membership: voters(4) }, bytes)
     }
 
-    /// Takes a snapshot of the log up to there, and publishes it.
+    /// Takes and publishes a snapshot at `index`.
     pub(super) fn take(&mut self, index: u64, bytes: Vec<u8>) -> Arc<Shot> {
         let shot = Shot::new(self.snapshot_at(index), bytes);
         let writer = self.snapshots().take(GROUP, &shot.info.snapshot);
@@ -154,7 +154,7 @@ impl<'a> Subject<'a> {
         self.finish(writer, shot);
     }
 
-    /// Writes what is left, and publishes.
+    /// Writes the remaining bytes and publishes the snapshot.
     pub(super) fn finish(&mut self, mut writer: Box<dyn AnyWriter + 'a>, shot: &Arc<Shot>) {
         let rest = shot.bytes.get(writer.staged() as usize..).unwrap_or_default();
         self.good("staging a snapshot", writer.write(rest));
@@ -171,7 +171,7 @@ impl<'a> Subject<'a> {
         self.good(&format!("{load:?}"), loaded)
     }
 
-    /// The indexes that a load gives; `None` if it says that they are compacted.
+    /// Returns the indexes that a load yields, or `None` if they are reported as compacted.
     pub(super) fn loads(&mut self, first: u64, last: u64, max_bytes: usize) -> Option<Vec<u64>> {
         match self.load(first, last, max_bytes) {
             Loaded::Entries(runs) => {
@@ -204,7 +204,7 @@ impl<'a> Subject<'a> {
         self.check();
     }
 
-    /// Closes and opens the store, and recovers nothing.
+    /// Closes and reopens the store without recovering the group.
     pub(super) fn reopen_unrecovered(&mut self) {
         self.started.reopen();
     }

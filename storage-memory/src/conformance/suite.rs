@@ -4,30 +4,31 @@ use std::fmt;
 
 use super::{Faults, Harness, Report, Rot, Setup};
 
-/// What [`all`] has tried.
+/// Counts of what [`all`] tested.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Summary {
-    /// Crashes of a workload.
+    /// Crashes in the general workload.
     pub crashes: Report,
-    /// Crashes of one of snapshots.
+    /// Crashes in the snapshot workload.
     pub snapshot_crashes: Report,
-    /// Crashes of one in which groups come and go.
+    /// Crashes in the workload that creates and removes groups.
     pub group_crashes: Report,
     /// I/O errors.
     pub errors: Faults,
     /// Full disks.
     pub full: Faults,
-    /// Damage.
+    /// Corrupted bytes.
     pub rot: Rot,
 }
 
 /// So many images of crashes are tried at least.
 const POINTS: u64 = 20_000;
 
-/// Everything: the contract, crashes at 20,000 points and more, errors of every I/O, full disks, damage.
+/// Runs every check: the contract, crashes at 20,000 or more points, errors in every I/O operation, full
+/// disks and corruption.
 ///
 /// # Panics
-/// If the store does not hold: with the seed, the point, what was acknowledged and what was found.
+/// If a check fails. The message gives the seed, the crash point, what was acknowledged and what was found.
 pub fn all<H: Harness>(harness: &H) -> Summary {
     without_faults(harness);
     super::leaves_nothing_behind(harness);
@@ -49,10 +50,10 @@ pub fn all<H: Harness>(harness: &H) -> Summary {
     }
 }
 
-/// The contract: all that can be checked without faults.
+/// Runs the checks that need no fault injection.
 ///
 /// # Panics
-/// As [`all`].
+/// As for [`all`].
 pub fn without_faults<S: Setup>(setup: &S) {
     for (_, check) in checks() {
         check(setup);
@@ -62,7 +63,7 @@ pub fn without_faults<S: Setup>(setup: &S) {
 /// A check and its name.
 pub type Check<S> = (&'static str, fn(&S));
 
-/// Each check of [`without_faults`].
+/// Returns the individual checks of [`without_faults`].
 #[must_use]
 pub fn checks<S: Setup>() -> Vec<Check<S>> {
     vec![
@@ -99,8 +100,9 @@ impl fmt::Display for Summary {
         let Rot { flips, told, harmless, forgotten } = rot;
         write!(
             f,
-            "workloads: {crashes}; snapshots: {snapshot_crashes}; groups: {group_crashes}; I/O errors: {errors}; full disks: {full}; \
-             {flips} bytes changed, {told} told, {harmless} harmless, {forgotten} commits forgotten"
+            "workloads: {crashes}; snapshots: {snapshot_crashes}; groups: {group_crashes}; I/O errors: \
+             {errors}; full disks: {full}; {flips} bytes changed, {told} reported, {harmless} harmless, \
+             {forgotten} commits lost"
         )
     }
 }

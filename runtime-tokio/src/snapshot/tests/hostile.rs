@@ -85,9 +85,12 @@ async fn frames_that_do_not_fit_end_the_transfer_and_publish_nothing() {
 async fn streams_that_begin_as_none_does_are_told_why_they_end() {
     let world = World::new(&limits());
     for (bytes, text) in [
-        (&b"GET / HTTP/1.1\r\n\r\n"[..], "no stream of a snapshot"),
-        (b"QSNP\x07whatever", "unknown version 7 of snapshot streams; this node knows 1"),
-        (b"QSNP\x01\x01\xff\xff\xff\xff", "longer than"),
+        (&b"GET / HTTP/1.1\r\n\r\n"[..], "not a snapshot stream"),
+        (
+            b"QSNP\x07whatever",
+            "unknown version 7 of the snapshot stream format; this node supports version 1",
+        ),
+        (b"QSNP\x01\x01\xff\xff\xff\xff", "exceeds the limit"),
     ] {
         let mut stream = to_node_2(&world);
         stream.write_all(bytes).await.unwrap();

@@ -153,7 +153,7 @@ async fn another_sends_its_own_if_the_leaders_can_not_be_read() {
             sent.map_err(|error| error.to_string()),
             match helps {
                 true => Ok(Index(100)),
-                false => Err("the store: a bad sector".to_owned()),
+                false => Err("storage error: a bad sector".to_owned()),
             }
         );
     }

@@ -73,7 +73,7 @@ async fn is_published_whole_or_not_at_all() {
     assert_eq!(listed(&store, GROUP), [info]);
     let found = go(10, &State(bytes, |_| Ok(())), &none());
     assert!(
-        matches!(&found, Err(TakeError::Store(error)) if error.to_string().contains("of no use")),
+        matches!(&found, Err(TakeError::Store(error)) if error.to_string().contains("is obsolete")),
         "{found:?}"
     );
     let counts = scheduler.tracker.counts();

@@ -49,7 +49,7 @@ const SUM: usize = 4;
 /// a core.
 pub(crate) const ANY_TERM: Term = Term(Term::LIMIT.0 - 1);
 
-/// Texts are cut to this: they are for people.
+/// Error texts are only for display, and are truncated to this length.
 const MAX_TEXT: usize = 1024;
 
 /// A snapshot, and the term of the leader for whom it is sent.
@@ -60,14 +60,14 @@ pub(crate) struct SnapshotHeader {
 }
 
 impl SnapshotHeader {
-    /// What is handed to the receiver's core.
+    /// Returns the message for the receiver's core.
     pub(crate) fn message(&self) -> Message {
         let snapshot = Box::new(self.info.snapshot.clone());
         Message { term: self.term, body: Body::InstallSnapshot { snapshot } }
     }
 }
 
-/// One thing said.
+/// A frame of a snapshot stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Frame {
     Install(SnapshotHeader),
@@ -84,24 +84,24 @@ pub(crate) enum Frame {
     Refused { reason: Reason, text: String },
 }
 
-/// Why a snapshot is not taken, or not sent for another.
+/// Why an offer or a delegation request was refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Reason {
-    /// There are too many already.
+    /// Too many transfers are in progress.
     Busy,
-    /// It has one under way for a leader of a later term.
+    /// A transfer for the leader of a later term is in progress.
     Stale,
-    /// It has none that would do.
+    /// The node has no suitable snapshot.
     None,
-    /// Its store says no.
+    /// The node's store refused or failed.
     Store,
-    /// It can't read what it was sent.
+    /// The node can't decode what it received.
     Unreadable,
-    /// It could not be brought to the target.
+    /// The snapshot could not be delivered to the target.
     Failed,
-    /// Another transfer has taken its place.
+    /// Another transfer superseded this one.
     Superseded,
-    /// It stops, or there is no such group.
+    /// The node is stopping, or has no such group.
     Stopping,
     /// A reason that this release doesn't know.
     Other(u8),
@@ -136,7 +136,7 @@ impl Reason {
         }
     }
 
-    /// May it be gone when it is tried again in a moment?
+    /// Returns whether a prompt retry could succeed.
     pub(crate) const fn is_passing(self) -> bool {
         match self {
             Self::Busy | Self::Unreadable | Self::Stopping => true,
@@ -181,25 +181,25 @@ impl Frame {
         }
     }
 
-    /// What it is, for people.
+    /// Returns the frame's name for error messages.
     pub(crate) const fn name(&self) -> &'static str {
         match self {
             Self::Install(_) => "an offer",
-            Self::Stage(_) => "an offer for another",
-            Self::Relay { .. } => "a request to send for another",
+            Self::Stage(_) => "a delegated offer",
+            Self::Relay { .. } => "a delegation request",
             Self::Chunk { .. } => "a chunk",
             Self::End => "an end",
             Self::Adopt(_) => "an adoption",
             Self::Prepare { .. } => "a request for a new snapshot",
             Self::Accept { .. } => "an acceptance",
-            Self::Holds(_) => "the name of another snapshot",
-            Self::Alive { .. } => "a sign of life",
-            Self::Done(_) => "a last word",
+            Self::Holds(_) => "a reference to another snapshot",
+            Self::Alive { .. } => "a keepalive",
+            Self::Done(_) => "a completion notice",
             Self::Refused { .. } => "a refusal",
         }
     }
 
-    /// As an error: it may not come here.
+    /// Returns the error for receiving this frame unexpectedly.
     pub(crate) const fn unexpected(&self) -> FrameError {
         FrameError::Unexpected { what: self.name() }
     }
@@ -308,7 +308,7 @@ fn header(kind: u8, mut body: Bytes) -> Result<SnapshotHeader, FrameError> {
     Ok(SnapshotHeader { term: message.term, info: SnapshotInfo { snapshot: *snapshot, bytes, checksum } })
 }
 
-/// Says what kind of stream this is, and the first frame.
+/// Writes the stream's preamble and first frame.
 pub(crate) async fn open<W: AsyncWrite + Unpin>(stream: &mut W, first: &Frame) -> Result<(), TransferError> {
     let mut out = BytesMut::new();
     out.put_slice(MAGIC);
@@ -318,7 +318,7 @@ pub(crate) async fn open<W: AsyncWrite + Unpin>(stream: &mut W, first: &Frame) -
     Ok(stream.flush().await?)
 }
 
-/// Reads how a stream begins.
+/// Reads the opening of a stream.
 pub(crate) async fn read_opening<R: AsyncRead + Unpin>(stream: &mut R) -> Result<Frame, TransferError> {
     let mut opening = [0; 5];
     stream.read_exact(&mut opening).await?;
@@ -457,7 +457,7 @@ mod tests {
         let long = [4, 255, 255, 255, 255];
         let found = read(&mut &long[..]).await;
         assert!(matches!(found, Err(TransferError::Frame(FrameError::Long { .. }))), "{found:?}");
-        for (opening, what) in [(b"QSNQ\x01", "no stream"), (b"QSNP\x02", "version 2")] {
+        for (opening, what) in [(b"QSNQ\x01", "not a snapshot stream"), (b"QSNP\x02", "version 2")] {
             let error = read_opening(&mut &opening[..]).await.unwrap_err().to_string();
             assert!(error.contains(what), "{error}");
         }

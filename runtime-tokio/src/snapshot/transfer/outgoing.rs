@@ -33,7 +33,7 @@ use crate::{
 
 /// Opens streams to the other nodes of a group.
 pub(crate) trait Connector: Send + Sync + 'static {
-    /// One to this node.
+    /// Opens a stream to `to`.
     fn open(&self, to: NodeId) -> BoxFuture<Result<BoxStream, ForwardError>>;
 }
 
@@ -46,38 +46,38 @@ pub(crate) struct OutgoingSnapshot {
     pub(crate) store: Arc<dyn AnySnapshots>,
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) to: NodeId,
-    /// What its core is to be told, of this node's own newest snapshot.
+    /// The message for the peer's core, describing this node's newest snapshot.
     pub(crate) message: Message,
-    /// From where on this node's log stays: a snapshot from there on helps.
+    /// The index from which this node keeps its log. Any snapshot at or after it will do.
     pub(crate) least: Index,
-    /// Nodes that have caught up, and so could send theirs; the best first.
+    /// Up-to-date nodes that could send their own snapshot, best first.
     pub(crate) helpers: Vec<NodeId>,
 }
 
-/// So often in a row is tried again without a byte more having got there.
+/// The maximum number of consecutive attempts without progress.
 const ATTEMPTS: u32 = 4;
-/// Before the second attempt; then twice as long each time.
+/// The pause before the second attempt. It doubles each time.
 const PAUSE: Duration = Duration::from_millis(250);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
-/// So many others are asked.
+/// The maximum number of helpers to ask.
 const HELPERS: usize = 2;
 
 impl OutgoingSnapshot {
-    /// Runs until the peer has it (and its core was told), or it is given up. Returns the last entry that it includes: another
-    /// node's own snapshot may end elsewhere than this one's. To be dropped when it is not wanted any more: when this node leads no
-    /// longer, or the peer has got what it lacked otherwise.
+    /// Runs until the peer has the snapshot and its core was notified, or the transfer fails. Returns the
+    /// snapshot's last index, which may differ if a helper sent its own. Drop the future to cancel, for
+    /// example when this node loses leadership or the peer catches up by other means.
     pub(crate) async fn run(self) -> Result<Index, TransferError> {
         let (node, group, to) = (self.id, self.group, self.to);
         let result = self.bring().await;
         match &result {
             Ok(header) => {
                 add(&self.scheduler.tracker.sent, 1);
-                info!(%node, %group, %to, last = %header.info.snapshot.last, "a snapshot was sent");
+                info!(%node, %group, %to, last = %header.info.snapshot.last, "snapshot sent");
             }
             Err(error) => {
                 add(&self.scheduler.tracker.sends_failed, 1);
-                info!(%node, %group, %to, %error, "a snapshot could not be sent");
-                // The core asks again as soon as it hears of it, which should not be at once.
+                info!(%node, %group, %to, %error, "snapshot could not be sent");
+                // The core retries as soon as it learns of the failure, so delay the report.
                 sleep(MAX_PAUSE / 5).await;
             }
         }
@@ -106,10 +106,10 @@ impl OutgoingSnapshot {
                 .clone()
                 .acquire_owned()
                 .await
-                .map_err(|_closed| TransferError::Abandoned("the node stops".into()))?,
+                .map_err(|_closed| TransferError::Abandoned("the node is stopping".into()))?,
         };
         match self.send_own(permit).await {
-            // Its own can't be read: another's may well be whole.
+            // The local snapshot is unreadable, but a helper's may be intact.
             Err(error @ (TransferError::Store(_) | TransferError::Gone(_)))
                 if source == SnapshotSourcing::WhenBusy && !ask =>
             {
@@ -127,14 +127,17 @@ impl OutgoingSnapshot {
                     return Some(header);
                 }
                 Err(error) => {
-                    debug!(node = %self.id, group = %self.group, to = %self.to, %helper, %error, "no help with a snapshot");
+                    debug!(
+                        node = %self.id, group = %self.group, to = %self.to, %helper, %error,
+                        "delegated snapshot transfer failed"
+                    );
                 }
             }
         }
         None
     }
 
-    /// Asks another node to send its newest snapshot, and then tells the peer's core of it.
+    /// Asks `helper` to send its newest snapshot, and then notifies the peer's core.
     async fn ask(&self, helper: NodeId) -> Result<SnapshotHeader, TransferError> {
         let stall = self.scheduler.limits.stall_timeout;
         let activity = SnapshotActivity::Relaying { to: self.to, source: helper };
@@ -175,7 +178,7 @@ impl OutgoingSnapshot {
                 }
                 Err(error) => error,
             };
-            // As long as something moves it is worth going on with the same bytes: the next ones would begin anew.
+            // Keep retrying this snapshot while it makes progress, because a newer one would start from zero.
             if listed.done() > before {
                 (failures, pause) = (0, PAUSE);
             }
@@ -183,7 +186,10 @@ impl OutgoingSnapshot {
             if !error.is_passing() || failures >= ATTEMPTS {
                 return Err(error);
             }
-            debug!(node = %self.id, group = %self.group, to = %self.to, %error, "sending a snapshot again in {pause:?}");
+            debug!(
+                node = %self.id, group = %self.group, to = %self.to, %error,
+                "retrying the snapshot transfer in {pause:?}"
+            );
             sleep(pause).await;
             pause = (pause * 2).min(MAX_PAUSE);
         }
@@ -203,19 +209,19 @@ impl OutgoingSnapshot {
         Ok(self.connector.open(to).await?)
     }
 
-    /// Which one the core means.
+    /// Returns the last entry of the snapshot that the core asked for.
     fn last(&self) -> Result<LogId, TransferError> {
         match &self.message.body {
             quorate_core::Body::InstallSnapshot { snapshot } => Ok(snapshot.last),
             _ => Err(TransferError::Refusing {
                 reason: Reason::None,
-                text: "what should announce a snapshot is another message".into(),
+                text: "expected a snapshot message, found another kind".into(),
             }),
         }
     }
 }
 
-/// Opens one for reading.
+/// Opens a snapshot for reading.
 pub(crate) async fn open_snapshot(
     scheduler: &SnapshotScheduler,
     store: &Arc<dyn AnySnapshots>,
@@ -224,7 +230,7 @@ pub(crate) async fn open_snapshot(
 ) -> Result<SharedReader, TransferError> {
     let (store, wanted) = (store.clone(), info.clone());
     let opened = blocking(&scheduler.runner, move || {
-        // Another with other bytes may have taken its place since the look.
+        // A snapshot with different bytes may have replaced it since it was listed.
         Ok(store.open(group, wanted.snapshot.last)?.filter(|reader| *reader.info() == wanted))
     });
     let reader = opened.await?.ok_or(TransferError::Gone(info.snapshot.last))?;

@@ -29,21 +29,21 @@ use crate::{
     transport::BoxFuture,
 };
 
-/// The node that a snapshot is for, as whoever stages it sees it.
+/// The receiving node, as the staging code sees it.
 pub(crate) trait Recipient: Send + Sync + 'static {
-    /// Up to here its state machine is: what a snapshot includes up to there it needs no bytes of.
+    /// Returns the applied index. A snapshot at or before it need not be transferred.
     fn applied(&self) -> Index;
 
-    /// Hands a message to its core, as from `from`. What it announces is staged, durably, or applied here already.
+    /// Passes a message from `from` to the core. Its snapshot must be durably staged or already applied.
     fn deliver(&self, from: NodeId, message: Message);
 
     /// Takes a snapshot that includes `base`, which `peer` in `term` knows to be committed.
     fn prepare(self: Arc<Self>, _peer: NodeId, _term: Term, _base: LogId) -> BoxFuture<Result<(), String>> {
-        Box::pin(async { Err("it has no state to take a snapshot of".to_owned()) })
+        Box::pin(async { Err("the node has no state to take a snapshot of".to_owned()) })
     }
 }
 
-/// What a transfer is about, at the receiver.
+/// An offered snapshot, at the receiver.
 pub(super) struct Offer<'a> {
     pub(super) scheduler: &'a Arc<SnapshotScheduler>,
     pub(super) meter: &'a Meter,
@@ -55,8 +55,8 @@ pub(super) struct Offer<'a> {
     pub(super) header: SnapshotHeader,
 }
 
-/// Takes what is offered. When this returns without an error the snapshot is published, its core has been told if that is
-/// the purpose, and then the sender.
+/// Receives an offered snapshot. On success it is published, the core has been notified if the offer asks for
+/// that, and then the sender has.
 pub(super) async fn receive<R, W>(offered: Offer<'_>, stream: &mut R, to: &mut W) -> Result<(), TransferError>
 where
     R: AsyncRead + Unpin,
@@ -67,7 +67,7 @@ where
         return offered.hand_over(held, stream, to).await;
     }
     let Some(claim) = scheduler.claim_staging(offered.group, header.term) else {
-        return Err(refusing(Reason::Stale, "another leader's snapshot of a later term is under way"));
+        return Err(refusing(Reason::Stale, "a snapshot from the leader of a later term is being received"));
     };
     let activity = SnapshotActivity::Receiving { from: offered.from };
     let (last, bytes) = (header.info.snapshot.last, header.info.bytes);
@@ -76,7 +76,7 @@ where
         staging = offered.begin(&claim, to) => staging?,
         () = claim.superseded() => return Err(TransferError::Superseded),
     };
-    // Another may have brought it while this one waited.
+    // Another transfer may have delivered it while this one waited.
     if let Some(held) = offered.alive(to, None, offered.held()).await?? {
         staging.close().await;
         return offered.hand_over(held, stream, to).await.inspect(|()| listed.finish());
@@ -85,19 +85,19 @@ where
         ended = offered.stage(&staging, &listed, stream, to) => ended,
         () = claim.superseded() => Err(TransferError::Superseded),
     };
-    // If it was cut short, whoever comes next goes on from here.
+    // If the transfer was interrupted, the next one resumes from here.
     staging.close().await;
     ended.inspect(|()| listed.finish())
 }
 
 impl Offer<'_> {
-    /// What it has of this or a later one.
+    /// Returns what the node already has of this snapshot or a later one.
     async fn held(&self) -> Result<Option<Held>, TransferError> {
         let (last, group, store) = (self.header.info.snapshot.last, self.group, self.store.clone());
         if self.recipient.applied() >= last.index {
             return Ok(Some(Held::Applied));
         }
-        // One that is damaged may be what this one is to take the place of: then it is as if there were none.
+        // Treat a damaged snapshot as absent, because this transfer may be its replacement.
         let offered = self.header.info.clone();
         let find = move || {
             for info in store.list(group).unwrap_or_default().into_iter().rev() {
@@ -114,7 +114,7 @@ impl Offer<'_> {
         let held = blocking(&self.scheduler.runner, find).await?;
         match held {
             Some(held) if held.snapshot.last.term > self.header.term => {
-                Err(refusing(Reason::Stale, "it holds a snapshot of a later term"))
+                Err(refusing(Reason::Stale, "the node holds a snapshot of a later term"))
             }
             held => Ok(held.map(Held::Published)),
         }
@@ -127,7 +127,7 @@ impl Offer<'_> {
     {
         let stall = self.scheduler.limits.stall_timeout;
         let info = match held {
-            // The core needs nothing of the store then.
+            // The core then needs nothing from the store.
             Held::Applied => return self.conclude(to).await,
             Held::Published(info) => info,
         };
@@ -144,7 +144,7 @@ impl Offer<'_> {
         with_stall_timeout(stall, frame::write(to, &Frame::Done(held))).await
     }
 
-    /// It is there: the core is told, then the sender.
+    /// Completes the transfer: notifies the core, then the sender.
     async fn conclude<W: AsyncWrite + Unpin>(&self, to: &mut W) -> Result<(), TransferError> {
         if self.purpose == Purpose::Install {
             self.recipient.deliver(self.from, self.header.message());
@@ -153,7 +153,7 @@ impl Offer<'_> {
         with_stall_timeout(self.scheduler.limits.stall_timeout, frame::write(to, &done)).await
     }
 
-    /// Waits its turn, and opens the store.
+    /// Waits for a free slot, and opens the store's writer.
     async fn begin<W: AsyncWrite + Unpin>(
         &self,
         claim: &StagingClaim,
@@ -168,18 +168,18 @@ impl Offer<'_> {
         let waiting = timeout(scheduler.limits.queue_timeout, waiting);
         let (permit, slot) = match self.alive(to, None, waiting).await? {
             Ok(Ok(both)) => both,
-            Ok(Err(_closed)) => return Err(refusing(Reason::Stopping, "the node stops")),
+            Ok(Err(_closed)) => return Err(refusing(Reason::Stopping, "the node is stopping")),
             Err(_elapsed) => {
                 let waited = scheduler.limits.queue_timeout;
                 return Err(refusing(
                     Reason::Busy,
-                    &format!("no room for another snapshot within {waited:?}"),
+                    &format!("no slot to receive a snapshot became free within {waited:?}"),
                 ));
             }
         };
         let (store, group, info) = (self.store.clone(), self.group, self.header.info.clone());
         let runner = scheduler.runner.clone();
-        // Within the closure, so that they are let go of when the writer is, and not before.
+        // Moved into the closure, so that they are not released before the writer is.
         let open = move || {
             let writer = store.receive(group, &info)?;
             Ok(Staging { runner, writer: Mutex::new(Some(writer)), _slot: slot, _permit: permit })
@@ -187,7 +187,7 @@ impl Offer<'_> {
         self.alive(to, None, blocking(&scheduler.runner, open)).await?.map(Arc::new)
     }
 
-    /// From the first byte that is missing to the publication.
+    /// Stages the missing bytes and publishes the snapshot.
     async fn stage<R, W>(
         &self,
         staging: &Arc<Staging>,
@@ -227,24 +227,24 @@ impl Offer<'_> {
                 Frame::End if expected == total => break,
                 other => return Err(other.unexpected().into()),
             }
-            // The sender may have sent all there is, and wait while it lies in the stream.
+            // Send keepalives: the sender may have finished, and be waiting while its data is buffered.
             if signed.elapsed() >= stall / 4 {
                 signed = Instant::now();
                 with_stall_timeout(stall, frame::write(to, &Frame::Alive { bytes: expected })).await?;
             }
-            // The log has brought what the snapshot would.
+            // Log replication has made the snapshot unnecessary.
             if self.recipient.applied() >= self.header.info.snapshot.last.index {
                 return self.conclude(to).await;
             }
         }
-        // The whole is looked at and synced, which may take a while.
+        // Verifying and syncing the whole snapshot may take a while.
         let info = self.alive(to, Some(listed), staging.publish()).await??;
-        debug_assert_eq!(info, self.header.info, "the store has compared length and checksum");
+        debug_assert_eq!(info, self.header.info, "the store has verified length and checksum");
         add(&scheduler.tracker.received, 1);
         self.conclude(to).await
     }
 
-    /// Gives signs of life while something takes its time.
+    /// Sends keepalives for this offer during a slow operation.
     async fn alive<W: AsyncWrite + Unpin, T>(
         &self,
         to: &mut W,
@@ -261,7 +261,7 @@ impl Offer<'_> {
     }
 }
 
-/// Says now and then that this end is alive, while something takes its time.
+/// Sends periodic keepalives during a slow operation.
 pub(super) async fn with_keepalive<W: AsyncWrite + Unpin, T>(
     to: &mut W,
     stall: Duration,
@@ -281,15 +281,16 @@ pub(super) async fn with_keepalive<W: AsyncWrite + Unpin, T>(
     }
 }
 
-/// What a receiver has already.
+/// What a receiver already has.
 enum Held {
-    /// The state machine is there, or further.
+    /// The state machine has applied up to the snapshot or beyond.
     Applied,
-    /// This, in its store.
+    /// This snapshot is in its store.
     Published(SnapshotInfo),
 }
 
-/// What is being staged. A blocking thread may have it still when the transfer is over; room for another is made when it lets go.
+/// A snapshot being staged. A blocking thread may still hold it after the transfer ends, and its slot is
+/// freed only when that thread drops it.
 pub(super) struct Staging {
     runner: Runner,
     writer: Mutex<Option<Box<dyn AnyWriter>>>,
@@ -317,7 +318,7 @@ impl Staging {
         let this = self.clone();
         blocking(&self.runner, move || {
             this.with(|writer| {
-                let writer = writer.as_mut().ok_or("the staging is over")?;
+                let writer = writer.as_mut().ok_or("snapshot staging has ended")?;
                 writer.write(&bytes)?;
                 if sync { writer.sync() } else { Ok(()) }
             })
@@ -328,16 +329,16 @@ impl Staging {
     async fn publish(self: &Arc<Self>) -> Result<SnapshotInfo, TransferError> {
         let this = self.clone();
         blocking(&self.runner, move || {
-            this.with(|writer| writer.take().ok_or("the staging is over")?.publish())
+            this.with(|writer| writer.take().ok_or("snapshot staging has ended")?.publish())
         })
         .await
     }
 
-    /// Keeps what there is for whoever goes on with it.
+    /// Keeps the staged bytes, so that a later transfer can resume.
     async fn close(self: Arc<Self>) {
         let runner = self.runner.clone();
         let close = move || {
-            // If that fails there is less to go on with, or nothing.
+            // If this fails, the next transfer resumes earlier or starts over.
             let _kept = self.with(|writer| writer.take().map_or(Ok(()), |mut writer| writer.sync()));
             drop(self);
             Ok(())
@@ -350,7 +351,7 @@ pub(super) fn refusing(reason: Reason, text: &str) -> TransferError {
     TransferError::Refusing { reason, text: text.to_owned() }
 }
 
-/// Does something with the store, on a thread that may wait for the disk.
+/// Runs a store operation on a blocking thread.
 pub(crate) async fn blocking<T: Send + 'static>(
     runner: &Runner,
     work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
@@ -358,14 +359,14 @@ pub(crate) async fn blocking<T: Send + 'static>(
     runner.blocking(work).await.map_err(TransferError::Abandoned)?.map_err(TransferError::Store)
 }
 
-/// What the other is told of an error, if it is to be told.
+/// Returns the refusal to send to the peer for `error`, if any.
 pub(super) fn refusal(error: &TransferError) -> Option<Frame> {
     let text = error.to_string();
     let reason = match error {
         TransferError::Refusing { reason, text } => {
             return Some(Frame::Refused { reason: *reason, text: text.clone() });
         }
-        // The stream is gone, or the other has said it itself.
+        // The stream is gone, or the error came from the peer.
         TransferError::Broken(_) | TransferError::Stalled(_) | TransferError::Open(_) => return None,
         TransferError::Refused { .. } | TransferError::Lost => Reason::Failed,
         TransferError::Frame(_) => Reason::Unreadable,

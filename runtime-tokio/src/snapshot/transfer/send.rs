@@ -26,7 +26,7 @@ use crate::{
     transport::BoxStream,
 };
 
-/// A snapshot's bytes, for one transfer and those that go on with it.
+/// A snapshot reader, shared by a transfer and its retries.
 pub(crate) type SharedReader = Arc<Mutex<Box<dyn AnyReader>>>;
 
 /// How a snapshot is offered.
@@ -38,11 +38,11 @@ pub(crate) enum Purpose {
     Stage,
 }
 
-/// Offers `header` and sends as much of it as the receiver lacks. Returns what the receiver has then, durably: it may be a later
-/// one. Its core has been told, if that is the purpose.
+/// Offers `header` and sends the bytes that the receiver lacks. Returns the snapshot that the receiver then
+/// has durably, which may be a later one. Its core has been notified if the purpose asks for that.
 ///
 /// # Errors
-/// If it has not got there. What did is not lost: the next attempt goes on from it.
+/// If the transfer did not complete. The next attempt resumes from the bytes that arrived.
 pub(crate) async fn send(
     scheduler: &SnapshotScheduler,
     stream: BoxStream,
@@ -65,7 +65,7 @@ pub(crate) async fn send(
         other => return Err(other.unexpected().into()),
     };
     let bytes = bytes.ok_or(TransferError::Lost)?;
-    // Whatever it says from here on is its last word: it may come before all is sent.
+    // Except for keepalives, the receiver's next frame is final. It may arrive before everything is sent.
     let signs = AtomicU64::new(0);
     let mut guard = pin!(guard(&mut from, &signs));
     let sent = tokio::select! {
@@ -75,7 +75,7 @@ pub(crate) async fn send(
     };
     match sent {
         Ok(()) => {}
-        // The other may have said why before it hung up.
+        // The peer may have sent a reason before it closed the stream.
         Err(error @ (TransferError::Broken(_) | TransferError::Stalled(_))) => {
             return match timeout(Duration::from_secs(1), guard).await {
                 Ok(Ok(frame)) => done(header, frame),
@@ -95,7 +95,7 @@ pub(crate) async fn send(
     }
 }
 
-/// The receiver has a snapshot already: the one offered, or a later one.
+/// Handles a receiver that already has the offered snapshot or a later one.
 async fn adopt<R, W>(
     from: &mut R,
     to: &mut W,
@@ -124,7 +124,7 @@ fn done(header: &SnapshotHeader, frame: Frame) -> Result<SnapshotHeader, Transfe
     }
 }
 
-/// What the receiver has must be of the same term's leader, and no earlier than what it was offered.
+/// Checks that the receiver's snapshot is for the same term, and no older than the one offered.
 fn checked(header: &SnapshotHeader, found: SnapshotHeader) -> Result<SnapshotHeader, TransferError> {
     let (offered, last) = (header.info.snapshot.last, found.info.snapshot.last);
     if found.term == header.term && (last == offered || last.index > offered.index) {
@@ -158,7 +158,7 @@ async fn chunks<W: AsyncWrite + Unpin>(
     with_stall_timeout(stall, frame::write(to, &Frame::End)).await
 }
 
-/// Reads from the store, on a thread that may wait for the disk.
+/// Reads from the store on a blocking thread.
 async fn read(
     scheduler: &SnapshotScheduler,
     bytes: &SharedReader,
@@ -179,7 +179,7 @@ async fn read(
     scheduler.runner.blocking(read).await.map_err(TransferError::Abandoned)?.map_err(TransferError::Store)
 }
 
-/// The next thing said that is more than a sign of life.
+/// Returns the next frame that is not a keepalive.
 pub(crate) async fn answer<R: AsyncRead + Unpin>(
     from: &mut R,
     stall: Duration,
@@ -191,7 +191,7 @@ pub(crate) async fn answer<R: AsyncRead + Unpin>(
     }
 }
 
-/// The same, however long it takes; signs of life are counted.
+/// Returns the next frame that is not a keepalive, without a timeout. Counts the keepalives.
 async fn guard<R: AsyncRead + Unpin>(from: &mut R, signs: &AtomicU64) -> Result<Frame, TransferError> {
     loop {
         match more(frame::read(from).await?)? {
@@ -201,7 +201,7 @@ async fn guard<R: AsyncRead + Unpin>(from: &mut R, signs: &AtomicU64) -> Result<
     }
 }
 
-/// What is more than a sign of life.
+/// Filters out keepalives.
 fn more(frame: Frame) -> Result<Option<Frame>, TransferError> {
     match frame {
         Frame::Alive { .. } => Ok(None),
@@ -210,7 +210,7 @@ fn more(frame: Frame) -> Result<Option<Frame>, TransferError> {
     }
 }
 
-/// Not for longer than this.
+/// Runs a future with the stall timeout.
 pub(crate) async fn with_stall_timeout<T>(
     stall: Duration,
     future: impl Future<Output = Result<T, TransferError>>,
@@ -218,7 +218,7 @@ pub(crate) async fn with_stall_timeout<T>(
     timeout(stall, future).await.unwrap_or(Err(TransferError::Stalled(stall)))
 }
 
-/// Ends a stream in good order, so that what was said last is not lost with it.
+/// Closes a stream gracefully, so that its last frame is not lost.
 pub(crate) async fn close<W: AsyncWrite + Unpin>(to: &mut W) {
     let _best_effort = timeout(Duration::from_secs(1), to.shutdown()).await;
 }

@@ -23,7 +23,7 @@ use crate::{
     transport::BoxStream,
 };
 
-/// A node, as far as snapshots of one of its groups are concerned.
+/// What serving one group's snapshot streams needs from the node.
 pub(crate) struct ServeContext {
     pub(crate) scheduler: Arc<SnapshotScheduler>,
     pub(crate) meter: Arc<Meter>,
@@ -31,14 +31,15 @@ pub(crate) struct ServeContext {
     pub(crate) group: GroupId,
     pub(crate) store: Arc<dyn AnySnapshots>,
     pub(crate) recipient: Arc<dyn Recipient>,
-    /// How to reach others.
+    /// Opens streams to peers.
     pub(crate) connector: Arc<dyn Connector>,
 }
 
-/// Serves a stream to its end: stages what is offered, or sends a snapshot on another's behalf. To be dropped when the node stops.
+/// Serves a stream to its end: stages an offered snapshot, or sends one on another node's behalf. Drop the
+/// future when the node stops.
 pub(crate) async fn serve(context: &ServeContext, from: NodeId, stream: BoxStream) {
     let (node, group) = (context.id, context.group);
-    // Bounded: who opens streams without end is not listened to.
+    // Bounded, so that a peer can't open unlimited streams.
     let Ok(opening) = context.scheduler.opening.clone().try_acquire_owned() else {
         return debug!(%node, %group, %from, "stream dropped: too many are being opened");
     };
@@ -73,10 +74,12 @@ pub(crate) async fn serve(context: &ServeContext, from: NodeId, stream: BoxStrea
             add(&context.scheduler.tracker.receives_failed, 1);
         }
         match error {
-            // A bug, an attack, or damage that TLS would have noticed.
-            TransferError::Frame(_) => warn!(%node, %group, %from, %error, "a stream that can't be read"),
-            TransferError::Store(_) => warn!(%node, %group, %from, %error, "a snapshot was not stored"),
-            _ => debug!(%node, %group, %from, %error, "a transfer has ended early"),
+            // A bug or an attack, because TLS would have detected corruption.
+            TransferError::Frame(_) => warn!(%node, %group, %from, %error, "unreadable snapshot stream"),
+            TransferError::Store(_) => {
+                warn!(%node, %group, %from, %error, "received snapshot could not be stored")
+            }
+            _ => debug!(%node, %group, %from, %error, "snapshot transfer ended early"),
         }
         if let Some(frame) = refusal(error) {
             let _best_effort = with_stall_timeout(stall, frame::write(&mut to, &frame)).await;
@@ -91,24 +94,25 @@ impl ServeContext {
         Offer { scheduler, meter, store, recipient: &**recipient, group: *group, from, purpose, header }
     }
 
-    /// Sends the newest snapshot that there is to `target`, for the leader of `term`.
+    /// Sends this node's newest snapshot to `target`, for the leader of `term`.
     async fn relay(&self, target: NodeId, least: Index, term: Term) -> Result<SnapshotHeader, TransferError> {
         if target == self.id {
-            return Err(refusing(Reason::None, "it is the target itself"));
+            return Err(refusing(Reason::None, "the node is itself the target"));
         }
-        // Whoever asks has others to ask: no queue here.
+        // Do not queue: the requester can ask other nodes.
         let Ok(_permit) = self.scheduler.sending.clone().try_acquire_owned() else {
-            return Err(refusing(Reason::Busy, "it sends as many snapshots as it may"));
+            return Err(refusing(Reason::Busy, "the node is at its limit of concurrent snapshot sends"));
         };
         let (store, group, applied) = (self.store.clone(), self.group, self.recipient.applied());
         let listed = blocking(&self.scheduler.runner, move || store.list(group)).await?;
-        // One that was received and not installed may be beyond what is here: it is not this node's to vouch for.
+        // Skip snapshots that were received but not installed. They may be ahead of this node, which can't
+        // vouch for them.
         let info = listed.into_iter().rev().find(|info| {
             let last = info.snapshot.last;
             (least..=applied).contains(&last.index) && last.term <= term
         });
         let Some(info) = info else {
-            let why = format!("it has no snapshot from index {least} on");
+            let why = format!("the node has no snapshot at or after index {least}");
             return Err(refusing(Reason::None, &why));
         };
         let bytes = open_snapshot(&self.scheduler, &self.store, group, &info).await?;
@@ -141,7 +145,7 @@ async fn report<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     with_stall_timeout(stall, frame::write(to, &Frame::Done(header))).await
 }
 
-/// Returns when the other end has closed, or says something that it has no reason to say.
+/// Waits until the peer closes the stream or sends unexpected data.
 async fn hung_up<R: AsyncRead + Unpin>(stream: &mut R) -> TransferError {
     match stream.read(&mut [0]).await {
         Ok(0) => TransferError::Broken(std::io::ErrorKind::UnexpectedEof.into()),

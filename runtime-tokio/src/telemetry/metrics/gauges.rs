@@ -10,7 +10,7 @@ use super::{
     names,
 };
 
-/// How one group is.
+/// A sample of one group's state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct GroupSample {
     pub(crate) role: RoleKind,
@@ -19,7 +19,7 @@ pub(crate) struct GroupSample {
     pub(crate) commit: u64,
     pub(crate) applied: u64,
     pub(crate) last: u64,
-    /// How many entries the log has.
+    /// The number of entries in the log.
     pub(crate) entries: u64,
     pub(crate) uncommitted_bytes: u64,
     pub(crate) unpersisted_bytes: u64,
@@ -28,20 +28,20 @@ pub(crate) struct GroupSample {
     pub(crate) queues: QueueSample,
 }
 
-/// What waits in a group's queues.
+/// A sample of a group's queue depths.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct QueueSample {
-    /// Proposals without an outcome.
+    /// Pending proposals.
     pub(crate) proposals: u64,
-    /// Bytes of those not taken up.
+    /// Bytes of proposals in the inbox.
     pub(crate) proposal_bytes: u64,
-    /// Reads without an answer.
+    /// Pending reads.
     pub(crate) reads: u64,
-    /// Messages not taken up.
+    /// Messages in the inbox.
     pub(crate) messages: u64,
-    /// And their bytes.
+    /// Bytes of messages in the inbox.
     pub(crate) message_bytes: u64,
-    /// Runs of entries for the state machine.
+    /// Entry batches queued for the state machine.
     pub(crate) apply: u64,
 }
 
@@ -79,19 +79,19 @@ impl GroupSample {
     }
 }
 
-/// Tells the gauges of one node.
+/// Publishes one node's gauges.
 #[derive(Debug)]
 pub(crate) struct Gauges {
     node: NodeId,
     level: MetricsLevel,
-    /// Which series of groups and peers have been told: what is no more is told as nothing.
+    /// The group and peer series published so far, so that vanished ones can be set to zero.
     told: BTreeSet<(Option<GroupId>, Option<NodeId>)>,
 }
 
-/// Of all the groups that share a series.
+/// The aggregate of all groups that share a series.
 #[derive(Default)]
 struct Sum {
-    /// How many groups play which part.
+    /// The number of groups in each role.
     roles: [u64; ROLES.len()],
     leaderless: u64,
     term: u64,
@@ -160,8 +160,8 @@ impl Gauges {
         Self { node, level, told: BTreeSet::new() }
     }
 
-    /// Tells how the groups of this node are now: all of them, for what isn't among them is told as gone. `store` jobs wait
-    /// for the store that they share.
+    /// Publishes the samples of all of this node's groups. A group that is missing is reported as gone.
+    /// `store` is the number of jobs queued for their shared store.
     pub(crate) fn publish<'a>(
         &mut self,
         groups: impl IntoIterator<Item = (GroupId, &'a GroupSample)>,
@@ -173,7 +173,7 @@ impl Gauges {
         gauge!(names::QUEUE.name, with(&labels(self.node, None), "queue", "store")).set(store as f64);
         let mut sums: BTreeMap<Option<GroupId>, Sum> = BTreeMap::new();
         if self.level == MetricsLevel::PerHost {
-            // A node without groups is told about, too.
+            // A node without groups still publishes its series.
             sums.entry(None).or_default();
         }
         for (group, sample) in groups {

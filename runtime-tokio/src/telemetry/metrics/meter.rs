@@ -14,17 +14,18 @@ use quorate_core::{Class, GroupId, NodeId};
 use super::names::{self, Metric};
 use crate::types::error::ProposeError;
 
-/// How finely metrics are told apart.
+/// The label granularity of metrics.
 ///
-/// A process may host thousands of groups, and a series for each of their numbers would be more than most systems bear.
+/// A process may host thousands of groups, and most monitoring systems can't handle a series for each.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum MetricsLevel {
-    /// Nothing is told.
+    /// No metrics are reported.
     Off,
-    /// Each number is the node's: of several groups it is the sum, or the highest, as its meaning says. No label `group`.
+    /// One series per node, without a `group` label. Each value is the sum or maximum over groups, as its
+    /// help text states.
     #[default]
     PerHost,
-    /// Each number is a group's, with the label `group`. For a process with few groups.
+    /// One series per group, with a `group` label. For processes with few groups.
     PerGroup,
 }
 
@@ -33,10 +34,11 @@ pub enum MetricsLevel {
 pub(crate) struct Meters {
     node: NodeId,
     level: MetricsLevel,
-    /// What all groups share, unless each has its own.
+    /// The meter that all groups share, unless metrics are per group.
     host: Arc<Meter>,
     store: Arc<StoreMeter>,
-    /// Of a group that is not here. Never by group: which of them others speak of is not this node's choice.
+    /// Messages for groups that are not open. Never labelled by group, because peers would control the
+    /// cardinality.
     unroutable: Counter,
     mismatches: Counter,
 }
@@ -68,7 +70,7 @@ impl Meters {
         self.mismatches.increment(1);
     }
 
-    /// A message has come for a group that is not open here.
+    /// Counts a message for a group that is not open on this host.
     pub(crate) fn message_unroutable(&self) {
         self.unroutable.increment(1);
     }
@@ -85,7 +87,7 @@ impl Meters {
     }
 }
 
-/// The labels of all that a node tells.
+/// Returns the labels common to all of a node's metrics.
 pub(super) fn labels(node: NodeId, group: Option<GroupId>) -> Vec<Label> {
     let node = Label::new("node", node.0.to_string());
     std::iter::once(node).chain(group.map(|group| Label::new("group", group.0.to_string()))).collect()
@@ -98,7 +100,7 @@ pub(super) fn with(labels: &[Label], name: &'static str, value: impl Into<Shared
     labels
 }
 
-/// Tells what happens. Each call is one or two updates of numbers that are at hand.
+/// Records a group's metrics. Each call updates one or two preregistered values.
 #[derive(Debug)]
 pub(crate) struct Meter {
     proposals: Counter,
@@ -126,7 +128,7 @@ pub(crate) struct Meter {
     messages_dropped: Counter,
 }
 
-/// Why a proposal has no reply.
+/// Why a proposal failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Failure {
     Overloaded,
@@ -177,7 +179,7 @@ impl From<&ProposeError> for Failure {
     }
 }
 
-/// What is done with a snapshot.
+/// An operation on a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SnapshotKind {
     /// Written from the state machine.
@@ -257,7 +259,7 @@ const fn class(class: Class) -> usize {
 }
 
 impl Meter {
-    /// One that tells nothing.
+    /// Returns a meter that records nothing.
     pub(crate) fn off() -> Self {
         Self::with(&|_, _| Counter::noop(), &|_, _| Gauge::noop(), &|_, _| Histogram::noop())
     }
@@ -319,18 +321,18 @@ impl Meter {
         }
     }
 
-    /// A core took a batch of `commands`.
+    /// The core accepted a batch of `commands`.
     pub(crate) fn proposed(&self, commands: usize) {
         self.proposals.increment(commands as u64);
         self.proposal_batches.increment(1);
     }
 
-    /// A proposal was applied, `after` it was made here.
+    /// A proposal made on this node was applied, with latency `after`.
     pub(crate) fn replied(&self, after: Duration) {
         self.proposal_seconds.record(after);
     }
 
-    /// A proposal that was made here has no reply.
+    /// A proposal made on this node failed.
     pub(crate) fn failed(&self, failure: Failure) {
         if let Some(failures) = self.proposal_failures.get(failure as usize) {
             failures.increment(1);
@@ -340,17 +342,17 @@ impl Meter {
         }
     }
 
-    /// A proposal is handed on to the leader.
+    /// A proposal was forwarded to the leader.
     pub(crate) fn forwarded(&self) {
         self.forwarded.increment(1);
     }
 
-    /// So many proposals that the core took together are committed, `after` that.
+    /// A batch of proposals was committed, `after` the core accepted it.
     pub(crate) fn committed(&self, after: Duration, proposals: usize) {
         self.commit_seconds.record_many(after.as_secs_f64(), proposals);
     }
 
-    /// So many entries were applied, `after` they were handed over.
+    /// Entries were applied, `after` they were passed to the state machine.
     pub(crate) fn applied(&self, after: Duration, entries: usize) {
         self.apply_seconds.record(after);
         self.applied.increment(entries as u64);
@@ -372,7 +374,7 @@ impl Meter {
         }
     }
 
-    /// A core took a question for `reads`.
+    /// The core accepted a batch of `reads`.
     pub(crate) fn reads_requested(&self, reads: usize) {
         self.reads.increment(reads as u64);
         self.read_batches.increment(1);
@@ -383,7 +385,7 @@ impl Meter {
         self.read_seconds.record(after);
     }
 
-    /// A request that is no proposal was refused as overloaded.
+    /// A request other than a proposal was rejected as overloaded.
     pub(crate) fn overloaded(&self) {
         self.overloaded.increment(1);
     }
@@ -393,41 +395,41 @@ impl Meter {
         self.elections.increment(1);
     }
 
-    /// This node leads now.
+    /// This node became leader.
     pub(crate) fn won(&self) {
         self.elections_won.increment(1);
     }
 
-    /// Somebody leads who didn't.
+    /// A new leader was elected.
     pub(crate) fn leader_elected(&self) {
         self.leader_changes.increment(1);
     }
 
-    /// A message goes to a peer.
+    /// A message was sent to a peer.
     pub(crate) fn sent(&self, of: Class) {
         if let Some(sent) = self.sent.get(class(of)) {
             sent.increment(1);
         }
     }
 
-    /// A message was taken up.
+    /// A message was received.
     pub(crate) fn received(&self, of: Class) {
         if let Some(received) = self.received.get(class(of)) {
             received.increment(1);
         }
     }
 
-    /// A core took a message for what it must not be.
+    /// The core rejected a message as invalid.
     pub(crate) fn message_refused(&self) {
         self.messages_refused.increment(1);
     }
 
-    /// A message found the inbox full.
+    /// A message was dropped because the inbox was full.
     pub(crate) fn message_dropped(&self) {
         self.messages_dropped.increment(1);
     }
 
-    /// Something begins to be done with a snapshot. `length` is how many bytes it has, if that is known.
+    /// Starts measuring a snapshot operation. `length` is its size in bytes, if known.
     pub(crate) fn snapshot(&self, kind: SnapshotKind, length: Option<u64>) -> SnapshotMeter {
         let handles = self.snapshots[kind as usize].clone();
         handles.active.increment(1.0);
@@ -443,7 +445,7 @@ impl Meter {
     }
 }
 
-/// Tells what the store does, for all groups at once: a commit is of many.
+/// Records the store's metrics for all groups together, because a commit spans groups.
 #[derive(Debug)]
 pub(crate) struct StoreMeter {
     commit_seconds: Histogram,
@@ -474,23 +476,23 @@ impl StoreMeter {
         }
     }
 
-    /// It made `writes` durable, in which there are entries of so many `bytes`.
+    /// A commit persisted `writes`, containing `bytes` of entries.
     pub(crate) fn committed(&self, took: Duration, writes: usize, bytes: usize) {
         self.commit_seconds.record(took);
         self.commit_writes.record(writes as f64);
         self.bytes.increment(bytes as u64);
     }
 
-    /// The log has answered a question.
+    /// A log read completed.
     pub(crate) fn loaded(&self, took: Duration) {
         self.loads.increment(1);
         self.load_seconds.record(took);
     }
 }
 
-/// Follows one snapshot. Dropped before it is [done](SnapshotMeter::done), it came to nothing.
+/// Measures one snapshot operation. Dropping it before it is [done](SnapshotMeter::done) counts as a failure.
 #[derive(Debug)]
-#[must_use = "a snapshot that is not followed to its end counts as failed"]
+#[must_use = "a snapshot operation dropped before it finishes counts as failed"]
 pub(crate) struct SnapshotMeter {
     handles: SnapshotHandles,
     begun: Instant,
@@ -500,26 +502,26 @@ pub(crate) struct SnapshotMeter {
 }
 
 impl SnapshotMeter {
-    /// So many of its bytes are there already: it goes on where it was broken off.
+    /// Resumes an interrupted operation that had already processed `bytes`.
     pub(crate) fn resume(&self, bytes: u64) {
         self.bytes.store(bytes, Relaxed);
-        // An unknown length is none of which anything is done.
+        // An unknown length reports no progress.
         let length = self.length.unwrap_or(u64::MAX).max(1);
         self.handles.progress.set((bytes as f64 / length as f64).min(1.0));
     }
 
-    /// So many of its bytes are written, sent or read now.
+    /// Sets the total bytes written, sent or read.
     pub(crate) fn reached(&self, bytes: u64) {
         self.handles.bytes.increment(bytes.saturating_sub(self.bytes.load(Relaxed)));
         self.resume(bytes);
     }
 
-    /// So many more bytes of it were written, sent or read.
+    /// Adds to the bytes written, sent or read.
     pub(crate) fn add(&self, bytes: usize) {
         self.reached(self.bytes.load(Relaxed).saturating_add(bytes as u64));
     }
 
-    /// It came to its end.
+    /// Marks the operation as successful.
     pub(crate) fn done(&self) {
         self.done.store(true, Relaxed);
     }

@@ -14,8 +14,8 @@ pub(crate) use meter::{
     DamageGuard, Failure, Meter, Meters, RepairSource, SnapshotKind, SnapshotMeter, StoreMeter,
 };
 
-/// Tells the recorder that is installed the units and meanings of all metrics of this crate. Nodes do it when they start;
-/// more often does no harm.
+/// Registers the units and help texts of this crate's metrics with the installed recorder. Nodes call this at
+/// startup, and calling it again is harmless.
 pub fn describe() {
     for metric in names::ALL {
         metric.describe();

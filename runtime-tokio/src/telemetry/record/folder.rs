@@ -13,42 +13,42 @@ use quorate_core::recording::{CHUNK_HEADER, Head, MAGIC, VERSION};
 use super::{DumpError, Put, RecordingDump};
 use crate::exec::clock;
 
-/// The end of a segment's name.
+/// The suffix of segment files.
 const SEGMENT: &str = ".flight";
 
-/// The beginning of the name of what is kept, and how many of these there are at most.
+/// The name prefix of saved copies, and their maximum number.
 const KEPT: &str = "kept-";
 const MAX_KEPT: usize = 4;
 
 pub(super) struct Folder {
     dir: PathBuf,
-    /// Held for as long as this node records here.
+    /// Held while this node records into the directory.
     _lock: File,
     max_bytes: u64,
     put: Put,
     incarnation: u64,
-    /// The next one's number.
+    /// The number of the next segment.
     number: u64,
-    /// Oldest first: its path and its size.
+    /// Each segment's path and size, oldest first.
     segments: VecDeque<(PathBuf, u64)>,
-    /// The newest, which is being written.
+    /// The newest segment, which is being written.
     file: Option<File>,
-    /// Bytes written in this life.
+    /// Bytes written since the node started.
     written: u64,
 }
 
-/// What is in it may be anybody's secrets: it is for its owner alone.
+/// Creates a directory that only its owner can access, because payloads may be secret.
 fn make(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
 
 impl Folder {
-    /// Makes it, or goes on with what is there.
+    /// Creates the directory, or continues the recording in it.
     pub(super) fn open(dir: &Path, head: &Head, max_bytes: u64, put: Put) -> io::Result<Self> {
         let dir = dir.join(format!("group-{}", head.group));
         let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", dir.display()));
         make(&dir).map_err(named)?;
-        // Two nodes would remove each other's.
+        // Two nodes would delete each other's segments.
         let lock = File::create(dir.join("lock")).map_err(named)?;
         lock.try_lock().map_err(|error| named(error.into()))?;
         let mut folder = Self {
@@ -62,7 +62,8 @@ impl Folder {
             written: 0,
             dir,
         };
-        // Lives count up. Whoever was here before is another, or its store was made anew.
+        // Incarnations only increase, so these segments come from another node or from before the store was
+        // recreated.
         if folder.segments.back().is_some_and(|(path, _)| *path >= folder.path(0)) {
             folder.keep()?;
             for (path, _) in folder.segments.drain(..) {
@@ -83,12 +84,13 @@ impl Folder {
         self.write(&head)
     }
 
-    /// Adds a chunk to the newest segment, and removes the oldest ones if that makes too many bytes.
+    /// Appends a chunk to the newest segment, and deletes the oldest segments if the ring is too large.
     pub(super) fn add(&mut self, notes: &[u8]) -> io::Result<()> {
         if notes.is_empty() {
             return Ok(());
         }
-        let len = u32::try_from(notes.len()).map_err(|_| io::Error::other("a chunk of 4 GiB"))?;
+        let len =
+            u32::try_from(notes.len()).map_err(|_| io::Error::other("a chunk is smaller than 4 GiB"))?;
         let mut head = [0; CHUNK_HEADER];
         head[..4].copy_from_slice(&len.to_le_bytes());
         head[4..].copy_from_slice(&crc32c::crc32c(notes).to_le_bytes());
@@ -103,12 +105,12 @@ impl Folder {
         Ok(())
     }
 
-    /// Bytes written in this life, bytes on the disk, and how many segments these are.
+    /// Returns the bytes written since startup, the bytes on disk and the number of segments.
     pub(super) fn sizes(&self) -> (u64, u64, u64) {
         (self.written, self.on_disk(), self.segments.len() as u64)
     }
 
-    /// Copies all of it into a directory that isn't there yet.
+    /// Copies all segments into a directory that must not exist yet.
     pub(super) fn dump(&self, dir: PathBuf) -> Result<RecordingDump, DumpError> {
         match self.copy(&dir) {
             Ok(dump) => Ok(dump),
@@ -116,7 +118,7 @@ impl Folder {
         }
     }
 
-    /// Keeps a copy here, under a name that is never used again; the oldest ones go.
+    /// Saves a copy under a name that is never reused, and deletes the oldest copies.
     pub(super) fn keep(&self) -> io::Result<()> {
         let named = |us: u64| self.dir.join(format!("{KEPT}{us:020}"));
         let mut us = clock::wall();
@@ -146,7 +148,7 @@ impl Folder {
         let mut bytes = 0;
         for (n, (path, size)) in self.segments.iter().enumerate() {
             let copy = to.join(path.file_name().unwrap_or_default());
-            // What is never written again need not be copied, where the file system knows how.
+            // Finished segments never change, so they are linked if the file system supports it.
             let full = n + 1 < self.segments.len() || self.file.is_none();
             if !(full && fs::hard_link(path, &copy).is_ok()) {
                 fs::copy(path, &copy)?;
@@ -170,13 +172,13 @@ impl Folder {
         self.segments.iter().map(|(_, size)| size).sum()
     }
 
-    /// In the order of lives and segments.
+    /// Returns a segment's path. Paths sort by incarnation, then by segment number.
     fn path(&self, number: u64) -> PathBuf {
         self.dir.join(format!("{:020}-{number:010}{SEGMENT}", self.incarnation))
     }
 }
 
-/// What is there, oldest first.
+/// Lists the existing segments, oldest first.
 fn segments(dir: &Path) -> io::Result<VecDeque<(PathBuf, u64)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir)? {

@@ -43,8 +43,8 @@ pub(crate) use recorder::Recorder;
 
 use crate::exec::{clock, thread::Alive};
 
-/// Where a recording goes, and how much of it: see [`Builder::record`](crate::Builder::record).
-#[must_use = "it records nothing before it is handed to a node's builder"]
+/// The location and size of a flight recording. See [`Builder::record`](crate::Builder::record).
+#[must_use = "a recording does nothing until it is passed to a node's builder"]
 pub struct Recording {
     dir: PathBuf,
     max_bytes: u64,
@@ -56,15 +56,16 @@ pub struct Recording {
 /// Writes bytes to a file.
 type Put = Box<dyn FnMut(&mut File, &[u8]) -> io::Result<()> + Send>;
 
-/// No ring is smaller.
+/// The minimum size of a ring.
 const MIN_BYTES: u64 = 64 << 10;
 
 impl Recording {
-    /// Into this directory, which is made if it isn't there. Each group has a directory of its own in it, `group-0` and so on,
-    /// with its segments and, as `kept-…`, at most four copies of the ring as it was when a node came to an end that it
-    /// should not have.
+    /// Records into `dir`, creating it if necessary. Each group gets a subdirectory, such as `group-0`. It
+    /// holds the segments and up to four copies of the ring, named `kept-…`, saved when a node stopped
+    /// abnormally.
     ///
-    /// It is for one node alone. Two of one group at a time can't record there: the second goes on without a recording.
+    /// Each node needs its own directory. If two nodes of one group use it at once, the second runs without
+    /// recording.
     pub fn to_dir(dir: impl Into<PathBuf>) -> Self {
         Self {
             dir: dir.into(),
@@ -75,24 +76,28 @@ impl Recording {
         }
     }
 
-    /// Bytes that the ring may have on the disk, for each group; what was kept comes on top of it. Default 64 MiB, at least
-    /// 64 KiB. A segment is a quarter of it, with the core at its beginning, which takes some bytes for each entry that it holds
-    /// (up to the bounds in [`Config`]), whatever their payloads. Two segments are always there, so a ring that is small beside
-    /// its core takes more than this.
+    /// Limits the ring's size on disk, per group and excluding saved copies. Default 64 MiB, at least 64 KiB.
+    ///
+    /// A segment is a quarter of this size. It starts with the core's state, which takes a few bytes per
+    /// entry held (up to the limits in [`Config`]), regardless of payload size. Two segments are always kept,
+    /// so the ring exceeds the limit if that is small relative to the core's state.
     pub const fn max_bytes(mut self, bytes: u64) -> Self {
         self.max_bytes = if bytes < MIN_BYTES { MIN_BYTES } else { bytes };
         self
     }
 
-    /// Are payloads in it? Without them it is far smaller, and not confidential, and replays as well. Default
+    /// Sets whether to record payloads. Without them a recording is far smaller, is not confidential, and
+    /// replays equally well. The default, [`Payloads::Kept`], stores each payload that arrives during
+    /// recording once.
     /// [`Payloads::Kept`]: those that come while it is recorded are in it, once each.
     pub const fn payloads(mut self, payloads: Payloads) -> Self {
         self.payloads = payloads;
         self
     }
 
-    /// Takes down the actions themselves, too: then a replay that goes another way can show both, and holds the invariants
-    /// against what was really done. It takes several times the room, and of the driver's time. Default off.
+    /// Also records the core's actions. A replay that diverges can then show both versions, and checks the
+    /// invariants against the actions really taken. Uses several times more space and driver time. Default
+    /// off.
     pub const fn actions(mut self, on: bool) -> Self {
         self.actions = on;
         self
@@ -104,7 +109,7 @@ impl Recording {
         self
     }
 
-    /// Starts the thread that writes; never fails, but may record nothing.
+    /// Starts the writer thread. Never fails, but the recorder may record nothing.
     pub(crate) fn start(
         self,
         config: &Config,
@@ -144,68 +149,68 @@ impl fmt::Debug for Recording {
     }
 }
 
-/// How a node's recording is.
+/// The status of a node's recording.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct RecordingStatus {
-    /// Steps taken down in this life.
+    /// Steps recorded since the node started.
     pub steps: u64,
-    /// Steps that were left out, because the disk couldn't keep up.
+    /// Steps dropped because the disk couldn't keep up.
     pub missing: u64,
-    /// How often that was.
+    /// The number of gaps that those steps left.
     pub gaps: u64,
-    /// Bytes written in this life.
+    /// Bytes written since the node started.
     pub bytes: u64,
-    /// Bytes that the ring has on the disk, earlier lives included.
+    /// The ring's size on disk, including earlier runs.
     pub on_disk: u64,
-    /// Segments on the disk, earlier lives included.
+    /// Segments on disk, including earlier runs.
     pub segments: u64,
-    /// Why nothing more is recorded, if so.
+    /// Why recording has stopped, if it has.
     pub ended: Option<RecordingEnded>,
 }
 
-/// Why nothing more is recorded.
+/// Why recording has stopped.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RecordingEnded {
-    /// The node has stopped: this is all there was.
+    /// The node has stopped, so there is nothing more to record.
     #[error("the node has stopped")]
     Stopped,
-    /// It can't be written.
-    #[error("it can't be written: {why}")]
+    /// The recording can't be written.
+    #[error("the recording can't be written: {why}")]
     Failed {
-        /// Why.
+        /// The error message.
         why: Arc<str>,
     },
 }
 
-/// A copy of a ring.
+/// A saved copy of a recording's ring.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct RecordingDump {
-    /// How many segments it has.
+    /// The number of segments.
     pub segments: u64,
-    /// How many bytes.
+    /// The size in bytes.
     pub bytes: u64,
 }
 
-/// Why a ring was not copied.
+/// Why a recording could not be dumped.
 #[derive(Debug, thiserror::Error)]
 pub enum DumpError {
     /// The node was started without [`Builder::record`](crate::Builder::record).
-    #[error("this node is not recorded")]
+    #[error("recording is not enabled on this node")]
     NotRecorded,
-    /// It records no more. What there is lies where it was recorded.
-    #[error("nothing more is recorded: {why}")]
+    /// Recording has stopped. Its existing segments remain in the recording directory.
+    #[error("recording has stopped: {why}")]
     Ended {
-        /// Why.
+        /// The reason.
         why: RecordingEnded,
     },
-    /// The copy can't be written; or there is something of that name already, which is left alone.
+    /// The copy can't be written, or the destination already exists and was left untouched.
     #[error("{}: {source}", dir.display())]
     Io {
-        /// Where it should have gone.
+        /// The destination.
         dir: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: io::Error,
     },
 }

@@ -12,41 +12,41 @@ use tokio::sync::oneshot;
 
 use super::{DumpError, RecordingDump, RecordingEnded, RecordingStatus};
 
-/// So many bytes may wait for the writer before a stretch is left out; the writer has as many in hand at most. The core at the
-/// beginning of a segment may come on top of that.
+/// The bytes that may be queued before inputs are dropped. The writer holds at most as many again. The core
+/// state at the start of a segment may come on top.
 const MAX_WAITING: usize = 16 << 20;
 
-/// A buffer that has grown beyond this gives its room back.
+/// A buffer that grows beyond this releases its memory.
 const SPARE: usize = 4 << 20;
 
-/// So long the writer rests after it was woken: so it is woken, and writes, some times a second only, however busy the node
-/// is.
+/// How long the writer sleeps after being woken, so that it writes only a few times per second under any
+/// load.
 const REST: Duration = Duration::from_millis(5);
 
-/// What the driver's side, the writer's and onlookers share.
+/// State shared by the driver, the writer and status readers.
 #[derive(Default, Debug)]
 pub(crate) struct RecordQueue {
     waiting: Mutex<Waiting>,
     wake: Condvar,
 }
 
-/// What is yet to be done, and what has been.
+/// Pending work and progress so far.
 #[derive(Default, Debug)]
 pub(super) struct Waiting {
-    /// Notes, one after the other.
+    /// The encoded notes, concatenated.
     pub(super) notes: Vec<u8>,
-    /// Where in them segments begin, and how many bytes of them are cores.
+    /// The offsets at which segments start, and how many of the bytes are core state.
     pub(super) begins: Vec<usize>,
     pub(super) begin_bytes: usize,
     pub(super) dumps: Vec<Dump>,
-    /// No more will come.
+    /// Set once no more notes will arrive.
     pub(super) over: Option<Over>,
     pub(super) status: RecordingStatus,
     /// The writer sleeps until it is woken.
     asleep: bool,
 }
 
-/// A copy that somebody wants.
+/// A request to copy the ring.
 #[derive(Debug)]
 pub(super) struct Dump {
     pub(super) dir: PathBuf,
@@ -56,7 +56,7 @@ pub(super) struct Dump {
 /// The node has stopped.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Over {
-    /// As it should not have: the ring is to be kept.
+    /// The stop was abnormal, so the ring must be saved.
     pub(super) keep: bool,
 }
 
@@ -65,7 +65,7 @@ impl RecordQueue {
         self.lock().status.clone()
     }
 
-    /// Copies the ring, with all that has happened so far, into a directory that isn't there yet.
+    /// Copies the ring, including all inputs so far, into a directory that must not exist yet.
     pub(crate) async fn dump(&self, dir: PathBuf) -> Result<RecordingDump, DumpError> {
         let (answer, answered) = oneshot::channel();
         {
@@ -86,7 +86,7 @@ impl RecordQueue {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Something was added.
+    /// Wakes the writer after work was added.
     #[inline]
     pub(super) fn added(&self, mut waiting: MutexGuard<'_, Waiting>) {
         if mem::take(&mut waiting.asleep) {
@@ -95,13 +95,13 @@ impl RecordQueue {
         }
     }
 
-    /// There is nothing more to come.
+    /// Notes that the node has stopped.
     pub(super) fn over(&self, keep: bool) {
         self.lock().over = Some(Over { keep });
         self.wake.notify_one();
     }
 
-    /// The writer's: waits for something to do, and takes all of it. `notes` is emptied, and used again.
+    /// Waits for work and takes all of it, for the writer. Clears and reuses `notes`.
     pub(super) fn take(&self, mut notes: Vec<u8>) -> Taken {
         let asleep = |waiting: &mut Waiting| {
             waiting.asleep = waiting.notes.is_empty() && !waiting.is_urgent();
@@ -125,26 +125,26 @@ impl RecordQueue {
         }
     }
 
-    /// Nothing more is recorded. The first reason counts.
+    /// Stops recording. Keeps the first reason given.
     pub(super) fn end(&self, node: NodeId, why: RecordingEnded) {
         let mut waiting = self.lock();
         if waiting.status.ended.is_none() && why != RecordingEnded::Stopped {
-            tracing::warn!(%node, %why, "nothing more is recorded of this node, which goes on without it");
+            tracing::warn!(%node, %why, "recording stopped; the node continues without it");
         }
         waiting.status.ended.get_or_insert(why);
-        // Whoever waits for a copy hears that nobody makes it.
+        // Dropping the requests tells their callers that no copy will be made.
         waiting.dumps.clear();
         (waiting.notes, waiting.begins) = (Vec::new(), Vec::new());
     }
 }
 
 impl Waiting {
-    /// Too much waits for anything more to be added.
+    /// Returns whether the queue is too full for more notes.
     pub(super) const fn is_full(&self) -> bool {
         self.notes.len() - self.begin_bytes >= MAX_WAITING
     }
 
-    /// May a segment begin?
+    /// Returns whether there is room to start a segment.
     pub(super) const fn has_room(&self) -> bool {
         self.notes.len() < MAX_WAITING / 2
     }
@@ -154,7 +154,7 @@ impl Waiting {
     }
 }
 
-/// What the writer has to do.
+/// A batch of work for the writer.
 pub(super) struct Taken {
     pub(super) notes: Vec<u8>,
     pub(super) begins: Vec<usize>,

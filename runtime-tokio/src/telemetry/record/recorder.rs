@@ -10,31 +10,31 @@ use quorate_core::{
 use super::queue::{RecordQueue, Waiting};
 use crate::{exec::clock, types::error::StopReason};
 
-/// Takes down what happens to one core.
+/// Records the steps of one core.
 pub(crate) struct Recorder {
-    /// Of the present segment.
+    /// The header of the current segment.
     head: Head,
     record_queue: Arc<RecordQueue>,
-    /// Bytes that the ring may have.
+    /// The ring's size limit.
     max_bytes: u64,
-    /// Are actions wanted?
+    /// Whether to record actions.
     actions: bool,
-    /// Nothing more is to be taken down.
+    /// Whether recording has stopped.
     ended: bool,
-    /// The node comes to an end that it should not.
+    /// Whether the node is stopping abnormally.
     failed: bool,
-    /// Bytes of this segment, and those of what it begins with.
+    /// The size of this segment, and of its initial state.
     bytes: u64,
     begin_bytes: u64,
-    /// What happens is left out, until the writer has caught up.
+    /// Whether steps are being dropped until the writer catches up.
     lost: bool,
-    /// Steps in this life, those that were left out included.
+    /// Steps since the node started, including dropped ones.
     steps: u64,
-    /// Something has happened since the queue of actions was found empty.
+    /// Whether anything has happened since the action queue was last found empty.
     dirty: bool,
-    /// Actions since the last note of them.
+    /// Actions polled since the last note about them.
     count: u64,
-    /// Of all actions in this segment.
+    /// The digest of all actions in this segment.
     digest: Digest,
 }
 
@@ -66,7 +66,7 @@ impl Recorder {
         recorder
     }
 
-    /// The core is told something.
+    /// Records an input.
     pub(crate) fn step(&mut self, now: Instant, input: &Input) {
         self.steps += 1;
         self.head.now = now;
@@ -74,7 +74,7 @@ impl Recorder {
         if self.lost {
             return self.miss();
         }
-        // It is told in the middle of what it wants done: where exactly, matters.
+        // The input arrives while actions are being polled, and a replay needs its exact position.
         let before = (self.count > 0).then(|| self.polls(true));
         self.put(|note, waiting| {
             if let Some(polled) = before {
@@ -85,7 +85,7 @@ impl Recorder {
         });
     }
 
-    /// The queue of actions was asked for the next one.
+    /// Records a poll of the action queue.
     pub(crate) fn polled(&mut self, raft: &Raft, action: Option<&Action>) {
         match action {
             Some(action) => {
@@ -99,7 +99,7 @@ impl Recorder {
                     self.put(|note, waiting| note(&NoteRef::Action(action), waiting));
                 }
             }
-            // Asking again changes nothing.
+            // Polling an empty queue again changes nothing.
             None if !self.dirty && !self.lost => {}
             None => {
                 self.dirty = false;
@@ -112,22 +112,23 @@ impl Recorder {
         }
     }
 
-    /// Nothing more is to be taken down.
+    /// Returns whether recording has stopped.
     pub(crate) const fn is_over(&self) -> bool {
         self.ended
     }
 
-    /// The node has come to its end.
+    /// Notes why the node stopped.
     pub(crate) const fn stopped(&mut self, why: &StopReason) {
         self.failed = !matches!(why, StopReason::Shutdown | StopReason::Dropped);
     }
 
-    /// Where the queue of actions is empty, a segment may begin: so no action that is still queued need be kept to judge what
-    /// comes later.
+    /// Starts a new segment if one is due. Requires an empty action queue, so that a replay of the segment
+    /// needs no earlier actions.
     fn begin_another(&mut self, raft: &Raft) {
         let inputs = self.bytes - self.begin_bytes;
         let full = self.bytes >= self.max_bytes / 4 && inputs >= self.begin_bytes.max(self.max_bytes / 8);
-        // Cores that wait for the writer take room as well; and without any the next stretch would be lost, too.
+        // Queued core states take space too. Without free space, the following steps would be dropped as
+        // well.
         if (full || self.lost) && self.record_queue.lock().has_room() {
             let origin = if mem::take(&mut self.lost) { Origin::Gap(raft) } else { Origin::Full(raft) };
             self.begin(origin);
@@ -146,20 +147,20 @@ impl Recorder {
         let head = self.head.clone();
         self.put(|_, waiting| {
             waiting.begins.push(waiting.notes.len());
-            // Of what the core holds, payloads are always left out: a replay does the same without them, and with them a core is
-            // a hundred times as big.
+            // Always omit payloads from the core's state. A replay does not need them, and they would make it
+            // a hundred times larger.
             pack(&NoteRef::Begin(&head, origin), Payloads::LeftOut, &mut waiting.notes);
             waiting.begin_bytes += waiting.notes.len() - waiting.begins.last().copied().unwrap_or_default();
         });
         self.begin_bytes = self.bytes;
     }
 
-    /// What has come out of the queue since the last note of that; `more`: nobody has found it empty yet.
+    /// Returns the polls since the last such note. `more` means that the queue has not been found empty yet.
     const fn polls(&mut self, more: bool) -> Polled {
         Polled { count: mem::replace(&mut self.count, 0), more, digest: self.digest.value().to_le_bytes() }
     }
 
-    /// Adds notes, unless too much waits already.
+    /// Adds notes unless the queue is full.
     fn put(&mut self, put: impl FnOnce(&dyn Fn(&NoteRef<'_>, &mut Waiting), &mut Waiting)) {
         let payloads = self.head.payloads;
         let record_queue = &*self.record_queue;
@@ -183,7 +184,7 @@ impl Recorder {
     }
 }
 
-/// The node has stopped, or its runtime drops it, or its driver has panicked.
+/// Runs when the node stops, its runtime drops it, or its driver panics.
 impl Drop for Recorder {
     fn drop(&mut self) {
         if self.lost {

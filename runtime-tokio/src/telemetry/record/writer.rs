@@ -11,7 +11,7 @@ use super::{
 };
 use crate::exec::thread::{Alive, spawn};
 
-/// Starts the thread. Whatever fails ends the recording, and nothing else.
+/// Starts the writer thread. A failure stops only the recording.
 pub(super) fn start(recording: Recording, head: Head, record_queue: &Arc<RecordQueue>, alive: &Alive) {
     let node = head.node;
     let run = {

@@ -9,9 +9,9 @@ use std::{
     sync::OnceLock,
 };
 
-/// Which trace something belongs to, and which span of it has caused it.
+/// Identifies a trace and the parent span within it.
 ///
-/// As text it is the header `traceparent` of [W3C Trace Context](https://www.w3.org/TR/trace-context/):
+/// Its text form is the `traceparent` header of [W3C Trace Context](https://www.w3.org/TR/trace-context/):
 ///
 /// ```
 /// # use quorate_runtime_tokio::trace::TraceContext;
@@ -29,7 +29,7 @@ pub struct TraceContext {
     flags: u8,
 }
 
-/// Names a trace; shown as 32 hexadecimal digits.
+/// Identifies a trace. Displayed as 32 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TraceId(pub NonZeroU128);
 
@@ -39,24 +39,24 @@ impl fmt::Display for TraceId {
     }
 }
 
-/// Why a text is no `traceparent`.
+/// Why a string is not a valid `traceparent`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TraceparentError {
-    /// It doesn't have the parts that it should have, or they are of another length.
-    #[error("it is not VERSION-TRACE-SPAN-FLAGS of 2, 32, 16 and 2 hexadecimal digits in lower case")]
+    /// A part is missing or malformed.
+    #[error("expected VERSION-TRACE-SPAN-FLAGS with 2, 32, 16 and 2 lowercase hexadecimal digits")]
     Shape,
-    /// Version ff, which there is not, by definition.
-    #[error("there is no version ff")]
+    /// The version is ff, which the specification forbids.
+    #[error("version ff is invalid")]
     Version,
-    /// The trace or the span is all zeros.
-    #[error("a trace or a span of zeros is none")]
+    /// The trace id or span id is all zeros.
+    #[error("the trace id and span id must not be all zeros")]
     Zero,
 }
 
-/// The flag that says that the trace is taken down.
+/// The `sampled` trace flag.
 const SAMPLED: u8 = 1;
 
-/// How long the text of version 00 is, and what every later version begins with.
+/// The length of a version 00 header, which is a prefix of every later version.
 const TEXT: usize = 55;
 
 tokio::task_local! {
@@ -64,16 +64,16 @@ tokio::task_local! {
 }
 
 impl TraceContext {
-    /// How many bytes [`TraceContext::to_bytes`] gives.
+    /// The length of the result of [`TraceContext::to_bytes`].
     pub const BYTES: usize = 25;
 
-    /// Puts one together. `sampled`: somebody takes the trace down.
+    /// Creates a context. `sampled` says whether the trace is being recorded.
     #[must_use]
     pub const fn new(trace: TraceId, span: NonZeroU64, sampled: bool) -> Self {
         Self { trace, span, flags: if sampled { SAMPLED } else { 0 } }
     }
 
-    /// A new trace, of random names.
+    /// Starts a new trace with random ids.
     #[must_use]
     pub fn random() -> Self {
         let trace = u128::from(random()) << 64 | u128::from(random());
@@ -81,36 +81,36 @@ impl TraceContext {
         Self::new(TraceId(trace), NonZeroU64::new(random()).unwrap_or(NonZeroU64::MIN), true)
     }
 
-    /// What the current task [runs in](TraceContext::scope).
+    /// Returns the context of the current task's [scope](TraceContext::scope).
     #[must_use]
     pub fn current() -> Option<Self> {
         CURRENT.try_with(|context| *context).ok()
     }
 
-    /// Runs `future` in this context: what is proposed in it belongs to the trace.
+    /// Runs `future` in this context, so that its proposals belong to the trace.
     pub fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, future)
     }
 
-    /// The trace.
+    /// Returns the trace id.
     #[must_use]
     pub const fn trace_id(&self) -> TraceId {
         self.trace
     }
 
-    /// The span that has caused what runs in this context.
+    /// Returns the id of the parent span.
     #[must_use]
     pub const fn span_id(&self) -> NonZeroU64 {
         self.span
     }
 
-    /// Does somebody take the trace down?
+    /// Returns whether the trace is being recorded.
     #[must_use]
     pub const fn sampled(&self) -> bool {
         self.flags & SAMPLED != 0
     }
 
-    /// As bytes: the trace and the span, big-endian, and the flags.
+    /// Encodes the trace id and span id, both big-endian, followed by the flags.
     #[must_use]
     pub fn to_bytes(&self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
@@ -120,7 +120,7 @@ impl TraceContext {
         bytes
     }
 
-    /// From such bytes; nothing if the trace or the span is all zeros.
+    /// Decodes the result of [`TraceContext::to_bytes`]. Returns `None` if either id is all zeros.
     #[must_use]
     pub fn from_bytes(bytes: &[u8; Self::BYTES]) -> Option<Self> {
         let (trace, rest) = bytes.split_first_chunk::<16>()?;

@@ -34,37 +34,37 @@ use tracing::Span;
 /// The target of all spans.
 pub const TARGET: &str = "quorate::trace";
 
-/// Joins the spans to those of a system that takes traces down, OpenTelemetry for one.
+/// Connects the spans to a distributed tracing system, such as OpenTelemetry.
 pub trait Propagator: Send + Sync + 'static {
-    /// The context of what happens within `span`; nothing if it is in no trace.
+    /// Returns the context of `span`, or `None` if it is not part of a trace.
     fn context(&self, span: &Span) -> Option<TraceContext>;
 
-    /// Makes `span`, which is new, a child of what happened elsewhere.
+    /// Makes the new `span` a child of the remote span `parent`.
     fn adopt(&self, span: &Span, parent: TraceContext);
 }
 
-/// There is a propagator already.
+/// A propagator is already installed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("there is a propagator already")]
+#[error("a propagator is already installed")]
 pub struct AlreadySet;
 
 static PROPAGATOR: OnceLock<Box<dyn Propagator>> = OnceLock::new();
 
-/// Sets the propagator of the whole process, once.
+/// Installs the process-wide propagator.
 ///
 /// # Errors
-/// If there is one.
+/// If one is already installed.
 pub fn set_propagator(propagator: impl Propagator) -> Result<(), AlreadySet> {
     PROPAGATOR.set(Box::new(propagator)).map_err(|_| AlreadySet)
 }
 
-/// The context of what happens within `span`, as far as the propagator knows it.
+/// Returns the context of `span`, if the propagator knows it.
 #[must_use]
 pub fn context_of(span: &Span) -> Option<TraceContext> {
     if span.is_disabled() { None } else { PROPAGATOR.get()?.context(span) }
 }
 
-/// Makes `span`, which is new, a child of what happened elsewhere; does nothing without a propagator.
+/// Makes the new `span` a child of the remote span `parent`. Does nothing without a propagator.
 pub fn adopt(span: &Span, parent: TraceContext) {
     if let Some(propagator) = PROPAGATOR.get().filter(|_| !span.is_disabled()) {
         propagator.adopt(span, parent);

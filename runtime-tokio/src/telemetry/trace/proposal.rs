@@ -5,18 +5,18 @@ use tracing::{Level, Span, field::Empty, span};
 
 use super::{TARGET, TraceContext, adopt, context_of};
 
-/// What one node does for a proposal, from when it hears of it until it has an answer.
+/// One node's span for a proposal, from its arrival to its reply.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     node: NodeId,
     group: GroupId,
     pub(crate) span: Span,
-    /// What is to be handed on. In a box: most requests have none, and all have room for it.
+    /// The context to propagate. Boxed, because most requests have none but all reserve space for it.
     context: Option<Box<TraceContext>>,
 }
 
 impl Request {
-    /// It was made here.
+    /// Starts the span of a proposal made on this node.
     pub(crate) fn propose(node: NodeId, group: GroupId, bytes: usize) -> Self {
         let span = span!(
             target: TARGET, Level::DEBUG, "propose",
@@ -28,7 +28,7 @@ impl Request {
         Self { node, group, span, context: context.map(Box::new) }.named()
     }
 
-    /// It was forwarded here.
+    /// Starts the span of a proposal forwarded to this node.
     pub(crate) fn serve(
         node: NodeId,
         group: GroupId,
@@ -47,7 +47,7 @@ impl Request {
         Self { node, group, span, context: context.map(Box::new) }.named()
     }
 
-    /// It is handed on to `leader`.
+    /// Starts the span for forwarding to `leader`.
     pub(crate) fn forward(&self, leader: NodeId) -> (Span, Option<TraceContext>) {
         if self.span.is_disabled() {
             return (Span::none(), self.context());
@@ -58,7 +58,7 @@ impl Request {
         (span, context)
     }
 
-    /// It is to be replicated by this node.
+    /// Starts the spans for replicating on this node.
     pub(crate) fn replicate(&self) -> Stages {
         if self.span.is_disabled() {
             return Stages(None);
@@ -71,7 +71,7 @@ impl Request {
         Stages(Some(Box::new(Stage { node, group, request: self.span.clone(), stage, at: None })))
     }
 
-    /// It has ended so.
+    /// Records the outcome.
     pub(crate) fn ended(&self, outcome: &'static str) {
         self.span.record("outcome", outcome);
     }
@@ -88,7 +88,7 @@ impl Request {
     }
 }
 
-/// What the leader does for a proposal, stage by stage. Nothing, if nobody wants to know.
+/// The leader's per-stage spans for a proposal. Empty if tracing is disabled.
 #[derive(Debug)]
 pub(crate) struct Stages(Option<Box<Stage>>);
 
@@ -97,7 +97,7 @@ struct Stage {
     node: NodeId,
     group: GroupId,
     request: Span,
-    /// Where it is now.
+    /// The current stage.
     stage: Span,
     at: Option<(Term, Index)>,
 }
@@ -108,7 +108,7 @@ impl Stages {
         Self(None)
     }
 
-    /// It is in the log.
+    /// Notes that the proposal was appended to the log.
     pub(crate) fn appended(&mut self, term: Term, index: Index) {
         let Some(stage) = &mut self.0 else { return };
         stage.stage.record("term", term.0).record("index", index.0);
@@ -118,7 +118,7 @@ impl Stages {
         });
     }
 
-    /// It is committed, and handed to the state machine.
+    /// Notes that the proposal was committed and passed to the state machine.
     pub(crate) fn committed(&mut self) {
         let Some(stage) = &mut self.0 else { return };
         stage.stage = stage.next(|request, node, group, term, index| {
@@ -126,7 +126,7 @@ impl Stages {
         });
     }
 
-    /// Does `work` within the stage that it is in.
+    /// Runs `work` inside the current stage's span.
     pub(crate) fn within<T>(&self, work: impl FnOnce() -> T) -> T {
         match &self.0 {
             Some(stage) => stage.stage.in_scope(work),

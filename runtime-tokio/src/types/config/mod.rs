@@ -19,12 +19,12 @@ pub(crate) const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const DEFAULT_MAX_PENDING: usize = 65_536;
 pub(crate) const DEFAULT_FEED_BYTES: usize = 1 << 20;
 
-/// The settings of a node, but for those that say who it is (id, group, store, transport) and how it is looked at (metrics, a
-/// recording): [`Builder::with_config`](crate::Builder::with_config) takes them. [`NodeConfig::default`] has the defaults of
-/// [`Builder`](crate::Builder), and so has what is left out of a file.
+/// A node's settings, for [`Builder::with_config`](crate::Builder::with_config). Excludes identity (id,
+/// group, store, transport) and observability (metrics, recording). [`NodeConfig::default`] and fields
+/// omitted from a file use the defaults of [`Builder`](crate::Builder).
 ///
-/// With the feature `serde` it can be read from TOML and other formats. Durations are texts such as `"150ms"`; sizes are
-/// numbers of bytes, or texts such as `"16MiB"`; what is unknown is refused.
+/// With the `serde` feature it can be read from TOML and other formats. Durations are strings such as
+/// `"150ms"`. Sizes are numbers of bytes or strings such as `"16MiB"`. Unknown fields are rejected.
 ///
 /// ```
 /// # #[cfg(feature = "serde")] {
@@ -70,8 +70,8 @@ pub struct NodeConfig {
     pub max_clock_drift: Duration,
     /// [`Config::priority`], from 0 to 255. Default 255.
     pub priority: u8,
-    /// [`Builder::quiesce_after`](crate::Builder::quiesce_after): on in the whole cluster, or nowhere. At least
-    /// `election_timeout`; `None`, the default: never.
+    /// [`Builder::quiesce_after`](crate::Builder::quiesce_after). Enable it on every node or on none. At
+    /// least `election_timeout`; `None`, the default, disables it.
     #[cfg_attr(
         feature = "serde",
         serde(with = "text::some_duration", skip_serializing_if = "Option::is_none")
@@ -101,15 +101,15 @@ pub struct NodeConfig {
     pub feed_bytes: usize,
     /// When snapshots are taken, and how much of the log stays: [`Builder::snapshots`](crate::Builder::snapshots).
     pub snapshots: SnapshotPolicy,
-    /// How much snapshots may take of the process: [`Builder::snapshot_limits`](crate::Builder::snapshot_limits). A node of a
-    /// [`Host`](crate::Host) must leave this out: those are the host's, to be given to
-    /// [`HostBuilder::snapshot_limits`](crate::HostBuilder::snapshot_limits).
+    /// Process-wide snapshot limits: [`Builder::snapshot_limits`](crate::Builder::snapshot_limits). A node of
+    /// a [`Host`](crate::Host) must leave this out; pass the limits to
+    /// [`HostBuilder::snapshot_limits`](crate::HostBuilder::snapshot_limits) instead.
     pub snapshot_limits: SnapshotLimits,
-    /// Bounds of the protocol.
+    /// Size and queue limits of the protocol.
     pub limits: LimitsConfig,
 }
 
-/// The bounds in [`Config`]: see there.
+/// The size and queue limits of [`Config`], which documents each one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(
     feature = "serde",
@@ -143,15 +143,15 @@ pub struct LimitsConfig {
     pub max_actions: usize,
 }
 
-/// Why settings are none.
+/// An invalid setting.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{field} is {value}, but must be {rule}")]
 pub struct NodeConfigError {
-    /// The field's name, as in a file: with its table in front, if it is in one.
+    /// The field's name as written in a file, prefixed with its table if it has one.
     pub field: String,
-    /// What it was, with its unit.
+    /// The invalid value, with its unit.
     pub value: String,
-    /// What it must be.
+    /// The requirement that the value violates.
     pub rule: &'static str,
 }
 
@@ -198,19 +198,19 @@ impl Default for LimitsConfig {
 }
 
 impl NodeConfig {
-    /// The heartbeat interval, given or not.
+    /// Returns the configured heartbeat interval, or its default.
     #[must_use]
     pub fn heartbeat_interval(&self) -> Duration {
         self.heartbeat_interval.unwrap_or(self.election_timeout / 5)
     }
 
-    /// The disk's time, given or not.
+    /// Returns the configured disk stall timeout, or its default.
     #[must_use]
     pub fn disk_stall_timeout(&self) -> Duration {
         self.disk_stall_timeout.unwrap_or(self.election_timeout)
     }
 
-    /// Puts into a core's configuration what is the core's. Who it is, and its seed, stay as they are.
+    /// Copies the core's settings into `config`, leaving its identity and seed unchanged.
     pub fn apply_to(&self, config: &mut Config) {
         config.election_timeout = self.election_timeout;
         config.heartbeat_interval = self.heartbeat_interval();
@@ -232,14 +232,14 @@ impl NodeConfig {
         config.max_actions = limits.max_actions;
     }
 
-    /// Is every field in its range?
+    /// Checks that every field is in range.
     ///
     /// # Errors
-    /// The first that is not, with what it must be.
+    /// Returns the first invalid field and its allowed range.
     pub fn validate(&self) -> Result<(), NodeConfigError> {
         let mut core = Config::new(NodeId(1));
         self.apply_to(&mut core);
-        // Looked at below, under the name and in the unit that it has here.
+        // Checked below, under the name and unit that it has in this type.
         core.quiesce_after = Duration::ZERO;
         core.validate().map_err(Self::named)?;
         let stall = self.disk_stall_timeout();
@@ -254,19 +254,19 @@ impl NodeConfig {
         self.snapshot_limits.validate().map_err(|error| Self::of("snapshot_limits", &error))
     }
 
-    /// Is there nothing in it that is the host's? Of a node of a [`Host`](crate::Host) there must not be.
+    /// Checks that no host-level setting is present, as required for a node of a [`Host`](crate::Host).
     pub(crate) fn validate_at_host(&self) -> Result<(), NodeConfigError> {
         let own = self.snapshot_limits == SnapshotLimits::default();
-        rule(own, "snapshot_limits", "given", "left out for a node of a Host, which has its own")
+        rule(own, "snapshot_limits", "given", "left out for a node of a Host, which uses the host's limits")
     }
 
-    /// What is wrong about snapshots, as a file has it.
+    /// Converts a snapshot setting error, naming the field as a file does.
     fn of(table: &str, error: &SnapshotConfigError) -> NodeConfigError {
         let SnapshotConfigError { field, must, found } = error;
         NodeConfigError { field: format!("{table}.{field}"), value: found.to_string(), rule: must }
     }
 
-    /// An error of the core's, as a file has it.
+    /// Converts a core configuration error, naming the field as a file does.
     fn named(error: quorate_core::ConfigError) -> NodeConfigError {
         let (name, unit) = match error.field.split_once(" (") {
             Some((name, _)) => (name, "time"),
@@ -283,7 +283,7 @@ impl NodeConfig {
     }
 }
 
-/// Is what the driver goes by in its range, wherever it was said?
+/// Validates the driver's settings, whether they came from a file or from the builder.
 pub(crate) fn validate_driver(
     request_timeout: Duration,
     shutdown_timeout: Duration,

@@ -8,7 +8,7 @@ use super::text;
 /// The largest chunk that a transfer frame can carry, in bytes.
 pub(crate) const MAX_CHUNK: usize = 1 << 20;
 
-/// When a node takes snapshots by itself, and what stays in its log then.
+/// Controls when a node takes automatic snapshots and how much of the log it keeps.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(
     feature = "serde",
@@ -16,31 +16,32 @@ pub(crate) const MAX_CHUNK: usize = 1 << 20;
     serde(default, deny_unknown_fields)
 )]
 pub struct SnapshotPolicy {
-    /// Take any at all? Off, only [`Node::snapshot`](crate::Node) takes one. Default on.
+    /// Enables automatic snapshots. If off, only [`Node::snapshot`](crate::Node) takes one. Default on.
     pub automatic: bool,
-    /// One is due when so many entries have been applied since the last one, at least 1. Default 100,000.
+    /// A snapshot is due after this many entries have been applied since the last one. At least 1, default
+    /// 100,000.
     pub entries: u64,
-    /// Or when they have so many bytes, at least 1. Default 64 MiB.
+    /// A snapshot is also due after this many bytes of entries. At least 1, default 64 MiB.
     #[cfg_attr(feature = "serde", serde(with = "text::bytes"))]
     pub bytes: u64,
-    /// But not before those entries have so many hundredths of the last snapshot's bytes, so that a big state is not written
-    /// over and over for a few changes. 0: it doesn't matter how big it was; nor does it if some of them were applied before the
-    /// node was started, for nobody knows how many bytes those have. Default 50.
+    /// Defers a due snapshot until the new entries reach this percentage of the last snapshot's size, so that
+    /// a large state is not rewritten for a few changes. 0 disables the check. It is also skipped if some of
+    /// the entries were applied before the node started, because their size is unknown. Default 50.
     pub size_percent: u32,
-    /// Nor sooner than this after the last one has begun, or failed. Default 10 s.
+    /// Minimum time since the last snapshot started or failed. Default 10 s.
     #[cfg_attr(feature = "serde", serde(with = "text::duration"))]
     pub min_pause: Duration,
-    /// So many of the entries before a snapshot stay in the log, for followers that lag a little. Default 10,000.
+    /// Entries to keep in the log before a snapshot, for slightly lagging followers. Default 10,000.
     pub keep_entries: u64,
-    /// But only as many as have no more bytes than this. Default 16 MiB.
+    /// Maximum total size of the kept entries. Default 16 MiB.
     #[cfg_attr(feature = "serde", serde(with = "text::bytes"))]
     pub keep_bytes: u64,
-    /// While a snapshot is on its way to a follower, what comes after it stays in the log, or the follower would need the next
-    /// one at once; unless that is more than so many bytes. Default 1 GiB.
+    /// Maximum bytes of log retained after a snapshot that is being sent to a follower. Without those entries
+    /// the follower would immediately need another snapshot. Default 1 GiB.
     #[cfg_attr(feature = "serde", serde(with = "text::bytes"))]
     pub hold_bytes: u64,
-    /// The log is cut by this many bytes at a time, for commits wait while it is; or by twice as many as it has grown since the last piece, if
-    /// that is more. At least 1, default 1 MiB.
+    /// Bytes removed per compaction step, limited because commits wait for each step. A step removes twice
+    /// the log's growth since the previous one if that is more. At least 1, default 1 MiB.
     #[cfg_attr(feature = "serde", serde(with = "text::bytes"))]
     pub piece_bytes: u64,
 }
@@ -65,25 +66,25 @@ impl Default for SnapshotPolicy {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("snapshots: {field} must be {must}, not {found}")]
 pub struct SnapshotConfigError {
-    /// Which field.
+    /// The field's name.
     pub field: &'static str,
-    /// What it must be.
+    /// The requirement that the value violates.
     pub must: &'static str,
-    /// What it is.
+    /// The invalid value.
     pub found: u64,
 }
 
 impl SnapshotPolicy {
-    /// None are taken but those that are asked for.
+    /// Returns a policy that takes snapshots only on request.
     #[must_use]
     pub fn manual() -> Self {
         Self { automatic: false, ..Self::default() }
     }
 
-    /// Is it possible?
+    /// Validates the policy.
     ///
     /// # Errors
-    /// If a number is 0 that must not be.
+    /// If a field that must be positive is 0.
     pub fn validate(&self) -> Result<(), SnapshotConfigError> {
         let zero = |field| Err(SnapshotConfigError { field, must: "at least 1", found: 0 });
         match self {
@@ -95,7 +96,7 @@ impl SnapshotPolicy {
     }
 }
 
-/// How much snapshots may take of a process and its network, all groups together.
+/// Snapshot rate and concurrency limits, shared by all groups in a process.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(
     feature = "serde",
@@ -103,47 +104,48 @@ impl SnapshotPolicy {
     serde(default, deny_unknown_fields)
 )]
 pub struct SnapshotLimits {
-    /// Bytes a second that are written of snapshots taken here; `None`: as fast as it goes, at the cost of whoever commits
-    /// meanwhile. Default 32 MiB.
+    /// Bytes per second written when taking snapshots. `None` is unlimited, which slows concurrent commits.
+    /// Default 32 MiB.
     #[cfg_attr(feature = "serde", serde(with = "text::rate"))]
     pub take_rate: Option<NonZeroU64>,
-    /// Bytes a second that are sent. Default 32 MiB.
+    /// Bytes per second sent to peers. Default 32 MiB.
     #[cfg_attr(feature = "serde", serde(with = "text::rate"))]
     pub send_rate: Option<NonZeroU64>,
-    /// Bytes a second that are staged of what peers send. Default 32 MiB.
+    /// Bytes per second staged from peers. Default 32 MiB.
     #[cfg_attr(feature = "serde", serde(with = "text::rate"))]
     pub receive_rate: Option<NonZeroU64>,
-    /// How many are sent at a time; others wait their turn. At least 1, default 2.
+    /// Maximum concurrent sends; others are queued. At least 1, default 2.
     pub sends: usize,
-    /// How many are received at a time; others wait their turn, with their sender. At least 1, default 2.
+    /// Maximum concurrent receives; others are queued, and their senders wait. At least 1, default 2.
     pub receives: usize,
-    /// Bytes of a chunk, 4 KiB to 1 MiB; a transfer holds one or two of them in memory. Default 128 KiB.
+    /// Chunk size in bytes, 4 KiB to 1 MiB. A transfer holds one or two chunks in memory. Default 128 KiB.
     #[cfg_attr(feature = "serde", serde(with = "text::bytes"))]
     pub chunk_bytes: usize,
-    /// What is received is synced each time it has grown by this many bytes: no more is sent again after a crash. Default 8 MiB.
+    /// Bytes received between syncs, and so the most that is resent after a crash. Default 8 MiB.
     #[cfg_attr(feature = "serde", serde(with = "text::bytes"))]
     pub sync_bytes: u64,
-    /// A transfer is given up when not even one chunk has moved for this long, and no sign of life has come. At least 1 ms, default
-    /// 30 s. Also how long a node that starts without an intact snapshot waits for a peer to provide one.
+    /// A transfer is aborted after this long without a chunk or a keepalive. At least 1 ms, default 30 s.
+    /// Also how long a node that starts without an intact snapshot waits for a peer to provide one.
     #[cfg_attr(feature = "serde", serde(with = "text::duration"))]
     pub stall_timeout: Duration,
-    /// For how long one waits its turn to be received before it is refused. Default 5 min.
+    /// How long an incoming transfer may stay queued before it is refused. Default 5 min.
     #[cfg_attr(feature = "serde", serde(with = "text::duration"))]
     pub queue_timeout: Duration,
-    /// When a leader asks another node to send a snapshot in its place.
+    /// When a leader delegates sending a snapshot to another node.
     pub source: SnapshotSourcing,
 }
 
-/// When a leader asks another node, one that has caught up, to send a snapshot in its place.
+/// When a leader delegates sending a snapshot to another, up-to-date node.
+#[doc(alias = "delegation")]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(rename_all = "snake_case"))]
 pub enum SnapshotSourcing {
-    /// Never: it sends all of them itself.
+    /// Never: the leader sends every snapshot itself.
     Never,
-    /// When it sends as many already as it may at a time, or can't read its own.
+    /// When the leader is at its limit of concurrent sends, or can't read its own snapshot.
     #[default]
     WhenBusy,
-    /// Whenever there is one.
+    /// Whenever such a node exists.
     Always,
 }
 
@@ -171,10 +173,10 @@ impl SnapshotLimits {
         }
     }
 
-    /// Is it possible?
+    /// Validates the limits.
     ///
     /// # Errors
-    /// If a number is not within its range.
+    /// If a field is out of range.
     pub fn validate(&self) -> Result<(), SnapshotConfigError> {
         let chunk = self.chunk_bytes as u64;
         if !(4 << 10..=MAX_CHUNK).contains(&self.chunk_bytes) {
@@ -189,10 +191,10 @@ impl SnapshotLimits {
         if self.stall_timeout < Duration::from_millis(1) {
             return Err(SnapshotConfigError { field: "stall_timeout", must: "at least 1 ms", found: 0 });
         }
-        // Slower than that, and a chunk would take so long that the other side gives up.
+        // At a lower rate, one chunk would take so long that the peer would time out.
         for (field, rate) in [("send_rate", self.send_rate), ("receive_rate", self.receive_rate)] {
             if let Some(found) = rate.map(NonZeroU64::get).filter(|rate| *rate < chunk) {
-                return Err(SnapshotConfigError { field, must: "at least chunk_bytes a second", found });
+                return Err(SnapshotConfigError { field, must: "at least chunk_bytes per second", found });
             }
         }
         Ok(())

@@ -217,7 +217,7 @@ async fn what_is_not_valid_starts_nothing() {
     let error = host.group(GroupId(1)).with_config(limits).start(Never).await.unwrap_err().to_string();
     assert_eq!(
         error,
-        "the settings: snapshot_limits is given, but must be left out for a node of a Host, which has its own"
+        "invalid node settings: snapshot_limits is given, but must be left out for a node of a Host, which uses the host's limits"
     );
     let policy = parse("[snapshots]\nentries = 3");
     host.group(GroupId(1)).with_config(policy).start(Never).await.unwrap();
@@ -245,14 +245,14 @@ fn what_can_not_be_read_is_named() {
         ),
         (
             "election_timeout = \"150\"",
-            "\"150\" is no duration: time unit needed, for example 150sec or 150ms",
+            "invalid duration \"150\": time unit needed, for example 150sec or 150ms",
         ),
-        ("quiesce_after = \"soon\"", "\"soon\" is no duration: expected number at 0"),
-        ("[limits]\nmax_append_bytes = \"1 mile\"", "\"1 mile\" is no size: couldn't parse"),
-        ("[limits]\nmax_append_bytes = true", "expected a number of bytes, or a text such as \"16MiB\""),
+        ("quiesce_after = \"soon\"", "invalid duration \"soon\": expected number at 0"),
+        ("[limits]\nmax_append_bytes = \"1 mile\"", "invalid size \"1 mile\": couldn't parse"),
+        ("[limits]\nmax_append_bytes = true", "expected a number of bytes, or a string such as \"16MiB\""),
         ("[limits]\nmax_append_bytes = -1", "invalid value: integer `-1`"),
-        ("[snapshot_limits]\ntake_rate = \"fast\"", "\"fast\" is no size: couldn't parse"),
-        ("[snapshot_limits]\ntake_rate = 0", "expected bytes a second, at least 1: a number"),
+        ("[snapshot_limits]\ntake_rate = \"fast\"", "invalid size \"fast\": couldn't parse"),
+        ("[snapshot_limits]\ntake_rate = 0", "expected bytes per second, at least 1: a number"),
         (
             "[snapshot_limits]\nsource = \"maybe\"",
             "unknown variant `maybe`, expected one of `never`, `when_busy`",
@@ -290,7 +290,7 @@ fn what_is_out_of_range_is_named_with_its_value_and_the_rule() {
         ("[snapshot_limits]\nsends = 0", "snapshot_limits.sends is 0, but must be 1 to 1024"),
         (
             "[snapshot_limits]\nsend_rate = 1",
-            "snapshot_limits.send_rate is 1, but must be at least chunk_bytes a second",
+            "snapshot_limits.send_rate is 1, but must be at least chunk_bytes per second",
         ),
         (
             "[limits]\nmax_append_bytes = \"9MiB\"",

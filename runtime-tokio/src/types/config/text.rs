@@ -1,6 +1,6 @@
 //! Serde formats for durations, sizes and rates.
 
-/// A duration that must be there: `"150ms"`, `"1h 30m"`.
+/// A required duration: `"150ms"`, `"1h 30m"`.
 pub(crate) mod duration {
     use std::{fmt, time::Duration};
 
@@ -25,18 +25,18 @@ pub(crate) mod duration {
 
         fn visit_str<E: de::Error>(self, text: &str) -> Result<Duration, E> {
             humantime::parse_duration(text)
-                .map_err(|error| E::custom(format!("{text:?} is no duration: {error}")))
+                .map_err(|error| E::custom(format!("invalid duration {text:?}: {error}")))
         }
     }
 }
 
-/// A duration that may be left out.
+/// An optional duration.
 pub(super) mod some_duration {
     use std::time::Duration;
 
     use serde::{Deserializer, Serializer};
 
-    #[expect(clippy::ref_option, reason = "serde hands over the field")]
+    #[expect(clippy::ref_option, reason = "serde passes the field")]
     pub(crate) fn serialize<S: Serializer>(
         duration: &Option<Duration>,
         serializer: S,
@@ -47,7 +47,7 @@ pub(super) mod some_duration {
         }
     }
 
-    /// What is left out is not looked for here: a default takes its place.
+    /// Not called for an omitted field, which gets its default.
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<Duration>, D::Error> {
@@ -55,14 +55,14 @@ pub(super) mod some_duration {
     }
 }
 
-/// A size that must be there: a number of bytes, or `"16MiB"`.
+/// A required size: a number of bytes, or `"16MiB"`.
 pub(crate) mod bytes {
     use std::fmt;
 
     use bytesize::ByteSize;
     use serde::{Deserializer, Serializer, de, ser};
 
-    // The plain number: with a unit it would be rounded.
+    // Written as a plain number, because a unit would round it.
     pub(crate) fn serialize<T: Copy + TryInto<u64>, S: Serializer>(
         size: &T,
         serializer: S,
@@ -76,7 +76,7 @@ pub(crate) mod bytes {
     ) -> Result<T, D::Error> {
         let size = deserializer.deserialize_any(Visitor)?;
         T::try_from(size)
-            .map_err(|_| de::Error::custom(format!("{size} B is more than this machine can count")))
+            .map_err(|_| de::Error::custom(format!("{size} B exceeds the maximum size on this platform")))
     }
 
     struct Visitor;
@@ -85,7 +85,7 @@ pub(crate) mod bytes {
         type Value = u64;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("a number of bytes, or a text such as \"16MiB\"")
+            f.write_str("a number of bytes, or a string such as \"16MiB\"")
         }
 
         fn visit_u64<E: de::Error>(self, size: u64) -> Result<u64, E> {
@@ -104,12 +104,12 @@ pub(crate) mod bytes {
     pub(super) fn parse<E: de::Error>(text: &str) -> Result<u64, E> {
         match text.parse() {
             Ok(ByteSize(size)) => Ok(size),
-            Err(error) => Err(E::custom(format!("{text:?} is no size: {error}"))),
+            Err(error) => Err(E::custom(format!("invalid size {text:?}: {error}"))),
         }
     }
 }
 
-/// Bytes a second: a size, or `"unlimited"`.
+/// Bytes per second: a size, or `"unlimited"`.
 pub(crate) mod rate {
     use std::{fmt, num::NonZeroU64};
 
@@ -117,7 +117,7 @@ pub(crate) mod rate {
 
     const UNLIMITED: &str = "unlimited";
 
-    #[expect(clippy::ref_option, reason = "serde hands over the field")]
+    #[expect(clippy::ref_option, reason = "serde passes the field")]
     pub(crate) fn serialize<S: Serializer>(
         rate: &Option<NonZeroU64>,
         serializer: S,
@@ -147,7 +147,9 @@ pub(crate) mod rate {
         type Value = Option<NonZeroU64>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("bytes a second, at least 1: a number, a text such as \"16MiB\", or \"unlimited\"")
+            f.write_str(
+                "bytes per second, at least 1: a number, a string such as \"16MiB\", or \"unlimited\"",
+            )
         }
 
         fn visit_u64<E: de::Error>(self, bytes: u64) -> Result<Self::Value, E> {
@@ -156,7 +158,7 @@ pub(crate) mod rate {
 
         fn visit_i64<E: de::Error>(self, bytes: i64) -> Result<Self::Value, E> {
             let bytes = u64::try_from(bytes);
-            self.rate(bytes.map_err(|_| E::custom("a rate is not negative"))?)
+            self.rate(bytes.map_err(|_| E::custom("a rate must not be negative"))?)
         }
 
         fn visit_str<E: de::Error>(self, text: &str) -> Result<Self::Value, E> {

@@ -183,7 +183,7 @@ fn snapshots(node: &Node, whole: bool) -> Vec<String> {
 fn sent(cluster: &Cluster, to: usize) -> usize {
     let to = format!(" to={} ", to + 1);
     let logs = cluster.nodes.iter().map(|node| fs::read_to_string(node.log()).unwrap_or_default());
-    let says = |line: &&str| line.contains("a snapshot was sent") && line.contains(&to);
+    let says = |line: &&str| line.contains("snapshot sent") && line.contains(&to);
     logs.map(|log| log.lines().filter(says).count()).sum()
 }
 

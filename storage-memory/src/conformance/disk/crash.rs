@@ -9,10 +9,10 @@ use std::{
 use super::{Disk, File, Io, IoKind, Pages};
 use crate::conformance::Rng;
 
-/// What tears: a sector is written whole or not at all.
+/// The unit of atomicity: a sector is written completely or not at all.
 const SECTOR: usize = 512;
 
-/// What was done to a [`Disk`], and what was on it before.
+/// The initial contents of a [`Disk`] and the operations performed on it.
 #[derive(Default)]
 pub struct Trace {
     names: BTreeMap<Arc<str>, usize>,
@@ -20,17 +20,18 @@ pub struct Trace {
     ios: Vec<Io>,
 }
 
-/// How much of what was not durable a crash leaves.
+/// How much unsynced data survives a crash.
+#[doc(alias = "CrashMode")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Left {
-    /// Nothing: the power failed.
+    /// None, as after a power failure.
     Nothing,
-    /// All: only the process was killed.
+    /// All of it, as when only the process is killed.
     All,
-    /// So many percent: any sectors of any writes, in any order, and any changes of names. A rename is whole or not, and
-    /// of the changes that concern one name none is there without those before it.
+    /// This percentage: arbitrary sectors of any writes, in any order, and arbitrary directory changes. A
+    /// rename is atomic, and a change to a name survives only if all earlier changes to that name do.
     Some(u64),
-    /// Only the newest so many writes and changes.
+    /// Only this many of the newest writes and changes.
     Newest(u64),
 }
 
@@ -43,18 +44,18 @@ pub enum Event {
     Mark(u64),
 }
 
-/// Goes through a [`Trace`] step by step, and makes the images that a crash leaves there.
+/// Steps through a [`Trace`], and builds the disk image that a crash would leave at each step.
 pub struct Replay<'a> {
     trace: &'a Trace,
     ios: &'a [Io],
     next: usize,
     files: Vec<Replayed>,
-    /// What is there, and what is durable.
+    /// The visible directory and the durable one.
     live: BTreeMap<Arc<str>, usize>,
     durable: BTreeMap<Arc<str>, usize>,
-    /// Changes of names that are on their way: the number of the change, and where it is in the trace.
+    /// Unsynced directory changes, as (change number, position in the trace).
     pending: Vec<(u64, usize)>,
-    /// How many changes there were, of names and of files.
+    /// The number of changes so far, to names and to files.
     changes: u64,
 }
 
@@ -82,19 +83,19 @@ impl Trace {
         self.ios.push(io);
     }
 
-    /// How many steps it has: I/Os and marks.
+    /// Returns the number of steps: I/O operations and marks.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.ios.len()
     }
 
-    /// Has it none?
+    /// Returns whether the trace has no steps.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.ios.is_empty()
     }
 
-    /// From the beginning.
+    /// Starts a replay from the beginning.
     #[must_use]
     pub fn replay(&self) -> Replay<'_> {
         let file =
@@ -151,7 +152,7 @@ impl Io {
 }
 
 impl Replay<'_> {
-    /// Does the next thing. What a failed sync has made durable is drawn from `rng`.
+    /// Performs the next step. `rng` decides what a failed sync persisted.
     pub fn step(&mut self, rng: &mut Rng) -> Option<Event> {
         let (at, io) = (self.next, self.ios.get(self.next)?);
         self.next += 1;
@@ -211,19 +212,20 @@ impl Replay<'_> {
         }))
     }
 
-    /// How many steps it has done.
+    /// Returns the number of steps performed.
     #[must_use]
     pub const fn done(&self) -> usize {
         self.next
     }
 
-    /// Is anything on its way? If not, all kinds of crashes leave the same, unless a sync has failed.
+    /// Returns whether any change is unsynced. If none is, every kind of crash leaves the same image, unless
+    /// a sync has failed.
     #[must_use]
     pub fn has_pending(&self) -> bool {
         !self.pending.is_empty() || self.files.iter().any(|file| !file.pending.is_empty())
     }
 
-    /// What a crash leaves here.
+    /// Returns the image that a crash at this step leaves.
     #[must_use]
     pub fn image(&self, left: Left, rng: &mut Rng) -> Disk {
         if left == Left::All {
@@ -235,8 +237,9 @@ impl Replay<'_> {
         Disk::of(names.into_iter().map(|(name, file)| (name, self.pages(file, left, rng))))
     }
 
-    /// What another process finds if this one is killed here, and the machine runs on: all is there, but what was not durable is
-    /// not yet, and may be lost still. The disk's [trace](Disk::take_trace) begins with all that was done until now.
+    /// Returns the disk as another process finds it if this one is killed at this step. Everything is
+    /// visible, but unsynced data can still be lost. The disk's [trace](Disk::take_trace) starts with all
+    /// operations so far.
     #[must_use]
     pub fn killed(&self) -> Disk {
         let Trace { names, files, ios } = self.trace;

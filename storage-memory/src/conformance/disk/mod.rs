@@ -15,83 +15,83 @@ use pages::{Pages, Piece};
 
 pub use crash::{Event, Left, Replay, Trace};
 
-/// A directory of files in memory, for stores whose I/O can be put on one. Clones share it, so that a test can look at it
-/// while a store is on it.
+/// A simulated directory of files, for stores that can redirect their I/O to it. Clones share their contents,
+/// so a test can inspect a disk that a store is using.
 ///
-/// Like a real one it tells what is there from what is durable: the bytes of a file are durable once the *file* is
-/// synced, names (made, renamed, removed) once the *directory* is. What a crash leaves is told by the [`Trace`] that it
-/// keeps once it is told to [record](Disk::record).
+/// Like a real disk, it distinguishes visible data from durable data. A file's bytes are durable once the
+/// *file* is synced, and names (created, renamed or removed) once the *directory* is. After
+/// [record](Disk::record) is called it keeps a [`Trace`], from which crash images are built.
 ///
-/// What is there now, whoever asks, is what was written last: reading never shows what a crash would have lost. That is so after
-/// a sync that has failed as well, as on Linux, whose page cache goes on showing pages that never got to the disk.
+/// Reads always return the latest writes, never what a crash would leave. This holds even after a failed
+/// sync, as on Linux, whose page cache keeps serving pages that never reached the disk.
 #[derive(Clone, Default)]
 pub struct Disk(Arc<Mutex<Inner>>);
 
-/// A file on a [`Disk`]. Clones are the same file; it can be used when it is renamed or removed, too.
+/// A file on a [`Disk`]. Clones refer to the same file, which stays usable after it is renamed or removed.
 #[derive(Clone)]
 pub struct DiskFile {
     disk: Disk,
     file: usize,
 }
 
-/// Makes the I/O with a number fail.
+/// An injected failure of one I/O operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Fault {
-    /// Which: see [`Disk::count`].
+    /// The operation's number: see [`Disk::count`].
     pub at: u64,
-    /// Do all those after it fail as well?
+    /// Whether all later operations fail as well.
     pub for_good: bool,
-    /// How. [`io::ErrorKind::StorageFull`] is a full disk: only what needs space fails, from this I/O on or the
-    /// next one that does.
+    /// The error. [`io::ErrorKind::StorageFull`] simulates a full disk: only operations that need space fail,
+    /// starting with the first one at or after `at`.
     pub kind: io::ErrorKind,
 }
 
-/// What kind of I/O something was.
+/// The kind of an I/O operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IoKind {
-    /// Bytes into a file.
+    /// Writing to a file.
     Write,
-    /// Another length of a file.
+    /// Resizing a file.
     SetLen,
-    /// A file made durable.
+    /// Syncing a file.
     Sync,
-    /// A file made.
+    /// Creating a file.
     Create,
-    /// A file renamed.
+    /// Renaming a file.
     Rename,
-    /// A file removed.
+    /// Removing a file.
     Remove,
-    /// The directory made durable.
+    /// Syncing the directory.
     SyncDirectory,
 }
 
 impl IoKind {
-    /// Does it promise that something is durable?
+    /// Returns whether the operation makes data durable.
     #[must_use]
     pub const fn is_sync(self) -> bool {
         matches!(self, Self::Sync | Self::SyncDirectory)
     }
 
-    /// Does it change a name?
+    /// Returns whether the operation changes the directory.
     pub(in crate::conformance) const fn is_of_names(self) -> bool {
         matches!(self, Self::Create | Self::Rename | Self::Remove)
     }
 
-    /// Can a full disk refuse it?
+    /// Returns whether the operation can fail on a full disk.
     #[must_use]
     pub const fn needs_space(self) -> bool {
         matches!(self, Self::Write | Self::SetLen | Self::Create)
     }
 }
 
-/// An I/O that was made to fail.
+/// An I/O operation that failed because of an injected fault.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failed {
     /// Its number.
     pub at: u64,
-    /// What it was.
+    /// Its kind.
     pub kind: IoKind,
-    /// Which file it was about, by the name that it had at first; empty for the directory.
+    /// The original name of its file; empty for the directory.
     pub name: String,
 }
 
@@ -152,7 +152,7 @@ enum Io {
 }
 
 fn gone() -> io::Error {
-    io::Error::other("the disk is gone: its process has died")
+    io::Error::other("the disk is frozen: its process has died")
 }
 
 fn not_found(name: &str) -> io::Error {
@@ -161,16 +161,16 @@ fn not_found(name: &str) -> io::Error {
 
 /// What a store does.
 impl Disk {
-    /// An empty directory.
+    /// Creates an empty directory.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Makes a file, or empties the one that has this name.
+    /// Creates a file, or truncates an existing one.
     ///
     /// # Errors
-    /// If it is made to fail.
+    /// If a fault is injected.
     pub fn create(&self, name: &str) -> io::Result<DiskFile> {
         let mut inner = self.lock();
         if let Some(file) = inner.names.get(name).copied() {
@@ -190,10 +190,10 @@ impl Disk {
         Ok(DiskFile { disk: self.clone(), file })
     }
 
-    /// Opens a file, to read and to write.
+    /// Opens a file for reading and writing.
     ///
     /// # Errors
-    /// [`io::ErrorKind::NotFound`] if there is none of this name.
+    /// [`io::ErrorKind::NotFound`] if the file does not exist.
     pub fn open(&self, name: &str) -> io::Result<DiskFile> {
         let inner = self.lock();
         inner.alive()?;
@@ -201,10 +201,10 @@ impl Disk {
         Ok(DiskFile { disk: self.clone(), file })
     }
 
-    /// Gives a file another name, atomically, and takes that from whichever file has it.
+    /// Atomically renames a file, replacing any file named `to`.
     ///
     /// # Errors
-    /// [`io::ErrorKind::NotFound`] if there is none; or if it is made to fail.
+    /// [`io::ErrorKind::NotFound`] if the file does not exist, or an injected fault.
     pub fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut inner = self.lock();
         if let Some(error) = inner.begin(IoKind::Rename, from)? {
@@ -216,10 +216,10 @@ impl Disk {
         Ok(())
     }
 
-    /// Removes a name. The bytes stay for those who have the file open.
+    /// Unlinks a file. Open handles can still use it.
     ///
     /// # Errors
-    /// [`io::ErrorKind::NotFound`] if there is none; or if it is made to fail.
+    /// [`io::ErrorKind::NotFound`] if the file does not exist, or an injected fault.
     pub fn remove(&self, name: &str) -> io::Result<()> {
         let mut inner = self.lock();
         if let Some(error) = inner.begin(IoKind::Remove, name)? {
@@ -230,20 +230,20 @@ impl Disk {
         Ok(())
     }
 
-    /// The names in it, in order.
+    /// Returns the file names, sorted.
     ///
     /// # Errors
-    /// If it is frozen.
+    /// If the disk is frozen.
     pub fn list(&self) -> io::Result<Vec<String>> {
         let inner = self.lock();
         inner.alive()?;
         Ok(inner.names.keys().map(ToString::to_string).collect())
     }
 
-    /// Makes all names durable: those that were made, changed or removed until now.
+    /// Syncs the directory, making all creations, renames and removals so far durable.
     ///
     /// # Errors
-    /// If it is made to fail. What was not durable before may be now or not, and no later sync makes it so.
+    /// If a fault is injected. Unsynced changes may then be lost, and no later sync makes them durable.
     pub fn sync(&self) -> io::Result<()> {
         let mut inner = self.lock();
         if let Some(error) = inner.begin(IoKind::SyncDirectory, "")? {
@@ -257,7 +257,7 @@ impl Disk {
 
 /// What a store does with a file.
 impl DiskFile {
-    /// How many bytes it has.
+    /// Returns the file's length in bytes.
     ///
     /// # Errors
     /// If the disk is frozen.
@@ -267,7 +267,7 @@ impl DiskFile {
         Ok(inner.files[self.file].pages.len())
     }
 
-    /// Has it none?
+    /// Returns whether the file is empty.
     ///
     /// # Errors
     /// If the disk is frozen.
@@ -275,20 +275,20 @@ impl DiskFile {
         self.len().map(|len| len == 0)
     }
 
-    /// Fills `out` from `offset` on.
+    /// Reads exactly enough bytes at `offset` to fill `out`.
     ///
     /// # Errors
-    /// [`io::ErrorKind::UnexpectedEof`] if there is less; or if the disk is frozen.
+    /// [`io::ErrorKind::UnexpectedEof`] if the file is too short. Also fails if the disk is frozen.
     pub fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let inner = self.disk.lock();
         inner.alive()?;
         inner.files[self.file].pages.read(offset, out)
     }
 
-    /// Writes there, beyond the end as well: what lies between are zeros then.
+    /// Writes `data` at `offset`. Writing beyond the end fills the gap with zeros.
     ///
     /// # Errors
-    /// If it is made to fail, or there is no room. A part of it may be there.
+    /// If a fault is injected or the disk is full. Part of the data may have been written.
     pub fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut inner = self.disk.lock();
         let name = inner.files[self.file].name.clone();
@@ -310,18 +310,18 @@ impl DiskFile {
         inner.write(self.file, offset, data)
     }
 
-    /// Cuts it off there, or adds zeros.
+    /// Truncates the file, or extends it with zeros.
     ///
     /// # Errors
-    /// If it is made to fail, or there is no room.
+    /// If a fault is injected or the disk is full.
     pub fn set_len(&self, len: u64) -> io::Result<()> {
         self.disk.lock().set_len(self.file, len)
     }
 
-    /// Makes its bytes and its length durable. Not its name: see [`Disk::sync`].
+    /// Makes the file's bytes and length durable. For its name, see [`Disk::sync`].
     ///
     /// # Errors
-    /// If it is made to fail. What was not durable before may be now or not, and no later sync makes it so.
+    /// If a fault is injected. Unsynced data may then be lost, and no later sync makes it durable.
     pub fn sync(&self) -> io::Result<()> {
         let mut inner = self.disk.lock();
         let (file, name) = (self.file, inner.files[self.file].name.clone());
@@ -336,18 +336,18 @@ impl DiskFile {
 
 /// What a test does.
 impl Disk {
-    /// From now on what is done is kept, for [`Disk::take_trace`]. All that is there counts as durable.
+    /// Starts recording operations for [`Disk::take_trace`]. The current contents count as durable.
     pub fn record(&self) {
         let mut inner = self.lock();
         inner.trace = Some(Trace::starting_with(&inner.names, &inner.files));
     }
 
-    /// What was done since [`Disk::record`]. Nothing more is kept.
+    /// Stops recording, and returns the operations since [`Disk::record`].
     pub fn take_trace(&self) -> Trace {
         self.lock().trace.take().unwrap_or_default()
     }
 
-    /// Puts a mark into the trace, which a [`Replay`] shows when it gets there: such as that so much was acknowledged.
+    /// Adds a mark to the trace, for example to note an acknowledgement. A [`Replay`] reports it as a step.
     pub fn mark(&self, mark: u64) {
         let mut inner = self.lock();
         if !inner.frozen {
@@ -355,13 +355,14 @@ impl Disk {
         }
     }
 
-    /// How many I/Os were tried that would change something, from 0: the next one has this number. Reading is not counted.
+    /// Returns the number of mutating I/O operations attempted, which is also the number of the next one.
+    /// Reads are not counted.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.lock().count
     }
 
-    /// Makes an I/O fail, or none any more.
+    /// Sets or clears the injected fault.
     pub fn set_fault(&self, fault: Option<Fault>) {
         let mut inner = self.lock();
         inner.fault = fault;
@@ -374,32 +375,33 @@ impl Disk {
         self.lock().failed.clone()
     }
 
-    /// There is room for so many bytes in all, or for any number. What is there stays, even if it is more.
+    /// Sets the disk's capacity in bytes, or removes the limit. Existing data stays even if it exceeds the
+    /// capacity.
     pub fn set_room(&self, bytes: Option<u64>) {
         let mut inner = self.lock();
         inner.room = bytes;
         inner.failed = None;
     }
 
-    /// How many bytes its files have. Those without a name count no more.
+    /// Returns the total size of the files, excluding unlinked ones.
     #[must_use]
     pub fn used(&self) -> u64 {
         self.lock().used()
     }
 
-    /// The process has died: from now on everything fails, and nothing changes.
+    /// Simulates the death of the process: every later operation fails and changes nothing.
     pub fn freeze(&self) {
         self.lock().frozen = true;
     }
 
-    /// A disk with the same on it as there is here now, which another process would find if this one were killed.
+    /// Returns a copy of the visible contents, as another process would find them if this one were killed.
     #[must_use]
     pub fn copy(&self) -> Self {
         let inner = self.lock();
         Self::of(inner.names.iter().map(|(name, file)| (name.clone(), inner.files[*file].pages.clone())))
     }
 
-    /// Changes a byte behind everyone's back, as a disk does that rots. Nothing happens beyond the end of the file.
+    /// Silently corrupts one byte, to simulate bit rot. Does nothing beyond the end of the file.
     pub fn flip(&self, name: &str, offset: u64, mask: u8) {
         let mut inner = self.lock();
         if let Some(file) = inner.names.get(name).copied() {
@@ -463,7 +465,7 @@ impl Inner {
     fn full(&mut self, kind: IoKind, name: &str) -> io::Error {
         let at = self.count.saturating_sub(1);
         self.failed.get_or_insert_with(|| Failed { at, kind, name: name.to_owned() });
-        io::Error::new(io::ErrorKind::StorageFull, format!("no room: {kind:?} {name}, I/O {at}"))
+        io::Error::new(io::ErrorKind::StorageFull, format!("disk full: {kind:?} {name}, I/O {at}"))
     }
 
     fn used(&self) -> u64 {

@@ -10,13 +10,12 @@ use quorate_core::{
 
 use crate::conformance::{Rng, Setup, Started, model::voters, subject::GROUP};
 
-/// Three cores, each over a store of its own, on a network that loses messages, killed and partitioned: with merged commits,
-/// entries read back from the log, snapshots taken, sent, received and installed, and logs that begin later. What the cores write is
-/// what the stores take; what the state machines are put back to after a kill is the newest snapshot in the store; and the
-/// nodes agree.
+/// Runs three cores, each on its own store, with message loss, kills and partitions. Exercises group commits,
+/// log reads, compaction, and taking, sending, receiving and installing snapshots. The stores must accept
+/// every write, a killed node's state machine is restored from its newest snapshot, and the nodes must agree.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn agrees_in_a_cluster(setup: &impl Setup) {
     let mut met = Met::default();
     for seed in 0..8 {
@@ -37,7 +36,7 @@ pub fn agrees_in_a_cluster(setup: &impl Setup) {
     }
     let Met { loads, truncations, compactions, installs } = met;
     let enough = loads > 10 && truncations > 0 && compactions > 30 && installs > 2;
-    assert!(enough, "too little was met: {met:?}");
+    assert!(enough, "too few scenarios were covered: {met:?}");
 }
 
 /// What has happened on the way.

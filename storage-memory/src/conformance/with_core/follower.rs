@@ -14,11 +14,11 @@ use crate::conformance::{
     subject::GROUP,
 };
 
-/// A core as a follower over the store: it is sent entries, other entries in their place, and snapshots; it takes snapshots of
-/// its own and compacts; it starts again. What it finds then is what it had.
+/// Runs a follower on the store. It receives entries, conflicting entries and snapshots, takes its own
+/// snapshots, compacts and restarts. After each restart it must recover the state that it had.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn follows_a_leader(setup: &impl Setup) {
     let (mut compactions, mut installs) = (0, 0);
     for seed in 0..12 {
