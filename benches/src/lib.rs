@@ -1,4 +1,4 @@
-//! What quorate costs, and what its peers cost in the same place: workloads that the binaries of this package run.
+//! Benchmark workloads for quorate and comparable libraries, run by this package's binaries.
 
 pub mod core_cost;
 #[cfg(feature = "io")]

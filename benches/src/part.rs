@@ -1,4 +1,4 @@
-//! Processes that take part in a measurement: each is told what to do line by line, and answers with a line.
+//! Benchmark worker processes. Each reads one command per line and replies with one line.
 
 use std::{
     io::{BufRead, BufReader, Write},

@@ -1,4 +1,4 @@
-//! Bars, quorate's and etcd's beside each other: the medians of all runs, and lines from the least to the most.
+//! Bar charts that compare quorate and etcd: the median of all runs, with lines from minimum to maximum.
 
 use std::{collections::BTreeMap, fs, path::PathBuf};
 

@@ -1,4 +1,4 @@
-//! What a group costs in memory when nothing happens: a process may host tens of thousands.
+//! Checks the memory use of an idle group, because a process may host tens of thousands.
 
 use std::{alloc::System, collections::VecDeque};
 

@@ -1,4 +1,4 @@
-//! Bytes, read as choices.
+//! Decodes fuzzer input as a sequence of choices.
 
 /// What is left of them. Once they are used up, every choice is the first.
 pub(crate) struct Random<'a>(pub(crate) &'a [u8]);

@@ -31,8 +31,8 @@ pub fn machine(bytes: &[u8]) {
     pair.end();
 }
 
-/// The first byte says what the rest is: an entry of the log that nobody has checked; or a request of a client, which is checked as the server
-/// does, and then carried out where there is something to be read and changed.
+/// The first byte selects how the rest is decoded: as an unvalidated log entry, or as a client request, which
+/// is validated as in the server and then executed against a populated state.
 ///
 /// # Panics
 /// If replicas could part over it, or a request that was let through is refused as no command.

@@ -1,5 +1,5 @@
-//! What the fuzz targets do with their bytes. `fuzz/run` fuzzes with a nightly toolchain; `cargo test -p quorate-fuzz` replays the corpora
-//! on any. `fuzz/CAMPAIGNS.md` says what was done and found.
+//! The bodies of the fuzz targets. `fuzz/run` fuzzes with a nightly toolchain; `cargo test -p quorate-fuzz`
+//! replays the corpora on any toolchain. `fuzz/CAMPAIGNS.md` records the campaigns and their findings.
 
 use std::collections::BTreeSet;
 

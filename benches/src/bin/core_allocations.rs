@@ -1,4 +1,4 @@
-//! As `core_cost`, with an allocator that counts: a program of its own, so that the counting isn't counted there.
+//! `core_cost` with a counting allocator. A separate binary, so that counting adds no cost to `core_cost`.
 //!
 //! `cargo run --profile bench -p quorate-benches --bin core_allocations -- entries --system quorate --payload 64 --batch 16`
 

@@ -1,4 +1,4 @@
-//! What an entry costs, with the system's allocator: what `benches/cost` counts instructions of.
+//! Measures the cost per entry with the system allocator. `benches/cost` counts its instructions.
 //!
 //! `cargo run --profile bench -p quorate-benches --bin core_cost -- entries --system quorate --payload 64 --batch 16`
 

@@ -1,4 +1,4 @@
-//! What a service with quorate inside replicates: three processes, each change on the disks of a majority.
+//! Measures an embedded service: three processes, with each write durable on a majority.
 //!
 //! `cargo run --profile bench -p quorate-benches --bin embedded -- [--clients N] [--size B] [--seconds S] [--json]`
 

@@ -1,4 +1,4 @@
-//! What idle groups cost: processor time and memory of three processes that each host a replica of every group.
+//! Measures the CPU time and memory of idle groups, in three processes that each host every group.
 //!
 //! `cargo run --profile bench -p quorate-benches --bin group_cost -- [--groups N] [--quiesce MS] [--seconds N] [--json]`
 

@@ -1,4 +1,4 @@
-//! What a durable commit costs: a plain file's, redb's own in its several ways, and the store's, in one run.
+//! Compares durable commits in one run: a plain file, redb in several modes, and the store.
 //!
 //! `cargo run --profile bench -p quorate-benches --bin store_commit -- [--dir DIR] [--case 100,256,1] [--all] [--json]`
 

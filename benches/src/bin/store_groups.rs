@@ -1,4 +1,4 @@
-//! What thousands of groups in one store cost: to create, to open, to recover, to write, to keep in memory, to remove.
+//! Measures thousands of groups in one store: creation, opening, recovery, writes, memory and removal.
 //!
 //! `cargo run --profile bench -p quorate-benches --bin store_groups -- [--dir DIR] [--groups N,N] [--json]`
 

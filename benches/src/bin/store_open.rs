@@ -1,4 +1,4 @@
-//! How long a store takes to open and recover, and in how much memory.
+//! Measures the time and memory needed to open and recover a store.
 //!
 //! `cargo run --profile bench -p quorate-benches --bin store_open -- [--dir DIR] [--mib N] [--json]`
 

@@ -1,4 +1,4 @@
-//! Whether the disk is given back when a log is compacted.
+//! Checks whether log compaction releases disk space.
 //!
 //! `cargo run --profile bench -p quorate-benches --bin store_space -- [--dir DIR] [--mib N] [--json]`
 

@@ -1,4 +1,4 @@
-//! The command line of the binaries: one case, and what it took.
+//! The binaries' command line: runs one case and reports its cost.
 
 use std::{fmt, hint::black_box, mem::size_of, time::Instant};
 

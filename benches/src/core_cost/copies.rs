@@ -1,5 +1,5 @@
-//! No protocol at all: what copies of a batch cost, one into each log, and looking at its commands as often.
-//! Nobody can be cheaper who copies as often.
+//! A baseline without a protocol: copies a batch into each log and visits its commands once per copy. This is
+//! a lower bound for any implementation that makes as many copies.
 
 use std::collections::VecDeque;
 

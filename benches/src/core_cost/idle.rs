@@ -1,4 +1,4 @@
-//! Groups with nothing to do: a process may host ten thousand, and each leader still says that it lives.
+//! Idle groups. A process may host ten thousand, and each leader still sends heartbeats.
 
 use anyhow::{Result, ensure};
 use quorate_core::{

@@ -1,6 +1,7 @@
-//! The least that could be between quorate's inputs and actions: replication under a leader that never changes, of messages that always come, in order, from
-//! whom they should. No terms, votes or memberships, nothing that is refused, bounded or sent again, and no reads: what is left is what the core's
-//! contract costs by itself, which [`Nodes`](super::quorate::Nodes) has in common with it.
+//! The minimal implementation of quorate's inputs and actions: replication under a fixed leader, with
+//! reliable, ordered messages from the expected senders. It has no terms, votes, memberships, rejections,
+//! limits, retransmissions or reads. What remains is the cost of the core's contract itself, which
+//! [`Nodes`](super::quorate::Nodes) also pays.
 
 use std::{
     collections::VecDeque,

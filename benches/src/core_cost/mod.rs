@@ -1,5 +1,5 @@
-//! The cost of the protocol alone: three nodes or more in one thread, messages that arrive at once, storage that is durable at
-//! once, and a leader that never changes. What is left is what the library itself does for an entry.
+//! Measures the protocol alone: three or more nodes in one thread, with instant delivery, instantly durable
+//! storage and a fixed leader. What remains is the library's own work per entry.
 //!
 //! One **drive** hands the leader some commands, in the way its API likes best, then delivers everything until nothing
 //! is left to do: every node has committed and applied all of them by then, which is checked. Commands are made

@@ -1,4 +1,5 @@
-//! omnipaxos, at its best: batches of exactly a drive's size, payloads shared and never copied, and a bounded store.
+//! omnipaxos, tuned for speed: batches of exactly one drive's size, shared payloads that are never copied,
+//! and a bounded store.
 
 use std::{collections::VecDeque, error::Error, fmt, mem};
 

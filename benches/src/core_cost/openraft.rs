@@ -1,5 +1,6 @@
-//! openraft, at its best: all nodes and their tasks on a runtime of one thread without timers that fire, a network that is a
-//! function call, writes sent off before any is waited for, payloads shared and never copied, and a bounded store.
+//! openraft, tuned for speed: all nodes on a single-threaded runtime where no timer fires, function calls as
+//! the network, all writes submitted before any is awaited, shared payloads that are never copied, and a
+//! bounded store.
 
 use std::{
     collections::{BTreeSet, VecDeque},

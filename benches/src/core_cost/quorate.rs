@@ -1,4 +1,4 @@
-//! quorate: some [`Raft`]s and the smallest driver that gives them their due.
+//! quorate: several [`Raft`] instances and a minimal driver.
 
 use std::{collections::VecDeque, marker::PhantomData, mem};
 

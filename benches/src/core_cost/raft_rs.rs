@@ -1,6 +1,6 @@
-//! raft-rs, at its best: one message for all the commands of a drive, payloads shared and never copied, no limit that
-//! would have sizes counted, no log lines, appends acknowledged by the asynchronous way of a `Ready`, and a store without
-//! locks that takes entries over instead of copying them.
+//! raft-rs, tuned for speed: one message for all commands of a drive, shared payloads that are never copied,
+//! no limit that requires computing sizes, no logging, appends acknowledged through the asynchronous `Ready`
+//! API, and a lock-free store that takes ownership of entries instead of copying them.
 
 use std::{collections::VecDeque, fmt};
 

@@ -1,4 +1,4 @@
-//! What a proposal can't be faster than.
+//! Lower bounds on the latency of a proposal.
 
 use std::{
     net::{Ipv4Addr, SocketAddr, UdpSocket},

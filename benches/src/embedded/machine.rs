@@ -1,4 +1,4 @@
-//! What is replicated: nearly nothing, so that it is not what is measured.
+//! A trivial state machine, so that it does not affect the measurement.
 
 use bytes::Bytes;
 use quorate_core::{Entry, Frozen, Sink, Source, StateError, StateMachine};

@@ -1,6 +1,7 @@
-//! A replicated service without gRPC: three processes on loopback, each with a store on the disk (synced) and a QUIC transport with
-//! mutual TLS. The one that leads proposes, from as many tasks as it is told. Beside it, in the same run, what one proposal can't be
-//! faster than here: a datagram to another process and back, and a commit of redb while two other processes commit as well.
+//! A replicated service without gRPC: three processes on loopback, each with a synced store on disk and a
+//! QUIC transport with mutual TLS. The leader proposes from a configurable number of tasks. The same run
+//! measures the lower bounds on a proposal's latency: a datagram round trip between processes, and a redb
+//! commit while two other processes also commit.
 
 mod floor;
 mod machine;

@@ -1,6 +1,7 @@
-//! Idle groups: three processes on loopback, each a host with a store on the disk (synced), a QUIC transport with mutual TLS,
-//! and a replica of every group. Once each group has a leader and has applied one command they are left alone, and then what
-//! each process uses is read from its kernel's account: processor time over some seconds, resident memory at their end.
+//! Measures idle groups: three processes on loopback, each a host with a synced store on disk, a QUIC
+//! transport with mutual TLS, and a replica of every group. The groups go idle once each has a leader and has
+//! applied one command. The kernel then reports each process's CPU time over several seconds, and its
+//! resident memory at the end.
 
 mod host;
 

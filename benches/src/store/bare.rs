@@ -1,4 +1,4 @@
-//! redb as it is: one value an entry.
+//! Plain redb, with one value per entry.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! What a durable commit costs: a plain file's, redb's own in its several ways, and the store's, in one run.
+//! Compares durable commits in one run: a plain file, redb in several modes, and the store.
 
 use std::{
     fs,

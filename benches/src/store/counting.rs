@@ -1,4 +1,4 @@
-//! A file that counts what is done to it, between redb and the operating system.
+//! A file wrapper that counts redb's I/O operations.
 
 use std::{
     fs::OpenOptions,

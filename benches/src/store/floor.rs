@@ -1,4 +1,4 @@
-//! The floor: the same bytes at the end of a plain file, and an `fdatasync`. What no store is below.
+//! The lower bound for any store: appends the same bytes to a plain file and calls `fdatasync`.
 
 use std::{
     fs::{File, OpenOptions},

@@ -1,4 +1,4 @@
-//! A store's directory that counts what is done to its log, and apart from that to its snapshots.
+//! A store directory that counts log I/O and snapshot I/O separately.
 
 use std::{
     any::Any,

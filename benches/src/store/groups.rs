@@ -1,5 +1,5 @@
-//! What thousands of groups in one store cost: to create, to open, to recover, to write, to keep in memory, to remove. Each number
-//! of groups in processes of their own, so that their memory is their own.
+//! Measures thousands of groups in one store: creation, opening, recovery, writes, memory and removal. Each
+//! group count runs in separate processes to isolate its memory use.
 
 use std::{
     path::{Path, PathBuf},

@@ -1,4 +1,4 @@
-//! Writes, made without a protocol above them.
+//! Constructs writes without running the protocol.
 
 use anyhow::{Result, anyhow};
 use quorate_core::{

@@ -1,4 +1,4 @@
-//! What the store costs: on the disk, in time, in memory, in space.
+//! Measures the store's disk I/O, time, memory and space.
 //!
 //! One file for each question ([`commits`], [`groups`], [`open`], [`snapshots`], [`space`]), with a small program of the same name under
 //! `src/bin`; the other files are what they share. Files are made in a temporary directory under `--dir` (default:

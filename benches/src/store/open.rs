@@ -1,5 +1,5 @@
-//! How long a store takes to open and its group to recover, and in how much memory: after a kill and after a close, with the
-//! page cache warm and cold. Each time in a process of its own, so that its peak memory is its own.
+//! Measures the time and memory needed to open a store and recover its group: after a kill and after a clean
+//! close, with a warm and a cold page cache. Each case runs in its own process to isolate peak memory.
 
 use std::{
     fs,

@@ -1,4 +1,4 @@
-//! What a process has used, and what of a file is in the page cache.
+//! Reads a process's resource usage and a file's page cache residency.
 
 use std::{
     fs::{self, File},

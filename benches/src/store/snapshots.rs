@@ -1,4 +1,4 @@
-//! How fast a snapshot is staged and read, in how much memory, and what the commits beside it notice.
+//! Measures snapshot staging and reading: speed, memory and the effect on concurrent commits.
 
 use std::{
     path::{Path, PathBuf},

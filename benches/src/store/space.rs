@@ -1,4 +1,4 @@
-//! Is the disk given back? What a file comes to when its log is compacted: all at once, and again and again.
+//! Measures the file size after log compaction, both one-off and repeated.
 
 use std::{
     path::{Path, PathBuf},

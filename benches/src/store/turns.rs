@@ -1,4 +1,4 @@
-//! Variants that take turns, and the table of what each cost.
+//! Runs variants in alternation and tabulates their costs.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! The ways to keep a watermark that were weighed in decision 1: beside the database, and in the same file.
+//! The watermark designs compared in decision 1: beside the database, and in the same file.
 
 use std::{
     fs::{File, OpenOptions},

@@ -1,8 +1,8 @@
-//! One core against anything at all: bytes are read as choices, and every choice becomes an input.
+//! Drives one core with arbitrary inputs, decoded from a byte string.
 //!
-//! The choices reuse what is live (tokens, receipts, load ids, terms, request ids, the ends of the log), for nothing
-//! is refused as easily as a random number. After each input: a refusal has changed nothing, the bounds hold, and the state
-//! is one that a node can be in. The fuzzer drives the same code.
+//! Inputs reuse live values (tokens, receipts, load ids, terms, request ids, log bounds), because random
+//! numbers would mostly be rejected. After each input, it checks that a rejection changed nothing, that the
+//! limits hold, and that the state is valid. The fuzzer drives the same code.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,4 +1,4 @@
-//! Cores side by side, with a network and disks that do what a test tells them to.
+//! A test cluster of cores, with a network and disks that the test controls.
 #![allow(dead_code, unreachable_pub, reason = "each test file uses its own part")]
 
 pub mod messages;

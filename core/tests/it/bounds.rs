@@ -1,4 +1,4 @@
-//! What just fits into a bound is taken, and what is a little too much is refused.
+//! Values at a limit are accepted, and values just over it are rejected.
 
 use crate::common;
 

@@ -1,5 +1,5 @@
-//! A core that is written in the middle of a run and read back goes on exactly as the one that was written (contract rule 3);
-//! and no payload need be in what is written.
+//! A core that is serialized mid-run and deserialized behaves exactly like the original (contract rule 3).
+//! The serialized form need not contain payloads.
 
 use crate::chaos_driver as chaos;
 

@@ -1,4 +1,4 @@
-//! Whole clusters in one thread: they elect, replicate, lose nodes and go on.
+//! Single-threaded clusters that elect leaders, replicate and survive node failures.
 
 use crate::common;
 

@@ -1,4 +1,4 @@
-//! What no correct store says, and what is said after one has failed.
+//! Invalid responses from a store, and behavior after a storage failure.
 
 use crate::common;
 

@@ -1,4 +1,4 @@
-//! What the protocol offers beyond the paper's core: snapshots, other memberships, transfer, leases, as a driver sees it.
+//! Snapshots, membership changes, leadership transfer and leases, as seen by a driver.
 
 use crate::common;
 

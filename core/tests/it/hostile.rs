@@ -1,4 +1,4 @@
-//! Messages that no correct node sends: refused or ignored, and nothing has changed.
+//! Messages that no correct node sends are rejected or ignored, and change nothing.
 
 use crate::common;
 

@@ -1,4 +1,4 @@
-//! `proto/quorate.proto` says what the code does: every frame read by the file alone, and written back the same.
+//! `proto/quorate.proto` matches the code: every frame round-trips using only that schema.
 
 use crate::common;
 

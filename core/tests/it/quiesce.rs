@@ -1,4 +1,4 @@
-//! Groups that sleep: what lets them, what wakes them, and what must do neither.
+//! Quiescence: what lets a group sleep, what wakes it, and what must do neither.
 
 use crate::common;
 

@@ -1,4 +1,4 @@
-//! The arithmetic of majorities against an oracle that tries every subset.
+//! Checks quorum calculations against an oracle that tries every subset.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What was found by reading the core with fresh eyes: each of these went wrong once.
+//! Regression tests for bugs found by reviewing the core.
 
 use crate::common;
 

@@ -1,11 +1,11 @@
-//! Golden scripts: whole conversations of nodes, in words that can be held against the paper.
+//! Golden scripts: complete message traces that can be compared with the paper.
 //!
-//! Each file in `../scripts/` is a list of commands (`> propose 1 x`), each with all that follows from it right below: every
-//! message, write, hand-out, answer and event. The words are compared exactly. After a change that is meant,
-//! `UPDATE_SCRIPTS=1 cargo test -p quorate-core --test it scripts::` writes them anew, and the diff is the review. `SCRIPT=name`
-//! runs those alone whose name has that in it.
+//! Each file in `../scripts/` lists commands (`> propose 1 x`), each followed by its output: every message,
+//! write, apply, reply and event. Output is compared exactly. After an intended change, regenerate the files
+//! with `UPDATE_SCRIPTS=1 cargo test -p quorate-core --test it scripts::` and review the diff. `SCRIPT=name`
+//! runs only the scripts whose names contain `name`.
 //!
-//! What the commands are is told in `script/commands.rs`; how to read what they say, in `script/show.rs`.
+//! `script/commands.rs` documents the commands, and `script/show.rs` their output.
 
 use crate::script;
 

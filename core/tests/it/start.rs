@@ -1,4 +1,4 @@
-//! What a node starts from, and what it refuses to start from: each bound, and one beyond it.
+//! Valid and invalid initial states, at each limit and one past it.
 
 use crate::common;
 

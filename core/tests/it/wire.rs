@@ -1,4 +1,4 @@
-//! Frames: what is written is read back, and what is no frame is refused, with a reason.
+//! Frames round-trip, and malformed input is rejected with a reason.
 
 use crate::common;
 

@@ -1,4 +1,4 @@
-//! §8: clients; §5.6: what the clocks must allow.
+//! §8: client interaction; §5.6: timing requirements.
 
 use core::time::Duration;
 

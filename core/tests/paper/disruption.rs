@@ -1,4 +1,4 @@
-//! Who may end a leadership, and who may not: diss. 4.2.3, 6.2.
+//! diss. 4.2.3, 6.2: disruptive servers, and when a leader steps down.
 
 use quorate_core::{Body, ChangeOp, MembershipChange, NodeId, RequestId, RoleKind};
 

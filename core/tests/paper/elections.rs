@@ -1,4 +1,4 @@
-//! §5.2: leader election; Figure 2, Candidates; diss. 9.6, the question before it.
+//! §5.2: leader election; Figure 2, Candidates; diss. 9.6, pre-vote.
 
 use quorate_core::{Body, Event, Few, HardState, LogId, NodeId, Reason, RoleKind, Term};
 

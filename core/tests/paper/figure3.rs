@@ -1,4 +1,4 @@
-//! Figure 3: the five properties that hold at all times, each where it is in most danger.
+//! Figure 3: the five safety properties, each in the scenario most likely to violate it.
 
 use quorate_core::{Few, LogId, RoleKind};
 

@@ -1,4 +1,4 @@
-//! Figure 2, Followers: they answer, and campaign when nobody keeps them from it (§5.2).
+//! Figure 2, Followers: they respond to requests, and campaign on an election timeout (§5.2).
 
 use quorate_core::{Body, Few, LogId, RoleKind};
 

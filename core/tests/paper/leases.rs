@@ -1,4 +1,4 @@
-//! diss. 6.4.1: reads from a lease, without a word to anybody, as long as clocks keep within their bound.
+//! diss. 6.4.1: lease reads, which need no messages as long as clock drift stays within its bound.
 //!
 //! An election timeout is 1 s here, and clocks drift by 100 ms within it.
 

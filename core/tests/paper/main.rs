@@ -1,7 +1,7 @@
-//! Sentences of the Raft paper and of Ongaro's dissertation ("diss."), each with a test that fails where the core disobeys.
+//! Tests of the core against statements in the Raft paper and Ongaro's dissertation ("diss.").
 //!
-//! Each test quotes what it holds the core to, and names a mutation of the core (`../mutants/`) that makes it fail:
-//! `core/tests/mutants/run` applies them, one by one, and sees that it does.
+//! Each test quotes its requirement and names a mutation of the core (`../mutants/`) that makes it fail.
+//! `core/tests/mutants/run` applies each mutation and checks that the test fails.
 
 #[path = "../common/mod.rs"]
 mod common;

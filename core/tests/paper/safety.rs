@@ -1,4 +1,4 @@
-//! §5.4: who may be elected, and what counts as committed.
+//! §5.4: the election restriction and the commit rule.
 
 use quorate_core::{Body, Few, LogId, RoleKind};
 

@@ -1,4 +1,4 @@
-//! §7: log compaction; Figure 13, InstallSnapshot, as far as it isn't about bytes.
+//! §7: log compaction; Figure 13, InstallSnapshot, except for the data transfer.
 
 use quorate_core::{
     Body, ChangeOp, Few, LogId, Membership, MembershipChange, Mode, NodeId, Rejected, RoleKind, Snapshot,

@@ -1,4 +1,4 @@
-//! What these tests say again and again.
+//! Helpers shared by these tests.
 
 use quorate_core::{Body, Event, Few, Index, LogId, Message, Outcome, PeerStatus, RoleKind, Run, Term};
 

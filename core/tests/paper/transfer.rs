@@ -1,4 +1,4 @@
-//! diss. 3.10: leadership transfer; 4.2.3: the permission that comes with it.
+//! diss. 3.10: leadership transfer; 4.2.3: the target's permission to disrupt the leader.
 
 use quorate_core::{Body, ChangeOp, Input, MembershipChange, NodeId, Outcome, Rejected, RoleKind, Token};
 

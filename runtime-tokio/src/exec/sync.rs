@@ -67,7 +67,7 @@ mod timed {
             let [rung, heard] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
             let (clock, bell, ears) = (self.0.clone(), rung.clone(), heard.clone());
             thread::spawn(move || {
-                // More than once: whoever is about to wait does not wait yet, and would miss it.
+                // Repeat, because a thread that is about to wait would miss a single notification.
                 while !ears.load(Relaxed) {
                     bell.store(true, Relaxed);
                     clock.notify_all();

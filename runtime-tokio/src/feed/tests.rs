@@ -38,7 +38,7 @@ impl World {
         self.0.lock().unwrap()
     }
 
-    /// Appends runs of so many commands each of so many bytes; nothing is applied by that.
+    /// Appends one run per element of `counts`, with commands of `bytes` bytes. Applies nothing.
     fn append(&self, counts: &[usize], bytes: usize) -> Few<Run> {
         let mut log = self.lock();
         let runs: Few<Run> = counts
@@ -131,7 +131,7 @@ impl Reader {
         }
     }
 
-    /// Takes so many items, as far as there are some.
+    /// Takes up to `items` items.
     fn take(&mut self, items: usize) {
         let waker = Waker::from(self.woken.clone());
         let wanted = self.told.len() + items;
@@ -181,7 +181,7 @@ enum Step {
     Compact {
         share: u64,
     },
-    /// A leader has sent a snapshot that is so many entries ahead.
+    /// A leader sent a snapshot that is the given number of entries ahead.
     Restore {
         ahead: Vec<usize>,
     },
@@ -274,7 +274,7 @@ proptest! {
     }
 }
 
-/// The next item; fails instead of waiting for ever: time goes by when nobody has anything to do.
+/// Returns the next item. Fails instead of hanging, because time advances when all tasks are idle.
 async fn told(feed: &mut Feed) -> Result<FeedItem, FeedError> {
     tokio::time::timeout(Duration::from_secs(60), feed.next()).await.expect("nothing comes")
 }
@@ -358,7 +358,7 @@ async fn a_feed_ends_with_its_node_and_says_why() {
     assert_eq!(told(&mut feed).await, Err(FeedError::Stopped(stopped.clone())));
     assert!(poll_fn(|context| Pin::new(&mut feed).poll_next(context)).await.is_none());
     assert_eq!(waiting.await.unwrap(), Err(FeedError::Stopped(stopped.clone())));
-    // Whoever asks the log of a node that has stopped is told by it.
+    // Reading the log of a stopped node reports that it has stopped.
     world.lock().stopped = Some(stopped.clone());
     asks.recent.push(&world.append(&[1], 1));
     asks.next = Index(1);

@@ -44,7 +44,7 @@ enum Fate {
     Refused,
     /// Applied, but the reply is lost.
     Unheard,
-    /// Applied when the next proposal comes, and nobody hears of it.
+    /// Applied when the next proposal arrives, without a reply.
     Later,
     /// Refused in a way that never gets better.
     Hopeless,

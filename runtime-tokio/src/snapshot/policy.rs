@@ -259,7 +259,7 @@ mod tests {
         }
     }
 
-    /// So many entries of this size more are applied, ten at a time.
+    /// Applies `entries` more entries of `size` bytes, ten at a time.
     fn grow(log: &mut LogSize, entries: u64, size: u64) {
         let end = log.applied.0 + entries;
         while log.applied.0 < end {

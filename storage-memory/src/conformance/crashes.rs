@@ -153,13 +153,13 @@ pub(super) struct Crashed<'a> {
     pub(super) plan: &'a Plan,
     /// The newest incarnation of each group after each step.
     pub(super) incarnations: &'a [BTreeMap<GroupId, Incarnation>],
-    /// So many steps have returned; none at all before the bootstrap has.
+    /// The number of steps that have returned, or `None` until the bootstrap has returned.
     pub(super) acknowledged: Option<usize>,
     /// What was acknowledged besides, whether the step under way was done or not.
     pub(super) extra: BTreeMap<GroupId, Vec<Extra>>,
 }
 
-/// Tries one in so many of the crashes that there can be.
+/// Tests one in `one_in` of the possible crashes.
 fn crash_plan(maker: &dyn Maker, plan: &Plan, one_in: u64) -> Report {
     let seed = plan.seed;
     let disk = Disk::new();
@@ -226,7 +226,7 @@ pub(super) enum Again {
     No,
     /// Of the machine, as the first one was.
     AllDurable,
-    /// Of the machine, and the first one was of the process alone, after so many steps of the trace.
+    /// A machine crash that follows a process-only crash after this many steps of the trace.
     Killed(usize),
 }
 

@@ -24,7 +24,7 @@ pub(super) struct Partial {
     pub(super) synced: u64,
     /// So much was staged: no more can be there.
     pub(super) written: u64,
-    /// The log has reached it since: nobody needs it, and nothing need be there.
+    /// The log has since reached it, so it is no longer needed and may be absent.
     pub(super) may_go: bool,
 }
 

@@ -77,7 +77,7 @@ pub(super) fn groups() -> Vec<(GroupId, Membership)> {
 }
 
 impl Plan {
-    /// A workload of so many commits.
+    /// Generates a workload of `commits` commits.
     pub(super) fn new(seed: u64, commits: usize) -> Self {
         Self::with(seed, Self::rng(seed), commits, 52, &[])
     }
@@ -92,7 +92,8 @@ impl Plan {
         Self::with(seed, Self::rng(seed), commits, 15, &[])
     }
 
-    /// One that a fuzzer's bytes choose, of at most so many commits: with groups that come and go, or without.
+    /// Generates a workload of at most `commits` commits from fuzzer input, which also decides whether groups
+    /// are created and removed.
     pub(super) fn of_choices(choices: &[u8], commits: usize) -> Self {
         let mut rng = Rng::of_choices(choices);
         let percent = [40, 15][rng.below(2) as usize];
@@ -104,7 +105,7 @@ impl Plan {
         Rng::new(seed ^ 0x0C0F_FEE0)
     }
 
-    /// So many percent of the steps are commits, and these groups may be created.
+    /// `percent` percent of the steps are commits, and the given groups may be created.
     fn with(seed: u64, rng: Rng, commits: usize, percent: u64, spare: &[GroupId]) -> Self {
         let chosen = !rng.is_spent();
         let groups = groups();
@@ -132,7 +133,7 @@ impl Plan {
         Self { seed, groups, all: all.into_iter().collect(), steps: maker.steps }
     }
 
-    /// What a group is once so many steps are done.
+    /// Returns the group's state after `steps` steps.
     pub(super) fn after(&self, group: GroupId, steps: usize) -> Arc<Model> {
         let newest = self.steps[..steps].iter().rev().find_map(|step| step.through.get(&group)?.last());
         newest.cloned().unwrap_or_else(|| {
@@ -141,7 +142,7 @@ impl Plan {
         })
     }
 
-    /// What a group may be if so many steps are done, and the next one is under way.
+    /// Returns the group's possible states while the step after the first `steps` is in progress.
     pub(super) fn during(&self, group: GroupId, steps: usize) -> Vec<Arc<Model>> {
         let under_way = self.steps.get(steps).and_then(|step| step.through.get(&group));
         let mut all = vec![self.after(group, steps)];
@@ -149,12 +150,12 @@ impl Plan {
         all
     }
 
-    /// The groups that are here once so many steps are done.
+    /// Returns the groups that exist after `steps` steps.
     pub(super) fn here(&self, steps: usize) -> Vec<GroupId> {
         self.all.iter().copied().filter(|group| self.after(*group, steps).is_here()).collect()
     }
 
-    /// Only the first so many steps.
+    /// Keeps only the first `steps` steps.
     pub(super) fn cut(mut self, steps: usize) -> Self {
         self.steps.truncate(steps);
         self
@@ -259,7 +260,7 @@ impl Maker {
         self.models.remove(&group);
         let removed = Arc::new(Model::absent(Presence::Removed));
         self.push(Op::Remove(group), BTreeMap::from([(group, vec![removed])]));
-        // Whoever was staging a snapshot of it lets go of it later.
+        // Any snapshot being staged for the group is dropped later.
         for lane in [Lane::Take, Lane::Receive] {
             if self.staging.remove(&(group, lane)).is_some() {
                 self.push(Op::Drop(group, lane), BTreeMap::new());

@@ -88,7 +88,7 @@ pub fn loads_what_is_asked_for(setup: &impl Setup) {
 #[derive(Default)]
 struct States {
     all: Mutex<Vec<State>>,
-    /// So many commits have returned: the log is in the state of this number, or in the next.
+    /// The number of commits that have returned. The log is in the state with this number, or the next.
     committed: AtomicUsize,
     /// How often each reader has read.
     loads: [AtomicU64; READERS],

@@ -21,7 +21,7 @@ pub struct Summary {
     pub rot: Rot,
 }
 
-/// So many images of crashes are tried at least.
+/// The minimum number of crash images to test.
 const POINTS: u64 = 20_000;
 
 /// Runs every check: the contract, crashes at 20,000 or more points, errors in every I/O operation, full

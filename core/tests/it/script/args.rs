@@ -1,4 +1,4 @@
-//! The words of a command: values in order, and `name=value` anywhere.
+//! Command arguments: positional values, and `name=value` in any position.
 
 use std::{collections::VecDeque, str::FromStr};
 

@@ -1,5 +1,5 @@
-//! The form of a script: a comment that says what to look for; then commands, each a line that begins with `> `, and
-//! right below it what is expected, up to an empty line, a comment or the next command.
+//! The script format: a comment that says what to look for, then commands. Each command is a line that starts
+//! with `> `. Its expected output follows, up to an empty line, a comment or the next command.
 
 use super::commands::Session;
 

@@ -1,4 +1,4 @@
-//! What runs the golden scripts.
+//! The golden script runner.
 
 mod args;
 mod commands;

@@ -1,4 +1,4 @@
-//! How things are told.
+//! The output format of scripts.
 //!
 //! An entry is `index@Tterm`; nodes are `n1`, writes `w1`, requests `t1`. A line begins with the node that does it:
 //!

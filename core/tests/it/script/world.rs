@@ -1,5 +1,5 @@
-//! The nodes of a script, their disks, state machines and the wire between them. Everything is said as it happens, and
-//! what must never be is an error even if the script expects it.
+//! A script's nodes, disks, state machines and network. Events are printed as they happen. An invariant
+//! violation is an error even if the script expects it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -19,7 +19,7 @@ use crate::exec::races::check;
 const SENDERS: usize = 3;
 const EACH: usize = 3;
 
-/// What a job is told to do.
+/// The behavior of a job.
 enum Behavior {
     Work,
     Break,
@@ -37,7 +37,7 @@ struct Job {
     sender: usize,
     number: usize,
     behavior: Behavior,
-    /// Whoever sends it may do it.
+    /// The sender may run it inline.
     inline: bool,
     _counted: Counted,
 }
@@ -76,7 +76,7 @@ struct Reporter {
     idle_after: Option<Duration>,
     /// It is at its end when it has rested once.
     ends_on_idle: bool,
-    /// It is on its own threads alone, and dropped there, for that may take long: never on that of whoever sends.
+    /// It runs and is dropped only on its own threads, never on the sender's, because that may be slow.
     on_its_own: bool,
 }
 
@@ -181,7 +181,7 @@ struct Rig {
     /// Jobs that are not dropped.
     jobs: Arc<AtomicUsize>,
     threads: Threads,
-    /// Some jobs may be done by whoever sends them.
+    /// Senders may run some jobs inline.
     inline: bool,
 }
 
@@ -278,7 +278,7 @@ fn each_job_is_done_once_and_in_order_though_nobody_sends_any_more() {
     check(|| {
         let executor = an_executor();
         let senders = executor.send(|_, _| Behavior::Work);
-        // As long as there is a sender nobody else wakes the worker up.
+        // While a sender exists, nothing else wakes the worker.
         let events: Vec<_> = iter::from_fn(|| executor.events.recv().ok()).take(SENDERS * EACH).collect();
         for (by, sender) in senders.into_iter().enumerate() {
             assert_eq!(sender.join().unwrap(), EACH);

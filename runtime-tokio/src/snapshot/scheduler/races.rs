@@ -28,12 +28,12 @@ fn one_of_many_has_its_turn_and_all_others_know_that_they_have_not() {
         });
         let claims: Vec<StagingClaim> =
             coming.map(|thread| thread.join().unwrap()).into_iter().flatten().collect();
-        // One at a time stages, whoever waits for it.
+        // Only one claim stages at a time, regardless of which are waiting.
         assert!(claims.iter().all(|claim| Arc::ptr_eq(&claim.staging, &claims[0].staging)));
         let (past, mut claims): (Vec<_>, Vec<_>) =
             claims.into_iter().partition(|claim| *claim.superseded.borrow());
         assert_eq!(claims.len(), 1);
-        // That those go which have lost it already makes no difference to whoever has it.
+        // Dropping superseded claims does not affect the current holder.
         drop(past);
         assert!(scheduler.claim_staging(group, Term(0)).is_none());
         claims.extend(scheduler.claim_staging(group, Term(2)));

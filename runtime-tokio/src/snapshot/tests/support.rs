@@ -75,13 +75,13 @@ pub(super) enum Fault {
     Nothing,
     /// It can't be opened.
     Refused,
-    /// It breaks after so many bytes from whoever opened it.
+    /// The stream breaks after this many bytes from the side that opened it.
     CutThere(usize),
-    /// It breaks after so many bytes back.
+    /// The stream breaks after this many bytes in the reverse direction.
     CutBack(usize),
     /// This bit of what the opener sends is flipped.
     Flip(usize),
-    /// Nobody reads at the other end.
+    /// The other end never reads.
     Deaf,
 }
 

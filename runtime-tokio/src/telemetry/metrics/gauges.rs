@@ -315,7 +315,8 @@ mod tests {
                 assert_eq!(now.get(series), Some(&value), "{series} in {now:#?}");
             }
 
-            // Once more, for what was looked at is forgotten. It leads no more, and a group has gone: nobody is shown as lagging for ever.
+            // Publish again, because earlier observations are discarded. The node no longer leads and a group
+            // is gone, so no peer may still be shown as lagging.
             gauges.publish([(GroupId(1), &a), (GroupId(2), &b), (GroupId(3), &c)], 7);
             a.peers.clear();
             a.role = RoleKind::Follower;

@@ -79,7 +79,7 @@ async fn a_disk_that_cannot_keep_up_makes_a_gap_and_no_more() {
     let (go_on, stuck) = mpsc::channel::<()>();
     let mut stuck = Some(stuck);
     let slow = move |file: &mut File, bytes: &[u8]| {
-        // The first write takes until somebody lets go.
+        // The first write blocks until it is released.
         if let Some(stuck) = stuck.take() {
             let _until = stuck.recv_timeout(Duration::from_secs(60));
         }

@@ -104,7 +104,7 @@ struct Inner {
     count: u64,
     fault: Option<Fault>,
     failed: Option<Failed>,
-    /// So many bytes are all that there is room for.
+    /// The disk's capacity in bytes.
     room: Option<u64>,
     frozen: bool,
 }
