@@ -1,6 +1,6 @@
 //! Decodes fuzzer input as a sequence of choices.
 
-/// What is left of them. Once they are used up, every choice is the first.
+/// The remaining input. Once it is exhausted, every choice is the first option.
 pub(crate) struct Random<'a>(pub(crate) &'a [u8]);
 
 impl Random<'_> {
@@ -12,7 +12,7 @@ impl Random<'_> {
         self.0.split_off_first().copied().unwrap_or_default().into()
     }
 
-    /// From 0 to below `n`; 0 if `n` is 0. It takes as many bytes as such a number has.
+    /// Returns a number in `0..n`, or 0 if `n` is 0. Consumes as many bytes as such a number needs.
     pub(crate) fn below(&mut self, n: u64) -> u64 {
         let mut choice = self.byte();
         let mut most = 0xFF;
@@ -28,7 +28,7 @@ impl Random<'_> {
         low + self.below(high - low + 1)
     }
 
-    /// In so many of 256 cases.
+    /// Returns `true` with probability `p`, in steps of 1/256.
     pub(crate) fn chance(&mut self, p: f64) -> bool {
         256.0 - (self.byte() as f64) <= p * 256.0
     }

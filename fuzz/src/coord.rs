@@ -15,10 +15,10 @@ mod commands;
 
 use commands::{Pair, snapshot};
 
-/// Bytes as choices: whatever commands come, two replicas agree, though one is restored from snapshots.
+/// Checks that two replicas agree on arbitrary commands, although one is restored from snapshots.
 ///
 /// # Panics
-/// If they part, or either can't go on.
+/// If the replicas diverge, or either fails.
 pub fn machine(bytes: &[u8]) {
     let random = &mut Random(bytes);
     let mut pair = Pair::new(random);
@@ -35,7 +35,7 @@ pub fn machine(bytes: &[u8]) {
 /// is validated as in the server and then executed against a populated state.
 ///
 /// # Panics
-/// If replicas could part over it, or a request that was let through is refused as no command.
+/// If replicas could diverge, or a validated request is rejected as an invalid command.
 pub fn requests(bytes: &[u8]) {
     let [kind, bytes @ ..] = bytes else { return };
     let mut machine = Machine::new();
@@ -75,7 +75,7 @@ pub fn requests(bytes: &[u8]) {
     }
 }
 
-/// A request that the server would take.
+/// Decodes a request that the server would accept.
 fn checked<M: Message + Default>(
     bytes: &[u8],
     check: fn(&M) -> Result<(), quorate_coord::machine::KvError>,
@@ -83,7 +83,7 @@ fn checked<M: Message + Default>(
     M::decode(bytes).ok().filter(|request| check(request).is_ok())
 }
 
-/// As an entry of the log it is the same command, and does the same.
+/// Checks that the command is the same, and has the same effect, as a log entry.
 fn replicated(machine: &mut Machine, command: Option<Command>) {
     let Some(command) = command else { return };
     let read = Command::decode(command.clone().encode()).expect("what is proposed can be read");
@@ -92,14 +92,14 @@ fn replicated(machine: &mut Machine, command: Option<Command>) {
     restored(&snapshot(machine));
 }
 
-/// Bytes as a snapshot: refused, or a state that can be written, and read again the same.
+/// Decodes the input as a snapshot. It must be rejected, or yield a state that round-trips.
 ///
 /// # Panics
-/// If it is neither.
+/// If an accepted state does not round-trip.
 pub fn state(bytes: &[u8]) {
     match Machine::read_snapshot(&mut &bytes[..]) {
         Ok(_) => restored(bytes),
-        // No fuzzer finds a digest.
+        // A fuzzer cannot guess a digest.
         Err(RestoreError::Digest { found, .. }) => {
             let mut bytes = bytes.to_vec();
             let at = bytes.len() - 8;

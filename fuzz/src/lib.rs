@@ -17,10 +17,10 @@ pub use store::{contents, store};
 #[path = "../shared/chaos.rs"]
 pub mod chaos;
 
-/// Bytes as a frame: read or refused; and what was read is written and read again the same.
+/// Decodes the input as a frame. It must be rejected, or round-trip.
 ///
 /// # Panics
-/// If it is not.
+/// If an accepted frame does not round-trip.
 pub fn wire(bytes: &[u8]) {
     let Ok(message) = wire::decode(bytes) else { return };
     assert_eq!(message.validate(), Ok(()));
@@ -28,28 +28,28 @@ pub fn wire(bytes: &[u8]) {
     assert_eq!(wire::decode(&frame), Ok(message));
 }
 
-/// Bytes as what a peer sends beside the protocol's messages, and as the streams on which it does.
+/// Decodes the input as peer traffic other than Raft messages, and as the streams that carry it.
 ///
 /// # Panics
-/// If something that was read is not written the same.
+/// If a decoded value does not round-trip.
 pub fn frames(bytes: &[u8]) {
     quorate_transport_quic::fuzz::stream(bytes);
     quorate_runtime_tokio::fuzz::peer(bytes);
 }
 
-/// Bytes as choices: whatever happens to one core, nothing is wrong with it.
+/// Drives one core with arbitrary inputs and checks its invariants.
 ///
 /// # Panics
-/// If something is.
+/// If an invariant is violated.
 pub fn core(bytes: &[u8]) {
     let _met = chaos::run(bytes, &mut ());
 }
 
-/// Bytes as choices: whatever is done to a cluster, every invariant holds. `quorate-sim draw` makes a schedule of what is found, to be
-/// replayed and made shorter.
+/// Drives a cluster with arbitrary operations and checks every invariant. `quorate-sim draw` converts a
+/// failing input into a schedule for replay and shrinking.
 ///
 /// # Panics
-/// If one does not.
+/// If an invariant is violated.
 pub fn cluster(bytes: &[u8]) {
     if let Err(schedule) = Schedule::draw(bytes) {
         let violation = schedule.violation().map(ToString::to_string).unwrap_or_default();
@@ -57,7 +57,7 @@ pub fn cluster(bytes: &[u8]) {
     }
 }
 
-/// What a run through these choices meets: inputs and how they were taken, actions, and what is in them.
+/// Returns what a run of these choices covers: inputs, their outcomes, actions and their contents.
 #[must_use]
 pub fn features(bytes: &[u8]) -> BTreeSet<String> {
     #[derive(Default)]
@@ -73,7 +73,7 @@ pub fn features(bytes: &[u8]) -> BTreeSet<String> {
     seen.0
 }
 
-/// What a cluster meets that does what these choose, and about how often. Nothing if it is violated.
+/// Returns what a cluster run of these choices covers, with approximate counts. Empty on a violation.
 #[must_use]
 pub fn cluster_features(bytes: &[u8]) -> BTreeSet<String> {
     let Ok(counts) = Schedule::draw(bytes) else { return BTreeSet::new() };
@@ -84,7 +84,7 @@ pub fn cluster_features(bytes: &[u8]) -> BTreeSet<String> {
     counts.iter().filter_map(often).flatten().collect()
 }
 
-/// What is special about an action, if it comes in kinds.
+/// Returns the action's subtype, if it has one.
 fn kind(action: &Action) -> Option<String> {
     let (what, text) = match action {
         Action::Write(write) => ("rebase", format!("{:?}", write.rebase.as_ref()?)),
@@ -96,7 +96,7 @@ fn kind(action: &Action) -> Option<String> {
     text.split([' ', '(', '{']).next().map(|word| format!("{what} {word}"))
 }
 
-/// A fuzz target: its name, which is also its corpus's, and what it does.
+/// A fuzz target: its name, which also names its corpus, and its function.
 pub type Target = (&'static str, fn(&[u8]));
 
 /// Every target.

@@ -19,7 +19,7 @@ use common::{
 };
 
 const STORE: &str = "quorate.store";
-/// In front of redb's part of the file.
+/// The number of bytes before redb's part of the file.
 const FRONT: u64 = (16 << 10) + JOURNAL as u64;
 const JOURNAL: u32 = 8 << 10;
 
@@ -30,23 +30,25 @@ fn options() -> Options {
     Options::default().journal_bytes(JOURNAL).cache_bytes(1 << 20)
 }
 
-/// Bytes as choices: whatever is done to a store, it does what a model does; and whatever a crash leaves, all that was acknowledged is there.
+/// Checks that the store matches a model under arbitrary operations, and that acknowledged data survives any
+/// crash.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn store(bytes: &[u8]) {
     let _report = conformance::chosen_crash_points(&Redb(options()), bytes, 12);
 }
 
-/// Bytes as choices of what has become of a store's files: it is opened, or refused with words; and a core can start from what it gives.
+/// Corrupts a store's files as the input directs. The store must reject them with a message, or open and
+/// return a state from which a core can start.
 ///
 /// # Panics
-/// If not.
+/// If the check fails.
 pub fn contents(bytes: &[u8]) {
     static STORES: LazyLock<Vec<Files>> = LazyLock::new(|| (0..4).map(a_store).collect());
     let random = &mut Random(bytes);
     let mut files = STORES[random.below(STORES.len() as u64) as usize].clone();
-    // While the database is whole: what is left of a damaged one is for the store to look at, not for redb.
+    // Do this while the database is intact: a damaged one is for the store to examine, not redb.
     for _ in 0..random.below(4) {
         rewrite(random, &mut files);
     }
@@ -66,7 +68,7 @@ pub fn contents(bytes: &[u8]) {
     }
 }
 
-/// What a few commits and snapshots leave: every other time the process was killed.
+/// Returns the files left by a few commits and snapshots. In half of the cases the process is killed.
 fn a_store(seed: u64) -> Files {
     let disk = Disk::new();
     let open =
@@ -99,7 +101,7 @@ fn damage(random: &mut Random<'_>, files: &mut Files) {
     }
 }
 
-/// Changes a record of the database, whose checksum is right all the same.
+/// Modifies a database record while keeping its checksum valid.
 fn rewrite(random: &mut Random<'_>, files: &mut Files) {
     let disk = files.disk();
     let Ok(Some(file)) = quorate_storage_redb::Directory::open(&OnDisk(disk.clone()), STORE) else { return };
@@ -148,7 +150,7 @@ fn rewrite_in(random: &mut Random<'_>, db: &Database) -> Result<(), redb::Error>
     Ok(txn.commit()?)
 }
 
-/// The checksum of a run is behind its header, of which it is a part.
+/// A run's checksum is at the end of its header.
 fn sign_run(key: &[u8], value: &mut [u8]) {
     if let Some((head, block)) = value.split_at_mut_checked(44) {
         let (fields, sum) = head.split_at_mut(40);
@@ -159,7 +161,7 @@ fn sign_run(key: &[u8], value: &mut [u8]) {
     }
 }
 
-/// That of any other record is at its end.
+/// Any other record's checksum is at its end.
 fn sign(key: &[u8], value: &mut [u8]) {
     if let Some((body, sum)) = value.split_last_chunk_mut::<4>() {
         *sum = crc32c::crc32c_append(crc32c::crc32c(key), body).to_le_bytes();

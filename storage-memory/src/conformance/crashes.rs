@@ -101,7 +101,7 @@ pub fn chosen_crash_points<H: Harness>(harness: &H, choices: &[u8], commits: usi
     crash_plan(harness, &Plan::of_choices(choices, commits), 300)
 }
 
-/// Runs seeds on two threads, and adds up what they report.
+/// Runs seeds on two threads and sums their reports.
 pub(super) fn on_two_threads<R: Default + Send>(
     seeds: std::ops::Range<u64>,
     add: fn(R, R) -> R,
@@ -125,11 +125,11 @@ pub(super) fn on_two_threads<R: Default + Send>(
     })
 }
 
-/// Something that has happened after the last step of a plan.
+/// An event after the last step of a plan.
 pub(super) enum Extra {
     Write(Spec),
     Published(Arc<Shot>),
-    /// What was staged of a transfer may have been removed.
+    /// The staged part of a transfer may have been removed.
     MayGo,
 }
 
@@ -147,7 +147,7 @@ impl Extra {
     }
 }
 
-/// What is known of a workload when it crashes.
+/// The known state of a workload at the time of a crash.
 pub(super) struct Crashed<'a> {
     pub(super) maker: &'a dyn Maker,
     pub(super) plan: &'a Plan,
@@ -155,7 +155,7 @@ pub(super) struct Crashed<'a> {
     pub(super) incarnations: &'a [BTreeMap<GroupId, Incarnation>],
     /// The number of steps that have returned, or `None` until the bootstrap has returned.
     pub(super) acknowledged: Option<usize>,
-    /// What was acknowledged besides, whether the step under way was done or not.
+    /// Additional acknowledged operations, whether or not the step in progress completed.
     pub(super) extra: BTreeMap<GroupId, Vec<Extra>>,
 }
 
@@ -189,16 +189,16 @@ fn crash_plan(maker: &dyn Maker, plan: &Plan, one_in: u64) -> Report {
             Left::Newest(1 + rng.below(3)),
             Left::Some([10, 50, 90][rng.below(3) as usize]),
         ];
-        // Without anything on its way they are all the same.
+        // Without unsynced changes, every kind of crash leaves the same image.
         let kinds = if replay.has_pending() { &kinds[..] } else { &kinds[..1] };
         for left in kinds {
             if one_in > 1 && rng.below(one_in) > 0 {
                 continue;
             }
-            // Names are what a process that starts again most easily takes to be durable.
+            // A restarted process is most likely to mistake directory entries for durable.
             let again =
                 rng.chance(if matches!(event, Event::Io(kind) if kind.is_of_names()) { 60 } else { 10 });
-            // A process that is killed leaves all, but not as something durable.
+            // Killing a process leaves all its writes visible, but not durable.
             let killed = again && *left == Left::All;
             let image = if killed { replay.killed() } else { replay.image(*left, &mut rng) };
             let again = match (again, killed) {
@@ -220,28 +220,28 @@ fn crash_plan(maker: &dyn Maker, plan: &Plan, one_in: u64) -> Report {
     report
 }
 
-/// Is there a second crash, while what the first one has left is opened?
+/// Whether a second crash occurs while the first crash's image is being opened.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Again {
     No,
-    /// Of the machine, as the first one was.
+    /// A machine crash that follows another machine crash.
     AllDurable,
     /// A machine crash that follows a process-only crash after this many steps of the trace.
     Killed(usize),
 }
 
-/// What a recovery has returned of a group.
+/// The result of recovering a group.
 #[derive(Clone, Debug)]
 struct Seen {
     incarnation: Incarnation,
-    /// Which of the states it may be in.
+    /// The states that the group may be in.
     states: Vec<usize>,
 }
 
 type AllSeen = BTreeMap<GroupId, Seen>;
 
 impl Crashed<'_> {
-    /// Opens what is left, and compares all of it; and crashes it again on the way, if asked to.
+    /// Opens the image and compares it in full, optionally crashing again in the process.
     pub(super) fn check(&self, image: &Disk, again: Again, rng: &mut Rng) -> Result<(), String> {
         let before = match again {
             Again::No => return self.check_once(image, rng, &AllSeen::new(), true).map(drop),
@@ -263,7 +263,7 @@ impl Crashed<'_> {
                 returned = mark;
             }
         }
-        // What was recovered by then is durable, its new incarnation too.
+        // Everything recovered by then is durable, including the new incarnation.
         let recovered = self.plan.all.iter().take(returned as usize).copied();
         let seen = recovered.filter_map(|group| Some((group, seen.get(&group)?.clone()))).collect();
         let left = if rng.chance(50) { Left::Nothing } else { Left::Some(50) };
@@ -288,7 +288,7 @@ impl Crashed<'_> {
         let mut store = match self.maker.reopen(image) {
             Ok(store) => store,
             Err(error) if self.acknowledged.is_none() && error.absent => {
-                // Nothing is in the way of another bootstrap.
+                // Another bootstrap must succeed.
                 self.maker.make(image, &self.plan.groups).map_err(|error| {
                     tell(
                         error.damage,
@@ -349,7 +349,7 @@ impl Crashed<'_> {
                 _ => {}
             }
         }
-        // The process dies: what it would do when it closes is not done.
+        // The process dies without performing its shutdown I/O.
         image.freeze();
         Ok(now)
     }
@@ -372,14 +372,14 @@ impl Crashed<'_> {
         may_be
     }
 
-    /// Those in which it is not there, for it is not listed.
+    /// Returns the possible states in which the group is absent, given that it is not listed.
     fn missing(&self, group: GroupId) -> Result<Vec<(usize, Arc<Model>)>, String> {
         let mut may_be: Vec<_> = self.may_be(group).into_iter().enumerate().collect();
         may_be.retain(|(_, model)| !model.is_here());
         if may_be.is_empty() { Err("it is not listed".to_owned()) } else { Ok(may_be) }
     }
 
-    /// Of the writes of a commit that was under way the first ones are there, in whichever groups.
+    /// Checks that the surviving writes of an interrupted commit form a prefix, across all groups.
     fn in_order(&self, now: &AllSeen) -> Result<(), String> {
         let under_way = self.acknowledged.and_then(|steps| self.plan.steps.get(steps));
         let Some(Step { op: Op::Commit(specs), .. }) = under_way else { return Ok(()) };
@@ -394,7 +394,7 @@ impl Crashed<'_> {
         Err(format!("some of the commit's writes survived without the earlier ones: {states:?}"))
     }
 
-    /// Which of the states that a group may be in it was found in, with their numbers.
+    /// Returns the group's possible states that match what was found, with their numbers.
     fn fitting(&self, group: GroupId, found: &Found) -> Result<Vec<(usize, Arc<Model>)>, String> {
         let may_be = self.may_be(group);
         let mut reasons = String::new();
@@ -416,7 +416,7 @@ impl Crashed<'_> {
         if fitting.is_empty() { Err(reasons) } else { Ok(fitting) }
     }
 
-    /// Goes on with a transfer that the crash has cut short.
+    /// Resumes a transfer that the crash interrupted.
     fn resume<'a>(
         &self,
         store: &(dyn AnyStore<'a> + 'a),
@@ -439,7 +439,7 @@ impl Crashed<'_> {
             None => true,
         });
         if staged > 0 || !may_be_lost {
-            // Those that agree in all but this: any of them will do.
+            // These states differ only in this respect, so any of them may match.
             let mut results =
                 partials.iter().map(|model| check_resumed(model, Lane::Receive, staged, self.maker.slack()));
             let first = results.next().unwrap_or(Ok(()));

@@ -51,7 +51,7 @@ pub fn notices_damage<H: Harness>(harness: &H, seeds: std::ops::Range<u64>, flip
 fn rot(maker: &dyn Maker, seed: u64, flips: u64) -> Rot {
     let plan = Plan::new(seed, 20);
     let newest = plan.steps.iter().rposition(|step| matches!(step.op, Op::Commit(_))).unwrap_or(0);
-    // The newest thing done is a commit.
+    // End the workload with a commit.
     let plan = plan.cut(newest + 1);
     let disk = Disk::new();
     let mut run = Run::on_disk(maker, &plan, &disk)
@@ -89,7 +89,7 @@ fn rot(maker: &dyn Maker, seed: u64, flips: u64) -> Rot {
     rot
 }
 
-/// How many commits are missing, which may be one; or what the store says.
+/// Returns the number of missing commits, which may be one, or the store's error.
 fn look(maker: &dyn Maker, disk: &Disk, plan: &Plan, newest: usize) -> Result<usize, Option<Trouble>> {
     let mut store = maker.reopen(disk).map_err(Some)?;
     let mut missing = 0..=1;

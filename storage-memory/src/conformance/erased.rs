@@ -7,17 +7,17 @@ use quorate_core::{
     SnapshotWriter, Snapshots, Store, Write,
 };
 
-/// What a store said went wrong.
+/// An error reported by a store.
 #[derive(Clone, Debug)]
 pub(super) struct Trouble {
     text: String,
     pub(super) absent: bool,
     pub(super) damage: bool,
-    /// Whose write was refused, of a commit: see [`Store::refused`].
+    /// The group whose write in a commit was rejected: see [`Store::refused`].
     pub(super) refused: Option<GroupId>,
 }
 
-/// What its harness makes of an error.
+/// The harness's classification of an error.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Verdict {
     pub(super) absent: bool,
@@ -68,14 +68,14 @@ pub(super) trait AnySource: Send {
     fn read_at(&mut self, offset: u64, out: &mut [u8]) -> Result<usize, Trouble>;
 }
 
-/// Something of a store, and who judges its errors.
+/// A store object and the classifier of its errors.
 pub(super) struct Erased<'a, T, E> {
     pub(super) it: T,
     pub(super) judge: &'a dyn Judge<E>,
 }
 
 impl Trouble {
-    /// Something that the suite has found, and not the store.
+    /// Creates an error that the suite detected, rather than the store.
     pub(super) const fn new(text: String) -> Self {
         Self { text, absent: false, damage: false, refused: None }
     }

@@ -102,7 +102,7 @@ pub fn full_disk<H: Harness>(harness: &H, seeds: std::ops::Range<u64>, commits: 
     })
 }
 
-/// How many I/Os a workload takes when nothing fails.
+/// Returns the number of I/O operations in a workload without faults.
 fn count(maker: &dyn Maker, plan: &Plan) -> u64 {
     let disk = Disk::new();
     clean(maker, plan, &disk);
@@ -179,7 +179,7 @@ impl Failing<'_> {
         };
         let mut incarnations = Vec::new();
         crashed.acknowledged = match run.all(plan) {
-            // It could do without what has failed.
+            // The store did not need the failed operation.
             Ok(()) => Some(plan.steps.len()),
             Err((step, Stop::Wrong(why))) => return Err(format!("  {}: {why}", plan.tell(step))),
             Err((step, Stop::Trouble(error))) => {
@@ -199,7 +199,7 @@ impl Failing<'_> {
         self.afterwards(disk, &mut crashed, &mut rng).map(|()| faults)
     }
 
-    /// The store has said that something failed. It refuses all that follows, or goes on as it may.
+    /// Checks that after reporting an error the store rejects further calls, or continues where permitted.
     fn after_error(
         &self,
         run: &mut Run<'_>,
@@ -220,7 +220,7 @@ impl Failing<'_> {
             | Op::RecoverMany(_)
             | Op::Commit(_)
             | Op::Settle => None,
-            // There is no store any more.
+            // The store no longer exists.
             Op::Reopen => return Ok(false),
         };
         let synced = disk.failed().is_some_and(|failed| failed.kind.is_sync());
@@ -265,14 +265,14 @@ impl Failing<'_> {
         matches!(self.limit, Limit::Fault(Fault { for_good: false, .. }))
     }
 
-    /// A group as it is now, as far as appending goes.
+    /// Returns the group's current state, as far as it matters for appends.
     fn now(&self, group: GroupId, step: usize, extra: &BTreeMap<GroupId, Vec<Extra>>) -> Model {
         let mut model = Model::clone(&self.plan.after(group, step));
         extra.get(&group).into_iter().flatten().for_each(|extra| extra.apply(&mut model));
         model
     }
 
-    /// The snapshot that could not be staged can be, now that nothing fails.
+    /// Checks that the snapshot that failed to stage can be staged once the fault is cleared.
     fn stage_again(
         &self,
         run: &mut Run<'_>,
@@ -295,7 +295,7 @@ impl Failing<'_> {
         Ok(())
     }
 
-    /// What is there when it is all over.
+    /// Checks the disk's contents after the run.
     fn afterwards(&self, disk: &Disk, crashed: &mut Crashed<'_>, rng: &mut Rng) -> Result<(), String> {
         if self.is_full() {
             return self.with_space(disk, crashed, rng);
@@ -313,7 +313,7 @@ impl Failing<'_> {
         Ok(())
     }
 
-    /// There is space again: the store is opened, and works.
+    /// Checks that the store opens and works once space is available.
     fn with_space(&self, disk: &Disk, crashed: &mut Crashed<'_>, rng: &mut Rng) -> Result<(), String> {
         disk.set_fault(None);
         disk.set_room(None);
@@ -348,7 +348,7 @@ impl Failing<'_> {
     }
 }
 
-/// An error of an I/O is no damage, and a store that could not be opened is not absent.
+/// An I/O error must not be reported as corruption or as a missing store.
 fn is_io(error: &Trouble) -> Result<(), String> {
     match (error.damage, error.absent) {
         (false, false) => Ok(()),

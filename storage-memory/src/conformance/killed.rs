@@ -36,7 +36,7 @@ pub fn work(setup: &dyn Setup, seed: u64, commits: usize, mut tell: impl FnMut(u
 /// If the check fails.
 pub fn check_killed<H: Harness>(harness: &H, left: &Disk, seed: u64, commits: usize, told: Option<usize>) {
     let plan = Plan::new(seed, commits);
-    // Each recovery has issued a new one.
+    // Each recovery issued a new incarnation.
     let mut issued: BTreeMap<GroupId, Incarnation> = BTreeMap::new();
     let mut incarnations = vec![issued.clone()];
     for step in &plan.steps {

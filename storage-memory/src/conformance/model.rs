@@ -16,19 +16,19 @@ pub(super) struct Shot {
     pub(super) bytes: Vec<u8>,
 }
 
-/// A transfer that is under way, or was cut short.
+/// A transfer that is in progress or was interrupted.
 #[derive(Clone, Debug)]
 pub(super) struct Partial {
     pub(super) shot: Arc<Shot>,
-    /// So much must be there, whatever happens.
+    /// The number of bytes that must survive any crash.
     pub(super) synced: u64,
-    /// So much was staged: no more can be there.
+    /// The number of bytes staged, an upper bound on what can survive.
     pub(super) written: u64,
     /// The log has since reached it, so it is no longer needed and may be absent.
     pub(super) may_go: bool,
 }
 
-/// Is a group there?
+/// Whether a group exists.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Presence {
     NotYet,
@@ -42,9 +42,10 @@ pub(super) struct Model {
     pub(super) presence: Presence,
     pub(super) hard_state: HardState,
     pub(super) base: Snapshot,
-    /// What is above the base.
+    /// The entries above the base.
     pub(super) log: Vec<Entry>,
-    /// All that were ever published, in order, but for those that another of the same entry has replaced. A store has removed some of them.
+    /// All snapshots ever published, in order, except those replaced by another at the same entry. The store
+    /// may have removed some.
     pub(super) published: Vec<Arc<Shot>>,
     pub(super) received: Option<Partial>,
 }
@@ -109,7 +110,7 @@ impl Model {
         }
     }
 
-    /// One that is not here, any more or yet.
+    /// Returns the model of a group that was removed or not yet created.
     pub(super) fn absent(presence: Presence) -> Self {
         Self { presence, ..Self::new(voters(1)) }
     }
@@ -122,7 +123,7 @@ impl Model {
         self.log.last().map_or(self.base.last, |entry| entry.id)
     }
 
-    /// The entry's name, if the log has one there or begins after it.
+    /// Returns the entry's id, if the log contains `index` or starts right after it.
     pub(super) fn id_at(&self, index: Index) -> Option<LogId> {
         if index == self.base.last.index {
             return Some(self.base.last);
@@ -140,7 +141,7 @@ impl Model {
         newest.map_or_else(|| self.base.membership.clone(), |(_, membership)| membership)
     }
 
-    /// The newest snapshot that the log can rest on: the one that recovery names.
+    /// Returns the newest snapshot that is consistent with the log, which is the one recovery reports.
     pub(super) fn newest(&self) -> Option<&Arc<Shot>> {
         self.published.iter().rev().find(|shot| self.holds(shot.last()))
     }
@@ -192,14 +193,14 @@ impl Model {
         entries.map(|entry| (entry.id.index, decode(entry))).collect()
     }
 
-    /// Is what was found this? If not, what is different.
+    /// Compares `found` with the model, and describes any difference.
     pub(super) fn check(&self, found: &Found) -> Result<(), String> {
         self.check_recovered(&found.recovered)?;
         self.check_log(&found.log)?;
         self.check_snapshots(&found.snapshots)
     }
 
-    /// All but the incarnation.
+    /// Compares everything except the incarnation.
     pub(super) fn check_recovered(&self, found: &Recovered) -> Result<(), String> {
         let snapshot = self.newest().map(|shot| &shot.info.snapshot);
         let differs = |what: &str, found: &dyn std::fmt::Debug, expected: &dyn std::fmt::Debug| {
@@ -267,7 +268,7 @@ impl Model {
         if !found.is_sorted_by_key(|(info, _)| info.snapshot.last.index) {
             return Err("the snapshots are not listed in the order of their indexes".to_owned());
         }
-        // What the log rests on, and what may be about to be installed.
+        // The snapshot that the log is based on, and any that may be about to be installed.
         let newest = self.newest().map_or(LogId::ZERO, |shot| shot.last());
         let needed =
             self.published.iter().filter(|shot| shot.last().index > newest.index || shot.last() == newest);
@@ -285,7 +286,7 @@ fn outline(kind: EntryKind, payload: &[u8]) -> String {
     format!("{kind:?} of {} bytes, {:02x?}…", payload.len(), &payload[..payload.len().min(12)])
 }
 
-/// Recovers a group, and reads all there is of it.
+/// Recovers a group and reads all its data.
 pub(super) fn observe<'a>(store: &mut (dyn AnyStore<'a> + 'a), group: GroupId) -> Result<Found, Trouble> {
     let recovered = store.recover(group)?;
     let log = read_log(store, group, &recovered)?;
@@ -293,7 +294,7 @@ pub(super) fn observe<'a>(store: &mut (dyn AnyStore<'a> + 'a), group: GroupId) -
     Ok(Found { recovered, log, snapshots })
 }
 
-/// The whole log, read with loads of different sizes; and nothing is there below it.
+/// Reads the whole log with loads of different sizes, and checks that nothing lies below it.
 fn read_log<'a>(
     store: &mut (dyn AnyStore<'a> + 'a),
     group: GroupId,
@@ -318,7 +319,7 @@ fn read_log<'a>(
     Ok(log)
 }
 
-/// Is that an answer to this, if all of it is in the log? Gives the index that is next.
+/// Checks the response to a load whose range is entirely in the log. Returns the next index.
 pub(super) fn check_loaded(load: &Load, loaded: &Loaded) -> Result<Index, String> {
     let Loaded::Entries(runs) = loaded else {
         return Err(format!("{} is reported as compacted", load.first));

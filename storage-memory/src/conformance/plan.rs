@@ -14,7 +14,7 @@ use super::{
     rng::seed_of,
 };
 
-/// Groups that may be created: beside those that a workload begins with, and between them.
+/// Groups that may be created, with ids next to and between those of the initial groups.
 const SPARE: [GroupId; 6] = [
     GroupId(2),
     GroupId(3),
@@ -24,12 +24,12 @@ const SPARE: [GroupId; 6] = [
     GroupId(u64::MAX),
 ];
 
-/// Who stages a snapshot.
+/// The source of a staged snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Lane {
-    /// It is taken here.
+    /// Taken locally.
     Take,
-    /// A peer has sent it.
+    /// Received from a peer.
     Receive,
 }
 
@@ -45,28 +45,28 @@ pub(super) enum Op {
     /// Close it, and open it again.
     Reopen,
     Begin(GroupId, Lane, Arc<Shot>),
-    /// Write on, until so much is staged.
+    /// Writes until this many bytes are staged.
     Stage(GroupId, Lane, u64),
     Sync(GroupId, Lane),
     Publish(GroupId, Lane),
     Drop(GroupId, Lane),
 }
 
-/// One call, and what the group or groups are after it.
+/// One call and the resulting group states.
 #[derive(Clone, Debug)]
 pub(super) struct Step {
     pub(super) op: Op,
-    /// For every group that it changes, what it goes through, to what it is in the end.
+    /// The sequence of states of each group that the call changes, ending with the final state.
     pub(super) through: BTreeMap<GroupId, Vec<Arc<Model>>>,
 }
 
-/// All of it.
+/// A complete workload.
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) seed: u64,
-    /// Those that it begins with.
+    /// The initial groups.
     pub(super) groups: Vec<(GroupId, Membership)>,
-    /// All that it ever has, in order.
+    /// All groups that ever exist, in order.
     pub(super) all: Vec<GroupId>,
     pub(super) steps: Vec<Step>,
 }
@@ -82,12 +82,12 @@ impl Plan {
         Self::with(seed, Self::rng(seed), commits, 52, &[])
     }
 
-    /// One in which groups come and go.
+    /// Generates a workload that creates and removes groups.
     pub(super) fn of_groups(seed: u64, commits: usize) -> Self {
         Self::with(seed, Self::rng(seed), commits, 40, &SPARE)
     }
 
-    /// One in which most of what is done is done to snapshots.
+    /// Generates a workload of mostly snapshot operations.
     pub(super) fn of_snapshots(seed: u64, commits: usize) -> Self {
         Self::with(seed, Self::rng(seed), commits, 15, &[])
     }
@@ -171,10 +171,10 @@ struct Maker {
     models: BTreeMap<GroupId, Model>,
     staging: BTreeMap<(GroupId, Lane), Staging>,
     steps: Vec<Step>,
-    /// How many of a hundred steps are commits.
+    /// The percentage of steps that are commits.
     percent: u64,
     come_and_go: bool,
-    /// Groups that were never here.
+    /// Groups that have never been created.
     spare: Vec<GroupId>,
 }
 
@@ -189,7 +189,7 @@ impl Maker {
         self.steps.push(Step { op, through });
     }
 
-    /// A step after which this group is as it is here now.
+    /// Adds a step that leaves the group in its current model state.
     fn changed(&mut self, op: Op, group: GroupId) {
         let now = Arc::new(self.models[&group].clone());
         self.push(op, BTreeMap::from([(group, vec![now])]));
@@ -280,7 +280,7 @@ impl Maker {
         self.push(Op::Commit(specs), through);
     }
 
-    /// A write that fits, and is made here.
+    /// Generates a valid write and applies it to the model.
     fn spec(&mut self, group: GroupId) -> Spec {
         let floor = self.floor(group);
         let (model, rng) = (self.models.get_mut(&group).expect("a group"), &mut self.rng);
@@ -313,7 +313,7 @@ impl Maker {
                 spec.entries.push(Run::membership(term, last.index.next(), &membership));
             }
             11 | 12 => {
-                // Another leader's entries take the place of what is not committed.
+                // Another leader's entries replace uncommitted ones.
                 let from = Index((last.index.0 + 1).saturating_sub(rng.below(7)).max(floor.0 + 1));
                 raise(&mut spec, model, newer, None);
                 spec.truncate = Some(from);
@@ -339,7 +339,7 @@ impl Maker {
         spec
     }
 
-    /// What is up to here is committed: there is a snapshot of it, or one is being taken.
+    /// Returns the index known to be committed, because a snapshot of it exists or is being taken.
     fn floor(&self, group: GroupId) -> Index {
         let model = &self.models[&group];
         let newest = model.newest().map_or(Index(0), |shot| shot.last().index);
@@ -395,7 +395,7 @@ impl Maker {
         let (shot, staged) = match lane {
             Lane::Take => {
                 let from = newest.index.max(model.base.last.index);
-                // One that waits to be installed is newer than all that could be taken here.
+                // A snapshot that awaits installation is newer than any that could be taken locally.
                 if (newest != LogId::ZERO && !model.holds(newest)) || last.index <= from {
                     return;
                 }
@@ -406,7 +406,7 @@ impl Maker {
             }
             Lane::Receive => match &model.received {
                 Some(partial) if self.rng.chance(60) => (partial.shot.clone(), partial.synced),
-                // Two of one entry may differ in their bytes.
+                // Two snapshots of the same entry may differ in their bytes.
                 Some(partial) if self.rng.chance(50) => {
                     (Shot::new(partial.shot.info.snapshot.clone(), any_bytes(&mut self.rng)), 0)
                 }
@@ -427,14 +427,14 @@ impl Maker {
         self.changed(Op::Begin(group, lane, shot), group);
     }
 
-    /// What there is of a transfer now.
+    /// Records a transfer's current progress.
     fn note_partial(&mut self, group: GroupId) {
         let Staging { shot, written, synced } = &self.staging[&(group, Lane::Receive)];
         let model = self.models.get_mut(&group).expect("a group");
         let before = model.received.take().filter(|before| before.shot.info == shot.info);
         let before = before.map_or((0, false), |before| (before.written, before.may_go));
         let may_go = before.1 || shot.last().index <= model.last().index;
-        // An earlier attempt may have written more, which is there though it was not synced.
+        // An earlier attempt may have written more, which is visible although it was not synced.
         let written = before.0.max(*written);
         model.received = Some(Partial { shot: shot.clone(), written, synced: *synced, may_go });
     }
@@ -450,7 +450,7 @@ impl Maker {
         self.changed(Op::Drop(group, lane), group);
     }
 
-    /// Those of a group, or of all.
+    /// Drops the snapshot writers of one group, or of all groups.
     fn drop_all(&mut self, of: Option<GroupId>) {
         let all: Vec<_> = self.staging.keys().copied().collect();
         for (group, lane) in all {

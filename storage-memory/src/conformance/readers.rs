@@ -84,25 +84,25 @@ pub fn loads_what_is_asked_for(setup: &impl Setup) {
     }
 }
 
-/// What a log was, one after the other: where it began and for each index the term.
+/// The successive states of a log: its base and the term at each index.
 #[derive(Default)]
 struct States {
     all: Mutex<Vec<State>>,
     /// The number of commits that have returned. The log is in the state with this number, or the next.
     committed: AtomicUsize,
-    /// How often each reader has read.
+    /// The number of loads by each reader.
     loads: [AtomicU64; READERS],
     done: AtomicBool,
 }
 
 const READERS: usize = 3;
-/// So often each of them is to read.
+/// The number of loads that each reader should perform.
 const LOADS: u64 = 400;
 
 #[derive(Clone)]
 struct State {
     base: u64,
-    /// Of the entries above it.
+    /// The terms of the entries above the base.
     terms: Vec<u64>,
 }
 
@@ -111,7 +111,7 @@ impl State {
         index.checked_sub(self.base + 1).and_then(|above| self.terms.get(above as usize).copied())
     }
 
-    /// Could this log have been read so?
+    /// Returns whether reading this log could have produced `found`.
     fn gives(&self, first: u64, found: &Found) -> bool {
         match found {
             None => first <= self.base,
@@ -138,7 +138,7 @@ pub fn reads_beside_the_writer(setup: &impl Setup) {
         let mut threads = Vec::new();
         for (n, reader) in readers.into_iter().enumerate() {
             let states = &states;
-            // A reader is sent to its thread, and a clone is as good as it is.
+            // A reader can be sent to another thread, and a clone behaves like the original.
             threads.push(scope.spawn(move || {
                 let reader = if n == 0 { &*reader.another() } else { &*reader };
                 read(reader, n, states)
@@ -155,7 +155,7 @@ pub fn reads_beside_the_writer(setup: &impl Setup) {
     subject.reopen();
 }
 
-/// What an entry holds, so that it can be told from any other.
+/// Returns a payload that uniquely identifies an entry.
 fn payload(term: u64, index: u64) -> Vec<u8> {
     Rng::new(term.wrapping_mul(1_000_003) ^ index).bytes(8 + (index * 7 + term) as usize % 60)
 }
@@ -219,7 +219,7 @@ fn write(subject: &mut Subject<'_>, states: &States) {
     }
 }
 
-/// Reads what it likes until all is written. It ends early if it finds something wrong, and the writer goes on without it.
+/// Reads arbitrary ranges until the writer finishes. Stops early on a violation, while the writer continues.
 fn read(reader: &dyn AnyReader, n: usize, states: &States) -> Result<(), String> {
     let result = try_read(reader, n, states);
     states.loads[n].fetch_add(LOADS, Ordering::Relaxed);
@@ -238,7 +238,7 @@ fn try_read(reader: &dyn AnyReader, n: usize, states: &States) -> Result<(), Str
         let load = Load { id: LoadId::default(), first: Index(first), last: Index(last), max_bytes };
         let loaded = reader.load(GroupId(0), &load).map_err(|error| format!("{load:?} fails: {error}"))?;
         let found = look(&load, &loaded)?;
-        // What is being committed may be seen, and was noted before.
+        // A commit in progress may be visible; its state was recorded beforehand.
         let all = states.all.lock().unwrap_or_else(PoisonError::into_inner);
         if !all[committed..].iter().any(|state| state.gives(first, &found)) {
             return Err(format!(
@@ -251,7 +251,7 @@ fn try_read(reader: &dyn AnyReader, n: usize, states: &States) -> Result<(), Str
     Ok(())
 }
 
-/// Are these entries that were written, in order?
+/// Checks that the loaded entries were written, and are in order.
 fn look(load: &Load, loaded: &Loaded) -> Result<Found, String> {
     let Loaded::Entries(runs) = loaded else { return Ok(None) };
     let mut ids = Vec::new();

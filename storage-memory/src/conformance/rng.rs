@@ -6,7 +6,7 @@ use std::vec;
 #[derive(Clone, Debug)]
 pub struct Rng {
     state: u64,
-    /// What is chosen as long as there are some.
+    /// Predetermined choices, used until they run out.
     choices: vec::IntoIter<u8>,
 }
 
@@ -59,7 +59,7 @@ impl Rng {
         bytes
     }
 
-    /// As many bytes as it takes to say a number below `n`.
+    /// Consumes as many bytes as a number below `n` needs.
     fn choose(&mut self, n: u64) -> Option<u64> {
         let mut choice = u64::from(self.choices.next()?);
         let mut most = 0xFF;
@@ -71,7 +71,7 @@ impl Rng {
     }
 }
 
-/// A number for these bytes, the same in each release of Rust.
+/// Hashes the bytes to a seed that is stable across Rust releases.
 pub(super) fn seed_of(bytes: &[u8]) -> u64 {
     u64::from(crc32c::crc32c(bytes)) << 32 | bytes.len() as u64
 }

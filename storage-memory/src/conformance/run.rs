@@ -12,16 +12,16 @@ use super::{
     plan::{Lane, Op, Plan},
 };
 
-/// A store with what a driver has besides.
+/// A store and the state that a driver keeps with it.
 pub(super) struct Run<'a> {
     // Writers are dropped before their store.
     writers: BTreeMap<(GroupId, Lane), Staged<'a>>,
     store: Option<Box<dyn AnyStore<'a> + 'a>>,
     reopen: Box<dyn Fn() -> Made<'a> + 'a>,
-    /// The trace in which it is marked what was acknowledged.
+    /// The disk in whose trace acknowledgements are marked.
     disk: Option<Disk>,
     slack: u64,
-    /// Reads all there is with each recovery.
+    /// Whether each recovery reads all data.
     thorough: bool,
     lives: BTreeMap<GroupId, Life>,
     /// The newest incarnation of each group after each step.
@@ -39,11 +39,11 @@ struct Life {
     next: u64,
 }
 
-/// How a step ended that did not end well.
+/// The reason that a step failed.
 pub(super) enum Stop {
-    /// The store said so.
+    /// The store returned an error.
     Trouble(Trouble),
-    /// It did what it must not.
+    /// The store violated its contract.
     Wrong(String),
 }
 
@@ -72,7 +72,7 @@ impl<'a> Run<'a> {
         Ok(Self { disk: Some(disk.clone()), ..Self::new(store, reopen, maker.slack(), false) })
     }
 
-    /// With a store in a place of its own.
+    /// Creates a run with a store in its own location.
     pub(super) fn in_place(setup: &'a dyn Setup, plan: &Plan) -> Self {
         let (store, reopen) = setup.start(&plan.groups).into_parts();
         Self::new(store, Box::new(move || Ok(reopen())), setup.slack(), true)
@@ -96,7 +96,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Does all steps, and marks each in the trace once it has returned.
+    /// Runs all steps, and marks each in the trace once it has returned.
     pub(super) fn all(&mut self, plan: &Plan) -> Result<(), (usize, Stop)> {
         for n in 0..plan.steps.len() {
             self.step(plan, n).map_err(|stop| (n, stop))?;
@@ -233,7 +233,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Does a writer take one more byte?
+    /// Tries to write one more byte with a snapshot writer.
     pub(super) fn can_write(&mut self, group: GroupId, lane: Lane) -> bool {
         self.writers.get_mut(&(group, lane)).is_some_and(|it| it.writer.write(&[0]).is_ok())
     }
@@ -246,7 +246,7 @@ impl<'a> Run<'a> {
         Ok(self.store().snapshots().list(group)?.contains(&shot.info))
     }
 
-    /// Stages a snapshot from its beginning to its end, or what is left of it.
+    /// Stages a whole snapshot, or its remainder.
     pub(super) fn stage_all(&mut self, group: GroupId, lane: Lane, shot: &Arc<Shot>) -> Result<(), Trouble> {
         let snapshots = self.store().snapshots();
         let mut writer = match lane {
@@ -278,7 +278,7 @@ impl<'a> Run<'a> {
     }
 }
 
-/// May a transfer go on there?
+/// Checks that a transfer may resume at this offset.
 pub(super) fn check_resumed(model: &Model, lane: Lane, staged: u64, slack: u64) -> Result<(), String> {
     let Some(partial) = model.received.as_ref().filter(|_| lane == Lane::Receive) else { return Ok(()) };
     let at_least = if partial.may_go { 0 } else { partial.synced.saturating_sub(slack) };

@@ -69,7 +69,7 @@ struct Replayed {
 #[derive(Clone, Copy)]
 struct Pending {
     io: usize,
-    /// It makes the file longer.
+    /// Whether it extends the file.
     grows: bool,
 }
 
@@ -169,7 +169,7 @@ impl Replay<'_> {
             Io::SetLen { file, len } => {
                 let replayed = &mut self.files[*file];
                 let grows = *len > replayed.live.len();
-                // It did so before.
+                // This succeeded in the original run.
                 let _again = replayed.live.set_len(*len);
                 self.wait(*file, Pending { io: at, grows });
                 IoKind::SetLen
@@ -283,7 +283,7 @@ impl Replay<'_> {
         names
     }
 
-    /// Is this change there after a crash?
+    /// Returns whether this change survives a crash.
     fn stays(&self, left: Left, change: u64, rng: &mut Rng) -> bool {
         match left {
             Left::Nothing => false,

@@ -98,7 +98,7 @@ pub struct Failed {
 #[derive(Default)]
 struct Inner {
     names: BTreeMap<Arc<str>, usize>,
-    /// Those that have no name any more as well.
+    /// All files, including unlinked ones.
     files: Vec<File>,
     trace: Option<Trace>,
     count: u64,
@@ -114,7 +114,7 @@ struct File {
     name: Arc<str>,
 }
 
-/// One thing done, as a trace keeps it.
+/// One operation in a trace.
 #[derive(Clone)]
 enum Io {
     Write {
@@ -130,7 +130,7 @@ enum Io {
     Sync {
         file: usize,
     },
-    /// Of what was not durable yet some may be now, and no later sync changes that.
+    /// Some unsynced data may have become durable; later syncs do not change the outcome.
     FailedSync {
         file: usize,
     },
@@ -159,7 +159,7 @@ fn not_found(name: &str) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("there is no file {name}"))
 }
 
-/// What a store does.
+/// Operations for stores.
 impl Disk {
     /// Creates an empty directory.
     #[must_use]
@@ -255,7 +255,7 @@ impl Disk {
     }
 }
 
-/// What a store does with a file.
+/// File operations for stores.
 impl DiskFile {
     /// Returns the file's length in bytes.
     ///
@@ -293,7 +293,7 @@ impl DiskFile {
         let mut inner = self.disk.lock();
         let name = inner.files[self.file].name.clone();
         if let Some(error) = inner.begin(IoKind::Write, &name)? {
-            // A part of it got there. On a full disk that is what lies within the file, and half of what doesn't.
+            // A partial write. On a full disk, it covers the part within the file and half of the rest.
             inner.write(self.file, offset, &data[..data.len() / 2])?;
             return Err(error);
         }
@@ -334,7 +334,7 @@ impl DiskFile {
     }
 }
 
-/// What a test does.
+/// Operations for tests.
 impl Disk {
     /// Starts recording operations for [`Disk::take_trace`]. The current contents count as durable.
     pub fn record(&self) {
@@ -413,7 +413,7 @@ impl Disk {
         }
     }
 
-    /// One on which all this was done, and goes on being recorded.
+    /// Creates a disk on which these operations were performed, and which continues recording.
     fn going_on(names: &BTreeMap<Arc<str>, usize>, files: impl Iterator<Item = Pages>, trace: Trace) -> Self {
         let mut files: Vec<File> = files.map(|pages| File { pages, name: "".into() }).collect();
         for (name, file) in names {
@@ -442,8 +442,8 @@ impl Inner {
         if self.frozen { Err(gone()) } else { Ok(()) }
     }
 
-    /// Counts an I/O. The error, if it is one that is to fail, is for the caller to return, once it has left behind what a
-    /// failure leaves.
+    /// Counts an I/O operation. If it is to fail, the caller applies the failure's partial effects and then
+    /// returns the error.
     fn begin(&mut self, kind: IoKind, name: &str) -> io::Result<Option<io::Error>> {
         self.alive()?;
         let number = self.count;

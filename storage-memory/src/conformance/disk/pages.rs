@@ -2,14 +2,14 @@
 
 use std::{io, sync::Arc};
 
-/// Bytes of a page.
+/// The page size in bytes.
 pub(super) const PAGE: usize = 4096;
 
 type Page = [u8; PAGE];
 
 static ZEROS: Page = [0; PAGE];
 
-/// The bytes of a file. A clone costs a reference count for each page, and no bytes.
+/// A file's contents. Cloning increments each page's reference count and copies no data.
 #[derive(Clone, Default)]
 pub(super) struct Pages {
     len: u64,
@@ -20,9 +20,9 @@ pub(super) struct Pages {
 /// A part of a write that lies within one page.
 #[derive(Clone)]
 pub(super) enum Piece {
-    /// All of it, shared with the file that was written.
+    /// A whole page, shared with the file that was written.
     Whole(usize, Arc<Page>),
-    /// From this byte of it on.
+    /// Part of a page, starting at the given offset.
     Part(usize, usize, Box<[u8]>),
 }
 
@@ -31,7 +31,7 @@ fn too_large() -> io::Error {
 }
 
 fn pages_of(len: u64) -> io::Result<usize> {
-    // No test needs more than 1 TiB, and who asks for it has a bug.
+    // No test needs more than 1 TiB, so a larger request is a bug.
     if len > 1 << 40 {
         return Err(too_large());
     }
@@ -60,7 +60,7 @@ impl Pages {
         Ok(())
     }
 
-    /// Writes, and makes the file longer if need be.
+    /// Writes data, extending the file if necessary.
     pub(super) fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
         let end = offset.checked_add(data.len() as u64).ok_or_else(too_large)?;
         pages_of(end)?;
@@ -78,7 +78,7 @@ impl Pages {
         Ok(())
     }
 
-    /// What was just written there, in pieces.
+    /// Splits the data just written at `offset` into pieces.
     pub(super) fn pieces(&self, offset: u64, data: &[u8]) -> Vec<Piece> {
         let mut pieces = Vec::with_capacity(data.len() / PAGE + 2);
         let (mut at, mut rest) = (offset as usize, data);
@@ -110,7 +110,7 @@ impl Pages {
         Ok(())
     }
 
-    /// Puts a piece in its place, whether that is within the file's length or not.
+    /// Applies a piece, even if it lies beyond the file's length.
     pub(super) fn place(&mut self, piece: &Piece) {
         match piece {
             Piece::Whole(page, whole) => {
@@ -124,7 +124,7 @@ impl Pages {
         }
     }
 
-    /// Puts those sectors of a piece in their place that `stays` picks.
+    /// Applies the sectors of a piece that `stays` selects.
     pub(super) fn place_some(&mut self, piece: &Piece, sector: usize, mut stays: impl FnMut() -> bool) {
         let (page, start, data): (usize, usize, &[u8]) = match piece {
             Piece::Whole(page, whole) => (*page, 0, &whole[..]),
@@ -132,7 +132,7 @@ impl Pages {
         };
         let (mut from, end) = (start, start + data.len());
         while from < end {
-            // Sectors are the disk's, not the write's.
+            // Sectors are aligned to the disk, not to the write.
             let to = end.min((from / sector + 1) * sector);
             if stays() {
                 self.reach(page);
@@ -142,7 +142,7 @@ impl Pages {
         }
     }
 
-    /// Says how long it is, after pieces were placed beyond its end: they are cut off, or are part of it now.
+    /// Sets the length after pieces were placed beyond the end, which truncates or includes them.
     pub(super) fn claim_len(&mut self, len: u64) {
         self.len = self.len.max(len);
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, io};
 use super::{Disk, DiskFile, Event, Fault, IoKind, Left};
 use crate::conformance::Rng;
 
-/// What images of this kind a crash after all of `act` can leave, as the files' names and bytes.
+/// Returns the images (file names and contents) that this kind of crash can leave after `act`.
 fn images(left: Left, act: impl Fn(&Disk)) -> BTreeSet<Vec<(String, Vec<u8>)>> {
     let disk = Disk::new();
     file(&disk, "old", &[1; 1_500]).sync().unwrap();
@@ -43,8 +43,8 @@ fn all_kinds() -> [Left; 4] {
     [Left::Nothing, Left::All, Left::Some(50), Left::Newest(1)]
 }
 
-/// Of a process that is killed all is there, and yet nothing more is durable than before: not by what another process does later,
-/// unless it syncs it.
+/// A killed process's writes are all visible but no more durable than before. A later process makes them
+/// durable only by syncing them.
 #[test]
 fn what_a_killed_process_has_left_is_lost_if_nobody_syncs_it() {
     let disk = Disk::new();
@@ -162,7 +162,7 @@ fn lengths_are_kept_and_what_was_cut_off_is_zeros_when_it_comes_back() {
     assert!(
         bytes[..1_000].iter().all(|byte| *byte == 1) && bytes[1_000..6_000].iter().all(|byte| *byte == 0)
     );
-    // The length or the bytes alone may have got there, and never what is beyond the end.
+    // The length or the data alone may survive, but never data beyond the end.
     let grow = |disk: &Disk| disk.open("old").unwrap().write_at(1_500, &[4; 3_000]).unwrap();
     let lengths: BTreeSet<usize> =
         images(Left::Some(50), grow).iter().map(|image| image[0].1.len()).collect();
