@@ -25,7 +25,9 @@ use crate::{
 /// use quorate_core::{Entry, StateMachine};
 /// use quorate_sim::{Profile, Simulation, workload::{Op, Random, Replicated, State}};
 ///
-/// Issues numbered tickets, and reuses those that are returned.
+/// /// Issues numbered tickets, and reuses those that are returned.
+/// #[derive(Clone, Hash, Default)]
+/// struct Tickets { next: u64, given_back: Vec<u64> }
 ///
 /// impl StateMachine for Tickets {
 ///     type Command = Bytes;

@@ -296,7 +296,7 @@ mod tests {
         assert!(one.restore(&State::clone_of(&7_u32)).is_err());
         let damaged = State::clone_of(&Sum(8)).with_bytes(&b"damaged!"[..]);
         let error = one.restore(&damaged).unwrap_err();
-        assert!(error.contains("don't stand for"), "{error}");
+        assert!(error.contains("do not match"), "{error}");
         assert_eq!(one.digest(), before);
     }
 }
