@@ -1,4 +1,4 @@
-//! Who may ask: users, and certificates.
+//! Access control with users and certificates.
 
 use std::{fs, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Keys and transactions; and what is sent again when a node fails.
+//! Keys, transactions, and retries when a node fails.
 
 use std::time::Duration;
 

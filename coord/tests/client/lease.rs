@@ -1,4 +1,4 @@
-//! Leases: they live as long as somebody wants them, and who can't renew one knows before it ends.
+//! Leases live while they are renewed, and a client that cannot renew one finds out before it expires.
 
 use std::time::Duration;
 

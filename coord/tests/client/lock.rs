@@ -1,4 +1,4 @@
-//! Locks and elections: one holder at a time, with tokens that grow; and etcd's Go client stands in the same queue.
+//! Locks and elections: one holder at a time, increasing tokens, and a queue shared with etcd's Go client.
 
 use std::{
     process::Stdio,

@@ -1,4 +1,4 @@
-//! The client library, against quorate in this process and against the real etcd: both must do.
+//! Tests of the client library against both in-process quorate and real etcd.
 #![cfg(feature = "server")]
 
 /// Runs tests against both. Each is told how many nodes it needs, and which service.

@@ -1,4 +1,4 @@
-//! A way to a node that can be cut.
+//! A proxy to a node, whose connections can be cut.
 
 use std::{
     sync::{

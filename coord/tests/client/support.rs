@@ -1,4 +1,4 @@
-//! Who the tests talk to: quorate in this process, or the real etcd in processes of its own.
+//! The servers under test: in-process quorate, or real etcd processes.
 
 use std::{
     collections::BTreeMap,

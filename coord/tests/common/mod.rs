@@ -1,4 +1,4 @@
-//! Node processes for tests: started, killed and started again, and gone when the test is.
+//! Starts, kills and restarts node processes, and cleans them up when the test ends.
 #![allow(dead_code, reason = "each test uses its own part")]
 
 use std::{

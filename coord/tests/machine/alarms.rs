@@ -1,4 +1,4 @@
-//! Alarms, and what they keep from being done: as an etcd 3.4 that was asked the same.
+//! Alarms and the operations that they block, matching etcd 3.4's responses.
 
 use quorate_coord::{
     machine::{Command, KvError, Response},

@@ -1,4 +1,4 @@
-//! What is refused before it is replicated, and in which words.
+//! Requests that are rejected before replication, and their error messages.
 
 use quorate_coord::{
     machine::{

@@ -1,4 +1,4 @@
-//! A compaction frees memory by and by, and nothing else shows how far it has come.
+//! Compaction frees memory incrementally, and its progress is not otherwise observable.
 
 use proptest::{collection::vec, prelude::*};
 use quorate_coord::{

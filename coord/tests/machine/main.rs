@@ -1,4 +1,5 @@
-//! The machine against what etcd does, one option and one error at a time, and against a naive model of it.
+//! Tests the state machine against etcd's behavior, option by option and error by error, and against a naive
+//! model.
 
 mod alarms;
 mod auth;

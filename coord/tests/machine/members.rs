@@ -1,4 +1,5 @@
-//! What the state knows of members: it follows raft's membership, takes down wishes for another, and says which commands count.
+//! Member state: it follows Raft's membership, records pending changes, and decides which commands take
+//! effect.
 
 use bytes::Bytes;
 use proptest::{collection::vec, prelude::*};

@@ -1,4 +1,4 @@
-//! Snapshots: what comes out of one is what went in, or an error.
+//! Restoring a snapshot yields the original state or an error.
 
 use bytes::Bytes;
 use proptest::{collection::vec, prelude::*};

@@ -1,4 +1,4 @@
-//! Requests in few words, and a machine that is asked with them.
+//! Request builders and a test state machine.
 
 use bytes::Bytes;
 use quorate_coord::{

@@ -1,4 +1,4 @@
-//! Backups, and what is made of them; and what is left when a quorum is lost. Against processes.
+//! Backup, restore and recovery from quorum loss, with real processes.
 
 use crate::common;
 

@@ -1,4 +1,4 @@
-//! A cluster of processes grows, loses its first nodes, and is started anew, while clients write: nothing that was acknowledged is lost.
+//! A cluster grows, loses its original nodes and restarts under writes, and loses no acknowledged write.
 
 use crate::common;
 

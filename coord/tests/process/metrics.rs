@@ -1,4 +1,4 @@
-//! What a node tells Prometheus, and that the page and the dashboard about it speak of the same.
+//! A node's Prometheus metrics, and their consistency with the documentation and the dashboard.
 
 use crate::common;
 

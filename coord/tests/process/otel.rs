@@ -1,4 +1,4 @@
-//! What is sent to an OpenTelemetry collector: here, to one of the test's own.
+//! Export to an OpenTelemetry collector that the test runs.
 
 use crate::common;
 

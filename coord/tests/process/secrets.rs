@@ -1,4 +1,5 @@
-//! Passwords, their hashes, tokens and private keys are never in a log, however much is logged, nor in an answer, an error or the metrics.
+//! Passwords, hashes, tokens and private keys never appear in logs at any level, responses, errors or
+//! metrics.
 
 use crate::common;
 

@@ -1,4 +1,4 @@
-//! A node that was away until the others have compacted what it lacks, against processes: it comes back by a snapshot.
+//! A node process that falls behind the compacted log catches up from a snapshot.
 
 use crate::common;
 use crate::lost_state::orders;

@@ -1,4 +1,4 @@
-//! What a node's state and its file may take, against a process.
+//! Size limits on a node process's state and file.
 
 use crate::common;
 

@@ -1,4 +1,4 @@
-//! Real input, real processes, SIGKILL: nothing that was acknowledged is lost, and all nodes end with the same.
+//! Real processes under SIGKILL: no acknowledged write is lost, and all nodes converge.
 //!
 //! Every installed package's name and version, and as many available ones as make up 10,000 keys, are written through
 //! concurrent clients to all nodes of a three-node cluster. Meanwhile nodes are killed at random moments, the leader

@@ -1,4 +1,4 @@
-//! Clients, what they saw, and whether that can be.
+//! Clients, their histories, and the consistency check.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

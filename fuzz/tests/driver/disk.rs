@@ -1,4 +1,4 @@
-//! A store of one life of a node: when that life ends, nothing more of it reaches the disk.
+//! The store of one incarnation of a node. Once that incarnation ends, none of its writes reach the disk.
 
 use std::sync::{
     Arc,

@@ -1,9 +1,9 @@
-//! The real driver, not a copy of it, in virtual time: nodes of `quorate-runtime-tokio` on a runtime whose clock is paused, with
-//! stores in memory and a network of our own. All chance comes from a seed: messages are delayed, lost, repeated and
-//! reordered, links are cut one way and both ways, nodes crash at any moment and come back with what was durable, disks and
-//! state machines are slow now and then. Clients write and read through any node; what they saw must be linearizable, what was
-//! acknowledged must be there, all nodes must come to the same, and the recordings of all nodes, replayed in the simulator,
-//! must keep its invariants.
+//! Tests the real driver in virtual time: `quorate-runtime-tokio` nodes on a runtime with a paused clock,
+//! in-memory stores and a simulated network. All randomness comes from a seed. Messages are delayed, lost,
+//! duplicated and reordered; links are cut in one or both directions; nodes crash at any time and restart
+//! with their durable state; disks and state machines are sometimes slow. Clients read and write through any
+//! node. Their history must be linearizable, acknowledged writes must survive, all nodes must converge, and
+//! the nodes' recordings must satisfy the simulator's invariants on replay.
 
 mod client;
 mod cluster;

@@ -1,4 +1,4 @@
-//! A network with weather. What it does with a message comes from the seed alone.
+//! A faulty network. Each message's fate depends only on the seed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

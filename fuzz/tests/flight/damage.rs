@@ -1,4 +1,4 @@
-//! Whatever a file holds, it is replayed or refused, with a reason; nothing panics.
+//! Any file is either replayed or rejected with a reason, without a panic.
 
 use std::{fs, path::PathBuf, slice::from_ref};
 

@@ -1,4 +1,4 @@
-//! What real nodes record replays in the simulator's harness, step by step; and what was tampered with doesn't.
+//! Recordings of real nodes replay step by step in the simulator, and tampered recordings do not.
 
 mod cluster;
 mod damage;

@@ -1,4 +1,4 @@
-//! Recordings taken apart and put together again, to see that what was tampered with is found.
+//! Decodes and re-encodes recordings for the tampering tests.
 
 use std::{fs, path::Path};
 

@@ -1,4 +1,4 @@
-//! Who changes a recording is found out: by the step, or by the invariant.
+//! A modified recording is detected by a step mismatch or an invariant violation.
 
 use std::{
     path::{Path, PathBuf},

@@ -1,4 +1,4 @@
-//! While the log is cut, piece by piece, commands go on; and the cutting keeps up with them.
+//! Commands continue during incremental log compaction, and compaction keeps up with them.
 
 use std::time::Duration;
 

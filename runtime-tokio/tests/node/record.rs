@@ -1,4 +1,4 @@
-//! The flight recorder: what it leaves on the disk. That recordings replay is tested where the simulator is: `fuzz/tests/flight`.
+//! The flight recorder's files. `fuzz/tests/flight` tests that recordings replay in the simulator.
 
 use std::{
     fs, io,

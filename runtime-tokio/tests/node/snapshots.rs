@@ -1,4 +1,4 @@
-//! Snapshots taken, sent and installed, and logs cut to them.
+//! Taking, sending and installing snapshots, and log compaction.
 
 use std::{
     io,

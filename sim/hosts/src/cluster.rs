@@ -56,7 +56,7 @@ pub struct Node {
 }
 
 impl Cluster {
-    /// Starts so many nodes on hosts of their own, and waits for their leader.
+    /// Starts the given number of nodes, each on its own host, and waits for a leader.
     ///
     /// # Errors
     /// If a host, the certificates or a process can't be made, or no leader is there in time.

@@ -72,8 +72,8 @@ pub const KINDS: [Kind; 18] = [
 ];
 
 impl Kind {
-    /// Does the leader stay in touch with a majority, without a packet late or lost? Then nobody has a reason
-    /// to depose it.
+    /// Returns whether the leader stays connected to a majority with no packet delayed or lost. If so, it
+    /// should not be deposed.
     #[must_use]
     pub const fn spares_leader(self) -> bool {
         matches!(

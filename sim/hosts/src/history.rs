@@ -37,7 +37,7 @@ pub enum Outcome {
     },
     /// The server has said that it did nothing and won't: it is held to that.
     Refused(String),
-    /// Nobody knows: no answer in time, a broken connection, or an error that may mean anything.
+    /// The outcome is unknown: a timeout, a broken connection or an ambiguous error.
     Unknown(String),
 }
 

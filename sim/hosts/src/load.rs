@@ -54,7 +54,7 @@ pub struct LoadOptions {
     pub timeout: Duration,
     /// For what they ask.
     pub seed: u64,
-    /// Their keys are numbered from here on. Nobody may have written them before.
+    /// The number of the first key. The keys must not have been written before.
     pub first_key: u32,
 }
 
@@ -162,7 +162,7 @@ async fn read_all(
 struct Shared {
     /// Requests until now.
     count: AtomicU64,
-    /// The next value that nobody has written.
+    /// The next unused value.
     values: AtomicU64,
 }
 

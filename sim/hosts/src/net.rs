@@ -86,8 +86,8 @@ struct Delayed {
 type Late = (Instant, u64, usize, usize, Vec<u8>);
 
 impl Net {
-    /// So many nodes, each a host in a namespace, counted from 0; and this process, as the host of the
-    /// clients.
+    /// Creates the given number of node hosts, numbered from 0, each in its own namespace. This process is
+    /// the clients' host.
     ///
     /// # Errors
     /// If the kernel refuses a namespace or an interface.
@@ -287,7 +287,7 @@ fn clients(nodes: usize) -> Result<SyncDevice> {
     Ok(wire)
 }
 
-/// What `ip` is told.
+/// Returns the arguments for `ip`.
 fn interface_up(host: usize) -> [Vec<String>; 2] {
     let words = |text: String| text.split(' ').map(str::to_owned).collect();
     [

@@ -18,7 +18,7 @@ use anyhow::{Context as _, Result, bail};
 /// Set for the program that runs inside.
 const INSIDE: &str = "QUORATE_HOSTS_INSIDE";
 
-/// What `unshare` is told: as root, and as anybody.
+/// Arguments for `unshare`: as root, and as an unprivileged user.
 const WAYS: [&[&str]; 2] = [
     &["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"],
     &["--user", "--map-root-user", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"],

@@ -101,7 +101,7 @@ impl Observer for Onlooker {
     }
 }
 
-/// Writes the segments, each in chunks of so many notes.
+/// Writes the segments, each in chunks of `at_once` notes.
 fn write(segments: &[Notes], at_once: usize) -> (TempDir, Vec<PathBuf>) {
     let dir = tempfile::tempdir().unwrap();
     let mut files = Vec::new();

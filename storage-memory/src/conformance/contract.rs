@@ -79,13 +79,13 @@ pub fn incarnations_are_new(setup: &impl Setup) {
     subject.reopen();
 }
 
-/// A write that is not refused as it must be.
+/// An invalid write that the store must reject.
 struct Misfit {
     what: &'static str,
-    /// Something to be done before.
+    /// Setup to run first.
     prepare: fn(&mut Subject<'_>),
     spec: fn(&Subject<'_>) -> Spec,
-    /// How far its number and its incarnation are off.
+    /// The offsets from the correct sequence number and incarnation.
     seq: i64,
     life: i64,
 }
@@ -118,7 +118,8 @@ fn truncation(from: u64, then: Option<u64>) -> Spec {
     spec
 }
 
-/// In a log of 1 to 4 in term 2 and 5 to 8 in term 5, whose vote is for node 1, with a snapshot at 6; it begins after 2.
+/// These assume a log with entries 1 to 4 in term 2 and 5 to 8 in term 5, a vote for node 1, a snapshot at 6
+/// and its base at 2.
 const MISFITS: &[Misfit] = &[
     Misfit { life: -1, ..misfit("a write of the previous incarnation", empty) },
     Misfit { life: 1, ..misfit("a write of a future incarnation", empty) },
@@ -190,7 +191,7 @@ pub fn refuses_what_does_not_fit(setup: &impl Setup) {
             );
             let mut writes = Vec::new();
             if !alone {
-                // It changes nothing, whether it is there or not.
+                // This write changes nothing, whether or not it is persisted.
                 writes.push(Spec::new(GROUP).mint(subject.incarnation, subject.next));
             }
             writes.push(write);
@@ -233,7 +234,7 @@ pub fn truncates(setup: &impl Setup) {
                     subject.append(1, count);
                 }
                 if base > 0 {
-                    // As low as can be: the log rests on it, so it is not truncated.
+                    // The lowest possible snapshot: the log is based on it, so it is not truncated.
                     subject.take(base, b"base".to_vec());
                     let compaction = subject.compaction(base);
                     subject.commit(&compaction);
@@ -351,7 +352,7 @@ pub fn keeps_groups_apart(setup: &impl Setup) {
                 writes.push(spec.mint(incarnation, seq));
             }
         }
-        // Not one group after the other, as long as each has its order.
+        // Interleave the groups, keeping the order within each.
         writes.sort_by_key(quorate_core::Write::seq);
         started.store().commit(&writes).unwrap_or_else(|error| panic!("a commit of five groups: {error}"));
     }

@@ -15,7 +15,7 @@ use super::{
     subject::{GROUP, Subject},
 };
 
-/// Ids that are easily mistaken for one another, or for the end of all.
+/// Ids that are easily confused with each other or with the end of the id range.
 const IDS: [u64; 7] = [0, 1, 7, (1 << 32) + 7, 1 << 40, u64::MAX - 1, u64::MAX];
 
 /// Checks that existing groups are listed in id order, whenever they were created, with none, one and many.
@@ -166,7 +166,7 @@ fn compact_to(store: &mut (dyn AnyStore<'_> + '_), id: GroupId, at: u64, incarna
     good("a compaction", store.commit(&[spec.mint(incarnation, seq)]));
 }
 
-/// Nothing of it can be had.
+/// Checks that none of the group's data is accessible.
 fn gone(store: &mut (dyn AnyStore<'_> + '_), id: GroupId) {
     bad("creating a group that was removed", store.create(id, &voters(3)));
     bad("creating it at once with others", store.create_many(&[(id, voters(3))]));
@@ -280,7 +280,7 @@ pub fn recovers_many(setup: &impl Setup) {
             found.incarnation = first;
             assert_eq!(found, one, "group {id} recovered with others, and alone");
         }
-        // It takes the writes of that life, and of no other.
+        // The store accepts writes of that incarnation only.
         let writes: Vec<_> = order.iter().map(|id| Spec::new(*id).mint(newest[id], 1)).collect();
         good("a commit of all groups", started.store().commit(&writes));
         started.reopen();
@@ -298,7 +298,7 @@ pub fn recovers_many(setup: &impl Setup) {
     }
 }
 
-/// Makes the write that is refused; `None`: it is one of a group that is removed first.
+/// Builds the rejected write. `None` means a write to a group that is removed first.
 type Culprit = fn(Incarnation) -> Option<Write>;
 
 /// Checks commits that the store rejects because of one group. It must name that group, persist nothing of
@@ -324,7 +324,7 @@ pub fn refuses_one_group_alone(setup: &impl Setup) {
                 noop(ids[1], 1).mint(lives[1].incarnation, 1)
             });
             let expected = culprit.receipt().group();
-            // Two terms each: a store may have written down the first when it comes to the second.
+            // Two terms each: a store may have written the first by the time it reaches the second.
             let other = |n: usize| {
                 let mut spec = noop(ids[n], 1);
                 spec.hard_state = Some(HardState { term: Term(2), vote: None });
@@ -338,7 +338,7 @@ pub fn refuses_one_group_alone(setup: &impl Setup) {
                 panic!("a commit with a write of {what} is not refused")
             };
             let Some(found) = error.refused else {
-                // It stops the store, or leaves what was before: that is checked elsewhere.
+                // The store stops, or keeps the earlier state. Another check covers that.
                 continue;
             };
             assert_eq!(found, expected, "{what} is refused, but another group is named: {error}");
@@ -395,7 +395,7 @@ pub fn leaves_nothing_of_removed_groups<H: Harness>(harness: &H) {
         received.write(&ahead.bytes[..LEN - 1])?;
         received.sync()?;
         if n.is_multiple_of(3) {
-            // Of one that was cut short nobody is there any more.
+            // The writer of an interrupted transfer no longer exists.
             drop(received);
             store.remove(id)?;
             drop(taken);
@@ -404,7 +404,7 @@ pub fn leaves_nothing_of_removed_groups<H: Harness>(harness: &H) {
             if killed {
                 disk.freeze();
             }
-            // What can't be published is not, however far it has come.
+            // Publishing must fail, however much was staged.
             let published =
                 received.write(&ahead.bytes[LEN - 1..]).and_then(|()| received.publish().map(drop));
             let refused = published.is_err() && taken.publish().is_err();

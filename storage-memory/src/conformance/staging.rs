@@ -111,7 +111,7 @@ pub fn stages_one_at_a_time(setup: &impl Setup) {
         subject.fail("a snapshot is listed that was dropped");
     }
     subject.reopen();
-    // Whole, but dropped all the same.
+    // A complete snapshot that is dropped without being published.
     for _ in 0..2 {
         let mut taken = subject.snapshots().take(GROUP, &five).unwrap_or_else(|error| {
             subject.fail(format!("a snapshot can't be taken, though the one before was dropped: {error}"))
@@ -138,7 +138,7 @@ pub fn stages_one_at_a_time(setup: &impl Setup) {
     let earlier = subject.snapshots().receive(GROUP, &Subject::shot(1, 4, vec![1]).info).map(drop);
     subject.refused("receiving one at 4, though there is one at 5", earlier);
     subject.take(9, b"nine".to_vec());
-    // A peer's of the same entry: its bytes may be others, and take the place of those that are here.
+    // A peer's snapshot of the same entry may have different bytes, which replace the local ones.
     subject.receive(&Shot::new(subject.snapshot_at(9), b"nine, as another release writes it".to_vec()));
     subject.check();
     subject.receive(&ahead);
@@ -340,14 +340,14 @@ pub fn names_what_the_log_rests_on(setup: &impl Setup) {
     let installed = Subject::shot(6, 60, b"sixty".to_vec());
     subject.receive(&installed);
     subject.reopen();
-    // The next one has come before the write of this one has.
+    // The next snapshot arrives before the write that installs this one.
     subject.receive(&Subject::shot(7, 61, vec![4; 100]));
     let installation = subject.installation(&installed);
     subject.commit(&installation);
     subject.check();
     subject.reopen();
 
-    // Within the log, but of another one: it is to be installed in the place of the log's end.
+    // Within the log's range but from a conflicting log: it must be installed in place of the log's tail.
     let mut subject = Subject::new(setup, "a snapshot of another log");
     subject.append(1, 30);
     subject.take(8, b"eight".to_vec());
@@ -365,7 +365,7 @@ pub fn names_what_the_log_rests_on(setup: &impl Setup) {
     subject.check();
     subject.reopen();
 
-    // The log comes to hold the entry: no installation is needed.
+    // The log catches up to the entry, so no installation is needed.
     let mut subject = Subject::new(setup, "a snapshot that the log catches up with");
     subject.append(1, 3);
     let ahead = Subject::shot(2, 10, b"ten".to_vec());
@@ -420,7 +420,7 @@ pub fn leaves_nothing_behind<H: Harness>(harness: &H) {
                 store.commit(&[spec.mint(incarnation, 2)])?;
                 model.apply(&spec);
             } else {
-                // It dies with both in its hands.
+                // The process dies with both still open.
                 disk.freeze();
             }
             Ok(())
@@ -433,7 +433,7 @@ pub fn leaves_nothing_behind<H: Harness>(harness: &H) {
         }
         let (used, all) = (disk.used(), ROUNDS * LEN as u64);
         let what = if publish { "were published and replaced" } else { "were never published" };
-        // Half of them or more are gone, whatever the store has besides.
+        // At least half of them are gone, allowing for the store's overhead.
         assert!(
             used < all,
             "{used} bytes are on the disk ({disk:?}), after snapshots of {LEN} bytes {what}, {ROUNDS} taken and {ROUNDS} received"

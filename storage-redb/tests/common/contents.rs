@@ -1,4 +1,4 @@
-//! Files in memory, and all that a store in them holds.
+//! In-memory files, and the complete contents of a store in them.
 
 use std::{
     any::Any,

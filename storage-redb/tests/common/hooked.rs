@@ -1,4 +1,4 @@
-//! A directory that calls a test before it does anything.
+//! A directory that calls a test hook before every operation.
 
 use std::{
     any::Any,

@@ -1,4 +1,4 @@
-//! What the tests share: writes from thin air, snapshots, and a disk with faults under the store.
+//! Shared test helpers: synthetic writes, snapshots, and a disk with fault injection.
 
 #![allow(dead_code, unreachable_pub)]
 

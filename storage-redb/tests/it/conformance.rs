@@ -1,5 +1,5 @@
-//! The store and the suite for authors of stores: the contract, crashes at every I/O, every I/O that fails, a disk that is full at every
-//! point, damage. It is what `conformance::all` runs, in parts that run side by side.
+//! Runs the conformance suite: the contract, crashes and errors at every I/O, a full disk at every point, and
+//! corruption. This is `conformance::all`, split into parts that run in parallel.
 
 use crate::common;
 

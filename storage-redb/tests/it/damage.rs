@@ -1,6 +1,5 @@
-//! Flipped bits after an unclean stop: noticed, or harmless; never a store that is silently older than what was
-//! acknowledged, nor anything that was not written. And the limits of that, as
-//! `docs/decisions/0001-commit-durability.md` states them.
+//! Bit flips after an unclean stop are detected or harmless. The store never silently loses acknowledged data
+//! or returns unwritten data. Also tests the limits stated in `docs/decisions/0001-commit-durability.md`.
 
 use crate::common;
 

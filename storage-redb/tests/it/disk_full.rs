@@ -1,5 +1,5 @@
-//! A disk that is full: a real one (a small tmpfs in a mount namespace of its own), filled to the brim at many points of a write.
-//! Every I/O of a workload is refused so on a disk in memory, too: `tests/it/conformance.rs`.
+//! Fills a real disk (a small tmpfs in its own mount namespace) at many points of a write.
+//! `tests/it/conformance.rs` does the same at every I/O of a workload on an in-memory disk.
 
 use crate::common;
 

@@ -1,4 +1,4 @@
-//! Groups come and go: what the suite for any store does not look at, for it is of files, of looking from outside, and of the watermark.
+//! Group creation and removal beyond the conformance suite: files, offline inspection and the watermark.
 
 use crate::common;
 

@@ -1,4 +1,4 @@
-//! What is done to a store offline is interrupted, at every I/O and with every kind of what a crash leaves, and done again.
+//! Offline operations are interrupted at every I/O, with every kind of crash, and then retried.
 
 use crate::common;
 

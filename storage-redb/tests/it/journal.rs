@@ -1,4 +1,4 @@
-//! Commits that only add to logs are in the journal first: nobody can tell, but by what they cost.
+//! Append-only commits go to the journal first, which is observable only in their cost.
 
 use crate::common;
 

@@ -1,4 +1,4 @@
-//! A process that is killed with SIGKILL in the middle of its commits and snapshots: what it had acknowledged is there.
+//! Acknowledged data survives SIGKILL during commits and snapshots.
 
 use crate::common;
 

@@ -1,5 +1,4 @@
-//! What is done to a store while no node runs on it: looking at it, making one from a backup, and cutting one loose from a
-//! cluster that is lost.
+//! Offline operations on a store: inspection, restoring a backup, and detaching it from a lost cluster.
 
 use crate::common;
 

@@ -1,4 +1,4 @@
-//! What happens at the wrong moment: between a look and a lock, while the store is closed, and before the power fails.
+//! Races: between a check and a lock, during close, and just before a power failure.
 
 use crate::common;
 

@@ -1,4 +1,4 @@
-//! What is refused, and how that is told.
+//! Rejected operations and their error messages.
 
 use crate::common;
 

@@ -1,4 +1,4 @@
-//! Not every node of the cluster may speak with every other.
+//! Restrictions on which nodes of a cluster may communicate.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Streams for what is long: whole or seen to be broken, held up by slow readers, and never in anybody's way.
+//! Bulk streams complete or fail visibly, apply backpressure, and never block other traffic.
 
 use std::time::Duration;
 

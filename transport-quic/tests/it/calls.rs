@@ -1,4 +1,4 @@
-//! Short requests, which share a stream: as a peer would see it that writes the bytes itself.
+//! Short requests on a shared stream, tested with a peer that writes raw bytes.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Connections come and go: one per pair, again after a restart, and none after the end.
+//! Connection lifecycle: one per pair, reconnection after a restart, and none after shutdown.
 
 use std::{net::UdpSocket, time::Duration};
 

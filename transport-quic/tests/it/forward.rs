@@ -1,4 +1,4 @@
-//! Requests handed on to another node.
+//! Requests forwarded to another node.
 
 use std::time::Duration;
 

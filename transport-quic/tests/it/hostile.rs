@@ -1,4 +1,4 @@
-//! A peer with a valid certificate that breaks every rule, and noise from whoever.
+//! An authenticated peer that violates the protocol, and junk traffic from any sender.
 
 use std::net::{Ipv4Addr, UdpSocket};
 

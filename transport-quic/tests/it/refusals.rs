@@ -1,4 +1,4 @@
-//! Who may not speak: another authority's nodes, another cluster's, the wrong node, the expired, the nameless.
+//! Rejected peers: wrong certificate authority, cluster or node, and expired or unnamed certificates.
 
 use std::{
     ops::Range,

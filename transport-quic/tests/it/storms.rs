@@ -1,4 +1,4 @@
-//! Many who connect again and again, and those who only want to work.
+//! Reconnection storms alongside well-behaved peers.
 
 use std::{
     sync::{

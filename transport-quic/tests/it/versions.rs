@@ -1,4 +1,4 @@
-//! Two releases, and what they have in common.
+//! Compatibility between two releases.
 
 use quorate_core::NodeId;
 use quorate_runtime_tokio::{ForwardError, Transport as _};

@@ -67,7 +67,7 @@ pub struct Outcome {
 pub struct Strike {
     /// What went wrong.
     pub kind: Kind,
-    /// For so many seconds.
+    /// The duration in seconds.
     pub seconds: f64,
     /// Answered requests per second before.
     pub before: f64,

@@ -210,7 +210,7 @@ async fn sustain(connections: &[KvClient<Channel>], value: &Bytes, lasts: Durati
     rate
 }
 
-/// Sends so many a second, whatever becomes of them; how many were sent, and how many not.
+/// Sends requests at a fixed rate, regardless of their outcomes. Returns the numbers sent and not sent.
 async fn offer(
     connections: Vec<KvClient<Channel>>,
     value: Bytes,

@@ -126,8 +126,8 @@ async fn restart(cluster: &mut Cluster, place: usize) -> Result<()> {
     Ok(())
 }
 
-/// May a client that is told so send it again, to another node? etcd's codes for that; a write may then be
-/// done twice, if nothing guards it, unless it was refused.
+/// Returns whether etcd's error codes allow a retry on another node. Unless it was rejected, an unguarded
+/// write may then be applied twice.
 fn is_retriable(outcome: &Came) -> bool {
     match outcome {
         Came::Refused(_) => true,

@@ -9,7 +9,7 @@ use crate::workload::{
     search,
 };
 
-/// Tries every order of every choice of operations of which nobody has heard.
+/// Tries every order, with every subset of the operations whose outcome is unknown.
 fn brute(history: &[Completed]) -> bool {
     fn extend(history: &[Completed], placed: u32, state: u64) -> bool {
         let open = |i: &usize| placed & (1 << i) == 0;
@@ -32,7 +32,7 @@ fn brute(history: &[Completed]) -> bool {
     extend(history, 0, 0)
 }
 
-/// When it begins, how long it takes (nobody hears of it if 6), which kind, and what is in the answer.
+/// Generates a start time, a duration (6 means an unknown outcome), a kind and a reply.
 fn operation() -> impl Strategy<Value = Completed> {
     (0_u64..12, 0_u64..7, 0_u8..3, 0_u64..3, 0_u64..3, any::<bool>()).prop_map(
         |(invoked, takes, kind, value, seen, equal)| {
@@ -67,7 +67,7 @@ fn history() -> impl Strategy<Value = Vec<Completed>> {
         let mut state = 0;
         for (at, i) in order {
             let Completed { op, write, returned, reply, .. } = &mut history[i];
-            // Of those that nobody hears of, some never take effect.
+            // Some operations with an unknown outcome never take effect.
             if returned.is_none() && at % 2 == 0 {
                 continue;
             }

@@ -28,7 +28,7 @@ fn read(invoked: u64, returned: u64, index: u64, reply: u64) -> Completed {
     Completed { write: false, ..wrote(query(0), invoked, returned, index, reply) }
 }
 
-/// A command of which nobody has heard.
+/// A command whose outcome is unknown.
 fn unknown(op: Bytes, invoked: u64, index: Option<u64>) -> Completed {
     Completed { returned: None, reply: None, index, ..wrote(op, invoked, 0, 0, 0) }
 }

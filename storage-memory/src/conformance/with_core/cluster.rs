@@ -39,7 +39,7 @@ pub fn agrees_in_a_cluster(setup: &impl Setup) {
     assert!(enough, "too few scenarios were covered: {met:?}");
 }
 
-/// What has happened on the way.
+/// Counts of the events in a run.
 #[derive(Clone, Copy, Default, Debug)]
 struct Met {
     loads: u64,
@@ -62,13 +62,13 @@ struct Node<'a> {
     started: Started<'a>,
     raft: Raft,
     writes: Vec<Write>,
-    /// What its state machine holds: every payload up to where it is.
+    /// The state machine's state: every payload applied so far.
     applied: Vec<Bytes>,
     /// The memberships that were applied.
     memberships: BTreeMap<Index, Membership>,
 }
 
-/// From, to, what; and with a message that tells of a snapshot its bytes.
+/// Sender, recipient and message, plus the bytes if the message announces a snapshot.
 type Sent = (NodeId, NodeId, Message, Option<(SnapshotInfo, Vec<u8>)>);
 
 struct Net<'a> {
@@ -164,7 +164,7 @@ impl<'a> Net<'a> {
 
     fn input(&mut self, id: NodeId, input: Input) {
         let now = self.now;
-        // Refusals are part of life: not the leader, or too much at once.
+        // Rejections are expected: the node may not be the leader, or may be overloaded.
         let _refused = self.node(id).raft.step(now, input);
         self.run(id);
     }
@@ -240,7 +240,7 @@ impl<'a> Net<'a> {
         }
     }
 
-    /// One commit of all that is queued.
+    /// Commits all queued writes together.
     fn persist(&mut self, id: NodeId) {
         let now = self.now;
         let node = self.node(id);
@@ -264,7 +264,7 @@ impl<'a> Net<'a> {
         self.run(id);
     }
 
-    /// A snapshot of what a node has applied: it is published, then its core hears of it.
+    /// Publishes a snapshot of a node's applied state, then notifies its core.
     fn snapshot(&mut self, id: NodeId) {
         let keep = self.rng.below(10);
         let node = self.node(id);
@@ -282,7 +282,7 @@ impl<'a> Net<'a> {
         self.input(id, Input::Compact { snapshot: index, keep });
     }
 
-    /// What came with a message is published before the core hears of it.
+    /// Publishes a received snapshot before the core is notified.
     fn receive(&mut self, id: NodeId, info: &SnapshotInfo, bytes: &[u8]) -> bool {
         let snapshots = self.node(id).started.store().snapshots();
         // There may be a later one.

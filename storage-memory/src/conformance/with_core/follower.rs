@@ -44,7 +44,7 @@ struct Follower<'a> {
     rng: Rng,
     /// Every payload it should hold, and those that a snapshot has replaced.
     payloads: BTreeMap<u64, Vec<u8>>,
-    /// What is in force since where, from the base on.
+    /// The memberships by starting index, from the base on.
     memberships: BTreeMap<u64, Membership>,
     /// The newest snapshot that is published.
     newest: Option<Snapshot>,
@@ -120,7 +120,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// The leader of `term` says this.
+    /// Delivers a message from the leader of `term`.
     fn hear(&mut self, term: u64, body: Body) {
         let from = NodeId(if term.is_multiple_of(2) { 1 } else { 3 });
         self.step(Input::Receive { from, message: Message { term: Term(term), body } });
@@ -151,7 +151,7 @@ impl<'a> Follower<'a> {
         self.hear(term, Body::Append { prev, commit: Index(commit), entries: [run].into_iter().collect() });
     }
 
-    /// A snapshot is published, and then the core hears of it.
+    /// Publishes a snapshot, then notifies the core.
     fn publish(&mut self, snapshot: &Snapshot, lane: Lane) {
         let shot = Shot::new(snapshot.clone(), self.rng.bytes(100));
         let snapshots = self.started.store().snapshots();
@@ -241,7 +241,7 @@ impl<'a> Follower<'a> {
         );
     }
 
-    /// All that is there is what it should be, and nothing is there below the base.
+    /// Checks the log's contents, and that nothing lies below the base.
     fn read(&mut self) {
         let status = self.raft.status();
         let reader = self.started.store().reader();
