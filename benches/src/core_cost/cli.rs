@@ -12,7 +12,7 @@ use super::{Case, System, idle::Groups};
 /// What a process has allocated so far.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Allocations {
-    /// Times that memory was asked for: allocations, and reallocations as well.
+    /// The number of allocations and reallocations.
     pub count: u64,
     /// Bytes in use.
     pub live_bytes: i64,
@@ -64,10 +64,10 @@ enum What {
     Sizes,
 }
 
-/// Runs what the command line asks for. `allocations` says what was allocated so far, if anybody counts.
+/// Runs the requested benchmark. `allocations` returns the allocations so far, if they are counted.
 ///
 /// # Errors
-/// If a node refuses something.
+/// If a node rejects an input.
 pub fn main(allocations: Option<fn() -> Allocations>) -> Result<()> {
     let Args { what, json } = Args::parse();
     let report = match what {

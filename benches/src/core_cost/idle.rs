@@ -25,10 +25,10 @@ pub struct Groups {
 struct Group([Raft; NODES]);
 
 impl Groups {
-    /// So many groups, each with its leader elected.
+    /// Creates `count` groups and elects a leader in each.
     ///
     /// # Errors
-    /// If one of them elects nobody.
+    /// If a group elects no leader.
     pub fn new(count: usize) -> Result<Self> {
         let config = Config::new(NodeId(1));
         let interval = config.heartbeat_interval.as_micros() as u64;
@@ -48,10 +48,10 @@ impl Groups {
         Ok(groups)
     }
 
-    /// Lets all of them live for so many election timeouts.
+    /// Runs all groups for the given number of election timeouts.
     ///
     /// # Errors
-    /// If a node refuses something.
+    /// If a node rejects an input.
     #[inline(never)]
     pub fn idle_workload(&mut self, timeouts: u32) -> Result<()> {
         self.live(timeouts)
@@ -66,7 +66,7 @@ impl Groups {
         Ok(())
     }
 
-    /// Does the first node of every group lead, in the term of its first election?
+    /// Returns whether the first node of every group is still leader in the term of its first election.
     #[must_use]
     pub fn leaders_stay(&self) -> bool {
         let leads = |leader: &Raft| leader.role() == RoleKind::Leader && leader.term() == Term(1);

@@ -1,13 +1,13 @@
 //! Measures the protocol alone: three or more nodes in one thread, with instant delivery, instantly durable
 //! storage and a fixed leader. What remains is the library's own work per entry.
 //!
-//! One **drive** hands the leader some commands, in the way its API likes best, then delivers everything until nothing
-//! is left to do: every node has committed and applied all of them by then, which is checked. Commands are made
-//! beforehand. Who copies them into its log pays for that; who can share them does so.
+//! One **drive** submits commands to the leader, in the way that suits its API best, then delivers messages
+//! until all nodes are idle. It checks that every node has committed and applied them. Commands are built in
+//! advance; a library that copies them into its log pays for the copy, and one that can share them does.
 //!
-//! [`quorate`](mod@quorate) and [`raft_rs`] run with and without their codecs on every hop, [`omni`] and [`openraft`](mod@openraft) without, and
-//! [`copies`] is what is left when there is no protocol at all. [`idle`] is about groups with nothing to do but their
-//! timers.
+//! [`quorate`](mod@quorate) and [`raft_rs`] run with and without their codecs on every hop, and [`omni`] and
+//! [`openraft`](mod@openraft) without. [`copies`] is the baseline without a protocol. [`idle`] measures
+//! groups that only run their timers.
 
 pub mod cli;
 pub mod copies;
@@ -25,7 +25,7 @@ use clap::ValueEnum;
 /// Entries that a store keeps, besides the newest batch: enough for anyone who lags, and no growth without end.
 const KEPT_ENTRIES: usize = 1024;
 
-/// What runs.
+/// The system under test.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum System {
     /// quorate; messages are handed over as they are.
@@ -40,25 +40,26 @@ pub enum System {
     Omnipaxos,
     /// openraft; messages are handed over as they are.
     Openraft,
-    /// Quorate's inputs and actions, with the least between them. Only proposals come in another way, which takes a little less.
+    /// quorate's inputs and actions with a minimal implementation. Only proposals use a different, slightly
+    /// cheaper path.
     Least,
     /// A copy of each command for each node and nothing else.
     Copies,
 }
 
-/// Some nodes, of which the first leads, and all that is between them.
+/// A set of nodes and their network. The first node is the leader.
 pub trait Cluster {
     /// Replicates these commands: when it returns, every node has applied them.
     ///
     /// # Errors
-    /// If a node refuses something: then nothing that was measured is worth anything.
+    /// If a node rejects an input, which invalidates the measurement.
     fn drive(&mut self, commands: &[Bytes]) -> Result<()>;
 
     /// What each node has applied since the start.
     fn applied(&self) -> Vec<Applied>;
 }
 
-/// A state machine that looks at each command and keeps nothing of it.
+/// A state machine that reads each command without storing it.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Applied {
     /// How many commands.
@@ -75,10 +76,10 @@ impl Applied {
     }
 }
 
-/// One case: what runs, and on what.
+/// One case: a system and its workload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Case {
-    /// What runs.
+    /// The system under test.
     pub system: System,
     /// Nodes of the cluster.
     pub nodes: usize,
@@ -93,10 +94,10 @@ pub struct Case {
 }
 
 impl Case {
-    /// Runs it; `around` is handed what is to be measured and calls it once.
+    /// Runs the case. `around` receives the work to measure and must call it once.
     ///
     /// # Errors
-    /// If a node refuses something, or not every node has applied every command in the end.
+    /// If a node rejects an input, or has not applied every command at the end.
     pub fn run<T>(self, around: impl FnOnce(&mut dyn FnMut()) -> T) -> Result<T> {
         match self.system {
             System::Quorate => self.run_on(quorate::Nodes::<quorate::Direct>::new(self)?, around),
@@ -110,10 +111,10 @@ impl Case {
         }
     }
 
-    /// The cluster by itself, for those who measure in another way.
+    /// Starts the cluster alone, for callers that do their own measuring.
     ///
     /// # Errors
-    /// If it does not get to a leader.
+    /// If no leader is elected.
     pub fn start(self) -> Result<Box<dyn Cluster>> {
         Ok(match self.system {
             System::Quorate => Box::new(quorate::Nodes::<quorate::Direct>::new(self)?),
@@ -149,14 +150,15 @@ impl Case {
         Ok(measured)
     }
 
-    /// What a drive proposes.
+    /// Returns the commands that a drive proposes.
     #[must_use]
     pub fn commands(self) -> Vec<Bytes> {
         (0..self.batch).map(|n| Bytes::from(vec![n as u8; self.payload])).collect()
     }
 }
 
-/// What the profiler counts, found by its name: so it is a function of its own, and nothing in it is one of that name.
+/// The function that the profiler counts. It is found by name, so it must not be inlined or call a function
+/// of the same name.
 #[inline(never)]
 fn measured_workload<C: Cluster>(cluster: &mut C, commands: &[Bytes], drives: usize) -> Result<()> {
     for _ in 0..drives {

@@ -25,7 +25,7 @@ impl Entry for Command {
 /// Some nodes; the first leads.
 pub struct Nodes {
     nodes: Vec<Node>,
-    /// Who has been told something and was not asked since what it has to say.
+    /// The nodes that have received input since their outgoing messages were last collected.
     told: Vec<bool>,
     /// Messages under way, and room for those that they lead to.
     wire: Vec<Message<Command>>,
@@ -45,10 +45,10 @@ struct Node {
 }
 
 impl Nodes {
-    /// Fresh nodes, and an election.
+    /// Creates the nodes and elects a leader.
     ///
     /// # Errors
-    /// If the first node does not get to lead.
+    /// If the first node does not become leader.
     pub fn new(case: Case) -> Result<Self> {
         let ids = 1..=case.nodes as u64;
         let start = |pid: u64| -> Result<Node> {
@@ -70,9 +70,9 @@ impl Nodes {
         Ok(nodes)
     }
 
-    /// Does everything until nothing is left to do, after something was asked of node `first`. Whoever has been told
-    /// something is asked what it has to say once it has heard all of it, and nobody else: omnipaxos merges what it
-    /// has to say until then, and to ask is not free.
+    /// Runs until all nodes are idle, after a request to node `first`. Outgoing messages are collected only
+    /// from nodes that received input, and only after all of it was delivered: omnipaxos merges messages
+    /// until then, and collecting has a cost.
     fn run(&mut self, first: usize) {
         let Self { nodes, told, wire, outgoing } = self;
         told[first] = true;

@@ -58,10 +58,10 @@ struct Node {
 }
 
 impl Nodes {
-    /// Fresh nodes, and an election.
+    /// Creates the nodes and elects a leader.
     ///
     /// # Errors
-    /// If the first node does not get to lead.
+    /// If the first node does not become leader.
     pub fn new(case: Case) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         let nodes = runtime.block_on(start(case))?;

@@ -16,14 +16,14 @@ const KEPT_WRITES: usize = 16;
 
 /// How a message gets from node to node.
 pub trait Hop {
-    /// A message as it arrives, by way of a buffer if it needs one.
+    /// Returns the message as it arrives, passing it through `buffer` if needed.
     ///
     /// # Errors
-    /// If it can't be read any more.
+    /// If the message cannot be decoded.
     fn hop(message: Message, buffer: &mut Vec<u8>) -> Result<Message>;
 }
 
-/// As it is.
+/// Delivers messages without encoding them.
 #[derive(Debug)]
 pub struct Direct;
 
@@ -33,7 +33,7 @@ impl Hop for Direct {
     }
 }
 
-/// As contiguous bytes.
+/// Delivers messages encoded as contiguous bytes.
 #[derive(Debug)]
 pub struct Encoded;
 
@@ -46,9 +46,9 @@ impl Hop for Encoded {
     }
 }
 
-/// What a node has at its core: [`Raft`], or something that is used in the same way.
+/// A node's protocol core: [`Raft`], or a type with the same interface.
 pub trait Core {
-    /// Hands in commands, with names from this one on.
+    /// Proposes commands, with tokens starting at `first_token`.
     ///
     /// # Errors
     /// If they are refused.
@@ -101,10 +101,10 @@ struct Node<C> {
 }
 
 impl<H: Hop> Nodes<H> {
-    /// Fresh nodes, and an election.
+    /// Creates the nodes and elects a leader.
     ///
     /// # Errors
-    /// If the first node does not get to lead.
+    /// If the first node does not become leader.
     pub fn new(case: Case) -> Result<Self> {
         let ids = (1..=case.nodes as u64).map(NodeId);
         let start = |id: NodeId| -> Result<Raft> {
@@ -145,8 +145,8 @@ impl<H: Hop, C: Core> Nodes<H, C> {
         }
     }
 
-    /// Does what they want done, until none of them wants anything. A message is in time to be heard by the next step of
-    /// whom it is for: the network is a function call.
+    /// Performs the nodes' actions until none remain. The network is a function call, so a message arrives in
+    /// time for its recipient's next step.
     fn run(&mut self) -> Result<()> {
         let (now, nodes, buffer) = (self.now, &mut self.nodes[..], &mut self.buffer);
         // How many, one after the other, have wanted nothing.

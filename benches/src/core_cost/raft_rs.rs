@@ -19,19 +19,19 @@ use super::{Applied, Case, Cluster, KEPT_ENTRIES};
 pub trait Hop {
     /// A message under way.
     type Packet: fmt::Debug;
-    /// Its author lets go of it.
+    /// Prepares a message for sending.
     ///
     /// # Errors
     /// If it can't be encoded.
     fn pack(message: Message) -> Result<Self::Packet>;
-    /// It arrives.
+    /// Unpacks a received message.
     ///
     /// # Errors
-    /// If it can't be read any more.
+    /// If the message cannot be decoded.
     fn unpack(packet: Self::Packet) -> Result<Message>;
 }
 
-/// As it is.
+/// Delivers messages without encoding them.
 #[derive(Debug)]
 pub struct Direct;
 
@@ -81,10 +81,10 @@ struct Node {
 }
 
 impl<H: Hop> Nodes<H> {
-    /// Fresh nodes, and an election.
+    /// Creates the nodes and elects a leader.
     ///
     /// # Errors
-    /// If the first node does not get to lead.
+    /// If the first node does not become leader.
     pub fn new(case: Case) -> Result<Self> {
         let ids = 1..=case.nodes as u64;
         let logger = Logger::root(Discard, o!());

@@ -12,7 +12,7 @@ use redb::{Database, TableDefinition};
 const TABLE: TableDefinition<'static, u64, &[u8]> = TableDefinition::new("log");
 const ROUND_TRIPS: usize = 2000;
 
-/// Sends datagrams back to whoever sends them, for as long as this process lives.
+/// Echoes datagrams to their senders until the process exits.
 pub(super) fn echo() -> Result<SocketAddr> {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
     let address = socket.local_addr()?;

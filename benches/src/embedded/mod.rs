@@ -117,7 +117,7 @@ struct Report {
     rss_mib: f64,
 }
 
-/// The whole run.
+/// Runs the benchmark.
 ///
 /// # Errors
 /// If a process can't be started, or fails.

@@ -28,7 +28,7 @@ async fn serve(place: &Place) -> Result<()> {
     for line in std::io::stdin().lock().lines() {
         let answer = match serde_json::from_str(&line?)? {
             Step::Leads => {
-                // Whoever answers knows of a leader.
+                // A node that replies knows a leader.
                 node.propose("first").await?;
                 serde_json::to_string(&(node.status().await?.raft.role == RoleKind::Leader))?
             }
@@ -79,7 +79,7 @@ async fn ask(node: &Node<Count>, what: What, command: &Bytes) -> bool {
     }
 }
 
-/// So many tasks ask for it, each again and again.
+/// Sends requests in a loop from several concurrent tasks.
 async fn load(node: &Node<Count>, what: What, clients: u32, length: Duration) -> Result<Load> {
     let size = if let What::Command { size } = what { size } else { 0 };
     let command = Bytes::from(vec![7; size as usize]);
@@ -131,7 +131,7 @@ async fn load(node: &Node<Count>, what: What, clients: u32, length: Duration) ->
     })
 }
 
-/// So many times a task gathers before it takes the lock.
+/// The number of samples that a task buffers before it takes the lock.
 const TOGETHER: usize = 64;
 
 fn record(all: &Mutex<Histogram<u64>>, times: &mut Vec<Duration>) {

@@ -38,7 +38,7 @@ struct Args {
     part: Option<String>,
 }
 
-/// What one of the processes is told.
+/// The configuration of a worker process.
 #[derive(Serialize, Deserialize, Debug)]
 struct Part {
     id: u64,
@@ -73,7 +73,7 @@ struct Report {
     nodes: Vec<Used>,
 }
 
-/// The whole run.
+/// Runs the benchmark.
 ///
 /// # Errors
 /// If a process can't be started, or fails.

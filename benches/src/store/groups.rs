@@ -50,11 +50,11 @@ enum Child {
     Open { dir: PathBuf },
 }
 
-/// So many are created, recovered and removed one by one.
+/// The number of groups that are created, recovered and removed one at a time.
 const FEW: u64 = 100;
-/// So many groups are written to in one commit.
+/// The number of groups written in one commit.
 const WRITTEN: u64 = 1_000;
-/// So often; the median counts.
+/// The number of repetitions. The median is reported.
 const TIMES: usize = 9;
 
 /// Runs what the command line asks for.

@@ -37,7 +37,7 @@ impl Mint {
         Ok(write)
     }
 
-    /// Appends so many entries.
+    /// Appends `entries` entries.
     pub(super) fn entries(&mut self, entries: usize, bytes: usize) -> Result<Write> {
         let payloads: Vec<_> = (self.next..self.next + entries as u64).map(|n| payload(n, bytes)).collect();
         let mut write = self.empty()?;

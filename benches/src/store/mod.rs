@@ -4,9 +4,9 @@
 //! `src/bin`; the other files are what they share. Files are made in a temporary directory under `--dir` (default:
 //! the current directory), which should be on the disk that is meant, and are removed at the end.
 //!
-//! Times on a shared machine wander. So what is compared takes turns, in another order each round; what is reported is the
-//! median over the rounds of the ratio to the first row *of that round*, with the quartiles of that ratio; and
-//! beside the times there is what does not wander: writes, bytes and syncs, counted between the database and the file.
+//! Timings on a shared machine vary, so variants alternate, in a different order each round. The report gives
+//! the median and quartiles, over the rounds, of the ratio to the first row *of the same round*. It also
+//! gives figures that do not vary: writes, bytes and syncs, counted between the database and the file.
 
 pub mod commits;
 pub mod groups;
