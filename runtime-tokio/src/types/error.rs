@@ -12,7 +12,7 @@ pub enum StartError {
     /// The configuration is not valid.
     #[error("invalid configuration: {0}")]
     Config(#[from] ConfigError),
-    /// A builder setting is invalid, or one passed to [`Builder::with_config`].
+    /// A builder setting is invalid, or one passed to [`with_config`](crate::Builder::with_config).
     #[error("invalid node settings: {0}")]
     NodeConfig(#[from] NodeConfigError),
     /// The snapshot policy or limits are invalid.

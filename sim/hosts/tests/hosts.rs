@@ -172,10 +172,11 @@ fn quorate() -> &'static Path {
 
 /// Is it there, and younger than all that it was made from?
 fn is_fresh(program: &Path) -> bool {
-    let packages = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("");
-    let mut from: Vec<_> = ["core", "storage-redb", "transport-quic", "runtime-tokio", "coord"]
-        .map(|package| packages.join(package).join("src"))
-        .into();
+    let packages = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let mut from: Vec<_> =
+        ["core", "storage-memory", "storage-redb", "transport-quic", "runtime-tokio", "coord"]
+            .map(|package| packages.join(package).join("src"))
+            .into();
     from.push(packages.join("coord/proto"));
     let age = |path: &Path| fs::metadata(path).and_then(|metadata| metadata.modified());
     let Ok(built) = age(program) else { return false };

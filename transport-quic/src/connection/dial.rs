@@ -156,7 +156,7 @@ impl Dialler {
             Err(err) => {
                 match Cause::of(&err) {
                     Cause::Us | Cause::Peer => {
-                        peer.warn(&address, CONNECT_FAILED, &shared.versions.hint(&err))
+                        peer.warn(&address, CONNECT_FAILED, &shared.versions.hint(&err));
                     }
                     Cause::Nobody => debug!(peer = %peer.id, %address, "no connection: {err}"),
                 }

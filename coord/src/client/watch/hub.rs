@@ -290,7 +290,7 @@ impl Task {
             }
             AttemptError::Refused(error) => return self.refused(&error),
             AttemptError::Unreached(_) | AttemptError::NotTaken(_) | AttemptError::Lost(_) => {
-                self.nodes.pass_over(at)
+                self.nodes.pass_over(at);
             }
         }
         StreamEnd::Failed(format!("{}: {}", node.endpoint, why.message()))

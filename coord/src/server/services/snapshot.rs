@@ -45,7 +45,7 @@ pub(super) fn send(
             Ok(bytes) => debug!(bytes, at = %archive.snapshot.last, "sent a snapshot to a client"),
             // There is no client left to receive the error.
             Err(error) if messages.messages.is_closed() => {
-                debug!(error, "client disconnected during a snapshot")
+                debug!(error, "client disconnected during a snapshot");
             }
             Err(error) => {
                 warn!(error, "failed to send a snapshot to a client");

@@ -77,7 +77,7 @@ pub(crate) async fn serve(context: &ServeContext, from: NodeId, stream: BoxStrea
             // A bug or an attack, because TLS would have detected corruption.
             TransferError::Frame(_) => warn!(%node, %group, %from, %error, "unreadable snapshot stream"),
             TransferError::Store(_) => {
-                warn!(%node, %group, %from, %error, "received snapshot could not be stored")
+                warn!(%node, %group, %from, %error, "received snapshot could not be stored");
             }
             _ => debug!(%node, %group, %from, %error, "snapshot transfer ended early"),
         }

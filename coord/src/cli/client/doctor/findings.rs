@@ -157,7 +157,7 @@ fn reachable(facts: &Facts, found: &mut Found) {
     }
     match &facts.read {
         Ok(took) => {
-            found.ok("quorum", format!("a linearizable read took {:.1} ms", took.as_secs_f64() * 1000.0))
+            found.ok("quorum", format!("a linearizable read took {:.1} ms", took.as_secs_f64() * 1000.0));
         }
         Err(why) => found.problem(
             "quorum",
