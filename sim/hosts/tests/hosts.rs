@@ -22,6 +22,7 @@ const LIMIT: Duration = Duration::from_secs(300);
 static TURN: Mutex<()> = Mutex::new(());
 
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn partitions_delay_loss_and_signals_leave_no_client_with_a_wrong_answer() {
     let args = ["nemesis", "--seconds", "14", "--least", "1500", "--most", "2500", "--calm", "700"];
     let Some(found) = run(&args) else { return };

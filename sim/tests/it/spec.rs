@@ -33,6 +33,7 @@ fn seeds_of_all_profiles_are_allowed() {
 /// The quick way shows the specification one node and one message, and asks for one action. Shown everything,
 /// and asked for any, it says the same.
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn the_whole_of_next_allows_the_same() {
     for seed in [3, 4, 7] {
         if let Err(violation) = hold(&Options::new(seed), 600, true) {

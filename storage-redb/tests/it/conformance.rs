@@ -49,6 +49,7 @@ fn with_other_seeds_if_asked_for() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn without_a_journal_too() {
     let report = conformance::crash_points(&without_a_journal(), 200..202, 20);
     println!("{report}");
@@ -71,6 +72,7 @@ fn a_snapshot_is_there_whole_or_not_at_all() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
 fn a_group_is_there_whole_or_not_at_all_and_never_again() {
     let report = conformance::group_crash_points(&usual(), 0..5, 14);
     println!("{report}");
