@@ -209,14 +209,15 @@ async fn expiring_certificates_are_in_the_log_the_metrics_and_the_doctors_report
         (left / DAY.as_secs_f64()).round()
     };
     let as_user = |args| run(node, &format!("{args} --cacert clients.pem --cert user.pem --key user.key"));
-    until(
-        "the node has published its URL",
-        LIMIT,
-        async || matches!(as_user("member list"), (Some(0), members) if members.contains(&node.endpoint())),
-    )
+    // Doctor finds the node only once it has published its client URL.
+    let mut report = String::new();
+    until("doctor reaches the node", LIMIT, async || {
+        let code;
+        (code, report) = as_user("doctor");
+        assert_eq!(code, Some(1), "{report}");
+        !report.contains("has no client URL")
+    })
     .await;
-    let (code, report) = as_user("doctor");
-    assert_eq!(code, Some(1), "{report}");
     for (label, days, file, name) in [
         ("peer", 1.0, "node.pem", "peer certificate"),
         ("client", 6.0, "server.pem", "client port certificate"),

@@ -286,12 +286,12 @@ async fn serve(
     };
     let socket = bind(config.listen_client).map_err(refused)?;
     let book = upkeep_args::book(config);
+    // Install the handler first: opening the store can be slow, and an unhandled SIGUSR1 ends the process.
+    let requests = record.requests()?;
     let renewals = Renewals::watch(config)?;
     let transport = transport(config, &book)?.map(Arc::new);
     let tls = config.client_tls.as_ref().map(certificates::load_clients).transpose();
     let tls = tls.map_err(|error| Failure::new(format!("client TLS certificates: {error}")))?;
-    // Install the handler first: opening the store can be slow, and an unhandled SIGUSR1 ends the process.
-    let requests = record.requests()?;
     // Install the metrics recorder first, so that it sees the node's start.
     let endpoint = config.metrics.map(Endpoint::open).transpose();
     let endpoint = endpoint.map_err(|error| Failure::new(error.to_string()))?;
