@@ -357,7 +357,13 @@ async fn another_follower_sends_its_snapshot_for_the_leader() {
     let always = SnapshotLimits { source: SnapshotSourcing::Always, ..small_chunks() };
     let mut cluster = cluster(&always).await;
     let left = cluster.others(cluster.leader().await)[0];
-    leave_behind(&cluster, left, 0..400).await;
+    let leader = leave_behind(&cluster, left, 0..400).await;
+    // The leader sends its own snapshot if the other follower's is older than the start of its log.
+    let last = within(cluster.node(leader).status()).await.unwrap().raft.last.index;
+    for id in cluster.others(left) {
+        within(cluster.node(id).until_applied(last)).await.unwrap();
+        within(async { while cluster.node(id).snapshot().await.unwrap().index < last {} }).await;
+    }
     cluster.network.heal();
     let leader = cluster.leader().await;
     propose(cluster.node(leader), 400..450).await;
