@@ -1,0 +1,1 @@
+//! A durable, secure Raft cluster for your own state machine.
