@@ -33,6 +33,16 @@ pub trait StateMachine: Send + 'static {
         let _nobody_waits = self.apply(entry);
     }
 
+    /// Returns an error if the last entry could not be applied, for example because a newer release wrote a
+    /// command that this one cannot decode. Skipping such a command would make this replica diverge.
+    ///
+    /// The driver calls this after every entry, so it must be cheap. On an error it discards the entry's
+    /// reply and stops the node before any further command, read, snapshot or hash. The entry is applied again
+    /// after a restart. A state machine that wraps another must forward this call. The default is `None`.
+    fn apply_error(&self) -> Option<StateError> {
+        None
+    }
+
     /// Returns whether this command may be applied inline: applying and [flushing](StateMachine::flush) it
     /// each take at most a few tens of µs.
     ///
@@ -62,7 +72,8 @@ pub trait StateMachine: Send + 'static {
     /// are applied again. Does nothing by default.
     ///
     /// # Errors
-    /// If the storage failed. The node then stops.
+    /// If the storage failed. The node then stops, but the batch's replies may already have been sent. Use
+    /// [`StateMachine::apply_error`] to withhold a reply.
     fn flush(&mut self) -> Result<(), StateError> {
         Ok(())
     }

@@ -119,6 +119,10 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         }
     }
 
+    fn apply_error(&self) -> Option<StateError> {
+        self.machine.apply_error()
+    }
+
     fn is_brief(&self, entry: &Entry) -> bool {
         // One command can expire many sessions and free all their replies.
         if self.table.limits().idle.is_some() {

@@ -227,13 +227,13 @@ impl<S: StateMachine> Applier<S> {
         submitted: Instant,
     ) -> ControlFlow<()> {
         let newest = waiting.iter().filter_map(|(_, answer)| answer.arrival).max();
-        // After a panic, these are dropped only once the stop reason is set, so their callers see it.
+        // After a failure, these are dropped only once the stop reason is set, so their callers see it.
         let mut waiting = waiting.into_iter().peekable();
         let Self { machine, at, quit, shared, .. } = self;
         let detector = shared.detector.get();
         // After a panic, the state machine is never used again.
         match catch_unwind(AssertUnwindSafe(|| apply(machine, entries, &mut waiting, quit, at, detector))) {
-            Ok(Some(applied)) => {
+            Ok(Ok(Some(applied))) => {
                 if let Some(newest) = newest {
                     shared.admission.answered(newest);
                 }
@@ -242,7 +242,8 @@ impl<S: StateMachine> Applier<S> {
                 self.shared.meter.applied(after, applied);
                 count(&self.shared.counters.applied, applied);
             }
-            Ok(None) => return ControlFlow::Break(()),
+            Ok(Ok(None)) => return ControlFlow::Break(()),
+            Ok(Err(error)) => return self.fail(&error),
             Err(panic) => {
                 let message = panic_message(&*panic).into();
                 self.shared.inbox.stop(StopReason::Panicked { at: self.at.last, message });
@@ -320,12 +321,15 @@ impl<S: StateMachine> Applier<S> {
                 self.shared.inbox.applied(self.at.last.index);
                 ControlFlow::Continue(())
             }
-            Err(error) => {
-                let message = chain(&*error).into();
-                self.shared.inbox.stop(StopReason::StateMachine { at: self.at.last, message });
-                ControlFlow::Break(())
-            }
+            Err(error) => self.fail(&error),
         }
+    }
+
+    /// Stops the node because the state machine reported an error.
+    fn fail(&self, error: &StateError) -> ControlFlow<()> {
+        let message = chain(&**error).into();
+        self.shared.inbox.stop(StopReason::StateMachine { at: self.at.last, message });
+        ControlFlow::Break(())
     }
 }
 
@@ -355,6 +359,9 @@ fn term_at(recovered: &Recovered, index: Index) -> Option<Term> {
 }
 
 /// Applies `runs`. Returns the number of entries, or `None` if `quit` was set.
+///
+/// # Errors
+/// If the state machine could not apply an entry. Its proposer is left in `waiting`.
 fn apply<S: StateMachine>(
     machine: &mut S,
     runs: &Few<Run>,
@@ -362,11 +369,11 @@ fn apply<S: StateMachine>(
     quit: &AtomicBool,
     at: &mut Snapshot,
     detector: Option<&Arc<DivergenceDetector>>,
-) -> Option<usize> {
+) -> Result<Option<usize>, StateError> {
     let mut applied = 0;
     for entry in runs.iter().flat_map(Run::entries) {
         if quit.load(Relaxed) {
-            return None;
+            return Ok(None);
         }
         at.last = entry.id;
         applied += 1;
@@ -375,6 +382,9 @@ fn apply<S: StateMachine>(
             Some((index, answer)) if *index == entry.id.index => answer.stages.within(|| one(true)),
             Some(_) | None => one(false),
         };
+        if let Some(error) = machine.apply_error() {
+            return Err(error);
+        }
         if let Some(reply) = reply
             && let Some((_, answer)) = waiting.next_if(|(index, _)| *index == entry.id.index)
         {
@@ -384,7 +394,7 @@ fn apply<S: StateMachine>(
             compare(machine, &entry, &at.membership, detector);
         }
     }
-    Some(applied)
+    Ok(Some(applied))
 }
 
 /// Passes the state hash to the divergence detector if one is due at this index.
@@ -490,7 +500,7 @@ mod tests {
         let applied = apply(&mut log, &runs(), &mut waiting, &AtomicBool::new(false), &mut at, None);
         let (last, membership) =
             (LogId::new(Term(2), Index(6)), Membership::of_voters([NodeId(1), NodeId(2)]));
-        assert_eq!((applied, at), (Some(6), Snapshot { last, membership }));
+        assert_eq!((applied.unwrap(), at), (Some(6), Snapshot { last, membership }));
         assert_eq!(
             log.0,
             ["b\"a\" for nobody", "b\"b\" at 3@T1", "b\"c\" at 4@T1", "[n1, n2] at 5@T2", "b\"d\" at 6@T2"]
@@ -504,7 +514,10 @@ mod tests {
         let mut log = Log::default();
         let mut at = start();
         let mut nobody = Vec::new().into_iter().peekable();
-        assert_eq!(apply(&mut log, &runs(), &mut nobody, &AtomicBool::new(true), &mut at, None), None);
+        assert_eq!(
+            apply(&mut log, &runs(), &mut nobody, &AtomicBool::new(true), &mut at, None).unwrap(),
+            None
+        );
         assert_eq!((log.0, at), (Vec::new(), start()));
     }
 }

@@ -356,10 +356,10 @@ pub enum StopReason {
         /// The error message.
         message: Arc<str>,
     },
-    /// The state machine's own storage failed.
-    #[error("its state machine's storage failed at entry {at}: {message}")]
+    /// The state machine could not apply an entry, or its own storage failed.
+    #[error("its state machine failed at entry {at}: {message}")]
     StateMachine {
-        /// The last applied entry.
+        /// The last entry that was passed to the state machine.
         at: LogId,
         /// The error message.
         message: Arc<str>,

@@ -1,0 +1,350 @@
+//! Hashes any serializable value, for comparing replicas. [`App::state_hash`](super::App::state_hash) lists
+//! the rules.
+//!
+//! Nodes of different releases compare these hashes, so the algorithm is a format and must not change. It
+//! detects accidents and does not resist an attacker.
+
+use std::{
+    any::type_name,
+    collections::{LinkedList, VecDeque},
+    fmt::Display,
+};
+
+use serde::{Serialize, Serializer, ser};
+
+use super::CodecError;
+
+/// Returns the hash of `value`.
+///
+/// # Errors
+/// If serialization fails, or `value` contains a `Some` that MessagePack would turn into `None`.
+pub(super) fn of<T: Serialize>(value: &T) -> Result<u64, CodecError> {
+    value.serialize(Hasher).map(|digest| digest.hash).map_err(|Error(message)| CodecError::Encode(message))
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Error(String);
+
+impl ser::Error for Error {
+    fn custom<T: Display>(message: T) -> Self {
+        Self(message.to_string())
+    }
+}
+
+/// Seeds the hash, so that values of different kinds differ.
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    Nil = 1,
+    Bool = 2,
+    Unsigned = 3,
+    Negative = 4,
+    Float = 5,
+    Text = 6,
+    Bytes = 7,
+    Some = 8,
+    Variant = 9,
+    Tuple = 10,
+    List = 11,
+    Set = 12,
+    Map = 13,
+    Struct = 14,
+}
+
+/// The hash of one value.
+#[derive(Clone, Copy)]
+struct Digest {
+    kind: Kind,
+    hash: u64,
+    /// The value is zero or empty, so a struct field that holds it is ignored.
+    empty: bool,
+}
+
+/// Adds `word` to `state`, using the SplitMix64 finalizer.
+const fn mix(state: u64, word: u64) -> u64 {
+    let mut x = state.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ word;
+    x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    x ^ (x >> 31)
+}
+
+impl Digest {
+    const fn word(kind: Kind, word: u64) -> Self {
+        Self { kind, hash: mix(kind as u64, word), empty: word == 0 }
+    }
+
+    /// Hashes an integer by value, so that widening its type changes nothing.
+    const fn integer(kind: Kind, magnitude: u128) -> Self {
+        let hash = mix(mix(kind as u64, (magnitude >> 64) as u64), magnitude as u64);
+        Self { kind, hash, empty: magnitude == 0 }
+    }
+
+    fn bytes(kind: Kind, bytes: &[u8]) -> Self {
+        let mut digest = Self::word(kind, bytes.len() as u64);
+        for chunk in bytes.chunks(8) {
+            let mut word = [0; 8];
+            word[..chunk.len()].copy_from_slice(chunk);
+            digest.hash = mix(digest.hash, u64::from_le_bytes(word));
+        }
+        digest
+    }
+
+    fn text(text: &str) -> Self {
+        Self::bytes(Kind::Text, text.as_bytes())
+    }
+
+    fn in_variant(self, name: &str) -> Self {
+        let hash = mix(mix(Kind::Variant as u64, Self::text(name).hash), self.hash);
+        Self { kind: Kind::Variant, hash, empty: false }
+    }
+}
+
+/// Returns whether `C` is a collection whose order is part of its value.
+///
+/// serde presents lists and sets alike, so only the type's name tells them apart. Names can change between
+/// Rust releases, so they are compared with names from the same compiler.
+fn is_ordered<C>() -> bool {
+    fn path<T>() -> &'static str {
+        let name = type_name::<T>().trim_start_matches('&');
+        name.split_once('<').map_or(name, |(path, _)| path)
+    }
+    let name = path::<C>();
+    name.starts_with('[')
+        || name == path::<Vec<()>>()
+        || name == path::<VecDeque<()>>()
+        || name == path::<LinkedList<()>>()
+}
+
+/// Accumulates the parts of a tuple, collection or struct.
+struct Compound {
+    digest: Digest,
+    variant: Option<&'static str>,
+    /// The hash of the map key whose value comes next.
+    key: u64,
+}
+
+impl Compound {
+    const fn new(kind: Kind, variant: Option<&'static str>) -> Self {
+        Self { digest: Digest::word(kind, 0), variant, key: 0 }
+    }
+
+    fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        let value = value.serialize(Hasher)?;
+        let Digest { kind, hash, empty } = &mut self.digest;
+        *hash = match kind {
+            Kind::Set => hash.wrapping_add(mix(0, value.hash)),
+            _ => mix(*hash, value.hash),
+        };
+        *empty &= *kind == Kind::Tuple && value.empty;
+        Ok(())
+    }
+
+    fn entry<T: Serialize + ?Sized>(&mut self, key: u64, value: &T) -> Result<(), Error> {
+        let value = value.serialize(Hasher)?;
+        if !(self.digest.kind == Kind::Struct && value.empty) {
+            self.digest.hash = self.digest.hash.wrapping_add(mix(key, value.hash));
+            self.digest.empty = false;
+        }
+        Ok(())
+    }
+
+    fn finish(self) -> Digest {
+        self.variant.map_or(self.digest, |name| self.digest.in_variant(name))
+    }
+}
+
+struct Hasher;
+
+/// Implements `Serializer` methods by converting the value and calling a wider method.
+macro_rules! widen {
+    ($to:ident: $($method:ident($from:ty)),+) => {$(
+        fn $method(self, value: $from) -> Result<Digest, Error> {
+            self.$to(value.into())
+        }
+    )+};
+}
+
+impl Serializer for Hasher {
+    type Ok = Digest;
+    type Error = Error;
+    type SerializeSeq = Compound;
+    type SerializeTuple = Compound;
+    type SerializeTupleStruct = Compound;
+    type SerializeTupleVariant = Compound;
+    type SerializeMap = Compound;
+    type SerializeStruct = Compound;
+    type SerializeStructVariant = Compound;
+
+    widen!(serialize_u128: serialize_u8(u8), serialize_u16(u16), serialize_u32(u32), serialize_u64(u64));
+    widen!(serialize_i128: serialize_i8(i8), serialize_i16(i16), serialize_i32(i32), serialize_i64(i64));
+    widen!(serialize_u128: serialize_char(char));
+    widen!(serialize_f64: serialize_f32(f32));
+
+    fn serialize_bool(self, value: bool) -> Result<Digest, Error> {
+        Ok(Digest::word(Kind::Bool, value.into()))
+    }
+
+    fn serialize_u128(self, value: u128) -> Result<Digest, Error> {
+        Ok(Digest::integer(Kind::Unsigned, value))
+    }
+
+    fn serialize_i128(self, value: i128) -> Result<Digest, Error> {
+        Ok(Digest::integer(if value < 0 { Kind::Negative } else { Kind::Unsigned }, value.unsigned_abs()))
+    }
+
+    fn serialize_f64(self, value: f64) -> Result<Digest, Error> {
+        // The bits of a NaN, and the sign of a zero from `min` or `max`, depend on the platform.
+        let bits = if value.is_nan() {
+            u64::MAX
+        } else if value == 0.0 {
+            0
+        } else {
+            value.to_bits()
+        };
+        Ok(Digest::word(Kind::Float, bits))
+    }
+
+    fn serialize_str(self, value: &str) -> Result<Digest, Error> {
+        Ok(Digest::text(value))
+    }
+
+    fn serialize_bytes(self, value: &[u8]) -> Result<Digest, Error> {
+        Ok(Digest::bytes(Kind::Bytes, value))
+    }
+
+    fn serialize_none(self) -> Result<Digest, Error> {
+        self.serialize_unit()
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<Digest, Error> {
+        let value = value.serialize(self)?;
+        if value.kind == Kind::Nil {
+            return Err(Error(format!(
+                "this `Option<{}>` would be decoded as `None`, because MessagePack cannot represent \
+                 `Some(None)` or `Some(())`; use an enum or a `bool` instead",
+                type_name::<T>()
+            )));
+        }
+        Ok(Digest { empty: false, ..Digest::word(Kind::Some, value.hash) })
+    }
+
+    fn serialize_unit(self) -> Result<Digest, Error> {
+        Ok(Digest::word(Kind::Nil, 0))
+    }
+
+    fn serialize_unit_struct(self, _: &'static str) -> Result<Digest, Error> {
+        Ok(Digest::word(Kind::Struct, 0))
+    }
+
+    fn serialize_unit_variant(self, _: &'static str, _: u32, variant: &'static str) -> Result<Digest, Error> {
+        Ok(self.serialize_unit()?.in_variant(variant))
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(
+        self,
+        _: &'static str,
+        value: &T,
+    ) -> Result<Digest, Error> {
+        value.serialize(self)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: &'static str,
+        _: u32,
+        variant: &'static str,
+        value: &T,
+    ) -> Result<Digest, Error> {
+        Ok(value.serialize(self)?.in_variant(variant))
+    }
+
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<Digest, Error> {
+        let mut compound = Compound::new(if is_ordered::<I>() { Kind::List } else { Kind::Set }, None);
+        items.into_iter().try_for_each(|item| compound.element(&item))?;
+        Ok(compound.finish())
+    }
+
+    fn serialize_seq(self, _: Option<usize>) -> Result<Compound, Error> {
+        Ok(Compound::new(Kind::Set, None))
+    }
+
+    fn serialize_tuple(self, _: usize) -> Result<Compound, Error> {
+        Ok(Compound::new(Kind::Tuple, None))
+    }
+
+    fn serialize_tuple_struct(self, _: &'static str, len: usize) -> Result<Compound, Error> {
+        self.serialize_tuple(len)
+    }
+
+    fn serialize_tuple_variant(
+        self,
+        _: &'static str,
+        _: u32,
+        variant: &'static str,
+        _: usize,
+    ) -> Result<Compound, Error> {
+        Ok(Compound::new(Kind::Tuple, Some(variant)))
+    }
+
+    fn serialize_map(self, len: Option<usize>) -> Result<Compound, Error> {
+        // serde presents a struct with a flattened field as a map of unknown length.
+        Ok(Compound::new(if len.is_some() { Kind::Map } else { Kind::Struct }, None))
+    }
+
+    fn serialize_struct(self, _: &'static str, _: usize) -> Result<Compound, Error> {
+        Ok(Compound::new(Kind::Struct, None))
+    }
+
+    fn serialize_struct_variant(
+        self,
+        _: &'static str,
+        _: u32,
+        variant: &'static str,
+        _: usize,
+    ) -> Result<Compound, Error> {
+        Ok(Compound::new(Kind::Struct, Some(variant)))
+    }
+}
+
+/// Implements serde's traits for compounds whose parts are elements, or named fields if `$key` is given.
+macro_rules! compound {
+    ($name:ident, $method:ident($($key:ident)?), $add:ident) => {
+        impl ser::$name for Compound {
+            type Ok = Digest;
+            type Error = Error;
+
+            fn $method<T: Serialize + ?Sized>(&mut self, $($key: &'static str,)? value: &T) -> Result<(), Error> {
+                self.$add($(Digest::text($key).hash,)? value)
+            }
+
+            fn end(self) -> Result<Digest, Error> {
+                Ok(self.finish())
+            }
+        }
+    };
+}
+
+compound!(SerializeSeq, serialize_element(), element);
+compound!(SerializeTuple, serialize_element(), element);
+compound!(SerializeTupleStruct, serialize_field(), element);
+compound!(SerializeTupleVariant, serialize_field(), element);
+compound!(SerializeStruct, serialize_field(name), entry);
+compound!(SerializeStructVariant, serialize_field(name), entry);
+
+impl ser::SerializeMap for Compound {
+    type Ok = Digest;
+    type Error = Error;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
+        self.key = key.serialize(Hasher)?.hash;
+        Ok(())
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        self.entry(self.key, value)
+    }
+
+    fn end(self) -> Result<Digest, Error> {
+        Ok(self.finish())
+    }
+}

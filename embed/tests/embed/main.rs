@@ -1,0 +1,4 @@
+//! Integration tests of the `quorate` crate.
+#![cfg(feature = "node")]
+
+mod app;
