@@ -136,16 +136,18 @@
 //! Disable [`Limits::probe`] if a firewall replies as if ports were closed. Idle bulk streams have no timeout
 //! and stay open as long as their connection.
 
-// Modules depend downwards in this order: transport; connection; rpc and bulk; state; peer and tls; config;
-// protocol; pki, stats and throttle.
+// Modules depend downwards in this order: port and transport; connection; rpc and bulk; state and listener;
+// peer and tls; config; protocol; pki, stats and throttle.
 mod bulk;
 mod config;
 mod connection;
 #[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
+mod listener;
 mod peer;
 pub mod pki;
+mod port;
 mod protocol;
 mod rpc;
 mod state;
@@ -157,7 +159,11 @@ mod transport;
 pub use config::address::{PeerAddress, PeerAddressError, Resolver};
 pub use config::limits::{Limits, LimitsError, QueueLimit};
 pub use config::options::Options;
+pub use connection::call::CallError;
+pub use pki::credentials::Credentials;
 pub use pki::names::{ClusterId, NameError, node_name, node_of};
+pub use pki::secret::{Secret, SecretError};
+pub use port::PeerPort;
 pub use protocol::version::{KNOWN_VERSIONS as KNOWN_TRANSPORT_VERSIONS, VERSION as TRANSPORT_VERSION};
 pub use stats::{BulkStats, ClassStats, ConnectionStats, PeerStats, RefusalStats, Stats};
 pub use transport::{BindError, QuicTransport, TooManyPeers};

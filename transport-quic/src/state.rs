@@ -1,4 +1,4 @@
-//! The state shared by a transport's tasks: peer table, credentials, allow-list, memory budgets and counters.
+//! The state shared by a transport's tasks: peer table, allow-list, memory budgets and counters.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,36 +16,29 @@ use crate::{
         address::{PeerAddress, Resolver},
         limits::Limits,
     },
+    listener::Listener,
     peer::Peer,
     pki::names::ClusterId,
     protocol::version::Versions,
-    stats::{Counter, Refusals},
-    throttle::{admission::Admission, rate::RateLimiter},
-    tls::Credentials,
+    stats::Counter,
 };
 
 pub(crate) struct Shared {
     pub(crate) id: NodeId,
     pub(crate) cluster: ClusterId,
-    pub(crate) local: SocketAddr,
+    pub(crate) listener: Arc<Listener>,
     pub(crate) limits: Limits,
     pub(crate) versions: Versions,
     pub(crate) resolver: Resolver,
-    pub(crate) credentials: RwLock<Arc<Credentials>>,
     /// The allow-list. `None` allows every node of the cluster.
     pub(crate) allowed: RwLock<Option<BTreeSet<NodeId>>>,
     pub(crate) stop: CancellationToken,
     pub(crate) tasks: TaskTracker,
-    /// Limits concurrent incoming handshakes.
-    pub(crate) admission: Arc<Admission>,
     /// The memory budget for forwarded requests, in bytes.
     pub(crate) memory: Arc<Semaphore>,
     /// The memory budget for unsent long responses, in bytes.
     pub(crate) answers: Arc<Semaphore>,
-    /// Limits warnings about unidentified nodes.
-    pub(crate) warnings: RateLimiter,
     pub(crate) unroutable: Counter,
-    pub(crate) refusals: Refusals,
     pub(crate) outdated: Counter,
     pub(crate) disallowed: Counter,
     pub(crate) peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
@@ -54,13 +47,51 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
+    /// Creates the state of a transport and registers it with the listener.
+    pub(crate) fn new(
+        listener: &Arc<Listener>,
+        (cluster, id): (ClusterId, NodeId),
+        resolver: Resolver,
+        allowed: Option<BTreeSet<NodeId>>,
+        peers: BTreeMap<NodeId, Arc<Peer>>,
+    ) -> Arc<Self> {
+        let limits = listener.limits.clone();
+        let shared = Arc::new(Self {
+            id,
+            cluster,
+            listener: listener.clone(),
+            versions: listener.versions.clone(),
+            resolver,
+            allowed: RwLock::new(allowed),
+            stop: listener.stop.child_token(),
+            tasks: TaskTracker::new(),
+            memory: Arc::new(Semaphore::new(limits.forward_memory.min(Semaphore::MAX_PERMITS))),
+            answers: Arc::new(Semaphore::new(limits.answer_bytes)),
+            unroutable: Counter::default(),
+            outdated: Counter::default(),
+            disallowed: Counter::default(),
+            peers: RwLock::new(peers),
+            inbound: Mutex::new(None),
+            limits,
+        });
+        listener.set_node(&shared);
+        shared
+    }
+
     pub(crate) fn inbound(&self) -> Option<Arc<dyn Inbound>> {
         self.inbound.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the current TLS credentials.
-    pub(crate) fn credentials(&self) -> Arc<Credentials> {
-        self.credentials.read().unwrap_or_else(PoisonError::into_inner).clone()
+    /// Tells the tasks to close their connections and end, and stops delivering.
+    pub(crate) fn halt(&self) {
+        let inbound = {
+            let _endpoint = self.listener.endpoint();
+            self.stop.cancel();
+            self.tasks.close();
+            self.inbound.lock().unwrap_or_else(PoisonError::into_inner).take()
+        };
+        // Dropped without the locks, because it may own the transport.
+        drop(inbound);
     }
 
     pub(crate) fn allows(&self, node: NodeId) -> bool {

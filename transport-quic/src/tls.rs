@@ -13,7 +13,7 @@ use quinn::{
 use quorate_core::NodeId;
 use rustls::{
     CertificateError, RootCertStore,
-    client::{Resumption, WebPkiServerVerifier, danger::ServerCertVerifier as _},
+    client::Resumption,
     crypto::CryptoProvider,
     pki_types::{CertificateDer, UnixTime},
     server::{NoServerSessionStorage, WebPkiClientVerifier, danger::ClientCertVerifier},
@@ -21,137 +21,152 @@ use rustls::{
 };
 
 use crate::{
-    config::limits::Limits,
+    config::{address::PeerAddress, limits::Limits},
     pki::{
         Identity, PkiError,
         advice::explain,
+        keys::{Keys, Subject},
         names::{self, ClusterId, NameError},
+        verifier::{BothRoles, Servers},
     },
-    protocol::version::Versions,
+    protocol::version::{CALL_PROTOCOL, Versions},
 };
 
 /// The client configuration and the certificate verifiers. The endpoint holds the server configuration.
-pub(crate) struct Credentials {
-    pub(crate) client: ClientConfig,
-    servers: Arc<WebPkiServerVerifier>,
+pub(crate) struct Tls {
+    pub(crate) subject: Subject,
+    client: rustls::ClientConfig,
+    transport: Arc<TransportConfig>,
+    servers: Servers,
     clients: Arc<dyn ClientCertVerifier>,
 }
 
-impl Credentials {
-    /// Builds the TLS configurations. Fails early if peers would reject `identity`.
+impl Tls {
+    /// Builds the TLS configurations. Fails early if peers would reject the certificate.
     pub(crate) fn new(
+        keys: &Keys,
+        subject: Subject,
+        limits: &Limits,
+        versions: &Versions,
+    ) -> Result<(Self, ServerConfig), PkiError> {
+        let roots = roots(keys)?;
+        let algorithms = provider().signature_verification_algorithms;
+        let servers = Servers { roots: roots.clone(), algorithms, hosts: None };
+        let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
+        let mut clients = clients.build().map_err(|err| tls(&err))?;
+        check(keys, &servers, &*clients)?;
+        let mut protocols = versions.protocols();
+        if subject != Subject::Node {
+            clients = Arc::new(BothRoles { clients, servers: servers.clone() });
+            protocols.push(CALL_PROTOCOL.to_vec());
+        }
+        let transport = Arc::new(transport_config(limits));
+        let client = client_config(keys, roots)?;
+        let server = server_config(keys, clients.clone(), protocols, transport.clone(), limits)?;
+        Ok((Self { subject, client, transport, servers, clients }, server))
+    }
+
+    /// Like [`Tls::new`], for an identity that must be that of node `id` of `cluster`.
+    pub(crate) fn for_node(
         identity: &Identity,
         (cluster, id): (ClusterId, NodeId),
         limits: &Limits,
         versions: &Versions,
     ) -> Result<(Self, ServerConfig), PkiError> {
-        let roots = roots(identity)?;
-        let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider());
-        let servers = servers.build().map_err(|err| certificate_error(identity, &err))?;
-        let clients = WebPkiClientVerifier::builder_with_provider(roots, provider());
-        let clients = clients.build().map_err(|err| tls(&err))?;
-        check(identity, (cluster, id), &servers, &*clients)?;
-        let transport = Arc::new(transport_config(limits));
-        let client = client_config(identity, servers.clone(), versions, transport.clone())?;
-        let server = server_config(identity, clients.clone(), versions, transport, limits)?;
-        Ok((Self { client, servers, clients }, server))
+        if (identity.cluster(), identity.node()) != (cluster, id) {
+            return Err(certificate_error(
+                &identity.keys,
+                &format!(
+                    "it is for node {} of cluster {}, but this is node {id} of cluster {cluster}",
+                    identity.node(),
+                    identity.cluster()
+                ),
+            ));
+        }
+        Self::new(&identity.keys, Subject::Node, limits, versions)
     }
 
-    /// Verifies the peer's certificate again, with the current time and authorities. `dialled` means that
-    /// this node is the connection's client.
+    /// Returns the configuration for dialling `address` with these ALPN protocols.
+    pub(crate) fn client(
+        &self,
+        address: &PeerAddress,
+        protocols: Vec<Vec<u8>>,
+    ) -> Result<ClientConfig, PkiError> {
+        let mut config = self.client.clone();
+        config.alpn_protocols = protocols;
+        // A node's certificate is verified against the TLS server name, which is the default.
+        if self.subject != Subject::Node {
+            let hosts = (self.subject == Subject::Host).then(|| address.hosts());
+            config.dangerous().set_certificate_verifier(Arc::new(Servers { hosts, ..self.servers.clone() }));
+        }
+        let config = QuicClientConfig::try_from(config).map_err(|err| tls(&err))?;
+        let mut config = ClientConfig::new(Arc::new(config));
+        config.transport_config(self.transport.clone());
+        Ok(config)
+    }
+
+    /// Verifies the peer's chain again, with the current time and authorities. `dialled` means that this node
+    /// is the connection's client.
     pub(crate) fn reverify(&self, connection: &Connection, dialled: bool) -> Result<(), rustls::Error> {
         let chain = presented_chain(connection).unwrap_or_default();
         let (end, rest) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
         let now = UnixTime::now();
         if dialled {
-            let (cluster, node) = names::node_of(end)
-                .map_err(|_| rustls::Error::InvalidCertificate(CertificateError::BadEncoding))?;
-            let name = names::server_name(cluster, node);
-            self.servers.verify_server_cert(end, rest, &name, &[], now).map(|_| ())
+            self.servers.verify(end, rest, now)
         } else {
             self.clients.verify_client_cert(end, rest, now).map(|_| ())
         }
     }
 }
 
-/// Checks that peers would accept `identity` both as a server and as a client.
-fn check(
-    identity: &Identity,
-    (cluster, id): (ClusterId, NodeId),
-    servers: &WebPkiServerVerifier,
-    clients: &dyn ClientCertVerifier,
-) -> Result<(), PkiError> {
-    if (identity.cluster(), identity.node()) != (cluster, id) {
-        return Err(certificate_error(
-            identity,
-            &format!(
-                "it is for node {} of cluster {}, but this is node {id} of cluster {cluster}",
-                identity.node(),
-                identity.cluster()
-            ),
-        ));
-    }
-    let (end, rest) =
-        identity.chain.split_first().ok_or_else(|| certificate_error(identity, &"it is missing"))?;
-    let (name, now) = (names::server_name(cluster, id), UnixTime::now());
-    servers
-        .verify_server_cert(end, rest, &name, &[], now)
-        .map_err(|err| usage_error(identity, "serverAuth", &err))?;
-    clients.verify_client_cert(end, rest, now).map_err(|err| usage_error(identity, "clientAuth", &err))?;
+/// Checks that peers would accept the certificate both from a server and from a client.
+fn check(keys: &Keys, servers: &Servers, clients: &dyn ClientCertVerifier) -> Result<(), PkiError> {
+    let (end, rest) = keys.chain.split_first().ok_or_else(|| certificate_error(keys, &"it is missing"))?;
+    let now = UnixTime::now();
+    servers.verify(end, rest, now).map_err(|err| usage_error(keys, "serverAuth", &err))?;
+    clients.verify_client_cert(end, rest, now).map_err(|err| usage_error(keys, "clientAuth", &err))?;
     Ok(())
 }
 
 /// Converts the error from verifying this node's certificate for `usage`.
-fn usage_error(identity: &Identity, usage: &'static str, err: &rustls::Error) -> PkiError {
+fn usage_error(keys: &Keys, usage: &'static str, err: &rustls::Error) -> PkiError {
     match err {
         rustls::Error::InvalidCertificate(
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
         ) => PkiError::Usage { missing: usage },
-        other => certificate_error(identity, other),
+        other => certificate_error(keys, other),
     }
 }
 
-fn certificate_error(identity: &Identity, err: &dyn Display) -> PkiError {
-    PkiError::Crypto {
-        what: format!("this node's certificate in {}", identity.sources.chain),
-        why: explain(err),
-    }
+fn certificate_error(keys: &Keys, err: &dyn Display) -> PkiError {
+    PkiError::Crypto { what: format!("this node's certificate in {}", keys.sources.chain), why: explain(err) }
 }
 
-fn key_error(identity: &Identity, err: &dyn Display) -> PkiError {
-    PkiError::Crypto { what: format!("this node's key in {}", identity.sources.key), why: explain(err) }
+fn key_error(keys: &Keys, err: &dyn Display) -> PkiError {
+    PkiError::Crypto { what: format!("this node's key in {}", keys.sources.key), why: explain(err) }
 }
 
 fn tls(err: &dyn ToString) -> PkiError {
     PkiError::Crypto { what: "TLS".into(), why: err.to_string() }
 }
 
-/// Builds the configuration for outgoing connections.
-fn client_config(
-    identity: &Identity,
-    servers: Arc<WebPkiServerVerifier>,
-    versions: &Versions,
-    transport: Arc<TransportConfig>,
-) -> Result<ClientConfig, PkiError> {
+/// Builds the part of the configuration that all outgoing connections share.
+fn client_config(keys: &Keys, roots: Arc<RootCertStore>) -> Result<rustls::ClientConfig, PkiError> {
     let mut config = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(|err| tls(&err))?
-        .with_webpki_verifier(servers)
-        .with_client_auth_cert(identity.chain.clone(), identity.key.clone_key())
-        .map_err(|err| key_error(identity, &err))?;
-    config.alpn_protocols = versions.protocols();
+        .with_root_certificates(roots)
+        .with_client_auth_cert(keys.chain.clone(), keys.key.clone_key())
+        .map_err(|err| key_error(keys, &err))?;
     config.resumption = Resumption::disabled();
-    let config = QuicClientConfig::try_from(config).map_err(|err| tls(&err))?;
-    let mut config = ClientConfig::new(Arc::new(config));
-    config.transport_config(transport);
     Ok(config)
 }
 
 /// Builds the configuration for incoming connections.
 fn server_config(
-    identity: &Identity,
+    keys: &Keys,
     clients: Arc<dyn ClientCertVerifier>,
-    versions: &Versions,
+    protocols: Vec<Vec<u8>>,
     transport: Arc<TransportConfig>,
     limits: &Limits,
 ) -> Result<ServerConfig, PkiError> {
@@ -159,9 +174,9 @@ fn server_config(
         .with_protocol_versions(&[&TLS13])
         .map_err(|err| tls(&err))?
         .with_client_cert_verifier(clients)
-        .with_single_cert(identity.chain.clone(), identity.key.clone_key())
-        .map_err(|err| key_error(identity, &err))?;
-    config.alpn_protocols = versions.protocols();
+        .with_single_cert(keys.chain.clone(), keys.key.clone_key())
+        .map_err(|err| key_error(keys, &err))?;
+    config.alpn_protocols = protocols;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     let config = QuicServerConfig::try_from(config).map_err(|err| tls(&err))?;
@@ -188,11 +203,11 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-fn roots(identity: &Identity) -> Result<Arc<RootCertStore>, PkiError> {
+fn roots(keys: &Keys) -> Result<Arc<RootCertStore>, PkiError> {
     let mut roots = RootCertStore::empty();
-    for root in &identity.roots {
+    for root in &keys.roots {
         roots.add(root.clone()).map_err(|err| PkiError::Crypto {
-            what: format!("an authority's certificate in {}", identity.sources.roots),
+            what: format!("an authority's certificate in {}", keys.sources.roots),
             why: explain(&err),
         })?;
     }

@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, io,
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
@@ -12,36 +12,32 @@ use bytes::Bytes;
 use quinn::Endpoint;
 use quorate_core::{GroupId, Message, NodeId};
 use quorate_runtime_tokio::{BoxFuture, BoxStream, ForwardError, Inbound, Transport};
-use tokio::{runtime::Handle, sync::Semaphore, time::timeout};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio::{runtime::Handle, time::timeout};
 use tracing::info;
 
 use crate::{
     bulk,
     config::{address::PeerAddress, limits::LimitsError, options::Options},
     connection::{accept, dial, revalidate, socket},
+    listener::Listener,
     peer::Peer,
     pki::{Identity, PkiError},
-    protocol::{
-        code::Code,
-        version::{KNOWN_VERSIONS, Versions},
-    },
+    port::PeerPort,
+    protocol::version::{KNOWN_VERSIONS, Versions},
     rpc::forward,
     state::Shared,
-    stats::{Counter, Refusals, Stats},
-    throttle::{admission::Admission, rate::RateLimiter},
-    tls::Credentials,
+    stats::Stats,
+    tls::Tls,
 };
 
 /// A [`Transport`] over QUIC with mutual TLS. See the [crate documentation](crate) for the protocol.
 pub struct QuicTransport {
     pub(crate) shared: Arc<Shared>,
-    /// Taken at shutdown to release the port.
-    endpoint: Mutex<Option<Endpoint>>,
-    runtime: Handle,
+    /// The port that this transport shares and keeps open. `None` if it has bound its own.
+    pub(crate) port: Option<PeerPort>,
 }
 
-/// The error returned by [`QuicTransport::bind`].
+/// The error returned by [`QuicTransport::bind`] and [`PeerPort::bind`].
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     /// The address can't be bound.
@@ -82,9 +78,6 @@ pub struct TooManyPeers {
     pub limit: usize,
 }
 
-/// The rate limit for warnings about unidentified nodes: count and period.
-const WARNINGS: (u32, Duration) = (10, Duration::from_secs(10));
-
 /// How long shutdown waits for peers to be notified.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -101,7 +94,7 @@ impl QuicTransport {
         let Options { id, cluster, listen, peers, resolver, allow, versions, identity, limits } = options;
         limits.check()?;
         let versions = Versions::new(&versions).ok_or(BindError::Versions { asked: versions })?;
-        let (credentials, server) = Credentials::new(&identity, (cluster, id), &limits, &versions)?;
+        let (tls, server) = Tls::for_node(&identity, (cluster, id), &limits, &versions)?;
         let peers: BTreeMap<_, _> = peers
             .into_iter()
             .filter(|&(peer, _)| peer != id)
@@ -111,37 +104,17 @@ impl QuicTransport {
             return Err(TooManyPeers { found: peers.len(), limit: limits.peers }.into());
         }
         let failed = |error| BindError::Listen { listen, error };
-        let endpoint = socket::open(listen, limits.socket_buffer, &identity, server).map_err(failed)?;
+        let (endpoint, _) =
+            socket::open(listen, limits.socket_buffer, &identity.keys, server).map_err(failed)?;
         let local = endpoint.local_addr().map_err(failed)?;
-        let shared = Shared {
-            id,
-            cluster,
-            local,
-            versions,
-            resolver,
-            credentials: RwLock::new(Arc::new(credentials)),
-            allowed: RwLock::new(allow),
-            stop: CancellationToken::new(),
-            tasks: TaskTracker::new(),
-            admission: Admission::new(limits.handshakes),
-            memory: Arc::new(Semaphore::new(limits.forward_memory.min(Semaphore::MAX_PERMITS))),
-            answers: Arc::new(Semaphore::new(limits.answer_bytes)),
-            warnings: RateLimiter::new(WARNINGS.0, WARNINGS.1),
-            unroutable: Counter::default(),
-            refusals: Refusals::default(),
-            outdated: Counter::default(),
-            disallowed: Counter::default(),
-            peers: RwLock::new(peers),
-            inbound: Mutex::new(None),
-            limits,
-        };
-        Ok(Self { shared: Arc::new(shared), endpoint: Mutex::new(Some(endpoint)), runtime })
+        let listener = Listener::new((endpoint, local), tls, limits, versions, runtime);
+        Ok(Self { shared: Shared::new(&listener, (cluster, id), resolver, allow, peers), port: None })
     }
 
     /// Returns the listen address, with the assigned port if port 0 was requested.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
-        self.shared.local
+        self.shared.listener.local
     }
 
     /// Replaces this node's certificate, key and trusted authorities without a restart. The change applies to
@@ -154,19 +127,18 @@ impl QuicTransport {
     ///
     /// # Errors
     /// If the identity is unusable, as for [`QuicTransport::bind`]. The previous identity then stays in
-    /// effect.
+    /// effect. Always fails for the transport of a [`PeerPort`]; use [`PeerPort::set_credentials`].
     pub fn set_identity(&self, identity: &Identity) -> Result<(), PkiError> {
         let shared = &self.shared;
-        let who = (shared.cluster, shared.id);
-        let (credentials, server) = Credentials::new(identity, who, &shared.limits, &shared.versions)?;
-        {
-            // Serialize changes, so that the client and server configurations match.
-            let endpoint = self.lock();
-            *shared.credentials.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(credentials);
-            if let Some(endpoint) = &*endpoint {
-                endpoint.set_server_config(Some(server));
-            }
+        if self.port.is_some() {
+            return Err(PkiError::Crypto {
+                what: "can't use a per-node certificate on a `PeerPort`".into(),
+                why: "call `PeerPort::set_credentials` instead".into(),
+            });
         }
+        let who = (shared.cluster, shared.id);
+        let (tls, server) = Tls::for_node(identity, who, &shared.limits, &shared.versions)?;
+        shared.listener.set_tls(tls, server);
         info!(node = %shared.id, "replaced this node's certificate and authorities");
         revalidate::check_all(shared);
         Ok(())
@@ -200,12 +172,12 @@ impl QuicTransport {
             return Ok(());
         }
         // The lock excludes a concurrent start or shutdown.
-        let endpoint = self.lock();
+        let endpoint = shared.listener.endpoint();
         let limit = shared.limits.peers;
         let full = TooManyPeers { found: limit.saturating_add(1), limit };
         let peer = shared.peer_or_new(peer, Some(address.into())).ok_or(full)?;
         if let Some(endpoint) = endpoint.as_ref().filter(|_| shared.inbound().is_some()) {
-            let _within = self.runtime.enter();
+            let _within = shared.listener.runtime.enter();
             dial::start(shared, endpoint, &peer);
         }
         Ok(())
@@ -221,47 +193,43 @@ impl QuicTransport {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Endpoint>> {
-        self.endpoint.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the current statistics.
     #[must_use]
     pub fn stats(&self) -> Stats {
         let shared = &self.shared;
-        let endpoint = self.lock();
+        let endpoint = shared.listener.endpoint();
         Stats {
             peers: shared.all_peers().iter().map(|peer| peer.stats()).collect(),
             open_connections: endpoint.as_ref().map_or(0, Endpoint::open_connections),
-            handshakes: shared.admission.in_progress(),
+            handshakes: shared.listener.admission.in_progress(),
             unroutable: shared.unroutable.count(),
-            refused: shared.refusals.stats(),
+            refused: shared.listener.refusals.stats(),
             outdated: shared.outdated.count(),
             disallowed: shared.disallowed.count(),
         }
     }
 
-    fn take_endpoint(&self) -> Option<Endpoint> {
-        self.shared.stop.cancel();
-        self.shared.tasks.close();
-        self.shared.inbound.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let endpoint = self.lock().take();
-        endpoint.inspect(|endpoint| endpoint.close(Code::Shutdown.number(), b"the node is shutting down"))
+    /// Stops the transport. If the port is its own, closes it and returns the endpoint.
+    fn stop(&self) -> Option<Endpoint> {
+        self.shared.halt();
+        if self.port.is_some() { None } else { self.shared.listener.close() }
     }
 }
 
 impl Transport for QuicTransport {
     fn start(&self, inbound: Arc<dyn Inbound>) {
         let shared = &self.shared;
-        let endpoint = self.lock();
-        let Some(endpoint) = &*endpoint else { return };
+        let endpoint = shared.listener.endpoint();
+        let Some(endpoint) = endpoint.as_ref().filter(|_| !shared.stop.is_cancelled()) else { return };
         let before = shared.inbound.lock().unwrap_or_else(PoisonError::into_inner).replace(inbound);
         if before.is_some() {
             return;
         }
-        info!(node = %shared.id, cluster = %shared.cluster, address = %shared.local, "listening for peers");
-        let _within = self.runtime.enter();
-        shared.tasks.spawn(accept::accept(shared.clone(), endpoint.clone()));
+        info!(node = %shared.id, cluster = %shared.cluster, address = %shared.listener.local, "listening for peers");
+        let _within = shared.listener.runtime.enter();
+        if self.port.is_none() {
+            shared.listener.tasks.spawn(accept::accept(shared.listener.clone(), endpoint.clone()));
+        }
         shared.tasks.spawn(revalidate::run(shared.clone()));
         for peer in shared.all_peers() {
             dial::start(shared, endpoint, &peer);
@@ -300,9 +268,13 @@ impl Transport for QuicTransport {
     }
 
     fn shutdown(&self) -> BoxFuture<()> {
-        let endpoint = self.take_endpoint();
+        let endpoint = self.stop();
         let tasks = self.shared.tasks.clone();
+        let handshakes = self.port.is_none().then(|| self.shared.listener.tasks.clone());
         Box::pin(async move {
+            if let Some(handshakes) = handshakes {
+                handshakes.wait().await;
+            }
             tasks.wait().await;
             if let Some(endpoint) = endpoint {
                 // Best effort: a peer that misses the close detects the loss by other means.
@@ -315,7 +287,7 @@ impl Transport for QuicTransport {
 /// Stops the transport immediately, without waiting for tasks or peers.
 impl Drop for QuicTransport {
     fn drop(&mut self) {
-        drop(self.take_endpoint());
+        drop(self.stop());
     }
 }
 
@@ -324,7 +296,7 @@ impl fmt::Debug for QuicTransport {
         f.debug_struct("QuicTransport")
             .field("id", &self.shared.id)
             .field("cluster", &self.shared.cluster)
-            .field("local", &self.shared.local)
+            .field("local", &self.shared.listener.local)
             .finish_non_exhaustive()
     }
 }

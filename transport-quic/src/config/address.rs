@@ -9,6 +9,7 @@ use std::{
 };
 
 use quorate_runtime_tokio::BoxFuture;
+use rustls::pki_types::ServerName;
 use tokio::{
     net::lookup_host,
     task::JoinHandle,
@@ -28,7 +29,7 @@ pub enum PeerAddress {
         port: u16,
     },
     /// Alternatives, tried in order. Use this if a peer has several addresses or the current one is unknown.
-    /// A wrong alternative is harmless, because the node that answers must present the peer's certificate.
+    /// A wrong alternative is harmless, because the node that answers must identify itself as the peer.
     Any(Vec<PeerAddress>),
 }
 
@@ -41,6 +42,17 @@ impl PeerAddress {
     /// Returns whether the address includes a host name with this port.
     pub(crate) fn names_port(&self, port: u16) -> bool {
         self.parts().into_iter().any(|part| matches!(part, Self::Name { port: known, .. } if *known == port))
+    }
+
+    /// Returns the host names and IP addresses, for verifying a host certificate.
+    pub(crate) fn hosts(&self) -> Vec<ServerName<'static>> {
+        let host = |part: &Self| match part {
+            Self::Socket(address) => Some(address.ip().to_canonical().into()),
+            // Certificates list names without the trailing dot.
+            Self::Name { host, .. } => host.trim_end_matches('.').to_owned().try_into().ok(),
+            Self::Any(_) => None,
+        };
+        self.parts().into_iter().filter_map(host).collect()
     }
 
     /// Flattens the address into socket addresses and host names, in order.

@@ -16,7 +16,7 @@ use crate::{
         address::{Lookups, PeerAddress, reachable},
         limits::Limits,
     },
-    connection::link,
+    connection::{claim, link},
     peer::{Link, Peer},
     pki::names::node_name,
     protocol::code::{Cause, Code},
@@ -102,7 +102,7 @@ impl Dialler {
         self.peer.resolved_to(addresses.clone());
         // Try the last working address first, then follow the resolver's order.
         addresses.sort_by_key(|&candidate| Some(candidate) != self.last);
-        let local = self.shared.local;
+        let local = self.shared.listener.local;
         let addresses = reachable(addresses, local);
         if addresses.is_empty() {
             let why = format!(
@@ -111,17 +111,29 @@ impl Dialler {
             self.peer.warn(address, CONNECT_FAILED, &why);
         }
         for candidate in addresses {
-            let dialled = timeout(self.shared.limits.dial_timeout, self.dial(candidate)).await;
+            let dialled = timeout(self.shared.limits.dial_timeout, self.dial(address, candidate)).await;
             match dialled {
                 Ok(Some(link)) => {
-                    self.last = Some(candidate);
-                    link::adopt(&self.shared, &self.peer, link);
-                    return;
+                    if self.adopt(link).await {
+                        self.last = Some(candidate);
+                        return;
+                    }
                 }
                 Ok(None) => {}
                 Err(_) => debug!(peer = %self.peer.id, address = %candidate, "no answer"),
             }
         }
+    }
+
+    /// Uses the connection, and returns `false` if the other side does not confirm that it is the peer.
+    async fn adopt(&self, link: Link) -> bool {
+        if !self.shared.listener.uses_claims() {
+            link::adopt(&self.shared, &self.peer, link);
+            return true;
+        }
+        // A task of its own, because an attempt must not be abandoned once its handshake has succeeded.
+        let confirmed = claim::adopt_if_confirmed(self.shared.clone(), self.peer.clone(), link);
+        self.shared.tasks.spawn(confirmed).await.unwrap_or(false)
     }
 
     async fn resolve(&mut self, address: &PeerAddress) -> Option<Vec<SocketAddr>> {
@@ -139,11 +151,17 @@ impl Dialler {
         }
     }
 
-    /// Makes one connection attempt to one address.
-    async fn dial(&self, address: SocketAddr) -> Option<Link> {
+    /// Makes one connection attempt to one of the socket addresses of `named`.
+    async fn dial(&self, named: &PeerAddress, address: SocketAddr) -> Option<Link> {
         let (shared, peer) = (&*self.shared, &*self.peer);
-        let config = shared.credentials().client.clone();
-        let connecting = self.endpoint.connect_with(config, address, &node_name(shared.cluster, peer.id));
+        let name = if shared.listener.uses_claims() {
+            claim::server_name(shared.cluster, shared.id, peer.id)
+        } else {
+            node_name(shared.cluster, peer.id)
+        };
+        let config = shared.listener.tls().client(named, shared.versions.protocols());
+        let config = config.inspect_err(|err| peer.warn(&address, CONNECT_FAILED, err)).ok()?;
+        let connecting = self.endpoint.connect_with(config, address, &name);
         let connecting = match connecting {
             Ok(connecting) => connecting,
             Err(err) => {
@@ -156,7 +174,7 @@ impl Dialler {
             Err(err) => {
                 match Cause::of(&err) {
                     Cause::Us | Cause::Peer => {
-                        peer.warn(&address, CONNECT_FAILED, &shared.versions.hint(&err));
+                        peer.warn(&address, CONNECT_FAILED, &shared.listener.explain(&err));
                     }
                     Cause::Nobody => debug!(peer = %peer.id, %address, "no connection: {err}"),
                 }
@@ -164,7 +182,9 @@ impl Dialler {
             }
         };
         // TLS has checked the name, but it also accepts a certificate with several names.
-        if let Err(why) = self.check_identity(&connection) {
+        if !shared.listener.uses_claims()
+            && let Err(why) = self.check_identity(&connection)
+        {
             peer.warn(&address, CONNECT_FAILED, &why);
             connection.close(Code::Identity.number(), why.as_bytes());
             return None;

@@ -15,8 +15,8 @@ use tracing::{debug, info};
 use crate::{
     bulk,
     connection::{greeting, probe, revalidate},
+    listener::SHUTTING_DOWN,
     peer::{Installed, Link, Peer},
-    pki::advice,
     protocol::{
         code::{Cause, Code, quoted},
         framing::{ENVELOPE, HELLO, Kind, Packer, Parser, Violation, hello},
@@ -30,6 +30,8 @@ use crate::{
 /// Starts using a new connection to `peer`. Returns `false` if an existing connection takes precedence or the
 /// peer is no longer authorized.
 pub(crate) fn adopt(shared: &Arc<Shared>, peer: &Arc<Peer>, link: Link) -> bool {
+    // Makes a concurrent shutdown wait for the task that is spawned below.
+    let _running = shared.tasks.token();
     let Some(inbound) = shared.inbound() else {
         return false;
     };
@@ -104,6 +106,10 @@ async fn run(shared: Arc<Shared>, peer: Arc<Peer>, link: Arc<Link>, inbound: Arc
     }
     let why = tokio::select! {
         why = link.connection.closed() => why,
+        () = shared.stop.cancelled() => {
+            link.connection.close(Code::Shutdown.number(), SHUTTING_DOWN);
+            link.connection.closed().await
+        }
         () = peer.evicted.cancelled() => {
             // The peer's table entry was evicted while it was connecting.
             link.connection.close(Code::Abandoned.number(), b"connect again");
@@ -115,7 +121,7 @@ async fn run(shared: Arc<Shared>, peer: Arc<Peer>, link: Arc<Link>, inbound: Arc
     // These tasks end with the connection. Wait for them: nothing may be delivered after `unreachable`.
     while incoming.join_next().await.is_some() {}
     peer.record_closed(&link);
-    explain(&peer, &link, &why);
+    explain(&shared, &peer, &link, &why);
     let _notifications = peer.lock_notifications();
     let was_in_use = peer.uninstall(&link);
     if was_in_use && is_closed_with(&why, Code::NotAllowed) {
@@ -281,7 +287,7 @@ async fn read_hello(recv: &mut RecvStream, version: u8) -> Result<Option<Kind>, 
 }
 
 /// Logs why a connection ended.
-fn explain(peer: &Peer, link: &Link, why: &ConnectionError) {
+pub(super) fn explain(shared: &Shared, peer: &Peer, link: &Link, why: &ConnectionError) {
     let from = &link.connection.remote_address();
     match (Cause::of(why), why) {
         (Cause::Us, _) => peer.warn(from, "the connection broke", why),
@@ -290,7 +296,7 @@ fn explain(peer: &Peer, link: &Link, why: &ConnectionError) {
         }
         // The peer's TLS rejected this node's certificate, which shows only after the local handshake
         // completes.
-        (Cause::Peer, _) => peer.warn(from, "the peer refuses this node", &advice::explain(why)),
+        (Cause::Peer, _) => peer.warn(from, "the peer refuses this node", &shared.listener.explain(why)),
         // The code that closed it has logged the reason.
         (Cause::Nobody, ConnectionError::LocallyClosed) => {}
         (Cause::Nobody, ConnectionError::Reset) => info!(peer = %peer.id, %from, "the peer was restarted"),
@@ -310,7 +316,7 @@ fn explain(peer: &Peer, link: &Link, why: &ConnectionError) {
 }
 
 /// Returns whether the peer closed the connection with this code.
-fn is_closed_with(why: &ConnectionError, code: Code) -> bool {
+pub(super) fn is_closed_with(why: &ConnectionError, code: Code) -> bool {
     matches!(why, ConnectionError::ApplicationClosed(close) if close.error_code == code.number())
 }
 
@@ -328,7 +334,7 @@ mod tests {
         peer::pending::CallError,
         pki::{Ca, Identity},
         protocol::version::{KNOWN_VERSIONS, Versions},
-        tls::Credentials,
+        tls::Tls,
     };
 
     const CLUSTER: ClusterId = ClusterId(0xabc);
@@ -368,11 +374,12 @@ mod tests {
     async fn dialled(identity: impl Fn(NodeId) -> Identity) -> (Connection, Connection) {
         let (limits, versions) = (Limits::default(), Versions::new(KNOWN_VERSIONS).unwrap());
         let [mine, other] =
-            [ME, OTHER].map(|id| Credentials::new(&identity(id), (CLUSTER, id), &limits, &versions).unwrap());
+            [ME, OTHER].map(|id| Tls::for_node(&identity(id), (CLUSTER, id), &limits, &versions).unwrap());
         let listens = Endpoint::server(mine.1, (Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let dials = Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let at = listens.local_addr().unwrap();
-        let dialling = dials.connect_with(other.0.client, at, &node_name(CLUSTER, ME)).unwrap();
+        let config = other.0.client(&at.into(), versions.protocols()).unwrap();
+        let dialling = dials.connect_with(config, at, &node_name(CLUSTER, ME)).unwrap();
         let (here, there) = tokio::join!(async { listens.accept().await.unwrap().await }, dialling);
         (here.unwrap(), there.unwrap())
     }

@@ -3,11 +3,13 @@
 
 use std::sync::Arc;
 
+use quinn::Connection;
 use quorate_core::NodeId;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::info;
 
 use crate::{
+    listener::Listener,
     peer::{Link, Peer},
     protocol::code::Code,
     state::Shared,
@@ -41,9 +43,8 @@ pub(crate) fn check_all(shared: &Shared) {
 pub(crate) fn check(shared: &Shared, peer: &Peer, link: &Link) -> bool {
     let (code, why, counter) = if !shared.allows(peer.id) {
         (Code::NotAllowed, not_allowed(peer.id), &shared.disallowed)
-    } else if let Err(err) = shared.credentials().reverify(&link.connection, link.dialled_by == shared.id) {
-        let why = format!("the certificate presented on this connection is no longer accepted: {err}");
-        (Code::Certificate, why, &shared.outdated)
+    } else if let Err(err) = shared.listener.tls().reverify(&link.connection, link.dialled_by == shared.id) {
+        (Code::Certificate, no_longer_accepted(&err), &shared.outdated)
     } else {
         return true;
     };
@@ -53,6 +54,23 @@ pub(crate) fn check(shared: &Shared, peer: &Peer, link: &Link) -> bool {
         link.connection.close(code.number(), why.as_bytes());
     }
     false
+}
+
+/// Waits until the credentials no longer accept the peer of a call, and returns the reason.
+pub(crate) async fn distrusted(listener: &Listener, connection: &Connection, dialled: bool) -> String {
+    let mut changes = listener.watch_tls();
+    loop {
+        let tls = changes.borrow_and_update().clone();
+        if let Err(err) = tls.reverify(connection, dialled) {
+            return no_longer_accepted(&err);
+        }
+        // This cannot fail, because the listener owns the sender.
+        let _changed = changes.changed().await;
+    }
+}
+
+fn no_longer_accepted(err: &rustls::Error) -> String {
+    format!("the certificate presented on this connection is no longer accepted: {err}")
 }
 
 /// The reason given for refusing a node that is not on the allow-list.

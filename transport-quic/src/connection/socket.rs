@@ -7,7 +7,10 @@ use std::{
     time::Duration,
 };
 
-use quinn::{ConnectionId, ConnectionIdGenerator, Endpoint, EndpointConfig, ServerConfig, TokioRuntime};
+use quinn::{
+    AsyncUdpSocket, ConnectionId, ConnectionIdGenerator, Endpoint, EndpointConfig, Runtime as _,
+    ServerConfig, TokioRuntime,
+};
 use ring::{
     hmac,
     rand::{SecureRandom as _, SystemRandom},
@@ -15,16 +18,18 @@ use ring::{
 use socket2::{Domain, Protocol, Socket, Type};
 use tracing::debug;
 
-use crate::{pki::Identity, tls::DATAGRAM};
+use crate::{pki::keys::Keys, tls::DATAGRAM};
 
 /// Binds `listen` and starts to serve it. Must be called within a tokio runtime.
 pub(crate) fn open(
     listen: SocketAddr,
     buffer: usize,
-    identity: &Identity,
+    keys: &Keys,
     server: ServerConfig,
-) -> io::Result<Endpoint> {
-    Endpoint::new(endpoint_config(identity), Some(server), bind(listen, buffer)?, Arc::new(TokioRuntime))
+) -> io::Result<(Endpoint, Arc<dyn AsyncUdpSocket>)> {
+    let socket = TokioRuntime.wrap_udp_socket(bind(listen, buffer)?)?;
+    let (config, runtime) = (endpoint_config(keys), Arc::new(TokioRuntime));
+    Ok((Endpoint::new_with_abstract_socket(config, Some(server), socket.clone(), runtime)?, socket))
 }
 
 fn bind(listen: SocketAddr, buffer: usize) -> io::Result<UdpSocket> {
@@ -58,8 +63,8 @@ fn size_buffers(socket: &Socket, wanted: usize) {
 
 /// Derives the reset key from the private key, so that a restarted node can reset old connections immediately
 /// (RFC 9000, 10.3). The peer would otherwise wait for a timeout.
-fn endpoint_config(identity: &Identity) -> EndpointConfig {
-    let secret = hmac::Key::new(hmac::HMAC_SHA256, identity.key.secret_der());
+fn endpoint_config(keys: &Keys) -> EndpointConfig {
+    let secret = hmac::Key::new(hmac::HMAC_SHA256, keys.key.secret_der());
     let derived = hmac::sign(&secret, b"quorate stateless reset");
     let mut config = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref())));
     // This cannot fail, because the size is above 1,200.

@@ -50,7 +50,15 @@ const ADVICE: &[(&str, &str)] = &[
         "not valid for name",
         "another node answers at this address, or the certificate has the wrong name; check both",
     ),
+    (
+        "does not allow extended key usage",
+        "the certificate is not a peer's; use one that is valid for both serverAuth and clientAuth",
+    ),
 ];
+
+/// The advice for an unknown authority if authorities are derived from secrets.
+pub(crate) const WRONG_SECRET: &str = "the secret differs between the two nodes; give every node the same \
+     secret, and during a rotation add the new one on every node before any node lists it first";
 
 /// Formats `error` on one line, preceded by its cause and remedy if they are known.
 pub(crate) fn explain(error: &dyn Display) -> String {

@@ -1,29 +1,18 @@
 //! A node's credentials and the authorities that it trusts.
 
-use std::{fmt, path::Path};
+use std::{fmt, path::Path, sync::Arc};
 
 use quorate_core::NodeId;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::{PkiError, files};
+use super::{PkiError, keys::Keys};
 use crate::pki::names::{self, ClusterId};
 
 /// A node's certificate chain, its private key, and the authorities that sign for its cluster.
+#[derive(Clone)]
 pub struct Identity {
-    pub(crate) chain: Vec<CertificateDer<'static>>,
-    pub(crate) key: PrivateKeyDer<'static>,
-    pub(crate) roots: Vec<CertificateDer<'static>>,
-    pub(crate) sources: Sources,
+    pub(crate) keys: Arc<Keys>,
     cluster: ClusterId,
     node: NodeId,
-}
-
-/// The files from which an identity was read, for error messages.
-#[derive(Clone)]
-pub(crate) struct Sources {
-    pub(crate) chain: String,
-    pub(crate) key: String,
-    pub(crate) roots: String,
 }
 
 impl Identity {
@@ -33,9 +22,7 @@ impl Identity {
     /// # Errors
     /// If a file can't be read or lacks the expected item, or the certificate names no node.
     pub fn load(chain: &Path, key: &Path, authorities: &Path) -> Result<Self, PkiError> {
-        let (c, k, a) = (files::read(chain)?, files::read(key)?, files::read(authorities)?);
-        let place = |path: &Path| path.display().to_string();
-        Self::parse((&place(chain), &c), (&place(key), &k), (&place(authorities), &a))
+        Self::new(Keys::load(chain, key, authorities)?)
     }
 
     /// Like [`Identity::load`], but parses PEM strings.
@@ -43,7 +30,7 @@ impl Identity {
     /// # Errors
     /// If a string lacks the expected item, or the certificate names no node.
     pub fn from_pem(chain: &str, key: &str, authorities: &str) -> Result<Self, PkiError> {
-        Self::parse(("the chain", chain), ("the key", key), ("the authorities", authorities))
+        Self::new(Keys::from_pem(chain, key, authorities)?)
     }
 
     /// Returns the cluster that the certificate names.
@@ -58,29 +45,14 @@ impl Identity {
         self.node
     }
 
-    fn parse(chain: (&str, &str), key: (&str, &str), authorities: (&str, &str)) -> Result<Self, PkiError> {
-        let sources = Sources { chain: chain.0.into(), key: key.0.into(), roots: authorities.0.into() };
-        let place = chain.0;
-        let chain = files::certificates(place, chain.1)?;
-        let key = files::private_key(key.0, key.1)?;
-        let roots = files::certificates(authorities.0, authorities.1)?;
-        let name =
-            chain.first().map_or(Err(names::NameError::NotOneNode { found: Vec::new() }), names::node_of);
-        let (cluster, node) = name.map_err(|error| PkiError::Name { place: place.into(), error })?;
-        Ok(Self { chain, key, roots, sources, cluster, node })
-    }
-}
-
-impl Clone for Identity {
-    fn clone(&self) -> Self {
-        Self {
-            chain: self.chain.clone(),
-            key: self.key.clone_key(),
-            roots: self.roots.clone(),
-            sources: self.sources.clone(),
-            cluster: self.cluster,
-            node: self.node,
-        }
+    fn new(keys: Keys) -> Result<Self, PkiError> {
+        let name = keys
+            .chain
+            .first()
+            .map_or(Err(names::NameError::NotOneNode { found: Vec::new() }), names::node_of);
+        let (cluster, node) =
+            name.map_err(|error| PkiError::Name { place: keys.sources.chain.clone(), error })?;
+        Ok(Self { keys: Arc::new(keys), cluster, node })
     }
 }
 

@@ -6,10 +6,14 @@
 
 pub(crate) mod advice;
 mod ca;
+pub(crate) mod credentials;
 mod files;
 mod identity;
+pub(crate) mod keys;
 pub(crate) mod names;
 mod pem_text;
+pub(crate) mod secret;
+pub(crate) mod verifier;
 
 pub use ca::{Ca, Issued, Saved};
 pub use files::PkiError;

@@ -85,7 +85,8 @@ pub(crate) fn server_name(cluster: ClusterId, node: NodeId) -> ServerName<'stati
         .expect("digits, letters, hyphens and dots, below 64 a label")
 }
 
-fn parse(name: &str) -> Option<(ClusterId, NodeId)> {
+/// The inverse of [`node_name`].
+pub(crate) fn parse(name: &str) -> Option<(ClusterId, NodeId)> {
     let (node, rest) = name.strip_prefix("node-")?.split_once('.')?;
     let cluster: ClusterId = rest.strip_suffix(SUFFIX)?.strip_suffix('.')?.parse().ok()?;
     let node = NodeId(node.parse().ok()?);

@@ -11,7 +11,7 @@ pub(crate) enum Code {
     Shutdown,
     /// The two nodes already use another connection.
     Duplicate,
-    /// The certificate is valid, but is for another cluster or for the wrong node.
+    /// The certificate is valid, but the peer is of another cluster or is the wrong node.
     Identity,
     /// A stream has an invalid hello.
     Hello,
@@ -88,15 +88,11 @@ pub(crate) enum Cause {
 
 impl Cause {
     pub(crate) fn of(error: &ConnectionError) -> Self {
-        /// TLS alerts as QUIC error codes (RFC 9001, 4.8).
-        const ALERTS: std::ops::Range<u64> = 0x100..0x200;
         match error {
             ConnectionError::TransportError(_)
             | ConnectionError::VersionMismatch
             | ConnectionError::CidsExhausted => Self::Us,
-            ConnectionError::ConnectionClosed(close) if ALERTS.contains(&close.error_code.into()) => {
-                Self::Peer
-            }
+            ConnectionError::ConnectionClosed(_) if alert(error).is_some() => Self::Peer,
             ConnectionError::ApplicationClosed(close) => match Code::from_number(close.error_code) {
                 // A rejected certificate may already have been replaced; the next attempt will tell.
                 Some(Code::Abandoned | Code::Shutdown | Code::Duplicate | Code::Certificate) => Self::Nobody,
@@ -119,6 +115,16 @@ impl Cause {
             | ConnectionError::LocallyClosed => Self::Nobody,
         }
     }
+}
+
+/// Returns the TLS alert with which either side ended the handshake (RFC 9001, 4.8).
+pub(crate) fn alert(error: &ConnectionError) -> Option<u8> {
+    let code: u64 = match error {
+        ConnectionError::TransportError(error) => error.code.into(),
+        ConnectionError::ConnectionClosed(close) => close.error_code.into(),
+        _ => return None,
+    };
+    code.checked_sub(0x100)?.try_into().ok()
 }
 
 /// Formats a peer's text for the log: truncated, on one line, with control characters escaped.

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use crate::{
     pki::advice::explain,
     protocol::{
-        code::{Code, quoted},
+        code::{Code, alert, quoted},
         framing::MAGIC,
     },
 };
@@ -38,6 +38,17 @@ pub(crate) const GREETING_SINCE: u8 = 5;
 /// The ALPN protocol of nodes without a common version, which connect only to report the mismatch.
 const NONE_IN_COMMON: &[u8] = b"quorate/none";
 
+/// The ALPN protocol of calls by address, which are versioned separately.
+pub(crate) const CALL_PROTOCOL: &[u8] = b"quorate-call/1";
+
+/// The TLS alert for no common ALPN protocol (RFC 9001, 8.1).
+pub(crate) const NO_PROTOCOL: u8 = 120;
+
+/// Returns the negotiated ALPN protocol.
+pub(crate) fn negotiated(connection: &Connection) -> Option<Vec<u8>> {
+    connection.handshake_data()?.downcast::<HandshakeData>().ok()?.protocol
+}
+
 /// The versions enabled on a node: at least one, newest first.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Versions(Vec<u8>);
@@ -52,6 +63,10 @@ impl Versions {
         known.then_some(Self(versions))
     }
 
+    pub(crate) fn all() -> Self {
+        Self(KNOWN_VERSIONS.iter().rev().copied().collect())
+    }
+
     /// Returns whether `version` or a later one is enabled.
     pub(crate) fn reaches(&self, version: u8) -> bool {
         self.0.iter().any(|enabled| *enabled >= version)
@@ -64,22 +79,16 @@ impl Versions {
 
     /// Returns the negotiated version, or `None` if there is no common one.
     pub(crate) fn agreed(&self, connection: &Connection) -> Option<u8> {
-        let data = connection.handshake_data()?.downcast::<HandshakeData>().ok()?;
-        let agreed = data.protocol?;
+        let agreed = negotiated(connection)?;
         self.0.iter().copied().find(|&version| protocol(version) == agreed)
     }
 
     /// Describes a failed handshake, adding an explanation where the TLS error is unclear.
     pub(crate) fn hint(&self, err: &ConnectionError) -> String {
-        /// No common ALPN protocol (RFC 9001, 8.1), not even `quorate/none`, which version 1 lacked.
-        const NO_PROTOCOL: u64 = 0x178;
-        let code = match err {
-            ConnectionError::TransportError(err) => err.code.into(),
-            ConnectionError::ConnectionClosed(close) => close.error_code.into(),
-            _ => 0_u64,
-        };
+        // Not even `quorate/none` is common, which version 1 lacked.
+        let no_protocol = alert(err) == Some(NO_PROTOCOL);
         let err = explain(err);
-        if code == NO_PROTOCOL {
+        if no_protocol {
             format!("the peer supports none of the transport versions {self} that this node knows: {err}")
         } else {
             err
