@@ -33,9 +33,10 @@ use workload::custom::Custom;
 
 pub use actors::faults::{Faults, Planned, Strike};
 pub use check::violation::Violation;
+pub use engine::failure::Failure;
 pub use engine::plan::{Profile, Without};
 pub use engine::runner::{Summary, run_seeds};
-pub use engine::simulation::{Builder, Failure, Simulation};
+pub use engine::simulation::{Builder, Simulation};
 pub use report::picture::{MOST_EVENTS, run_pictured, run_pictured_within};
 pub use report::stats::{Count, Counts};
 pub use report::trace::Trace;

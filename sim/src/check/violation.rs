@@ -1,6 +1,13 @@
 //! Invariant violations, and the macro that reports them.
 
-use std::fmt;
+use std::{
+    collections::BTreeSet,
+    fmt,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{Mutex, PoisonError},
+};
+
+use crate::{panic_message, workload::user::text::printable};
 
 /// A violated invariant, with the seed that reproduces it.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize)]
@@ -24,16 +31,18 @@ impl fmt::Display for Violation {
 
 impl std::error::Error for Violation {}
 
-/// The invariant ids that a schedule file may name.
-const NAMES: &[&str] = &[
-    "S1", "S2", "S3", "S4", "S5", "S6", "S7", "S8", "S9", "M1", "M2", "M3", "M4", "M5", "P1", "P2", "P3",
-    "R1", "R2", "X1", "D1", "D2", "D3", "D4", "D5", "D6", "T1", "B1", "liveness", "contract", "refused",
-    "transfer", "wire", "panic", "coverage", "spec", "history", "user", "kv", "lock", "lease", "watch",
-];
-
-/// Returns the static id equal to `name`, or `other` if this release does not know it.
+/// Interns an invariant id from a schedule file, so that no list of ids can fall behind the checks. Returns
+/// `other` for text that is not an id.
 pub(crate) fn name_of(name: &str) -> &'static str {
-    NAMES.iter().find(|known| **known == name).copied().unwrap_or("other")
+    static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
+    if !(1..=32).contains(&name.len()) || !name.bytes().all(allowed) {
+        return "other";
+    }
+    let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
+    let interned = names.get(name).copied().unwrap_or_else(|| String::leak(name.to_owned()));
+    names.insert(interned);
+    interned
 }
 
 /// The result of a check, before the seed and time are attached.
@@ -42,6 +51,12 @@ pub(crate) type Verdict = Result<(), Broken>;
 /// The id of a violated invariant, and a description.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Broken(pub(crate) &'static str, pub(crate) String);
+
+/// Runs `steps`, and reports a panic as a violation.
+pub(crate) fn catching(steps: impl FnOnce() -> Verdict) -> Verdict {
+    catch_unwind(AssertUnwindSafe(steps))
+        .unwrap_or_else(|panic| Err(Broken("panic", printable(&panic_message(&*panic)))))
+}
 
 /// Returns early with the invariant id and a formatted message unless the condition holds.
 macro_rules! ensure {

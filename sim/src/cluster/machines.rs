@@ -3,6 +3,8 @@
 //! States and replies must match at every index (S6, P1), each session command must be applied once (X1), and
 //! each query must reflect the index at which it was served (R1).
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use quorate_core::{Entry, EntryKind, Run};
 
@@ -12,7 +14,10 @@ use crate::{
     cluster::node::Process,
     report::stats::Counts,
     rng::mix,
-    workload::{Anomaly, Auditor, Replica, Service, SessionOracle, State, Witness},
+    workload::{
+        Anomaly, Answer, Auditor, Replica, Request, Service, SessionOracle, State, Witness,
+        user::{guard, text},
+    },
 };
 
 /// How many entries behind the commit index a query can still be checked.
@@ -27,6 +32,8 @@ pub(crate) struct Reference {
     auditor: Option<Box<dyn Auditor>>,
     /// The state digest at each index, starting at 0.
     digests: Vec<u64>,
+    /// The index of the snapshot that each slot's state machine started from.
+    restored: BTreeMap<usize, u64>,
 }
 
 /// A query that waits for the state machine.
@@ -59,7 +66,7 @@ impl Reference {
         let oracle = sessions.then(|| SessionOracle::new((service.plain)(), Service::SESSIONS));
         let auditor = service.extensions.as_ref().map(|extensions| (extensions.auditor)(drift));
         let digests = vec![witness.digest()];
-        Self { service, sessions, witness, oracle, auditor, digests }
+        Self { service, sessions, witness, oracle, auditor, digests, restored: BTreeMap::new() }
     }
 
     /// Returns a state machine in its initial state.
@@ -79,7 +86,8 @@ impl Reference {
                 continue;
             }
             let entry = stripped(entry);
-            self.witness.commit(&entry).map_err(broken)?;
+            let sessions = self.sessions;
+            guard("apply", || describe(&entry, sessions), || self.witness.commit(&entry))?.map_err(broken)?;
             self.digests.push(self.witness.digest());
             if entry.kind == EntryKind::Command
                 && let Some(auditor) = &mut self.auditor
@@ -92,18 +100,54 @@ impl Reference {
             {
                 let expected = Bytes::from(oracle.expect(&entry));
                 let right = self.witness.check_reply(index, &expected);
-                ensure!(
-                    right.is_ok(),
-                    "X1",
-                    "the reference state machine violates session semantics at entry {index}: {right:?}"
-                );
+                // The oracle has its own instance of the state machine. With a user's, that is the suspect.
+                if self.service.name == Service::USER {
+                    right.map_err(|anomaly| self.wrong_reply(None, &entry, anomaly))?;
+                } else {
+                    ensure!(
+                        right.is_ok(),
+                        "X1",
+                        "the reference state machine violates session semantics at entry {index}: {right:?}"
+                    );
+                }
             }
         }
         Ok(())
     }
+
+    /// Explains a reply to `entry` that differs from the reference's.
+    fn wrong_reply(&self, slot: Option<usize>, entry: &Entry, anomaly: Anomaly) -> Broken {
+        let Anomaly::Reply { found, expected, .. } = anomaly else { return broken(anomaly) };
+        let own = |reply: Bytes| match Answer::try_from(reply.clone()) {
+            Ok(Answer::Done(own)) if self.sessions => own,
+            Ok(_) | Err(_) => reply,
+        };
+        let cause = slot.and_then(|slot| self.snapshot_fault(slot));
+        let cause = cause.as_deref().unwrap_or(text::NONDETERMINISTIC);
+        let replies = text::replies(&own(expected), &own(found));
+        Broken("S6", format!("{cause}\n  at {}{replies}", describe(entry, self.sessions)))
+    }
+
+    /// Explains a node's divergence, if it started from a snapshot.
+    fn snapshot_fault(&self, slot: usize) -> Option<String> {
+        let index = self.restored.get(&slot).filter(|index| **index > 0)?;
+        Some(format!(
+            "snapshot or restored loses part of the state, or tidy changes it: node {} diverged after it \
+             restored the snapshot of entry {index}",
+            slot + 1
+        ))
+    }
 }
 
 impl Cluster {
+    /// Returns a node's state machine.
+    pub(crate) fn machine(&self, slot: usize) -> Option<&dyn Replica> {
+        match &self.user {
+            Some(user) => user.machine(slot),
+            None => Some(&**self.nodes[slot].machine.as_ref()?),
+        }
+    }
+
     /// Applies entries to a node's state machine, and replies to the proposals made on that node.
     pub(super) fn apply_runs(
         &mut self,
@@ -111,6 +155,9 @@ impl Cluster {
         runs: &[Run],
         token_of: impl Fn(u64) -> Option<u64>,
     ) -> Verdict {
+        if let Some(user) = &mut self.user {
+            return user.apply(slot, runs, token_of, &mut self.outcome.answered);
+        }
         let node = &mut self.nodes[slot];
         let machine = node.machine.get_or_insert_with(|| self.reference.machine());
         let mut last = 0;
@@ -124,8 +171,11 @@ impl Cluster {
             if entry.kind != EntryKind::Command {
                 continue;
             }
-            let reply = machine.apply(&stripped(entry));
-            self.reference.witness.check_reply(last, &reply).map_err(broken)?;
+            let entry = stripped(entry);
+            let reply =
+                guard("apply", || describe(&entry, self.reference.sessions), || machine.apply(&entry))?;
+            let right = self.reference.witness.check_reply(last, &reply);
+            right.map_err(|anomaly| self.reference.wrong_reply(Some(slot), &entry, anomaly))?;
             if let Some(token) = token_of(last) {
                 self.outcome.answered.push(Answered { token, index: last, reply });
             }
@@ -136,17 +186,20 @@ impl Cluster {
 
     /// Restores a node's state machine from a snapshot.
     pub(super) fn restore_machine(&mut self, slot: usize, index: u64, body: Option<State>) -> Verdict {
-        let node = &mut self.nodes[slot];
-        let machine = node.machine.insert(self.reference.machine());
+        if let Some(user) = &mut self.user {
+            return user.restore(slot, index, body.as_ref());
+        }
+        self.reference.restored.insert(slot, index);
+        let machine = self.nodes[slot].machine.insert(self.reference.machine());
         if index > 0 {
-            let restored =
-                body.map_or_else(|| Err("the snapshot is missing".to_owned()), |body| machine.restore(&body));
-            ensure!(
-                restored.is_ok(),
-                "P1",
-                "node {} can't restore the snapshot at {index}: {restored:?}",
-                slot + 1
-            );
+            let at = || format!("the snapshot of entry {index}");
+            let restored = match body {
+                Some(body) => guard("restored", at, || machine.restore(&body))?,
+                None => Err("the snapshot is missing".to_owned()),
+            };
+            restored.map_err(|why| {
+                Broken("P1", format!("node {} cannot restore {}: {}", slot + 1, at(), text::printable(&why)))
+            })?;
         }
         self.check_digest(slot, index, "P1")?;
         self.visit(slot, index)
@@ -169,9 +222,14 @@ impl Cluster {
         let expected = self.reference.digests.get(index as usize).copied();
         let found = self.nodes[slot].machine.as_ref().map(|machine| machine.digest());
         if expected != found {
-            let what =
-                format!("the state machine of node {} differs from the reference at {index}", slot + 1);
-            return Err(Broken(invariant, what));
+            let cause = self.reference.snapshot_fault(slot).unwrap_or_else(|| {
+                "apply or digest is not deterministic: the same commands gave different digests".to_owned()
+            });
+            let at = format!(
+                "at entry {index}, where the digest of node {} differs from the reference's",
+                slot + 1
+            );
+            return Err(Broken(invariant, format!("{cause}\n  {at}")));
         }
         Ok(())
     }
@@ -179,7 +237,7 @@ impl Cluster {
     /// Answers the queries whose read index has been applied.
     pub(super) fn answer_queries(&mut self, slot: usize) -> Verdict {
         let node = &mut self.nodes[slot];
-        let (Some(process), Some(machine)) = (&mut node.process, &node.machine) else { return Ok(()) };
+        let Some(process) = &mut node.process else { return Ok(()) };
         let Process { machine: (applied, _), queries, .. } = process;
         let mut ready = Vec::new();
         queries.retain_mut(|query| {
@@ -190,8 +248,13 @@ impl Cluster {
             !due
         });
         for (token, query) in ready {
-            let reply = machine.read(&query);
-            self.reference.witness.check_read(*applied, &query, &reply).map_err(broken)?;
+            // A plain `StateMachine` has no queries, so its reads return nothing.
+            let mut reply = Bytes::new();
+            if let Some(machine) = &node.machine {
+                let at = || format!("entry {applied}, query {}", text::payload(&query));
+                reply = guard("read", at, || machine.read(&query))?;
+                self.reference.witness.check_read(*applied, &query, &reply).map_err(broken)?;
+            }
             self.outcome.answered.push(Answered { token, index: *applied, reply });
         }
         Ok(())
@@ -204,7 +267,7 @@ impl Cluster {
 }
 
 /// Removes the token and padding from a command, leaving what the state machine sees.
-fn stripped(mut entry: Entry) -> Entry {
+pub(super) fn stripped(mut entry: Entry) -> Entry {
     if entry.kind == EntryKind::Command
         && let Some(pad) = entry.payload.get(8..TAG).and_then(|pad| pad.first_chunk::<4>())
     {
@@ -212,6 +275,14 @@ fn stripped(mut entry: Entry) -> Entry {
         entry.payload = entry.payload.slice(from..);
     }
     entry
+}
+
+/// Names an entry and its command.
+fn describe(entry: &Entry, sessions: bool) -> String {
+    match Request::decode(&entry.payload) {
+        Some(Request::Command { command, .. }) if sessions => text::entry(entry, &command),
+        Some(_) | None => text::entry(entry, &entry.payload),
+    }
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]

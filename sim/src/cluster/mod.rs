@@ -12,6 +12,7 @@ pub(crate) mod node;
 pub(crate) mod op;
 mod snapshots;
 mod step;
+mod user;
 
 use std::collections::BTreeMap;
 
@@ -43,6 +44,7 @@ use clocks::Clocks;
 use machines::Reference;
 pub(crate) use machines::{Answered, Query};
 pub(crate) use snapshots::SnapshotTransfer;
+use user::UserNodes;
 
 /// The cluster's initial configuration: everything needed to replay a list of operations.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -69,6 +71,9 @@ pub(crate) struct Setup {
     /// Maximum clock drift in parts per million; 0 if no checker needs it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) drift: u64,
+    /// The operations were drawn from a fuzzer's input, not from a seed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) drawn: bool,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants a reference")]
@@ -158,6 +163,8 @@ pub(crate) struct Cluster {
     pub(crate) recorded: Option<Vec<Timed>>,
     transfers: BTreeMap<(usize, usize, u32), SnapshotTransfer>,
     reference: Reference,
+    /// Replaces `reference` and [`Node::machine`] if the user supplied a plain `StateMachine`.
+    user: Option<UserNodes>,
     clocks: Clocks,
 }
 
@@ -183,6 +190,7 @@ impl Cluster {
             messages: None,
             recorded: None,
             transfers: BTreeMap::new(),
+            user: service.user.clone().map(|user| UserNodes::new(user, &setup)),
             reference: Reference::new(service, setup.sessions, setup.drift),
             clocks: Clocks::new(setup.drift),
             setup,
@@ -288,7 +296,8 @@ impl Cluster {
         let config = self.setup.config_of(slot);
         let node = &mut self.nodes[slot];
         node.life += 1;
-        let recovered = match node.disk.recover(self.setup.durable_machine) {
+        let resumes = self.user.as_mut().map(|user| user.start(slot, &mut node.disk)).transpose()?;
+        let recovered = match node.disk.recover(resumes.unwrap_or(self.setup.durable_machine)) {
             Ok(recovered) => recovered,
             Err(Damaged) => {
                 self.counts.bump(Count::Damaged);
@@ -312,7 +321,8 @@ impl Cluster {
         }
         let machine = (applied, self.ghost.state_at(applied).unwrap_or_default());
         self.nodes[slot].process = Some(Process::new(raft, machine, now));
-        if !(self.setup.durable_machine && self.nodes[slot].machine.is_some() && applied > newest) {
+        let survived = self.setup.durable_machine && self.nodes[slot].machine.is_some() && applied > newest;
+        if !resumes.unwrap_or(survived) {
             let body = self.nodes[slot].disk.newest_body(applied);
             self.restore_machine(slot, applied, body)?;
         }

@@ -7,6 +7,7 @@ use crate::{
     check::violation::{Broken, Verdict, ensure},
     cluster::{disk::StoredSnapshot, op::Kind},
     report::{observer::Observation, stats::Count},
+    workload::{State, user::guard},
 };
 
 /// A snapshot in transit.
@@ -25,10 +26,17 @@ impl Cluster {
     /// Starts a snapshot of the state machine's current state.
     pub(super) fn take_snapshot(&mut self, slot: usize) -> Verdict {
         let node = &mut self.nodes[slot];
-        if let (Some(process), Some(machine)) = (&mut node.process, &node.machine) {
-            let (index, state) = process.machine;
-            process.pending_snapshot = Some((index, state, machine.snapshot()));
-        }
+        let Some(process) = &mut node.process else { return Ok(()) };
+        let (index, state) = process.machine;
+        let body = match (&mut self.user, &node.machine) {
+            // The contents follow when the frozen state is written.
+            (Some(user), _) => user.freeze(slot)?.then(|| State::new(Vec::new())),
+            (None, Some(machine)) => {
+                Some(guard("snapshot", || format!("entry {index}"), || machine.snapshot())?)
+            }
+            (None, None) => None,
+        };
+        process.pending_snapshot = body.map(|body| (index, state, body));
         Ok(())
     }
 
@@ -40,7 +48,8 @@ impl Cluster {
         else {
             return Ok(());
         };
-        node.disk.take_snapshot(Index(index), state, body);
+        let written = self.user.as_mut().map_or(Ok(None), |user| user.write(slot, index))?;
+        node.disk.take_snapshot(Index(index), state, written.unwrap_or(body));
         let newest = node.disk.newest();
         self.ghost.on_durable_snapshot(slot, newest)?;
         // The disk ignores a snapshot that is empty or has been superseded.

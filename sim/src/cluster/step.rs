@@ -182,7 +182,12 @@ impl Cluster {
             }
             Action::Apply(apply) => {
                 let (now, jumped) = (self.now, self.clocks.jumped());
-                self.reference.follow_all(apply.entries.as_slice(), now, jumped, &mut self.counts)?;
+                match &mut self.user {
+                    Some(user) => user.follow(apply.entries.as_slice()),
+                    None => {
+                        self.reference.follow_all(apply.entries.as_slice(), now, jumped, &mut self.counts)
+                    }
+                }?;
                 process.work.push_back(Work::Apply(apply));
                 self.outcome.work = true;
             }

@@ -2,6 +2,7 @@
 //!
 //! [`runner`] spreads seeds over threads, and [`simulation`] is the entry point for a user's state machine.
 
+pub(crate) mod failure;
 pub(crate) mod plan;
 pub(crate) mod queue;
 pub(crate) mod runner;

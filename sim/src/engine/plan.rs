@@ -319,6 +319,7 @@ impl Plan {
                 sessions: true,
                 forgetful: matches!(profile, Profile::Lies | Profile::Stale),
                 drift: 0,
+                drawn: false,
                 config,
             },
             operate_every: 0,
@@ -378,6 +379,11 @@ impl Plan {
         };
         let mut plan = plan.with_rarities(&mut Rng::new(options.seed, Purpose::Rare));
         plan.draw_sleep(&mut Rng::new(options.seed, Purpose::Sleep));
+        if custom.user().is_some() {
+            // Frequent snapshots make lagging nodes restore them.
+            plan.snapshot_every = rng.magnitude(20_000, 500_000);
+            plan.snapshot_mean = rng.magnitude(1000, 100_000);
+        }
         options.without.iter().for_each(|kind| plan.leave_out(*kind));
         plan.obey(&options.faults);
         if let Some(config) = &options.config {
@@ -391,7 +397,9 @@ impl Plan {
         let name = own.or(options.workload.as_deref()).unwrap_or(drawn);
         let service = custom.service(name).or_else(|| Service::named(drawn)).unwrap_or_default();
         plan.setup.service = service.name.to_owned();
-        plan.setup.sessions = custom.sessions.unwrap_or(rng.chance(0.75)) && service.extensions.is_none();
+        // Sessions never call `apply_unheard` and reject durable state machines, so a user opts in.
+        let sessions = rng.chance(0.75) && service.user.is_none();
+        plan.setup.sessions = custom.sessions.unwrap_or(sessions) && service.extensions.is_none();
         plan.setup.drift = if service.extensions.is_some() { plan.drift } else { 0 };
         (plan, service)
     }

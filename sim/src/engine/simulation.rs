@@ -1,67 +1,72 @@
 //! The entry point for simulating a user's state machine.
 
-use std::{fmt, ops::Range, path::Path, sync::Arc, time::Duration};
+use std::{fmt, marker::PhantomData, ops::Range, sync::Arc, time::Duration};
 
-use quorate_core::Config;
+use bytes::Bytes;
+use quorate_core::{Config, StateMachine};
 
 use crate::{
-    Faults, Options, Planned, Profile, Replayed, Schedule, Strike, Summary, Trace, Violation, Without,
+    Counts, Failure, Faults, Options, Planned, Profile, Replayed, Schedule, Strike, Summary, Trace, Without,
     engine::runner::run_seeds_with,
-    report::picture::{MOST_EVENTS, run_pictured_with},
-    run_observed,
-    workload::{Checker, Machines, Replicated, Service, Sessions, Workload, custom::Custom, machines},
+    workload::{
+        Checker, Machines, Op, Random, Replicated, Service, Sessions, Workload, custom::Custom, machines,
+        user::UserMachine,
+    },
 };
 
-/// Simulates clusters that run your state machine and your workload under faults.
+const NO_WORKLOAD: &str = "the state machine has no workload: call `commands` or `workload` on the builder";
+
+/// Simulates clusters that run your state machine and your commands under faults.
 ///
-/// You provide a [`StateMachine`](quorate_core::StateMachine) that implements [`Replicated`], a workload, and
-/// optionally a checker for the replies. The simulator adds crashes, disk and network faults and snapshots.
-/// It checks Raft's invariants, compares the replicas, and checks every reply against the log.
+/// The simulator adds crashes, disk and network faults, and snapshots. It checks Raft's invariants, and
+/// compares every replica with a reference that is never snapshotted. See [`Builder::state_machine`].
 ///
 /// This test finds a bug in a state machine's snapshots:
 ///
 /// ```
 /// use bytes::Bytes;
-/// use quorate_core::{Entry, StateMachine};
-/// use quorate_sim::{Profile, Simulation, workload::{Op, Random, Replicated, State}};
+/// use quorate_core::{Entry, Frozen, Sink, Source, StateError, StateMachine};
+/// use quorate_sim::Simulation;
 ///
 /// /// Issues numbered tickets, and reuses those that are returned.
-/// #[derive(Clone, Hash, Default)]
-/// struct Tickets { next: u64, given_back: Vec<u64> }
+/// #[derive(Clone, Default)]
+/// struct Tickets { next: u64, returned: Vec<u64> }
 ///
 /// impl StateMachine for Tickets {
 ///     type Command = Bytes;
 ///     type Reply = Bytes;
 ///     fn apply(&mut self, entry: &Entry) -> Bytes {
-///         if entry.payload.starts_with(b"back") {
-///             self.given_back.push(self.next / 2);
+///         if entry.payload == "return" {
+///             self.returned.push(self.next / 2);
 ///             return Bytes::new();
 ///         }
-///         let ticket = self.given_back.pop().unwrap_or_else(|| { self.next += 1; self.next });
-///         Bytes::copy_from_slice(&ticket.to_le_bytes())
+///         let ticket = self.returned.pop().unwrap_or_else(|| { self.next += 1; self.next });
+///         ticket.to_string().into()
+///     }
+///     fn freeze(&self) -> Option<Box<dyn Frozen>> {
+///         Some(Box::new(self.clone()))
+///     }
+///     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
+///         let mut next = [0; 8];
+///         state.read(&mut next)?;
+///         *self = Tickets { next: u64::from_le_bytes(next), returned: Vec::new() };
+///         Ok(())
 ///     }
 /// }
 ///
-/// impl Replicated for Tickets {
-///     fn snapshot(&self) -> State {
-///         // The bug: those that were given back are not in it.
-///         State::clone_of(&Tickets { next: self.next, given_back: Vec::new() })
+/// impl Frozen for Tickets {
+///     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
+///         out.put(&self.next.to_le_bytes()) // The bug: `returned` is missing.
 ///     }
-///     fn restored(state: &State) -> Result<Self, String> { state.to_value() }
-///     fn digest(&self) -> u64 { self.next ^ (self.given_back.len() as u64) << 32 }
 /// }
 ///
-/// let found = Simulation::builder()
-///     .machine(Tickets::default)
-///     .workload(|_client: usize, random: &mut Random| {
-///         Op::Write(if random.chance(0.4) { "back".into() } else { "take".into() })
-///     })
-///     .profile(Profile::Disk)
-///     .seeds(0..100)
-///     .run();
-/// let failure = found.unwrap_err();
-/// assert_eq!(failure.violation().invariant, "P1"); // A snapshot's state is not the one at its index.
-/// let shrunk = failure.schedule().unwrap().shrink(2000, &mut |_| {});
+/// let failure = Simulation::builder()
+///     .state_machine(Tickets::default)
+///     .commands(|rng| if rng.chance(0.4) { "return" } else { "take" })
+///     .run()
+///     .unwrap_err();
+/// assert!(failure.to_string().contains("freeze or restore loses part of the state"), "{failure}");
+/// let shrunk = failure.schedule().unwrap().shrink(500, &mut |_| {});
 /// assert!(shrunk.len() < 150, "{} steps", shrunk.len());
 /// ```
 #[derive(Clone, Copy, Debug)]
@@ -75,26 +80,35 @@ impl Simulation {
             seeds: 0..100,
             jobs: std::thread::available_parallelism().map_or(1, usize::from),
             machines: None,
+            user: None,
             workload: None,
             custom: Custom::default(),
+            machine_type: PhantomData,
         }
     }
 }
 
-/// Configures and runs a [`Simulation`].
-#[derive(Clone)]
+/// Configures and runs a [`Simulation`]. `M` is the type passed to [`Builder::state_machine`].
 #[must_use = "nothing runs before `run` is called"]
-pub struct Builder {
+pub struct Builder<M = ()> {
     options: Options,
     seeds: Range<u64>,
     jobs: usize,
-    /// State machine factories without and with sessions.
+    /// Factories of a [`Replicated`] state machine, without and with sessions.
     machines: Option<(Machines, Machines)>,
+    user: Option<UserMachine>,
     workload: Option<Arc<dyn Workload>>,
     custom: Custom,
+    machine_type: PhantomData<fn() -> M>,
 }
 
-impl fmt::Debug for Builder {
+impl<M> Clone for Builder<M> {
+    fn clone(&self) -> Self {
+        self.retyped()
+    }
+}
+
+impl<M> fmt::Debug for Builder<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Builder")
             .field("options", &self.options)
@@ -103,12 +117,59 @@ impl fmt::Debug for Builder {
     }
 }
 
-impl Builder {
-    /// Sets the state machine. `new` must return the initial state, with nothing applied.
-    pub fn machine<M: Replicated>(mut self, new: impl Fn() -> M + Clone + Send + Sync + 'static) -> Self {
+impl<M: StateMachine> Builder<M> {
+    /// Also compares replicas with `==`, and shows a diff of their `Debug` output.
+    ///
+    /// This finds a divergence before any reply shows it, and a `state_hash` that omits part of the state.
+    /// Both sides are flushed and tidy when compared. `==` must ignore whatever may differ between correct
+    /// replicas, such as caches and file names.
+    pub fn compare_states(mut self) -> Self
+    where
+        M: PartialEq + fmt::Debug,
+    {
+        self.user = self.user.map(UserMachine::compared::<M>);
+        self
+    }
+
+    /// Sets how a state machine with its own storage restarts after a crash.
+    ///
+    /// `reopen` must discard what is not durable, and open the same storage again. The log then resumes after
+    /// [`StateMachine::applied`]. By default, and with sessions, a node restarts with a new state machine and
+    /// rebuilds it from a snapshot and the log.
+    pub fn reopen(mut self, reopen: impl Fn(M) -> M + Send + Sync + 'static) -> Self {
+        self.user = self.user.map(|user| user.reopened(reopen));
+        self
+    }
+}
+
+impl<M> Builder<M> {
+    /// Sets the state machine. Each call of `new` must return an independent instance with nothing applied.
+    ///
+    /// The simulator calls every method as a driver may: `apply_unheard` where no proposer waits, `flush` and
+    /// `tidy` at varying points, `freeze` with more commands before the write, and `restore` on both new and
+    /// lagging instances. It compares replies and `state_hash` with a reference that is never snapshotted. A
+    /// failure names the faulty method. Without a hash or [`compare_states`](Builder::compare_states), the
+    /// replies must reveal the state.
+    ///
+    /// [`commands`](Builder::commands) or [`workload`](Builder::workload) is required. Reads return no bytes.
+    pub fn state_machine<S: StateMachine>(self, new: impl Fn() -> S + Send + Sync + 'static) -> Builder<S> {
+        Builder { machines: None, user: Some(UserMachine::new(new)), ..self.retyped() }
+    }
+
+    /// Sets a state machine that answers queries through [`Replicated`]. `new` must return the initial state.
+    ///
+    /// Its snapshots go through [`Replicated`] too, so `freeze`, `restore` and `apply_unheard` are not tested.
+    /// Use [`state_machine`](Builder::state_machine) for those.
+    pub fn machine<R: Replicated>(mut self, new: impl Fn() -> R + Clone + Send + Sync + 'static) -> Self {
         let plain = machines(new.clone());
         self.machines = Some((plain, machines(move || Sessions::new(new(), Service::SESSIONS))));
+        self.user = None;
         self
+    }
+
+    /// Sets a workload of commands only. `next` must depend only on its argument.
+    pub fn commands<C: Into<Bytes>>(self, next: impl Fn(&mut Random) -> C + Send + Sync + 'static) -> Self {
+        self.workload(move |_client: usize, rng: &mut Random| Op::Write(next(rng).into()))
     }
 
     /// Sets the workload that generates client operations. A closure can serve as one.
@@ -124,7 +185,8 @@ impl Builder {
     }
 
     /// Enables or disables client sessions (dissertation 6.3). With sessions, clients retry unanswered
-    /// commands, and each command is applied once. Drawn from the seed by default.
+    /// commands, and each command is applied once. The default is off with
+    /// [`state_machine`](Builder::state_machine), and otherwise drawn from the seed.
     pub fn sessions(mut self, sessions: bool) -> Self {
         self.custom.sessions = Some(sessions);
         self
@@ -188,17 +250,39 @@ impl Builder {
     /// Runs the seeds until one violates an invariant.
     ///
     /// # Errors
-    /// Returns the violation with everything needed to reproduce it.
+    /// Returns the violation with everything needed to reproduce it, or `setup` if
+    /// [`state_machine`](Builder::state_machine) was given no workload. With [`machine`](Builder::machine),
+    /// that prints a warning instead.
     pub fn run(self) -> Result<Summary, Box<Failure>> {
+        if self.lacks_workload() {
+            if self.user.is_some() {
+                return Err(Failure::refused(NO_WORKLOAD));
+            }
+            eprintln!("warning: {NO_WORKLOAD}; it gets the commands of the built-in `counter` workload");
+        }
         let (options, custom) = (self.options.clone(), self.custom());
         let summary = run_seeds_with(self.seeds.clone(), &options, &custom, self.jobs, || true, |_| {});
         match summary.violation.clone() {
             None => Ok(summary),
-            Some(violation) => {
-                let options = Options { seed: violation.seed, ..options };
-                Err(Box::new(Failure { violation, options, custom }))
-            }
+            Some(violation) => Err(Failure::seeded(violation, options, custom)),
         }
+    }
+
+    /// Runs the state machine and workload on one schedule drawn from arbitrary `bytes`, and checks every
+    /// invariant after every step. Call it from a fuzz target or a property test.
+    ///
+    /// The bytes choose the cluster, the commands and the faults, so the builder's other settings have no
+    /// effect, and there are no sessions. The run ends when the bytes do, without a liveness check or
+    /// [`Checker::after`]. With a checker, all operations belong to client 0.
+    ///
+    /// # Errors
+    /// Returns the violation, whose [schedule](Failure::schedule) can be shrunk and replayed, or `setup` if a
+    /// state machine was given no workload.
+    pub fn fuzz(&self, bytes: &[u8]) -> Result<Counts, Box<Failure>> {
+        if self.lacks_workload() {
+            return Err(Failure::refused(NO_WORKLOAD));
+        }
+        Schedule::draw_with(bytes, self.custom()).map_err(Failure::drawn)
     }
 
     /// Replays a schedule with this builder's state machine.
@@ -207,91 +291,44 @@ impl Builder {
         schedule.clone().with_custom(&self.custom()).replay(Trace::Off)
     }
 
+    const fn has_machine(&self) -> bool {
+        self.machines.is_some() || self.user.is_some()
+    }
+
+    const fn lacks_workload(&self) -> bool {
+        self.has_machine() && self.workload.is_none()
+    }
+
     fn custom(&self) -> Custom {
         let mut custom = self.custom.clone();
-        if self.machines.is_some() || self.workload.is_some() {
+        if self.has_machine() || self.workload.is_some() {
             let counters = Service::default();
             let (plain, with_sessions) =
                 self.machines.clone().unwrap_or((counters.plain, counters.with_sessions));
-            let workload = self.workload.clone().unwrap_or(counters.workload);
-            let own =
-                Service { name: "user", workload, plain, with_sessions, search: None, extensions: None };
-            custom.service = Some(own);
+            custom.service = Some(Service {
+                name: Service::USER,
+                workload: self.workload.clone().unwrap_or(counters.workload),
+                plain,
+                with_sessions,
+                search: None,
+                extensions: None,
+                user: self.user.clone(),
+            });
         }
         custom
     }
-}
 
-/// A seed that violated an invariant.
-pub struct Failure {
-    violation: Violation,
-    options: Options,
-    custom: Custom,
-}
-
-impl Failure {
-    /// Returns the violation.
-    #[must_use]
-    pub const fn violation(&self) -> &Violation {
-        &self.violation
-    }
-
-    /// Returns the failing seed.
-    #[must_use]
-    pub const fn seed(&self) -> u64 {
-        self.violation.seed
-    }
-
-    /// Reruns the seed and returns its trace, one line per event.
-    #[must_use]
-    pub fn trace(&self) -> Vec<String> {
-        match run_observed(&self.options, &self.custom, Trace::Lines(Vec::new()), Vec::new()).1 {
-            Trace::Lines(lines) => lines,
-            Trace::Off | Trace::Print => Vec::new(),
+    /// Returns a copy for another type of state machine.
+    fn retyped<S>(&self) -> Builder<S> {
+        Builder {
+            options: self.options.clone(),
+            seeds: self.seeds.clone(),
+            jobs: self.jobs,
+            machines: self.machines.clone(),
+            user: self.user.clone(),
+            workload: self.workload.clone(),
+            custom: self.custom.clone(),
+            machine_type: PhantomData,
         }
     }
-
-    /// Reruns the seed and returns a schedule that can be saved, replayed and shrunk.
-    ///
-    /// Returns `None` if the failure does not recur, which means that the state machine or the workload is
-    /// not deterministic.
-    #[must_use]
-    pub fn schedule(&self) -> Option<Schedule> {
-        Schedule::record_with(&self.options, &self.custom)
-    }
-
-    /// Reruns the seed and returns its space-time diagram as a self-contained HTML page.
-    #[must_use]
-    pub fn page(&self) -> String {
-        run_pictured_with(&self.options, &self.custom, MOST_EVENTS).1
-    }
-
-    /// Writes the schedule (`seed-N.jsonl`), trace (`seed-N.trace`) and diagram (`seed-N.html`) to `folder`.
-    ///
-    /// # Errors
-    /// Fails if the folder or a file cannot be written.
-    pub fn write(&self, folder: &Path) -> std::io::Result<()> {
-        std::fs::create_dir_all(folder)?;
-        let path = |kind: &str| folder.join(format!("seed-{}.{kind}", self.seed()));
-        if let Some(schedule) = self.schedule() {
-            schedule.write(std::io::BufWriter::new(std::fs::File::create(path("jsonl"))?))?;
-        }
-        std::fs::write(path("html"), self.page())?;
-        std::fs::write(path("trace"), self.trace().join("\n"))
-    }
 }
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.violation, f)
-    }
-}
-
-/// Same as `Display`, so that `unwrap` in a test prints a readable message.
-impl fmt::Debug for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
-impl std::error::Error for Failure {}

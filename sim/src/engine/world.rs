@@ -13,7 +13,7 @@ use crate::{
     },
     check::{
         liveness::Liveness,
-        violation::{Broken, Verdict, Violation},
+        violation::{Broken, Verdict, Violation, catching},
     },
     cluster::{
         Cluster, Envelope,
@@ -235,7 +235,7 @@ impl World {
         observers: Vec<Box<dyn Observer>>,
     ) -> (Result<Report, Violation>, Trace) {
         let mut world = Self::new(options, custom, trace, observers);
-        let verdict = world.go();
+        let verdict = catching(|| world.go());
         let World { now, cluster, .. } = world;
         let Cluster { counts, digest, trace, .. } = cluster;
         let result = match verdict {
@@ -306,7 +306,7 @@ impl World {
             self.happen(event)?;
         }
         self.cluster.finish()?;
-        let settled = self.leader().and_then(|slot| self.cluster.nodes[slot].machine.as_deref());
+        let settled = self.leader().and_then(|slot| self.cluster.machine(slot));
         self.clients.judge(settled)
     }
 

@@ -1,26 +1,23 @@
 //! Interprets arbitrary bytes as a schedule, for fuzzing. The first bytes configure the cluster, and the
 //! following ones choose among the possible operations.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
 use quorate_core::{ChangeOp, Membership, MembershipChange, NodeId, Raft, ReadKind, RoleKind, Transition};
 
-use super::{Schedule, perform};
+use super::{Replies, Schedule, perform};
 use crate::{
     Options, Trace, Violation,
-    check::violation::{Broken, Verdict},
+    check::violation::{Broken, Verdict, catching},
     cluster::{
         Cluster, Envelope, Outcome, Setup,
         op::{Kind, Op, What},
     },
     engine::{plan::configure, world::id_of},
-    panic_message,
     report::stats::Counts,
     rng::{Purpose, Rng},
     workload::{Op as ClientOp, Random, Service, custom::Custom},
 };
 
-/// The workload on the nodes.
+/// The workload on the nodes, unless the user supplies one.
 const SERVICE: &str = "append-list";
 
 /// Slots for nodes that join.
@@ -28,6 +25,9 @@ const MORE: usize = 2;
 
 /// Maximum number of messages, and of snapshots, in flight. Beyond it the oldest are dropped.
 const MAX_IN_FLIGHT: usize = 512;
+
+/// Maximum number of round trips in one stretch without faults.
+const SETTLE_ROUNDS: usize = 12;
 
 /// The initial reading of all clocks, which do not drift.
 const CLOCK_START: u64 = 1 << 40;
@@ -46,19 +46,23 @@ impl Schedule {
         Self::draw_with(bytes, Custom::default())
     }
 
-    fn draw_with(bytes: &[u8], custom: Custom) -> Result<Counts, Box<Self>> {
+    pub(crate) fn draw_with(bytes: &[u8], custom: Custom) -> Result<Counts, Box<Self>> {
         let mut choices = Choices(bytes);
-        let setup = set_up(&mut choices);
-        let service = custom.service(SERVICE).unwrap_or_default();
+        let service = custom.service.clone().or_else(|| Service::named(SERVICE)).unwrap_or_default();
+        let setup = set_up(&mut choices, service.name);
+        let replies = Replies::new(&setup, &custom);
         let cluster = Cluster::new(setup.clone(), service.clone(), Trace::Off, Vec::new());
-        let mut drawn =
-            Drawn { choices, service, cluster, now: 0, in_flight: Vec::new(), transfers: Vec::new() };
-        drawn.cluster.record();
-        let Broken(invariant, what) = match catch_unwind(AssertUnwindSafe(|| drawn.go())) {
-            Ok(Ok(())) => return Ok(drawn.cluster.counts),
-            Ok(Err(broken)) => broken,
-            Err(payload) => Broken("panic", panic_message(&*payload)),
+        let mut drawn = Drawn {
+            choices,
+            service,
+            cluster,
+            replies,
+            now: 0,
+            in_flight: Vec::new(),
+            transfers: Vec::new(),
         };
+        drawn.cluster.record();
+        let Err(Broken(invariant, what)) = catching(|| drawn.go()) else { return Ok(drawn.cluster.counts) };
         let mut ops = drawn.cluster.recorded.take().unwrap_or_default();
         let ended = perform(&setup, &custom, &ops, Trace::Off, Vec::new());
         ops.truncate(ended.performed);
@@ -88,7 +92,7 @@ impl Choices<'_> {
     }
 }
 
-fn set_up(choices: &mut Choices<'_>) -> Setup {
+fn set_up(choices: &mut Choices<'_>, service: &str) -> Setup {
     let nodes = [3, 1, 2, 4, 5][choices.below(5)];
     let seed = choices.below(256) as u64;
     let config = configure(&mut Rng::new(seed, Purpose::Plan), 100_000);
@@ -99,10 +103,11 @@ fn set_up(choices: &mut Choices<'_>) -> Setup {
         config,
         priorities: choices.bit(),
         durable_machine: choices.bit(),
-        service: SERVICE.to_owned(),
+        service: service.to_owned(),
         sessions: false,
         forgetful: false,
         drift: 0,
+        drawn: true,
     }
 }
 
@@ -110,6 +115,7 @@ struct Drawn<'a> {
     choices: Choices<'a>,
     service: Service,
     cluster: Cluster,
+    replies: Replies,
     now: u64,
     /// Messages in flight.
     in_flight: Vec<Envelope>,
@@ -134,6 +140,9 @@ impl Drawn<'_> {
 
     /// Performs one operation. Most choices are normal operation rather than faults.
     fn next(&mut self, choice: u8) -> Verdict {
+        if self.is_users() && choice >= 0xE0 {
+            return self.commit();
+        }
         match choice % 32 {
             0..=12 => self.deliver(),
             13..=16 => self.persist(),
@@ -151,6 +160,43 @@ impl Drawn<'_> {
         }
     }
 
+    fn is_users(&self) -> bool {
+        self.service.name == Service::USER
+    }
+
+    /// Elects a leader if needed, and replicates a proposal without faults. Single steps commit too rarely to
+    /// exercise a user's state machine.
+    fn commit(&mut self) -> Verdict {
+        self.revive()?;
+        self.tick()?;
+        self.settle()?;
+        self.propose()?;
+        self.settle()
+    }
+
+    /// Completes all pending I/O and delivers all messages, until the cluster is idle.
+    fn settle(&mut self) -> Verdict {
+        for _ in 0..SETTLE_ROUNDS {
+            let mut idle = self.in_flight.is_empty();
+            for envelope in std::mem::take(&mut self.in_flight) {
+                self.deliver_envelope(envelope)?;
+            }
+            for slot in 0..self.cluster.nodes.len() {
+                let Some(process) = &self.cluster.nodes[slot].process else { continue };
+                let count = process.writes.len();
+                let mut pending = Vec::from_iter((count > 0).then_some(What::Persist { count }));
+                pending.extend(process.loads.iter().map(|_| What::Load { nth: 0 }));
+                pending.extend(process.work.iter().map(|_| What::Apply));
+                idle &= pending.is_empty();
+                pending.into_iter().try_for_each(|what| self.act(slot, what))?;
+            }
+            if idle {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     // ---- node activity ----
 
     /// Delivers a message, usually an old one, and sometimes keeps it as a duplicate.
@@ -160,11 +206,15 @@ impl Drawn<'_> {
         let at = (choice & 0x3F).min(last);
         let comes_again = choice >= 0xE0;
         let envelope = if comes_again { self.in_flight[at].clone() } else { self.in_flight.remove(at) };
+        self.deliver_envelope(envelope)
+    }
+
+    fn deliver_envelope(&mut self, envelope: Envelope) -> Verdict {
         let Envelope { from, to, nth, vague, .. } = envelope;
         let kind = Kind::of(&envelope.message.body);
         let what = What::Deliver { from, kind, ago: self.cluster.ago(from, to, kind, nth), vague };
         let op = Op::Input { slot: to, now: self.shown(), what };
-        self.cluster.perform_with(self.now, op, Some(envelope))?;
+        self.replies.perform(&mut self.cluster, self.now, op, Some(envelope))?;
         self.gather(Some(to));
         Ok(())
     }
@@ -228,8 +278,11 @@ impl Drawn<'_> {
     }
 
     fn client_op(&mut self) -> ClientOp {
-        let seed = self.choices.below(256);
-        self.service.workload.next(seed % 3, &mut Random::new(seed as u64))
+        // A user's workload may have far more than 256 operations.
+        let bytes = if self.is_users() { 3 } else { 1 };
+        let seed = (0..bytes).fold(0, |seed, _| seed << 8 | self.choices.below(256));
+        let client = if self.replies.are_checked() { 0 } else { seed % 3 };
+        self.service.workload.next(client, &mut Random::new(seed as u64))
     }
 
     fn change(&mut self) -> Verdict {
@@ -351,7 +404,7 @@ impl Drawn<'_> {
 
     fn perform(&mut self, op: Op) -> Verdict {
         let slot = op.slot();
-        self.cluster.perform(self.now, op)?;
+        self.replies.perform(&mut self.cluster, self.now, op, None)?;
         self.gather(slot);
         Ok(())
     }

@@ -6,20 +6,21 @@
 
 mod drawn;
 mod file;
+mod replies;
 mod shrink;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 pub use file::ScheduleError;
 use file::{Header, hex};
+use replies::Replies;
 pub use shrink::Shrinking;
 
 use crate::{
     Options, Trace, Violation,
-    check::violation::Broken,
+    check::violation::{Broken, catching},
     cluster::{Cluster, Setup, op::Timed},
     engine::world::World,
-    panic_message,
     report::observer::Observer,
     workload::custom::Custom,
 };
@@ -62,6 +63,7 @@ struct Ended {
     at: u64,
     performed: usize,
     digest: u64,
+    trace: Trace,
 }
 
 impl Schedule {
@@ -75,12 +77,7 @@ impl Schedule {
         let recorded = catch_unwind(AssertUnwindSafe(|| {
             let mut world = World::new(options, custom, Trace::Off, Vec::new());
             world.cluster.record();
-            let verdict = catch_unwind(AssertUnwindSafe(|| world.go()));
-            let broken = match verdict {
-                Ok(Ok(())) => return None,
-                Ok(Err(broken)) => broken,
-                Err(payload) => Broken("panic", panic_message(&*payload)),
-            };
+            let broken = catching(|| world.go()).err()?;
             let ops = world.cluster.recorded.take().unwrap_or_default();
             Some((world.cluster.setup.clone(), ops, broken, world.now))
         }));
@@ -158,6 +155,11 @@ impl Schedule {
         Replayed { violation, same, to_the_bit: ended.digest == self.digest }
     }
 
+    /// Performs the operations, and returns their trace.
+    pub(crate) fn trace(&self) -> Trace {
+        self.perform(Trace::Lines(Vec::new()), Vec::new()).trace
+    }
+
     fn perform(&self, trace: Trace, observers: Vec<Box<dyn Observer>>) -> Ended {
         perform(&self.setup, &self.custom, &self.ops, trace, observers)
     }
@@ -192,25 +194,24 @@ fn perform(
     trace: Trace,
     observers: Vec<Box<dyn Observer>>,
 ) -> Ended {
-    let mut ended = Ended { broken: None, at: 0, performed: 0, digest: 0 };
+    let mut ended = Ended { broken: None, at: 0, performed: 0, digest: 0, trace: Trace::Off };
     let Some(service) = custom.service(&setup.service) else {
         ended.broken = Some(Broken("unknown", format!("unknown workload {:?}", setup.service)));
         return ended;
     };
     let mut cluster = Cluster::new(setup.clone(), service, trace, observers);
     cluster.keep_messages();
+    let mut replies = Replies::new(setup, custom);
     for Timed(at, op) in ops {
-        let verdict = catch_unwind(AssertUnwindSafe(|| cluster.perform(*at, op.clone())));
         ended.at = *at;
         ended.performed += 1;
-        ended.broken = match verdict {
-            Ok(Ok(())) => continue,
-            Ok(Err(broken)) => Some(broken),
-            Err(payload) => Some(Broken("panic", panic_message(&*payload))),
-        };
-        break;
+        ended.broken = catching(|| replies.perform(&mut cluster, *at, op.clone(), None)).err();
+        if ended.broken.is_some() {
+            break;
+        }
     }
     ended.digest = cluster.digest.value();
+    ended.trace = cluster.trace;
     ended
 }
 
@@ -218,7 +219,7 @@ fn perform(
 fn digest_of(options: &Options, custom: &Custom) -> u64 {
     let run = catch_unwind(AssertUnwindSafe(|| {
         let mut world = World::new(options, custom, Trace::Off, Vec::new());
-        let _verdict = catch_unwind(AssertUnwindSafe(|| world.go()));
+        let _verdict = catching(|| world.go());
         world.cluster.digest.value()
     }));
     run.unwrap_or_default()

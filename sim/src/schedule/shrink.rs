@@ -50,7 +50,7 @@ impl Schedule {
             return shrinker.simplify_run(self);
         }
         // Start from a simpler failing run if there is one, possibly of another seed.
-        let simpler = shrinker.simplify_run(self);
+        let simpler = if self.setup.drawn { self.clone() } else { shrinker.simplify_run(self) };
         let start = if simpler.ops.is_empty() { self.clone() } else { simpler };
         let Self { mut setup, mut ops, options, .. } = start;
         loop {

@@ -12,6 +12,7 @@ use super::{
     register::{Register, RegisterLoad},
     search::{Bounds, Opinion, search},
     sessions::Sessions,
+    user::UserMachine,
 };
 
 /// A linearizability checker for a history of the plain state machine. It does not use the log.
@@ -33,6 +34,8 @@ pub struct Service {
     pub search: Option<Search>,
     /// Stateful clients, background tasks and an auditor. Sessions are disabled if this is set.
     pub(crate) extensions: Option<Extensions>,
+    /// The state machine that the nodes run instead of `plain` and `with_sessions`.
+    pub(crate) user: Option<UserMachine>,
 }
 
 impl std::fmt::Debug for Service {
@@ -58,6 +61,9 @@ impl Service {
         #[cfg(feature = "coord")]
         "leases",
     ];
+
+    /// The name of the service that a [`Builder`](crate::Builder) creates.
+    pub(crate) const USER: &str = "user";
 
     /// The session limit, low enough that some sessions expire in a run.
     pub const SESSIONS: u32 = 16;
@@ -102,7 +108,15 @@ impl Service {
     ) -> Self {
         let plain = machines(machine.clone());
         let with_sessions = machines(move || Sessions::new(machine(), Self::SESSIONS));
-        Self { name, workload: Arc::new(workload), plain, with_sessions, search: None, extensions: None }
+        Self {
+            name,
+            workload: Arc::new(workload),
+            plain,
+            with_sessions,
+            search: None,
+            extensions: None,
+            user: None,
+        }
     }
 
     /// Adds a linearizability checker.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     request::{Answer, Request},
-    table::AHEAD,
+    sessions::AHEAD,
 };
 
 /// The client side of a session. It keeps unanswered commands so that they can be retried.

@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use crate::workload::{Checker, Service};
+use crate::workload::{Checker, Service, user::UserMachine};
 
 /// Creates a checker for each run.
 pub(crate) type Checkers = Arc<dyn Fn() -> Box<dyn Checker> + Send + Sync>;
@@ -23,6 +23,11 @@ impl fmt::Debug for Custom {
 }
 
 impl Custom {
+    /// Returns the state machine that was passed to `Builder::state_machine`.
+    pub(crate) fn user(&self) -> Option<&UserMachine> {
+        self.service.as_ref()?.user.as_ref()
+    }
+
     /// Returns the user's service if it has this name, and otherwise the built-in one.
     pub(crate) fn service(&self, name: &str) -> Option<Service> {
         self.service.clone().filter(|own| own.name == name).or_else(|| Service::named(name))

@@ -1,8 +1,8 @@
 //! State machines for simulated nodes, the client operations on them, and checkers for the replies.
 //!
-//! - A state machine implements [`Replicated`]. The built-in ones are [`Keyed`] registers, counters and
-//!   lists, and the coordination service's store (feature `coord`). Wrapping one in [`Sessions`] makes
-//!   retries safe.
+//! - A state machine that answers queries implements [`Replicated`]. The built-in ones are [`Keyed`]
+//!   registers, counters and lists, and the coordination service's store (feature `coord`). Wrapping one in
+//!   [`Sessions`] makes retries safe. [`Builder::state_machine`](crate::Builder::state_machine) needs neither.
 //! - A [`Workload`] generates client operations. A [`Service`] names a state machine with its workload.
 //! - Replies are checked by a [`Witness`], which takes the log as the linearization order; by [`search()`],
 //!   which does not use the log; by a [`SessionOracle`]; and by the user's [`Checker`].
@@ -26,12 +26,12 @@ mod random;
 pub mod register;
 mod request;
 mod search;
-mod sessions;
-mod table;
+pub(crate) mod sessions;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]
 mod tests;
+pub(crate) mod user;
 mod witness;
 
 use bytes::Bytes;
@@ -46,8 +46,7 @@ pub use oracle::SessionOracle;
 pub use random::Random;
 pub use request::{Answer, Request};
 pub use search::{Bounds, Opinion, search};
-pub use sessions::Sessions;
-pub use table::AHEAD;
+pub use sessions::{AHEAD, Sessions};
 pub use witness::{Anomaly, Witness, witness};
 
 /// A client operation.

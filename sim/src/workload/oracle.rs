@@ -7,7 +7,7 @@ use quorate_core::Entry;
 use super::{
     machine::Replica,
     request::{Answer, Request},
-    table::AHEAD,
+    sessions::AHEAD,
 };
 
 /// Follows the committed log and computes the expected answer to each entry.

@@ -25,6 +25,8 @@ pub(crate) fn explain(id: &str) -> Explained {
     EXPLAINED.iter().copied().find(|explained| explained.id == id).unwrap_or(UNKNOWN)
 }
 
+const OWN_MACHINE: &str = "The fault is in the state machine. The violation names the method and the entry.";
+
 const EXPLAINED: &[Explained] = &[
     explained(
         "S1",
@@ -225,9 +227,22 @@ const EXPLAINED: &[Explained] = &[
         "The user's checker accepts every reply.",
         "Check the step at the cursor, and what that node has just applied.",
     ),
+    explained("determinism", "The same state and command always give the same reply and state.", OWN_MACHINE),
+    explained("apply_unheard", "apply_unheard changes the state exactly as apply does.", OWN_MACHINE),
+    explained(
+        "snapshot",
+        "Restoring a snapshot gives exactly the state at which it was frozen.",
+        OWN_MACHINE,
+    ),
+    explained("tidy", "Cleanup finishes, and does not affect replies or hashes.", OWN_MACHINE),
+    explained("flush", "A flush succeeds, and does not affect replies or hashes.", OWN_MACHINE),
+    explained("applied", "applied names the last entry in the state machine's own storage.", OWN_MACHINE),
+    explained("state_hash", "state_hash depends on the whole state and on nothing else.", OWN_MACHINE),
+    explained("reply", "A reply can be decoded from its own bytes.", OWN_MACHINE),
+    explained("replica", "Every node's state machine matches the reference.", OWN_MACHINE),
     explained(
         "panic",
-        "The core never panics, whatever its input.",
-        "The panic happened in the step after the last one shown, which never finished.",
+        "Neither the core nor the state machine ever panics.",
+        "The panic happened in the last step shown, or in the next one, which never finished.",
     ),
 ];

@@ -1,0 +1,128 @@
+//! A failed simulation, and the ways to reproduce it.
+
+use std::{fmt, path::Path};
+
+use crate::{
+    Options, Schedule, Trace, Violation,
+    report::picture::{MOST_EVENTS, observed, run_pictured_with},
+    run_observed,
+    workload::custom::Custom,
+};
+
+/// A seed or fuzz input that violated an invariant.
+pub struct Failure {
+    violation: Violation,
+    origin: Origin,
+}
+
+/// What reproduces a failure.
+enum Origin {
+    Seed(Box<Options>, Custom),
+    Drawn(Box<Schedule>),
+    /// The builder was incomplete, so nothing ran.
+    Refused,
+}
+
+impl Failure {
+    pub(crate) fn seeded(violation: Violation, options: Options, custom: Custom) -> Box<Self> {
+        let options = Box::new(Options { seed: violation.seed, ..options });
+        Box::new(Self { violation, origin: Origin::Seed(options, custom) })
+    }
+
+    pub(crate) fn drawn(schedule: Box<Schedule>) -> Box<Self> {
+        let violation = schedule.violation().expect("only a failed run is saved").clone();
+        Box::new(Self { violation, origin: Origin::Drawn(schedule) })
+    }
+
+    pub(crate) fn refused(why: &str) -> Box<Self> {
+        let violation = Violation { invariant: "setup", seed: 0, at: 0, what: why.to_owned() };
+        Box::new(Self { violation, origin: Origin::Refused })
+    }
+
+    /// Returns the violation.
+    #[must_use]
+    pub const fn violation(&self) -> &Violation {
+        &self.violation
+    }
+
+    /// Returns the failing seed, or 0 for a fuzz input.
+    #[must_use]
+    pub const fn seed(&self) -> u64 {
+        self.violation.seed
+    }
+
+    /// Repeats the run and returns its trace, one line per event.
+    #[must_use]
+    pub fn trace(&self) -> Vec<String> {
+        let trace = match &self.origin {
+            Origin::Seed(options, custom) => {
+                run_observed(options, custom, Trace::Lines(Vec::new()), Vec::new()).1
+            }
+            Origin::Drawn(schedule) => schedule.trace(),
+            Origin::Refused => Trace::Off,
+        };
+        match trace {
+            Trace::Lines(lines) => lines,
+            Trace::Off | Trace::Print => Vec::new(),
+        }
+    }
+
+    /// Returns a schedule that can be saved, replayed and shrunk.
+    ///
+    /// Returns `None` if nothing ran, or if rerunning the seed does not fail, which means that the state
+    /// machine or the workload is not deterministic.
+    #[must_use]
+    pub fn schedule(&self) -> Option<Schedule> {
+        match &self.origin {
+            Origin::Seed(options, custom) => Schedule::record_with(options, custom),
+            Origin::Drawn(schedule) => Some(Schedule::clone(schedule)),
+            Origin::Refused => None,
+        }
+    }
+
+    /// Repeats the run and returns its space-time diagram as a self-contained HTML page.
+    #[must_use]
+    pub fn page(&self) -> String {
+        match &self.origin {
+            Origin::Seed(options, custom) => run_pictured_with(options, custom, MOST_EVENTS).1,
+            Origin::Drawn(schedule) => schedule.replay_pictured().1,
+            Origin::Refused => observed(MOST_EVENTS, "quorate", |_| ((), Some(self.violation.clone()))).1,
+        }
+    }
+
+    /// Writes the schedule (`seed-N.jsonl`), trace (`seed-N.trace`) and diagram (`seed-N.html`) to `folder`.
+    ///
+    /// # Errors
+    /// Fails if the folder or a file cannot be written.
+    pub fn write(&self, folder: &Path) -> std::io::Result<()> {
+        std::fs::create_dir_all(folder)?;
+        let path = |kind: &str| folder.join(format!("seed-{}.{kind}", self.seed()));
+        if let Some(schedule) = self.schedule() {
+            schedule.write(std::io::BufWriter::new(std::fs::File::create(path("jsonl"))?))?;
+        }
+        std::fs::write(path("html"), self.page())?;
+        std::fs::write(path("trace"), self.trace().join("\n"))
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Violation { invariant, what, .. } = &self.violation;
+        match &self.origin {
+            Origin::Seed(..) => fmt::Display::fmt(&self.violation, f),
+            Origin::Drawn(schedule) => {
+                write!(f, "{invariant} violated after {} operations: {what}", schedule.len())
+            }
+            Origin::Refused => f.write_str(what),
+        }
+    }
+}
+
+/// Same as `Display`, so that `unwrap` in a test prints a readable message.
+impl fmt::Debug for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl std::error::Error for Failure {}
