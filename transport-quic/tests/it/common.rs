@@ -40,8 +40,10 @@ pub(crate) struct Node {
 impl Node {
     pub(crate) fn start(options: &Options) -> Self {
         logs();
-        let id = options.id;
-        let transport = bind(options);
+        Self::run(options.id, bind(options))
+    }
+
+    pub(crate) fn run(id: NodeId, transport: QuicTransport) -> Self {
         let inbox = Arc::new(Inbox::new(id));
         transport.start(inbox.clone());
         Self { id, transport, inbox }
@@ -386,7 +388,7 @@ pub(crate) fn raw_client_that_speaks(
     client_endpoint(protocols, tls)
 }
 
-fn client_endpoint(protocols: &[&[u8]], mut tls: rustls::ClientConfig) -> quinn::Endpoint {
+pub(crate) fn client_endpoint(protocols: &[&[u8]], mut tls: rustls::ClientConfig) -> quinn::Endpoint {
     tls.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
     let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
     let mut endpoint = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
@@ -417,7 +419,7 @@ pub(crate) async fn raw_connection(
     within("a client connects", connecting).await.expect("the node's certificate is in order")
 }
 
-fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
