@@ -194,7 +194,7 @@ async fn a_client_certificate_cannot_act_as_a_peer() {
 }
 
 /// The files have the form that kubeadm uses: RSA 2048, with the key in PKCS#1. ring cannot generate such
-/// keys, so they were made with `openssl genrsa -traditional` and `openssl req -x509`.
+/// keys, so they were made with `openssl genrsa -traditional` and `openssl ca`.
 #[tokio::test]
 async fn rsa_host_certificates_work() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/rsa");
