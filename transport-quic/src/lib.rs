@@ -1,18 +1,52 @@
 //! QUIC transport for quorate: [`QuicTransport`] carries messages between the nodes of a cluster.
 //!
-//! # Authentication
-//! Every connection uses mutual TLS 1.3; there is no plaintext mode. A certificate identifies one node of one
-//! cluster: its only DNS name is [`node_name`]`(cluster, node)`, and it is signed by an authority listed in
-//! the [`Identity`](pki::Identity). The dialling side accepts only the node it dialled. The listening side
-//! accepts any node of its own cluster, or only those on the [allow-list](Options::allow). Messages carry no
-//! sender: everything on a connection is attributed to the authenticated node. A refused node is told the
-//! reason, which is also logged, subject to a rate limit. [`pki`] provides a certificate authority for
-//! development.
+//! Every connection uses mutual TLS 1.3; there is no plaintext mode. There are two ways to set a node up, and
+//! all nodes of a cluster must use the same one:
+//!
+//! | Start with | Certificates | Use it if |
+//! | --- | --- | --- |
+//! | [`QuicTransport::bind`] | One per node id | Ids are assigned in advance, and no node may impersonate another |
+//! | [`PeerPort::bind`] | Derived from a [`Secret`], or one per host | Nodes call each other by address to agree on their ids |
+//!
+//! # Per-node certificates
+//! A certificate identifies one node of one cluster: its only DNS name is [`node_name`]`(cluster, node)`, and
+//! it is signed by an authority listed in the [`Identity`](pki::Identity). The dialling side accepts only the
+//! node it dialled. The listening side accepts any node of its own cluster, or only those on the
+//! [allow-list](Options::allow). Messages carry no sender: everything on a connection is attributed to the
+//! authenticated node. A refused node is told the reason, which is also logged, subject to a rate limit.
+//! [`pki`] provides a certificate authority for development.
 //!
 //! The [certificate, key and authorities](QuicTransport::set_identity) and the
 //! [allow-list](QuicTransport::set_allowed) can change without a restart. Connections that fail the new rules
 //! are closed, as are those whose certificate has expired. Both nodes then redial immediately with their
 //! current certificates.
+//!
+//! # Shared secrets and host certificates
+//! The [`Credentials`] of a [`PeerPort`] prove only that a node belongs to the deployment. Any holder can
+//! call any node and claim any node id, so the allow-list keeps out removed nodes but not attackers.
+//!
+//! | Credentials | Authority | A listening peer needs | A dialling peer needs |
+//! | --- | --- | --- | --- |
+//! | [`Credentials::from_secrets`] | Derived from each secret | A certificate of one of them | The same |
+//! | [`Credentials::load`] | Your own | A certificate for the dialled host name or IP address | A certificate for both `serverAuth` and `clientAuth`, with any name |
+//!
+//! To rotate a secret, give every node `[old, new]`, then `[new, old]`, and then `[new]`, by restarting it or
+//! with [`PeerPort::set_credentials`]. Finish each step on all nodes before the next. No handshake fails
+//! meanwhile. In the last step, connections that date from before the second are closed and redialled
+//! immediately, because the old secret authenticated them.
+//!
+//! The authority of a secret has an Ed25519 key whose seed is HKDF-SHA256 of the secret, with the salt
+//! `quorate` and the info `peer authority ed25519 v1`. Its common name is `quorate authority` followed by a
+//! space and the first 8 bytes of the public key in hexadecimal.
+//!
+//! The dialling side sends the TLS server name `from-<its id>.node-<expected id>.<cluster>.quorate.internal`.
+//! The listening side closes the connection with code 3 if the cluster or the expected id is not its own.
+//! Otherwise it confirms with an empty unidirectional stream, before its greeting. The dialling side uses the
+//! connection only after that.
+//!
+//! A [call](PeerPort::call) has a connection of its own, with the ALPN protocol `quorate-call/1` and one
+//! bidirectional stream. Each direction carries a 4-byte little-endian length and a message of up to 64 KiB.
+//! A node that has no handler or is answering 64 calls closes the connection with code 8.
 //!
 //! # Peer addresses
 //! The [address book](Options::peers) maps each peer to a socket address or a host name. A name is resolved
@@ -34,7 +68,7 @@
 //! | The host or network fails, or the process is suspended | Idle timeout | [`Limits::idle_timeout`] |
 //!
 //! The stateless reset key is derived from the private key at startup. After a restart with a different
-//! private key, only the other mechanisms apply.
+//! private key, only the other mechanisms apply. [`Credentials::from_secrets`] always generates a new key.
 //!
 //! # Versions
 //! Two nodes use the newest transport version that both support, out of [`KNOWN_TRANSPORT_VERSIONS`] or the
@@ -99,14 +133,14 @@
 //! | Close code | Meaning |
 //! | --- | --- |
 //! | 0 | Abandoned: a cancelled dial, a cancelled request or a dropped stream |
-//! | 1 | The node is shutting down |
+//! | 1 | The node is shutting down, or its [`PeerPort`] has no running transport |
 //! | 2 | The two nodes use another connection |
-//! | 3 | The certificate is for another cluster or for the wrong node |
+//! | 3 | The certificate or server name is for another cluster or for the wrong node |
 //! | 4 | A stream has an invalid hello |
 //! | 5 | A stream's version is not the negotiated one, or there is no common version |
 //! | 6 | A frame has an invalid length, or a frame or hello is truncated; on a stream: the request exceeds the node's size limit |
 //! | 7 | A message cannot be decoded |
-//! | 8 | On a stream: the request was not processed because there are too many; on a connection: the node connects too often |
+//! | 8 | On a stream: the request was not processed because there are too many; on a connection: the node connects too often, or a call was not processed |
 //! | 9 | The node is not on the allow-list |
 //! | 10 | The certificate presented on this connection is no longer accepted; reconnect |
 //! | 11 | On a stream: the bulk stream limit is reached |
@@ -127,7 +161,7 @@
 //!
 //! # Limitations
 //! There are no revocation lists. To exclude a node, set the [allow-list](QuicTransport::set_allowed) on
-//! every node.
+//! every node. With [`Credentials`], also rotate the secret or authority.
 //!
 //! Anyone who has a node's private key can lock that node out by connecting too often under its name. A flood
 //! from many addresses can lock out a peer that is not in the address book. The CPU time spent on
