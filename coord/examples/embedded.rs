@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, error::Error, sync::Arc};
 
 use bytes::Bytes;
-use quorate_core::{Entry, GroupId, Membership, NodeId, StateMachine};
+use quorate_core::{Entry, GroupId, Membership, NodeId, StateError, StateMachine};
 use quorate_runtime_tokio::Node;
 use quorate_storage_redb::{Identity, RedbStore};
 use quorate_transport_quic::{ClusterId, Options, QuicTransport, pki::Ca};
@@ -23,18 +23,28 @@ struct Balance(u64);
 
 /// The replicated state.
 #[derive(Default)]
-struct Bank(BTreeMap<String, u64>);
+struct Bank {
+    balances: BTreeMap<String, u64>,
+    error: Option<String>,
+}
 
 impl StateMachine for Bank {
     type Command = Deposit;
     type Reply = Balance;
 
     fn apply(&mut self, entry: &Entry) -> Balance {
-        // Every node must behave the same way, even for a malformed command.
-        let Ok(Deposit(account, amount)) = serde_json::from_slice(&entry.payload) else { return Balance(0) };
-        let balance = self.0.entry(account).or_default();
+        let Ok(Deposit(account, amount)) = serde_json::from_slice(&entry.payload) else {
+            // A newer release may understand the command, so stop this replica rather than skip it.
+            self.error = Some("cannot decode the command; upgrade this node".into());
+            return Balance(0);
+        };
+        let balance = self.balances.entry(account).or_default();
         *balance = balance.saturating_add(amount);
         Balance(*balance)
+    }
+
+    fn apply_error(&self) -> Option<StateError> {
+        self.error.as_deref().map(StateError::from)
     }
 }
 
@@ -86,7 +96,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         println!("node {} adds 10: {balance}", node.id());
     }
     for node in &nodes {
-        let balance = node.read(|bank| bank.0.get("ada").copied()).await?;
+        let balance = node.read(|bank| bank.balances.get("ada").copied()).await?;
         println!("node {} reads {balance:?}", node.id());
     }
     for node in nodes {

@@ -37,8 +37,8 @@
 //! Comments that cite "contract rule N" refer to the full, numbered contract in the repository's
 //! `docs/architecture.md`.
 //!
-//! `examples/plain_thread.rs` is a minimal driver built on threads and channels. The `quorate-runtime-tokio`
-//! crate is a production driver.
+//! `examples/plain_thread.rs` is a minimal driver built on threads and channels, and the repository's
+//! `docs/event-loop.md` describes a complete one. The `quorate-runtime-tokio` crate is a production driver.
 //!
 //! # From the paper to the files
 //!
@@ -162,7 +162,7 @@ pub use config::{Config, ConfigError};
 pub use entry::{Batch, BlockError, ENTRY_HEADER, Entry, EntryKind, EntryRef, EntryRefs, Run};
 pub use input::{Input, LoadId, Loaded, Proposal, ReadKind, Rejected, Resource, SendId};
 pub use loss::Loss;
-pub use machine::{Frozen, Sink, Source, StateError, StateMachine};
+pub use machine::{Frozen, RestoreUnsupported, Sink, Source, StateError, StateMachine};
 pub use membership::{Membership, MembershipError, MembershipParts};
 pub use message::{Body, Claims, Class, Malformed, Message, RequestId};
 pub use raft::{Raft, Reason, StartError};

@@ -9,6 +9,12 @@ use crate::{Entry, LogId, Membership};
 /// An error from flushing, writing or restoring a state machine's state.
 pub type StateError = Box<dyn Error + Send + Sync>;
 
+/// The error of the default [`StateMachine::restore`], which leaves the state unchanged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("this state machine takes no snapshots")]
+#[non_exhaustive]
+pub struct RestoreUnsupported;
+
 /// A deterministic state machine: the same commands in the same order produce the same state on every
 /// replica.
 pub trait StateMachine: Send + 'static {
@@ -104,7 +110,8 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Takes a point-in-time snapshot, which another thread serializes while commands continue to be applied.
-    /// The default, `None`, disables snapshots, so the log grows without bound.
+    /// The default, `None`, disables snapshots, so the log grows without bound. Implement it together with
+    /// [`StateMachine::restore`]: a snapshot that cannot be restored must not replace the log.
     ///
     /// This runs between two commands and delays the next, so it should be cheap: share data, for example by
     /// copy-on-write, rather than copying it.
@@ -114,12 +121,13 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Replaces the state with a [snapshot](StateMachine::freeze) written by this or an earlier release.
-    /// Called on a new state machine, and whenever a leader sends a snapshot.
+    /// Called on a new state machine, and whenever a leader sends a snapshot. Before it compacts the log for
+    /// the first time, a driver may test this method with a snapshot of the initial state.
     ///
     /// # Errors
     /// If the data cannot be read or has an unknown format. The state machine is not used again.
     fn restore(&mut self, _state: &mut dyn Source) -> Result<(), StateError> {
-        Err("this state machine takes no snapshots".into())
+        Err(Box::new(RestoreUnsupported))
     }
 }
 

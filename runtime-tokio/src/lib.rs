@@ -128,8 +128,9 @@
 //!
 //! A [`Node`] is one replica of one group; use a [`Host`] for many groups. If
 //! [`freeze`](quorate_core::StateMachine::freeze) returns `None`, no snapshots are taken and the log grows
-//! without bound. A [`Transport`] without streams can't send snapshots, so a follower that needs one can't
-//! catch up. Snapshots are always full, never incremental.
+//! without bound. The log also grows if [`restore`](quorate_core::StateMachine::restore) is missing. A
+//! [`Transport`] without streams can't send snapshots, so a follower that needs one can't catch up.
+//! Snapshots are always full, never incremental.
 
 // Layers, from the top. A module imports only from modules in later groups; `.ci/layers` checks this.
 #[cfg(feature = "fuzz")]

@@ -535,6 +535,10 @@ impl StateMachine for Machine {
         self.members.follow(&RaftMembers::of(id.index, membership));
     }
 
+    fn apply_error(&self) -> Option<StateError> {
+        self.check_release().err()
+    }
+
     /// The state is in memory, so this only stops a replica that does not support the cluster version.
     fn flush(&mut self) -> Result<(), StateError> {
         self.check_release()

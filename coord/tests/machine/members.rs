@@ -318,6 +318,7 @@ fn an_older_release_stops_where_it_can_not_follow() {
     let mut log = Log::told(1);
     log.change(Change::Record(record(1, "", 9))).unwrap();
     let why = log.machine.flush().unwrap_err().to_string();
+    assert_eq!(log.machine.apply_error().unwrap().to_string(), why);
     assert!(
         why.starts_with("the cluster is at version 9, but this release supports versions up to 2"),
         "{why}"

@@ -264,7 +264,8 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// Every `entries` entries, each replica sends its [state hash](StateMachine::state_hash) to the others
     /// in a small, separate request. The first mismatch with each peer is logged as an error, counted in
-    /// [`DIVERGENCES`](crate::metrics::names::DIVERGENCES) and reported by [`Node::divergences`].
+    /// [`DIVERGENCES`](crate::metrics::names::DIVERGENCES) and reported by [`Node::divergences`]. If
+    /// the state machine has no hash although it is [tidy](StateMachine::is_tidy), the node warns once.
     ///
     /// Use the same interval on all nodes: two replicas compare only indexes that both have hashed. A node
     /// whose version does not support these requests rejects them and logs a warning.
@@ -426,7 +427,7 @@ impl<S: StateMachine> Builder<S> {
         let start = apply::Start { recovered: recovered.clone(), snapshot, answer };
         // The worker has just started, so the send succeeds.
         drop(jobs.send(apply::Job::Start(Box::new(start))));
-        let at = started.await.map_err(|_| StartError::Restore {
+        let apply::Started { at, cannot_restore } = started.await.map_err(|_| StartError::Restore {
             at: recovered.snapshot.as_ref().map_or(recovered.base, |snapshot| snapshot.last),
             source: "the state machine panicked".into(),
         })??;
@@ -443,9 +444,17 @@ impl<S: StateMachine> Builder<S> {
                 DivergenceDetector::new(group, Stride::new(every), origin, members, host, meter, found);
             shared.detector.get_or_init(|| detector);
         }
-        let snapshots =
+        let mut snapshots =
             SnapshotManager::new(self.snapshots, &shared, &queues, alive, &recovered, snapshot_bytes)
                 .scrub_every(self.scrub_interval);
+        if let Some(error) = cannot_restore {
+            warn!(
+                node = %id, %group, %error,
+                "the state machine cannot restore its own snapshot, so the log is not compacted and will \
+                 grow without bound; implement or fix `restore`"
+            );
+            snapshots.keep_log();
+        }
         info!(
             node = %id, %group, members,
             incarnation = %recovered.incarnation, last = %recovered.last, applied = %recovered.applied,

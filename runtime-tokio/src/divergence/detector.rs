@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak},
     time::Duration,
 };
 
@@ -32,6 +32,7 @@ pub(crate) struct DivergenceDetector {
     /// All divergences found.
     found: watch::Sender<Vec<Divergence>>,
     state: Mutex<State>,
+    warned: Once,
 }
 
 struct State {
@@ -59,7 +60,7 @@ impl DivergenceDetector {
         let others = others(host.id, members);
         let (busy, behind) = (BTreeSet::new(), BTreeSet::new());
         let state = Mutex::new(State { comparison, others, busy, behind, stopped: false });
-        Arc::new(Self { group, stride, host, meter, found, state })
+        Arc::new(Self { group, stride, host, meter, found, state, warned: Once::new() })
     }
 
     /// Returns whether the state must be hashed after this entry.
@@ -78,6 +79,17 @@ impl DivergenceDetector {
                 drop(self.host.runtime.spawn(send(Arc::downgrade(self), to)));
             }
         }
+    }
+
+    /// Warns, the first time only, that the state machine had no hash to compare at `index`.
+    pub(crate) fn missing_hash(&self, index: Index) {
+        self.warned.call_once(|| {
+            warn!(
+                node = %self.host.id, group = %self.group, %index,
+                "`compare_state_every` is set, but the state machine returned no hash, so divergence is not \
+                 detected; implement `state_hash`"
+            );
+        });
     }
 
     /// Updates the members.

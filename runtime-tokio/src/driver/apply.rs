@@ -24,6 +24,7 @@ use quorate_core::{
 };
 use tokio::sync::oneshot;
 
+use super::restore_check;
 use crate::{
     divergence::DivergenceDetector,
     exec::{serial::Worker, thread::Alive},
@@ -76,7 +77,14 @@ pub(crate) struct Start {
     pub(crate) recovered: Recovered,
     /// The bytes of the snapshot that `recovered` names.
     pub(crate) snapshot: Option<Box<dyn AnyReader>>,
-    pub(crate) answer: oneshot::Sender<Result<Snapshot, StartError>>,
+    pub(crate) answer: oneshot::Sender<Result<Started, StartError>>,
+}
+
+/// The outcome of a successful [`Start`].
+pub(crate) struct Started {
+    pub(crate) at: Snapshot,
+    /// Why the state machine cannot restore its own snapshots, if it cannot.
+    pub(crate) cannot_restore: Option<String>,
 }
 
 /// The proposers that are still unanswered, in index order.
@@ -180,7 +188,7 @@ impl<S: StateMachine> Applier<S> {
     fn start(&mut self, Start { recovered, snapshot, answer }: Start) -> ControlFlow<()> {
         let started = self.start_from(&recovered, snapshot);
         let go_on = started.is_ok();
-        if let Ok(at) = &started {
+        if let Ok(Started { at, .. }) = &started {
             self.at = at.clone();
             self.shared.recent.restored(at.last);
         }
@@ -192,7 +200,7 @@ impl<S: StateMachine> Applier<S> {
         &mut self,
         recovered: &Recovered,
         snapshot: Option<Box<dyn AnyReader>>,
-    ) -> Result<Snapshot, StartError> {
+    ) -> Result<Started, StartError> {
         let at = recovered.snapshot.as_ref().map_or(recovered.base, |snapshot| snapshot.last);
         let failed = |source: StateError| StartError::Restore { at, source };
         // Set by `Job::Applied`.
@@ -208,7 +216,16 @@ impl<S: StateMachine> Applier<S> {
             }
             let before = recovered.memberships.iter().rev().find(|(index, _)| *index <= applied.index);
             let membership = before.map_or(&recovered.base_membership, |(_, membership)| membership);
-            return Ok(Snapshot { last: applied, membership: membership.clone() });
+            let at = Snapshot { last: applied, membership: membership.clone() };
+            return Ok(Started { at, cannot_restore: None });
+        }
+        let base = Snapshot { last: recovered.base, membership: recovered.base_membership.clone() };
+        if recovered.base.index == Index(0) {
+            let cannot_restore = restore_check::run(&mut self.machine).map_err(failed)?;
+            if cannot_restore.is_some() {
+                // The log is complete, so no snapshot is needed.
+                return Ok(Started { at: base, cannot_restore });
+            }
         }
         if let Some(reader) = snapshot {
             let source = Box::new(AnySource::new(reader));
@@ -216,8 +233,7 @@ impl<S: StateMachine> Applier<S> {
             self.restore_from(Metered { source, meter }).map_err(failed)?;
         }
         // Without a snapshot, the log is complete from its base.
-        let start = || Snapshot { last: recovered.base, membership: recovered.base_membership.clone() };
-        Ok(recovered.snapshot.clone().unwrap_or_else(start))
+        Ok(Started { at: recovered.snapshot.clone().unwrap_or(base), cannot_restore: None })
     }
 
     fn apply(
@@ -345,7 +361,7 @@ impl Source for Metered {
     }
 }
 
-fn panicked(panic: &(dyn Any + Send)) -> StateError {
+pub(super) fn panicked(panic: &(dyn Any + Send)) -> StateError {
     format!("the state machine panicked: {}", panic_message(panic)).into()
 }
 
@@ -408,10 +424,13 @@ fn compare<S: StateMachine>(
         detector.members(current.members());
     }
     let index = applied.id.index;
-    if detector.is_due(index)
-        && let Some(hash) = machine.state_hash()
-    {
-        detector.own(index, hash);
+    if detector.is_due(index) {
+        match machine.state_hash() {
+            Some(hash) => detector.own(index, hash),
+            None if machine.is_tidy() => detector.missing_hash(index),
+            // The hash may be unavailable until deferred cleanup is done.
+            None => {}
+        }
     }
 }
 

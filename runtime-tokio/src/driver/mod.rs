@@ -24,6 +24,7 @@ mod first_vote;
 mod reads;
 pub(crate) mod recorded;
 mod repair;
+mod restore_check;
 pub(crate) mod shutdown;
 pub(crate) mod snapshot_manager;
 mod timer;

@@ -53,6 +53,8 @@ pub(crate) struct SnapshotManager {
     requested: Vec<SnapshotResponder>,
     /// The state machine cannot take snapshots, so no more automatic ones are attempted.
     unsupported: bool,
+    /// The state machine cannot restore snapshots, so the log is never compacted.
+    keep_log: bool,
     sends: BTreeMap<SendId, Sending>,
     /// Peers that have received a snapshot, with the index that they have reached. The log after it is kept
     /// until they catch up.
@@ -113,6 +115,7 @@ impl SnapshotManager {
             taking: None,
             requested: Vec::new(),
             unsupported: false,
+            keep_log: false,
             sends: BTreeMap::new(),
             catching_up: BTreeMap::new(),
             // The node may have stopped in the middle of a compaction.
@@ -126,6 +129,12 @@ impl SnapshotManager {
     pub(crate) const fn scrub_every(mut self, interval: Duration) -> Self {
         self.repairs.scrub_interval = interval;
         self
+    }
+
+    /// Disables compaction and automatic snapshots. Requested snapshots are still written.
+    pub(crate) const fn keep_log(&mut self) {
+        self.keep_log = true;
+        self.unsupported = true;
     }
 
     #[cfg(feature = "record")]
@@ -322,7 +331,7 @@ impl SnapshotManager {
 
     /// Returns the input that tells the core of the newest snapshot and removes the next piece of the log.
     pub(super) fn next_compaction(&mut self, raft: &Raft, applied: Index) -> Option<Input> {
-        if self.compacting.is_some() || self.log.snapshot() == Index(0) {
+        if self.keep_log || self.compacting.is_some() || self.log.snapshot() == Index(0) {
             return None;
         }
         if self.repairs.is_damaged() {
@@ -518,6 +527,7 @@ mod tests {
             taking: None,
             requested: Vec::new(),
             unsupported: false,
+            keep_log: false,
             sends: BTreeMap::from([(SendId::default(), sending)]),
             catching_up: BTreeMap::new(),
             check_compaction: false,

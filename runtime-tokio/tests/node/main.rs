@@ -19,6 +19,7 @@ mod pause;
 mod quiescence;
 mod record;
 mod reexports;
+mod safeguards;
 mod sessions;
 mod single;
 mod snapshots;

@@ -616,6 +616,10 @@ impl StateMachine for Gated {
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
         Some(Box::new(Watched::default()))
     }
+
+    fn restore(&mut self, _: &mut dyn Source) -> Result<(), StateError> {
+        Ok(())
+    }
 }
 
 /// A snapshot may be durable before the core has heard that so much is applied: the log is cut when it has.
