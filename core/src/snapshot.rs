@@ -14,6 +14,17 @@ use crate::{
 impl Raft {
     // ---- every node ----
 
+    /// Returns the metadata for a snapshot of a state machine that has applied exactly up to `applied`: the
+    /// id of that entry and the membership as of it. [`Raft::membership`] may be newer, and uncommitted.
+    ///
+    /// Returns `None` if the entry has not been handed to the state machine, or if it precedes the log's base
+    /// because a newer snapshot exists.
+    #[must_use]
+    pub fn snapshot_at(&self, applied: Index) -> Option<Snapshot> {
+        let term = self.log.term_at(applied).filter(|_| applied <= self.handed())?;
+        Some(Snapshot { last: LogId::new(term, applied), membership: self.memberships.at(applied).clone() })
+    }
+
     /// Records a durable snapshot at `index`, and removes the entries that it covers except the last `keep`.
     ///
     /// # Errors

@@ -22,5 +22,6 @@ mod quorum;
 mod regressions;
 mod scripts;
 mod sessions;
+mod snapshot_at;
 mod start;
 mod wire;

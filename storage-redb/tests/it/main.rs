@@ -6,6 +6,7 @@ mod common;
 mod conformance;
 mod damage;
 mod disk_full;
+mod event_loop;
 mod groups;
 mod interrupted;
 mod journal;
