@@ -1,5 +1,6 @@
 //! [`RedbStore`] and its commit path: make the writes durable, write the watermark, then acknowledge.
 
+mod aside;
 mod groups;
 pub(crate) mod open;
 mod reclaim;
@@ -179,6 +180,15 @@ impl RedbStore {
     /// If the file cannot be read or is not a store of a known version.
     pub fn identity_in(dir: impl AsRef<Path>) -> Result<Option<Identity>, Error> {
         open::identity_in(dir.as_ref())
+    }
+
+    /// Moves the files of the store in `dir`, which may be damaged, to the directory `to`, so that a new store can
+    /// be created in `dir`. Returns whether there were any. After a crash, call it again to move the rest.
+    ///
+    /// # Errors
+    /// [`Error::InUse`] if the store is open, or an I/O error, also if `to` already has a file of the same name.
+    pub fn set_aside(dir: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<bool, Error> {
+        aside::set_aside(dir.as_ref(), to.as_ref())
     }
 
     /// Returns the store's identity.
