@@ -68,7 +68,7 @@ pub use snapshot::{RestoreError, SNAPSHOT_FORMAT, SnapshotHead};
 pub use ticker::Ticker;
 
 use crate::pb::{
-    command::{Author, ForcedRecovery, LeaseRenewed, MembersState, RaftMembers},
+    command::{Author, ForcedRecovery, LeaseRenewed, MembersState},
     etcdserverpb::{
         AlarmMember, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, LeaseGrantResponse,
         LeaseRevokeResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
@@ -532,7 +532,7 @@ impl StateMachine for Machine {
     }
 
     fn membership(&mut self, id: LogId, membership: &Membership) {
-        self.members.follow(&RaftMembers::of(id.index, membership));
+        self.members.follow(id.index, membership);
     }
 
     fn apply_error(&self) -> Option<StateError> {

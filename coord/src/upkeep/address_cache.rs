@@ -9,12 +9,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use quorate::members::{Record, addresses};
 use quorate_transport_quic::{ClusterId, PeerAddress};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
 use tracing::warn;
 
-use crate::{input, pb::command::MemberRecord, server::Member};
+use crate::{input, server::Member};
 
 /// The file format that this release reads and writes.
 const FORMAT: u32 = 1;
@@ -70,9 +71,9 @@ impl Book {
     }
 
     /// Atomically replaces the file.
-    pub(super) async fn save(&self, members: &[MemberRecord]) -> io::Result<()> {
-        let entry = |member: &MemberRecord| {
-            let MemberRecord { id, name, peer_urls, client_urls, .. } = member.clone();
+    pub(super) async fn save(&self, members: &[Record]) -> io::Result<()> {
+        let entry = |member: &Record| {
+            let Record { id, name, peer_urls, client_urls, .. } = member.clone();
             Entry { id, name, peer: peer_urls, client: client_urls }
         };
         let cluster = ClusterId(self.cluster).to_string();
@@ -104,24 +105,6 @@ fn read(path: &Path, cluster: u64) -> Result<Vec<Member>, String> {
     Ok(file.members.into_iter().map(member).collect())
 }
 
-/// Parses a peer's URLs into an address, skipping invalid ones.
-pub(super) fn addresses<'a>(urls: impl IntoIterator<Item = &'a String>) -> Option<PeerAddress> {
-    let mut all: Vec<PeerAddress> = Vec::new();
-    for url in urls {
-        let url = input::url(url);
-        let place = url.split_once("://").map_or(url.as_str(), |(_, place)| place);
-        if let Ok(address) = place.parse()
-            && !all.contains(&address)
-        {
-            all.push(address);
-        }
-    }
-    match all.len() {
-        0 | 1 => all.pop(),
-        _ => Some(PeerAddress::Any(all)),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -134,12 +117,12 @@ mod tests {
         let path = dir.path().join("members.toml");
         let book = Book::open(&path, 7);
         assert_eq!(book.members(), []);
-        let record = MemberRecord {
+        let record = Record {
             id: 3,
             name: "c".into(),
             peer_urls: vec!["quic://c:1".into(), "quic://c:2".into()],
             client_urls: vec![],
-            format: 2,
+            version: 2,
         };
         for _twice in 0..2 {
             book.save(std::slice::from_ref(&record)).await.unwrap();
@@ -159,12 +142,5 @@ mod tests {
             fs::write(&path, other).unwrap();
             assert_eq!(Book::open(&path, 7).members(), [], "{other}");
         }
-    }
-
-    #[test]
-    fn urls_that_lead_nowhere_are_left_out() {
-        let urls = |urls: &[&str]| addresses(&urls.iter().map(ToString::to_string).collect::<Vec<_>>());
-        assert_eq!(urls(&["http://a:1", "quic://a:1", "nonsense"]).unwrap().to_string(), "a:1");
-        assert_eq!(urls(&["nonsense"]), None);
     }
 }

@@ -1,17 +1,13 @@
 //! Background controllers that run alongside the client API.
 //!
-//! Every node publishes its member record, monitors the quota and replica divergence, and maintains its peer
-//! addresses. The leader also carries out membership changes and compacts old revisions.
-//!
-//! All cluster changes go through the log, so one node can finish what another started.
+//! [`quorate::members`] keeps the member list, Raft's membership and the transport in step. This module starts
+//! those controllers for a node with a configured id, and adds the following. All cluster changes go through the
+//! log, so one node can finish what another started.
 //!
 //! | Module | Job | Runs on |
 //! | --- | --- | --- |
 //! | `view` | Samples the state for the other controllers when it changes | Every node |
-//! | `register` | Publishes this node's member record | Every node |
-//! | `reconcile` | Initializes the member list and carries out membership changes | The leader |
-//! | `policy` | Decides how to handle a membership change | |
-//! | `peers` | Syncs the transport with the member list, and detects this node's removal | Every node |
+//! | `register` | Registers a new store under its configured id | Every node |
 //! | `address_cache` | Stores the last known member addresses in a file | |
 //! | `alarms` | Raises NOSPACE and CORRUPT | Any node |
 //! | `compaction` | Compacts old revisions | The leader |
@@ -19,9 +15,6 @@
 mod address_cache;
 mod alarms;
 mod compaction;
-mod peers;
-mod policy;
-mod reconcile;
 mod register;
 #[cfg(test)]
 mod tests;
@@ -29,15 +22,20 @@ mod view;
 
 use std::{num::NonZeroU64, path::PathBuf, sync::Arc, time::Duration};
 
+use quorate::members::{self, Controllers, Peers, Record};
 use quorate_core::NodeId;
 use quorate_runtime_tokio::Node;
 use quorate_transport_quic::QuicTransport;
-use tokio::{sync::watch, task::JoinSet, time::sleep};
+use tokio::{
+    sync::{oneshot, watch},
+    task::JoinSet,
+    time::sleep,
+};
 use tracing::debug;
 
 use crate::{
-    machine::{Command, FORMAT, KvError, Machine},
-    pb::command::{MemberRecord, MembersChange, members_change::Change},
+    machine::{Command, FORMAT, Machine},
+    pb::command::MemberRecord,
     server::{Cluster, Member},
 };
 
@@ -138,7 +136,7 @@ pub enum Expelled {
 #[doc(alias = "controllers")]
 #[derive(Debug)]
 pub struct Upkeep {
-    _tasks: JoinSet<()>,
+    tasks: JoinSet<()>,
     expelled: watch::Receiver<Option<Expelled>>,
 }
 
@@ -147,32 +145,76 @@ impl Upkeep {
     #[must_use]
     pub fn start(node: &Node<Machine>, options: Options) -> Self {
         let Options { cluster, network, fresh, max_learners, auto_compaction } = options;
-        let (tell, expelled) = watch::channel(None);
-        let ctx = Context { node: node.clone(), cluster: cluster.id, expelled: tell.into() };
-        let (me, quota) = (node.id().0, cluster.quota_bytes);
-        let mut members = cluster.members;
-        let own = members.iter().position(|member| member.id == me).map(|own| members.remove(own));
+        let (mut upkeep, ctx) = Self::for_state(node, cluster.id, cluster.quota_bytes, auto_compaction);
+        let (peers, book) = match network {
+            Network::None => (Peers::None, None),
+            Network::Kept => (Peers::External, None),
+            Network::Quic(transport, book) => (Peers::Managed(transport), book),
+        };
+        let mut options =
+            members::Options::new(cluster.id, cluster.members.iter().map(record).collect(), peers);
+        options.max_learners = max_learners;
+        if let Some(book) = book {
+            options.cached = book.members().iter().map(record).collect();
+            options.save = Some(Arc::new(move |members| {
+                let book = book.clone();
+                Box::pin(async move { book.save(&members).await })
+            }));
+        }
+        if fresh.is_some() {
+            upkeep.tasks.spawn(register::watch_fence(ctx.clone()));
+        }
+        let own = cluster.members.into_iter().find(|member| member.id == node.id().0);
+        if let (Some(fresh), Some(Member { id, name, peer_urls, client_urls })) = (fresh, own) {
+            let (done, registered) = oneshot::channel();
+            let own = MemberRecord { id, name, peer_urls, client_urls, format: FORMAT };
+            upkeep.tasks.spawn(register::run(ctx.clone(), own, fresh, done));
+            options.publish_after = Some(Box::pin(async {
+                if registered.await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            }));
+        }
+        let (controllers, id) = (Controllers::start(node, options), node.id());
+        upkeep.tasks.spawn(async move {
+            ctx.expel(match controllers.expelled().await {
+                members::Expelled::Unknown => Expelled::Unknown { id },
+                _ => Expelled::Removed { id },
+            });
+            // The controllers run until the caller stops the node.
+            std::future::pending::<()>().await;
+        });
+        upkeep
+    }
+
+    /// Starts the controllers for alarms and compaction on a node that the `quorate` crate manages. Such a node
+    /// reports its removal itself, so [`Upkeep::expelled`] never returns.
+    #[must_use]
+    pub fn for_member(
+        member: &quorate::cluster::Member<Machine>,
+        quota_bytes: u64,
+        auto_compaction: Option<AutoCompaction>,
+    ) -> Self {
+        Self::for_state(member.raft(), member.cluster_id(), quota_bytes, auto_compaction).0
+    }
+
+    fn for_state(
+        node: &Node<Machine>,
+        cluster: u64,
+        quota_bytes: u64,
+        auto_compaction: Option<AutoCompaction>,
+    ) -> (Self, Context) {
+        let (expel, expelled) = watch::channel(None);
+        let ctx = Context { node: node.clone(), cluster, expelled: expel.into() };
         let mut tasks = JoinSet::new();
         let (views, view) = watch::channel(None);
         tasks.spawn(view::observe(ctx.clone(), views));
-        if fresh.is_some() {
-            tasks.spawn(register::watch_fence(ctx.clone()));
-        }
-        if let Some(own) = own {
-            tasks.spawn(register::run(ctx.clone(), own.record(), fresh, view.clone()));
-        }
-        let policy = policy::Policy { max_learners, alone: matches!(network, Network::None) };
-        let known = members.iter().map(Member::record).collect();
-        tasks.spawn(reconcile::run(ctx.clone(), policy, known, view.clone()));
-        if let Network::Quic(transport, book) = network {
-            tasks.spawn(peers::run(ctx.clone(), transport, book, members, view.clone()));
-        }
-        tasks.spawn(alarms::watch_space(ctx.clone(), quota, view.clone()));
+        tasks.spawn(alarms::watch_space(ctx.clone(), quota_bytes, view.clone()));
         tasks.spawn(alarms::watch_replicas(ctx.clone()));
         if let Some(compaction) = auto_compaction {
-            tasks.spawn(compaction::run(ctx, compaction, view));
+            tasks.spawn(compaction::run(ctx.clone(), compaction, view));
         }
-        Self { _tasks: tasks, expelled }
+        (Self { tasks, expelled }, ctx)
     }
 
     /// Waits until this node is found not to be a valid member, and returns the reason.
@@ -196,18 +238,11 @@ struct Context {
 }
 
 impl Context {
-    /// Proposes a members change and returns whether it was applied. After a failure, any controller that
-    /// still finds it necessary retries it.
-    async fn change(&self, term: u64, change: Change) -> bool {
-        let change = MembersChange { cluster: self.cluster, term, change: Some(change) };
-        self.propose(Command::Members(change)).await
-    }
-
+    /// Proposes a command and returns whether it was applied.
     async fn propose(&self, command: Command) -> bool {
         let reply = self.node.propose(command.encode()).await;
         let why = match reply.map(|reply| reply.result) {
             Ok(Ok(_)) => return true,
-            Ok(Err(KvError::MembersBusy)) => return false,
             Ok(Err(refused)) => refused.to_string(),
             Err(error) => error.to_string(),
         };
@@ -235,10 +270,7 @@ impl Context {
     }
 }
 
-impl Member {
-    /// Converts to the replicated record, with this release's command format.
-    fn record(&self) -> MemberRecord {
-        let Self { id, name, peer_urls, client_urls } = self.clone();
-        MemberRecord { id, name, peer_urls, client_urls, format: FORMAT }
-    }
+fn record(member: &Member) -> Record {
+    let Member { id, name, peer_urls, client_urls } = member.clone();
+    Record { id, name, peer_urls, client_urls, ..Record::default() }
 }

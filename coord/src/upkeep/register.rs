@@ -1,4 +1,4 @@
-//! Publishes this node's member record at startup, since its configuration or release may have changed.
+//! Registers the new store of a node with a configured id, which fails if that id has had a store before.
 
 use std::{
     fs::{self, File},
@@ -6,51 +6,25 @@ use std::{
     path::Path,
 };
 
-use quorate_core::NodeId;
 use quorate_runtime_tokio::{ProposeError, StateMismatch};
-use tokio::time::sleep;
+use tokio::{sync::oneshot, time::sleep};
 use tracing::warn;
 
-use super::{
-    Context, Expelled, Fresh, RETRY,
-    view::{Views, newest},
-};
+use super::{Context, Expelled, Fresh, RETRY};
 use crate::{
-    machine::{Command, KvError, places},
+    machine::{Command, KvError},
     pb::command::{MemberRecord, MembersChange, members_change::Change},
 };
 
-/// Publishes this node's record. After that, changes by others, such as new peer URLs, stand until the next
-/// start.
-pub(super) async fn run(ctx: Context, own: MemberRecord, fresh: Option<Fresh>, mut views: Views) {
-    let id = NodeId(own.id);
-    let mut published = false;
-    if let Some(fresh) = fresh {
-        if let Err(why) = ctx.introduce(&own, &fresh).await {
-            return ctx.expel(why);
-        }
-        if let Some(error) = fresh.mark.and_then(|mark| fs::remove_file(mark).err()) {
-            warn!(%error, "cannot remove the new-store marker file");
-        }
+/// Registers the store, and then notifies `done`.
+pub(super) async fn run(ctx: Context, own: MemberRecord, fresh: Fresh, done: oneshot::Sender<()>) {
+    if let Err(why) = ctx.introduce(&own, &fresh).await {
+        return ctx.expel(why);
     }
-    while let Some(view) = newest(&mut views).await {
-        if let Some(known) = view.member(ctx.cluster, own.id) {
-            // The record is lost when another cluster's member list is discarded. Compare only against a
-            // current view, because a stale one may hide a later change.
-            if known.format == 0 || !published && view.current && !is_known(&own, known) {
-                published |= ctx.change(0, Change::Record(own.clone())).await;
-                // Give the record time to appear in the view.
-                sleep(RETRY).await;
-                continue;
-            }
-            published |= view.current;
-        } else if view.was_removed(ctx.cluster, own.id) {
-            return ctx.expel(Expelled::Removed { id });
-        }
-        if views.changed().await.is_err() {
-            return;
-        }
+    if let Some(error) = fresh.mark.and_then(|mark| fs::remove_file(mark).err()) {
+        warn!(%error, "cannot remove the new-store marker file");
     }
+    let _stopped = done.send(());
 }
 
 /// Reports a new store that the runtime has fenced because its node had another store before.
@@ -108,13 +82,4 @@ fn note(mark: Option<&Path>) -> bool {
         warn!(%error, mark = %mark.display(), "cannot write the new-store marker file; delaying registration");
     }
     written.is_ok()
-}
-
-/// Returns whether the replicated record matches this node's own.
-fn is_known(own: &MemberRecord, known: &MemberRecord) -> bool {
-    let mut client_urls = own.client_urls.clone();
-    client_urls.sort();
-    client_urls.dedup();
-    (&own.name, own.format, &client_urls) == (&known.name, known.format, &known.client_urls)
-        && (own.peer_urls.is_empty() || places(&own.peer_urls) == places(&known.peer_urls))
 }

@@ -5,10 +5,7 @@ use quorate_runtime_tokio::MemoryStore;
 use tokio::time::timeout;
 
 use super::{view::View, *};
-use crate::pb::{
-    command::RaftMembers,
-    etcdserverpb::{CompactionRequest, PutRequest},
-};
+use crate::pb::etcdserverpb::{CompactionRequest, PutRequest};
 
 const CLUSTER: u64 = 7;
 
@@ -33,24 +30,17 @@ async fn alone() -> Context {
 async fn alone_with(machine: Machine) -> Context {
     let store = MemoryStore::new(Membership::of_voters([NodeId(1)]));
     let node = Node::builder(NodeId(1)).store(store).start(machine).await.unwrap();
-    let ctx = Context { node, cluster: CLUSTER, expelled: watch::channel(None).0.into() };
-    let raft = RaftMembers { index: 1, next_id: 2, voters: vec![1], ..RaftMembers::default() };
-    while !ctx.change(0, Change::Raft(raft.clone())).await {
-        sleep(RETRY).await;
-    }
-    ctx
+    Context { node, cluster: CLUSTER, expelled: watch::channel(None).0.into() }
 }
 
 /// Returns a view of the state, marked as current or stale.
 async fn seen(ctx: &Context, current: bool) -> Arc<View> {
     let view = move |machine: &Machine| View {
         current,
-        members: machine.members().clone(),
         alarms: machine.alarms().to_vec(),
         bytes: 2,
         tidy: true,
         revision: machine.revision(),
-        raft: Membership::of_voters([NodeId(1)]),
     };
     Arc::new(ctx.node.read(view).await.unwrap())
 }
@@ -68,24 +58,6 @@ async fn a_state_over_the_quota_raises_no_alarm_while_it_is_old_or_being_freed()
     views.send_replace(Some(seen(&ctx, true).await));
     until(&ctx, |view| view.alarms.len() == 1).await;
     watching.abort();
-    ctx.node.shutdown().await;
-}
-
-#[tokio::test]
-async fn a_node_tells_of_itself_though_an_old_state_knew_it() {
-    let ctx = alone().await;
-    let record =
-        |name: &str| MemberRecord { id: 1, name: name.into(), format: FORMAT, ..MemberRecord::default() };
-    let (own, other) = (record("as configured"), record("as somebody has changed it since"));
-    assert!(ctx.change(0, Change::Record(own.clone())).await);
-    let old = seen(&ctx, false).await;
-    assert!(ctx.change(0, Change::Record(other)).await);
-    let (views, view) = watch::channel(Some(old));
-    let telling = tokio::spawn(register::run(ctx.clone(), own.clone(), None, view));
-    sleep(SOON).await;
-    views.send_replace(Some(seen(&ctx, true).await));
-    until(&ctx, |view| view.member(CLUSTER, 1) == Some(&own)).await;
-    telling.abort();
     ctx.node.shutdown().await;
 }
 

@@ -2,3 +2,7 @@
 #![cfg(feature = "node")]
 
 mod app;
+mod bank;
+mod cluster;
+mod single;
+mod support;

@@ -13,7 +13,7 @@ use crate::{
     machine::{Command, KvError, Response as Applied},
     pb::{
         command::{
-            CommandError, MemberRecord, MembersChange, MembersReply, MembershipWish, members_change::Change,
+            MemberRecord, MembersChange, MembersReply, MembershipWish, members_change::Change,
             membership_wish::Kind,
         },
         etcdserverpb::{
@@ -147,7 +147,9 @@ impl Context {
         let wish = Change::Wish(MembershipWish { number: 0, kind: kind.into(), id, peer_urls });
         let done = async {
             let MembersReply { number, id } = self.change_members(caller, &wish).await?;
-            self.until_ended(number).await?;
+            // The change is in the log and may still take effect, so an unknown outcome is a timeout.
+            let outcome = quorate::members::outcome(&self.node, number).await.ok_or_else(timed_out)?;
+            outcome.map_err(|error| of_request(&error.into()))?;
             Ok(id)
         };
         timeout(CHANGE_TIMEOUT, done).await.unwrap_or_else(|_| Err(timed_out()))
@@ -163,34 +165,6 @@ impl Context {
                 Err(KvError::MembersBusy) => sleep(RETRY_INTERVAL).await,
                 Err(error) => return Err(of_request(&error)),
             }
-        }
-    }
-
-    /// Waits until this node has applied the outcome of change `number`.
-    async fn until_ended(&self, number: u64) -> Result<(), Status> {
-        let mut progress = self.node.progress();
-        loop {
-            progress.mark_unchanged();
-            // The change is in the log and may still take effect, so report any error as a timeout.
-            let state = self.read(true, |machine| Ok(machine.members().clone())).await;
-            let state = state.map_err(|_| timed_out())?;
-            if let Some(ended) = state.ended.into_iter().find(|ended| ended.number == number) {
-                return match ended.code {
-                    0 => Ok(()),
-                    code => Err(of_request(&KvError::from_wire(CommandError {
-                        code,
-                        detail: ended.detail,
-                        auth: 0,
-                    }))),
-                };
-            }
-            let is_under_way = state.wish.is_some_and(|wish| wish.number == number);
-            if state.wishes >= number && !is_under_way {
-                // Later outcomes have displaced this one from the state.
-                return Err(timed_out());
-            }
-            progress.changed().await.map_err(|_| timed_out())?;
-            sleep(RETRY_INTERVAL).await;
         }
     }
 }

@@ -4,10 +4,7 @@
 use quorate_core::{ChangeError, ChangeOp, NodeId};
 use quorate_runtime_tokio::NodeStatus;
 
-use crate::{
-    machine::KvError,
-    pb::command::{MembershipWish, membership_wish::Kind},
-};
+use crate::members::{Kind, MembershipError, Request};
 
 /// The leader's rules for membership changes.
 #[derive(Clone, Copy, Debug)]
@@ -26,7 +23,7 @@ pub(super) enum Decision {
     /// Wait: the change has been or is being made, and has yet to be committed and applied.
     Nothing,
     /// Reject the request.
-    Refuse(KvError),
+    Refuse(MembershipError),
 }
 
 /// Maximum lag, in entries, of a learner that is promoted on request. It allows for the entries in flight to
@@ -35,13 +32,14 @@ const MAX_PROMOTION_LAG: u64 = 10_000;
 
 impl Policy {
     /// Returns the next step for the leader with this status.
-    pub(super) fn decide(self, wish: &MembershipWish, leader: &NodeStatus) -> Decision {
-        let (id, raft) = (NodeId(wish.id), &leader.raft.membership);
+    pub(super) fn decide(self, request: &Request, leader: &NodeStatus) -> Decision {
+        let (id, raft) = (NodeId(request.id), &leader.raft.membership);
         let member = raft.contains(id);
-        match wish.kind() {
+        match request.kind() {
             Kind::Add | Kind::AddLearner if member => Decision::Nothing,
-            Kind::Add | Kind::AddLearner if self.alone => Decision::Refuse(KvError::MembersRefused(
-                "the leader runs without certificates for peers, and so can't have any: restart it with [tls] first".into(),
+            Kind::Add | Kind::AddLearner if self.alone => Decision::Refuse(MembershipError::Refused(
+                "the leader runs without a peer port: restart it with an advertised address and a secret, or with \
+                 certificates for peers ([tls])".into(),
             )),
             Kind::Add => Decision::Change(ChangeOp::Join(id)),
             Kind::AddLearner => {
@@ -49,28 +47,28 @@ impl Policy {
                 if learners < self.max_learners {
                     Decision::Change(ChangeOp::AddLearner(id))
                 } else {
-                    Decision::Refuse(KvError::TooManyLearners)
+                    Decision::Refuse(MembershipError::TooManyLearners)
                 }
             }
             Kind::Promote if raft.voters().contains(&id) => {
                 // If the membership is not applied yet, this request may be what promoted the member.
-                if leader.raft.membership_index > leader.raft.applied { Decision::Nothing } else { Decision::Refuse(KvError::NotLearner) }
+                if leader.raft.membership_index > leader.raft.applied { Decision::Nothing } else { Decision::Refuse(MembershipError::NotLearner) }
             }
             Kind::Promote if is_in_sync(leader, id) => Decision::Change(ChangeOp::Promote(id)),
-            Kind::Promote => Decision::Refuse(KvError::LearnerNotReady),
+            Kind::Promote => Decision::Refuse(MembershipError::LearnerNotReady),
             Kind::Remove if !member => Decision::Nothing,
             Kind::Remove if !raft.is_voter(id) => Decision::Change(ChangeOp::Remove(id)),
             Kind::Remove => match check_removal(leader, id) {
                 Ok(()) => Decision::Change(ChangeOp::Remove(id)),
                 Err(why) => Decision::Refuse(why),
             },
-            Kind::None => Decision::Refuse(KvError::BadCommand("no wish that this version knows".into())),
+            Kind::Unknown => Decision::Refuse(MembershipError::Invalid("unknown kind of membership request".into())),
         }
     }
 }
 
 /// Returns the next step after Raft has rejected a change.
-pub(super) fn of_refusal(error: &ChangeError) -> Decision {
+pub(super) fn after_refusal(error: &ChangeError) -> Decision {
     match error {
         // The change was just made, or another is in progress. The next iteration will tell.
         ChangeError::AlreadyMember(_)
@@ -79,24 +77,24 @@ pub(super) fn of_refusal(error: &ChangeError) -> Decision {
         | ChangeError::Pending { .. }
         | ChangeError::Joint
         | ChangeError::Early { .. } => Decision::Nothing,
-        ChangeError::NoVoters => Decision::Refuse(KvError::NotEnoughStarted),
+        ChangeError::NoVoters => Decision::Refuse(MembershipError::LastVoter),
         ChangeError::Nothing
         | ChangeError::Twice(_)
         | ChangeError::NoId(_)
         | ChangeError::NotVoter(_)
-        | ChangeError::IdUsed { .. } => Decision::Refuse(KvError::MembersRefused(error.to_string())),
+        | ChangeError::IdUsed { .. } => Decision::Refuse(MembershipError::Refused(error.to_string())),
     }
 }
 
 /// Checks that a majority of the remaining voters is reachable if voter `id` is removed.
-fn check_removal(leader: &NodeStatus, id: NodeId) -> Result<(), KvError> {
+fn check_removal(leader: &NodeStatus, id: NodeId) -> Result<(), MembershipError> {
     let left = || leader.raft.membership.voters().iter().filter(|voter| **voter != id);
     let answers =
         left().filter(|voter| **voter == leader.raft.id || leader.answering.contains(voter)).count();
     match left().count() {
-        0 => Err(KvError::NotEnoughStarted),
+        0 => Err(MembershipError::LastVoter),
         left if answers > left / 2 => Ok(()),
-        _ => Err(KvError::Unhealthy),
+        _ => Err(MembershipError::NoQuorum),
     }
 }
 
@@ -172,33 +170,33 @@ mod tests {
     }
 
     fn decide(kind: Kind, id: u64, leader: &NodeStatus) -> Decision {
-        let wish = MembershipWish { number: 1, kind: kind.into(), id, peer_urls: vec![] };
-        Policy { max_learners: 1, alone: false }.decide(&wish, leader)
+        let request = Request { number: 1, kind: kind.into(), id, peer_urls: vec![] };
+        Policy { max_learners: 1, alone: false }.decide(&request, leader)
     }
 
     #[test]
-    fn what_is_done_already_is_not_done_again() {
+    fn a_completed_change_is_not_repeated() {
         let four = NodeId(4);
         let grown = leader(of(3, &[ChangeOp::AddVoter(four)]), &[]);
         assert_eq!(decide(Kind::Add, 4, &grown), Decision::Nothing);
         assert_eq!(decide(Kind::Remove, 5, &grown), Decision::Nothing);
-        assert_eq!(decide(Kind::Promote, 4, &grown), Decision::Refuse(KvError::NotLearner));
+        assert_eq!(decide(Kind::Promote, 4, &grown), Decision::Refuse(MembershipError::NotLearner));
         // The change is in the log but not applied yet.
         let just_now = NodeStatus { raft: Status { applied: Index(6), ..grown.raft }, ..grown };
         assert_eq!(decide(Kind::Promote, 4, &just_now), Decision::Nothing);
     }
 
     #[test]
-    fn one_that_is_to_be_given_a_vote_is_no_learner_too_many() {
+    fn a_joining_voter_does_not_count_as_a_learner() {
         let join = ChangeOp::Join(NodeId(4));
         let (five, learner) = (NodeId(5), |op| leader(of(3, &[op]), &[]));
         assert_eq!(decide(Kind::AddLearner, 5, &learner(join)), Decision::Change(ChangeOp::AddLearner(five)));
         let another = learner(ChangeOp::AddLearner(NodeId(4)));
-        assert_eq!(decide(Kind::AddLearner, 5, &another), Decision::Refuse(KvError::TooManyLearners));
+        assert_eq!(decide(Kind::AddLearner, 5, &another), Decision::Refuse(MembershipError::TooManyLearners));
         assert_eq!(decide(Kind::Add, 5, &another), Decision::Change(ChangeOp::Join(five)));
         let alone = Policy { max_learners: 1, alone: true };
-        let wish = MembershipWish { kind: Kind::Add.into(), id: 5, ..MembershipWish::default() };
-        assert!(matches!(alone.decide(&wish, &another), Decision::Refuse(KvError::MembersRefused(_))));
+        let request = Request { kind: Kind::Add.into(), id: 5, ..Request::default() };
+        assert!(matches!(alone.decide(&request, &another), Decision::Refuse(MembershipError::Refused(_))));
     }
 
     #[test]
@@ -206,14 +204,14 @@ mod tests {
         let raft = || of(3, &[ChangeOp::AddLearner(NodeId(4))]);
         for (has, next) in [
             (40_000, Decision::Change(ChangeOp::Promote(NodeId(4)))),
-            (39_999, Decision::Refuse(KvError::LearnerNotReady)),
+            (39_999, Decision::Refuse(MembershipError::LearnerNotReady)),
         ] {
             assert_eq!(decide(Kind::Promote, 4, &leader(raft(), &[(4, has)])), next);
         }
     }
 
     #[test]
-    fn a_voter_goes_only_if_enough_of_the_others_answer() {
+    fn a_voter_is_removed_only_if_a_quorum_of_the_others_responds() {
         let remove = |id, voters, answering: &[u64]| {
             let others: Vec<(u64, u64)> = answering.iter().map(|id| (*id, 50_000)).collect();
             decide(Kind::Remove, id, &leader(of(voters, &[]), &others))
@@ -221,10 +219,10 @@ mod tests {
         let gone = |id| Decision::Change(ChangeOp::Remove(NodeId(id)));
         assert_eq!(remove(3, 3, &[2, 3]), gone(3));
         assert_eq!(remove(3, 3, &[2]), gone(3), "it is the one that is missing");
-        assert_eq!(remove(2, 3, &[2]), Decision::Refuse(KvError::Unhealthy));
+        assert_eq!(remove(2, 3, &[2]), Decision::Refuse(MembershipError::NoQuorum));
         assert_eq!(remove(1, 3, &[2, 3]), gone(1), "the leader itself");
         assert_eq!(remove(2, 5, &[2, 3, 4]), gone(2));
-        assert_eq!(remove(2, 5, &[2, 3]), Decision::Refuse(KvError::Unhealthy));
-        assert_eq!(remove(1, 1, &[]), Decision::Refuse(KvError::NotEnoughStarted));
+        assert_eq!(remove(2, 5, &[2, 3]), Decision::Refuse(MembershipError::NoQuorum));
+        assert_eq!(remove(1, 1, &[]), Decision::Refuse(MembershipError::LastVoter));
     }
 }

@@ -1,0 +1,220 @@
+//! Decides what a node without a usable store does, from its peers' answers. No I/O.
+
+use std::collections::BTreeSet;
+
+use quorate_transport_quic::ClusterId;
+
+use super::{
+    Settings,
+    address::Address,
+    protocol::{Answer, Status},
+    state::State,
+};
+use crate::members::Record;
+
+#[derive(PartialEq, Debug)]
+pub(super) enum Step {
+    /// Nothing can be done yet, for this reason.
+    Wait(String),
+    /// Form a cluster of the listed peers, which have these tokens.
+    Form(Vec<u64>),
+    /// This node is one of the founders of a cluster: create its store.
+    Found(State),
+    /// Ask these members of a cluster, in turn, for an id.
+    Join(u64, Vec<Address>),
+}
+
+pub(super) fn decide(settings: &Settings, state: &State, answers: &[Answer]) -> Step {
+    let statuses = answers.iter().filter_map(|(address, status)| Some((address, status.as_ref().ok()?)));
+    // A node that remembers its cluster never enters another.
+    let members: Vec<(&Address, &Status)> = statuses
+        .filter(|(_, status)| status.id != 0 && [0, status.cluster].contains(&state.cluster))
+        .collect();
+    let clusters: BTreeSet<u64> = members.iter().map(|(_, status)| status.cluster).collect();
+    let Some(&cluster) = clusters.first() else {
+        return if state.is_empty() {
+            form(settings, state, answers)
+        } else {
+            Step::Wait(format!("no member of its cluster responds ({})", summary(answers)))
+        };
+    };
+    if clusters.len() > 1 {
+        return Step::Wait(format!(
+            "its peers belong to different clusters ({}): list the nodes of only one",
+            summary(answers)
+        ));
+    }
+    if let Some(state) = as_founder(state, &members) {
+        return Step::Found(state);
+    }
+    let sponsors =
+        members.iter().filter(|(_, status)| status.has_leader).map(|(address, _)| (*address).clone());
+    match sponsors.collect::<Vec<_>>() {
+        sponsors if sponsors.is_empty() => Step::Wait(format!(
+            "the cluster has no leader, and needs a quorum of its other members to admit this node ({})",
+            summary(answers)
+        )),
+        sponsors => Step::Join(cluster, sponsors),
+    }
+}
+
+/// Returns the state of founder number `position`, counted from 0.
+pub(super) fn founder(cluster: u64, founders: Vec<u64>, position: usize, members: Vec<Record>) -> State {
+    let planned_voters = (1..).take(founders.len()).collect();
+    State { token: 0, cluster, id: position as u64 + 1, founders, members, planned_voters, lost: false }
+}
+
+/// Checks whether the cluster was formed with this node's token.
+fn as_founder(state: &State, members: &[(&Address, &Status)]) -> Option<State> {
+    let (position, status) = members.iter().find_map(|(_, status)| {
+        let position = status.founders.iter().position(|token| state.is_empty() && *token == state.token)?;
+        Some((position, *status))
+    })?;
+    let planned = founder(status.cluster, status.founders.clone(), position, status.members.clone());
+    // If the id has run or was removed, this directory is a copy from before the formation.
+    let is_unused =
+        |status: &Status| status.members.iter().any(|known| known.id == planned.id && known.version == 0);
+    members.iter().all(|(_, status)| is_unused(status)).then_some(planned)
+}
+
+/// Decides for an empty node that has found no cluster.
+fn form(settings: &Settings, state: &State, answers: &[Answer]) -> Step {
+    let own = settings.advertise.as_ref();
+    if settings.join_only || !settings.peers.is_empty() && own.is_none_or(|own| !settings.peers.contains(own))
+    {
+        let why = if settings.join_only { "it may only join" } else { "it is not in its own peer list" };
+        return Step::Wait(format!(
+            "it found no cluster to join, and forms none because {why} ({})",
+            summary(answers)
+        ));
+    }
+    let list: Vec<String> = settings.peers.iter().map(ToString::to_string).collect();
+    let objection = |(address, status): &Answer| match status {
+        Ok(status) if status.address != address.host_port() => Some(format!(
+            "{address} advertises itself as {:?}: write it the same way everywhere",
+            status.address
+        )),
+        Ok(status) if status.token != 0 && status.peers.is_empty() => {
+            Some(format!("{address} may only join"))
+        }
+        Ok(status) if status.token != 0 && status.peers != list => Some(format!(
+            "{address} has another peer list, {:?}: give all nodes the same",
+            status.peers.join(",")
+        )),
+        Ok(status) if status.token != 0 => None,
+        status => Some(format!("{address}: {}", describe(status))),
+    };
+    let objections: Vec<String> = answers.iter().filter_map(objection).collect();
+    if !objections.is_empty() {
+        return Step::Wait(format!(
+            "a new cluster needs all listed peers to be empty ({})",
+            objections.join("; ")
+        ));
+    }
+    match settings.peers.first() {
+        // Only one node decides, so that the founders cannot disagree about who they are.
+        Some(first) if Some(first) != own => Step::Wait(format!("{first} is about to form the cluster")),
+        _ => {
+            let others = answers.iter().filter_map(|(_, status)| Some(status.as_ref().ok()?.token));
+            Step::Form([state.token].into_iter().chain(others).collect())
+        }
+    }
+}
+
+fn summary(answers: &[Answer]) -> String {
+    let parts = answers.iter().map(|(address, status)| format!("{address}: {}", describe(status)));
+    parts.collect::<Vec<_>>().join("; ")
+}
+
+fn describe(status: &Result<Status, String>) -> String {
+    match status {
+        Err(why) => why.clone(),
+        Ok(status) if status.id != 0 => {
+            format!("node {} of cluster {}", status.id, ClusterId(status.cluster))
+        }
+        Ok(status) if status.token != 0 => "empty".into(),
+        Ok(status) if status.cluster != 0 => {
+            format!("waiting to rejoin cluster {}", ClusterId(status.cluster))
+        }
+        Ok(_) => "starting or joining".into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_runtime_tokio::NodeConfig;
+
+    use super::*;
+
+    const PEERS: [&str; 3] = ["a:1", "b:1", "c:1"];
+
+    fn address(text: &str) -> Address {
+        Address::parse(text).unwrap()
+    }
+
+    /// Decides for the node at `own`, whose token is 9 unless `state` says otherwise.
+    fn step(own: &str, state: Option<State>, statuses: Vec<Option<Status>>) -> Step {
+        let settings = Settings {
+            advertise: Some(address(own)),
+            peers: PEERS.map(address).into(),
+            name: None,
+            client_urls: Vec::new(),
+            join_only: false,
+            max_learners: 1,
+            config: NodeConfig::default(),
+        };
+        let answer = |(peer, status): (&Address, Option<Status>)| {
+            let status = status.map(|status| Status { address: peer.to_string(), ..status });
+            (peer.clone(), status.ok_or("no response".to_owned()))
+        };
+        let answers: Vec<Answer> = settings.others().zip(statuses).map(answer).collect();
+        decide(&settings, &state.unwrap_or(State { token: 9, ..State::default() }), &answers)
+    }
+
+    fn empty(token: u64) -> Option<Status> {
+        Some(Status { token, peers: PEERS.map(String::from).into(), ..Status::default() })
+    }
+
+    fn member(cluster: u64, has_leader: bool) -> Option<Status> {
+        Some(Status { cluster, id: 1, has_leader, ..Status::default() })
+    }
+
+    #[track_caller]
+    fn assert_waits(step: &Step, reason: &str) {
+        assert!(matches!(step, Step::Wait(why) if why.contains(reason)), "{step:?}");
+    }
+
+    #[test]
+    fn only_the_first_peer_forms_and_only_if_all_are_empty() {
+        assert_eq!(step("a:1", None, vec![empty(2), empty(3)]), Step::Form(vec![9, 2, 3]));
+        assert_waits(&step("b:1", None, vec![empty(1), empty(3)]), "a:1 is about to form");
+        assert_waits(&step("d:1", None, vec![empty(1), empty(2), empty(3)]), "not in its own peer list");
+        assert_waits(&step("a:1", None, vec![empty(2), None]), "c:1: no response");
+        let remembers = Some(Status { cluster: 7, ..Status::default() });
+        assert_waits(&step("a:1", None, vec![empty(2), remembers]), "c:1: waiting to rejoin");
+        let other_list = empty(3).map(|status| Status { peers: vec!["c:1".into()], ..status });
+        assert_waits(&step("a:1", None, vec![empty(2), other_list]), "another peer list");
+        let lost = State { cluster: 7, id: 1, ..State::default() };
+        assert_waits(&step("a:1", Some(lost), vec![empty(2), empty(3)]), "no member of its cluster");
+    }
+
+    #[test]
+    fn a_node_joins_only_one_cluster_with_a_leader() {
+        assert_eq!(step("a:1", None, vec![None, member(7, true)]), Step::Join(7, vec![address("c:1")]));
+        assert_waits(&step("a:1", None, vec![empty(2), member(7, false)]), "needs a quorum");
+        assert_waits(&step("a:1", None, vec![member(8, true), member(7, true)]), "different clusters");
+        let lost = State { cluster: 7, id: 1, ..State::default() };
+        assert_waits(&step("a:1", Some(lost), vec![member(8, true), None]), "no member of its cluster");
+    }
+
+    #[test]
+    fn a_founder_resumes_unless_its_id_has_been_used() {
+        let formed = |version| {
+            let members = vec![Record { id: 2, version, ..Record::default() }];
+            member(7, true).map(|status| Status { founders: vec![1, 9, 3], members, ..status })
+        };
+        let Step::Found(state) = step("b:1", None, vec![formed(0), None]) else { panic!() };
+        assert_eq!((state.cluster, state.id, state.token, state.planned_voters), (7, 2, 0, vec![1, 2, 3]));
+        assert!(matches!(step("b:1", None, vec![formed(0), formed(2)]), Step::Join(..)));
+    }
+}

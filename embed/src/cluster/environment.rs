@@ -1,0 +1,65 @@
+//! The network and disk of a node, as traits that the simulator implements. Not a stable interface.
+
+use std::{fmt::Debug, io, sync::Arc};
+
+use bytes::Bytes;
+use quorate_core::{Membership, NodeId};
+use quorate_runtime_tokio::BoxFuture;
+use quorate_storage_redb::{self as storage, Identity, RedbStore};
+use quorate_transport_quic::{Credentials, PeerAddress};
+
+use crate::members::PeerControl;
+
+/// Answers a peer's request.
+pub type Handler = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
+
+/// Everything outside the process that a node depends on.
+#[derive(Clone, Debug)]
+pub struct Environment {
+    /// `None` for a node without an advertised address.
+    pub network: Option<Arc<dyn Network>>,
+    /// The data directory.
+    pub disk: Arc<dyn Disk>,
+    /// The source of tokens and cluster ids.
+    pub random: Arc<dyn Random>,
+}
+
+/// A peer port.
+pub trait Network: Debug + Send + Sync + 'static {
+    /// Starts answering calls.
+    fn serve(&self, handler: Handler);
+    /// Sends a request to whichever node listens at `address`. The caller sets the timeout.
+    fn call(&self, address: &PeerAddress, request: Bytes) -> BoxFuture<Result<Bytes, String>>;
+    /// Returns a Raft transport on this port, with an empty address book.
+    fn transport(&self, cluster: u64, id: NodeId) -> Arc<dyn PeerControl>;
+    /// Replaces the certificates.
+    fn set_credentials(&self, _credentials: &Credentials) -> Result<(), String> {
+        Ok(())
+    }
+    /// Releases the port.
+    fn close(&self) -> BoxFuture<()>;
+}
+
+/// A data directory, with the node file and the store.
+pub trait Disk: Debug + Send + Sync + 'static {
+    /// Returns the directory's name, for messages.
+    fn describe(&self) -> String;
+    /// Reads the node file, if there is one.
+    fn read(&self) -> BoxFuture<io::Result<Option<Vec<u8>>>>;
+    /// Replaces the node file atomically and durably. Concurrent calls take effect in order.
+    fn write(&self, bytes: Vec<u8>) -> BoxFuture<io::Result<()>>;
+    /// Returns the store's identity, if there is a store.
+    fn identity(&self) -> BoxFuture<Result<Option<Identity>, storage::Error>>;
+    /// Moves the files of any earlier store out of the way, and creates an empty store with group 0.
+    fn create(&self, identity: Identity, membership: Membership) -> BoxFuture<Result<(), storage::Error>>;
+    /// Opens the store.
+    fn open(&self, identity: Identity) -> BoxFuture<Result<RedbStore, storage::Error>>;
+    /// Releases the directory, after any call that is still running.
+    fn close(&self) -> BoxFuture<()>;
+}
+
+/// A source of random numbers.
+pub trait Random: Debug + Send + Sync + 'static {
+    /// Returns a number that no other call on any node is likely to return.
+    fn next(&self) -> u64;
+}

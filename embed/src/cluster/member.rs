@@ -1,0 +1,191 @@
+//! [`Member`]: a running Raft node, with the tasks that keep it part of its cluster.
+
+use std::{any::Any, fmt, sync::Arc, time::Duration};
+
+use quorate_runtime_tokio::{self as runtime, StateMismatch};
+use quorate_transport_quic::{ClusterId, Credentials, QuicTransport};
+use tokio::{
+    sync::{Mutex, watch},
+    task::JoinSet,
+    time::timeout,
+};
+use tracing::warn;
+
+use super::{
+    patrol,
+    presence::{Phase, Presence},
+    sponsor::Admission,
+    system,
+};
+use crate::{
+    Error, Result, Stopped,
+    members::{
+        Controllers, Options, PeerControl, Peers, Registry,
+        control::{Client, view::Views},
+    },
+};
+
+/// How often a node that waits for a quorum says so.
+const REMINDER: Duration = Duration::from_secs(10);
+
+/// A running member of a cluster, from [`Builder::start_member`](crate::Builder::start_member). The node stops
+/// once this and all clones of its [Raft node](Member::raft) are dropped.
+pub struct Member<M: Registry> {
+    raft: runtime::Node<M>,
+    cluster: u64,
+    transport: Option<Arc<dyn PeerControl>>,
+    presence: Arc<Presence>,
+    views: Views,
+    stopped: watch::Receiver<Option<Stopped>>,
+    _supervisor: JoinSet<()>,
+}
+
+impl<M: Registry> Member<M> {
+    pub(super) fn new(
+        presence: Arc<Presence>,
+        raft: runtime::Node<M>,
+        transport: Option<Arc<dyn PeerControl>>,
+    ) -> Self {
+        let state = presence.state();
+        let mut known = state.members.clone();
+        known.retain(|member| member.id != state.id);
+        known.push(presence.settings.record(state.id, M::VERSION));
+
+        let mut options =
+            Options::new(state.cluster, known.clone(), transport.clone().map_or(Peers::None, Peers::Managed));
+        options.max_learners = presence.settings.max_learners;
+        options.cached = state.members;
+        let saver = presence.clone();
+        options.save = Some(Arc::new(move |members| {
+            let presence = saver.clone();
+            Box::pin(async move { presence.update(|state| state.members = members).await })
+        }));
+        let controllers = Controllers::start(&raft, options);
+        let views = controllers.views.clone();
+
+        if let Some(network) = presence.environment.network.clone() {
+            let client = Client { node: raft.clone(), cluster: state.cluster };
+            let sponsor = Admission { client, network, known, turn: Mutex::default() };
+            presence.set_phase(Phase::Member(Some(Arc::new(sponsor))));
+        }
+        let (report, stopped) = watch::channel(None);
+        let mut supervisor = JoinSet::new();
+        supervisor.spawn(supervise(presence.clone(), raft.clone(), controllers, report));
+        Self { raft, cluster: state.cluster, transport, presence, views, stopped, _supervisor: supervisor }
+    }
+
+    /// Returns the Raft node.
+    #[must_use]
+    pub const fn raft(&self) -> &runtime::Node<M> {
+        &self.raft
+    }
+
+    /// Returns the cluster's id.
+    #[must_use]
+    pub const fn cluster_id(&self) -> u64 {
+        self.cluster
+    }
+
+    /// Returns the transport, for its statistics, or `None` if the node has no peer port.
+    #[must_use]
+    pub fn transport(&self) -> Option<Arc<QuicTransport>> {
+        (self.transport.clone()? as Arc<dyn Any + Send + Sync>).downcast().ok()
+    }
+
+    /// See [`Node::set_secret`](crate::Node::set_secret).
+    ///
+    /// # Errors
+    /// If a secret is invalid. The previous ones then stay in effect.
+    pub fn set_secret(&self, secrets: &str) -> Result<()> {
+        self.set_credentials(&system::credentials(secrets).map_err(Error::Config)?)
+    }
+
+    /// Replaces the certificates while the node runs.
+    ///
+    /// # Errors
+    /// If they are unusable. The previous ones then stay in effect.
+    pub fn set_credentials(&self, credentials: &Credentials) -> Result<()> {
+        let network = self.presence.environment.network.as_ref();
+        network.map_or(Ok(()), |network| network.set_credentials(credentials).map_err(Error::Config))
+    }
+
+    /// Waits until the node has stopped, and returns the reason. Call [`Member::shutdown`] afterwards to release
+    /// the port and the directory.
+    pub async fn stopped(&self) -> Stopped {
+        let reason =
+            self.stopped.clone().wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
+        match reason {
+            Some(reason) => reason,
+            // The supervisor was cancelled with its runtime.
+            None => Stopped::Runtime(self.raft.stopped().await),
+        }
+    }
+
+    /// Stops the node gracefully. On return, the data directory and the port can be used again.
+    pub async fn shutdown(&self) {
+        self.raft.shutdown().await;
+        self.stopped().await;
+        self.presence.close().await;
+    }
+
+    pub(crate) fn stop_reason(&self) -> Option<Stopped> {
+        self.stopped.borrow().clone()
+    }
+
+    /// Waits until the node has caught up with a quorum and is in the member list.
+    pub(crate) async fn until_ready(&self) -> Result<(), Stopped> {
+        let (mut views, id) = (self.views.clone(), self.raft.id());
+        loop {
+            let ready = views.wait_for(|view| {
+                view.as_ref().is_some_and(|view| {
+                    view.current && view.member(self.cluster, id.0).is_some_and(|own| own.version > 0)
+                })
+            });
+            match timeout(REMINDER, ready).await.map(|ready| ready.is_ok()) {
+                Ok(true) => return Ok(()),
+                // The views end when the node stops.
+                Ok(false) => return Err(self.stopped().await),
+                Err(_) => warn!(node = %id, "this node is waiting to catch up with a quorum of its cluster"),
+            }
+        }
+    }
+}
+
+impl<M: Registry> fmt::Debug for Member<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Member")
+            .field("cluster", &ClusterId(self.cluster))
+            .field("raft", &self.raft)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Runs until the node stops or must be stopped, and reports why.
+async fn supervise<M: Registry>(
+    presence: Arc<Presence>,
+    raft: runtime::Node<M>,
+    controllers: Controllers,
+    report: watch::Sender<Option<Stopped>>,
+) {
+    let reason = tokio::select! {
+        biased;
+        stopped = raft.stopped() => match raft.state_mismatch() {
+            Some(StateMismatch::Lost { .. }) => Stopped::LostState(raft.id()),
+            _ => Stopped::Runtime(stopped),
+        },
+        _ = controllers.expelled() => Stopped::Removed(raft.id()),
+        () = patrol::until_replaced(&presence, &raft, &controllers) => {
+            if let Err(error) = presence.update(|state| state.lost = true).await {
+                warn!(%error, "cannot write the node file");
+            }
+            Stopped::LostState(raft.id())
+        }
+    };
+    if !matches!(reason, Stopped::Runtime(_)) {
+        warn!("{reason}");
+    }
+    presence.set_phase(Phase::Busy(0));
+    report.send_replace(Some(reason));
+    drop(controllers);
+    raft.shutdown().await;
+}

@@ -1,0 +1,93 @@
+//! Forming a cluster, joining one, and replacing a node that has lost its state (decision 37).
+//!
+//! Applications use [`Node`](crate::Node). [`Member`] is the layer below it, for a state machine that holds the
+//! [member list](crate::members) itself.
+//!
+//! | Module | Job |
+//! | --- | --- |
+//! | `start` | Opens the store, or obtains an identity and creates one, and starts Raft |
+//! | `decide` | The rules by which a node without a store forms or joins a cluster. No I/O |
+//! | `enter` | Probes the peers and carries out those decisions |
+//! | `sponsor` | Admits a joining node, on any member |
+//! | `presence` | This node's durable state and phase, and its answers to peers |
+//! | `member`, `patrol` | The running node, and its checks on the listed peers |
+//! | `protocol`, `state`, `address` | Messages, the node file, and peer addresses |
+//! | `environment`, `system` | The network and disk as traits, and their real implementation |
+
+pub(crate) mod address;
+mod decide;
+mod enter;
+#[doc(hidden)]
+pub mod environment;
+mod member;
+mod patrol;
+mod presence;
+mod protocol;
+mod sponsor;
+mod start;
+mod state;
+pub(crate) mod system;
+
+use std::time::Duration;
+
+use quorate_runtime_tokio::NodeConfig;
+use tokio::time::Instant;
+
+use crate::members::Record;
+use address::Address;
+
+pub use member::Member;
+pub(crate) use start::start;
+
+/// A node's validated settings.
+#[derive(Debug)]
+pub(crate) struct Settings {
+    pub(crate) advertise: Option<Address>,
+    /// Sorted, without duplicates.
+    pub(crate) peers: Vec<Address>,
+    pub(crate) name: Option<String>,
+    pub(crate) client_urls: Vec<String>,
+    pub(crate) join_only: bool,
+    pub(crate) max_learners: usize,
+    pub(crate) config: NodeConfig,
+}
+
+impl Settings {
+    /// Returns the record that this node publishes as member `id`.
+    fn record(&self, id: u64, version: u32) -> Record {
+        Record {
+            id,
+            name: self.name.clone().unwrap_or_else(|| format!("node-{id}")),
+            peer_urls: self.advertise.iter().map(|address| address.url().to_owned()).collect(),
+            client_urls: self.client_urls.clone(),
+            version,
+        }
+    }
+
+    /// Returns the listed peers other than this node.
+    fn others(&self) -> impl Iterator<Item = &Address> {
+        self.peers.iter().filter(|peer| Some(*peer) != self.advertise.as_ref())
+    }
+}
+
+/// Limits a log message about a lasting condition to when its text changes, and to a reminder.
+#[derive(Debug)]
+struct Reminder {
+    interval: Duration,
+    last: Option<(String, Instant)>,
+}
+
+impl Reminder {
+    const fn every(interval: Duration) -> Self {
+        Self { interval, last: None }
+    }
+
+    fn is_due(&mut self, text: &str) -> bool {
+        let is_due =
+            self.last.as_ref().is_none_or(|(last, at)| last != text || at.elapsed() >= self.interval);
+        if is_due {
+            self.last = Some((text.to_owned(), Instant::now()));
+        }
+        is_due
+    }
+}

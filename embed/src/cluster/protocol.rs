@@ -1,0 +1,156 @@
+//! The requests that nodes send to each other's addresses, outside Raft.
+
+use std::{sync::Arc, time::Duration};
+
+use prost::Message as _;
+use tokio::{task::JoinSet, time::timeout};
+
+use super::{address::Address, environment::Network};
+use crate::members::Record;
+
+/// The timeout for requests that a peer answers from memory.
+pub(super) const QUICK: Duration = Duration::from_secs(2);
+
+/// How long a sponsor works on a [`Join`].
+pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct RequestFrame {
+    #[prost(oneof = "Request", tags = "1, 2, 3")]
+    pub(super) request: Option<Request>,
+}
+
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub(super) enum Request {
+    /// Asks for the [`Status`].
+    #[prost(message, tag = "1")]
+    Probe(()),
+    /// Asks the node to confirm that it is still empty and has this token. It answers with its status.
+    #[prost(fixed64, tag = "2")]
+    Confirm(u64),
+    #[prost(message, tag = "3")]
+    Join(Join),
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct ResponseFrame {
+    #[prost(oneof = "Response", tags = "1, 2, 3")]
+    pub(super) response: Option<Response>,
+}
+
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub(super) enum Response {
+    #[prost(message, tag = "1")]
+    Status(Status),
+    #[prost(message, tag = "2")]
+    Welcome(Welcome),
+    #[prost(string, tag = "3")]
+    Refused(String),
+}
+
+/// What a node says about itself. It is a member if `id` is set, and empty if `token` is set. Otherwise it is
+/// joining a cluster or has lost its state.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Status {
+    /// The advertised `host:port`.
+    #[prost(string, tag = "1")]
+    pub(super) address: String,
+    #[prost(fixed64, tag = "2")]
+    pub(super) token: u64,
+    /// The sorted peer list of an empty node that may form a cluster.
+    #[prost(string, repeated, tag = "3")]
+    pub(super) peers: Vec<String>,
+    /// The [`Join::attempt`] whose response the node is waiting for, or 0.
+    #[prost(fixed64, tag = "4")]
+    pub(super) attempt: u64,
+    #[prost(fixed64, tag = "5")]
+    pub(super) cluster: u64,
+    #[prost(uint64, tag = "6")]
+    pub(super) id: u64,
+    /// The tokens of the nodes that formed the cluster, in the order of their ids, if this node is one of them.
+    #[prost(fixed64, repeated, tag = "7")]
+    pub(super) founders: Vec<u64>,
+    /// The last known members.
+    #[prost(message, repeated, tag = "8")]
+    pub(super) members: Vec<Record>,
+    #[prost(bool, tag = "9")]
+    pub(super) has_leader: bool,
+}
+
+/// Asks a member for a new id.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Join {
+    #[prost(fixed64, tag = "1")]
+    pub(super) cluster: u64,
+    /// A random number that identifies this request.
+    #[prost(fixed64, tag = "2")]
+    pub(super) attempt: u64,
+    /// The joining node's record, without an id.
+    #[prost(message, optional, tag = "3")]
+    pub(super) record: Option<Record>,
+    /// The id under which the node lost its state, or 0.
+    #[prost(uint64, tag = "4")]
+    pub(super) former_id: u64,
+}
+
+/// Admits a node. No other store has had this id or will get it.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Welcome {
+    #[prost(uint64, tag = "1")]
+    pub(super) id: u64,
+    #[prost(uint64, repeated, tag = "2")]
+    pub(super) voters: Vec<u64>,
+    #[prost(message, repeated, tag = "3")]
+    pub(super) members: Vec<Record>,
+}
+
+/// A peer's status, or the reason why it gave none.
+pub(super) type Answer = (Address, Result<Status, String>);
+
+/// Sends a request. A refusal is an error.
+pub(super) async fn call(
+    network: &dyn Network,
+    address: &Address,
+    request: Request,
+    limit: Duration,
+) -> Result<Response, String> {
+    let call = network.call(address.parsed(), RequestFrame { request: Some(request) }.encode_to_vec().into());
+    let bytes = timeout(limit, call).await.map_err(|_| "no response".to_owned())??;
+    match ResponseFrame::decode(bytes).ok().and_then(|frame| frame.response) {
+        Some(Response::Refused(why)) => Err(why.replace(char::is_control, " ")),
+        Some(response) => Ok(response),
+        None => Err("its response is not one that this release knows".into()),
+    }
+}
+
+/// Sends a request that is answered with a status.
+pub(super) async fn ask(
+    network: &dyn Network,
+    address: &Address,
+    request: Request,
+) -> Result<Status, String> {
+    match call(network, address, request, QUICK).await? {
+        Response::Status(status) => Ok(status),
+        Response::Welcome(_) | Response::Refused(_) => Err("unexpected response".into()),
+    }
+}
+
+/// Sends such requests concurrently, and returns the answers sorted by address.
+pub(super) async fn ask_all(network: &Arc<dyn Network>, requests: Vec<(Address, Request)>) -> Vec<Answer> {
+    let mut calls = JoinSet::new();
+    for (address, request) in requests {
+        let network = network.clone();
+        calls.spawn(async move {
+            let status = ask(&*network, &address, request).await;
+            (address, status)
+        });
+    }
+    let mut answers = calls.join_all().await;
+    answers.sort_by(|a, b| a.0.cmp(&b.0));
+    answers
+}
+
+/// Asks each address for its status.
+pub(super) async fn probe_all(network: &Arc<dyn Network>, addresses: &[Address]) -> Vec<Answer> {
+    ask_all(network, addresses.iter().map(|address| (address.clone(), Request::Probe(()))).collect()).await
+}

@@ -1,0 +1,98 @@
+//! Admits a node to the cluster, in place of any member that has its address. Runs on any member.
+
+use std::sync::Arc;
+
+use quorate_core::NodeId;
+use quorate_runtime_tokio::BoxFuture;
+use tokio::{sync::Mutex, time::timeout};
+use tracing::info;
+
+use super::{
+    address::Address,
+    environment::Network,
+    presence::Sponsor,
+    protocol::{self, JOIN_TIMEOUT, Join, Request, Welcome},
+};
+use crate::members::{
+    Change, Kind, Record, Registry,
+    control::{Client, leader, without_address},
+};
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+pub(super) struct Admission<M: Registry> {
+    pub(super) client: Client<M>,
+    pub(super) network: Arc<dyn Network>,
+    /// The members that this node knew when it started, and its own record.
+    pub(super) known: Vec<Record>,
+    /// Held while a node is being admitted.
+    pub(super) turn: Mutex<()>,
+}
+
+impl<M: Registry> Sponsor for Admission<M> {
+    fn has_leader(&self) -> bool {
+        leader(&self.client.node).is_some()
+    }
+
+    fn admit(self: Arc<Self>, join: Join) -> BoxFuture<Result<Welcome, String>> {
+        Box::pin(async move {
+            let _turn = self.turn.try_lock().map_err(|_| "it is admitting another node")?;
+            let admitted = timeout(JOIN_TIMEOUT, self.run(join)).await;
+            admitted.map_err(|_| "the membership change timed out")?.map_err(|error| error.to_string())
+        })
+    }
+}
+
+impl<M: Registry> Admission<M> {
+    async fn run(&self, join: Join) -> Result<Welcome, BoxError> {
+        let (client, node) = (&self.client, &self.client.node);
+        let record = join.record.filter(|record| record.version > 0).ok_or("the request has no record")?;
+        let address = Address::all_of(&record).next().ok_or("the request has no address")?;
+        if join.cluster != client.cluster {
+            return Err("it belongs to another cluster".into());
+        }
+        let list = node.read(|machine| machine.member_list().clone()).await?;
+        if list.cluster != client.cluster || without_address(&list, &self.known).is_some() {
+            return Err("the member list is being initialized".into());
+        }
+        let raft = node.status().await?.raft.membership;
+
+        // A member may be removed only if the caller is what now runs at its address. The list was read before
+        // this check, so a delayed request cannot remove the member that the caller has since become.
+        let found = protocol::ask(&*self.network, &address, Request::Probe(())).await;
+        let found =
+            found.map_err(|why| format!("it cannot reach the advertised address {address}: {why}"))?;
+        if join.attempt == 0 || found.attempt != join.attempt {
+            return Err(format!("another node is running at the advertised address {address}").into());
+        }
+
+        let mut reserved = None;
+        for holder in list.members.iter().filter(|member| address.belongs_to(member)) {
+            let id = NodeId(holder.id);
+            // A founder is a voter from the start, and may have voted without publishing its record.
+            if holder.version == 0 && !raft.is_voter(id) && holder.id != join.former_id && reserved.is_none()
+            {
+                reserved = Some(id);
+            } else {
+                info!(node = %node.id(), "removing node {id}, because the node at {address} has lost its state");
+                client.request(Kind::Remove, holder.id, Vec::new()).await?;
+            }
+        }
+        let id = match reserved {
+            Some(id) => id,
+            None => client.request(Kind::Add, 0, record.peer_urls.clone()).await?,
+        };
+        // Only one request can succeed here, so no two stores get the same id.
+        client.propose(0, Change::Claim(Record { id: id.0, ..record })).await?;
+        info!(node = %node.id(), "admitted node {id} at {address}");
+
+        let mut members = node.read_stale(|machine| machine.member_list().members.clone()).await?;
+        // This node may have started with a new address that it has not published yet.
+        if let Some(own) = self.known.iter().find(|known| known.id == node.id().0) {
+            members.iter_mut().filter(|member| member.id == own.id).for_each(|member| member.clone_from(own));
+        }
+        let raft = node.status().await?.raft.membership;
+        let voters = raft.voters().iter().filter(|voter| **voter != id).map(|voter| voter.0).collect();
+        Ok(Welcome { id: id.0, voters, members })
+    }
+}

@@ -1,0 +1,107 @@
+//! The node file: what a node knows about itself and its cluster apart from its store.
+//!
+//! The file is [`MAGIC`], [`VERSION`], a CRC-32C of the version and the body as 4 little-endian bytes, and a
+//! [`State`] as the body.
+
+use prost::Message as _;
+use quorate_core::NodeId;
+use quorate_storage_redb::Identity;
+
+use crate::members::Record;
+
+const MAGIC: &[u8; 4] = b"QNOD";
+const VERSION: u8 = 1;
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(super) struct State {
+    /// Identifies a directory that has never had a store. It is durable before any peer sees it, and is dropped
+    /// when the node gets an id, so it stands for at most one store.
+    #[prost(fixed64, tag = "1")]
+    pub(super) token: u64,
+    /// The cluster's id, or 0 if the node knows none.
+    #[prost(fixed64, tag = "2")]
+    pub(super) cluster: u64,
+    #[prost(uint64, tag = "3")]
+    pub(super) id: u64,
+    /// The tokens of the nodes that formed the cluster, in the order of their ids, if this node is one of them.
+    #[prost(fixed64, repeated, tag = "4")]
+    pub(super) founders: Vec<u64>,
+    /// The last known members.
+    #[prost(message, repeated, tag = "5")]
+    pub(super) members: Vec<Record>,
+    /// The voters of a store that has yet to be created. Cleared before the store is first used.
+    #[prost(uint64, repeated, tag = "6")]
+    pub(super) planned_voters: Vec<u64>,
+    /// The store must not be used again.
+    #[prost(bool, tag = "7")]
+    pub(super) lost: bool,
+}
+
+#[derive(PartialEq, Eq, Debug)]
+pub(super) enum Unreadable {
+    Damaged,
+    Version(u8),
+}
+
+impl State {
+    /// Returns whether the directory has never been part of a cluster.
+    pub(super) const fn is_empty(&self) -> bool {
+        self.cluster == 0 && !self.lost
+    }
+
+    pub(super) fn identity(&self) -> Identity {
+        Identity { cluster: self.cluster.into(), node: NodeId(self.id) }
+    }
+
+    pub(super) fn to_file(&self) -> Vec<u8> {
+        let body = self.encode_to_vec();
+        let checksum = crc32c::crc32c_append(crc32c::crc32c(&[VERSION]), &body);
+        [&MAGIC[..], &[VERSION], &checksum.to_le_bytes(), &body].concat()
+    }
+
+    pub(super) fn from_file(bytes: &[u8]) -> Result<Self, Unreadable> {
+        let Some(&[version, a, b, c, d, ref body @ ..]) = bytes.strip_prefix(MAGIC) else {
+            return Err(Unreadable::Damaged);
+        };
+        // The checksum covers the version, so damage is never mistaken for a newer release's file.
+        if crc32c::crc32c_append(crc32c::crc32c(&[version]), body) != u32::from_le_bytes([a, b, c, d]) {
+            return Err(Unreadable::Damaged);
+        }
+        if version != VERSION {
+            return Err(Unreadable::Version(version));
+        }
+        Self::decode(body).map_err(|_| Unreadable::Damaged)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_encoding_is_stable_and_any_damage_is_detected() {
+        let members = vec![Record { id: 5, ..Record::default() }];
+        let state = State {
+            token: 1,
+            cluster: 2,
+            id: 3,
+            founders: vec![4],
+            members,
+            planned_voters: vec![6],
+            lost: true,
+        };
+        let file = state.to_file();
+        let body = b"\x09\x01\0\0\0\0\0\0\0\x11\x02\0\0\0\0\0\0\0\x18\x03\x22\x08\x04\0\0\0\0\0\0\0\
+            \x2a\x02\x08\x05\x32\x01\x06\x38\x01";
+        assert_eq!((&file[..5], &file[9..]), (&b"QNOD\x01"[..], &body[..]));
+        assert_eq!(State::from_file(&file), Ok(state));
+        for at in 0..file.len() {
+            let mut flipped = file.clone();
+            flipped[at] ^= 2;
+            assert_eq!(State::from_file(&flipped), Err(Unreadable::Damaged));
+            assert_eq!(State::from_file(&file[..at]), Err(Unreadable::Damaged));
+        }
+        let newer = [&b"QNOD\x02"[..], &crc32c::crc32c(&[2]).to_le_bytes()].concat();
+        assert_eq!(State::from_file(&newer), Err(Unreadable::Version(2)));
+    }
+}

@@ -1,0 +1,216 @@
+//! The real [`Environment`]: a QUIC port and a directory in the file system.
+
+use std::{
+    fs::{self, DirBuilder, File, TryLockError},
+    hash::{BuildHasher as _, RandomState},
+    io::{self, Write as _},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::SystemTime,
+};
+
+use bytes::Bytes;
+use quorate_core::{GroupId, Membership, NodeId};
+use quorate_runtime_tokio::BoxFuture;
+use quorate_storage_redb::{self as storage, Identity, RedbStore};
+use quorate_transport_quic::{BindError, ClusterId, Credentials, PeerAddress, PeerPort, Secret};
+use tokio::{sync::Mutex, task::spawn_blocking};
+use tracing::warn;
+
+use super::{
+    address::Address,
+    environment::{Disk, Environment, Handler, Network, Random},
+};
+use crate::{Error, Result, members::PeerControl};
+
+const NODE_FILE: &str = "quorate.node";
+
+/// The store's page cache, in bytes. It is small because only lagging followers cause reads of the log, and
+/// those are sequential.
+const STORE_CACHE: usize = 4 << 20;
+
+/// Derives credentials from secrets that are separated by commas or whitespace.
+pub(crate) fn credentials(secrets: &str) -> Result<Credentials, String> {
+    let items = secrets.split(|c: char| c == ',' || c.is_whitespace()).filter(|item| !item.is_empty());
+    let mut items: Vec<&str> = items.collect();
+    if items.is_empty() {
+        // Let the parser explain what a secret looks like.
+        items.push("");
+    }
+    let secrets = items.into_iter().map(str::parse).collect::<Result<Vec<Secret>, _>>();
+    Credentials::from_secrets(&secrets.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
+}
+
+/// Binds the port and locks the directory. The directory is created last, so a bad setting leaves nothing behind.
+pub(crate) fn environment(
+    dir: PathBuf,
+    advertise: Option<&Address>,
+    listen: Option<SocketAddr>,
+    credentials: Option<&Credentials>,
+) -> Result<Environment> {
+    let network = match (advertise, credentials) {
+        (None, _) => None,
+        (Some(advertise), Some(credentials)) => {
+            let port =
+                bind(advertise, listen, credentials).map_err(|error| Error::Start(error.to_string()))?;
+            Some(Arc::new(port) as Arc<dyn Network>)
+        }
+        (Some(_), None) => {
+            return Err(Error::Config(
+                "a node with an advertised address needs the cluster's secret. Create one with `quorate secret` \
+                 or `openssl rand -hex 32`, and give the same one to every node"
+                    .into(),
+            ));
+        }
+    };
+    let lock = lock(&dir).map_err(|error| Error::Start(format!("{}: {error}", dir.display())))?;
+    let disk = Directory { path: dir.into(), lock: Arc::new(Mutex::new(Some(lock))) };
+    Ok(Environment { network, disk: Arc::new(disk), random: Arc::new(SystemRandom) })
+}
+
+fn bind(
+    advertise: &Address,
+    listen: Option<SocketAddr>,
+    credentials: &Credentials,
+) -> Result<PeerPort, BindError> {
+    let at = |ip: IpAddr, port| PeerPort::bind(SocketAddr::new(ip, port), credentials);
+    let everywhere = |port| match at(Ipv6Addr::UNSPECIFIED.into(), port) {
+        Err(BindError::Listen { .. }) => at(Ipv4Addr::UNSPECIFIED.into(), port),
+        result => result,
+    };
+    match (listen, advertise.parsed()) {
+        (Some(listen), _) => PeerPort::bind(listen, credentials),
+        (None, PeerAddress::Socket(address)) if address.ip().is_loopback() => {
+            at(address.ip(), address.port())
+        }
+        (None, PeerAddress::Socket(address)) => everywhere(address.port()),
+        (None, PeerAddress::Name { host, port }) if host == "localhost" => {
+            at(Ipv4Addr::LOCALHOST.into(), *port)
+        }
+        (None, PeerAddress::Name { port, .. }) => everywhere(*port),
+        (None, PeerAddress::Any(_)) => unreachable!("a parsed address has no alternatives"),
+    }
+}
+
+/// Creates the directory if necessary, and locks it. The store has a lock of its own, but may not exist yet.
+fn lock(dir: &Path) -> io::Result<File> {
+    // Only the owner may read the data.
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    let file = File::open(dir)?;
+    match file.try_lock() {
+        Err(TryLockError::WouldBlock) => Err(io::Error::other(storage::Error::InUse)),
+        // Some network file systems cannot lock a directory. The store's lock still protects the store.
+        Ok(()) | Err(TryLockError::Error(_)) => Ok(file),
+    }
+}
+
+impl Network for PeerPort {
+    fn serve(&self, handler: Handler) {
+        Self::serve(self, handler);
+    }
+
+    fn call(&self, address: &PeerAddress, request: Bytes) -> BoxFuture<Result<Bytes, String>> {
+        let call = Self::call(self, address, request);
+        Box::pin(async move { call.await.map_err(|error| error.to_string()) })
+    }
+
+    fn transport(&self, cluster: u64, id: NodeId) -> Arc<dyn PeerControl> {
+        Arc::new(Self::transport(self, ClusterId(cluster), id))
+    }
+
+    fn set_credentials(&self, credentials: &Credentials) -> Result<(), String> {
+        Self::set_credentials(self, credentials).map_err(|error| error.to_string())
+    }
+
+    fn close(&self) -> BoxFuture<()> {
+        let port = self.clone();
+        Box::pin(async move { Self::close(&port).await })
+    }
+}
+
+#[derive(Debug)]
+struct Directory {
+    path: Arc<Path>,
+    /// The locked directory, or `None` once it is released. The mutex orders the jobs.
+    lock: Arc<Mutex<Option<File>>>,
+}
+
+impl Directory {
+    /// Runs a blocking job. It holds the directory until it ends, even if its caller is cancelled.
+    fn run<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&Path, &mut Option<File>) -> T + Send + 'static,
+    ) -> BoxFuture<T> {
+        let (path, lock) = (self.path.clone(), self.lock.clone());
+        Box::pin(async move {
+            let mut held = lock.lock_owned().await;
+            match spawn_blocking(move || job(&path, &mut held)).await {
+                Ok(result) => result,
+                Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+                // The runtime is shutting down, and will drop this future.
+                Err(_) => std::future::pending().await,
+            }
+        })
+    }
+}
+
+impl Disk for Directory {
+    fn describe(&self) -> String {
+        self.path.display().to_string()
+    }
+
+    fn read(&self) -> BoxFuture<io::Result<Option<Vec<u8>>>> {
+        self.run(|dir, _| match fs::read(dir.join(NODE_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => read.map(Some),
+        })
+    }
+
+    fn write(&self, bytes: Vec<u8>) -> BoxFuture<io::Result<()>> {
+        self.run(move |dir, held| {
+            let held = held.as_ref().ok_or_else(|| io::Error::other("the node has stopped"))?;
+            let new = dir.join(format!("{NODE_FILE}.new"));
+            let mut file = File::create(&new)?;
+            file.write_all(&bytes)?;
+            file.sync_all()?;
+            fs::rename(new, dir.join(NODE_FILE))?;
+            held.sync_all()
+        })
+    }
+
+    fn identity(&self) -> BoxFuture<Result<Option<Identity>, storage::Error>> {
+        self.run(|dir, _| RedbStore::identity_in(dir))
+    }
+
+    fn create(&self, identity: Identity, membership: Membership) -> BoxFuture<Result<(), storage::Error>> {
+        self.run(move |dir, _| {
+            let aside = dir.join(format!("before-node-{}", identity.node));
+            if RedbStore::set_aside(dir, &aside)? {
+                warn!("moved the former data to {}; delete it once the cluster is healthy", aside.display());
+            }
+            RedbStore::create(dir, identity, &[(GroupId::default(), membership)])?.close()
+        })
+    }
+
+    fn open(&self, identity: Identity) -> BoxFuture<Result<RedbStore, storage::Error>> {
+        let options = storage::Options::default().cache_bytes(STORE_CACHE);
+        self.run(move |dir, _| RedbStore::open_with(options, dir, identity))
+    }
+
+    fn close(&self) -> BoxFuture<()> {
+        // Unlock explicitly: a child process that is being spawned may briefly share the descriptor.
+        self.run(|_, held| drop(held.take().map(|file| file.unlock())))
+    }
+}
+
+#[derive(Debug)]
+struct SystemRandom;
+
+impl Random for SystemRandom {
+    fn next(&self) -> u64 {
+        // The standard library seeds `RandomState` from the operating system. These numbers are not secrets.
+        RandomState::new().hash_one(SystemTime::now())
+    }
+}

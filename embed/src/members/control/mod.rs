@@ -1,0 +1,162 @@
+//! Background tasks that keep the member list, Raft's membership and the transport in step.
+//!
+//! | Module | Job | Runs on |
+//! | --- | --- | --- |
+//! | `view` | Samples the list for the other tasks when it changes | Every node |
+//! | `publish` | Publishes this node's record | Every node |
+//! | `reconcile` | Initializes the list and carries out membership requests | The leader |
+//! | `policy` | Decides how to handle a request | |
+//! | `peers` | Syncs the transport with the list, and detects this node's removal | Every node |
+//! | `client` | Submits updates and waits for their outcome | The caller |
+
+mod client;
+mod peers;
+mod policy;
+mod publish;
+mod reconcile;
+pub(crate) mod view;
+
+use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
+
+use quorate_core::NodeId;
+use quorate_runtime_tokio::{BoxFuture, Node};
+use tokio::{sync::watch, task::JoinSet};
+
+use super::{Record, Registry};
+
+pub use client::outcome;
+pub(crate) use client::{Client, UpdateError};
+pub use peers::{Link, PeerControl, addresses};
+pub(crate) use reconcile::without_address;
+
+/// Delay before retrying after a failure.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// Stores the members' records locally. A restarted node needs their addresses to reach a quorum before it can
+/// apply the entries that contain them.
+pub type SaveMembers = Arc<dyn Fn(Vec<Record>) -> BoxFuture<io::Result<()>> + Send + Sync>;
+
+/// Configuration for [`Controllers`].
+#[non_exhaustive]
+pub struct Options {
+    /// The cluster's id.
+    pub cluster: u64,
+    /// The members according to this node's configuration. The node publishes its own record, if there is one.
+    pub configured: Vec<Record>,
+    /// How this node reaches its peers.
+    pub peers: Peers,
+    /// The records that `save` last stored.
+    pub cached: Vec<Record>,
+    /// Called whenever the current records change.
+    pub save: Option<SaveMembers>,
+    /// Maximum number of learners, excluding new voters that are still catching up. Default 1.
+    pub max_learners: usize,
+    /// Delays the publication of this node's record until the future completes.
+    pub publish_after: Option<BoxFuture<()>>,
+}
+
+impl Options {
+    /// Returns the defaults.
+    #[must_use]
+    pub const fn new(cluster: u64, configured: Vec<Record>, peers: Peers) -> Self {
+        Self {
+            cluster,
+            configured,
+            peers,
+            cached: Vec::new(),
+            save: None,
+            max_learners: 1,
+            publish_after: None,
+        }
+    }
+}
+
+impl fmt::Debug for Options {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Options")
+            .field("cluster", &self.cluster)
+            .field("configured", &self.configured)
+            .field("peers", &self.peers)
+            .finish_non_exhaustive()
+    }
+}
+
+/// How a node reaches its peers.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Peers {
+    /// There is no transport, so no member can be added.
+    None,
+    /// The caller manages the transport's addresses.
+    External,
+    /// The transport's addresses and allow list follow the member list.
+    Managed(Arc<dyn PeerControl>),
+}
+
+/// Why a node is not a member of its cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Expelled {
+    /// The node was removed.
+    Removed,
+    /// The node has never seen itself as a member, and its peers reject it.
+    Unknown,
+}
+
+/// The background tasks of one node. Dropping this stops them.
+#[derive(Debug)]
+pub struct Controllers {
+    _tasks: JoinSet<()>,
+    expelled: watch::Receiver<Option<Expelled>>,
+    pub(crate) views: view::Views,
+    /// Addresses at which members have answered, which the list may not know yet.
+    pub(crate) hints: watch::Sender<BTreeMap<u64, String>>,
+}
+
+impl Controllers {
+    /// Starts the tasks.
+    #[must_use]
+    pub fn start<M: Registry>(node: &Node<M>, options: Options) -> Self {
+        let Options { cluster, mut configured, peers, cached, save, max_learners, publish_after } = options;
+        let client = Client { node: node.clone(), cluster };
+        let own = configured.iter().position(|member| member.id == node.id().0);
+        let own = own.map(|at| Record { version: M::VERSION, ..configured.remove(at) });
+        let (expel, expelled) = watch::channel(None);
+        let (samples, views) = watch::channel(None);
+        let hints = watch::Sender::default();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(view::observe(client.node.clone(), samples));
+        if let Some(own) = own {
+            let publish = publish::run(client.clone(), own, views.clone(), expel.clone());
+            tasks.spawn(async move {
+                if let Some(ready) = publish_after {
+                    ready.await;
+                }
+                publish.await;
+            });
+        }
+        let policy = policy::Policy { max_learners, alone: matches!(peers, Peers::None) };
+        tasks.spawn(reconcile::run(client.clone(), policy, configured.clone(), views.clone()));
+        if let Peers::Managed(transport) = peers {
+            let sync = peers::PeerSync::new(client, transport, configured, &cached, save);
+            tasks.spawn(sync.run(views.clone(), hints.subscribe(), expel));
+        }
+        Self { _tasks: tasks, expelled, views, hints }
+    }
+
+    /// Waits until this node is found not to be a member.
+    pub async fn expelled(&self) -> Expelled {
+        let mut expelled = self.expelled.clone();
+        let why = expelled.wait_for(Option::is_some).await.ok().and_then(|why| *why);
+        match why {
+            Some(why) => why,
+            // The tasks ended because the node stopped, and the node reports that reason itself.
+            None => std::future::pending().await,
+        }
+    }
+}
+
+/// Returns the leader that `node` knows.
+pub(crate) fn leader<M: Registry>(node: &Node<M>) -> Option<NodeId> {
+    node.leadership().borrow().leader
+}

@@ -1,0 +1,86 @@
+//! A rate-limited sample of the member list, shared by the controllers.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use quorate_core::Membership;
+use quorate_runtime_tokio::Node;
+use tokio::{sync::watch, time::sleep};
+
+use super::RETRY;
+use crate::members::{MemberList, Record, Registry};
+
+/// Minimum interval between samples.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// A recent sample of this node's state, which may lag behind the cluster.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) struct View {
+    /// Whether the list includes everything committed before this node started. Until then it may be as old
+    /// as the last snapshot.
+    pub(crate) current: bool,
+    pub(crate) list: MemberList,
+    /// Raft's membership: the latest in this node's log, committed or not.
+    pub(crate) raft: Membership,
+}
+
+/// The latest view, or `None` before the first sample.
+pub(crate) type Views = watch::Receiver<Option<Arc<View>>>;
+
+/// Samples the list whenever the node makes progress, until it stops.
+pub(super) async fn observe<M: Registry>(node: Node<M>, views: watch::Sender<Option<Arc<View>>>) {
+    let mut progress = node.progress();
+    let (mut current, mut until_current) = (false, pin!(until_current(&node)));
+    loop {
+        progress.mark_unchanged();
+        let Ok(status) = node.status().await else { return };
+        let Ok(list) = node.read_stale(|machine| machine.member_list().clone()).await else {
+            sleep(RETRY).await;
+            continue;
+        };
+        let view = View { current, list, raft: status.raft.membership };
+        views.send_if_modified(|seen| {
+            let is_new = seen.as_deref() != Some(&view);
+            if is_new {
+                *seen = Some(Arc::new(view));
+            }
+            is_new
+        });
+        sleep(PAUSE).await;
+        tokio::select! {
+            biased;
+            is_current = &mut until_current, if !current => if is_current { current = true } else { return },
+            changed = progress.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+/// Waits until the state includes everything committed before now. Returns `false` if the node stops first.
+async fn until_current<M: Registry>(node: &Node<M>) -> bool {
+    while node.read(|_machine| ()).await.is_err() {
+        tokio::select! {
+            biased;
+            _ = node.stopped() => return false,
+            () = sleep(RETRY) => {}
+        }
+    }
+    true
+}
+
+/// Returns the latest view, waiting for the first if needed. Returns `None` if sampling stopped before that.
+pub(crate) async fn newest(views: &mut Views) -> Option<Arc<View>> {
+    views.wait_for(Option::is_some).await.ok()?.clone()
+}
+
+impl View {
+    /// Returns the record of member `id`, if the list belongs to `cluster`.
+    pub(crate) fn member(&self, cluster: u64, id: u64) -> Option<&Record> {
+        self.list.members.iter().find(|member| self.list.cluster == cluster && member.id == id)
+    }
+
+    /// Returns whether `id` was removed. A future member either has an unused id or is being added.
+    pub(super) fn was_removed(&self, cluster: u64, id: u64) -> bool {
+        let used = self.list.cluster == cluster && id < self.list.next_id;
+        let awaited = self.list.pending.as_ref().is_some_and(|request| request.id == id);
+        used && !awaited && self.member(cluster, id).is_none()
+    }
+}

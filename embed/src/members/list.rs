@@ -1,0 +1,321 @@
+//! How the member list changes. No I/O.
+
+use std::{collections::BTreeSet, mem};
+
+use quorate_core::{Index, Membership, NodeId};
+
+use super::{
+    Change, Kind, MemberList, MembershipError, Outcome, RaftMembers, Receipt, Record, Request, Update,
+};
+
+/// The initial cluster version. Every release supports command formats up to this one.
+pub const FIRST_VERSION: u32 = 2;
+
+/// Number of completed requests whose outcome is kept for their callers.
+const OUTCOMES: usize = 16;
+
+impl MemberList {
+    /// Returns an empty list.
+    #[must_use]
+    pub const fn new() -> Self {
+        Self {
+            cluster: 0,
+            raised_version: 0,
+            index: 0,
+            next_id: 0,
+            members: Vec::new(),
+            requests: 0,
+            pending: None,
+            outcomes: Vec::new(),
+        }
+    }
+
+    /// Returns the cluster version: the newest command format that all members support. It never decreases.
+    #[must_use]
+    pub const fn version(&self) -> u32 {
+        if self.raised_version > FIRST_VERSION { self.raised_version } else { FIRST_VERSION }
+    }
+
+    /// Updates the list to match the Raft membership that was committed at `index`.
+    pub fn follow(&mut self, index: Index, membership: &Membership) {
+        self.adopt(&RaftMembers::of(index, membership));
+    }
+
+    /// Applies an update.
+    ///
+    /// # Errors
+    /// If the update is rejected. The list is then unchanged.
+    pub fn apply(&mut self, update: &Update) -> Result<Receipt, MembershipError> {
+        let is_ours = update.cluster != 0 && update.cluster == self.cluster;
+        match &update.change {
+            Some(Change::Initialize(raft)) => self.initialize(update.cluster, raft),
+            _ if !is_ours => return Err(MembershipError::Busy),
+            Some(Change::Publish(record)) => self.publish(record)?,
+            Some(Change::Claim(record)) => {
+                if self.member_mut(record.id)?.version > 0 {
+                    return Err(MembershipError::AlreadyClaimed);
+                }
+                self.publish(record)?;
+            }
+            Some(Change::PublishOnBehalf(record)) => self.publish_on_behalf(record)?,
+            Some(Change::Move(record)) => self.relocate(record)?,
+            Some(Change::Request(request)) => return self.request(request),
+            Some(Change::Reject(outcome)) => {
+                if self.pending.as_ref().is_some_and(|pending| pending.number == outcome.number) {
+                    self.complete(outcome.clone());
+                }
+            }
+            None => return Err(MembershipError::Invalid("unknown kind of member update".into())),
+        }
+        Ok(Receipt::default())
+    }
+
+    /// Returns whether updates can have produced this list. Check this after decoding a snapshot.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        let Self { cluster: _, raised_version, index: _, next_id, members, requests, pending, outcomes } =
+            self;
+        let valid_member = |member: &Record| {
+            (1..*next_id).contains(&member.id)
+                && is_ascending(&member.peer_urls)
+                && is_ascending(&member.client_urls)
+        };
+        let valid_request = |request: &Request| {
+            (1..=*requests).contains(&request.number)
+                && request.kind() != Kind::Unknown
+                && (1..*next_id).contains(&request.id)
+                && is_ascending(&request.peer_urls)
+        };
+        let valid_outcome = |outcome: &Outcome| {
+            (1..=*requests).contains(&outcome.number)
+                && pending.as_ref().is_none_or(|pending| outcome.number < pending.number)
+        };
+        (*raised_version == 0 || *raised_version > FIRST_VERSION)
+            && members.iter().all(valid_member)
+            && members.is_sorted_by(|a, b| a.id < b.id)
+            && pending.as_ref().is_none_or(valid_request)
+            && outcomes.len() <= OUTCOMES
+            && outcomes.is_sorted_by(|a, b| a.number < b.number)
+            && outcomes.iter().all(valid_outcome)
+    }
+
+    fn adopt(&mut self, raft: &RaftMembers) {
+        if raft.index < self.index {
+            return;
+        }
+        self.index = raft.index;
+        self.next_id = self.next_id.max(raft.next_id);
+        let mut before = mem::take(&mut self.members);
+        let all: BTreeSet<u64> = raft.voters.iter().chain(&raft.learners).copied().collect();
+        for id in all {
+            let known = before.iter_mut().find(|member| member.id == id).map(mem::take);
+            let requested = self.pending.as_ref().filter(|request| request.id == id);
+            let peer_urls = || requested.map_or_else(Vec::new, |request| request.peer_urls.clone());
+            let new = || Record { id, peer_urls: peer_urls(), ..Record::default() };
+            self.members.push(known.unwrap_or_else(new));
+        }
+        if let Some(request) = self.pending.as_ref().filter(|request| is_satisfied(request, raft)) {
+            let number = request.number;
+            self.complete(Outcome { number, ..Outcome::default() });
+        }
+        self.raise_version();
+    }
+
+    /// Initializes the list for `cluster`. This is needed when the log is new, was restored from a backup, or
+    /// was written by a release that kept no list.
+    fn initialize(&mut self, cluster: u64, raft: &RaftMembers) {
+        if self.cluster != cluster {
+            if self.cluster != 0 {
+                // Discard the other cluster's members. Keep the version, since the state may already use it.
+                *self = Self { requests: self.requests, raised_version: self.raised_version, ..Self::new() };
+            }
+            self.cluster = cluster;
+        }
+        self.adopt(raft);
+    }
+
+    fn publish(&mut self, record: &Record) -> Result<(), MembershipError> {
+        let known = self.member_mut(record.id)?;
+        let mut record = normalize(record.clone());
+        // Keep the stored URLs if the new ones are absent or differ only in scheme.
+        if record.peer_urls.is_empty() || host_ports(&record.peer_urls) == host_ports(&known.peer_urls) {
+            record.peer_urls = mem::take(&mut known.peer_urls);
+        }
+        *known = record;
+        self.raise_version();
+        Ok(())
+    }
+
+    fn publish_on_behalf(&mut self, record: &Record) -> Result<(), MembershipError> {
+        let known = self.member_mut(record.id)?;
+        if known.version == 0 && known.peer_urls.is_empty() {
+            let Record { peer_urls, client_urls, .. } = normalize(record.clone());
+            (known.peer_urls, known.client_urls) = (peer_urls, client_urls);
+        }
+        Ok(())
+    }
+
+    fn relocate(&mut self, record: &Record) -> Result<(), MembershipError> {
+        let Record { id, peer_urls, .. } = normalize(record.clone());
+        self.member_mut(id)?;
+        self.check_free(id, &peer_urls)?;
+        self.member_mut(id)?.peer_urls = peer_urls;
+        Ok(())
+    }
+
+    fn request(&mut self, request: &Request) -> Result<Receipt, MembershipError> {
+        let mut request = request.clone();
+        match request.kind() {
+            Kind::Unknown => {
+                return Err(MembershipError::Invalid("unknown kind of membership request".into()));
+            }
+            Kind::Promote | Kind::Remove => {
+                request.peer_urls.clear();
+                self.member_mut(request.id)?;
+            }
+            Kind::Add | Kind::AddLearner => {
+                request.peer_urls = sorted(request.peer_urls);
+                self.check_free(0, &request.peer_urls)?;
+            }
+        }
+        if self.pending.is_some() {
+            return Err(MembershipError::Busy);
+        }
+        if matches!(request.kind(), Kind::Add | Kind::AddLearner) {
+            // The id is never reused, even if the request fails.
+            request.id = self.next_id;
+            self.next_id = self.next_id.saturating_add(1);
+        }
+        self.requests = self.requests.saturating_add(1);
+        request.number = self.requests;
+        let receipt = Receipt { number: request.number, id: request.id };
+        self.pending = Some(request);
+        Ok(receipt)
+    }
+
+    fn complete(&mut self, outcome: Outcome) {
+        self.pending = None;
+        self.outcomes.push(outcome);
+        let surplus = self.outcomes.len().saturating_sub(OUTCOMES);
+        self.outcomes.drain(..surplus);
+    }
+
+    fn member_mut(&mut self, id: u64) -> Result<&mut Record, MembershipError> {
+        self.members.iter_mut().find(|member| member.id == id).ok_or(MembershipError::NotFound)
+    }
+
+    /// Checks that `peer_urls` is not empty and that no member other than `id` uses any of them.
+    fn check_free(&self, id: u64, peer_urls: &[String]) -> Result<(), MembershipError> {
+        if peer_urls.is_empty() {
+            return Err(MembershipError::NoAddress);
+        }
+        let wanted = host_ports(peer_urls);
+        let others = self.members.iter().filter(|member| member.id != id);
+        let mut taken = others.flat_map(|member| host_ports(&member.peer_urls));
+        if taken.any(|address| wanted.contains(address)) {
+            Err(MembershipError::AddressInUse)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Raises the version to the newest format that all members have reported.
+    fn raise_version(&mut self) {
+        let common = self.members.iter().map(|member| member.version).min();
+        if let Some(version) = common.filter(|version| *version > self.version()) {
+            self.raised_version = version;
+        }
+    }
+}
+
+impl RaftMembers {
+    /// Converts a membership that was committed at `index`.
+    #[must_use]
+    pub fn of(index: Index, membership: &Membership) -> Self {
+        let numbers = |ids: Vec<NodeId>| ids.into_iter().map(|id| id.0).collect();
+        let (voters, learners) = membership.members().into_iter().partition(|id| membership.is_voter(*id));
+        Self {
+            index: index.0,
+            voters: numbers(voters),
+            learners: numbers(learners),
+            next_id: membership.next_id().0,
+        }
+    }
+}
+
+/// Returns whether Raft's membership satisfies the request.
+fn is_satisfied(request: &Request, raft: &RaftMembers) -> bool {
+    let (voter, learner) = (raft.voters.contains(&request.id), raft.learners.contains(&request.id));
+    match request.kind() {
+        Kind::Unknown => false,
+        Kind::Add | Kind::AddLearner => voter || learner,
+        Kind::Promote => voter,
+        Kind::Remove => !voter && !learner,
+    }
+}
+
+fn normalize(record: Record) -> Record {
+    let Record { peer_urls, client_urls, .. } = record;
+    Record { peer_urls: sorted(peer_urls), client_urls: sorted(client_urls), ..record }
+}
+
+fn sorted(urls: Vec<String>) -> Vec<String> {
+    BTreeSet::from_iter(urls).into_iter().collect()
+}
+
+fn is_ascending(urls: &[String]) -> bool {
+    urls.is_sorted_by(|a, b| a < b)
+}
+
+/// Returns the `host:port` parts of `urls`, without their schemes.
+#[must_use]
+pub fn host_ports(urls: &[String]) -> BTreeSet<&str> {
+    urls.iter().map(|url| url.split_once("://").map_or(url.as_str(), |(_, rest)| rest)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn valid() -> MemberList {
+        let member = |id: u64, peer_urls: &[&str]| Record {
+            id,
+            peer_urls: peer_urls.iter().map(ToString::to_string).collect(),
+            ..Record::default()
+        };
+        MemberList {
+            cluster: 7,
+            raised_version: 3,
+            index: 9,
+            next_id: 5,
+            members: vec![member(1, &["a", "b"]), member(3, &[])],
+            requests: 4,
+            pending: Some(Request { number: 4, kind: Kind::Remove.into(), id: 3, peer_urls: vec![] }),
+            outcomes: [2, 3].map(|number| Outcome { number, ..Outcome::default() }).into(),
+        }
+    }
+
+    #[test]
+    fn impossible_lists_are_invalid() {
+        assert!(valid().is_valid() && MemberList::new().is_valid());
+        let wrong: [fn(&mut MemberList); 12] = [
+            |list| list.raised_version = FIRST_VERSION,
+            |list| list.next_id = 3,
+            |list| list.members.reverse(),
+            |list| list.members[1].id = 1,
+            |list| list.members[0].id = 0,
+            |list| list.members[0].peer_urls.reverse(),
+            |list| list.requests = 3,
+            |list| list.pending.as_mut().unwrap().kind = 0,
+            |list| list.pending.as_mut().unwrap().kind = 9,
+            |list| list.pending.as_mut().unwrap().id = 5,
+            |list| list.outcomes[0].number = 3,
+            |list| list.outcomes[1].number = 4,
+        ];
+        for (case, change) in wrong.iter().enumerate() {
+            let mut list = valid();
+            change(&mut list);
+            assert!(!list.is_valid(), "case {case}");
+        }
+    }
+}

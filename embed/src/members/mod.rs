@@ -1,0 +1,48 @@
+//! The replicated member list, and the controllers that keep Raft and the transport in step with it.
+//!
+//! Applications do not need this module: [`Node`](crate::Node) uses it for them. It is for a server whose state
+//! machine holds the [`MemberList`] itself and implements [`Registry`], as `quorate-coord` does.
+//!
+//! Raft's membership decides which nodes are members and which vote, and the list follows it. To change the
+//! membership, any node appends a [`Request`]. The leader then changes Raft's membership, and the entry that
+//! commits the change also completes the request. A leader failure therefore leaves nothing half done: the next
+//! leader finds the pending request and reads its progress from Raft's membership.
+
+#[cfg(feature = "node")]
+pub(crate) mod control;
+mod error;
+mod list;
+mod wire;
+
+use bytes::Bytes;
+use quorate_core::StateMachine;
+
+#[cfg(feature = "node")]
+pub use control::{
+    Controllers, Expelled, Link, Options, PeerControl, Peers, SaveMembers, addresses, outcome,
+};
+pub use error::MembershipError;
+pub use list::{FIRST_VERSION, host_ports};
+pub use wire::{Change, Kind, MemberList, Outcome, RaftMembers, Receipt, Record, Request, Update};
+
+/// A state machine that contains a [`MemberList`].
+///
+/// It passes every committed membership to [`MemberList::follow`] and every [`Update`] to
+/// [`MemberList::apply`], and includes the list in its snapshots and hashes. It must reject an update whose
+/// [`term`](Update::term) is neither 0 nor the term of its log entry.
+pub trait Registry: StateMachine<Command = Bytes> {
+    /// The newest command format that this release supports; at least [`FIRST_VERSION`].
+    const VERSION: u32;
+
+    /// Returns the list.
+    fn member_list(&self) -> &MemberList;
+
+    /// Encodes an update as a command.
+    fn command(update: &Update) -> Bytes;
+
+    /// Extracts the result of an update from its reply.
+    ///
+    /// # Errors
+    /// If the update was rejected.
+    fn result(reply: Self::Reply) -> Result<Receipt, MembershipError>;
+}

@@ -1,0 +1,168 @@
+//! The member list and its updates, as they are stored. The tags are part of the log and snapshot formats.
+//!
+//! Later releases may add fields, so build these types with `..Default::default()`.
+
+/// The members of a cluster, with the pending membership request.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct MemberList {
+    /// The cluster that the members belong to, or 0 until the list is initialized.
+    #[prost(uint64, tag = "1")]
+    pub cluster: u64,
+    /// The cluster version if it has been raised, otherwise 0. See [`MemberList::version`].
+    #[prost(uint32, tag = "2")]
+    pub(crate) raised_version: u32,
+    /// The log index of the Raft membership that the list reflects.
+    #[prost(uint64, tag = "3")]
+    pub(crate) index: u64,
+    /// The lowest id that was never used.
+    #[prost(uint64, tag = "4")]
+    pub(crate) next_id: u64,
+    /// The members, sorted by id.
+    #[prost(message, repeated, tag = "5")]
+    pub members: Vec<Record>,
+    /// The number of requests so far.
+    #[prost(uint64, tag = "6")]
+    pub(crate) requests: u64,
+    #[prost(message, optional, tag = "7")]
+    pub(crate) pending: Option<Request>,
+    /// The outcomes of the latest requests, sorted by number.
+    #[prost(message, repeated, tag = "8")]
+    pub(crate) outcomes: Vec<Outcome>,
+}
+
+/// What is known about one member.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Record {
+    /// The node id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// A name for people. Empty until the member has published its record.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// Where peers reach the member. Sorted, without duplicates.
+    #[prost(string, repeated, tag = "3")]
+    pub peer_urls: Vec<String>,
+    /// Where clients reach the member. Sorted, without duplicates.
+    #[prost(string, repeated, tag = "4")]
+    pub client_urls: Vec<String>,
+    /// The newest command format that the member supports, or 0 until it has published its record.
+    #[prost(uint32, tag = "5")]
+    pub version: u32,
+}
+
+/// A command that changes a [`MemberList`].
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Update {
+    /// The cluster's id. A state that was restored from a backup lists the members of another cluster.
+    #[prost(uint64, tag = "1")]
+    pub cluster: u64,
+    /// If not 0, the update is valid only in an entry of this term. This fences off a deposed leader.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// The change, or `None` if this release does not know it.
+    #[prost(oneof = "Change", tags = "3, 4, 5, 6, 7, 8, 9")]
+    pub change: Option<Change>,
+}
+
+/// The kinds of [`Update`].
+#[derive(Clone, PartialEq, Eq, prost::Oneof)]
+#[non_exhaustive]
+pub enum Change {
+    /// Initializes a list that is empty or belongs to another cluster.
+    #[prost(message, tag = "3")]
+    Initialize(RaftMembers),
+    /// Publishes a member's own record. Empty `peer_urls` keep the stored ones.
+    #[prost(message, tag = "4")]
+    Publish(Record),
+    /// Publishes URLs on a member's behalf. Ignored if the member has any.
+    #[prost(message, tag = "5")]
+    PublishOnBehalf(Record),
+    /// Changes a member's peer URLs. Only `id` and `peer_urls` are used.
+    #[prost(message, tag = "6")]
+    Move(Record),
+    /// Requests a membership change. The list assigns its number, and the id of a new member.
+    #[prost(message, tag = "7")]
+    Request(Request),
+    /// Rejects the pending request.
+    #[prost(message, tag = "8")]
+    Reject(Outcome),
+    /// Like `Publish`, but only once per id. This keeps an empty store from taking an id that has been in use.
+    #[prost(message, tag = "9")]
+    Claim(Record),
+}
+
+/// A committed Raft membership.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct RaftMembers {
+    /// Its log index.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// The voters, in ascending order.
+    #[prost(uint64, repeated, tag = "2")]
+    pub voters: Vec<u64>,
+    /// The learners, in ascending order.
+    #[prost(uint64, repeated, tag = "3")]
+    pub learners: Vec<u64>,
+    /// The lowest id that was never used.
+    #[prost(uint64, tag = "4")]
+    pub next_id: u64,
+}
+
+/// A request to change the membership.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Request {
+    /// The sequence number, from 1.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// What to do.
+    #[prost(enumeration = "Kind", tag = "2")]
+    pub kind: i32,
+    /// The member to add, promote or remove.
+    #[prost(uint64, tag = "3")]
+    pub id: u64,
+    /// The peer URLs of a member to add.
+    #[prost(string, repeated, tag = "4")]
+    pub peer_urls: Vec<String>,
+}
+
+/// The kinds of [`Request`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, prost::Enumeration)]
+#[repr(i32)]
+#[non_exhaustive]
+pub enum Kind {
+    /// A kind that this release does not know.
+    Unknown = 0,
+    /// Adds a learner that is promoted once it has caught up.
+    Add = 1,
+    /// Adds a learner.
+    AddLearner = 2,
+    /// Makes a learner a voter.
+    Promote = 3,
+    /// Removes a member.
+    Remove = 4,
+}
+
+/// How a [`Request`] ended.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Outcome {
+    /// The request's number.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// The [code](super::MembershipError::code) of the rejection, or 0 on success.
+    #[prost(int32, tag = "2")]
+    pub code: i32,
+    /// The text of a rejection that has one.
+    #[prost(string, tag = "3")]
+    pub detail: String,
+}
+
+/// The reply to an [`Update`]. Both fields are 0 unless it was a [`Request`].
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Receipt {
+    /// The number assigned to the request.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// The member that the request affects.
+    #[prost(uint64, tag = "2")]
+    pub id: u64,
+}
