@@ -8,9 +8,11 @@ use quorate_sim::Schedule;
 
 mod choices;
 mod coord;
+mod ledger;
 mod store;
 
 pub use coord::{machine, requests, state};
+pub use ledger::Ledger;
 pub use quorate_coord::fuzz::{json, txn};
 pub use store::{contents, store};
 

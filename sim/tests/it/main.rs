@@ -8,3 +8,4 @@ mod seeds;
 mod sequences;
 mod simulation;
 mod spec;
+mod state_machine;

@@ -66,6 +66,21 @@ fn a_run_becomes_a_few_steps_that_break_the_same() {
     }
 }
 
+#[test]
+fn a_saved_violation_keeps_its_invariant() {
+    let saved = include_str!("../schedules/earlier-term-by-counting.jsonl");
+    let loaded = |id: &str| {
+        let text = saved.replacen(r#""invariant":"S6""#, &format!(r#""invariant":"{id}""#), 1);
+        Schedule::read(text.as_bytes()).unwrap().violation().unwrap().invariant
+    };
+    for id in ["quiescence", "apply_unheard", "Z9"] {
+        assert_eq!(loaded(id), id);
+    }
+    for text in ["", r"\u001b[2J", &"long".repeat(9)] {
+        assert_eq!(loaded(text), "other");
+    }
+}
+
 /// Each schedule exposes the bug that it is named after. The real core must pass them all.
 #[test]
 fn schedules_that_were_kept_stay_clean() {
