@@ -30,16 +30,19 @@ struct UserNode {
     machine: Guarded,
     /// The snapshot being written.
     frozen: Option<Box<dyn Frozen>>,
-    /// The index of the last snapshot that it restored.
-    restored: Option<u64>,
+    /// Its applied index before and after the last restore.
+    restored: Option<(u64, u64)>,
 }
 
 impl UserNode {
-    /// Compares the node with the reference. The probes have passed this entry, so no single method is at
-    /// fault.
+    /// Compares the node with the reference.
     fn check(&self, slot: usize, reference: &Reference, reply: Option<&Bytes>) -> Verdict {
         reference.check(&self.machine, reply, || {
-            let restored = self.restored.map(|index| format!(" after it restored the snapshot of entry {index}"));
+            if let Err(fault) = Probes::isolate(reference, self.machine.at(), self.restored) {
+                // Keep only the cause. The node's own difference follows it.
+                return Broken(fault.0, fault.1.lines().next().unwrap_or_default().to_owned());
+            }
+            let restored = self.restored.map(|(_, index)| format!(" after it restored the snapshot of entry {index}"));
             let what = format!(
                 "node {} diverged{}: check how apply_unheard, flush, tidy, snapshots and restarts affect each \
                  other",
@@ -143,8 +146,8 @@ impl UserNodes {
         let Some(node) = self.nodes.get_mut(&slot) else { return Ok(()) };
         let body =
             body.ok_or_else(|| Broken("P1", format!("node {} has no snapshot at {index}", slot + 1)))?;
+        node.restored = Some((node.machine.at(), index));
         node.machine.install(index, body.bytes())?;
-        node.restored = Some(index);
         node.check(slot, &self.reference, None)
     }
 }

@@ -238,6 +238,7 @@ const EXPLAINED: &[Explained] = &[
     explained("flush", "A flush succeeds, and does not affect replies or hashes.", OWN_MACHINE),
     explained("applied", "applied names the last entry in the state machine's own storage.", OWN_MACHINE),
     explained("state_hash", "state_hash depends on the whole state and on nothing else.", OWN_MACHINE),
+    explained("apply_error", "The state machine can apply every command of its workload.", OWN_MACHINE),
     explained("reply", "A reply can be decoded from its own bytes.", OWN_MACHINE),
     explained("replica", "Every node's state machine matches the reference.", OWN_MACHINE),
     explained(

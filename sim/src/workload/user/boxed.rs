@@ -51,6 +51,10 @@ macro_rules! forward {
             self.0.apply_unheard(entry);
         }
 
+        fn apply_error(&self) -> Option<StateError> {
+            self.0.apply_error()
+        }
+
         fn is_brief(&self, command: &Entry) -> bool {
             self.0.is_brief(command)
         }

@@ -77,6 +77,7 @@ impl Guarded {
         (self.at, self.flushed) = (entry.id.index.0, false);
         let (machine, sessions) = (&mut self.machine, self.sessions);
         let at = || describe(entry, sessions);
+        let mut reply = None;
         match entry.kind {
             EntryKind::Noop => {}
             EntryKind::Membership => {
@@ -87,12 +88,18 @@ impl Guarded {
             EntryKind::Command => {
                 guard("is_brief", at, || machine.is_brief(entry))?;
                 if waits {
-                    return guard("apply", at, || Some(machine.apply(entry)));
+                    reply = Some(guard("apply", at, || machine.apply(entry))?);
+                } else {
+                    guard("apply_unheard", at, || machine.apply_unheard(entry))?;
                 }
-                guard("apply_unheard", at, || machine.apply_unheard(entry))?;
             }
         }
-        Ok(None)
+        let Some(error) = guard("apply_error", at, || machine.apply_error())? else { return Ok(reply) };
+        let error = text::error(&*error);
+        Err(Broken(
+            "apply_error",
+            format!("an entry cannot be applied, which stops the replica: {error}\n  at {}", at()),
+        ))
     }
 
     pub(crate) fn flush(&mut self) -> Verdict {
@@ -119,9 +126,11 @@ impl Guarded {
         Ok(steps)
     }
 
-    /// Flushes, and finishes all cleanup.
+    /// Flushes if needed, and finishes all cleanup.
     pub(crate) fn settle(&mut self) -> Verdict {
-        self.flush()?;
+        if !self.flushed {
+            self.flush()?;
+        }
         if self.tidy(MAX_TIDY_STEPS)? < MAX_TIDY_STEPS {
             return Ok(());
         }

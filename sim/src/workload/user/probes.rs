@@ -164,6 +164,19 @@ impl Probes {
 
     /// Applies the entry that the reference has just committed.
     pub(crate) fn follow(&mut self, reference: &Reference) -> Verdict {
+        if self.entries == 0 {
+            // A driver may test `restore` with a snapshot of the initial state.
+            let machine = Guarded::new(reference.user());
+            if let Some(frozen) = machine.freeze()? {
+                let snapshot = write_snapshot(&*frozen, 0)?;
+                self.restored.push(Probe::restored(
+                    Variation::Restored(0),
+                    machine,
+                    (0, &snapshot),
+                    reference,
+                )?);
+            }
+        }
         reference.check_hash_covers(&self.source.machine)?;
         let others = self.restored.iter_mut().chain(&mut self.reopened);
         for probe in self.permanent.iter_mut().chain([&mut self.source]).chain(others) {
@@ -183,8 +196,42 @@ impl Probes {
         // Rounds grow with the log, which bounds their total cost if the state grows too.
         let length = 2 + mix(!self.seed ^ self.entries) % (6 + self.entries / 16);
         self.next_round = self.entries + length;
+        // `==` is used only on a settled replica. Rule out these probes before a snapshot gets the blame.
+        for probe in &mut self.permanent {
+            probe.machine.settle()?;
+            reference.check(&probe.machine, None, || probe.variation.fault())?;
+        }
         self.snapshot(reference, length / 2)?;
         self.reopen(reference)
+    }
+
+    /// Repeats parts of a diverged replica's history one at a time, and reports the first that diverges too.
+    ///
+    /// The replica diverged at entry `at`. `restored` holds the indexes before and after its last restore.
+    pub(crate) fn isolate(reference: &Reference, at: u64, restored: Option<(u64, u64)>) -> Verdict {
+        let up_to = |last: u64| reference.entries_after(0).take_while(move |entry| entry.id.index.0 <= last);
+        for replies_at in [None, Some(at)] {
+            let mut machine = Guarded::new(reference.user());
+            for entry in up_to(at) {
+                let reply = machine.execute(entry, replies_at == Some(entry.id.index.0))?;
+                machine.settle()?;
+                reference.check(&machine, reply.as_ref(), || Variation::Unheard.fault())?;
+            }
+        }
+        let Some((before, index)) = restored else { return Ok(()) };
+        let replayed = |last: u64| {
+            let mut probe = Probe::new(Variation::Frozen, reference.user());
+            up_to(last).try_for_each(|entry| probe.apply(reference, entry, 0)).map(|()| probe.machine)
+        };
+        let source = replayed(index)?;
+        let Some(frozen) = source.freeze()? else { return Ok(()) };
+        let snapshot = write_snapshot(&*frozen, index)?;
+        for (variation, old) in [(Variation::Restored(index), 0), (Variation::RestoredInPlace(index), before)]
+        {
+            Probe::restored(variation, replayed(old)?, (index, &snapshot), reference)?
+                .catch_up(reference, 0)?;
+        }
+        Ok(())
     }
 
     /// Replaces the restored probes, and freezes a second snapshot to be written `delay` entries later.

@@ -37,6 +37,8 @@ pub(super) enum Bug {
     HashIncludesInstance,
     AuditInHashOrder,
     ApplyPanics,
+    ClosingIsUnknown,
+    UnheardAfterRestoreSkipsFees,
 }
 
 /// The replicated state.
@@ -64,6 +66,7 @@ pub(super) struct Ledger {
     /// The last command, and the one before it.
     last: [LogId; 2],
     flushes: u64,
+    restored: bool,
     /// What survives a crash, if the ledger is durable.
     disk: (Book, [LogId; 2]),
 }
@@ -84,7 +87,17 @@ impl Ledger {
         let instance = INSTANCES.fetch_add(1, Ordering::Relaxed);
         let last = [LogId::ZERO; 2];
         let disk = (Book::default(), last);
-        Self { bug, features, instance, book: Arc::default(), closed: Vec::new(), last, flushes: 0, disk }
+        Self {
+            bug,
+            features,
+            instance,
+            book: Arc::default(),
+            closed: Vec::new(),
+            last,
+            flushes: 0,
+            restored: false,
+            disk,
+        }
     }
 
     pub(super) fn reopen(self) -> Self {
@@ -146,11 +159,17 @@ impl StateMachine for Ledger {
     }
 
     fn apply_unheard(&mut self, entry: &Entry) {
-        if entry.payload == "audit" || self.has(Bug::UnheardSkipsFees) && entry.payload == "charge" {
+        let skips =
+            self.has(Bug::UnheardSkipsFees) || self.has(Bug::UnheardAfterRestoreSkipsFees) && self.restored;
+        if entry.payload == "audit" || skips && entry.payload == "charge" {
             self.last = [entry.id, self.last[0]];
         } else {
             self.apply(entry);
         }
+    }
+
+    fn apply_error(&self) -> Option<StateError> {
+        (self.has(Bug::ClosingIsUnknown) && !self.closed.is_empty()).then(|| "unknown command".into())
     }
 
     fn applied(&self) -> LogId {
@@ -230,7 +249,7 @@ impl StateMachine for Ledger {
             book.balances = self.book().balances.clone().into_iter().chain(book.balances).collect();
         }
         *self.book() = book;
-        self.last = last;
+        (self.last, self.restored) = (last, true);
         self.closed.clear();
         Ok(())
     }

@@ -69,10 +69,10 @@ fn a_correct_ledger_passes_in_every_configuration() {
         bank(None, Features { hash: true, ..DURABLE }).compare_states(),
         bank(None, Features { hash: true, ..DURABLE }).compare_states().reopen(Ledger::reopen),
     ];
-    for (first, simulation) in (0..).step_by(4).zip(simulations) {
-        let counts = simulation.seeds(first..first + 4).run().unwrap().counts;
+    for (n, simulation) in simulations.into_iter().enumerate() {
+        let counts = simulation.seeds(0..8).run().unwrap().counts;
         for count in [Count::Commits, Count::SnapshotsTaken, Count::Restores, Count::Crashes] {
-            assert!(counts[count] > 0, "no {} from seed {first}", count.name());
+            assert!(counts[count] > 0, "no {} in configuration {n}", count.name());
         }
     }
 }
@@ -114,6 +114,12 @@ fn a_hash_or_equality_reveals_a_divergence_without_replies() {
 }
 
 #[test]
+fn nodes_find_a_bug_that_needs_two_methods() {
+    let simulation = bank(Bug::UnheardAfterRestoreSkipsFees, HASHED);
+    finds(simulation, "replica", &["diverged after it restored the snapshot of entry"]);
+}
+
+#[test]
 fn nondeterminism_is_not_blamed_on_another_method() {
     let message = "apply is not deterministic: the same state and command gave different replies";
     for sessions in [false, true] {
@@ -146,6 +152,7 @@ fn a_wrong_applied_position_is_found() {
 #[test]
 fn errors_are_reported_with_their_text() {
     finds(bank(Bug::FlushFails, PLAIN), "flush", &[r"which stops the replica: the disk\nis full"]);
+    finds(bank(Bug::ClosingIsUnknown, PLAIN), "apply_error", &["unknown command", "command \"close "]);
     finds(bank(Bug::WriteFails, PLAIN), "snapshot", &["Frozen::write failed", "key must be a string"]);
     finds(bank(Bug::RestoreFails, PLAIN), "snapshot", &["restore failed", "EOF while parsing"]);
     finds(bank(Bug::TidyNeverEnds, PLAIN), "tidy", &["tidy does not finish"]);
@@ -247,7 +254,7 @@ fn shrinks_and_replays(simulation: &Builder<Ledger>, failure: &Failure) {
 
 #[test]
 fn a_seeds_failure_shrinks_and_replays() {
-    let simulation = bank(Bug::UnheardSkipsFees, PLAIN);
+    let simulation = bank(Bug::RestoreMerges, PLAIN).nodes(3);
     shrinks_and_replays(&simulation, &simulation.clone().run().unwrap_err());
 }
 
