@@ -12,6 +12,9 @@ use crate::{
     rng::mix,
 };
 
+/// The number of entries before the first snapshot.
+const FIRST_ROUND: u64 = 2;
+
 /// What a probe does differently from the reference.
 #[derive(Clone, Copy)]
 enum Variation {
@@ -158,25 +161,12 @@ impl Probes {
             unwritten: None,
             reopened: user.is_durable().then(|| Probe::new(Variation::Reopened(0), user)),
             entries: 0,
-            next_round: 2,
+            next_round: FIRST_ROUND,
         }
     }
 
     /// Applies the entry that the reference has just committed.
     pub(crate) fn follow(&mut self, reference: &Reference) -> Verdict {
-        if self.entries == 0 {
-            // A driver may test `restore` with a snapshot of the initial state.
-            let machine = Guarded::new(reference.user());
-            if let Some(frozen) = machine.freeze()? {
-                let snapshot = write_snapshot(&*frozen, 0)?;
-                self.restored.push(Probe::restored(
-                    Variation::Restored(0),
-                    machine,
-                    (0, &snapshot),
-                    reference,
-                )?);
-            }
-        }
         reference.check_hash_covers(&self.source.machine)?;
         let others = self.restored.iter_mut().chain(&mut self.reopened);
         for probe in self.permanent.iter_mut().chain([&mut self.source]).chain(others) {
@@ -195,6 +185,7 @@ impl Probes {
         }
         // Rounds grow with the log, which bounds their total cost if the state grows too.
         let length = 2 + mix(!self.seed ^ self.entries) % (6 + self.entries / 16);
+        let first = self.next_round == FIRST_ROUND;
         self.next_round = self.entries + length;
         // `==` is used only on a settled replica. Rule out these probes before a snapshot gets the blame.
         for probe in &mut self.permanent {
@@ -202,7 +193,21 @@ impl Probes {
             reference.check(&probe.machine, None, || probe.variation.fault())?;
         }
         self.snapshot(reference, length / 2)?;
+        if first {
+            self.restore_initial_state(reference)?;
+        }
         self.reopen(reference)
+    }
+
+    /// A driver may test `restore` with a snapshot of the initial state.
+    fn restore_initial_state(&mut self, reference: &Reference) -> Verdict {
+        let machine = Guarded::new(reference.user());
+        let Some(frozen) = machine.freeze()? else { return Ok(()) };
+        let snapshot = write_snapshot(&*frozen, 0)?;
+        let mut probe = Probe::restored(Variation::Restored(0), machine, (0, &snapshot), reference)?;
+        probe.catch_up(reference, self.seed)?;
+        self.restored.push(probe);
+        Ok(())
     }
 
     /// Repeats parts of a diverged replica's history one at a time, and reports the first that diverges too.

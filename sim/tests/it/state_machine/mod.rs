@@ -195,7 +195,7 @@ fn a_panic_keeps_its_method_time_and_trace() {
         finds(in_checker, "panic", &["surprise"]),
     ] {
         assert!(failure.violation().at > 0);
-        assert!(failure.trace().iter().any(|line| line.contains("Propose")));
+        assert!(failure.trace().iter().any(|line| line.contains("-> Apply")));
     }
 }
 
