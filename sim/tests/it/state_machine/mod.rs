@@ -209,6 +209,23 @@ fn a_missing_workload_is_refused() {
 }
 
 #[test]
+fn a_replicated_machine_without_a_workload_runs_with_a_warning() {
+    // The test runs itself in a child process to read its standard error.
+    const CHILD: &str = "QUORATE_SIM_TEST_CHILD";
+    if std::env::var_os(CHILD).is_some() {
+        short().machine(quorate_sim::workload::counter::Counters::default).seeds(0..1).run().unwrap();
+        return;
+    }
+    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+    let output = child.args(["without_a_workload_runs", "--nocapture"]).env(CHILD, "1").output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success() && stderr.contains("warning: the state machine has no workload"),
+        "{stderr}"
+    );
+}
+
+#[test]
 fn a_workload_with_reads_and_a_checker_work() {
     /// Counts the runs that end with answered reads and with fees in the ledger.
     struct Complete(Arc<AtomicU64>);
