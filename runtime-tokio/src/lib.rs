@@ -112,7 +112,10 @@
 //! # Testing in virtual time
 //!
 //! With the `virtual-time` feature, a host can run on a tokio runtime's paused clock
-//! (`HostBuilder::in_virtual_time`). It starts no threads, and the same seed reproduces the same run.
+//! (`HostBuilder::in_virtual_time`). It starts no threads, and the same seed reproduces the same run. For that,
+//! set `HostBuilder::virtual_run_id`, give each session client a [clock](sessions::Client::clock), and let at
+//! most one task at a time wait on each watch channel or feed, or in [`Node::until`], because tokio wakes such
+//! tasks in random order. `quorate-sim run --stack real` tests this crate that way.
 //!
 //! # Observability
 //!

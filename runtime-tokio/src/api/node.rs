@@ -387,12 +387,7 @@ impl<S: StateMachine> Node<S> {
 
     /// Waits until the node has stopped for any reason, and returns the reason.
     pub async fn stopped(&self) -> Stopped {
-        let shared = self.shared();
-        let mut stopped = shared.stopped.subscribe();
-        match stopped.wait_for(Option::is_some).await.map(|stopped| (*stopped).clone()) {
-            Ok(Some(stopped)) => stopped,
-            Ok(None) | Err(_) => shared.why(),
-        }
+        self.shared().until_stopped().await
     }
 
     pub(crate) fn new(shared: Arc<Shared<S>>) -> Self {

@@ -887,7 +887,8 @@ impl<S: StateMachine> Driver<S> {
             stopping => *stopping = Some(Stopping { why, until, handover }),
         }
         if failed {
-            // Resign first, because a failed core sends nothing.
+            // Finish earlier steps and resign first, because a failed core must send nothing.
+            self.run_actions();
             self.resign();
             self.step(Input::StorageFailed);
         }

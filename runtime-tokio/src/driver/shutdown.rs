@@ -56,6 +56,7 @@ impl<S: StateMachine> ShutdownGuard<S> {
             }
             first
         });
+        self.shared.on_stop.notify_waiters();
         match why {
             // A startup error is returned to the caller instead of logged.
             _ if !first || !self.opened => {}

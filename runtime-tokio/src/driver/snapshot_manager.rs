@@ -454,10 +454,10 @@ async fn freeze_and_write<S: StateMachine>(
         // Wait for a lagging state machine before taking the permit, which other groups also need.
         shared.read_internal(TIMEOUT_FACTOR, |_, _| ()).await.map_err(no_state)?;
     }
-    let mut stopped = shared.stopped.subscribe();
     let permit = tokio::select! {
+        biased;
+        stopped = shared.until_stopped() => return Err(stopped.into()),
         permit = scheduler.taking.clone().acquire_owned() => permit.map_err(|closed| failed(closed.to_string()))?,
-        _stopped = stopped.wait_for(Option::is_some) => return Err(shared.why().into()),
     };
     let freeze = |machine: &S, at: &Snapshot| machine.freeze().map(|frozen| (at.clone(), frozen));
     let frozen = if requested {

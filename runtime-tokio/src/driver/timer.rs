@@ -29,8 +29,7 @@ impl Timer {
     pub(crate) fn set(&mut self, deadline: Option<Instant>) {
         let Some(deadline) = deadline else { return };
         if self.set_for.is_none_or(|set_for| deadline < set_for) {
-            let wait = Duration::from_micros(deadline.since(self.clock.now()));
-            self.sleep.as_mut().reset(time::Instant::now() + wait);
+            self.sleep.as_mut().reset(time::Instant::now() + self.clock.until(deadline));
             self.set_for = Some(deadline);
         }
     }

@@ -1,5 +1,7 @@
 //! The driver's monotonic clock.
 
+use std::time::Duration;
+
 use quorate_core::Instant;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -16,18 +18,26 @@ const CLOCK: ClockId = ClockId::Monotonic;
 pub(crate) enum Clock {
     /// The machine's clock.
     Boot,
-    /// The tokio runtime's clock, which a test may pause and advance. Measured in µs since this instant.
+    /// The tokio runtime's clock, which a test may pause and advance.
     #[cfg(feature = "virtual-time")]
-    Virtual(tokio::time::Instant),
+    Virtual {
+        origin: tokio::time::Instant,
+        /// The µs that this clock counts per second of the runtime's clock. Never 0.
+        rate: u32,
+    },
 }
 
 impl Clock {
-    /// Uses the tokio runtime's clock, which all nodes of the process share.
+    /// Uses the tokio runtime's clock, which all nodes of the process share, with a drift in parts per
+    /// million.
     #[cfg(feature = "virtual-time")]
-    pub(crate) fn in_virtual_time() -> Self {
+    pub(crate) fn in_virtual_time(drift: i32) -> Self {
         // All tasks see the same paused clock. Nodes may have different epochs, because no message contains a
         // time.
-        Self::Virtual(tokio::time::Instant::now())
+        Self::Virtual {
+            origin: tokio::time::Instant::now(),
+            rate: 1_000_000_u32.saturating_add_signed(drift).max(1),
+        }
     }
 
     /// The time, in µs.
@@ -35,8 +45,23 @@ impl Clock {
         match self {
             Self::Boot => boot(),
             #[cfg(feature = "virtual-time")]
-            Self::Virtual(origin) => Instant(u64::try_from(origin.elapsed().as_micros()).unwrap_or(u64::MAX)),
+            Self::Virtual { origin, rate } => {
+                let micros = origin.elapsed().as_micros() * u128::from(rate) / 1_000_000;
+                Instant(u64::try_from(micros).unwrap_or(u64::MAX))
+            }
         }
+    }
+
+    /// Returns how long a tokio timer must run for this clock to reach `deadline`.
+    pub(crate) fn until(self, deadline: Instant) -> Duration {
+        let micros = deadline.since(self.now());
+        Duration::from_micros(match self {
+            Self::Boot => micros,
+            #[cfg(feature = "virtual-time")]
+            Self::Virtual { rate, .. } => {
+                u64::try_from((u128::from(micros) * 1_000_000).div_ceil(rate.into())).unwrap_or(u64::MAX)
+            }
+        })
     }
 }
 

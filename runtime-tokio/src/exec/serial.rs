@@ -73,7 +73,7 @@ pub(crate) type WorkDuration = Arc<dyn Fn(Kind) -> Duration + Send + Sync>;
 )]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Kind {
-    /// Commits of the store.
+    /// Commits of the store, and reads and writes of its snapshots.
     Store,
     /// Reads of the log.
     Read,
@@ -102,7 +102,24 @@ impl Runner {
         match self {
             Self::Threads(runtime) => runtime.spawn_blocking(work).await.map_err(|error| error.to_string()),
             #[cfg(feature = "virtual-time")]
-            Self::Inline(..) => Ok(work()),
+            Self::Inline(runtime, duration) => {
+                let delay = duration(Kind::Store);
+                let task = runtime.spawn(async move {
+                    sleep(delay).await;
+                    work()
+                });
+                task.await.map_err(|error| error.to_string())
+            }
+        }
+    }
+
+    /// Pauses [blocking](Runner::blocking) work. Does nothing in virtual time, where the work runs on the
+    /// runtime's only thread and has already been charged its duration.
+    pub(crate) fn pause(&self, duration: Duration) {
+        match self {
+            Self::Threads(_) => std::thread::sleep(duration),
+            #[cfg(feature = "virtual-time")]
+            Self::Inline(..) => {}
         }
     }
 

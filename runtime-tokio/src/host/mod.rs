@@ -84,6 +84,10 @@ pub struct HostBuilder {
     snapshots: SnapshotLimits,
     #[cfg(feature = "virtual-time")]
     duration: Option<serial::WorkDuration>,
+    #[cfg(feature = "virtual-time")]
+    drift: i32,
+    /// Random unless a test in virtual time sets it.
+    run: Option<u64>,
 }
 
 impl HostBuilder {
@@ -95,6 +99,9 @@ impl HostBuilder {
             snapshots: SnapshotLimits::standard(),
             #[cfg(feature = "virtual-time")]
             duration: None,
+            #[cfg(feature = "virtual-time")]
+            drift: 0,
+            run: None,
         }
     }
 
@@ -130,6 +137,22 @@ impl HostBuilder {
         self
     }
 
+    /// Makes the host's clock run fast, or slow if negative, by this many parts per million. Elections,
+    /// heartbeats and leases follow that clock. Only applies [in virtual time](HostBuilder::in_virtual_time).
+    #[cfg(feature = "virtual-time")]
+    pub const fn virtual_drift(mut self, parts_per_million: i32) -> Self {
+        self.drift = parts_per_million;
+        self
+    }
+
+    /// Replaces the random id by which peers [recognize](crate::Handshake) this run of the host, so that a test
+    /// stores and sends the same bytes every time. Every start of a host needs a different id.
+    #[cfg(feature = "virtual-time")]
+    pub const fn virtual_run_id(mut self, id: u64) -> Self {
+        self.run = Some(id);
+        self
+    }
+
     /// Starts the store's threads and the transport. No group is opened yet.
     ///
     /// # Errors
@@ -138,12 +161,12 @@ impl HostBuilder {
     pub fn start<St: Store>(self, store: St) -> Result<Host, StartError> {
         let runtime = Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         self.snapshots.validate()?;
-        let verifier = Verifier::load(self.id, &store).map_err(StartError::Store)?;
+        let verifier = Verifier::load(self.id, self.run, &store).map_err(StartError::Store)?;
         let (alive, ended) = track_threads();
         let (runner, clock) = (Runner::Threads(runtime.clone()), Clock::Boot);
         #[cfg(feature = "virtual-time")]
         let (runner, clock) = match self.duration {
-            Some(duration) => (Runner::Inline(runtime.clone(), duration), Clock::in_virtual_time()),
+            Some(duration) => (Runner::Inline(runtime.clone(), duration), Clock::in_virtual_time(self.drift)),
             None => (runner, clock),
         };
         let meters = Meters::new(self.id, self.metrics);

@@ -60,8 +60,9 @@ struct Inner {
 }
 
 impl Verifier {
-    /// Reads the history from `store`. Fails if an earlier run fenced the store.
-    pub(crate) fn load(id: NodeId, store: &impl Store) -> Result<Self, BoxError> {
+    /// Reads the history from `store`. Fails if an earlier run fenced the store. The id of this run is
+    /// random unless `run` gives it.
+    pub(crate) fn load(id: NodeId, run: Option<u64>, store: &impl Store) -> Result<Self, BoxError> {
         let mut history =
             store.metadata().map(|bytes| History::decode(&*bytes)).transpose().map_err(|error| {
                 format!(
@@ -78,7 +79,7 @@ impl Verifier {
         Ok(Self(Arc::new(Inner {
             id,
             // The standard library seeds `RandomState` from the operating system.
-            run: RandomState::new().hash_one(SystemTime::now()),
+            run: run.unwrap_or_else(|| RandomState::new().hash_one(SystemTime::now())),
             host: OnceLock::new(),
             history: history.map(Mutex::new),
             fenced: OnceLock::new(),

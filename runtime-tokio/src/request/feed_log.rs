@@ -53,6 +53,7 @@ impl<S: StateMachine> LoadLog for NodeLog<S> {
                     let (mut progress, mut stopped) = (node.progress.subscribe(), node.stopped.subscribe());
                     drop(node);
                     let applied = tokio::select! {
+                        biased;
                         applied = progress.wait_for(|progress| progress.applied >= base) => applied.is_ok(),
                         _ = stopped.wait_for(Option::is_some) => false,
                     };

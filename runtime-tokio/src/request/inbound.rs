@@ -86,11 +86,12 @@ impl<S: StateMachine> GroupHandle for Shared<S> {
             recipient: self.clone(),
             connector,
         };
-        let mut stopped = self.stopped.subscribe();
+        let node = self.clone();
         drop(self.host.runtime.spawn(async move {
             tokio::select! {
+                biased;
+                _stopped = node.until_stopped() => {}
                 () = snapshot::serve(&context, from, stream) => {}
-                _stopped = stopped.wait_for(Option::is_some) => {}
             }
         }));
     }

@@ -43,6 +43,8 @@ pub(crate) struct Shared<S: StateMachine> {
     pub(crate) leader_changed: Notify,
     pub(crate) progress: watch::Sender<Progress>,
     pub(crate) stopped: watch::Sender<Option<Stopped>>,
+    /// Wakes the tasks in [`Shared::until_stopped`], in FIFO order like `leader_changed`.
+    pub(crate) on_stop: Notify,
     /// Tracks the pending proposals of local callers.
     pub(crate) admission: Arc<Admission>,
     /// Present if state comparison is enabled. Set before the group receives traffic.
@@ -92,6 +94,7 @@ impl<S: StateMachine> Shared<S> {
                 applied: Index(0),
             }),
             stopped: watch::Sender::new(None),
+            on_stop: Notify::new(),
             admission: Admission::new(request_timeout),
             detector: OnceLock::new(),
             divergences: watch::Sender::new(Vec::new()),
@@ -144,6 +147,18 @@ impl<S: StateMachine> Shared<S> {
     pub(super) fn message_dropped(&self) {
         count(&self.counters.messages_dropped, 1);
         self.meter.message_dropped();
+    }
+
+    /// Waits until the node has stopped, and returns the reason.
+    pub(crate) async fn until_stopped(&self) -> Stopped {
+        loop {
+            // Created before the check, so that no wakeup is missed.
+            let woken = self.on_stop.notified();
+            if let Some(stopped) = self.stopped.borrow().clone() {
+                return stopped;
+            }
+            woken.await;
+        }
     }
 
     /// Returns why the node stopped. Call it only after the node has stopped.

@@ -74,15 +74,13 @@ pub(crate) struct StagingClaim {
 
 impl SnapshotScheduler {
     pub(crate) fn new(limits: SnapshotLimits, runner: Runner) -> Arc<Self> {
-        // In virtual time, sleeping would block the runtime.
-        let take_rate = limits.take_rate.filter(|_| matches!(runner, Runner::Threads(_)));
         Arc::new(Self {
             runner,
             taking: Arc::new(Semaphore::new(1)),
             sending: Arc::new(Semaphore::new(limits.sends)),
             receiving: Arc::new(Semaphore::new(limits.receives)),
             opening: Arc::new(Semaphore::new(OPENING)),
-            take_throttle: Throttle::new(take_rate),
+            take_throttle: Throttle::new(limits.take_rate),
             send_throttle: Throttle::new(limits.send_rate),
             receive_throttle: Throttle::new(limits.receive_rate),
             scrubber: Scrubber::new(),

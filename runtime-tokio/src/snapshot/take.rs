@@ -6,7 +6,6 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    thread,
     time::Duration,
 };
 
@@ -119,7 +118,7 @@ impl Out<'_> {
         while !wait.is_zero() {
             self.cancel.check()?;
             let slice = wait.min(SLICE);
-            thread::sleep(slice);
+            self.scheduler.runner.pause(slice);
             wait -= slice;
         }
         self.cancel.check()?;

@@ -1,4 +1,4 @@
-//! The flight recorder's files. `fuzz/tests/flight` tests that recordings replay in the simulator.
+//! The flight recorder's files. `sim/tests/it/flight` tests that recordings replay in the simulator.
 
 use std::{
     fs, io,

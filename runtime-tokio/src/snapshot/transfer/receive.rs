@@ -73,8 +73,9 @@ where
     let (last, bytes) = (header.info.snapshot.last, header.info.bytes);
     let listed = scheduler.tracker.list(offered.meter, offered.group, activity, last, Some(bytes));
     let staging = tokio::select! {
-        staging = offered.begin(&claim, to) => staging?,
+        biased;
         () = claim.superseded() => return Err(TransferError::Superseded),
+        staging = offered.begin(&claim, to) => staging?,
     };
     // Another transfer may have delivered it while this one waited.
     if let Some(held) = offered.alive(to, None, offered.held()).await?? {
@@ -82,8 +83,9 @@ where
         return offered.hand_over(held, stream, to).await.inspect(|()| listed.finish());
     }
     let ended = tokio::select! {
-        ended = offered.stage(&staging, &listed, stream, to) => ended,
+        biased;
         () = claim.superseded() => Err(TransferError::Superseded),
+        ended = offered.stage(&staging, &listed, stream, to) => ended,
     };
     // If the transfer was interrupted, the next one resumes from here.
     staging.close().await;

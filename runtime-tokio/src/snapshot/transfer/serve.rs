@@ -139,8 +139,9 @@ async fn report<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     stall: Duration,
 ) -> Result<(), TransferError> {
     let header = tokio::select! {
-        sent = with_keepalive(to, stall, || 0, relay) => sent??,
+        biased;
         gone = hung_up(from) => return Err(gone),
+        sent = with_keepalive(to, stall, || 0, relay) => sent??,
     };
     with_stall_timeout(stall, frame::write(to, &Frame::Done(header))).await
 }

@@ -39,6 +39,7 @@ use quorate_core::{
 };
 
 pub(crate) use queue::RecordQueue;
+use queue::Sink;
 pub(crate) use recorder::Recorder;
 
 use crate::exec::{clock, thread::Alive};
@@ -51,6 +52,8 @@ pub struct Recording {
     payloads: Payloads,
     actions: bool,
     put: Put,
+    /// Replaces the directory and the writer thread.
+    sink: Option<Sink>,
 }
 
 /// Writes bytes to a file.
@@ -73,7 +76,16 @@ impl Recording {
             payloads: Payloads::Kept,
             actions: false,
             put: Box::new(File::write_all),
+            sink: None,
         }
+    }
+
+    /// Passes the encoded [notes](quorate_core::recording::Note) to `sink` as the node produces them, for tests
+    /// in virtual time. There is no thread, file or size limit, the wall-clock time is recorded as 0, and
+    /// [`Node::dump_recording`](crate::Node::dump_recording) fails.
+    #[cfg(feature = "virtual-time")]
+    pub fn to_sink(sink: impl FnMut(&[u8]) + Send + 'static) -> Self {
+        Self { sink: Some(Sink(Box::new(sink))), ..Self::to_dir("") }
     }
 
     /// Limits the ring's size on disk, per group and excluding saved copies. Default 64 MiB, at least 64 KiB.
@@ -109,9 +121,9 @@ impl Recording {
         self
     }
 
-    /// Starts the writer thread. Never fails, but the recorder may record nothing.
+    /// Starts the writer thread, unless there is a sink. Never fails, but the recorder may record nothing.
     pub(crate) fn start(
-        self,
+        mut self,
         config: &Config,
         recovered: &Recovered,
         now: Instant,
@@ -124,22 +136,26 @@ impl Recording {
             incarnation: recovered.incarnation,
             segment: 0,
             steps: 0,
-            unix_us: clock::wall(),
+            unix_us: if self.sink.is_some() { 0 } else { clock::wall() },
             now,
             payloads: self.payloads,
         };
         let record_queue = Arc::new(RecordQueue::default());
-        let (max_bytes, actions) = (self.max_bytes, self.actions);
+        let to_disk = self.sink.is_none();
+        record_queue.lock().sink = self.sink.take();
+        let (max_bytes, actions) = (if to_disk { self.max_bytes } else { u64::MAX }, self.actions);
         let recorder =
             Recorder::new(head.clone(), config, recovered, record_queue.clone(), max_bytes, actions);
-        writer::start(self, head, &record_queue, alive);
+        if to_disk {
+            writer::start(self, head, &record_queue, alive);
+        }
         (recorder, record_queue)
     }
 }
 
 impl fmt::Debug for Recording {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { dir, max_bytes, payloads, actions, put: _ } = self;
+        let Self { dir, max_bytes, payloads, actions, put: _, sink: _ } = self;
         f.debug_struct("Recording")
             .field("dir", dir)
             .field("max_bytes", max_bytes)

@@ -1,7 +1,7 @@
 //! The non-blocking queue between the driver and the recorder's thread.
 
 use std::{
-    mem,
+    fmt, mem,
     path::PathBuf,
     sync::{Condvar, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -44,6 +44,18 @@ pub(super) struct Waiting {
     pub(super) status: RecordingStatus,
     /// The writer sleeps until it is woken.
     asleep: bool,
+    pub(super) sink: Option<Sink>,
+}
+
+/// Takes notes as soon as they are added, in place of the writer.
+pub(super) struct Sink(pub(super) Box<TakeNotes>);
+
+type TakeNotes = dyn FnMut(&[u8]) + Send;
+
+impl fmt::Debug for Sink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Sink")
+    }
 }
 
 /// A request to copy the ring.
@@ -73,6 +85,9 @@ impl RecordQueue {
             if let Some(why) = &waiting.status.ended {
                 return Err(DumpError::Ended { why: why.clone() });
             }
+            if waiting.sink.is_some() {
+                return Err(DumpError::NotRecorded);
+            }
             waiting.dumps.push(Dump { dir, answer });
         }
         self.wake.notify_one();
@@ -89,7 +104,11 @@ impl RecordQueue {
     /// Wakes the writer after work was added.
     #[inline]
     pub(super) fn added(&self, mut waiting: MutexGuard<'_, Waiting>) {
-        if mem::take(&mut waiting.asleep) {
+        if let Waiting { sink: Some(Sink(sink)), notes, begin_bytes, .. } = &mut *waiting {
+            sink(notes);
+            notes.clear();
+            *begin_bytes = 0;
+        } else if mem::take(&mut waiting.asleep) {
             drop(waiting);
             self.wake.notify_one();
         }
