@@ -39,9 +39,14 @@ impl View {
                 self.acked,
                 self.durable_up_to(commit)
             );
-            for (index, membership) in self.live.memberships_after(after) {
+            let memberships = self.live.memberships_after(after);
+            for (at, (index, membership)) in memberships.iter().enumerate() {
+                // An earlier leader committed this one before it appended the next. A restarted node has
+                // forgotten that.
+                let next = memberships.get(at + 1);
+                let replaced = next.is_some_and(|(next, _)| self.live.term_at(*next) != Some(term));
                 ensure!(
-                    *index > commit || self.is_acked(membership, *index),
+                    *index > commit || replaced || self.is_acked(membership, *index),
                     "S8",
                     "node {n} commits {membership:?} at {index}, acknowledged by {:?}, which is not a quorum \
                      of it",
