@@ -19,6 +19,8 @@ mod cluster;
 mod engine;
 #[doc(alias = "replay", alias = "recording")]
 pub mod flight;
+#[cfg(feature = "real")]
+mod real;
 mod report;
 mod rng;
 mod schedule;
@@ -37,6 +39,7 @@ pub use engine::failure::Failure;
 pub use engine::plan::{Profile, Without};
 pub use engine::runner::{Summary, run_seeds};
 pub use engine::simulation::{Builder, Simulation};
+pub use engine::stack::{Stack, Unsupported};
 pub use report::picture::{MOST_EVENTS, run_pictured, run_pictured_within};
 pub use report::stats::{Count, Counts};
 pub use report::trace::Trace;
@@ -127,6 +130,16 @@ pub(crate) fn run_observed(
     trace: Trace,
     observers: Vec<Box<dyn report::observer::Observer>>,
 ) -> (Result<Report, Violation>, Trace) {
+    if let Err(why) = custom.stack.check(options) {
+        return (
+            Err(Violation { invariant: "setup", seed: options.seed, at: 0, what: why.to_string() }),
+            trace,
+        );
+    }
+    #[cfg(feature = "real")]
+    if custom.stack == Stack::Real {
+        return real::run(options, custom, trace);
+    }
     let ended =
         catch_unwind(AssertUnwindSafe(|| engine::world::World::run(options, custom, trace, observers)));
     let (result, trace) = ended.unwrap_or_else(|payload| {

@@ -21,7 +21,8 @@ enum Command {
     /// On a violation, writes the failing run to a schedule file and exits with code 1.
     #[command(
         after_help = "Examples:\n  quorate-sim run --seeds 0..500\n  quorate-sim run --for 10m --profile network --nodes 5\n  \
-                            quorate-sim run --seed 42 --trace | less\n  quorate-sim run --seed 42 --html run.html"
+                            quorate-sim run --seed 42 --trace | less\n  quorate-sim run --seed 42 --html run.html\n  \
+                            quorate-sim run --stack real --seeds 0..50"
     )]
     Run(cli::run::Args),
     /// Replay a schedule file; exit with code 1 if it violates an invariant

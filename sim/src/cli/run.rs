@@ -10,8 +10,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use quorate_sim::{
-    Count, Options, Profile, Schedule, Summary, Trace, Without, run_pictured, run_seeds, run_traced, spec,
-    workload::Service,
+    Count, Options, Profile, Schedule, Stack, Summary, Trace, Without, run_pictured, spec, workload::Service,
 };
 
 use super::{clock, code, progress_bar, silence_panics, write_page, write_schedule};
@@ -27,6 +26,9 @@ pub(crate) struct Args {
     /// Run consecutive seeds for this long, for example 90s, 10m or 2h
     #[arg(long = "for", value_name = "TIME", value_parser = length, conflicts_with = "seed")]
     time: Option<Duration>,
+    /// Code to run around the protocol core
+    #[arg(long, value_enum, default_value = "model")]
+    stack: Stack,
     /// Fault profile
     #[arg(long, value_enum, default_value = "everything")]
     profile: Profile,
@@ -83,9 +85,22 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         workload: args.workload.clone(),
         ..Options::new(args.seed.unwrap_or_default())
     };
+    args.stack.check(&options)?;
+    let is_model = args.stack == Stack::Model;
+    for (flag, given) in [
+        ("--html", args.html.is_some()),
+        ("--spec", args.spec),
+        ("--export-steps", args.export_steps.is_some()),
+        ("--schedule", args.schedule.is_some()),
+    ] {
+        ensure!(
+            is_model || !given,
+            "{flag} needs the model stack; use --seed and --trace to examine a run of the real one"
+        );
+    }
     silence_panics();
     if args.trace {
-        let violation = run_traced(&options, Trace::Print).0.err();
+        let violation = args.stack.run_traced(&options, Trace::Print).0.err();
         if let Some(violation) = &violation {
             println!("{violation}");
         }
@@ -111,7 +126,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
             }
         }
         for count in Count::ALL.iter().filter(|count| summary.counts[**count] == 0) {
-            if count.is_expected_in(args.profile) {
+            if is_model && count.is_expected_in(args.profile) {
                 eprintln!("never exercised: {}", count.name());
             }
         }
@@ -123,6 +138,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         }
     }
     if let Some(violation) = &summary.violation
+        && is_model
         && !args.no_schedule
     {
         save_schedule(&Options { seed: violation.seed, ..options }, args.schedule.as_deref())?;
@@ -145,7 +161,7 @@ fn run_all(args: &Args, options: &Options, seeds: Range<u64>) -> (Summary, f64) 
     };
     let so_far = Mutex::new((0, 0, 0));
     let go_on = || args.time.is_none_or(|time| started.elapsed() < time);
-    let summary = run_seeds(seeds, options, jobs, go_on, |result| {
+    let summary = args.stack.run_seeds(seeds, options, jobs, go_on, |result| {
         let Ok(mut sum) = so_far.lock() else { return };
         if let Ok(report) = result {
             let events = report.counts[Count::Steps] - report.counts[Count::Ticks];
@@ -218,6 +234,9 @@ fn name_of(value: &impl clap::ValueEnum) -> String {
 /// Returns the flags that are needed, with the seed, to reproduce a run.
 fn flags(args: &Args) -> String {
     let mut flags = String::new();
+    if args.stack != Stack::Model {
+        flags += &format!(" --stack {}", name_of(&args.stack));
+    }
     if args.profile != Profile::Everything {
         flags += &format!(" --profile {}", name_of(&args.profile));
     }

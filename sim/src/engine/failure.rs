@@ -69,11 +69,12 @@ impl Failure {
 
     /// Returns a schedule that can be saved, replayed and shrunk.
     ///
-    /// Returns `None` if nothing ran, or if rerunning the seed does not fail, which means that the state
-    /// machine or the workload is not deterministic.
+    /// Returns `None` if nothing ran, on the [real stack](crate::Stack::Real), or if rerunning the seed does not
+    /// fail, which means that the state machine or the workload is not deterministic.
     #[must_use]
     pub fn schedule(&self) -> Option<Schedule> {
         match &self.origin {
+            Origin::Seed(_, custom) if custom.stack != crate::Stack::Model => None,
             Origin::Seed(options, custom) => Schedule::record_with(options, custom),
             Origin::Drawn(schedule) => Some(Schedule::clone(schedule)),
             Origin::Refused => None,

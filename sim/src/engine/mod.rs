@@ -7,4 +7,5 @@ pub(crate) mod plan;
 pub(crate) mod queue;
 pub(crate) mod runner;
 pub(crate) mod simulation;
+pub(crate) mod stack;
 pub(crate) mod world;

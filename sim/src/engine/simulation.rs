@@ -6,7 +6,8 @@ use bytes::Bytes;
 use quorate_core::{Config, StateMachine};
 
 use crate::{
-    Counts, Failure, Faults, Options, Planned, Profile, Replayed, Schedule, Strike, Summary, Trace, Without,
+    Counts, Failure, Faults, Options, Planned, Profile, Replayed, Schedule, Stack, Strike, Summary, Trace,
+    Without,
     engine::runner::run_seeds_with,
     workload::{
         Checker, Machines, Op, Random, Replicated, Service, Sessions, Workload, custom::Custom, machines,
@@ -192,6 +193,15 @@ impl<M> Builder<M> {
         self
     }
 
+    /// Chooses between models of the driver and the store, which is the default, and the code that ships.
+    ///
+    /// [`Stack::Real`] supports neither [`faults`](Builder::faults), [`at`](Builder::at) nor
+    /// [`fuzz`](Builder::fuzz). Its failures have a seed and a trace, but no schedule or diagram.
+    pub fn stack(mut self, stack: Stack) -> Self {
+        self.custom.stack = stack;
+        self
+    }
+
     /// Sets the fault profile.
     pub fn profile(mut self, profile: Profile) -> Self {
         self.options.profile = profile;
@@ -260,6 +270,7 @@ impl<M> Builder<M> {
             }
             eprintln!("warning: {NO_WORKLOAD}; it gets the commands of the built-in `counter` workload");
         }
+        self.custom.stack.check(&self.options).map_err(|why| Failure::refused(&why.to_string()))?;
         let (options, custom) = (self.options.clone(), self.custom());
         let summary = run_seeds_with(self.seeds.clone(), &options, &custom, self.jobs, || true, |_| {});
         match summary.violation.clone() {
@@ -281,6 +292,9 @@ impl<M> Builder<M> {
     pub fn fuzz(&self, bytes: &[u8]) -> Result<Counts, Box<Failure>> {
         if self.lacks_workload() {
             return Err(Failure::refused(NO_WORKLOAD));
+        }
+        if self.custom.stack != Stack::Model {
+            return Err(Failure::refused("only the model stack can be fuzzed: remove the call of `stack`"));
         }
         Schedule::draw_with(bytes, self.custom()).map_err(Failure::drawn)
     }

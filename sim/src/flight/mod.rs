@@ -156,6 +156,13 @@ pub(crate) fn replay_observed(
     (result, wire.trace)
 }
 
+/// Replays recordings that are in memory: the start time in µs and the notes of each incarnation.
+#[cfg(feature = "real")]
+pub(crate) fn replay_notes(incarnations: Vec<(u64, Vec<u8>)>) -> Result<FlightReport, FlightError> {
+    let segments = incarnations.into_iter().filter_map(|(at, notes)| Segment::in_memory(at, notes));
+    fly(segments.collect(), &mut Wire::new(Trace::Off, Vec::new()))
+}
+
 fn fly(segments: Vec<Segment>, wire: &mut Wire) -> Result<FlightReport, FlightError> {
     let Sorted { nodes, epoch, contents } = sort(segments)?;
     let mut known = Known::new(contents);

@@ -35,6 +35,8 @@ pub(super) struct Segment {
     pub(super) head: Head,
     /// The segment follows a gap.
     pub(super) is_gap: bool,
+    /// The notes of a segment that is in memory, until they are read. `file` is then only a name.
+    notes: Option<Vec<u8>>,
 }
 
 /// All segments of one node, in order.
@@ -52,7 +54,7 @@ pub(super) struct Recording {
 
 /// A segment that is being read.
 struct Open {
-    file: BufReader<File>,
+    file: Box<dyn Read>,
     /// Bytes that are left in the file.
     left: u64,
     chunk: Vec<u8>,
@@ -98,6 +100,14 @@ fn entries(dir: &Path, is_wanted: impl Fn(&str, bool) -> bool) -> Result<Vec<Pat
 }
 
 impl Segment {
+    /// Wraps the notes of a whole incarnation that began at `at` µs. Returns `None` if they have no head.
+    #[cfg(feature = "real")]
+    pub(super) fn in_memory(at: u64, notes: Vec<u8>) -> Option<Self> {
+        let ((_, head), _) = postcard::take_from_bytes::<(u8, Head)>(&notes).ok()?;
+        let file = format!("group {}", head.group.0).into();
+        Some(Self { file, head: Head { unix_us: at, ..head }, is_gap: false, notes: Some(notes) })
+    }
+
     /// Reads a segment's head. Returns `None` if the process was killed before it wrote the head.
     fn open(path: &Path) -> Result<Option<Self>, FlightError> {
         let failed = |source| FlightError::Io { file: path.to_owned(), source };
@@ -122,7 +132,7 @@ impl Segment {
         // The first note is `Note::Begin`: its discriminant, the head, then the discriminant of `Begin`.
         match postcard::take_from_bytes::<(u8, Head, u8)>(chunk) {
             Ok(((0, head, begin), _)) if head.node.0 > 0 => {
-                Ok(Some(Self { file: path.to_owned(), head, is_gap: begin == GAP }))
+                Ok(Some(Self { file: path.to_owned(), head, is_gap: begin == GAP, notes: None }))
             }
             Err(_) if torn => Ok(None),
             Ok(_) | Err(_) => {
@@ -147,12 +157,13 @@ impl Recording {
     /// Returns the next item, or `None` at the end.
     pub(super) fn next(&mut self) -> Result<Option<Item>, FlightError> {
         loop {
+            let notes = self.segments.front_mut().and_then(|segment| segment.notes.take());
             let Some(segment) = self.segments.front() else { return Ok(None) };
             let open = match &mut self.open {
                 Some(open) => open,
                 closed => {
                     self.note = 0;
-                    let open = Open::new(&segment.file);
+                    let open = Open::new(&segment.file, notes);
                     closed.insert(
                         open.map_err(|source| FlightError::Io { file: segment.file.clone(), source })?,
                     )
@@ -180,7 +191,11 @@ impl Recording {
             }
             self.note += 1;
             match self.parse()? {
-                Note::Begin(head, begin) => return Ok(Some(Item::Begin(Box::new(head), begin))),
+                Note::Begin(mut head, begin) => {
+                    // The notes of a segment in memory have no wall-clock time.
+                    head.unix_us = self.segments.front().map_or(head.unix_us, |segment| segment.head.unix_us);
+                    return Ok(Some(Item::Begin(Box::new(head), begin)));
+                }
                 Note::Step(now, input) => return Ok(Some(Item::Step(now, input))),
                 Note::Action(action) => self.actions.push(action),
                 Note::Polled(polled) => {
@@ -241,12 +256,15 @@ enum Chunk {
 }
 
 impl Open {
-    fn new(path: &Path) -> io::Result<Self> {
+    fn new(path: &Path, notes: Option<Vec<u8>>) -> io::Result<Self> {
+        if let Some(chunk) = notes {
+            return Ok(Self { file: Box::new(io::empty()), left: 0, chunk, at: 0 });
+        }
         let mut file = File::open(path)?;
         let before = MAGIC.len() + size_of_val(&VERSION);
         let left = file.metadata()?.len().saturating_sub(before as u64);
         file.read_exact(&mut vec![0; before])?;
-        Ok(Self { file: BufReader::new(file), left, chunk: Vec::new(), at: 0 })
+        Ok(Self { file: Box::new(BufReader::new(file)), left, chunk: Vec::new(), at: 0 })
     }
 
     fn next_chunk(&mut self) -> io::Result<Chunk> {

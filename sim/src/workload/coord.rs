@@ -96,16 +96,21 @@ impl Replicated for Coord {
 
     /// Answers a `RangeRequest` with byte 0 and a `RangeResponse`, or byte 1 and an error message.
     fn read(&self, query: &[u8]) -> Bytes {
-        let found = RangeRequest::decode(query).map_err(|error| error.to_string());
-        let found = found.and_then(|range| self.store.range(&range).map_err(|error| error.to_string()));
-        let (kind, body) = match found {
-            Ok(response) => (0, response.encode_to_vec()),
-            Err(error) => (1, error.into_bytes()),
-        };
-        let mut out = vec![kind];
-        out.extend(body);
-        out.into()
+        read(&self.store, query)
     }
+}
+
+/// Answers a query of [`CoordLoad`].
+pub(crate) fn read(store: &Machine, query: &[u8]) -> Bytes {
+    let found = RangeRequest::decode(query).map_err(|error| error.to_string());
+    let found = found.and_then(|range| store.range(&range).map_err(|error| error.to_string()));
+    let (kind, body) = match found {
+        Ok(response) => (0, response.encode_to_vec()),
+        Err(error) => (1, error.into_bytes()),
+    };
+    let mut out = vec![kind];
+    out.extend(body);
+    out.into()
 }
 
 /// A workload of puts, deletes, transactions, reads and compactions on a few keys.

@@ -14,6 +14,7 @@ pub(crate) struct Custom {
     /// Whether clients use sessions. The user's state machine never sees the session headers.
     pub(crate) sessions: Option<bool>,
     pub(crate) checker: Option<Checkers>,
+    pub(crate) stack: crate::Stack,
 }
 
 impl fmt::Debug for Custom {

@@ -2,7 +2,11 @@
 
 mod coord;
 mod drawn;
+#[cfg(feature = "real")]
+mod flight;
 mod picture;
+#[cfg(feature = "real")]
+mod real;
 mod schedule;
 mod seeds;
 mod sequences;

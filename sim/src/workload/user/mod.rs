@@ -76,6 +76,18 @@ impl UserMachine {
         Self { new: Arc::new(new), reopen: None, sessions: true, ..self }
     }
 
+    /// Returns what `old` finds in its own storage after a crash.
+    #[cfg(feature = "real")]
+    pub(crate) fn reopen(&self, old: Boxed) -> Boxed {
+        self.reopen.as_ref().map_or_else(|| self.create(), |reopen| reopen(old))
+    }
+
+    /// Returns a diff if states are compared and these two differ.
+    #[cfg(feature = "real")]
+    pub(crate) fn diff(&self, expected: &Boxed, found: &Boxed) -> Option<String> {
+        self.compare?(expected.inner(), found.inner())
+    }
+
     /// Returns a state machine in its initial state.
     pub(crate) fn create(&self) -> Boxed {
         (self.new)()

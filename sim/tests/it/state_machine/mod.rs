@@ -1,6 +1,8 @@
 //! Simulating and fuzzing a plain `StateMachine`.
 
 mod ledger;
+#[cfg(feature = "real")]
+mod real;
 
 use std::{
     sync::{

@@ -8,7 +8,7 @@ use quorate_core::{
 };
 use quorate_sim::flight::{FlightError, replay};
 
-use crate::{
+use super::{
     cluster::{WHOLE, busy},
     notes::{BEFORE, read, write},
 };

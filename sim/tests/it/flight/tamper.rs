@@ -11,7 +11,7 @@ use quorate_core::{
 };
 use quorate_sim::flight::{FlightError, FlightViolation, replay};
 
-use crate::{
+use super::{
     cluster::{ACTIONS, Cluster, WHOLE, busy},
     notes::{Notes, packed, parse, read, write},
 };

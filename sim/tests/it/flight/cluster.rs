@@ -17,7 +17,7 @@ use quorate_runtime_tokio::{MemoryNetwork, MemoryStore, Node, Payloads, Recordin
 use quorate_sim::flight::{FlightReport, replay};
 use tempfile::TempDir;
 
-use crate::notes;
+use super::notes;
 
 /// Keeps the last command.
 #[derive(Default)]

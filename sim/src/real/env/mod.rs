@@ -1,0 +1,17 @@
+//! The simulated environment. A *slot* is the address of one server, and outlives the processes and node ids
+//! that run there.
+
+mod disk;
+mod faults;
+mod network;
+mod process;
+mod run;
+mod server;
+mod transport;
+
+pub(super) use faults::{Fault, Nemesis};
+pub(super) use network::Network;
+pub(super) use process::{Exit, Process};
+pub(super) use run::{Flag, Run, lock, sleep};
+pub(super) use server::Server;
+pub(super) use transport::Transports;

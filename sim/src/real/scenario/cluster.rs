@@ -1,0 +1,414 @@
+//! Starts a host for each member, restarts it whenever its process ends, and checks why it stopped.
+
+use std::{
+    collections::BTreeMap,
+    error::Error,
+    mem,
+    num::NonZeroU64,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use quorate_core::{GroupId, Membership, NodeId, RoleKind, sessions::Sessions};
+use quorate_runtime_tokio::{Host, Node, Recording, StartError, StateMismatch, StopReason};
+use quorate_storage_memory::conformance::Disk;
+use quorate_storage_redb::{Identity, RedbStore};
+use tokio::sync::oneshot;
+
+use super::{
+    app::App,
+    ledger::Ledger,
+    plan::{Chore, Plan},
+    probe::{Probe, Top},
+};
+use crate::{
+    Count,
+    real::env::{Exit, Flag, Network, Process, Run, Server, Transports, lock, sleep},
+    rng::{Purpose, Rng},
+    workload::user::Boxed,
+};
+
+pub(super) struct Cluster {
+    pub(super) run: Arc<Run>,
+    pub(super) plan: Plan,
+    pub(super) app: App,
+    pub(super) network: Arc<Network>,
+    pub(super) transports: Arc<Transports>,
+    pub(super) servers: Vec<Arc<Server>>,
+    /// One per group. Groups are numbered from 0 here, and have ids from 1.
+    pub(super) ledgers: Vec<Arc<Ledger>>,
+    members: Mutex<BTreeMap<NodeId, Arc<Member>>>,
+    /// For each group, the start time and the notes of every incarnation of every node.
+    recordings: Mutex<Vec<Vec<(u64, Notes)>>>,
+}
+
+type Notes = Arc<Mutex<Vec<u8>>>;
+
+/// A node id, and the server that runs its replicas of all groups.
+pub(super) struct Member {
+    pub(super) id: NodeId,
+    pub(super) server: Arc<Server>,
+    /// Its disk was wiped or rolled back.
+    pub(super) lost_state: Flag,
+    /// A bit of its store has flipped.
+    pub(super) rotten: Flag,
+    /// It has stopped or refused to start because of one of the two.
+    pub(super) refused: Flag,
+    /// What happens to its disk before the next start.
+    pub(super) mishap: Mutex<Option<Mishap>>,
+    replicas: Mutex<BTreeMap<usize, Replica>>,
+    /// For each group, the last state machine if it has its own storage.
+    machines: Mutex<BTreeMap<usize, oneshot::Receiver<Boxed>>>,
+    retire: Flag,
+    retired: Flag,
+}
+
+pub(super) enum Mishap {
+    /// The store is created anew with these voters.
+    Wipe(Vec<NodeId>),
+    OldCopy(Disk),
+    Rot,
+}
+
+/// A running replica of one group.
+#[derive(Clone)]
+pub(super) struct Replica {
+    pub(super) node: Node<Top>,
+    pub(super) slot: usize,
+    pub(super) process: Arc<Process>,
+    /// Asks for a restart of this group only.
+    pub(super) reopen: Arc<Flag>,
+}
+
+impl Member {
+    pub(super) fn replica(&self, group: usize) -> Option<Replica> {
+        lock(&self.replicas).get(&group).filter(|replica| replica.process.is_alive()).cloned()
+    }
+}
+
+fn group_id(group: usize) -> GroupId {
+    GroupId(group as u64 + 1)
+}
+
+const fn identity(node: NodeId) -> Identity {
+    Identity { cluster: 1, node }
+}
+
+impl Cluster {
+    pub(super) fn start(run: &Arc<Run>, app: App, plan: Plan) -> Arc<Self> {
+        let network = Network::new(run, plan.latency);
+        let cluster = Arc::new(Self {
+            run: run.clone(),
+            transports: Transports::new(run, &network),
+            network,
+            servers: plan
+                .drifts
+                .iter()
+                .enumerate()
+                .map(|(slot, drift)| Server::new(run, slot, *drift))
+                .collect(),
+            ledgers: (0..plan.groups).map(|group| Ledger::new(run, group_id(group), &app)).collect(),
+            members: Mutex::default(),
+            recordings: Mutex::new(vec![Vec::new(); plan.groups]),
+            plan,
+            app,
+        });
+        let voters: Vec<NodeId> = (1..=cluster.plan.nodes as u64).map(NodeId).collect();
+        for id in &voters {
+            cluster.provision(*id, &voters);
+        }
+        cluster
+    }
+
+    pub(super) fn members(&self) -> Vec<Arc<Member>> {
+        lock(&self.members).values().cloned().collect()
+    }
+
+    fn replicas(&self, group: usize) -> Vec<Replica> {
+        lock(&self.members).values().filter_map(|member| member.replica(group)).collect()
+    }
+
+    /// Returns a random running replica of `group`.
+    pub(super) fn any(&self, group: usize, rng: &mut Rng) -> Option<Replica> {
+        let mut replicas = self.replicas(group);
+        (!replicas.is_empty()).then(|| replicas.swap_remove(rng.index(replicas.len())))
+    }
+
+    /// Returns the replica that leads `group` in the highest term.
+    pub(super) fn leader(&self, group: usize) -> Option<Replica> {
+        let leadership = |replica: &Replica| *replica.node.leadership().borrow();
+        let leaders =
+            self.replicas(group).into_iter().filter(|replica| leadership(replica).role == RoleKind::Leader);
+        leaders.max_by_key(|replica| leadership(replica).term)
+    }
+
+    /// Describes every replica, for a liveness violation.
+    pub(super) fn describe(&self) -> String {
+        let mut parts = Vec::new();
+        for (member, group) in
+            self.members().iter().flat_map(|m| (0..self.plan.groups).map(move |group| (m, group)))
+        {
+            let state = member.replica(group).map_or_else(
+                || "not running".to_owned(),
+                |replica| {
+                    let now = *replica.node.progress().borrow();
+                    let (role, term) = (now.leadership.role, now.leadership.term);
+                    format!(
+                        "{role:?} in term {term}, last {}, commit {}, applied {}",
+                        now.last, now.commit, now.applied
+                    )
+                },
+            );
+            parts.push(format!("node {} of group {}: {state}", member.id, group_id(group).0));
+        }
+        parts.join("; ")
+    }
+
+    /// Starts node `id` on a free server, with a new store that lists `voters`.
+    pub(super) fn provision(self: &Arc<Self>, id: NodeId, voters: &[NodeId]) {
+        let members = self.members();
+        let is_free = |server: &&Arc<Server>| members.iter().all(|member| member.server.slot != server.slot);
+        let server = self.servers.iter().find(is_free).expect("the operator adds one node at a time");
+        let member = Arc::new(Member {
+            id,
+            server: server.clone(),
+            lost_state: Flag::default(),
+            rotten: Flag::default(),
+            refused: Flag::default(),
+            mishap: Mutex::default(),
+            replicas: Mutex::default(),
+            machines: Mutex::default(),
+            retire: Flag::default(),
+            retired: Flag::default(),
+        });
+        self.create_store(&member, voters);
+        lock(&self.members).insert(id, member.clone());
+        self.run.spawn(self.clone().supervise(member));
+    }
+
+    fn create_store(&self, member: &Member, voters: &[NodeId]) {
+        let membership = Membership::of_voters(voters.iter().copied());
+        let groups: Vec<_> =
+            (0..self.plan.groups).map(|group| (group_id(group), membership.clone())).collect();
+        let create = |directory| {
+            RedbStore::create_on(self.plan.store, directory, identity(member.id), &groups)?.close()
+        };
+        if let Err(error) = member.server.drive.format(create) {
+            self.run.fail("stop", format!("node {} cannot create its store: {error}", member.id));
+        }
+    }
+
+    /// Shuts a member down for good, and frees its server.
+    pub(super) async fn retire(&self, member: &Member) {
+        member.retire.set();
+        member.server.process().inspect(|process| process.terminate.set());
+        member.retired.wait().await;
+        lock(&self.members).remove(&member.id);
+    }
+
+    pub(super) async fn stop(&self) {
+        for member in self.members() {
+            self.retire(&member).await;
+        }
+    }
+
+    pub(super) fn take_recordings(&self, group: usize) -> Vec<(u64, Vec<u8>)> {
+        let recordings = mem::take(&mut lock(&self.recordings)[group]);
+        recordings.into_iter().map(|(at, notes)| (at, mem::take(&mut *lock(&notes)))).collect()
+    }
+
+    /// Runs one process after another, like a service manager.
+    async fn supervise(self: Arc<Self>, member: Arc<Member>) {
+        let (id, server, mut rng) = (member.id, &member.server, self.run.rng(Purpose::Faults));
+        while !member.retire.is_set() {
+            self.run.note(|| format!("n{id} starts in slot {}", server.slot));
+            let process = server.boot();
+            if member.lost_state.is_set() {
+                process.lost_state.set();
+            }
+            process.ended.unless(self.serve(&member, &process)).await;
+            let exit = server.halt();
+            self.run.note(|| format!("n{id} ends: {exit:?}"));
+            lock(&member.replicas).clear();
+            let downtime = rng.magnitude(10_000, if self.run.calm.is_set() { 100_000 } else { 3_000_000 });
+            member.retire.unless(sleep(downtime)).await;
+            let mishap = lock(&member.mishap).take();
+            mishap.inspect(|mishap| self.suffer(&member, mishap, exit));
+        }
+        member.retired.set();
+    }
+
+    fn suffer(&self, member: &Member, mishap: &Mishap, exit: Exit) {
+        let (id, drive) = (member.id, &member.server.drive);
+        match mishap {
+            Mishap::Wipe(voters) => self.create_store(member, voters),
+            Mishap::OldCopy(copy) => drive.restore(copy),
+            // Damage to the newest commit cannot be told from a torn write after a power loss (decision 1).
+            Mishap::Rot if exit == Exit::PowerLoss => return,
+            Mishap::Rot => {
+                let flipped = drive.rot(".store");
+                self.run.note(|| format!("n{id} has a flipped bit at {flipped:?}"));
+                return member.rotten.set();
+            }
+        }
+        self.run.note(|| format!("n{id} has lost its state"));
+        self.run.count(Count::Forgotten);
+        member.lost_state.set();
+    }
+
+    /// The main function of a process.
+    async fn serve(self: &Arc<Self>, member: &Arc<Member>, process: &Arc<Process>) {
+        let (id, server) = (member.id, &member.server);
+        let store = match RedbStore::open_on(self.plan.store, server.drive.mount(process), identity(id)) {
+            Ok(store) => store,
+            Err(error) => return self.failed(member, process, Cause::Storage, &error),
+        };
+        let builder = server.host(id).transport(self.transports.of(server.slot, id, process));
+        let host = match builder.snapshot_limits(self.plan.transfers.clone()).start(store) {
+            Ok(host) => host,
+            Err(error) => return self.failed(member, process, Cause::of(&error), &error),
+        };
+        let mut groups = Vec::new();
+        for group in 0..self.plan.groups {
+            let (cluster, member, process, host) =
+                (self.clone(), member.clone(), process.clone(), host.clone());
+            groups.push(self.run.spawn(async move {
+                while process.is_alive() && !process.terminate.is_set() {
+                    process.ended.unless(cluster.serve_group(&member, &process, &host, group)).await;
+                }
+            }));
+        }
+        for group in groups {
+            drop(group.await);
+        }
+        host.shutdown().await;
+    }
+
+    /// Runs one incarnation of a replica.
+    async fn serve_group(&self, member: &Member, process: &Arc<Process>, host: &Host, group: usize) {
+        let node = match self.open(member, host, group).await {
+            Ok(node) => node,
+            Err(error) => return self.failed(member, process, Cause::of(&error), &error),
+        };
+        let reopen = Arc::<Flag>::default();
+        let replica = Replica {
+            node: node.clone(),
+            slot: member.server.slot,
+            process: process.clone(),
+            reopen: reopen.clone(),
+        };
+        lock(&member.replicas).insert(group, replica);
+        let mut divergences = node.divergences();
+        tokio::select! {
+            biased;
+            _ = node.stopped() => {}
+            _ = process.terminate.unless(reopen.wait()) => node.shutdown().await,
+            Ok(()) = divergences.changed() => {
+                let found = divergences.borrow().clone();
+                return self.run.fail("S6", format!("node {} reports different states: {found:?}", member.id));
+            }
+        }
+        let stopped = node.stopped().await;
+        lock(&member.replicas).remove(&group);
+        let cause = match &stopped.why {
+            StopReason::Shutdown => return,
+            _ if node.state_mismatch().is_some() => Cause::Mismatch,
+            StopReason::Storage(_) => Cause::Storage,
+            StopReason::Restore { .. } => Cause::Snapshot,
+            StopReason::Panicked { .. } | StopReason::Died => Cause::Panic,
+            StopReason::StateMachine { .. } | StopReason::Dropped => Cause::Other,
+        };
+        self.failed(member, process, cause, &stopped);
+    }
+
+    async fn open(&self, member: &Member, host: &Host, group: usize) -> Result<Node<Top>, StartError> {
+        let plan = &self.plan;
+        let (machine, heir) = self.machine(member, group).await;
+        let probe = Probe::new(machine, self.ledgers[group].clone(), member.id, plan.padding, heir);
+        let top = match plan.sessions {
+            Some(limits) => Top::Sessions(Sessions::new(probe, limits).expect("the plan's limits are valid")),
+            None => Top::Plain(probe),
+        };
+        let mut builder = host
+            .group(group_id(group))
+            .config(|config| *config = plan.config.clone())
+            .request_timeout(plan.config.election_timeout * 2)
+            .snapshots(plan.snapshots.clone())
+            .snapshot_scrub_interval(Duration::from_secs(4))
+            .compare_state_every(NonZeroU64::MIN.saturating_add(31));
+        // A node that lost its state repeats its incarnations. The transport checks that it affects nobody.
+        if !member.lost_state.is_set() {
+            builder = builder.record(self.recording(group));
+        }
+        builder.start(top).await
+    }
+
+    /// Returns the state machine for a new incarnation. If it has its own storage, this waits until the previous
+    /// incarnation has let go of it, and also returns the means to pass it on.
+    async fn machine(&self, member: &Member, group: usize) -> (Boxed, Option<oneshot::Sender<Boxed>>) {
+        let user = &self.app.machine;
+        if !user.is_durable() || self.plan.sessions.is_some() || member.lost_state.is_set() {
+            return (user.create(), None);
+        }
+        let (heir, inheritance) = oneshot::channel();
+        let previous = lock(&member.machines).insert(group, inheritance);
+        let old = match previous {
+            Some(previous) => previous.await.ok(),
+            None => None,
+        };
+        (old.map_or_else(|| user.create(), |old| user.reopen(old)), Some(heir))
+    }
+
+    fn recording(&self, group: usize) -> Recording {
+        let notes = Notes::default();
+        lock(&self.recordings)[group].push((self.run.now(), notes.clone()));
+        Recording::to_sink(move |bytes| lock(&notes).extend_from_slice(bytes))
+    }
+
+    /// Ends a process after an error, which is a violation unless an injected fault explains it.
+    fn failed(&self, member: &Member, process: &Process, cause: Cause, error: &dyn Error) {
+        if !process.is_alive() {
+            return;
+        }
+        let what = format!("node {} fails: {error}", member.id);
+        self.run.note(|| what.clone());
+        let snapshot_rot = member.server.slot == 0 && self.plan.chores.contains(&Chore::SnapshotRot);
+        match cause {
+            Cause::Mismatch if member.lost_state.is_set() => member.refused.set(),
+            Cause::Mismatch => {
+                self.run.fail("fence", format!("{what}; but no node has lost state that it had"));
+            }
+            Cause::Storage | Cause::Snapshot if process.io_failed.is_set() => {}
+            Cause::Storage if member.rotten.is_set() => {
+                self.run.count(Count::Damaged);
+                member.refused.set();
+            }
+            Cause::Snapshot if snapshot_rot => {}
+            Cause::Panic => self.run.fail("panic", what),
+            Cause::Storage | Cause::Snapshot | Cause::Other => self.run.fail("stop", what),
+        }
+        process.end(Exit::Killed);
+    }
+}
+
+/// The kind of error that a node failed with.
+#[derive(Clone, Copy)]
+enum Cause {
+    Mismatch,
+    Storage,
+    Snapshot,
+    Panic,
+    Other,
+}
+
+impl Cause {
+    fn of(error: &StartError) -> Self {
+        match error {
+            StartError::Store(error) if error.is::<StateMismatch>() => Self::Mismatch,
+            StartError::Store(_) | StartError::HostClosed => Self::Storage,
+            StartError::NoSnapshot { .. } | StartError::Restore { .. } => Self::Snapshot,
+            StartError::StorePanicked => Self::Panic,
+            _ => Self::Other,
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! The real stack. `.ci/run` runs more seeds, and `sim/mutants` shows that its checks find bugs.
+
+use std::{process::Command, time::Duration};
+
+use quorate_core::{GroupId, Membership, NodeId, RoleKind};
+use quorate_runtime_tokio::{Host, MemoryNetwork, MemoryStore};
+use quorate_sim::{
+    Count, Options, Profile, Stack, Trace, Without,
+    workload::{Keyed, counter::Counter},
+};
+
+fn short(seed: u64) -> Options {
+    Options { duration: Some(6_000_000), ..Options::new(seed) }
+}
+
+#[test]
+fn a_seed_gives_the_same_digest_on_any_thread() {
+    let run = |jobs| Stack::Real.run_seeds(0..6, &short(0), jobs, || true, |_| {});
+    let (first, second) = (run(1), run(3));
+    assert_eq!(first.violation, None);
+    assert_eq!((first.digest, &first.counts), (second.digest, &second.counts));
+    for count in
+        [Count::Acknowledged, Count::Reads, Count::Crashes, Count::Cuts, Count::Restores, Count::Steps]
+    {
+        assert!(first.counts[count] > 0, "no {}", count.name());
+    }
+}
+
+/// Each seed found a bug: see `REGRESSIONS.md`.
+#[test]
+fn regression_seeds_pass() {
+    for seed in [5, 15] {
+        let options = Options { without: vec![Without::Damage], ..Options::new(seed) };
+        Stack::Real.run_traced(&options, Trace::Off).0.unwrap();
+    }
+}
+
+#[test]
+fn the_coordination_store_runs_on_it() {
+    let options = Options { workload: Some("coord".to_owned()), ..short(0) };
+    let summary = Stack::Real.run_seeds(0..2, &options, 1, || true, |_| {});
+    assert_eq!(summary.violation, None);
+    assert!(summary.counts[Count::Reads] > 0 && summary.counts[Count::SnapshotsTaken] > 0, "{summary:?}");
+}
+
+#[test]
+fn tracing_does_not_change_a_run() {
+    let options = Options { nodes: Some(3), duration: Some(2_000_000), ..Options::new(1) };
+    let (traced, Trace::Lines(lines)) = Stack::Real.run_traced(&options, Trace::Lines(Vec::new())) else {
+        panic!("the trace changed its kind");
+    };
+    assert!(lines.iter().any(|line| line.ends_with("n2 and n1 connect")), "{lines:#?}");
+    assert_eq!(traced.unwrap().digest, Stack::Real.run_traced(&options, Trace::Off).0.unwrap().digest);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drifting_host_campaigns_early_or_late() {
+    let campaigns_after = async |drift| {
+        let (id, began) = (NodeId(3), tokio::time::Instant::now());
+        let store = MemoryStore::new(Membership::of_voters([1, 2, 3].map(NodeId)));
+        let host = Host::builder(id).transport(MemoryNetwork::new().transport(id));
+        let host = host.in_virtual_time(|_| Duration::ZERO).virtual_drift(drift).start(store).unwrap();
+        let node = host.group(GroupId(0)).start(Keyed::<Counter>::default()).await.unwrap();
+        node.until(|now| now.leadership.role != RoleKind::Follower).await.unwrap();
+        began.elapsed().as_secs_f64()
+    };
+    let exact = campaigns_after(0).await;
+    for (drift, factor) in [(250_000, 0.8), (-200_000, 1.25)] {
+        let drifted = campaigns_after(drift).await;
+        assert!((drifted / exact - factor).abs() < 0.02, "{drifted} s with {drift} ppm, {exact} s without");
+    }
+}
+
+#[test]
+fn unsupported_options_are_refused() {
+    let lies = Options { profile: Profile::Lies, ..short(0) };
+    assert_eq!(Stack::Model.check(&lies), Ok(()));
+    assert_eq!(Stack::Real.run_traced(&lies, Trace::Off).0.unwrap_err().invariant, "setup");
+    for flags in [
+        &["--spec"][..],
+        &["--html", "x"],
+        &["--schedule", "x"],
+        &["--profile", "stale"],
+        &["--workload", "leases"],
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_quorate-sim"));
+        let output = command.args(["run", "--stack", "real"]).args(flags).output().unwrap();
+        assert_eq!(output.status.code(), Some(2), "{flags:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("model stack"), "{output:?}");
+    }
+}
