@@ -83,6 +83,10 @@ impl<M: StateMachine> StateMachine for Replica<M> {
         }
     }
 
+    fn apply_error(&self) -> Option<StateError> {
+        self.sessions.apply_error()
+    }
+
     fn is_brief(&self, entry: &Entry) -> bool {
         self.sessions.is_brief(entry)
     }

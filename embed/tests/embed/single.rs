@@ -44,6 +44,32 @@ async fn a_node_without_peers_never_starts_empty_after_losing_its_store() {
     assert!(open().await.unwrap_err().to_string().contains("its store is gone"));
 }
 
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+struct Names(Vec<String>);
+
+impl quorate::App for Names {
+    type Command = String;
+    type Reply = ();
+
+    fn apply(&mut self, name: String) {
+        self.0.push(name);
+    }
+}
+
+#[tokio::test]
+async fn a_command_that_cannot_be_decoded_stops_the_node_and_loses_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = within(quorate::open(dir.path(), Names(vec![]))).await.unwrap();
+    node.propose("ada".into()).await.unwrap();
+    node.shutdown().await;
+
+    let error = within(quorate::open(dir.path(), Counter::default())).await.unwrap_err();
+    assert!(matches!(error, Error::Stopped(_)) && error.to_string().contains("decode"), "{error}");
+
+    let node = within(quorate::open(dir.path(), Names(vec![]))).await.unwrap();
+    assert_eq!(node.read(|names| names.0.clone()).await.unwrap(), ["ada"]);
+}
+
 struct Latest(Bytes);
 
 impl StateMachine for Latest {
