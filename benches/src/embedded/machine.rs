@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 use quorate_core::{Entry, Frozen, Sink, Source, StateError, StateMachine};
+use serde::{Deserialize, Serialize};
 
 /// Counts the commands, and takes snapshots, as a service would: its log does not grow for ever.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Count(pub(super) u64);
 
 impl StateMachine for Count {
@@ -31,6 +32,19 @@ impl StateMachine for Count {
         }
         self.0 = u64::from_le_bytes(bytes);
         Ok(())
+    }
+}
+
+impl quorate::App for Count {
+    type Command = Bytes;
+    type Reply = ();
+
+    fn apply(&mut self, _: Bytes) {
+        self.0 += 1;
+    }
+
+    fn is_brief(&self) -> bool {
+        true
     }
 }
 

@@ -6,6 +6,7 @@
 mod floor;
 mod machine;
 mod node;
+mod overhead;
 
 use std::{net::SocketAddr, path::Path, time::Duration};
 
@@ -40,6 +41,9 @@ struct Args {
     /// Where the stores go, which must be empty; a temporary folder by default
     #[arg(long)]
     dir: Option<std::path::PathBuf>,
+    /// Compare the `quorate` crate with the runtime: throughput and idle memory
+    #[arg(long, conflicts_with = "json")]
+    overhead: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -54,6 +58,15 @@ struct Place {
     id: u64,
     dir: std::path::PathBuf,
     peers: Vec<(u64, SocketAddr)>,
+    api: Api,
+    secret: String,
+}
+
+/// The library that the processes use.
+#[derive(Serialize, Deserialize, Clone, Copy, Debug)]
+enum Api {
+    Runtime,
+    App,
 }
 
 /// What it is to do. Each is answered with a line.
@@ -127,7 +140,11 @@ pub fn main() -> Result<()> {
         return node::run(&serde_json::from_str(place)?);
     }
     let temporary = tempfile::tempdir()?;
-    let report = run(&args, args.dir.as_deref().unwrap_or(temporary.path()))?;
+    let dir = args.dir.as_deref().unwrap_or(temporary.path());
+    if args.overhead {
+        return overhead::run(&args, dir);
+    }
+    let report = run(&args, dir)?;
     if args.json {
         println!("{}", serde_json::to_string_pretty(&report)?);
         return Ok(());
@@ -150,17 +167,24 @@ pub fn main() -> Result<()> {
     Ok(())
 }
 
-fn run(args: &Args, dir: &Path) -> Result<Report> {
+/// Starts three processes, and returns them with the position of the leader.
+fn start_cluster(dir: &Path, api: Api) -> Result<(Vec<Part>, usize)> {
+    let secret = quorate::Secret::generate()?.expose();
     let (ca, peers) = (Ca::generate(CLUSTER)?, part::addresses(3)?);
     let mut parts = Vec::new();
     for (id, _) in &peers {
         let dir = dir.join(format!("node-{id}"));
         std::fs::create_dir_all(&dir)?;
         ca.issue(NodeId(*id))?.save(&dir)?;
-        parts.push(Part::start(&Place { id: *id, dir, peers: peers.clone() })?);
+        parts.push(Part::start(&Place { id: *id, dir, peers: peers.clone(), api, secret: secret.clone() })?);
     }
     let leads: Vec<bool> = all(&mut parts, Step::Leads)?;
     let leader = leads.iter().position(|leads| *leads).context("nobody leads")?;
+    Ok((parts, leader))
+}
+
+fn run(args: &Args, dir: &Path) -> Result<Report> {
+    let (mut parts, leader) = start_cluster(dir, Api::Runtime)?;
     let echo = floor::echo()?;
 
     let size = args.size;

@@ -10,13 +10,52 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use quorate_core::{GroupId, Membership, NodeId, RoleKind};
-use quorate_runtime_tokio::{Consistency, Node};
+use quorate_runtime_tokio::{self as runtime, Consistency, NodeStatus};
 use quorate_storage_redb::{Identity, RedbStore};
 use quorate_transport_quic::{Options, QuicTransport, pki};
 use tokio::task::JoinSet;
 
-use super::{CLUSTER, Load, Place, Step, Used, What, floor, machine::Count};
+use super::{Api, CLUSTER, Load, Place, Step, Used, What, floor, machine::Count};
 use crate::part;
+
+#[derive(Clone)]
+enum Node {
+    Runtime(runtime::Node<Count>),
+    App(quorate::Node<Count>),
+}
+
+impl Node {
+    async fn propose(&self, command: Bytes) -> Result<()> {
+        match self {
+            Self::Runtime(node) => drop(node.propose(command).await?),
+            Self::App(node) => node.propose(command).await?,
+        }
+        Ok(())
+    }
+
+    async fn read(&self, consistency: Consistency) -> Result<u64> {
+        Ok(match self {
+            Self::Runtime(node) => node.read_with(consistency, |count| count.0).await?,
+            Self::App(node) => {
+                node.raft().read_with(consistency, |replica| replica.machine().app().0).await?
+            }
+        })
+    }
+
+    async fn status(&self) -> Result<NodeStatus> {
+        Ok(match self {
+            Self::Runtime(node) => node.status().await?,
+            Self::App(node) => node.raft().status().await?,
+        })
+    }
+
+    async fn shutdown(&self) {
+        match self {
+            Self::Runtime(node) => node.shutdown().await,
+            Self::App(node) => node.shutdown().await,
+        }
+    }
+}
 
 pub(super) fn run(place: &Place) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
@@ -24,12 +63,15 @@ pub(super) fn run(place: &Place) -> Result<()> {
 }
 
 async fn serve(place: &Place) -> Result<()> {
-    let node = start(place).await?;
+    let node = match place.api {
+        Api::Runtime => Node::Runtime(start_runtime(place).await?),
+        Api::App => Node::App(start_app(place).await?),
+    };
     for line in std::io::stdin().lock().lines() {
         let answer = match serde_json::from_str(&line?)? {
             Step::Leads => {
                 // A node that replies knows a leader.
-                node.propose("first").await?;
+                node.propose("first".into()).await?;
                 serde_json::to_string(&(node.status().await?.raft.role == RoleKind::Leader))?
             }
             Step::Commit { seconds, size } => {
@@ -50,7 +92,18 @@ async fn serve(place: &Place) -> Result<()> {
     Ok(())
 }
 
-async fn start(place: &Place) -> Result<Node<Count>> {
+async fn start_app(place: &Place) -> Result<quorate::Node<Count>> {
+    let (_, own) =
+        place.peers.iter().find(|(peer, _)| *peer == place.id).context("the node is not listed")?;
+    let builder = quorate::builder(place.dir.join("store"))
+        .advertise(own.to_string())
+        .peers(place.peers.iter().map(|(_, address)| address.to_string()))
+        .secret(&place.secret)
+        .config(|config| config.lease_reads = true);
+    Ok(builder.start(Count(0)).await?)
+}
+
+async fn start_runtime(place: &Place) -> Result<runtime::Node<Count>> {
     let id = NodeId(place.id);
     let voters = Membership::of_voters(place.peers.iter().map(|(id, _)| NodeId(*id)));
     let identity = Identity { cluster: CLUSTER.0.into(), node: id };
@@ -60,7 +113,7 @@ async fn start(place: &Place) -> Result<Node<Count>> {
     let file = |name: &str| place.dir.join(name);
     let identity = pki::Identity::load(&file("node.pem"), &file("node.key"), &file("ca.pem"))?;
     let transport = QuicTransport::bind(Options { peers, ..Options::new(listen, identity) })?;
-    Ok(Node::builder(id)
+    Ok(runtime::Node::builder(id)
         .lease_reads(true)
         .store(store)
         .transport(Arc::new(transport))
@@ -69,8 +122,8 @@ async fn start(place: &Place) -> Result<Node<Count>> {
 }
 
 /// Asks for it once. Says whether there was an answer.
-async fn ask(node: &Node<Count>, what: What, command: &Bytes) -> bool {
-    let read = |consistency| node.read_with(consistency, |count: &Count| count.0);
+async fn ask(node: &Node, what: What, command: &Bytes) -> bool {
+    let read = |consistency| node.read(consistency);
     match what {
         What::Command { .. } => node.propose(command.clone()).await.is_ok(),
         What::LinearizableRead => read(Consistency::Linearizable).await.is_ok(),
@@ -80,7 +133,7 @@ async fn ask(node: &Node<Count>, what: What, command: &Bytes) -> bool {
 }
 
 /// Sends requests in a loop from several concurrent tasks.
-async fn load(node: &Node<Count>, what: What, clients: u32, length: Duration) -> Result<Load> {
+async fn load(node: &Node, what: What, clients: u32, length: Duration) -> Result<Load> {
     let size = if let What::Command { size } = what { size } else { 0 };
     let command = Bytes::from(vec![7; size as usize]);
     // Microseconds, to three digits, up to a minute.
