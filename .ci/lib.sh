@@ -3,6 +3,7 @@
 
 # Prints the published crates, one per line.
 product_crates() {
+    echo quorate
     printf 'quorate-%s\n' core storage-memory storage-redb runtime-tokio transport-quic sim coord
 }
 

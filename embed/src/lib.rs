@@ -42,6 +42,27 @@
 //!
 //! A node that replaces itself moves its former files to `before-node-ID` in its directory. It deletes nothing.
 //!
+//! # Testing
+//!
+//! `quorate-sim` runs the same type under crashes, partitions and disk faults, and finds nondeterminism and
+//! incomplete snapshots. Replace `run` with `fuzz(bytes)` in a fuzz target.
+//!
+//! ```
+//! # #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
+//! # struct Counter(u64);
+//! # impl quorate::App for Counter {
+//! #     type Command = u64;
+//! #     type Reply = u64;
+//! #     fn apply(&mut self, amount: u64) -> u64 { self.0 += amount; self.0 }
+//! # }
+//! quorate_sim::Simulation::builder()
+//!     .state_machine(|| quorate::Machine::new(Counter::default()))
+//!     .commands(|rng| quorate::encode(&rng.below(100)).unwrap())
+//! #   .seeds(0..2)
+//!     .run()
+//!     .unwrap();
+//! ```
+//!
 //! # Limits
 //!
 //! The state is held in memory. The peer port is UDP. A cluster of two cannot replace a node, because the other

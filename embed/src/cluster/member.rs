@@ -133,7 +133,10 @@ impl<M: Registry> Member<M> {
     }
 
     /// Waits until the node has caught up with a quorum and is in the member list.
-    pub(crate) async fn until_ready(&self) -> Result<(), Stopped> {
+    ///
+    /// # Errors
+    /// If the node stops first.
+    pub async fn until_ready(&self) -> Result<(), Stopped> {
         let (mut views, id) = (self.views.clone(), self.raft.id());
         loop {
             let ready = views.wait_for(|view| {

@@ -126,3 +126,9 @@ async fn no_deposit_is_lost_or_doubled() {
         assert!(!node.log().contains(&*SECRET));
     }
 }
+
+#[test]
+fn the_readme_shows_the_example() {
+    let (_header, code) = include_str!("../../examples/bank.rs").split_once("\n\n").unwrap();
+    assert!(include_str!("../../../README.md").contains(code));
+}

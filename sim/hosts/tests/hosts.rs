@@ -175,7 +175,7 @@ fn quorate() -> &'static Path {
 fn is_fresh(program: &Path) -> bool {
     let packages = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut from: Vec<_> =
-        ["core", "storage-memory", "storage-redb", "transport-quic", "runtime-tokio", "coord"]
+        ["core", "storage-memory", "storage-redb", "transport-quic", "runtime-tokio", "embed", "coord"]
             .map(|package| packages.join(package).join("src"))
             .into();
     from.push(packages.join("coord/proto"));
