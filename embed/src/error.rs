@@ -28,7 +28,7 @@ pub enum Error {
     /// repeat it.
     #[error("{0}")]
     Unknown(String),
-    /// A command could not be encoded, so nothing was proposed.
+    /// A command could not be encoded and decoded again, so nothing was proposed.
     #[error(transparent)]
     Encode(CodecError),
     /// The command was applied, but its reply could not be decoded.

@@ -60,7 +60,10 @@ impl<A: App> Replicate for A {
     type Machine = Machine<A>;
 
     fn encode(command: <A as App>::Command) -> Result<Bytes> {
-        crate::encode(&command).map_err(Error::Encode)
+        let bytes = crate::encode(&command).map_err(Error::Encode)?;
+        // In the log, a command that its own type cannot decode would stop every replica for good.
+        crate::decode::<<A as App>::Command>(&bytes).map_err(Error::Encode)?;
+        Ok(bytes)
     }
 
     fn decode(reply: Bytes) -> Result<<A as App>::Reply> {

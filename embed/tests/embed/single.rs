@@ -70,6 +70,30 @@ async fn a_command_that_cannot_be_decoded_stops_the_node_and_loses_nothing() {
     assert_eq!(node.read(|names| names.0.clone()).await.unwrap(), ["ada"]);
 }
 
+/// Omits an empty name, and then cannot decode itself.
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+struct Rename {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    name: String,
+}
+
+impl quorate::App for Rename {
+    type Command = Self;
+    type Reply = ();
+
+    fn apply(&mut self, command: Self) {
+        *self = command;
+    }
+}
+
+#[tokio::test]
+async fn a_command_that_does_not_round_trip_never_reaches_the_log() {
+    let (dir, name) = (tempfile::tempdir().unwrap(), |name: &str| Rename { name: name.into() });
+    let node = within(quorate::open(dir.path(), name("ada"))).await.unwrap();
+    assert!(matches!(node.propose(name("")).await, Err(Error::Encode(_))));
+    node.propose(name("grace")).await.unwrap();
+}
+
 struct Latest(Bytes);
 
 impl StateMachine for Latest {
