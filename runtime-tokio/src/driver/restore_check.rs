@@ -5,26 +5,46 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use quorate_core::{RestoreUnsupported, StateError, StateMachine};
+use quorate_core::{RestoreUnsupported, Source, StateError, StateMachine};
+use tracing::warn;
 
 use super::apply::panicked;
 use crate::types::error::chain;
 
-/// Returns why `machine` cannot restore a snapshot of its state. Returns `None` if it can, or if it provides
-/// no snapshot to try.
+/// Returns why `machine` cannot restore snapshots, if its `restore` is the default or fails without reading.
+/// One that reads the snapshot and then rejects it may merely be refusing an empty state.
 ///
 /// # Errors
 /// If the restore failed and changed the state.
 pub(super) fn run<S: StateMachine>(machine: &mut S) -> Result<Option<String>, StateError> {
     let Some(snapshot) = serialize(machine) else { return Ok(None) };
-    let restored = catch_unwind(AssertUnwindSafe(|| machine.restore(&mut &snapshot[..])));
+    let mut source = Probe { rest: &snapshot, was_read: false };
+    let restored = catch_unwind(AssertUnwindSafe(|| machine.restore(&mut source)));
     let Err(error) = restored.unwrap_or_else(|panic| Err(panicked(&*panic))) else { return Ok(None) };
     let why = chain(&*error);
-    if error.is::<RestoreUnsupported>() || serialize(machine) == Some(snapshot) {
-        Ok(Some(why))
-    } else {
-        Err(format!("`restore` failed on a snapshot of the initial state and changed that state: {why}")
-            .into())
+    if error.is::<RestoreUnsupported>() {
+        return Ok(Some(why));
+    }
+    if serialize(machine).as_ref() != Some(&snapshot) {
+        let text =
+            format!("`restore` failed on a snapshot of the initial state and changed that state: {why}");
+        return Err(text.into());
+    }
+    if source.was_read {
+        warn!(why, "the state machine rejected a snapshot of its initial state; check that `restore` works");
+    }
+    Ok((!source.was_read).then_some(why))
+}
+
+struct Probe<'a> {
+    rest: &'a [u8],
+    was_read: bool,
+}
+
+impl Source for Probe<'_> {
+    fn read(&mut self, out: &mut [u8]) -> Result<usize, StateError> {
+        self.was_read = true;
+        self.rest.read(out)
     }
 }
 

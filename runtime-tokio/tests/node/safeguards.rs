@@ -136,7 +136,16 @@ async fn a_wrapped_machine_without_restore_keeps_its_log_and_restarts() {
 
 #[tokio::test(start_paused = true)]
 async fn the_log_is_compacted_only_if_restore_works() {
-    let cases: [(Restore, bool); 3] = [
+    let cases: [(Restore, bool); 4] = [
+        (
+            |count, state| {
+                let mut read = [0];
+                state.read(&mut read)?;
+                *count = Some(read[0]).filter(|read| *read > 100).ok_or("an empty snapshot")?;
+                Ok(())
+            },
+            true,
+        ),
         (|count, state| state.read(std::slice::from_mut(count)).map(drop), true),
         (|_, _| Err("not supported".into()), false),
         (|_, _| panic!("not written yet"), false),
