@@ -148,12 +148,12 @@ impl Builder {
     /// every start.
     ///
     /// Returns once the node is in contact with a quorum and has caught up. Until then it waits, and logs the
-    /// reason through `tracing`; wrap the call in a timeout to give up. Nodes in one process must therefore be
-    /// started concurrently.
+    /// reason through `tracing`, so start the nodes of one process concurrently. Cancelling the call is safe; the
+    /// port and the directory are released a moment later.
     ///
     /// # Errors
-    /// If a setting is invalid, the directory or the port cannot be used, the node was removed, or its data is
-    /// damaged and it has no peers.
+    /// If a setting is invalid, the directory or the port cannot be used, the node was removed, its data is
+    /// damaged and it has no peers, or its snapshot is damaged and no peer provides one within 30 s.
     pub async fn start<A: App>(self, app: A) -> Result<Node<A>> {
         self.start_node(move || Machine::new(app.clone())).await
     }

@@ -35,7 +35,11 @@ pub(super) fn decide(settings: &Settings, state: &State, answers: &[Answer]) -> 
         return if state.is_empty() {
             form(settings, state, answers)
         } else {
-            Step::Wait(format!("no member of its cluster responds ({})", summary(answers)))
+            Step::Wait(format!(
+                "no member of its cluster responds ({}). If the cluster was recovered or restored under a new \
+                 id, start this node with an empty directory",
+                summary(answers)
+            ))
         };
     };
     if clusters.len() > 1 {
@@ -61,7 +65,7 @@ pub(super) fn decide(settings: &Settings, state: &State, answers: &[Answer]) -> 
 /// Returns the state of founder number `position`, counted from 0.
 pub(super) fn founder(cluster: u64, founders: Vec<u64>, position: usize, members: Vec<Record>) -> State {
     let planned_voters = (1..).take(founders.len()).collect();
-    State { token: 0, cluster, id: position as u64 + 1, founders, members, planned_voters, lost: false }
+    State { cluster, id: position as u64 + 1, founders, members, planned_voters, ..State::default() }
 }
 
 /// Checks whether the cluster was formed with this node's token.

@@ -26,10 +26,11 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// format that this node supports.
 pub(super) async fn enter(presence: &Presence, version: u32) -> Result<()> {
     let token = presence.random();
+    let address = presence.settings.advertise.as_ref().map(ToString::to_string).unwrap_or_default();
     presence
         .commit(|state| {
-            if state.is_empty() && state.token == 0 {
-                state.token = token;
+            if state.is_empty() && (state.token == 0 || state.token_address != address) {
+                (state.token, state.token_address) = (token, address);
             }
         })
         .await?;

@@ -28,8 +28,8 @@ use crate::{
 /// How often a node that waits for a quorum says so.
 const REMINDER: Duration = Duration::from_secs(10);
 
-/// A running member of a cluster, from [`Builder::start_member`](crate::Builder::start_member). The node stops
-/// once this and all clones of its [Raft node](Member::raft) are dropped.
+/// A running member of a cluster, from [`Builder::start_member`](crate::Builder::start_member). Keep it for as long
+/// as the [Raft node](Member::raft) is in use: dropping it stops the tasks that manage the membership.
 pub struct Member<M: Registry> {
     raft: runtime::Node<M>,
     cluster: u64,
@@ -58,14 +58,14 @@ impl<M: Registry> Member<M> {
         let saver = presence.clone();
         options.save = Some(Arc::new(move |members| {
             let presence = saver.clone();
-            Box::pin(async move { presence.update(|state| state.members = members).await })
+            Box::pin(async move { presence.update(|state| state.remember(members)).await })
         }));
         let controllers = Controllers::start(&raft, options);
         let views = controllers.views.clone();
 
-        if let Some(network) = presence.environment.network.clone() {
+        if let Some((network, transport)) = presence.environment.network.clone().zip(transport.clone()) {
             let client = Client { node: raft.clone(), cluster: state.cluster };
-            let sponsor = Admission { client, network, known, turn: Mutex::default() };
+            let sponsor = Admission { client, network, transport, known, turn: Mutex::default() };
             presence.set_phase(Phase::Member(Some(Arc::new(sponsor))));
         }
         let (report, stopped) = watch::channel(None);

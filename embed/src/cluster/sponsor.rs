@@ -14,7 +14,7 @@ use super::{
     protocol::{self, JOIN_TIMEOUT, Join, Request, Welcome},
 };
 use crate::members::{
-    Change, Kind, Record, Registry,
+    Change, Kind, Link, PeerControl, Record, Registry,
     control::{Client, leader, without_address},
 };
 
@@ -23,6 +23,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub(super) struct Admission<M: Registry> {
     pub(super) client: Client<M>,
     pub(super) network: Arc<dyn Network>,
+    pub(super) transport: Arc<dyn PeerControl>,
     /// The members that this node knew when it started, and its own record.
     pub(super) known: Vec<Record>,
     /// Held while a node is being admitted.
@@ -66,9 +67,16 @@ impl<M: Registry> Admission<M> {
             return Err(format!("another node is running at the advertised address {address}").into());
         }
 
-        let mut reserved = None;
+        let (mut reserved, mut kind) = (None, Kind::Add);
         for holder in list.members.iter().filter(|member| address.belongs_to(member)) {
             let id = NodeId(holder.id);
+            // A member that has just moved may not have published its new address yet.
+            if id == node.id() || self.transport.links().contains(&(id, Link::Up)) {
+                return Err(format!("node {id} was last at {address}, and is still connected").into());
+            }
+            if !raft.is_voter(id) && !raft.joining().contains(&id) {
+                kind = Kind::AddLearner;
+            }
             // A founder is a voter from the start, and may have voted without publishing its record.
             if holder.version == 0 && !raft.is_voter(id) && holder.id != join.former_id && reserved.is_none()
             {
@@ -80,7 +88,7 @@ impl<M: Registry> Admission<M> {
         }
         let id = match reserved {
             Some(id) => id,
-            None => client.request(Kind::Add, 0, record.peer_urls.clone()).await?,
+            None => client.request(kind, 0, record.peer_urls.clone()).await?,
         };
         // Only one request can succeed here, so no two stores get the same id.
         client.propose(0, Change::Claim(Record { id: id.0, ..record })).await?;

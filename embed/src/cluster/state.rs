@@ -35,6 +35,9 @@ pub(super) struct State {
     /// The store must not be used again.
     #[prost(bool, tag = "7")]
     pub(super) lost: bool,
+    /// The address for which the token was drawn. A copy of the directory at another address draws its own.
+    #[prost(string, tag = "8")]
+    pub(super) token_address: String,
 }
 
 #[derive(PartialEq, Eq, Debug)]
@@ -47,6 +50,16 @@ impl State {
     /// Returns whether the directory has never been part of a cluster.
     pub(super) const fn is_empty(&self) -> bool {
         self.cluster == 0 && !self.lost
+    }
+
+    /// Replaces the last known members. A founder that has not published its address keeps the listed one.
+    pub(super) fn remember(&mut self, mut members: Vec<Record>) {
+        for member in members.iter_mut().filter(|member| member.peer_urls.is_empty()) {
+            if let Some(known) = self.members.iter().find(|known| known.id == member.id) {
+                member.peer_urls.clone_from(&known.peer_urls);
+            }
+        }
+        self.members = members;
     }
 
     pub(super) fn identity(&self) -> Identity {
@@ -79,6 +92,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_record_without_an_address_keeps_the_known_one() {
+        let record = |id, urls: &[&str]| Record {
+            id,
+            peer_urls: urls.iter().map(ToString::to_string).collect(),
+            ..Record::default()
+        };
+        let mut state = State { members: vec![record(1, &["a:1"]), record(2, &["b:1"])], ..State::default() };
+        state.remember(vec![record(1, &["c:1"]), record(2, &[])]);
+        assert_eq!(state.members, [record(1, &["c:1"]), record(2, &["b:1"])]);
+    }
+
+    #[test]
     fn the_encoding_is_stable_and_any_damage_is_detected() {
         let members = vec![Record { id: 5, ..Record::default() }];
         let state = State {
@@ -89,10 +114,11 @@ mod tests {
             members,
             planned_voters: vec![6],
             lost: true,
+            token_address: "a".into(),
         };
         let file = state.to_file();
         let body = b"\x09\x01\0\0\0\0\0\0\0\x11\x02\0\0\0\0\0\0\0\x18\x03\x22\x08\x04\0\0\0\0\0\0\0\
-            \x2a\x02\x08\x05\x32\x01\x06\x38\x01";
+            \x2a\x02\x08\x05\x32\x01\x06\x38\x01\x42\x01a";
         assert_eq!((&file[..5], &file[9..]), (&b"QNOD\x01"[..], &body[..]));
         assert_eq!(State::from_file(&file), Ok(state));
         for at in 0..file.len() {

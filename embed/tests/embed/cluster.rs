@@ -36,6 +36,14 @@ async fn membership_calls_work_on_a_follower_and_a_removed_node_stops() {
     let learner = site.start(3).await;
     assert_eq!(learner.id(), id);
     assert!(!learner.members().await.unwrap()[3].is_voter);
+
+    // A learner that replaces itself stays a learner.
+    learner.shutdown().await;
+    fs::remove_dir_all(site.dir(3)).unwrap();
+    let learner = site.start(3).await;
+    let id = learner.id();
+    let membership = learner.raft().status().await.unwrap().raft.membership;
+    assert_eq!((membership.learners(), membership.joining()), (&[id][..], &[][..]));
     until(async || follower.promote(id).await.is_ok()).await;
 
     until(async || follower.remove_member(id).await.is_ok()).await;
@@ -120,5 +128,20 @@ async fn a_node_cannot_evict_a_member_by_advertising_its_address() {
     let started = tokio::time::timeout(Duration::from_secs(3), mistaken.start(Counter::default())).await;
     assert!(started.is_err(), "{started:?}");
     let ids: Vec<u64> = nodes[2].members().await.unwrap().iter().map(|member| member.id.0).collect();
+    assert_eq!(ids, [1, 2, 3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_of_a_waiting_nodes_directory_get_different_ids() {
+    let site = Site::new(3);
+    let waiting = tokio::spawn(site.builder(0).start(Counter::default()));
+    until(async || site.dir(0).join("quorate.node").exists()).await;
+    for copy in 1..3 {
+        copy_dir(&site.dir(0), &site.dir(copy));
+    }
+    let (b, c) = tokio::join!(site.start(1), site.start(2));
+    let a = within(waiting).await.unwrap().unwrap();
+    let mut ids = [a.id().0, b.id().0, c.id().0];
+    ids.sort_unstable();
     assert_eq!(ids, [1, 2, 3]);
 }
