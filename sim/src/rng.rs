@@ -27,6 +27,8 @@ pub(crate) enum Purpose {
     Service,
     /// Quiescence and idle periods.
     Sleep,
+    /// The term and index at which the log begins. With this stream, every regression seed begins at 0.
+    Origin = 16,
 }
 
 /// xoshiro256++ (Blackman, Vigna), seeded by splitmix64.

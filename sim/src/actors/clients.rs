@@ -353,7 +353,8 @@ impl World {
                 if self.client_rng.chance(0.1) {
                     self.ask(slot, What::CancelRead)?;
                 }
-                ReadKind::AtLeast(Index(self.client_rng.below(self.cluster.ghost.committed() + 2)))
+                let origin = self.plan.setup.origin.map_or(0, |origin| origin.index.0);
+                ReadKind::AtLeast(Index(self.client_rng.between(origin, self.cluster.ghost.committed() + 1)))
             }
             1..=6 if self.plan.setup.config.lease_reads => ReadKind::Lease,
             _ => ReadKind::Linearizable,

@@ -9,3 +9,4 @@ pub(crate) mod liveness;
 pub(crate) mod quiescence;
 pub(crate) mod shadow;
 pub(crate) mod violation;
+pub(crate) mod wake;

@@ -1,12 +1,13 @@
 //! Quiescence: a leader sleeps only with its reachable peers' consent and a follower only with the whole log.
-//! No lease depends on sleeping nodes, and a woken leader has time to reach its quorum.
+//! No lease depends on sleeping nodes, and a woken leader has time to reach its quorum. `wake.rs` checks what
+//! wakes a node.
 
-use quorate_core::{Action, Body, Config, Event, Input, Instant, NodeId, Raft, Reason, RoleKind};
+use quorate_core::{Action, Body, Config, Event, Input, Instant, NodeId, Raft, ReadKind, Reason, RoleKind};
 
 use crate::{
     check::{
         ghost::agree,
-        violation::{Verdict, ensure},
+        violation::{Broken, Verdict, ensure},
     },
     cluster::Cluster,
     report::stats::{Count, Counts},
@@ -24,9 +25,14 @@ pub(crate) enum SleepInput {
     },
     /// A heartbeat from a leader.
     Beat {
+        from: NodeId,
         term: u64,
         round: u64,
+        /// The leader's last index, if it asks the follower to sleep.
+        sleep_at: Option<u64>,
     },
+    /// A linearizable or lease read.
+    Read,
     /// A peer became unreachable.
     Lost(NodeId),
     /// A peer became reachable.
@@ -44,7 +50,10 @@ impl SleepInput {
                 Body::HeartbeatReply { round, asleep } => {
                     Self::Answer { from: *from, term: message.term.0, round: *round, asleep: *asleep }
                 }
-                Body::Heartbeat { round, .. } => Self::Beat { term: message.term.0, round: *round },
+                Body::Heartbeat { commit, round, quiesce } => {
+                    let sleep_at = if *quiesce { Some(commit.0) } else { None };
+                    Self::Beat { from: *from, term: message.term.0, round: *round, sleep_at }
+                }
                 Body::PreVote { .. } | Body::Vote { .. } => {
                     Self::Cause(Some(Count::WokenByMembers), Some(Count::WokenByVotes))
                 }
@@ -56,12 +65,13 @@ impl SleepInput {
             Input::StepDown => Self::StepDown,
             Input::Tick => Self::Tick,
             Input::Propose(_) => Self::Cause(Some(Count::WokenByProposals), None),
-            Input::Read { .. } => Self::Cause(Some(Count::WokenByReads), Some(Count::WokenByWishes)),
+            Input::Read { kind: ReadKind::Linearizable | ReadKind::Lease, .. } => Self::Read,
             Input::ChangeMembership { .. } | Input::TransferLeadership { .. } => {
                 Self::Cause(Some(Count::WokenByChanges), None)
             }
             Input::Campaign | Input::ForgetLeader => Self::Cause(None, Some(Count::WokenByWishes)),
-            Input::CancelRead { .. }
+            Input::Read { kind: ReadKind::AtLeast(_), .. }
+            | Input::CancelRead { .. }
             | Input::AbortTransfer
             | Input::Compact { .. }
             | Input::SnapshotSent { .. }
@@ -77,6 +87,8 @@ impl SleepInput {
         match (self, leader) {
             (Self::Cause(cause, _), true) | (Self::Cause(_, cause), false) => cause,
             (Self::Answer { .. }, true) => Some(Count::WokenByMembers),
+            (Self::Read, true) => Some(Count::WokenByReads),
+            (Self::Read, false) => Some(Count::WokenByWishes),
             (Self::Back(_), true) => Some(Count::WokenByReturns),
             (Self::Lost(_), true) => Some(Count::WokenWithoutQuorum),
             (Self::Lost(_), false) => Some(Count::WokenByLosses),
@@ -109,12 +121,32 @@ pub(crate) struct SleepState {
     heard: (u64, u64),
     /// When the node last woke as leader.
     woke: Option<Instant>,
+    /// When the node last accepted a read or appended entries.
+    worked: Instant,
     began: Instant,
 }
 
 impl SleepState {
     pub(crate) const fn new(now: Instant) -> Self {
-        Self { asleep: false, asks_since: None, peers: Vec::new(), heard: (0, 0), woke: None, began: now }
+        Self {
+            asleep: false,
+            asks_since: None,
+            peers: Vec::new(),
+            heard: (0, 0),
+            woke: None,
+            worked: now,
+            began: now,
+        }
+    }
+
+    /// Returns whether the member `id` was reported unreachable and has not returned.
+    pub(super) fn is_lost(&self, id: NodeId) -> bool {
+        self.peers.iter().any(|(other, peer)| *other == id && peer.lost)
+    }
+
+    /// Returns the newest heartbeat round that `id` has answered.
+    pub(super) fn answered(&self, id: NodeId) -> u64 {
+        self.peers.iter().find(|(other, _)| *other == id).map_or(0, |(_, peer)| peer.answered)
     }
 
     fn peer(&mut self, id: NodeId) -> &mut Peer {
@@ -147,7 +179,12 @@ impl SleepState {
                     (peer.answered, peer.asleep) = (round, asleep);
                 }
             }
-            SleepInput::Lost(id) => self.peer(id).lost = true,
+            SleepInput::Lost(id) => {
+                self.peer(id).lost = id != n;
+                // A node remembers only the loss of members.
+                self.peers.iter_mut().for_each(|(id, peer)| peer.lost &= raft.membership().contains(*id));
+            }
+            SleepInput::Read => self.worked = now,
             SleepInput::Back(id) => self.peer(id).lost = false,
             SleepInput::StepDown => {
                 counts.bump(Count::StepDowns);
@@ -191,13 +228,8 @@ impl SleepState {
                 Action::Event(Event::Asleep) => {
                     self.asleep = true;
                     self.check_asleep(raft, counts)?;
-                    if let SleepInput::Beat { term, round } = input {
-                        ensure!(
-                            (term, round) > self.heard,
-                            "quiescence",
-                            "node {n} quiesces on round {round} although it has already received {:?}",
-                            self.heard
-                        );
+                    if raft.role() != RoleKind::Leader {
+                        self.check_asked_to_sleep(raft, input)?;
                     }
                 }
                 Action::Event(Event::Awake) => {
@@ -208,15 +240,28 @@ impl SleepState {
                         counts.bump(count);
                     }
                 }
-                Action::Send { message, .. } => {
-                    if let Body::Heartbeat { round, quiesce, .. } = message.body {
+                Action::Write(write) if !write.entries.is_empty() => self.worked = now,
+                Action::Send { message, .. } => match message.body {
+                    Body::Heartbeat { round, quiesce, .. } => {
                         self.asks_since = quiesce.then_some(self.asks_since.unwrap_or(round));
+                        let idle = now.0 - self.worked.0;
+                        ensure!(
+                            !quiesce || u128::from(idle) >= config.quiesce_after.as_micros(),
+                            "quiescence",
+                            "leader {n} asks its followers to sleep after only {idle} µs without work"
+                        );
                     }
-                }
+                    Body::HeartbeatReply { asleep, .. } => ensure!(
+                        !asleep || raft.is_asleep(),
+                        "quiescence",
+                        "node {n} tells its leader that it sleeps, but is awake"
+                    ),
+                    _ => {}
+                },
                 _ => {}
             }
         }
-        if let SleepInput::Beat { term, round } = input {
+        if let SleepInput::Beat { term, round, .. } = input {
             self.heard = self.heard.max((term, round));
         }
         ensure!(
@@ -230,6 +275,31 @@ impl SleepState {
             "contract",
             "node {n} is quiesced but has the deadline {:?}",
             raft.deadline()
+        );
+        Ok(())
+    }
+
+    /// Checks the input on which a follower falls asleep.
+    fn check_asked_to_sleep(&self, raft: &Raft, input: SleepInput) -> Verdict {
+        let (n, last) = (raft.id(), raft.last().index.0);
+        let SleepInput::Beat { from, term, round, sleep_at: Some(sleep_at) } = input else {
+            return Err(Broken("quiescence", format!("node {n} quiesces unasked, on {input:?}")));
+        };
+        ensure!(
+            sleep_at == last,
+            "quiescence",
+            "node {n} quiesces with a log up to {last}, but the leader's ends at {sleep_at}"
+        );
+        ensure!(
+            (term, round) > self.heard,
+            "quiescence",
+            "node {n} quiesces on round {round} although it has already received {:?}",
+            self.heard
+        );
+        ensure!(
+            !self.is_lost(from),
+            "quiescence",
+            "node {n} quiesces although its leader, node {from}, is reported unreachable"
         );
         Ok(())
     }

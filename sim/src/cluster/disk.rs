@@ -86,6 +86,14 @@ impl Disk {
         }
     }
 
+    /// Gives an empty disk a snapshot at `last` that holds the initial state `body`.
+    pub(crate) fn seed(&mut self, last: LogId, body: State) {
+        let of = Snapshot { last, membership: self.base_membership.clone() };
+        self.hard_state.term = last.term;
+        self.base = last;
+        self.snapshots.push(StoredSnapshot { of, state: 0, body });
+    }
+
     /// Allows the disk to lose acknowledged writes.
     pub(crate) fn may_forget(&mut self) {
         self.past = Some(VecDeque::new());

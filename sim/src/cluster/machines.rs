@@ -30,7 +30,9 @@ pub(crate) struct Reference {
     witness: Witness,
     oracle: Option<SessionOracle>,
     auditor: Option<Box<dyn Auditor>>,
-    /// The state digest at each index, starting at 0.
+    /// The index after which the log begins.
+    origin: u64,
+    /// The state digest at each index, starting at `origin`.
     digests: Vec<u64>,
     /// The index of the snapshot that each slot's state machine started from.
     restored: BTreeMap<usize, u64>,
@@ -66,7 +68,14 @@ impl Reference {
         let oracle = sessions.then(|| SessionOracle::new((service.plain)(), Service::SESSIONS));
         let auditor = service.extensions.as_ref().map(|extensions| (extensions.auditor)(drift));
         let digests = vec![witness.digest()];
-        Self { service, sessions, witness, oracle, auditor, digests, restored: BTreeMap::new() }
+        Self { service, sessions, witness, oracle, auditor, origin: 0, digests, restored: BTreeMap::new() }
+    }
+
+    /// Makes the log begin after the index `origin`.
+    pub(super) fn begin_after(mut self, origin: u64) -> Self {
+        self.origin = origin;
+        self.witness.begin_after(origin);
+        self
     }
 
     /// Returns a state machine in its initial state.
@@ -82,7 +91,7 @@ impl Reference {
     fn follow(&mut self, run: &Run, now: u64, jumped: u64, counts: &mut Counts) -> Verdict {
         for entry in run.entries() {
             let index = entry.id.index.0;
-            if index < self.digests.len() as u64 {
+            if index < self.origin + self.digests.len() as u64 {
                 continue;
             }
             let entry = stripped(entry);
@@ -219,7 +228,8 @@ impl Cluster {
     }
 
     fn check_digest(&self, slot: usize, index: u64, invariant: &'static str) -> Verdict {
-        let expected = self.reference.digests.get(index as usize).copied();
+        let expected =
+            self.reference.digests.get(index.saturating_sub(self.reference.origin) as usize).copied();
         let found = self.nodes[slot].machine.as_ref().map(|machine| machine.digest());
         if expected != found {
             let cause = self.reference.snapshot_fault(slot).unwrap_or_else(|| {

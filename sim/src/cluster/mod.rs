@@ -17,8 +17,8 @@ mod user;
 use std::collections::BTreeMap;
 
 use quorate_core::{
-    Config, Input, Instant, LoadId, Membership, Message, NodeId, Proposal, Raft, ReadKind, Rejected, Token,
-    Tokens, Write,
+    Config, Input, Instant, LoadId, LogId, Membership, Message, NodeId, Proposal, Raft, ReadKind, Rejected,
+    Token, Tokens, Write,
 };
 use serde::{Deserialize, Serialize};
 
@@ -74,6 +74,9 @@ pub(crate) struct Setup {
     /// The operations were drawn from a fuzzer's input, not from a seed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) drawn: bool,
+    /// The initial nodes start from a snapshot of the initial state at this entry, instead of an empty log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) origin: Option<LogId>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants a reference")]
@@ -92,7 +95,7 @@ impl Setup {
 /// A message in flight, with its addresses and identifiers.
 #[derive(Clone, Debug)]
 pub(crate) struct Envelope {
-    /// Identifies the message to observers. Duplicates share it.
+    /// Identifies the message. Ids grow in the order of sending, and duplicates share one.
     pub(crate) id: u64,
     pub(crate) from: usize,
     pub(crate) to: usize,
@@ -175,11 +178,11 @@ impl Cluster {
         trace: Trace,
         observers: Vec<Box<dyn Observer>>,
     ) -> Self {
-        let slots = setup.slots;
+        let (slots, origin) = (setup.slots, setup.origin.unwrap_or(LogId::ZERO));
         Self {
             now: 0,
             nodes: Vec::new(),
-            ghost: Ghost::new(slots, setup.membership.clone()),
+            ghost: Ghost::new(slots, setup.membership.clone()).begin_after(origin),
             counts: Counts::default(),
             trace,
             digest: Digest::default(),
@@ -191,7 +194,7 @@ impl Cluster {
             recorded: None,
             transfers: BTreeMap::new(),
             user: service.user.clone().map(|user| UserNodes::new(user, &setup)),
-            reference: Reference::new(service, setup.sessions, setup.drift),
+            reference: Reference::new(service, setup.sessions, setup.drift).begin_after(origin.index.0),
             clocks: Clocks::new(setup.drift),
             setup,
         }
@@ -286,6 +289,10 @@ impl Cluster {
             stale: Vec::new(),
         });
         self.ghost.provision(slot, membership.clone());
+        if let Some(origin) = self.setup.origin.filter(|_| slot < self.setup.nodes) {
+            self.nodes[slot].disk.seed(origin, self.reference.machine().snapshot());
+            self.ghost.provision_origin(slot, origin);
+        }
         self.observe(&Observation::Provisioned { slot, membership })
     }
 
@@ -315,6 +322,7 @@ impl Cluster {
             Err(error) => return Err(Broken("D3", format!("node {} can't start: {error}", slot + 1))),
         };
         self.ghost.on_start(slot, &raft)?;
+        self.ghost.resume_promise(slot, &raft, now);
         self.ghost.on_durable_snapshot(slot, newest)?;
         for observer in &mut self.observers {
             observer.observe(self.now, &Observation::Started { slot, raft: &raft })?;
@@ -510,7 +518,7 @@ impl Cluster {
         Some(envelope)
     }
 
-    /// Allocates a message id for observers.
+    /// Allocates a message id.
     fn number(&mut self) -> u64 {
         self.numbers += 1;
         self.numbers

@@ -1,17 +1,18 @@
 //! Steps one core, runs the checks, and queues the resulting actions.
 
 use quorate_core::{
-    Action, Body, Event, Input, Instant, LogId, Membership, NodeId, Rebase, Rejected, RequestId, RoleKind,
-    Tokens, Write,
+    Action, Body, Class, Event, Input, Instant, LogId, Membership, Message, NodeId, ReadKind, Rebase,
+    Rejected, RequestId, RoleKind, Token, Tokens, Write,
 };
 
 use super::{Cluster, Envelope, Query};
 use crate::{
     check::{
-        ghost::{Cause, Wanted},
+        ghost::{Cause, Exchange, Wanted},
         quiescence::SleepInput,
         shadow::{bytes_of, check_reason},
         violation::{Verdict, ensure},
+        wake::Reaction,
     },
     cluster::{node::Work, op::Kind},
     report::{
@@ -40,6 +41,9 @@ struct Asked {
     answers: Option<quorate_core::Term>,
     /// The term, if the input is a message from a leader.
     leads: Option<quorate_core::Term>,
+    /// The input, if it is a control message. Those are cheap to copy.
+    control: Option<Message>,
+    read: Option<(Token, ReadKind)>,
     ticked: bool,
     sleep: SleepInput,
     /// The input belongs to an earlier incarnation and must be rejected.
@@ -66,6 +70,7 @@ impl Cluster {
         self.trace.line(self.now, || format!("n{} <- {input:?}", slot + 1));
         let raft = &mut process.raft;
         let asked = asked(&input, raft.membership(), node.disk.incarnation());
+        let reaction = Reaction::to(&input, raft, &process.sleep_state);
         let bytes = bytes_of(&input);
         let base = asked.compacts.map_or(0, |_| raft.status().base.index.0);
         let stimulus = (!self.observers.is_empty()).then(|| Stimulus::of(&input, id));
@@ -114,6 +119,17 @@ impl Cluster {
             self.ghost.on_change_taken(slot, &wanted)?;
             self.ghost.want(tokens.first.0, wanted);
         }
+        let received = asked.from_peer.zip(asked.control.as_ref()).filter(|_| result.is_ok());
+        let exchange = Exchange {
+            now: node.seen,
+            clock_went_back: back,
+            sent: self.numbers,
+            received: received.map(|(from, message)| (from, id, message)),
+            read: asked.read.filter(|_| result.is_ok()),
+            actions: &actions,
+        };
+        self.ghost.check_promise(slot, raft, &exchange)?;
+        self.ghost.check_reads(slot, raft, &exchange)?;
         self.ghost.after_step(slot, raft, wrote, &mut self.counts)?;
         let ticked = asked.ticked && result.is_ok();
         self.ghost.check_heard(slot, raft, &self.setup.config, node.seen, asked.from_peer, ticked)?;
@@ -121,6 +137,7 @@ impl Cluster {
         process.shadow.check(raft, &config, &actions, node.seen, from)?;
         if result.is_ok() {
             process.sleep_state.check(raft, &config, asked.sleep, &actions, node.seen, &mut self.counts)?;
+            reaction.map_or(Ok(()), |reaction| reaction.check(raft, &actions, node.seen))?;
         }
         if let Some(from) = asked.from_peer
             && result.is_ok()
@@ -282,6 +299,14 @@ fn asked(input: &Input, membership: &Membership, incarnation: u64) -> Asked {
         },
         from_peer: match input {
             Input::Receive { from, .. } => Some(*from),
+            _ => None,
+        },
+        control: match input {
+            Input::Receive { message, .. } if message.class() == Class::Control => Some(message.clone()),
+            _ => None,
+        },
+        read: match input {
+            Input::Read { token, kind } => Some((*token, *kind)),
             _ => None,
         },
         ticked: matches!(input, Input::Tick),

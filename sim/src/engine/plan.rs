@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
-use quorate_core::{Config, Membership, MembershipParts, NodeId};
+use quorate_core::{Config, Index, LogId, Membership, MembershipParts, NodeId, Term};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     Options,
-    actors::faults::{Faults, Planned},
+    actors::{
+        clients::{LEAST_COMMITS, LEAST_LEADER_CHANGES},
+        faults::{Faults, Planned},
+    },
     cluster::Setup,
     rng::{Purpose, Rng},
     workload::{Service, custom::Custom},
@@ -320,6 +323,7 @@ impl Plan {
                 forgetful: matches!(profile, Profile::Lies | Profile::Stale),
                 drift: 0,
                 drawn: false,
+                origin: None,
                 config,
             },
             operate_every: 0,
@@ -383,6 +387,10 @@ impl Plan {
             // Frequent snapshots make lagging nodes restore them.
             plan.snapshot_every = rng.magnitude(20_000, 500_000);
             plan.snapshot_mean = rng.magnitude(1000, 100_000);
+        }
+        // The user's state machine and checker may expect a log that starts at index 1.
+        if !custom.no_origin && custom.service.is_none() && custom.checker.is_none() {
+            plan.setup.origin = draw_origin(&mut Rng::new(options.seed, Purpose::Origin));
         }
         options.without.iter().for_each(|kind| plan.leave_out(*kind));
         plan.obey(&options.faults);
@@ -569,7 +577,7 @@ impl Plan {
             Without::Drift => self.drift = 0,
             Without::Jumps => self.jump_every = 0,
             Without::EarlyTicks => self.early_tick_every = 0,
-            Without::Snapshots => self.snapshot_every = 0,
+            Without::Snapshots => (self.snapshot_every, self.setup.origin) = (0, None),
             Without::Changes => self.operations[0] = 0,
             Without::Transfers => self.operations[1] = 0,
             Without::Meddling => self.operations[2] = 0,
@@ -632,6 +640,14 @@ pub(crate) fn configure(rng: &mut Rng, heartbeat: u64) -> Config {
     // Simulated drivers drain after every step. Only invalid-input injection reaches this bound.
     config.max_actions = 64 + (config.seed % 512) as usize;
     config
+}
+
+/// Starts one run in eight just below term and index 2^32, so close that its elections and commits cross both.
+fn draw_origin(rng: &mut Rng) -> Option<LogId> {
+    rng.chance(0.125).then(|| {
+        let term = Term((1 << 32) - rng.between(1, LEAST_LEADER_CHANGES + 1));
+        LogId::new(term, Index((1 << 32) - rng.between(1, LEAST_COMMITS)))
+    })
 }
 
 /// Draws an initial membership that may have learners or be joint.

@@ -624,6 +624,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_run_with_an_origin_crosses_32_bit_terms_and_indexes() {
+        let mut world = World::new(&Options::new(12), &Custom::default(), Trace::Off, Vec::new());
+        let origin = world.plan.setup.origin.unwrap();
+        assert!(origin.term.0 < 1 << 32 && origin.index.0 < 1 << 32, "{origin}");
+        assert_eq!(world.go(), Ok(()));
+        let last = world.raft(world.leader().unwrap()).unwrap().last();
+        assert!(last.term.0 >= 1 << 32 && last.index.0 >= 1 << 32, "{last}");
+    }
+
+    #[test]
     fn a_clock_shows_what_it_was_asked_to_wait_for() {
         for drift in [-100_000, -7, 0, 7, 100_000] {
             let clock = Clock { offset: 12_340, drift, jump: 5 };

@@ -108,6 +108,7 @@ fn set_up(choices: &mut Choices<'_>, service: &str) -> Setup {
         forgetful: false,
         drift: 0,
         drawn: true,
+        origin: None,
     }
 }
 

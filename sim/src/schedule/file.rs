@@ -9,6 +9,7 @@ use super::Schedule;
 use crate::{
     Options, Violation,
     cluster::{Setup, op::Timed},
+    workload::custom::Custom,
 };
 
 pub(super) const FORMAT: &str = "quorate-sim schedule";
@@ -131,14 +132,9 @@ impl Schedule {
             ScheduleError::Setup(format!("digest {:?} is not a hexadecimal number", header.digest))
         })?;
         let violation = header.violation.map(|broke| broke.violation(header.options.seed));
-        Ok(Self {
-            options: header.options,
-            setup: header.setup,
-            violation,
-            digest,
-            ops,
-            custom: crate::workload::custom::Custom::default(),
-        })
+        // Rerunning the seed must not draw an origin that the recorded run did not have.
+        let custom = Custom { no_origin: header.setup.origin.is_none(), ..Custom::default() };
+        Ok(Self { options: header.options, setup: header.setup, violation, digest, ops, custom })
     }
 }
 
@@ -150,9 +146,53 @@ fn check(setup: &Setup) -> Result<(), ScheduleError> {
     if let Some(id) = setup.membership.members().iter().find(|id| id.0 as usize > setup.slots) {
         return fail(format!("node {id} is a member, but there are only {} slots", setup.slots));
     }
+    let in_range = |number: u64| (1..1 << 48).contains(&number);
+    if let Some(origin) = setup.origin.filter(|id| !in_range(id.term.0) || !in_range(id.index.0)) {
+        return fail(format!(
+            "the origin is {origin}, but its term and index must be positive and below 2^48"
+        ));
+    }
     setup.config.validate().or_else(|why| fail(why.to_string()))
 }
 
 pub(super) fn hex(number: u64) -> String {
     format!("{number:016x}")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::engine::plan::Plan;
+
+    /// Reads a schedule without operations for a seed that draws an origin, after editing its setup.
+    fn read(edit: impl Fn(&mut Value)) -> Result<Schedule, ScheduleError> {
+        let (options, custom) = (Options::new(12), Custom::default());
+        let setup = Plan::draw(&options, &custom).0.setup;
+        assert!(setup.origin.is_some());
+        let schedule = Schedule { options, setup, violation: None, digest: 0, ops: Vec::new(), custom };
+        let mut header = serde_json::to_value(schedule.header()).unwrap();
+        edit(&mut header["setup"]);
+        Schedule::read(header.to_string().as_bytes())
+    }
+
+    #[test]
+    fn a_seed_is_rerun_with_an_origin_only_if_the_file_has_one() {
+        for keep in [true, false] {
+            let schedule =
+                read(|setup| setup.as_object_mut().unwrap().retain(|key, _| keep || key != "origin"));
+            let schedule = schedule.unwrap().with_custom(&Custom::default());
+            assert_eq!(schedule.setup.origin.is_some(), keep);
+            assert_eq!(Plan::draw(&schedule.options, &schedule.custom).0.setup, schedule.setup);
+        }
+    }
+
+    #[test]
+    fn an_origin_out_of_range_is_refused() {
+        for (term, index) in [(0, 1), (1, 0), (u64::MAX, 1), (1, u64::MAX)] {
+            let schedule = read(|setup| setup["origin"] = json!({ "term": term, "index": index }));
+            assert!(matches!(schedule, Err(ScheduleError::Setup(_))), "{term} {index}: {schedule:?}");
+        }
+    }
 }

@@ -202,8 +202,9 @@ impl Shrinker<'_> {
         let plain = Config::new(NodeId(1));
         let used = 1 + ops.iter().filter_map(|Timed(_, op)| op.slot()).max().unwrap_or(0);
         let members = setup.membership.members().last().map_or(0, |id| id.0 as usize);
-        let edits: [&dyn Fn(&mut Setup); 8] = [
+        let edits: [&dyn Fn(&mut Setup); 9] = [
             &|setup| setup.slots = used.max(setup.nodes).max(members),
+            &|setup| setup.origin = None,
             &|setup| setup.priorities = false,
             &|setup| setup.durable_machine = false,
             &|setup| setup.config.pre_vote = false,

@@ -68,8 +68,9 @@ fn observed<W: Observer + 'static>(
     observer: W,
 ) -> (Result<Report, Violation>, Arc<Mutex<W>>) {
     let shared = Arc::new(Mutex::new(observer));
-    let (result, _) =
-        run_observed(options, &Custom::default(), Trace::Off, vec![Box::new(Shared(Arc::clone(&shared)))]);
+    // The specification's logs start at index 1.
+    let custom = Custom { no_origin: true, ..Custom::default() };
+    let (result, _) = run_observed(options, &custom, Trace::Off, vec![Box::new(Shared(Arc::clone(&shared)))]);
     (result, shared)
 }
 

@@ -15,6 +15,8 @@ pub(crate) struct Custom {
     pub(crate) sessions: Option<bool>,
     pub(crate) checker: Option<Checkers>,
     pub(crate) stack: crate::Stack,
+    /// The log starts at index 1, whatever the seed.
+    pub(crate) no_origin: bool,
 }
 
 impl fmt::Debug for Custom {

@@ -137,6 +137,11 @@ impl Witness {
         }
     }
 
+    /// Makes an empty log begin after the index `origin`.
+    pub(crate) const fn begin_after(&mut self, origin: u64) {
+        self.at = origin;
+    }
+
     /// Returns the reference replica at the last committed entry.
     #[must_use]
     pub fn reference(&self) -> &dyn Replica {

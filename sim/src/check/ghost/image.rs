@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::{EntryKind, Membership, Rebase, Run, Write};
+use quorate_core::{EntryKind, LogId, Membership, Rebase, Run, Write};
 
 use super::requests;
 use crate::{
@@ -40,6 +40,12 @@ impl Image {
         Self { base: 0, entries: vec![NOTHING], memberships: vec![(0, membership)] }
     }
 
+    /// Moves the base of an empty log to `origin`.
+    pub(super) fn begin_after(&mut self, origin: LogId) {
+        self.base = origin.index.0;
+        self.entries = vec![EntryInfo { term: origin.term.0, ..NOTHING }];
+    }
+
     pub(super) const fn base(&self) -> u64 {
         self.base
     }
@@ -56,7 +62,8 @@ impl Image {
     /// Returns the hash chain at `index`. Indexes below the base are looked up in `committed`.
     pub(super) fn chain(&self, index: u64, committed: &Self) -> Option<u64> {
         let info = if index < self.base { committed.get(index) } else { self.get(index) };
-        info.map(|info| info.chain)
+        // Every log has the empty prefix, even if the committed log begins later.
+        info.or((index == 0).then_some(NOTHING)).map(|info| info.chain)
     }
 
     /// Returns the latest membership and its index.

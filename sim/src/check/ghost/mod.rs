@@ -14,14 +14,16 @@ mod claims;
 mod commit;
 mod election;
 mod image;
+mod lease;
 mod membership;
+mod reads;
 mod requests;
 mod snapshot;
 mod transfer;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use quorate_core::{Action, Body, HardState, Membership, Raft, RoleKind, Write};
+use quorate_core::{Action, Body, HardState, LogId, Membership, Raft, RoleKind, Write};
 
 use crate::{
     check::violation::{Verdict, ensure},
@@ -30,6 +32,7 @@ use crate::{
 
 use image::Image;
 pub(crate) use membership::{Wanted, agree, check_succession, reached};
+pub(crate) use reads::Exchange;
 pub(crate) use requests::{Floor, Kind};
 
 /// The ghost state of one node.
@@ -62,7 +65,7 @@ pub(crate) struct Ghost {
     leaders: BTreeMap<u64, usize>,
     /// Each node's vote in each term, across restarts.
     votes: BTreeMap<(usize, u64), u64>,
-    /// The hash chain seen at each index for each term. Log Matching allows only one.
+    /// The hash chain seen at each index after the origin, for each term. Log Matching allows only one.
     known: Vec<Vec<(u64, u64)>>,
     /// The committed log.
     committed: Image,
@@ -70,6 +73,8 @@ pub(crate) struct Ghost {
     committed_in: BTreeMap<u64, u64>,
     requests: requests::Requests,
     heard: Vec<check_quorum::Heard>,
+    reads: Vec<reads::Reads>,
+    leases: Vec<lease::Lease>,
 }
 
 /// What the checks need to know about the input of a step.
@@ -105,7 +110,22 @@ impl Ghost {
             committed_in: BTreeMap::new(),
             requests: requests::Requests::new(nodes),
             heard: vec![check_quorum::Heard::default(); nodes],
+            reads: vec![reads::Reads::new(nodes); nodes],
+            leases: vec![lease::Lease::new(nodes); nodes],
         }
+    }
+
+    /// Makes the committed log begin after the entry `origin`, which has no effect on any state.
+    pub(crate) fn begin_after(mut self, origin: LogId) -> Self {
+        self.committed.begin_after(origin);
+        self
+    }
+
+    /// Records that a provisioned node's disk holds a snapshot at the origin.
+    pub(crate) fn provision_origin(&mut self, slot: usize, origin: LogId) {
+        let images = &mut self.nodes[slot];
+        images.durable.begin_after(origin);
+        images.durable_state.term = origin.term;
     }
 
     /// Sets a node's initial membership, which does not include the node if it joins later.
@@ -116,6 +136,7 @@ impl Ghost {
     /// Checks the state that a starting node recovered from its disk.
     pub(crate) fn on_start(&mut self, slot: usize, raft: &Raft) -> Verdict {
         self.forget_open(slot);
+        self.reads[slot].restart();
         self.heard[slot] = check_quorum::Heard::default();
         let images = &mut self.nodes[slot];
         images.live.clone_from(&images.durable);
@@ -217,7 +238,8 @@ impl Ghost {
             ensure!(info.term <= term, "S9", "node {n} appends an entry of a later term");
             ensure!(before <= info.term, "S9", "in the log of node {n} terms decrease at {index}");
             before = info.term;
-            let at = index as usize;
+            ensure!(index > self.committed.base(), "S6", "node {n} appends {index}, which precedes the log");
+            let at = (index - self.committed.base()) as usize;
             if self.known.len() <= at {
                 self.known.resize_with(at + 1, Vec::new);
             }

@@ -137,6 +137,26 @@ const EXPLAINED: &[Explained] = &[
          exceeds the bound on purpose, so it is expected to fail this way.",
     ),
     explained(
+        "R3",
+        "A read is served only after a quorum of voters, in both sets if the membership is joint, has \
+         confirmed the leader since the read arrived.",
+        "List the heartbeat replies and ReadIndex requests that the leader received. Which were sent after \
+         the read arrived, and which of those came from voters?",
+    ),
+    explained(
+        "R4",
+        "A leader serves a read from its lease only while a quorum of voters has answered a heartbeat that \
+         is recent enough.",
+        "Find the newest heartbeat that a quorum answered. Since it was sent, has the lease run out, or has \
+         the leader sent TimeoutNow, asked its followers to sleep or seen its clock go back?",
+    ),
+    explained(
+        "R5",
+        "With lease reads, a node casts no vote for an election timeout after a heartbeat, even if it \
+         restarts, unless the leader hands over or lets it sleep.",
+        "Find the node's last heartbeat, and look for a restart or an admin request between it and the vote.",
+    ),
+    explained(
         "X1",
         "A session's command is applied once, and a retry gets the same reply.",
         "Search for the command's token to find each time it was proposed and applied.",
@@ -195,6 +215,12 @@ const EXPLAINED: &[Explained] = &[
         "refused",
         "A node may ignore a message from a correct node, but never rejects it as invalid.",
         "Check which node and incarnation sent the message at the cursor, and what the receiver knew.",
+    ),
+    explained(
+        "quiescence",
+        "An idle group sleeps only by agreement, and a node wakes for work, for a member's request, or when \
+         it loses its leader or quorum.",
+        "Compare the input at the cursor with the node's last heartbeats and reports of unreachable peers.",
     ),
     explained(
         "transfer",

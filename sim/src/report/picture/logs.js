@@ -108,7 +108,7 @@ function drawLogName(context, node, state, y) {
   context.font = "11px system-ui, 'DejaVu Sans', sans-serif";
   context.fillStyle = theme.dim;
   const part = state.u === "D" ? "down" : state.u === "X" ? "failed" : state.u === "P" ? "stopped" : `${state.r} T${state.t}`;
-  context.fillText(`${part} · ${state.n}`, 32, y + ROW / 2 - 1);
+  context.fillText(`${part} · ${state.n}`, 32, y + ROW / 2 - 1, LABEL - 36);
 }
 
 function drawCell(context, state, index, x, y, differs) {
@@ -139,7 +139,9 @@ function drawCell(context, state, index, x, y, differs) {
   if (applied) context.fillRect(x, y + height - 6, width, 1.5);
   // What stands beside the number needs a little of its room.
   context.textAlign = "center";
-  context.fillText(String(term), x + width / 2 + (differs ? 4 : 0) - (member && term < 100 ? 4 : 0), y + height / 2 - 2);
+  // A cell has room for three digits.
+  const label = term < 1000 ? String(term) : `…${String(term).slice(-2)}`;
+  context.fillText(label, x + width / 2 + (differs ? 4 : 0) - (member && term < 100 ? 4 : 0), y + height / 2 - 2);
   context.textAlign = "left";
   if (member) context.fillText("◆", x + width - 9, y + 6);
   if (differs) {
