@@ -29,6 +29,8 @@ pub(crate) enum Purpose {
     Sleep,
     /// The term and index at which the log begins. With this stream, every regression seed begins at 0.
     Origin = 16,
+    /// Faults that aim at races. With this stream, no regression seed has them.
+    Races = 83,
 }
 
 /// xoshiro256++ (Blackman, Vigna), seeded by splitmix64.

@@ -1,6 +1,8 @@
 //! The simulated driver: schedules each step's messages, writes and applies with random latencies, and
 //! sometimes crashes between two actions.
 
+use quorate_core::LoadId;
+
 use crate::{
     actors::faults::Fault,
     check::violation::Verdict,
@@ -46,6 +48,9 @@ impl World {
             transfers.retain(|_| self.driver_rng.chance(0.5));
         }
         for envelope in sends.drain(..) {
+            if let Some(old) = self.old_vote(&envelope) {
+                self.send(old)?;
+            }
             self.send(envelope)?;
         }
         for (to, nth) in transfers.drain(..) {
@@ -61,7 +66,7 @@ impl World {
             return Ok(());
         }
         for load in &loads {
-            let delay = self.disk_rng.exponential(self.plan.disk_mean);
+            let delay = self.disk_rng.exponential(self.plan.disk_mean) + self.load_lag();
             let life = self.life(slot);
             self.push(delay, Event::Loaded { slot, life, load: *load });
         }
@@ -100,7 +105,7 @@ impl World {
     pub(crate) fn begin_sync(&mut self, slot: usize) {
         let group = self.disk_rng.chance(self.plan.group_commit);
         let stall = self.faulty && self.disk_rng.chance(self.plan.disk_stall);
-        let mut delay = 20 + self.disk_rng.exponential(self.plan.disk_mean);
+        let mut delay = 20 + self.disk_rng.exponential(self.plan.disk_mean) + self.sync_lag(slot);
         let host = &mut self.hosts[slot];
         let Some(process) = &self.cluster.nodes[slot].process else { return };
         if host.syncing > 0 || process.writes.is_empty() {
@@ -157,6 +162,16 @@ impl World {
         Ok(())
     }
 
+    /// Completes a log read of the process `life`.
+    pub(crate) fn loaded(&mut self, slot: usize, life: u64, id: LoadId) -> Verdict {
+        let process = self.cluster.nodes[slot].process.as_ref().filter(|_| self.life(slot) == life);
+        let loads = process.map_or(&[][..], |process| &process.loads);
+        let Some(nth) = loads.iter().position(|load| load.id == id) else { return Ok(()) };
+        self.overtake(slot, loads[nth])?;
+        // If the process has crashed since, this does nothing.
+        self.act(slot, What::Load { nth })
+    }
+
     // ---- the state machine ----
 
     pub(crate) fn begin_work(&mut self, slot: usize) {
@@ -165,7 +180,7 @@ impl World {
         }
         let Some(work) = self.next_work(slot) else { return };
         let restores = matches!(work, Work::Restore(..));
-        let mut delay = self.driver_rng.exponential(self.plan.apply_mean);
+        let mut delay = self.driver_rng.exponential(self.plan.apply_mean) + self.apply_lag(slot);
         if restores {
             delay += self.snapshot_rng.exponential(self.plan.snapshot_mean);
         }

@@ -77,6 +77,9 @@ pub(crate) struct Setup {
     /// The initial nodes start from a snapshot of the initial state at this entry, instead of an empty log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) origin: Option<LogId>,
+    /// The seed drew faults that aim at races. Only a rerun of the seed needs to know.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) races: bool,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants a reference")]

@@ -9,7 +9,7 @@ use crate::{
     Options,
     actors::{
         clients::{LEAST_COMMITS, LEAST_LEADER_CHANGES},
-        faults::{Faults, Planned},
+        faults::{Faults, Planned, RacePlan},
     },
     cluster::Setup,
     rng::{Purpose, Rng},
@@ -256,6 +256,8 @@ pub(crate) struct Plan {
     /// Mean time between requested step-downs; 0 for none.
     pub(crate) step_down_every: u64,
 
+    pub(crate) races: RacePlan,
+
     /// Scripted faults.
     pub(crate) planned: Vec<Planned>,
 
@@ -324,6 +326,7 @@ impl Plan {
                 drift: 0,
                 drawn: false,
                 origin: None,
+                races: false,
                 config,
             },
             operate_every: 0,
@@ -346,6 +349,7 @@ impl Plan {
             idle_every: 0,
             idle_timeout: 0,
             step_down_every: 0,
+            races: RacePlan::default(),
             planned: options.planned.clone(),
             all_well: profile == Profile::Calm
                 && options.planned.is_empty()
@@ -389,8 +393,14 @@ impl Plan {
             plan.snapshot_mean = rng.magnitude(1000, 100_000);
         }
         // The user's state machine and checker may expect a log that starts at index 1.
-        if !custom.no_origin && custom.service.is_none() && custom.checker.is_none() {
+        if !custom.basic && custom.service.is_none() && custom.checker.is_none() {
             plan.setup.origin = draw_origin(&mut Rng::new(options.seed, Purpose::Origin));
+            // Fault rates that the caller chose are not exceeded.
+            let races = profile.may_sleep() && options.faults == Faults::default();
+            if races && Rng::new(options.seed, Purpose::Races).chance(0.2) {
+                plan.setup.races = true;
+                plan.races = RacePlan { slow_disks: true, old_votes: true, hangs: true };
+            }
         }
         options.without.iter().for_each(|kind| plan.leave_out(*kind));
         plan.obey(&options.faults);
@@ -560,20 +570,20 @@ impl Plan {
     fn leave_out(&mut self, kind: Without) {
         match kind {
             Without::Loss => self.loss = 0.0,
-            Without::Duplicates => (self.duplicate, self.replay) = (0.0, 0.0),
+            Without::Duplicates => (self.duplicate, self.replay, self.races.old_votes) = (0.0, 0.0, false),
             Without::Damage => self.corrupt = 0.0,
             Without::Vagueness => self.vague = 0.0,
-            Without::Cuts => (self.cut_every, self.clogs) = (0, false),
+            Without::Cuts => (self.cut_every, self.clogs, self.races.hangs) = (0, false, false),
             Without::Flaps => self.flap_every = 0,
             Without::Holds => self.hold_every = 0,
             Without::Crashes => self.crash_every = 0,
             Without::CrashesAtActions => self.crash_at_action = 0.0,
             Without::Reopens => self.reopen_every = 0,
             Without::Pauses => self.pause_every = 0,
-            Without::Stalls => self.disk_stall = 0.0,
+            Without::Stalls => (self.disk_stall, self.races.slow_disks) = (0.0, false),
             Without::DiskFailures => (self.disk_fails, self.full_every) = (0.0, 0),
             Without::Rot => self.rot_every = 0,
-            Without::ApplyStalls => self.apply_stall = 0.0,
+            Without::ApplyStalls => (self.apply_stall, self.races.hangs) = (0.0, false),
             Without::Drift => self.drift = 0,
             Without::Jumps => self.jump_every = 0,
             Without::EarlyTicks => self.early_tick_every = 0,

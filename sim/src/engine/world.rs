@@ -8,7 +8,10 @@ use quorate_core::{Instant, Membership, NodeId, Raft, RoleKind};
 use crate::{
     Options, Report,
     actors::{
-        background::BackgroundTasks, clients::Clients, faults::Fault, network::Network,
+        background::BackgroundTasks,
+        clients::Clients,
+        faults::{Fault, Races},
+        network::Network,
         reachability::Reachability,
     },
     check::{
@@ -216,6 +219,7 @@ pub(crate) struct World {
     pub(crate) operator_rng: Rng,
     pub(crate) sleep_rng: Rng,
     pub(crate) reachability: Reachability,
+    pub(crate) races: Races,
     /// The fault phase is in progress.
     pub(crate) faulty: bool,
     /// Clients only read before this time.
@@ -271,6 +275,7 @@ impl World {
             operator_rng: rng(Purpose::Operator),
             sleep_rng: rng(Purpose::Sleep),
             reachability: Reachability::default(),
+            races: Races::new(rng(Purpose::Races)),
             faulty: true,
             no_writes_before: 0,
             last_straggler: 0,
@@ -372,14 +377,7 @@ impl World {
             Event::Wake { slot, life } => self.wake(slot, life),
             Event::Synced { slot, life, number } => self.synced(slot, life, number),
             Event::Applied { slot, life } => self.applied(slot, life),
-            Event::Loaded { slot, life, load } => {
-                let loads = self.cluster.nodes[slot].process.as_ref().map(|process| &process.loads);
-                let nth = loads.and_then(|loads| loads.iter().position(|open| open.id == load));
-                match nth {
-                    Some(nth) if self.life(slot) == life => self.act(slot, What::Load { nth }),
-                    Some(_) | None => Ok(()),
-                }
-            }
+            Event::Loaded { slot, life, load } => self.loaded(slot, life, load),
             Event::SnapshotTaken { slot, life } => self.snapshot_taken(slot, life),
             Event::SnapshotArrives { from, to, nth, tell } => self.finish_transfer(from, to, nth, tell),
             Event::TransferEnded { slot, to, nth, arrived } => {

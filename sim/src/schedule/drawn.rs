@@ -109,6 +109,7 @@ fn set_up(choices: &mut Choices<'_>, service: &str) -> Setup {
         drift: 0,
         drawn: true,
         origin: None,
+        races: false,
     }
 }
 

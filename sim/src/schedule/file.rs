@@ -132,8 +132,9 @@ impl Schedule {
             ScheduleError::Setup(format!("digest {:?} is not a hexadecimal number", header.digest))
         })?;
         let violation = header.violation.map(|broke| broke.violation(header.options.seed));
-        // Rerunning the seed must not draw an origin that the recorded run did not have.
-        let custom = Custom { no_origin: header.setup.origin.is_none(), ..Custom::default() };
+        // Rerunning the seed must not add an origin or races to a run that was recorded without them.
+        let basic = header.setup.origin.is_none() && !header.setup.races;
+        let custom = Custom { basic, ..Custom::default() };
         Ok(Self { options: header.options, setup: header.setup, violation, digest, ops, custom })
     }
 }
@@ -166,11 +167,11 @@ mod tests {
     use super::*;
     use crate::engine::plan::Plan;
 
-    /// Reads a schedule without operations for a seed that draws an origin, after editing its setup.
+    /// Reads a schedule without operations for a seed that draws an origin and races, after editing its setup.
     fn read(edit: impl Fn(&mut Value)) -> Result<Schedule, ScheduleError> {
         let (options, custom) = (Options::new(12), Custom::default());
         let setup = Plan::draw(&options, &custom).0.setup;
-        assert!(setup.origin.is_some());
+        assert!(setup.origin.is_some() && setup.races);
         let schedule = Schedule { options, setup, violation: None, digest: 0, ops: Vec::new(), custom };
         let mut header = serde_json::to_value(schedule.header()).unwrap();
         edit(&mut header["setup"]);
@@ -178,10 +179,11 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_is_rerun_with_an_origin_only_if_the_file_has_one() {
+    fn a_seed_is_rerun_with_an_origin_and_races_only_if_the_file_has_them() {
         for keep in [true, false] {
-            let schedule =
-                read(|setup| setup.as_object_mut().unwrap().retain(|key, _| keep || key != "origin"));
+            let schedule = read(|setup| {
+                setup.as_object_mut().unwrap().retain(|key, _| keep || key != "origin" && key != "races");
+            });
             let schedule = schedule.unwrap().with_custom(&Custom::default());
             assert_eq!(schedule.setup.origin.is_some(), keep);
             assert_eq!(Plan::draw(&schedule.options, &schedule.custom).0.setup, schedule.setup);

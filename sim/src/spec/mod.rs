@@ -69,7 +69,7 @@ fn observed<W: Observer + 'static>(
 ) -> (Result<Report, Violation>, Arc<Mutex<W>>) {
     let shared = Arc::new(Mutex::new(observer));
     // The specification's logs start at index 1.
-    let custom = Custom { no_origin: true, ..Custom::default() };
+    let custom = Custom { basic: true, ..Custom::default() };
     let (result, _) = run_observed(options, &custom, Trace::Off, vec![Box::new(Shared(Arc::clone(&shared)))]);
     (result, shared)
 }

@@ -15,8 +15,8 @@ pub(crate) struct Custom {
     pub(crate) sessions: Option<bool>,
     pub(crate) checker: Option<Checkers>,
     pub(crate) stack: crate::Stack,
-    /// The log starts at index 1, whatever the seed.
-    pub(crate) no_origin: bool,
+    /// The log starts at index 1 and no fault aims at a race, whatever the seed.
+    pub(crate) basic: bool,
 }
 
 impl fmt::Debug for Custom {

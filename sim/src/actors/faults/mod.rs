@@ -1,8 +1,10 @@
 //! Random fault injection: when each fault occurs and which node it hits.
 
 mod planned;
+mod races;
 
 pub use planned::{Faults, Planned, Strike};
+pub(crate) use races::{RacePlan, Races};
 
 use crate::{
     check::{ghost::agree, violation::Verdict},
@@ -63,6 +65,10 @@ pub(crate) enum Fault {
     Isolate,
     /// Asks a leader to step down.
     StepDown,
+    /// Hangs the leader's state machine.
+    Hang,
+    /// Isolates a node for `length` µs.
+    CutOff { slot: usize, length: u64 },
     /// Injects the scripted fault with this index.
     Planned(usize),
 }
@@ -96,6 +102,7 @@ impl World {
                 self.push(delay, Event::Fault(fault));
             }
         }
+        self.plan_hang();
         for (at, planned) in self.plan.planned.iter().enumerate() {
             self.queue.push(planned.at, Event::Fault(Fault::Planned(at)));
         }
@@ -221,6 +228,8 @@ impl World {
                 }
                 self.hold_up_leader()
             }
+            Fault::Hang => self.hang_leader(),
+            Fault::CutOff { slot, length } => self.cut_off(slot, length),
             Fault::Planned(at) => self.strike_planned(at),
             Fault::Idle => self.begin_idle_spell(),
             Fault::Isolate => self.isolate_somebody(),
@@ -349,15 +358,18 @@ impl World {
         if self.hosts.len() == 1 || self.fault_rng.chance(0.5) {
             self.crash(slot)?;
             self.push(long, Event::Restart { slot });
-        } else {
-            self.cluster.report_fault(&[slot], || format!("n{} is cut off", slot + 1))?;
-            for other in 0..self.hosts.len() {
-                self.network.set_cut(slot, other, true);
-                self.network.set_cut(other, slot, true);
-            }
-            self.push(long, Event::Fault(Fault::Mend));
+            return Ok(());
         }
-        Ok(())
+        self.cut_off(slot, long)
+    }
+
+    fn cut_off(&mut self, slot: usize, length: u64) -> Verdict {
+        for other in 0..self.hosts.len() {
+            self.network.set_cut(slot, other, true);
+            self.network.set_cut(other, slot, true);
+        }
+        self.push(length, Event::Fault(Fault::Mend));
+        self.cluster.report_fault(&[slot], || format!("n{} is cut off", slot + 1))
     }
 
     /// Makes the leader lose its unsynced writes and restart at once, possibly to lead again, while some

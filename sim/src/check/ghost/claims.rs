@@ -35,6 +35,12 @@ impl Ghost {
                 self.term_is_durable(slot, message)?;
                 let log = self.durable_up_to(slot, up_to.0);
                 ensure!(log, "D2", "node {n} acknowledges {up_to}, which is not durable");
+                let term = message.term;
+                ensure!(
+                    self.leaders.get(&term.0) == Some(&(to.0 as usize - 1)),
+                    "S9",
+                    "node {n} acknowledges {up_to} in term {term} to node {to}, which does not lead that term"
+                );
                 Ok(())
             }
             Body::Append { prev, entries, .. } => {
