@@ -8,6 +8,7 @@ mod certificates;
 mod cli;
 mod dev;
 mod escaping;
+mod firewall;
 mod input;
 mod lost_state;
 mod members;

@@ -24,6 +24,8 @@ pub(super) const PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Facts {
     pub(super) nodes: Vec<Node>,
+    /// Why there is no member list. `nodes` then has only those that answer at the given endpoints.
+    pub(super) unlisted: Option<String>,
     /// Endpoints that are not the client URL of any member.
     pub(super) unknown_endpoints: Vec<String>,
     /// The latency of a linearizable read.
@@ -40,12 +42,47 @@ pub(super) struct Node {
     pub(super) id: u64,
     pub(super) name: String,
     pub(super) learner: bool,
-    /// The advertised client URL.
+    /// The advertised client URL, or else the given endpoint at which the member answers.
     pub(super) endpoint: Option<String>,
+    pub(super) peer_urls: Vec<String>,
     /// Two status samples, [`PAUSE`] apart.
     pub(super) status: [Result<StatusResponse, String>; 2],
     /// The compaction revision, and the hash up to a revision that all members have.
     pub(super) hash: Option<(i64, u32)>,
+}
+
+/// Returns each member with its client endpoint, and the error if the member list is unavailable.
+///
+/// A node that has not reached a quorum since it started can neither list members nor publish its client URL.
+/// It still reports its status, so it is found if it is among the given endpoints.
+async fn members(
+    common: &Common,
+    client: &Client,
+) -> Result<(Vec<(Member, Option<Endpoint>)>, Option<String>)> {
+    let (members, failure) = match nodes::members(client).await {
+        Ok(list) => (list.members, None),
+        Err(failure) => (Vec::new(), Some(failure)),
+    };
+    let locate = |member: Member| {
+        let endpoint = nodes::endpoint(&member).ok();
+        (member, endpoint)
+    };
+    let mut known: Vec<_> = members.into_iter().map(locate).collect();
+    if failure.is_none() && known.iter().all(|(_, endpoint)| endpoint.is_some()) {
+        return Ok((known, None));
+    }
+    for (at, status) in nodes::ask_all(&nodes::each(common, false).await?, &StatusRequest {}).await {
+        let Ok(StatusResponse { header: Some(header), leader, .. }) = status else { continue };
+        if let Some((_, endpoint)) = known.iter_mut().find(|(member, _)| member.id == header.member_id) {
+            endpoint.get_or_insert(at);
+        } else if failure.is_some() && leader == 0 {
+            known.push((Member { id: header.member_id, ..Member::default() }, Some(at)));
+        }
+    }
+    match failure {
+        Some(failure) if known.is_empty() => Err(failure),
+        failure => Ok((known, failure.map(|failure| failure.to_string()))),
+    }
 }
 
 /// Collects the facts.
@@ -54,14 +91,7 @@ pub(super) struct Node {
 /// If no node is reachable, or the member list is refused.
 pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts> {
     let client = common.client()?;
-    let members = nodes::members(&client).await?.members;
-    let known: Vec<(Member, Option<Endpoint>)> = members
-        .into_iter()
-        .map(|member| {
-            let endpoint = nodes::endpoint(&member).ok();
-            (member, endpoint)
-        })
-        .collect();
+    let (known, unlisted) = members(common, &client).await?;
     let mut reached: Vec<(Endpoint, Client)> = Vec::new();
     for endpoint in known.iter().filter_map(|(_, endpoint)| endpoint.as_ref()) {
         reached.push((endpoint.clone(), client.only(endpoint)?));
@@ -97,6 +127,7 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
             name: member.name,
             learner: member.is_learner,
             endpoint: endpoint.map(|endpoint| endpoint.to_string()),
+            peer_urls: member.peer_ur_ls,
             status,
             hash: hash.map(|answer| (answer.compact_revision, answer.hash)),
         }
@@ -107,6 +138,7 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
     let places: Vec<Endpoint> = reached.iter().map(|(endpoint, _)| endpoint.clone()).collect();
     Ok(Facts {
         nodes,
+        unlisted,
         unknown_endpoints: unknown_endpoints.map(|endpoint| endpoint.to_string()).collect(),
         read,
         alarms,

@@ -74,6 +74,7 @@ const BEHIND: u64 = 100;
 pub(super) fn of(facts: &Facts) -> Vec<Finding> {
     let mut found = Found::default();
     reachable(facts, &mut found);
+    peers(facts, &mut found);
     agreement(facts, &mut found);
     lag(facts, &mut found);
     contents(facts, &mut found);
@@ -136,7 +137,13 @@ fn reachable(facts: &Facts, found: &mut Found) {
     let voters = facts.nodes.iter().filter(|node| !node.learner);
     let (all, here) = (voters.clone().count(), voters.filter(|node| node.status[1].is_ok()).count());
     let spare = here.saturating_sub(all / 2 + 1);
-    if here == all && facts.nodes.len() == 1 {
+    if let Some(why) = &facts.unlisted {
+        found.problem(
+            check,
+            format!("can't list the members: {why}"),
+            "Give every member's client address in --endpoints. If a majority is running, check that their peer ports are open for UDP.",
+        );
+    } else if here == all && facts.nodes.len() == 1 {
         found.ok(check, "the only member answers; no failure can be tolerated");
     } else if here == all {
         let who = if all == facts.nodes.len() { "members" } else { "voters" };
@@ -164,6 +171,34 @@ fn reachable(facts: &Facts, found: &mut Found) {
             format!("a linearizable read failed: {why}"),
             "Writes fail too. A majority of voters must be running and able to reach each other.",
         ),
+    }
+}
+
+/// Detects a firewall that passes TCP and blocks UDP: members answer clients, but not each other.
+fn peers(facts: &Facts, found: &mut Found) {
+    let connections = || facts.scrapes.iter().flat_map(|scrape| &scrape.connections);
+    let urls = || facts.nodes.iter().flat_map(|node| &node.peer_urls);
+    // etcd's peers use TCP, and it lists its members without a leader.
+    let uses_udp = facts.unlisted.is_some()
+        || connections().next().is_some()
+        || urls().any(|url| url.starts_with("quic://"));
+    let voters = facts.nodes.iter().filter(|node| !node.learner).count();
+    // Without a running majority, having no leader says nothing about the network.
+    let could_have_leader = answering(facts).filter(|(node, ..)| !node.learner).count() > voters / 2;
+    if !uses_udp || !could_have_leader || facts.nodes.len() < 2 {
+        return;
+    }
+    for (node, before, now) in answering(facts) {
+        if before.leader != 0 || now.leader != 0 || connections().any(|it| *it == (node.id, true)) {
+            continue;
+        }
+        let ports: Vec<_> = urls().map(|url| url.split_once("://").map_or(url.as_str(), |it| it.1)).collect();
+        let at = if ports.is_empty() { String::new() } else { format!(" at {}", ports.join(", ")) };
+        found.problem(
+            "peers",
+            format!("{} answers over TCP, but is cut off from its peers, which use UDP{at}", describe(node)),
+            "A firewall probably blocks UDP. Open each member's peer port for UDP (2380 by default), in both directions. If it is open, check the nodes' logs for a wrong address, secret or certificate.",
+        );
     }
 }
 
@@ -402,6 +437,7 @@ mod tests {
             name: format!("n{id}"),
             learner: false,
             endpoint: Some(format!("http://n{id}:2379")),
+            peer_urls: vec![format!("quic://n{id}:2380")],
             status: [status(1000), status(1010)],
             hash: Some((5, 99)),
         };
@@ -413,6 +449,7 @@ mod tests {
         };
         Facts {
             nodes: (1..=3).map(node).collect(),
+            unlisted: None,
             unknown_endpoints: vec![],
             read: Ok(Duration::from_millis(2)),
             alarms: Ok(vec![]),
@@ -485,6 +522,27 @@ mod tests {
             let ends = |facts: &mut Facts| facts.certificates[0].ends = today + days * 86_400;
             assert_eq!(found(ends), [(level, "certificate")]);
         }
+    }
+
+    #[test]
+    fn blocked_udp_is_told_from_other_causes_of_a_missing_leader() {
+        let suspected = |leaderless: &[usize], change: fn(&mut Facts)| {
+            let all = found(|facts| {
+                for node in leaderless {
+                    facts.nodes[*node].status.iter_mut().flatten().for_each(|status| status.leader = 0);
+                }
+                change(facts);
+            });
+            all.into_iter().filter(|finding| *finding == (Level::Problem, "peers")).count()
+        };
+        assert_eq!(suspected(&[0, 1, 2], |_| ()), 3);
+        assert_eq!(suspected(&[2], |_| ()), 1);
+        assert_eq!(suspected(&[2], |facts| facts.scrapes[0].connections = vec![(3, false), (3, true)]), 0);
+        let down = |facts: &mut Facts| (1..3).for_each(|n| facts.nodes[n].status[1] = Err("refused".into()));
+        assert_eq!(suspected(&[0], down), 0);
+        let etcd =
+            |facts: &mut Facts| (0..3).for_each(|n| facts.nodes[n].peer_urls = vec!["http://a:1".into()]);
+        assert_eq!(suspected(&[0, 1, 2], etcd), 0);
     }
 
     #[test]

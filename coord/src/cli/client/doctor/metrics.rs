@@ -1,11 +1,12 @@
-//! Scrapes the nodes' Prometheus metrics for disk latency, clock skew and snapshot damage.
+//! Scrapes the nodes' Prometheus metrics for disk latency, clock skew, snapshot damage and peer
+//! connections.
 
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper_util::rt::TokioIo;
-use quorate_coord::client::Endpoint;
+use quorate_coord::{client::Endpoint, metrics::names::PEER_CONNECTED};
 use quorate_runtime_tokio::metrics::names::{SNAPSHOT_REPAIRS, SNAPSHOTS_DAMAGED};
 use tokio::{net::TcpStream, time::timeout};
 
@@ -21,6 +22,8 @@ pub(super) struct Scrape {
     pub(super) repairs: f64,
     /// Whether a damaged snapshot still awaits repair.
     pub(super) damaged: bool,
+    /// The node's id, once for each of its peers, and whether that peer is connected.
+    pub(super) connections: Vec<(u64, bool)>,
 }
 
 /// Timeout for one scrape.
@@ -73,6 +76,7 @@ async fn get(host: &str, port: u16) -> Option<Scrape> {
             ahead: date,
             repairs: sum(&text, SNAPSHOT_REPAIRS.name),
             damaged: sum(&text, SNAPSHOTS_DAMAGED.name) > 0.0,
+            connections: connections(&text),
         })
     };
     timeout(SCRAPE_TIMEOUT, asked).await.ok().flatten()
@@ -87,6 +91,15 @@ fn ahead(date: &str) -> Option<f64> {
         Ok(ahead) => ahead.as_secs_f64(),
         Err(behind) => -behind.duration().as_secs_f64(),
     })
+}
+
+fn connections(text: &str) -> Vec<(u64, bool)> {
+    let connection = |line: &str| {
+        let (labels, value) = line.strip_prefix(PEER_CONNECTED.name)?.strip_prefix('{')?.split_once('}')?;
+        let node = labels.split_once("node=\"")?.1.split('"').next()?.parse().ok()?;
+        Some((node, value.trim().parse::<f64>().ok()? > 0.0))
+    };
+    text.lines().filter_map(connection).collect()
 }
 
 /// Sums all series of a metric.

@@ -14,11 +14,11 @@ use findings::{Finding, Level};
 
 const EXAMPLES: &str = "\
 Queries every member, changes nothing, and takes a few seconds. Checks
-reachability from here, the leader, terms, versions, replication lag, data
-consistency, alarms, quota use, damaged snapshots, certificate expiry, disks and
-clocks. Snapshots, disks and clocks are checked through the nodes' metrics: at the
-client port, at that port plus two, or at --metrics. Exits with 1 if it finds a
-problem.
+reachability from here, blocked UDP between members, the leader, terms, versions,
+replication lag, data consistency, alarms, quota use, damaged snapshots, certificate
+expiry, disks and clocks. Snapshots, disks and clocks are checked through the nodes'
+metrics: at the client port, at that port plus two, or at --metrics. Exits with 1 if
+it finds a problem.
 
 Examples:
   quorate doctor
