@@ -25,3 +25,11 @@ pub fn json(bytes: &[u8]) {
         server::fuzz_gateway(usize::from(*method), body);
     }
 }
+
+/// Reads the input as etcd's database and as a segment of its log. Returns whether it is valid as either.
+///
+/// # Panics
+/// If an accepted database yields a state that a node could not load.
+pub fn etcd(bytes: &[u8]) -> bool {
+    cli::read_etcd_file(bytes)
+}

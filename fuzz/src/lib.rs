@@ -39,6 +39,14 @@ pub fn frames(bytes: &[u8]) {
     quorate_runtime_tokio::fuzz::peer(bytes);
 }
 
+/// Reads the input as etcd's database and as a segment of its log.
+///
+/// # Panics
+/// If an accepted database yields a state that a node could not load.
+pub fn etcd(bytes: &[u8]) {
+    let _is_valid = quorate_coord::fuzz::etcd(bytes);
+}
+
 /// Drives one core with arbitrary inputs and checks its invariants.
 ///
 /// # Panics
@@ -114,4 +122,5 @@ pub const TARGETS: &[Target] = &[
     ("state", state),
     ("json", json),
     ("txn", txn),
+    ("etcd", etcd),
 ];

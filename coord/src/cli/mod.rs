@@ -16,6 +16,8 @@ use std::{io, pin::Pin, process::ExitCode};
 use clap::{Parser, Subcommand};
 use tokio::runtime::{Builder, Runtime};
 
+#[cfg(feature = "fuzz")]
+pub(crate) use admin::etcd::fuzz::read as read_etcd_file;
 use admin::{backup, ca, inspect, recover, restore};
 #[cfg(feature = "fuzz")]
 pub(crate) use client::transaction;
@@ -100,9 +102,9 @@ enum Command {
     /// Save the state of a running cluster to a file
     #[command(visible_alias = "snapshot")]
     Backup(backup::Args),
-    /// Create a node of a new cluster from a backup
+    /// Create a node of a new cluster from a backup or from etcd's data
     Restore(Box<restore::Args>),
-    /// Show and verify a data directory or a backup
+    /// Show and verify a data directory, a backup or etcd's data
     Inspect(inspect::Args),
     /// Recover from one surviving node after a permanent loss of quorum
     Recover(recover::Args),

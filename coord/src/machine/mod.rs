@@ -39,6 +39,8 @@ mod cow;
 mod error;
 mod hash;
 mod history;
+#[cfg(feature = "server")]
+mod import;
 mod lease;
 mod members;
 mod range;
@@ -62,6 +64,8 @@ pub use check::{
 use check::{Weight, weigh};
 pub use command::{Command, FORMAT, Reply, ReplyError, Response};
 pub use error::KvError;
+#[cfg(feature = "server")]
+pub(crate) use import::Import;
 pub use lease::{LeaseInfo, MAX_TTL, MIN_TTL};
 pub use members::{FIRST_VERSION, places};
 pub use snapshot::{RestoreError, SNAPSHOT_FORMAT, SnapshotHead};

@@ -31,6 +31,9 @@ metrics! {
     KV_BYTES = "quorate_kv_bytes", Gauge, Bytes, ["node"],
         "Bytes of keys and values in the store, including history.";
 
+    BACKUP_AGE = "quorate_backup_age_seconds", Gauge, Seconds, ["node"],
+        "Age of this node's newest backup in --backup-dir, or the time since its start if there is none.";
+
     // Client requests, under the standard gRPC server names that etcd also uses.
     GRPC_STARTED = "grpc_server_started_total", Counter, Count, ["grpc_type", "grpc_service", "grpc_method"],
         "RPCs started.";

@@ -18,9 +18,9 @@ use tokio::{
 };
 
 use crate::{
-    common::until,
+    common::{skipped, until},
     proxy::{Proxy, Way},
-    support::{Cluster, client, skipped},
+    support::{Cluster, client},
 };
 
 against_both! {

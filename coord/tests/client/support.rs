@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    io::{BufRead as _, BufReader, Write as _},
+    io::{BufRead as _, BufReader},
     process::{Child, Command, Stdio},
     time::Duration,
 };
@@ -14,7 +14,7 @@ use quorate_coord::{
 use tempfile::TempDir;
 
 use crate::{
-    common::{free_ports, signal, until},
+    common::{free_ports, signal, skipped, until},
     server::{self, Served},
 };
 
@@ -103,14 +103,6 @@ impl Cluster {
     pub(crate) fn client(&self) -> Client {
         client(self.urls())
     }
-}
-
-/// Reports a missing prerequisite: fails with `CI=true`, and otherwise prints past the harness's capture.
-pub(crate) fn skipped(why: &str) {
-    assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "CI=true forbids skipping this test: {why}");
-    let test = std::thread::current();
-    let notice = format!("SKIPPED {}: {why}\n", test.name().unwrap_or("a test"));
-    std::io::stderr().write_all(notice.as_bytes()).unwrap();
 }
 
 fn run(args: &[String]) -> Child {

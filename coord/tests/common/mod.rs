@@ -72,6 +72,14 @@ pub(crate) async fn until(what: &str, limit: Duration, mut holds: impl AsyncFnMu
     }
 }
 
+/// Reports a missing prerequisite: fails with `CI=true`, and otherwise prints past the harness's capture.
+pub(crate) fn skipped(why: &str) {
+    assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "CI=true forbids skipping this test: {why}");
+    let test = std::thread::current();
+    let notice = format!("SKIPPED {}: {why}\n", test.name().unwrap_or("a test"));
+    std::io::stderr().write_all(notice.as_bytes()).unwrap();
+}
+
 /// Sends a signal to a process: its name as in `kill -KILL`.
 pub(crate) fn signal(pid: u32, name: &str) {
     let status = Command::new("kill").arg(format!("-{name}")).arg(pid.to_string()).status().unwrap();

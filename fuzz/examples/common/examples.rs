@@ -19,6 +19,8 @@ use quorate_core::{
 };
 use quorate_runtime_tokio::sessions::{self, SessionId};
 
+pub(crate) mod etcd;
+
 /// For each target, some.
 pub(crate) fn all() -> Vec<(&'static str, Vec<Vec<u8>>)> {
     vec![
@@ -27,6 +29,7 @@ pub(crate) fn all() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("state", states()),
         ("json", json()),
         ("txn", TXNS.iter().map(|text| text.as_bytes().to_vec()).collect()),
+        ("etcd", etcd::seeds()),
         ("machine", noise(400)),
         ("store", noise(60)),
         ("contents", noise(40)),

@@ -22,6 +22,21 @@ fn every_corpus_file_passes() {
     }
 }
 
+#[test]
+fn etcds_files_are_read_and_no_damaged_byte_causes_a_panic() {
+    use quorate_coord::fuzz::etcd;
+    assert!(examples::etcd::seeds().iter().all(|seed| etcd(seed)));
+    let good = examples::etcd::database(7);
+    for at in 0..good.len() {
+        // Small changes turn page ids into those of other pages, which creates cycles.
+        for byte in [good[at].wrapping_add(2), !good[at]] {
+            let mut bytes = good.clone();
+            bytes[at] = byte;
+            etcd(&bytes);
+        }
+    }
+}
+
 /// Nodes of this release and of those before it are in one cluster while it is upgraded. **If this fails, they don't understand each other**: a message
 /// that is written otherwise needs another version on the wire.
 #[test]

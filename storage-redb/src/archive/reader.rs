@@ -27,17 +27,31 @@ impl ArchiveReader {
     /// # Errors
     /// If the file is unreadable, incomplete, not an archive, or of an unknown version.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
-        let path = path.as_ref();
+        Self::open_file(path.as_ref(), None)
+    }
+
+    /// Like [`ArchiveReader::open`], for an archive that occupies only the first `len` bytes of the file.
+    ///
+    /// # Errors
+    /// As [`ArchiveReader::open`].
+    pub fn open_prefix(path: impl AsRef<Path>, len: u64) -> Result<Self, Error> {
+        Self::open_file(path.as_ref(), Some(len))
+    }
+
+    fn open_file(path: &Path, len: Option<u64>) -> Result<Self, Error> {
         let name = path.display().to_string();
         let file = File::open(path).map_err(|source| io_damage(&name, "opening", source))?;
         let backend =
             FileBackend::new(file).map_err(|error| from_redb(&name, "opening a snapshot", error))?;
-        Self::on(Box::new(backend), name)
+        Self::with_len(Body::open(Box::new(backend), name)?, len)
     }
 
     pub(crate) fn on(backend: Box<dyn StorageBackend>, name: String) -> Result<Self, Error> {
-        let body = Body::open(backend, name)?;
-        let info = body.whole()?;
+        Self::with_len(Body::open(backend, name)?, None)
+    }
+
+    fn with_len(body: Body, len: Option<u64>) -> Result<Self, Error> {
+        let info = body.whole(len)?;
         Ok(Self { body, info })
     }
 
@@ -134,11 +148,11 @@ impl Body {
         Ok(Self { backend, name, prefix, header_len, header_sum, block: Vec::new(), place: None })
     }
 
-    /// Verifies the trailer and the file's length, and returns the snapshot's description.
-    fn whole(&self) -> Result<SnapshotInfo, Error> {
+    /// Verifies the trailer and the length, by default the file's, and returns the snapshot's description.
+    fn whole(&self, len: Option<u64>) -> Result<SnapshotInfo, Error> {
         let io = |source| io_damage(&self.name, "reading", source);
         let damaged = |what| Err(FormatError::Damaged(what).of(&self.name));
-        let len = self.backend.len().map_err(io)?;
+        let len = len.map_or_else(|| self.backend.len(), Ok).map_err(io)?;
         let Some(at) = len.checked_sub(END_LEN as u64).filter(|at| *at >= self.header_len as u64) else {
             return damaged("it is truncated");
         };

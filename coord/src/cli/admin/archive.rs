@@ -1,17 +1,30 @@
-//! Verifies a backup file and formats its contents, for `backup`, `restore` and `inspect`.
+//! Writes and verifies a backup file, and formats its contents.
 
-use std::path::Path;
+use std::{
+    fs::File,
+    io::{self, Read as _, Seek as _, Write},
+    os::unix::fs::FileExt as _,
+    path::Path,
+};
 
 use quorate_coord::{
     machine::{Machine, SnapshotHead},
     pb::command::ForcedRecovery,
 };
-use quorate_core::{LogId, Membership, NodeId, SnapshotInfo};
+use quorate_core::{Frozen, LogId, Membership, NodeId, Sink, SnapshotInfo, StateError};
 use quorate_runtime_tokio::SnapshotSource;
-use quorate_storage_redb::{ArchiveHeader, ArchiveReader};
+use quorate_storage_redb::{ArchiveHeader, ArchiveReader, ArchiveWriter};
+use ring::digest;
 use serde_json::{Value, json};
 
+use super::progress::Progress;
 use crate::cli::{Failure, Result, client::size, failure::Context as _, node::config::cluster_id};
+
+/// Length of a SHA-256 digest, in bytes.
+pub(super) const SHA: usize = 32;
+
+/// In a file from `etcdctl snapshot save`, a multiple of this many bytes precedes the SHA-256.
+pub(super) const SECTOR: u64 = 512;
 
 /// A backup whose checksums have all been verified.
 #[derive(Debug)]
@@ -86,12 +99,56 @@ impl Backup {
 
 const OTHER: &str = "Take another backup, or use an older one";
 
-/// Opens a backup.
+/// Opens a backup, which may have been saved by an etcd client.
 ///
 /// # Errors
 /// If the file is unreadable or incomplete.
 pub(crate) fn open(path: &Path) -> Result<ArchiveReader> {
-    ArchiveReader::open(path).map_err(|error| Failure::new(format!("{error}. {OTHER}")))
+    let reader = ArchiveReader::open(path).or_else(|error| open_stream(path).ok_or(error));
+    reader.map_err(|error| Failure::new(format!("{error}. {OTHER}")))
+}
+
+/// Opens a snapshot stream that was saved as received. Its archive is followed by zeros up to a multiple of
+/// [`SECTOR`], by a SHA-256, or by both.
+fn open_stream(path: &Path) -> Option<ArchiveReader> {
+    let file = File::open(path).ok()?;
+    let len = file.metadata().ok()?.len();
+    let (extra, reader) = (1..SECTOR + SHA as u64)
+        .find_map(|extra| Some((extra, ArchiveReader::open_prefix(path, len.checked_sub(extra)?).ok()?)))?;
+    let mut rest = vec![0; extra as usize];
+    file.read_exact_at(&mut rest, len - extra).ok()?;
+    let is_padded = len % SECTOR == 0 && rest.iter().all(|byte| *byte == 0);
+    (is_padded || (rest.len() >= SHA && ends_with_sha(&file, len).ok()?)).then_some(reader)
+}
+
+/// Returns whether a file of `len` bytes ends with the SHA-256 of all earlier bytes.
+pub(super) fn ends_with_sha(mut file: &File, len: u64) -> io::Result<bool> {
+    let Some(body) = len.checked_sub(SHA as u64) else { return Ok(false) };
+    file.rewind()?;
+    let mut reader = Progress::new("verifying the checksum", body, file.take(body));
+    let (mut sha, mut chunk) = (digest::Context::new(&digest::SHA256), vec![0; 64 << 10]);
+    while let read @ 1.. = reader.read(&mut chunk)? {
+        sha.update(&chunk[..read]);
+    }
+    let mut stored = [0; SHA];
+    file.read_exact_at(&mut stored, body)?;
+    Ok(sha.finish().as_ref() == stored)
+}
+
+/// Writes `state` as an archive, without syncing it.
+pub(super) fn write(out: impl Write, header: &ArchiveHeader, state: &dyn Frozen) -> Result<(), StateError> {
+    struct ArchiveSink<W>(ArchiveWriter<W>);
+
+    impl<W: Write> Sink for ArchiveSink<W> {
+        fn put(&mut self, bytes: &[u8]) -> Result<(), StateError> {
+            Ok(self.0.write(bytes)?)
+        }
+    }
+
+    let mut sink = ArchiveSink(ArchiveWriter::new(out, header)?);
+    state.write(&mut sink)?;
+    sink.0.finish()?;
+    Ok(())
 }
 
 /// Loads the backup's state into memory.

@@ -1,13 +1,16 @@
-//! `quorate inspect`: shows and verifies a data directory or a backup, without modifying it.
+//! `quorate inspect`: shows and verifies a data directory, a backup or etcd's data, without modifying it.
 
 use std::path::PathBuf;
 
 use quorate_coord::{machine::Command, pb::command::ForcedRecovery};
 use quorate_core::{EntryKind, Index, Load, LoadId, Loaded, LogId, LogReader as _, Membership, Run};
-use quorate_storage_redb::{Error, GroupInspection, Inspection, Inspector, SnapshotInspection};
+use quorate_storage_redb::{Error, GroupInspection, Inspection, Inspector, RedbStore, SnapshotInspection};
 use serde_json::{Value, json};
 
-use super::archive::{self, Backup, bytes_text, log_id, log_id_json, members, members_json};
+use super::{
+    archive::{self, Backup, bytes_text, log_id, log_id_json, members, members_json},
+    etcd::{self, TokenKey},
+};
 use crate::cli::{
     Failure, Result, client,
     escape::{escape, escape_path},
@@ -23,6 +26,7 @@ into memory.
 Examples:
   quorate inspect node-1/store             a node's data directory
   quorate inspect coord.backup             a backup
+  quorate inspect etcd.db                  an etcd snapshot, before importing it
   quorate inspect node-1/store --json | jq '.groups[0].last'
                                            the last log entry";
 
@@ -30,7 +34,7 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// A node's data directory, or a backup
+    /// A node's data directory, a backup, or an etcd snapshot or data directory
     #[arg(value_name = "DIR|FILE")]
     path: PathBuf,
     /// Print JSON, one object per line
@@ -41,6 +45,16 @@ pub(crate) struct Args {
 /// Prints the report, and fails if the data is damaged.
 pub(crate) fn run(args: &Args) -> Result {
     let Args { path, json } = args;
+    // A directory can hold both a store and etcd's data.
+    let has_store = path.is_dir() && !matches!(RedbStore::identity_in(path), Ok(None));
+    if let Some(source) = etcd::Source::find(path).filter(|_| !has_store) {
+        let (_, summary) = source.load(TokenKey::Random)?;
+        if *json {
+            return client::print_json(&summary.json(path));
+        }
+        let text = format!("{}: etcd's data, which `quorate restore` imports\n", escape_path(path));
+        return client::print((text + &summary.text()).as_bytes());
+    }
     if path.is_file() {
         let backup = Backup::check(path)?;
         if *json {

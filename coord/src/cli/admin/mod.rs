@@ -3,6 +3,10 @@
 mod archive;
 pub(super) mod backup;
 pub(super) mod ca;
+pub(super) mod etcd;
 pub(super) mod inspect;
+mod partial;
+mod progress;
 pub(super) mod recover;
 pub(super) mod restore;
+pub(super) mod schedule;

@@ -1,4 +1,4 @@
-//! `quorate restore`: creates a node of a new cluster from a backup.
+//! `quorate restore`: creates a node of a new cluster from a backup or from etcd's data.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -8,11 +8,15 @@ use std::{
 };
 
 use quorate_coord::machine::Machine;
-use quorate_core::{Frozen as _, GroupId, Membership, NodeId, Sink, StateError};
-use quorate_storage_redb::{self as storage, ArchiveHeader, ArchiveReader, ArchiveWriter, RedbStore};
-use serde_json::json;
+use quorate_core::{GroupId, Index, LogId, Membership, NodeId, Snapshot, StateError, Term};
+use quorate_storage_redb::{self as storage, ArchiveHeader, ArchiveReader, Identity, RedbStore};
+use serde_json::{Value, json};
 
-use super::archive::{self, Backup};
+use super::{
+    archive::{self, Backup},
+    etcd::{self, TokenKey},
+    progress::Progress,
+};
 use crate::cli::{
     Failure, Result, client,
     escape::escape_path,
@@ -25,29 +29,38 @@ use crate::cli::{
 };
 
 const EXAMPLES: &str = "\
-Creates the data directory of one node. Run it once for each node of the new
-cluster, with the same backup, cluster id and --bump-revision; then start them with
-`quorate serve`, without --bootstrap. Nodes restored from different backups or with
-different bumps refuse each other.
+Creates the data directory of one node. SOURCE is a backup, a file saved by
+`etcdctl snapshot save` from quorate or from etcd 3.4 or 3.5, or the data directory
+of a cleanly stopped etcd member. It is never modified. Keys, history, revisions,
+leases, users and roles carry over.
 
-Use --bump-revision and --mark-compacted unless no client of the old cluster will
-use the new one. Without them, revisions issued after the backup are issued again:
-fencing tokens go backwards and etcd clients' watches miss changes. The bump must
-exceed the number of writes since the backup; 1000000000 covers a week at 1,600
-writes per second. Keys keep their revisions, but their history is dropped.
+With only --data, the result is the single voter of a new cluster. Start it with
+`quorate serve --data DIR`; empty nodes can then join it. To restore several nodes
+instead, run this once for each, with the same source, cluster id and
+--bump-revision; then start them with `quorate serve`, without --bootstrap. Nodes
+restored from different sources or with different bumps refuse each other.
+
+If the old cluster accepted writes after the source was saved, and its clients will
+use the new one, use --bump-revision and --mark-compacted. Without them, revisions
+are issued again: fencing tokens go backwards and etcd clients' watches miss
+changes. The bump must exceed the number of lost writes; 1000000000 covers a week at
+1,600 writes per second. Keys keep their revisions, but their history is dropped.
 
 The new cluster needs an id that was never used, because nodes of the old cluster
 may still be running with data that the backup lacks. Certificates are bound to a
 cluster id, so it also needs new certificates. Without --config and --cluster, an
 id is generated and printed for use on the other nodes.
 
-Nothing is written if the directory holds a store or the backup is damaged. The
+Nothing is written if the directory holds a store or the source is damaged. The
 state is loaded into memory, as it is when a node starts.
 
 Examples:
+  quorate restore etcd.db --data ./data    import an etcd snapshot
+  quorate restore /var/lib/etcd --data /var/lib/quorate
+                                           import a stopped etcd member
   quorate restore coord.backup --config node-1/node.toml \\
       --bump-revision 1000000000 --mark-compacted
-  quorate restore coord.backup --id 1 --data ./alone
+  quorate restore coord.backup --data ./alone
                                            a one-node copy, with history
   quorate restore coord.backup --id 1 --data ./n1 --cluster 00c0ffee00c0ffee \\
       --listen-peer 10.0.0.1:2380 --peer 2=10.0.0.2:2380 --peer 3=10.0.0.3:2380 \\
@@ -61,10 +74,14 @@ const NO_BUMP: &str = "warning: restored without --bump-revision and --mark-comp
 
 /// `quorate restore`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
+#[command(
+    after_help = EXAMPLES,
+    mut_arg("id", |id| id.default_value("1").required_unless_present("data")),
+    mut_arg("peer", |peer| peer.requires("id"))
+)]
 pub(crate) struct Args {
-    /// File written by `quorate backup`
-    #[arg(value_name = "BACKUP")]
+    /// A backup, an etcd snapshot, or a stopped etcd member's data directory
+    #[arg(value_name = "SOURCE")]
     backup: PathBuf,
     #[command(flatten)]
     node: NodeArgs,
@@ -82,7 +99,53 @@ pub(crate) struct Args {
     json: bool,
 }
 
-/// Validates the arguments and the backup, then creates the store.
+/// Where a state came from.
+enum Origin {
+    Backup(Box<Backup>),
+    Etcd(etcd::Summary),
+}
+
+impl Origin {
+    /// Verifies the source and loads its state.
+    fn load(path: &Path, config: &NodeConfig) -> Result<(Machine, Self)> {
+        if let Some(source) = etcd::Source::find(path) {
+            let token_key = if config.members.len() == 1 { TokenKey::Random } else { TokenKey::Derived };
+            return source.load(token_key).map(|(machine, summary)| (machine, Self::Etcd(summary)));
+        }
+        let backup = Backup::check(path)?;
+        let machine = archive::machine(archive::open(path)?).context(path.display())?;
+        Ok((machine, Self::Backup(Box::new(backup))))
+    }
+
+    /// Returns the header for an archive of the state.
+    fn header(&self, voters: &Membership) -> ArchiveHeader {
+        match self {
+            Self::Backup(backup) => backup.header.clone(),
+            // No cluster has id 0. Any log position will do, as long as every node gets the same.
+            Self::Etcd(_) => ArchiveHeader {
+                identity: Identity { cluster: 0, node: NodeId(1) },
+                group: GroupId::default(),
+                snapshot: Snapshot { last: LogId::new(Term(1), Index(2)), membership: voters.clone() },
+            },
+        }
+    }
+
+    fn text(&self) -> String {
+        match self {
+            Self::Backup(backup) => backup.text(),
+            Self::Etcd(summary) => summary.text(),
+        }
+    }
+
+    fn json(&self, path: &Path) -> Value {
+        match self {
+            Self::Backup(backup) => backup.json(path),
+            Self::Etcd(summary) => summary.json(path),
+        }
+    }
+}
+
+/// Validates the arguments and the source, then creates the store.
 pub(crate) fn run(args: Args) -> Result {
     let Args { backup: file, node, cluster, bump_revision, mark_compacted, json } = args;
     match (bump_revision, mark_compacted) {
@@ -94,9 +157,7 @@ pub(crate) fn run(args: Args) -> Result {
     let minted = from_file.is_none() && cluster.is_none();
     let cluster = if minted { Some(cluster_id::random()?) } else { cluster };
     let config = node.config(cluster)?;
-    let backup = Backup::check(&file)?;
-    let mut machine = archive::machine(archive::open(&file)?).context(file.display())?;
-    check_cluster(&config, from_file.as_deref(), &machine, &backup)?;
+    etcd::refuse_data_dir(&config.data)?;
     let found = RedbStore::identity_in(&config.data).map_err(|error| at(&config, &error))?;
     if let Some(identity) = found {
         return Err(Failure::new(format!(
@@ -104,23 +165,36 @@ pub(crate) fn run(args: Args) -> Result {
             config.data.display()
         )));
     }
-    let mut state = if mark_compacted {
-        machine.bump_revision(bump_revision).ok_or_else(|| {
-            Failure::new(format!(
-                "--bump-revision {bump_revision} would raise revision {} above 2^62: nothing was changed. \
-                 Use a smaller bump",
-                backup.head.revision
-            ))
-        })?;
-        temporary_archive(&config.data, &backup.header, &machine)?
-    } else {
-        archive::open(&file)?
-    };
+    let (mut machine, origin) = Origin::load(&file, &config)?;
+    if let Origin::Backup(backup) = &origin {
+        check_cluster(&config, from_file.as_deref(), &machine, backup)?;
+    }
+    let revision = machine.revision();
+    if mark_compacted && machine.bump_revision(bump_revision).is_none() {
+        return Err(Failure::new(format!(
+            "--bump-revision {bump_revision} would raise revision {revision} above 2^62: nothing was changed. \
+             Use a smaller bump"
+        )));
+    }
     let voters = Membership::of_voters(config.members.iter().map(|member| NodeId(member.id)));
+    let is_plain_copy = matches!(origin, Origin::Backup(_)) && !mark_compacted;
+    let mut state = if is_plain_copy {
+        archive::open(&file)?
+    } else {
+        temporary_archive(&config.data, &origin.header(&voters), &machine)?
+    };
     let store = RedbStore::restore(&config.data, identity(&config), GroupId::default(), voters, &mut state);
     store.and_then(RedbStore::close).map_err(|error| at(&config, &error))?;
-    if !mark_compacted {
+    if is_plain_copy {
         let _closed = writeln!(io::stderr(), "{NO_BUMP}");
+    }
+    if machine.bytes() > config.quota() {
+        let _closed = writeln!(
+            io::stderr(),
+            "warning: the state takes {}, so the node will refuse writes unless it is started with a larger \
+             --quota-backend-bytes",
+            archive::bytes_text(machine.bytes())
+        );
     }
     if json {
         return client::print_json(&json!({
@@ -129,22 +203,16 @@ pub(crate) fn run(args: Args) -> Result {
             "data": config.data.display().to_string(),
             "revision": machine.revision(),
             "compacted": machine.compacted(),
-            "backup": backup.json(&file),
+            "backup": origin.json(&file),
         }));
     }
-    client::print(done(&config, from_file.as_deref(), minted, &backup, machine.revision()).as_bytes())
+    client::print(
+        done(&config, from_file.as_deref(), minted, &origin, machine.revision(), bump_revision).as_bytes(),
+    )
 }
 
 /// Writes `machine` to an archive in `dir` and opens it. The file is unlinked before this returns.
 fn temporary_archive(dir: &Path, header: &ArchiveHeader, machine: &Machine) -> Result<ArchiveReader> {
-    struct ArchiveSink(ArchiveWriter<File>);
-
-    impl Sink for ArchiveSink {
-        fn put(&mut self, bytes: &[u8]) -> Result<(), StateError> {
-            Ok(self.0.write(bytes)?)
-        }
-    }
-
     DirBuilder::new().recursive(true).mode(0o700).create(dir).context(dir.display())?;
     // The store syncs only the directories it creates itself. Not every ancestor is readable or can be
     // synced.
@@ -157,9 +225,7 @@ fn temporary_archive(dir: &Path, header: &ArchiveHeader, machine: &Machine) -> R
     let file =
         File::options().write(true).create_new(true).mode(0o600).open(&path).context(path.display())?;
     let write = || -> Result<ArchiveReader, StateError> {
-        let mut sink = ArchiveSink(ArchiveWriter::new(file, header)?);
-        machine.write(&mut sink)?;
-        sink.0.finish()?;
+        archive::write(Progress::new("writing the store", machine.bytes(), file), header, machine)?;
         Ok(ArchiveReader::open(&path)?)
     };
     let reader = write().context(path.display());
@@ -199,10 +265,11 @@ fn done(
     config: &NodeConfig,
     from_file: Option<&Path>,
     minted: bool,
-    backup: &Backup,
+    origin: &Origin,
     revision: i64,
+    bump: u64,
 ) -> String {
-    let (bumped, flags) = match revision - backup.head.revision {
+    let (bumped, flags) = match bump {
         0 => (String::new(), String::new()),
         bump => (
             format!("bumped to  revision {revision}, marked compacted\n"),
@@ -214,7 +281,7 @@ fn done(
         "node {} of cluster {cluster} is restored in {}\n{}{bumped}\nNext:\n",
         config.id,
         escape_path(&config.data),
-        backup.text(),
+        origin.text(),
     );
     let others: Vec<u64> =
         config.members.iter().map(|member| member.id).filter(|id| *id != config.id).collect();
@@ -222,10 +289,19 @@ fn done(
         let flags = if minted { format!(" --cluster {cluster}{flags}") } else { flags };
         let with = if flags.is_empty() { "" } else { ", with" };
         text.push_str(&format!(
-            "- restore the same backup for node {} too{with}{flags}\n",
+            "- restore the same source for node {} too{with}{flags}\n",
             archive::ids(&others)
         ));
         text.push_str(&format!("- each node needs a certificate for cluster {cluster}\n"));
+    }
+    if minted && others.is_empty() && config.tls.is_none() {
+        text.push_str(&format!(
+            "- it is the only voter; start it: quorate serve --data {}\n\
+             - for more nodes, start it first, with --advertise, --peers and the secret; then start the others\n  \
+             with empty directories, and they join it\n",
+            escape_path(&config.data)
+        ));
+        return text;
     }
     let start = from_file.map_or_else(
         || {

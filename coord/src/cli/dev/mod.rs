@@ -83,6 +83,7 @@ pub(crate) async fn run(args: Args) -> Result {
     let mut interrupt = on(SignalKind::interrupt())?;
     let mut terminate = on(SignalKind::terminate())?;
     let program = std::env::current_exe().context("can't find the path of this executable")?;
+    super::admin::etcd::refuse_data_dir(&args.data)?;
     let layout = Layout::open(&args.data, args.nodes, args.base_port)?;
 
     let (notices, receive) = mpsc::channel(NOTICE_CAPACITY);

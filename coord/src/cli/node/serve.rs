@@ -38,7 +38,12 @@ use super::{
     supervise::{self, Event},
     upkeep_args::{self, FirstStart, UpkeepArgs},
 };
-use crate::cli::{Failure, Result, failure::Context as _, values};
+use crate::cli::{
+    Failure, Result,
+    admin::{etcd, schedule::BackupArgs},
+    failure::Context as _,
+    values,
+};
 
 /// The TCP listen backlog.
 const BACKLOG: u32 = 1024;
@@ -156,6 +161,8 @@ pub(crate) struct Args {
     upkeep: UpkeepArgs,
     #[command(flatten)]
     record: RecordArgs,
+    #[command(flatten)]
+    backups: BackupArgs,
     /// Serve Prometheus metrics at this address [default without IP:PORT: 127.0.0.1:2381]
     #[arg(long, value_name = "IP:PORT", num_args = 0..=1, default_missing_value = config::DEFAULT_METRICS,
           value_parser = values::listen_address)]
@@ -184,6 +191,7 @@ pub(crate) fn prepare(args: Args) -> Result<(Option<u16>, impl Future<Output = R
         first_start,
         upkeep,
         record,
+        backups,
         metrics,
         otlp,
         log_format,
@@ -198,7 +206,7 @@ pub(crate) fn prepare(args: Args) -> Result<(Option<u16>, impl Future<Output = R
         logs::start(log_format, otel.as_ref())?;
         config.warn_of_invalid_urls();
         let stop = Stop::watch(supervised)?;
-        let served = serve(&config, first_start, supervised, &record, stop).await;
+        let served = serve(&config, first_start, supervised, &record, &backups, stop).await;
         if let Some(otel) = otel {
             otel.end().await;
         }
@@ -215,6 +223,7 @@ pub(crate) fn bootstrap(config: &NodeConfig) -> Result {
 }
 
 fn make(config: &NodeConfig, first_start: FirstStart) -> Result {
+    etcd::refuse_data_dir(&config.data)?;
     let voters = Membership::of_voters(first_start.voters(config)?.into_iter().map(NodeId));
     // Only the owner may read the data.
     let made = DirBuilder::new().recursive(true).mode(0o700).create(&config.data);
@@ -249,6 +258,7 @@ const REFUSED: &str = "refused";
 
 /// Opens a node's store.
 fn open(config: &NodeConfig) -> Result<RedbStore> {
+    etcd::refuse_data_dir(&config.data)?;
     if let Ok(why) = fs::read_to_string(config.data.join(REFUSED)) {
         return Err(Failure::new(format!("{}: {}", config.data.display(), why.trim())));
     }
@@ -274,6 +284,7 @@ async fn serve(
     first_start: FirstStart,
     supervised: bool,
     record: &RecordArgs,
+    backups: &BackupArgs,
     stop: Stop,
 ) -> Result {
     let id = NodeId(config.id);
@@ -333,6 +344,7 @@ async fn serve(
     let fresh = noted.map(|again| Fresh { again, mark: Some(mark) });
     let options = upkeep_args::options(config, cluster.clone(), network, fresh)?;
     let upkeep = Upkeep::start(&node, options);
+    let backups = backups.start(&node, config.cluster);
 
     // Listen only now. A client that connected while the store was opening would wait instead of trying
     // another node.
@@ -380,7 +392,7 @@ async fn serve(
     let _gone = quit.send(());
     // In-flight requests get a short grace period before the node aborts them.
     let served = served.await;
-    drop((watched, upkeep));
+    drop((watched, upkeep, backups));
     node.shutdown().await;
     renewals.abort();
     copies.abort();

@@ -38,7 +38,12 @@ impl Store {
 
     /// Advances to a later `revision` and drops all history before it.
     pub(in crate::machine) fn skip_to(&mut self, revision: i64) {
-        (self.revision, self.compacted) = (revision, revision);
+        self.set_revisions(revision, revision);
+    }
+
+    /// Sets the current revision and that of the last compaction, and frees the compacted versions.
+    pub(in crate::machine) fn set_revisions(&mut self, revision: i64, compacted: i64) {
+        (self.revision, self.compacted) = (revision, compacted);
         self.recent = Recent::after(revision);
         self.unswept = Some(Bytes::new());
         self.sweep_all();

@@ -1,6 +1,8 @@
 //! The multi-version (MVCC) key store.
 
 mod compaction;
+#[cfg(feature = "server")]
+mod import;
 
 use bytes::Bytes;
 

@@ -124,6 +124,7 @@ impl Maintenance for Context {
         request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         self.require_root(&request).await?;
+        let padded = snapshot::needs_padding(request.metadata());
         let permit = self.snapshots.clone().try_acquire_owned().map_err(|_| {
             Status::resource_exhausted("etcdserver: too many requests: this node sends snapshots already")
         })?;
@@ -133,7 +134,7 @@ impl Maintenance for Context {
         })?;
         let identity = Identity { cluster: self.cluster.id.into(), node: self.node.id() };
         let archive = ArchiveHeader { identity, group: self.node.group(), snapshot };
-        Ok(Response::new(snapshot::send(frozen, archive, self.header(0), permit)))
+        Ok(Response::new(snapshot::send(frozen, archive, self.header(0), padded, permit)))
     }
 
     /// As in etcd, only the leader serves this call, and the client must find it.

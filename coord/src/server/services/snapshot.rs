@@ -1,6 +1,10 @@
-//! Streams a snapshot of the whole state to a client.
+//! Streams a snapshot of the whole state to a client: an archive, padding if the client needs it, and the
+//! SHA-256 of both.
 
-use std::{io, time::Duration};
+use std::{
+    io::{self, Write as _},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use quorate_core::{Frozen, Sink, StateError};
@@ -12,7 +16,7 @@ use tokio::{
     task::spawn_blocking,
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
+use tonic::{Status, metadata::MetadataMap};
 use tracing::{debug, warn};
 
 use crate::{
@@ -29,19 +33,29 @@ const MAX_QUEUED: usize = 4;
 /// A client that reads nothing for this long is dropped, because it pins an old state and one of few permits.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// etcd's Go client rejects a snapshot unless a multiple of this many bytes precedes the SHA-256.
+const SECTOR: u64 = 512;
+
+/// Returns whether the client is a Go program, such as `etcdctl`. Others get no padding, because earlier
+/// releases of `quorate backup` reject it.
+pub(super) fn needs_padding(metadata: &MetadataMap) -> bool {
+    metadata.get("user-agent").and_then(|agent| agent.to_str().ok()).is_some_and(|it| it.contains("grpc-go/"))
+}
+
 /// Serializes the state on a blocking thread, at the rate that the client reads. Releases `permit` when
 /// everything is sent or the client disconnects. Buffering is bounded regardless of the state's size.
 pub(super) fn send(
     frozen: Box<dyn Frozen>,
     archive: ArchiveHeader,
     header: ResponseHeader,
+    padded: bool,
     permit: OwnedSemaphorePermit,
 ) -> ReceiverStream<Result<SnapshotResponse, Status>> {
     let (messages, stream) = mpsc::channel(MAX_QUEUED);
     let runtime = Handle::current();
     spawn_blocking(move || {
         let messages = Messages { runtime, messages };
-        match write(&*frozen, &archive, header, &messages) {
+        match write(&*frozen, &archive, header, padded, &messages) {
             Ok(bytes) => debug!(bytes, at = %archive.snapshot.last, "sent a snapshot to a client"),
             // There is no client left to receive the error.
             Err(error) if messages.messages.is_closed() => {
@@ -61,13 +75,15 @@ fn write(
     frozen: &dyn Frozen,
     archive: &ArchiveHeader,
     mut header: ResponseHeader,
+    padded: bool,
     messages: &Messages,
 ) -> Result<u64, StateError> {
     // A first pass only measures the length.
     let mut size = Size { bytes: 0, head: Vec::new(), messages };
     frozen.write(&mut size)?;
     header.revision = SnapshotHead::read(&mut &size.head[..])?.revision;
-    let total = ArchiveWriter::archive_len(archive, size.bytes);
+    let len = ArchiveWriter::archive_len(archive, size.bytes);
+    let total = if padded { len.next_multiple_of(SECTOR) } else { len };
     let chunks = Chunks {
         messages,
         header,
@@ -78,6 +94,7 @@ fn write(
     let mut archive = Archive(ArchiveWriter::new(chunks, archive)?);
     frozen.write(&mut archive)?;
     let (mut chunks, _) = archive.0.finish()?;
+    chunks.write_all(&vec![0; (total - len) as usize])?;
     chunks.send_chunk()?;
     if chunks.left > 0 {
         return Err(format!("the snapshot is {} bytes shorter than measured", chunks.left).into());

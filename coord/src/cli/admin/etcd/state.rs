@@ -1,0 +1,116 @@
+//! Converts the buckets of etcd's database into a state machine.
+
+use std::io::{Read, Seek};
+
+use prost::Message;
+
+use super::{
+    TokenKey,
+    bolt::Database,
+    users::{self, Users},
+};
+use crate::{
+    cli::escape::escape,
+    machine::{Import, Machine},
+    pb::mvccpb::KeyValue,
+};
+
+/// The contents of a database.
+pub(super) struct State {
+    pub(super) machine: Machine,
+    /// The index of the last log entry that etcd recorded as applied: its consistent index.
+    pub(super) applied: u64,
+    pub(super) users: usize,
+    pub(super) roles: usize,
+    /// Whether the token key had to be derived from no secret at all.
+    pub(super) is_key_guessable: bool,
+    /// What could not be carried over exactly.
+    pub(super) warnings: Vec<String>,
+}
+
+/// A value in the bucket `lease`.
+#[derive(Message)]
+struct Lease {
+    #[prost(int64, tag = "1")]
+    id: i64,
+    #[prost(int64, tag = "2")]
+    ttl: i64,
+}
+
+/// Reads the database in the first `len` bytes of `file`. Holds one page at a time besides the result.
+pub(super) fn read(file: impl Read + Seek, len: u64, token_key: TokenKey) -> Result<State, String> {
+    let mut database = Database::open(file, len)?;
+    let mut import = Import::default();
+    let (mut applied, mut compacted, mut current) = (0, -1, 1);
+    database.scan("meta", &mut |key, value| {
+        match key {
+            b"consistent_index" => applied = big_endian(value)?,
+            // etcd resumes a scheduled compaction when it starts.
+            b"scheduledCompactRev" | b"finishedCompactRev" => compacted = compacted.max(revision(value)?.0),
+            _ => {}
+        }
+        Ok(())
+    })?;
+    database.scan("key", &mut |key, value| {
+        let (key, is_tombstone) = match key.split_at_checked(REVISION) {
+            Some((key, b"t")) => (key, true),
+            _ => (key, false),
+        };
+        let (main, order) = revision(key)?;
+        current = main;
+        // `etcdutl snapshot restore --bump-revision` records the new revision as an empty value.
+        if value.is_empty() {
+            return Ok(());
+        }
+        let kv: KeyValue = decode(value)?;
+        let added =
+            if is_tombstone { import.delete(main, order, &kv.key) } else { import.put(main, order, &kv) };
+        added.map_err(|why| format!("{why}, at revision {main}"))
+    })?;
+    database.scan("lease", &mut |_, value| {
+        let Lease { id, ttl } = decode(value)?;
+        Ok(import.lease(id, ttl)?)
+    })?;
+    let users = users::read(&mut database, token_key)?;
+    let is_key_guessable = token_key == TokenKey::Derived && users.lacks_secrets();
+    let Users { state, mut warnings } = users;
+    import.auth(&state)?;
+    let (machine, orphans) = import.finish(current, compacted)?;
+    if let Some(first) = orphans.first() {
+        warnings.push(format!(
+            "{} key(s), such as \"{}\", refer to a lease that does not exist. They never expire in etcd, and \
+             are imported without a lease",
+            orphans.len(),
+            escape(first)
+        ));
+    }
+    Ok(State {
+        machine,
+        applied,
+        users: state.users.len(),
+        roles: state.roles.len(),
+        is_key_guessable,
+        warnings,
+    })
+}
+
+/// The size of an encoded revision.
+const REVISION: usize = 17;
+
+/// Decodes a revision and the order within it: two big-endian numbers, separated by `_`.
+fn revision(bytes: &[u8]) -> Result<(i64, u32), String> {
+    let parse = || {
+        let (main, [b'_', order @ ..]) = bytes.split_first_chunk()? else { return None };
+        let order = u64::from_be_bytes(order.try_into().ok()?);
+        Some((i64::from_be_bytes(*main), u32::try_from(order).ok()?))
+    };
+    parse().ok_or_else(|| "a revision is malformed".to_owned())
+}
+
+pub(super) fn big_endian(bytes: &[u8]) -> Result<u64, String> {
+    bytes.try_into().map(u64::from_be_bytes).map_err(|_| "a number is malformed".to_owned())
+}
+
+pub(super) fn decode<M: Message + Default>(bytes: &[u8]) -> Result<M, String> {
+    M::decode(bytes).map_err(|error| format!("a record is malformed ({error})"))
+}

@@ -1,0 +1,92 @@
+//! Builds a state from another store's records, keeping their revisions.
+
+use bytes::Bytes;
+
+use super::{
+    Machine,
+    auth::Auth,
+    lease::MAX_TTL,
+    store::{Stored, Version},
+};
+use crate::pb::{command::AuthState, mvccpb::KeyValue};
+
+/// The highest revision accepted. It leaves room for later writes.
+const MAX_REVISION: i64 = 1 << 62;
+
+/// A state under construction. It accepts only what [`Machine::read_snapshot`] accepts, and each error
+/// describes the rejected record.
+#[derive(Debug, Default)]
+pub(crate) struct Import {
+    machine: Machine,
+    /// The revision and order of the latest change.
+    last: (i64, u32),
+}
+
+impl Import {
+    /// Adds a write. Changes must arrive in ascending order of revision, then of order within the revision.
+    pub(crate) fn put(&mut self, revision: i64, order: u32, kv: &KeyValue) -> Result<(), &'static str> {
+        if kv.mod_revision != revision || !(2..=revision).contains(&kv.create_revision) || kv.version < 1 {
+            return Err("a key has impossible revisions");
+        }
+        // Copy the value, so that it does not keep its source's buffer alive.
+        let value = Bytes::copy_from_slice(&kv.value);
+        let stored = Stored { created: kv.create_revision, version: kv.version, value, lease: kv.lease };
+        self.add(&kv.key, Version { modified: revision, order, stored: Some(stored) })
+    }
+
+    /// Adds a deletion, in the same order as [`Import::put`].
+    pub(crate) fn delete(&mut self, revision: i64, order: u32, key: &[u8]) -> Result<(), &'static str> {
+        self.add(key, Version { modified: revision, order, stored: None })
+    }
+
+    fn add(&mut self, key: &[u8], version: Version) -> Result<(), &'static str> {
+        if key.is_empty() {
+            return Err("a key is empty");
+        }
+        if version.modified < 2 || version.place() <= self.last {
+            return Err("a revision is out of order");
+        }
+        self.last = version.place();
+        self.machine.store.insert(key, version);
+        Ok(())
+    }
+
+    /// Adds a lease, whose TTL starts anew.
+    pub(crate) fn lease(&mut self, id: i64, ttl: i64) -> Result<(), &'static str> {
+        self.machine.leases.grant(id, ttl.min(MAX_TTL)).map(drop).map_err(|_| "a lease id is 0 or repeated")
+    }
+
+    /// Sets the users and roles.
+    pub(crate) fn auth(&mut self, state: &AuthState) -> Result<(), &'static str> {
+        self.machine.auth = Auth::of_state(state).ok_or("the users and roles are inconsistent")?;
+        Ok(())
+    }
+
+    /// Completes the state at `revision` or later, compacted at `compacted` (-1 for never). Also returns the
+    /// keys whose lease does not exist; they are kept without one.
+    pub(crate) fn finish(self, revision: i64, compacted: i64) -> Result<(Machine, Vec<Bytes>), &'static str> {
+        let Self { mut machine, last } = self;
+        let revision = revision.max(last.0).max(compacted).max(1);
+        if revision > MAX_REVISION || compacted < -1 {
+            return Err("a revision is out of range");
+        }
+        machine.store.set_revisions(revision, compacted);
+        let mut orphans = Vec::new();
+        for (key, _, versions) in machine.store.iter() {
+            match versions.last().and_then(|version| version.stored.as_ref()).map_or(0, |it| it.lease) {
+                0 => {}
+                lease if machine.leases.has(lease) => machine.leases.bind(lease, key),
+                _ => orphans.push(key.clone()),
+            }
+        }
+        orphans.iter().for_each(|key| machine.store.clear_lease(key));
+        Ok((machine, orphans))
+    }
+}
+
+impl Machine {
+    /// Returns the number of keys, including deleted keys that still have history.
+    pub(crate) fn key_count(&self) -> usize {
+        self.store.len()
+    }
+}

@@ -1,0 +1,105 @@
+//! `serve --backup-dir`.
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt as _,
+    path::Path,
+    time::{Duration, SystemTime},
+};
+
+use crate::{
+    common::{CLUSTER, Cluster, quorate, until},
+    metrics::scrape,
+};
+
+const LIMIT: Duration = Duration::from_secs(60);
+const AGE: &str = "quorate_backup_age_seconds{node=\"1\"}";
+
+fn name(node: u64, time: SystemTime) -> String {
+    let time = humantime::format_rfc3339_seconds(time).to_string().replace(':', ".");
+    format!("quorate-{CLUSTER:016x}-{node}-{time}.backup")
+}
+
+fn names(dir: &Path) -> Vec<String> {
+    let files = fs::read_dir(dir).unwrap();
+    let mut names: Vec<_> = files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
+    names.sort();
+    names
+}
+
+#[tokio::test]
+async fn the_schedule_continues_across_restarts_and_deletes_only_its_own_oldest_files() {
+    let mut cluster = Cluster::make(1);
+    let (dir, port) = (cluster.dir.path().join("backups"), cluster.nodes[0].port + 2);
+    let (now, hour) = (SystemTime::now(), Duration::from_secs(3600));
+    let own = [name(1, now - 4 * hour), name(1, now - 3 * hour), name(1, now - 2 * hour)];
+    let others = [name(1, now + 9 * hour), name(11, now - 9 * hour), format!("{}.saved", own[0])];
+    fs::create_dir(&dir).unwrap();
+    own.iter().chain(&others).for_each(|name| fs::write(dir.join(name), "").unwrap());
+    let metrics = format!("--metrics=127.0.0.1:{port}");
+    let flags = |more| [metrics.as_str(), "--backup-keep=2", "--backup-dir", dir.to_str().unwrap(), more];
+    let age = || scrape(port).get(AGE).copied().unwrap_or(f64::NAN);
+
+    // The newest backup is two hours old, so none is due.
+    cluster.nodes[0].start_with(&flags("--backup-interval=3h"));
+    cluster.wait_for_leader().await;
+    until("the age is that of the newest file", LIMIT, async || age() >= 7200.0).await;
+    let first = age();
+    until("the age grows", LIMIT, async || age() > first).await;
+    cluster.nodes[0].stop("TERM");
+    assert_eq!(names(&dir).len(), 6);
+
+    cluster.nodes[0].start_with(&flags("--backup-interval=1h"));
+    cluster.wait_for_leader().await;
+    until("the overdue backup is taken", LIMIT, async || age() < 3600.0).await;
+    let mut left = names(&dir);
+    for kept in others.iter().chain([&own[2]]) {
+        left.remove(left.iter().position(|name| name == kept).expect(kept));
+    }
+    let [new] = &left[..] else { panic!("{left:?}") };
+    assert_eq!(fs::metadata(dir.join(new)).unwrap().permissions().mode() & 0o777, 0o600);
+    let output = quorate().arg("inspect").arg(dir.join(new)).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[tokio::test]
+async fn a_failed_backup_is_a_warning_and_deletes_nothing() {
+    let mut cluster = Cluster::make(1);
+    let [dir, moved] = ["backups", "moved"].map(|name| cluster.dir.path().join(name));
+    let old = name(1, SystemTime::now() - Duration::from_secs(3600));
+    // A directory under the temporary name makes every write fail.
+    let obstacle = format!("quorate-{CLUSTER:016x}-1.partial");
+    fs::create_dir_all(dir.join(&obstacle)).unwrap();
+    fs::write(dir.join(&old), "").unwrap();
+    let node = &mut cluster.nodes[0];
+    node.start_with(&["--backup-interval=1s", "--backup-keep=1", "--backup-dir", dir.to_str().unwrap()]);
+    let warned = |cause: &str| {
+        node.log_text().lines().any(|line| line.contains("scheduled backup failed") && line.contains(cause))
+    };
+    until("the write fails", LIMIT, async || warned("Is a directory")).await;
+    fs::rename(&dir, &moved).unwrap();
+    until("the directory is missed", LIMIT, async || warned("No such file")).await;
+    assert!(moved.join(&old).exists() && node.status().await.is_some());
+
+    fs::remove_dir(moved.join(&obstacle)).unwrap();
+    fs::rename(&moved, &dir).unwrap();
+    let written = || node.log_text().matches("wrote a scheduled backup").count();
+    until("backups resume and repeat", LIMIT, async || written() >= 2).await;
+    assert!(!dir.join(&old).exists());
+}
+
+#[test]
+fn invalid_schedules_are_refused() {
+    let cluster = Cluster::make(1);
+    for flags in [
+        &["--backup-interval=1h"][..],
+        &["--backup-keep=3"],
+        &["--backup-dir=d", "--backup-keep=0"],
+        &["--backup-dir=d", "--backup-interval=500ms"],
+        &["--backup-dir=d", "--backup-interval=60"],
+    ] {
+        let mut command = quorate();
+        let output = command.args(["serve", "--config"]).arg(cluster.nodes[0].config()).args(flags).output();
+        assert_eq!(output.unwrap().status.code(), Some(2), "{flags:?}");
+    }
+}
