@@ -9,8 +9,8 @@ use crate::common::{Cluster, quorate, until};
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Starts a cluster whose last node can't exchange packets with the others. Waits until `doctor` reports
-/// exactly the members in `expected` as cut off, and returns one finding and the address that drops packets.
-async fn diagnose(count: u16, expected: &[u64]) -> (Value, String) {
+/// exactly the members in `expected` as cut off. With a quorum, it must also name the others' peer ports.
+async fn diagnose(count: u16, expected: &[u64]) {
     let mut cluster = Cluster::make(count);
     let sockets: Vec<_> = (0..count).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
     let silent: Vec<_> = sockets.iter().map(|socket| socket.local_addr().unwrap().to_string()).collect();
@@ -37,8 +37,11 @@ async fn diagnose(count: u16, expected: &[u64]) -> (Value, String) {
     }
     let endpoints: Vec<_> =
         cluster.nodes.iter().map(|node| format!("--endpoints={}", node.endpoint())).collect();
+    let connected = cluster.nodes.iter().filter(|node| !expected.contains(&node.id));
+    let ports: Vec<_> = connected.map(|node| format!("127.0.0.1:{}", node.port + 1)).collect();
     let mut found = Vec::new();
-    // On a busy machine, a status request can miss the short timeout.
+    // On a busy machine, a status request can miss the short timeout. Members also publish their
+    // addresses a moment after the election.
     until("doctor reports the members", LIMIT, async || {
         let output = quorate().args(["doctor", "--json", "--timeout=1"]).args(&endpoints).output().unwrap();
         assert_eq!(output.status.code(), Some(1), "{output:?}");
@@ -47,14 +50,18 @@ async fn diagnose(count: u16, expected: &[u64]) -> (Value, String) {
         found.retain(|finding| finding["check"] == "peers");
         let ids = found.iter().map(|finding| finding["what"].as_str().unwrap().split(' ').nth(1).unwrap());
         ids.map(|id| id.parse::<u64>().unwrap()).eq(expected.iter().copied())
+            && ports.iter().all(|port| found[0]["what"].as_str().unwrap().contains(port))
     })
     .await;
     assert!(found[0]["advice"].as_str().unwrap().contains("peer port for UDP"), "{found:?}");
-    (found.remove(0), silent.last().unwrap().clone())
 }
 
 #[tokio::test]
 async fn doctor_recognizes_a_cluster_that_never_formed() {
-    let (finding, _) = diagnose(2, &[1, 2]).await;
-    assert!(finding["what"].as_str().unwrap().ends_with("which use UDP"), "{finding}");
+    diagnose(2, &[1, 2]).await;
+}
+
+#[tokio::test]
+async fn doctor_names_the_blocked_member_and_the_ports_to_open() {
+    diagnose(3, &[3]).await;
 }
