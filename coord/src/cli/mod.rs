@@ -5,6 +5,7 @@ mod bench;
 mod client;
 mod dev;
 mod escape;
+mod etcd;
 mod failure;
 mod help;
 mod node;
@@ -23,13 +24,14 @@ use admin::{backup, ca, inspect, recover, restore};
 pub(crate) use client::transaction;
 use failure::Context as _;
 pub(crate) use failure::{Failure, Result};
-use node::serve;
+use node::{plan::Plan, secret, serve};
 
 const ABOUT: &str = "An etcd-compatible coordination service, replicated with Raft";
 
 const AFTER: &str = "\
 Examples:
   quorate dev                          run three local nodes for development
+  quorate serve --data DIR             run one durable node
   quorate put greeting hello           write a key
   quorate get greeting                 read it back
   quorate watch greeting               stream its changes
@@ -60,6 +62,10 @@ enum Command {
     Dev(dev::Args),
     /// Run one node
     Serve(Box<serve::Args>),
+    /// Run one node from etcd's flags, variables or configuration file
+    Etcd(etcd::Args),
+    /// Generate a secret for the nodes of a cluster
+    Secret(secret::Args),
     /// Write a key
     Put(client::PutCommand),
     /// Read a key, or a range of keys
@@ -124,21 +130,27 @@ pub fn main() -> ExitCode {
         guard.run();
         return ExitCode::SUCCESS;
     }
-    let cli = match Cli::try_parse() {
-        Ok(cli) => cli,
-        Err(error) => return usage::report(&error, &<Cli as clap::CommandFactory>::command()),
+    let command = match etcd::Args::if_invoked() {
+        Some(args) => Command::Etcd(args),
+        None => match Cli::try_parse() {
+            Ok(cli) => cli.command,
+            Err(error) => return usage::report(&error, &<Cli as clap::CommandFactory>::command()),
+        },
     };
-    let result = match cli.command {
-        // The thread count comes from the node's configuration.
-        Command::Serve(args) => {
-            serve::prepare(*args).and_then(|(threads, serve)| run_on(threads, Box::pin(serve)))
-        }
+    let result = match command {
+        Command::Serve(args) => args.plan().and_then(run_node),
+        Command::Etcd(args) => args.plan().and_then(|plan| plan.map_or(Ok(()), run_node)),
         command => run_on(None, Box::pin(command.run())),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }
+}
+
+/// Runs a node on the number of threads that its plan asks for.
+fn run_node(plan: Plan) -> Result {
+    run_on(plan.threads, Box::pin(node::run(plan)))
 }
 
 /// Runs a command. The future is boxed because otherwise the whole program is compiled three times, once for
@@ -168,7 +180,8 @@ impl Command {
     async fn run(self) -> Result {
         match self {
             Self::Dev(args) => dev::run(args).await,
-            Self::Serve(args) => serve::prepare(*args)?.1.await,
+            Self::Serve(_) | Self::Etcd(_) => unreachable!("`main` runs nodes"),
+            Self::Secret(_) => secret::run(),
             Self::Put(command) => command.run().await,
             Self::Get(command) => command.run().await,
             Self::Del(command) => command.run().await,
@@ -225,7 +238,7 @@ mod tests {
             let Command::Serve(args) = Cli::parse_from(node.iter().chain(more)).command else {
                 unreachable!()
             };
-            serve::prepare(*args).map(|(threads, _)| threads)
+            args.plan().map(|plan| plan.threads)
         };
         assert_eq!(prepared(&[]).unwrap(), None);
         assert!(prepared(&["--threads", "0"]).unwrap_err().to_string().contains("from 1 to 1024, not 0"));

@@ -3,6 +3,7 @@
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
@@ -27,6 +28,49 @@ pub(crate) fn peers(text: &str) -> Result<List<(u64, String)>, String> {
 /// Parses a list of `ID=URL`.
 pub(crate) fn client_urls(text: &str) -> Result<List<(u64, String)>, String> {
     by_id(text, |url| url.parse::<Endpoint>().map(|_| input::url(url)).map_err(|error| error.to_string()))
+}
+
+/// Parses a peer's address or URL, and returns its URL.
+pub(crate) fn peer_url(text: &str) -> Result<String, String> {
+    let address = peer(text)?;
+    Ok(if text.contains("://") { input::url(text) } else { format!("quic://{address}") })
+}
+
+/// Parses a list of what [`peer_url`] accepts.
+pub(crate) fn peer_urls(text: &str) -> Result<List<String>, String> {
+    not_empty(input::items(text).map(peer_url).collect::<Result<_, _>>()?, "HOST:PORT")
+}
+
+/// Returns the `HOST:PORT` of a peer URL.
+pub(crate) fn without_scheme(url: &str) -> &str {
+    url.split_once("://").map_or(url, |(_scheme, address)| address)
+}
+
+/// Parses a list of client URLs to advertise.
+pub(crate) fn advertised_urls(text: &str) -> Result<List<String>, String> {
+    let advertised = |item: &str| {
+        let url = input::url(item);
+        match url.split_once("://") {
+            Some(("unix" | "unixs", path)) if !path.is_empty() => Ok(url),
+            Some(_) => item.parse::<Endpoint>().map(|_| url).map_err(|error| error.to_string()),
+            None => Err(format!("{item:?} is not a URL such as http://HOST:PORT")),
+        }
+    };
+    not_empty(input::items(text).map(advertised).collect::<Result<_, _>>()?, "URL")
+}
+
+/// Parses a duration with units, such as `1m30s`, of up to 100 years.
+pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+    match humantime::parse_duration(input::trim(text)) {
+        Ok(time) if time.as_secs() <= 100 * 365 * 86_400 => Ok(time),
+        Ok(_) => Err("the duration is too long".to_owned()),
+        Err(why) => Err(format!("expected a duration such as 500ms, 5s or 1m30s: {why}")),
+    }
+}
+
+/// Parses a duration in which a bare number means milliseconds, as in etcd's timer flags.
+pub(crate) fn milliseconds(text: &str) -> Result<Duration, String> {
+    input::trim(text).parse().map(Duration::from_millis).or_else(|_| duration(text))
 }
 
 fn by_id(text: &str, value: fn(&str) -> Result<String, String>) -> Result<List<(u64, String)>, String> {

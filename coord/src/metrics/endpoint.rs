@@ -3,11 +3,12 @@
 use std::{
     io,
     net::{self, SocketAddr},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use metrics::gauge;
-use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
+use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use quorate_runtime_tokio::metrics::names::{COUNT_BUCKETS, SECONDS_BUCKETS};
 use tokio::{net::TcpListener, task::JoinHandle, time::sleep};
 
@@ -29,13 +30,50 @@ pub struct Endpoint {
 
 /// A handle that renders the metrics of an [`Endpoint`], so that another server can serve them too.
 #[derive(Clone, Debug)]
-pub struct Page(PrometheusHandle);
+pub struct Page {
+    handle: PrometheusHandle,
+    /// The labels of former node ids, whose series are left out. The recorder cannot delete series.
+    retired: Arc<Mutex<Vec<String>>>,
+}
 
 impl Page {
     /// Renders the current metrics in the Prometheus text format.
     #[must_use]
     pub fn render(&self) -> String {
-        self.0.render()
+        let text = self.handle.render();
+        let retired = self.retired.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if retired.is_empty() {
+            return text;
+        }
+        text.split_inclusive('\n').filter(|line| !retired.iter().any(|label| line.contains(label))).collect()
+    }
+
+    /// Stops reporting the series of a node id that this process no longer uses.
+    pub(crate) fn retire(&self, node: u64) {
+        self.retired.lock().unwrap_or_else(PoisonError::into_inner).push(format!("node=\"{node}\""));
+    }
+
+    /// Installs the global metrics recorder. Must be called inside a tokio runtime.
+    pub(crate) fn install() -> Result<Self, EndpointError> {
+        // Only an empty list of buckets is an error.
+        let builder = PrometheusBuilder::new()
+            .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), SECONDS_BUCKETS)
+            .and_then(|builder| {
+                builder.set_buckets_for_metric(Matcher::Suffix("_writes".to_owned()), COUNT_BUCKETS)
+            });
+        let recorder = builder.map_err(|_| EndpointError::Recorder)?.build_recorder();
+        let page = Self { handle: recorder.handle(), retired: Arc::default() };
+        metrics::set_global_recorder(Aliases(recorder)).map_err(|_| EndpointError::Recorder)?;
+        describe();
+        gauge!(names::BUILD_INFO.name, "version" => env!("CARGO_PKG_VERSION")).set(1);
+        let handle = page.handle.clone();
+        tokio::spawn(async move {
+            loop {
+                sleep(UPKEEP).await;
+                handle.run_upkeep();
+            }
+        });
+        Ok(page)
     }
 }
 
@@ -65,29 +103,10 @@ impl Endpoint {
     /// Fails if the address cannot be bound, another recorder is installed, or there is no tokio runtime.
     pub fn open(address: SocketAddr) -> Result<Self, EndpointError> {
         let runtime = tokio::runtime::Handle::try_current().map_err(|_| EndpointError::NoRuntime)?;
-        let failed = |why: String| EndpointError::Listen { address, why };
-        let buckets = |builder: PrometheusBuilder, suffix: &str, bounds| {
-            let built = builder.set_buckets_for_metric(Matcher::Suffix(suffix.to_owned()), bounds);
-            built.map_err(|error: BuildError| failed(error.to_string()))
-        };
-        let builder = buckets(PrometheusBuilder::new(), "_seconds", SECONDS_BUCKETS)?;
-        let recorder = buckets(builder, "_writes", COUNT_BUCKETS)?.build_recorder();
-        let listener = {
-            let _within = runtime.enter();
-            listen(address).map_err(|error| failed(error.to_string()))?
-        };
-        let page = Page(recorder.handle());
-        metrics::set_global_recorder(Aliases(recorder)).map_err(|_| EndpointError::Recorder)?;
-        describe();
-        gauge!(names::BUILD_INFO.name, "version" => env!("CARGO_PKG_VERSION")).set(1);
+        let listener =
+            listen(address).map_err(|error| EndpointError::Listen { address, why: error.to_string() })?;
+        let page = Page::install()?;
         let server = runtime.spawn(listener::serve(listener, page.clone()));
-        let kept = page.clone();
-        runtime.spawn(async move {
-            loop {
-                sleep(UPKEEP).await;
-                kept.0.run_upkeep();
-            }
-        });
         Ok(Self { server, page })
     }
 

@@ -65,6 +65,7 @@ pub(super) struct Context {
     pub(super) response_budget: ResponseBudget,
     pub(super) limits: Limits,
     pub(super) watches: Watches,
+    pub(super) watch_progress: Duration,
     pub(super) renewals: Renewals,
     /// Becomes true when shutdown begins.
     stopping: watch::Receiver<bool>,
@@ -79,7 +80,7 @@ impl Context {
         node: Node<Machine>,
         cluster: Cluster,
         limits: Limits,
-        Settings { token_lifetime, expiries }: Settings,
+        Settings { token_lifetime, watch_progress, expiries, monitor: _ }: Settings,
         stopping: watch::Receiver<bool>,
     ) -> Self {
         let [requests, snapshots] =
@@ -95,6 +96,7 @@ impl Context {
             response_budget: ResponseBudget::new(limits.answer_bytes),
             limits,
             watches,
+            watch_progress,
             renewals,
             authenticator,
             expiries,

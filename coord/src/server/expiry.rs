@@ -5,8 +5,11 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use metrics::gauge;
 use tonic::metadata::MetadataMap;
 use x509_parser::{parse_x509_certificate, pem::Pem};
+
+use crate::metrics::names::CERTIFICATE_EXPIRY;
 
 /// Response metadata of `Status`, with one `NAME=UNIX_TIME` value for each certificate file.
 const METADATA: &str = "quorate-certificate-expiry";
@@ -46,15 +49,40 @@ impl Purpose {
 
 /// The expiry times of the certificates in use, as Unix times. Clones share their contents.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Expiries(Arc<Mutex<BTreeMap<Purpose, i64>>>);
+pub(crate) struct Expiries(Arc<Mutex<Known>>);
+
+#[derive(Debug, Default)]
+struct Known {
+    times: BTreeMap<Purpose, i64>,
+    node: Option<u64>,
+}
+
+impl Known {
+    fn export(&self) {
+        let Some(node) = self.node else { return };
+        for (purpose, time) in &self.times {
+            gauge!(CERTIFICATE_EXPIRY.name, "node" => node.to_string(), "certificate" => purpose.name())
+                .set(*time as f64);
+        }
+    }
+}
 
 impl Expiries {
     pub(crate) fn set(&self, purpose: Purpose, time: i64) {
-        self.lock().insert(purpose, time);
+        let mut known = self.lock();
+        known.times.insert(purpose, time);
+        known.export();
+    }
+
+    /// Exports the times, and their later changes, as metrics of this node.
+    pub(crate) fn export_as(&self, node: u64) {
+        let mut known = self.lock();
+        known.node = Some(node);
+        known.export();
     }
 
     pub(super) fn write(&self, metadata: &mut MetadataMap) {
-        for (purpose, time) in &*self.lock() {
+        for (purpose, time) in &self.lock().times {
             if let Ok(value) = format!("{}={time}", purpose.name()).parse() {
                 metadata.append(METADATA, value);
             }
@@ -70,7 +98,7 @@ impl Expiries {
         values.collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Purpose, i64>> {
+    fn lock(&self) -> MutexGuard<'_, Known> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

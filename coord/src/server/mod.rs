@@ -82,6 +82,7 @@ use self::{
 pub use auth::{ClientName, TOKEN_LIFETIME};
 pub use limits::{Limits, LimitsError};
 pub use net::tls::{Tls, TlsError, TlsFiles};
+pub(crate) use net::{listener::Listener, monitor::Monitor, tls::TlsPolicy};
 
 /// The etcd release whose API the server implements, as reported by `Status`.
 ///
@@ -106,6 +107,9 @@ pub const MAX_STREAMS: u32 = 1_000;
 
 /// The default for [`Cluster::quota_bytes`]: 2 GiB, as in etcd.
 pub const QUOTA_BYTES: u64 = 2 << 30;
+
+/// The default for [`Settings::watch_progress`], as in etcd.
+pub(crate) const WATCH_PROGRESS: Duration = Duration::from_secs(600);
 
 /// A node's static configuration of its cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -157,12 +161,20 @@ pub struct Options {
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) token_lifetime: Duration,
+    /// The interval of progress notifications for idle watches that request them.
+    pub(crate) watch_progress: Duration,
     pub(crate) expiries: Expiries,
+    pub(crate) monitor: Monitor,
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { token_lifetime: TOKEN_LIFETIME, expiries: Expiries::default() }
+        Self {
+            token_lifetime: TOKEN_LIFETIME,
+            watch_progress: WATCH_PROGRESS,
+            expiries: Expiries::default(),
+            monitor: Monitor::default(),
+        }
     }
 }
 
@@ -190,14 +202,17 @@ pub async fn serve_with(
     options: Options,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
-    serve_with_settings(node, cluster, listener, options, Settings::default(), shutdown).await
+    let Options { tls, metrics, limits } = options;
+    let listeners = vec![Listener::Tcp(listener, tls)];
+    serve_with_settings(node, cluster, listeners, metrics, limits, Settings::default(), shutdown).await
 }
 
 pub(crate) async fn serve_with_settings(
     node: Node<Machine>,
     cluster: Cluster,
-    listener: TcpListener,
-    Options { tls, metrics, limits }: Options,
+    listeners: Vec<Listener>,
+    metrics: Option<Page>,
+    limits: Limits,
     settings: Settings,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
@@ -205,6 +220,7 @@ pub(crate) async fn serve_with_settings(
     gauge!(names::QUOTA_BYTES.name, "node" => node.id().0.to_string()).set(cluster.quota_bytes as f64);
     let (stopping, stops) = sync::watch::channel(false);
     let clock = tokio::spawn(clock::run(node.clone()));
+    let monitor = settings.monitor.clone();
     let context = Context::new(node, cluster, limits, settings, stops);
     let begins = tokio::spawn({
         let context = context.clone();
@@ -222,7 +238,9 @@ pub(crate) async fn serve_with_settings(
     ];
     let observe = ObserveLayer::new(&definitions, limits.streams)?;
     let intake = Intake::new(&limits);
-    let router = RouterLayer::new(Gateway::new(&intake), Pages::new(context.clone(), metrics));
+    let pages = Pages::new(context.clone(), metrics);
+    monitor.set(Some(pages.clone()));
+    let router = RouterLayer::new(Gateway::new(&intake), pages);
     let max = limits.message_bytes();
     // tonic applies the size limit to a message both as it is sent and while it is decompressed.
     macro_rules! configured {
@@ -249,9 +267,10 @@ pub(crate) async fn serve_with_settings(
     let handlers = Handlers { fast_path, services };
     let shutdown = async {
         shutdown.await;
+        monitor.set(None);
         stopping.send_replace(true);
     };
-    accept::serve(Incoming::new(listener, tls, limits.connections), handlers, shutdown).await;
+    accept::serve(Incoming::new(listeners, limits.connections), handlers, shutdown).await;
     clock.abort();
     begins.abort();
     Ok(())

@@ -24,7 +24,7 @@ use crate::cli::{
     node::{
         config::{self, NodeConfig, cluster_id},
         node_args::NodeArgs,
-        serve::identity,
+        store::identity,
     },
 };
 
@@ -76,7 +76,7 @@ const NO_BUMP: &str = "warning: restored without --bump-revision and --mark-comp
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = EXAMPLES,
-    mut_arg("id", |id| id.default_value("1").required_unless_present("data")),
+    mut_arg("id", |id| id.default_value("1")),
     mut_arg("peer", |peer| peer.requires("id"))
 )]
 pub(crate) struct Args {

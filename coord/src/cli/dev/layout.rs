@@ -32,7 +32,7 @@ use crate::cli::{
     failure::Context as _,
     node::{
         config::{self, MAX_THREADS, Member, NodeConfig, Tls, cluster_id},
-        serve,
+        store,
     },
 };
 
@@ -213,7 +213,7 @@ fn make(dir: &Path, file: &ClusterFile, configs: &[NodeConfig]) -> Result {
         ca.issue(NodeId(config.id)).and_then(|issued| issued.save(&node)).map_err(pki)?;
         write_config(&node, config)?;
         let config = NodeConfig { data: node.join(&config.data), ..config.clone() };
-        serve::bootstrap(&config)?;
+        store::bootstrap(&config)?;
     }
     file.write(dir)
 }

@@ -1,26 +1,18 @@
-//! Loads a node's certificates, reloads them when their files change, and reports their expiry.
+//! Reloads a node's certificates and secret when their files change, and reports the certificates' expiry.
 //!
 //! The files are polled and compared by content. Unlike change notifications or modification times, that
 //! works for every way of replacing a file, on every file system.
 
 use std::{
     path::{Path, PathBuf},
-    sync::Arc,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use metrics::gauge;
-use quorate_coord::{
-    metrics::names::CERTIFICATE_EXPIRY,
-    server::{
-        self,
-        expiry::{self, Expiries, Purpose},
-    },
+use quorate_coord::server::{
+    self,
+    expiry::{self, Expiries, Purpose},
 };
-use quorate_transport_quic::{
-    QuicTransport,
-    pki::{Identity, PkiError, read_pem},
-};
+use quorate_transport_quic::pki::read_pem;
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     task::spawn_blocking,
@@ -28,7 +20,10 @@ use tokio::{
 };
 use tracing::{error, info, warn};
 
-use super::config::{ClientTls, NodeConfig, Tls};
+use super::{
+    config::{ClientTls, Tls},
+    plan::{Clients, Plan, Trust},
+};
 use crate::cli::{Result, failure::Context as _};
 
 /// The time between two reads of the files.
@@ -40,14 +35,10 @@ const EXPIRY_WARNING: i64 = 7 * 86_400;
 /// How often that message is repeated.
 const REMINDER: Duration = Duration::from_secs(3_600);
 
-/// Loads the certificates for peers.
-pub(crate) fn load(Tls { ca, cert, key }: &Tls) -> Result<Identity, PkiError> {
-    Identity::load(cert, key, ca)
-}
-
-/// Loads the certificates for the client port.
-pub(crate) fn load_clients(files: &ClientTls) -> Result<server::Tls, server::TlsError> {
-    server::Tls::load(&server_files(files))
+/// Loads the certificates for the client listeners, if there are any.
+pub(super) fn load_clients(clients: &Clients) -> Result<Option<server::Tls>> {
+    let load = |files| server::Tls::load_with(&server_files(files), clients.tls_policy.clone());
+    clients.tls.as_ref().map(load).transpose().context("client TLS certificates")
 }
 
 fn server_files(ClientTls { cert, key, ca }: &ClientTls) -> server::TlsFiles {
@@ -57,51 +48,47 @@ fn server_files(ClientTls { cert, key, ca }: &ClientTls) -> server::TlsFiles {
 /// Reloads certificates when their files change, and on SIGHUP.
 pub(crate) struct Renewals {
     hangup: Signal,
-    node: u64,
-    peers: Option<(Tls, Files)>,
+    peers: Option<Files>,
     clients: Option<(ClientTls, Files)>,
 }
 
 impl Renewals {
     /// Call this before the certificates are first loaded, so that no change is missed. From now on SIGHUP
     /// does not end the process.
-    pub(crate) fn watch(config: &NodeConfig) -> Result<Self> {
-        let peers = config.tls.clone().map(|tls| {
-            let files = Files::new(&tls.key, [(Purpose::Peer, &tls.cert), (Purpose::PeerCa, &tls.ca)]);
-            (tls, files)
-        });
-        let clients = config.client_tls.clone().map(|tls| {
+    pub(crate) fn watch(plan: &Plan) -> Result<Self> {
+        let peers = match plan.trust() {
+            Some(Trust::Certificates(Tls { ca, cert, key })) => {
+                Some(Files::new(&key, [(Purpose::Peer, &cert), (Purpose::PeerCa, &ca)]))
+            }
+            Some(Trust::SecretFile(path)) => Some(Files::new(&path, [])),
+            Some(Trust::SecretVariable) | None => None,
+        };
+        let clients = plan.clients.tls.clone().map(|tls| {
             let ca = tls.ca.iter().map(|ca| (Purpose::ClientCa, ca));
             let files = Files::new(&tls.key, [(Purpose::Client, &tls.cert)].into_iter().chain(ca));
             (tls, files)
         });
         let hangup = signal(SignalKind::hangup()).context("can't handle signals")?;
-        Ok(Self { hangup, node: config.id, peers, clients })
+        Ok(Self { hangup, peers, clients })
     }
 
-    /// Keeps the certificates of `transport` and `tls` up to date, each independently, and publishes their
-    /// expiry times. Call this after the metrics recorder is installed.
+    /// Keeps the credentials of the peer port and `tls` up to date, each independently, and publishes their
+    /// expiry times.
     pub(crate) fn serve(
         self,
-        transport: Option<Arc<QuicTransport>>,
+        reload_peers: Option<Reload>,
         tls: Option<server::Tls>,
         expiries: &Expiries,
     ) -> impl Future<Output = ()> + use<> {
-        let Self { mut hangup, node, peers, clients } = self;
+        let Self { mut hangup, peers, clients } = self;
         let port =
-            |name, files, reload| Port { name, node, files, reload, expiries: expiries.clone(), due: vec![] };
+            |name, files, reload| Port { name, files, reload, expiries: expiries.clone(), due: vec![] };
         let mut ports = Vec::new();
         if let Some(((config, files), tls)) = clients.zip(tls) {
             let reload = move || tls.renew(&server_files(&config)).map_err(|error| error.to_string());
             ports.push(port("clients", files, Box::new(reload) as Reload));
         }
-        if let Some(((config, files), transport)) = peers.zip(transport) {
-            let reload = move || {
-                let reloaded = load(&config).and_then(|identity| transport.set_identity(&identity));
-                reloaded.map_err(|error| error.to_string())
-            };
-            ports.push(port("peers", files, Box::new(reload) as Reload));
-        }
+        ports.extend(peers.zip(reload_peers).map(|(files, reload)| port("peers", files, reload)));
         ports.iter_mut().for_each(Port::publish_expiry);
         async move {
             loop {
@@ -127,12 +114,12 @@ impl Renewals {
     }
 }
 
-type Reload = Box<dyn Fn() -> Result<(), String> + Send>;
+/// Loads files and puts their contents into use.
+pub(super) type Reload = Box<dyn Fn() -> Result<(), String> + Send>;
 
 /// The certificates of the peer port or of the client port.
 struct Port {
     name: &'static str,
-    node: u64,
     files: Files,
     reload: Reload,
     expiries: Expiries,
@@ -143,15 +130,20 @@ impl Port {
     fn poll(&mut self, forced: bool) {
         let trigger = if forced { "SIGHUP" } else { "files changed" };
         let whom = self.name;
+        let (one, all) = if self.files.certificates.is_empty() {
+            ("secret", "secret")
+        } else {
+            ("certificate", "certificates")
+        };
         match self.files.poll(forced, &self.reload) {
             None => {}
             Some(Ok(())) => {
                 let cert = self.files.certificates.first().map(|(_, path)| path.display().to_string());
-                info!(%whom, cert, "{trigger}: certificates reloaded");
+                info!(%whom, cert, "{trigger}: {all} reloaded");
                 self.publish_expiry();
             }
             Some(Err(why)) => {
-                error!(%whom, %why, "{trigger}: certificate reload failed; keeping the previous certificates");
+                error!(%whom, %why, "{trigger}: {one} reload failed; keeping the previous {all}");
             }
         }
         self.due.iter_mut().for_each(Due::remind);
@@ -162,8 +154,6 @@ impl Port {
         for ((purpose, path), pem) in self.files.certificates.iter().zip(&self.files.loaded) {
             let Some(time) = pem.as_deref().and_then(expiry::of_pem) else { continue };
             self.expiries.set(*purpose, time);
-            gauge!(CERTIFICATE_EXPIRY.name, "node" => self.node.to_string(), "certificate" => purpose.name())
-                .set(time as f64);
             self.due.push(Due { purpose: *purpose, path: path.clone(), time, logged: None });
         }
     }
@@ -197,7 +187,7 @@ impl Due {
     }
 }
 
-/// The contents of each certificate file, then of the key. `None` if a file cannot be read.
+/// The contents of each certificate file, then of the key or secret. `None` if a file cannot be read.
 type Contents = Vec<Option<String>>;
 
 /// Detects changes to a set of files that are loaded together.

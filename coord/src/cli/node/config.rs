@@ -224,7 +224,7 @@ impl Snapshots {
         SnapshotLimits { take_rate: rate, send_rate: rate, receive_rate: rate, ..SnapshotLimits::default() }
     }
 
-    fn validate(self) -> Result<()> {
+    pub(super) fn validate(self) -> Result<()> {
         let wrong = |error: SnapshotConfigError| Failure::new(error.to_string());
         self.policy().validate().map_err(wrong)?;
         let least = self.limits().chunk_bytes as u64;
@@ -290,9 +290,7 @@ impl NodeConfig {
         if self.members.len() > 1 && self.tls.is_none() {
             return Err(Failure::new("tls: a node that has peers needs ca, cert and key"));
         }
-        if let Some(threads) = self.threads.filter(|threads| !(1..=MAX_THREADS).contains(threads)) {
-            return Err(Failure::new(format!("threads: must be from 1 to {MAX_THREADS}, not {threads}")));
-        }
+        validate_threads(self.threads)?;
         self.auto_compaction.as_ref().map_or(Ok(None), Compaction::parse)?;
         self.limits.check().map_err(|error| Failure::new(format!("limits: {error}")))?;
         self.snapshots.validate()
@@ -309,10 +307,24 @@ impl NodeConfig {
 
     /// Returns the state size quota, in bytes.
     pub(crate) fn quota(&self) -> u64 {
-        match self.quota_backend_bytes {
-            0 => QUOTA_BYTES,
-            quota => u64::try_from(quota).unwrap_or(u64::MAX),
+        quota(self.quota_backend_bytes)
+    }
+}
+
+/// Converts a `quota-backend-bytes` setting to bytes.
+pub(super) fn quota(setting: i64) -> u64 {
+    match setting {
+        0 => QUOTA_BYTES,
+        quota => u64::try_from(quota).unwrap_or(u64::MAX),
+    }
+}
+
+pub(super) fn validate_threads(threads: Option<u16>) -> Result {
+    match threads.filter(|threads| !(1..=MAX_THREADS).contains(threads)) {
+        Some(threads) => {
+            Err(Failure::new(format!("threads: must be from 1 to {MAX_THREADS}, not {threads}")))
         }
+        None => Ok(()),
     }
 }
 
@@ -370,7 +382,7 @@ pub(crate) fn default_client() -> SocketAddr {
     DEFAULT_CLIENT.parse().unwrap()
 }
 
-fn default_peer() -> SocketAddr {
+pub(crate) fn default_peer() -> SocketAddr {
     #[expect(clippy::unwrap_used, reason = "a constant")]
     DEFAULT_PEER.parse().unwrap()
 }

@@ -31,20 +31,35 @@ pub(crate) enum LogFormat {
     Json,
 }
 
-/// Starts logging to stderr, filtered by `RUST_LOG` (default: `info`). Spans also go to `otel`, regardless of
-/// the filter.
+/// Where a node's logs and traces go.
+#[derive(Debug)]
+pub(crate) struct Logs {
+    pub(crate) format: LogFormat,
+    /// The filter to use if `RUST_LOG` is not set.
+    pub(crate) filter: &'static str,
+    /// The URL of an OpenTelemetry collector.
+    pub(crate) otlp: Option<String>,
+}
+
+impl Default for Logs {
+    fn default() -> Self {
+        Self { format: LogFormat::default(), filter: "info", otlp: None }
+    }
+}
+
+/// Starts logging to stderr. Spans also go to `otel`, regardless of the filter.
 ///
 /// # Errors
 /// If `RUST_LOG` is invalid.
-pub(crate) fn start(format: LogFormat, otel: Option<&Otel>) -> Result {
+pub(super) fn start(logs: &Logs, otel: Option<&Otel>) -> Result {
     let wanted = std::env::var("RUST_LOG").unwrap_or_default();
     let directives: Vec<&str> = wanted.split(',').map(input::trim).collect();
     let filter =
-        EnvFilter::try_new(if directives == [""] { "info".to_owned() } else { directives.join(",") })
+        EnvFilter::try_new(if directives == [""] { logs.filter.to_owned() } else { directives.join(",") })
             .map_err(|error| Failure::new(format!("RUST_LOG=\"{wanted}\": {error}")))?;
     // A closed stderr must not stop the node, so write errors are not reported.
     let layer = fmt::layer::<Registry>().with_writer(io::stderr).log_internal_errors(false);
-    let lines = match format {
+    let lines = match logs.format {
         LogFormat::Text => {
             let ansi = io::IsTerminal::is_terminal(&io::stderr());
             layer.fmt_fields(EscapedFields).with_target(false).with_ansi(ansi).boxed()

@@ -4,7 +4,11 @@ use std::{net::SocketAddr, path::PathBuf};
 
 use quorate_coord::upkeep::MAX_LEARNERS;
 
-use super::config::{self, ClientTls, FORMAT, Member, NodeConfig, Snapshots, Tls};
+use super::{
+    config::{self, ClientTls, FORMAT, Member, NodeConfig, Snapshots, Tls},
+    peer_args::PeerArgs,
+    plan::{Mode, Plan},
+};
 use crate::cli::{
     Failure, Result,
     values::{self, List},
@@ -19,8 +23,8 @@ pub(crate) struct NodeArgs {
         "snapshot_entries", "snapshot_bytes", "snapshot_keep", "snapshot_rate"])]
     pub(crate) config: Option<PathBuf>,
 
-    /// Node id, starting at 1
-    #[arg(long, value_name = "ID", required_unless_present = "config", value_parser = clap::value_parser!(u64).range(1..))]
+    /// Node id, starting at 1, for a cluster that is configured by hand
+    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     id: Option<u64>,
     /// Data directory
     #[arg(long, value_name = "DIR", required_unless_present = "config")]
@@ -28,9 +32,9 @@ pub(crate) struct NodeArgs {
     /// Listen address for clients
     #[arg(long, value_name = "IP:PORT", default_value = config::DEFAULT_CLIENT, value_parser = values::listen_address)]
     listen_client: SocketAddr,
-    /// Listen address for peers
-    #[arg(long, value_name = "IP:PORT", default_value = config::DEFAULT_PEER, value_parser = values::listen_address)]
-    listen_peer: SocketAddr,
+    /// Listen address for peers (UDP) [default: the advertised port; with --id, 127.0.0.1:2380]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::listen_address)]
+    listen_peer: Option<SocketAddr>,
     /// Worker threads for clients and peers [default: one per core]
     #[arg(long, value_name = "COUNT")]
     threads: Option<u16>,
@@ -82,20 +86,15 @@ impl NodeArgs {
         if let Some(path) = self.config {
             return NodeConfig::read(&path);
         }
-        // clap already requires these flags.
+        let (tls, client_tls, snapshots) = (self.tls(), self.client_tls(), self.snapshots());
+        let listen_peer = self.listen_peer.unwrap_or_else(config::default_peer);
         let (Some(id), Some(cluster), Some(data)) = (self.id, cluster, self.data) else {
-            return Err(Failure::new("either --config or all of --id, --cluster and --data are required"));
+            return Err(Failure::usage("either --config or all of --id, --cluster and --data are required"));
         };
-        let tls = match (self.ca, self.cert, self.key) {
-            (Some(ca), Some(cert), Some(key)) => Some(Tls { ca, cert, key }),
-            _ => None,
-        };
-        let client_tls = self.client_tls_cert.zip(self.client_tls_key);
-        let client_tls = client_tls.map(|(cert, key)| ClientTls { cert, key, ca: self.client_tls_ca });
         let mut members: Vec<Member> =
             self.peer.into_iter().flatten().map(|(id, peer)| Member { id, peer, client: None }).collect();
         if members.iter().all(|member| member.id != id) {
-            members.push(Member { id, peer: self.listen_peer.to_string(), client: None });
+            members.push(Member { id, peer: listen_peer.to_string(), client: None });
         }
         members.sort_by_key(|member| member.id);
         for (id, url) in self.client_url.concat() {
@@ -110,7 +109,7 @@ impl NodeArgs {
             cluster,
             data,
             listen_client: self.listen_client,
-            listen_peer: self.listen_peer,
+            listen_peer,
             metrics: None,
             threads: self.threads,
             tls,
@@ -120,15 +119,49 @@ impl NodeArgs {
             limits: quorate_coord::server::Limits::default(),
             max_learners: MAX_LEARNERS,
             auto_compaction: None,
-            snapshots: Snapshots {
-                entries: self.snapshot_entries,
-                bytes: self.snapshot_bytes,
-                keep_entries: self.snapshot_keep,
-                rate: self.snapshot_rate,
-            },
+            snapshots,
             members,
         };
         config.validate()?;
         Ok(config)
+    }
+
+    /// Returns whether the node's identity is configured by hand.
+    pub(crate) const fn is_manual(&self) -> bool {
+        self.id.is_some() || self.config.is_some()
+    }
+
+    /// Builds the plan of a node that gets its identity from the cluster.
+    pub(super) fn automatic(self, peers: PeerArgs) -> Result<Plan> {
+        if !self.peer.is_empty() {
+            return Err(Failure::usage("--peer needs --id; without one, use --advertise and --peers"));
+        }
+        if !self.client_url.is_empty() {
+            return Err(Failure::usage("--client-url needs --id; without one, use --advertise-client-urls"));
+        }
+        let data = self.data.clone().ok_or_else(|| Failure::usage("--data is required"))?;
+        let mut plan = Plan::new(data, Mode::Automatic(peers.peering(self.listen_peer, self.tls())?));
+        plan.threads = self.threads;
+        plan.snapshots = self.snapshots();
+        plan.clients.listen_on(self.listen_client, self.client_tls());
+        Ok(plan)
+    }
+
+    fn tls(&self) -> Option<Tls> {
+        Some(Tls { ca: self.ca.clone()?, cert: self.cert.clone()?, key: self.key.clone()? })
+    }
+
+    fn client_tls(&self) -> Option<ClientTls> {
+        let (cert, key) = self.client_tls_cert.clone().zip(self.client_tls_key.clone())?;
+        Some(ClientTls { cert, key, ca: self.client_tls_ca.clone() })
+    }
+
+    const fn snapshots(&self) -> Snapshots {
+        Snapshots {
+            entries: self.snapshot_entries,
+            bytes: self.snapshot_bytes,
+            keep_entries: self.snapshot_keep,
+            rate: self.snapshot_rate,
+        }
     }
 }

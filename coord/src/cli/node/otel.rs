@@ -44,11 +44,11 @@ mod export {
     }
 
     impl Otel {
-        /// Creates an exporter for node `id` that sends to `endpoint` (OTLP over gRPC).
+        /// Creates an exporter for the node named `instance` that sends to `endpoint` (OTLP over gRPC).
         ///
         /// # Errors
         /// If `endpoint` is not a URL.
-        pub(in crate::cli) fn new(endpoint: &str, id: u64) -> Result<Self> {
+        pub(in crate::cli) fn new(endpoint: &str, instance: String) -> Result<Self> {
             let exporter =
                 SpanExporter::builder().with_tonic().with_endpoint(crate::input::url(endpoint)).build();
             let exporter =
@@ -56,7 +56,7 @@ mod export {
             let resource = Resource::builder()
                 .with_service_name("quorate")
                 .with_attributes([
-                    KeyValue::new("service.instance.id", format!("node-{id}")),
+                    KeyValue::new("service.instance.id", instance),
                     KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
                 ])
                 .build();
@@ -134,7 +134,7 @@ mod none {
         ///
         /// # Errors
         /// Always.
-        pub(in crate::cli) fn new(_endpoint: &str, _id: u64) -> Result<Self> {
+        pub(in crate::cli) fn new(_endpoint: &str, _instance: String) -> Result<Self> {
             Err(Failure::new(
                 "--otlp: this binary was built without OpenTelemetry support: build with `--features otel`",
             ))

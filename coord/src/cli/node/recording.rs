@@ -10,7 +10,7 @@ use tracing::{error, info};
 use crate::cli::{Result, failure::Context as _};
 
 /// Flight recorder flags of `quorate serve`.
-#[derive(Debug, Clone, clap::Args)]
+#[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct RecordArgs {
     /// Record all inputs of the Raft core in this directory, for `quorate-sim flight` (see below)
     #[arg(long, value_name = "DIR")]
@@ -23,7 +23,7 @@ pub(crate) struct RecordArgs {
 }
 
 /// Flight recorder flags shared with `quorate dev`.
-#[derive(Debug, Clone, clap::Args)]
+#[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct RecordOptions {
     /// Maximum size of the recording; the oldest data is dropped first
     #[arg(long, value_name = "BYTES", requires = "record", default_value_t = 64 << 20,
@@ -72,7 +72,7 @@ pub(crate) struct Requests {
 
 impl Requests {
     /// Dumps the recording for each request, including one that arrived before this call.
-    pub(crate) async fn serve(mut self, node: Node<Machine>) {
+    pub(crate) async fn serve(&mut self, node: &Node<Machine>) {
         while self.asked.recv().await.is_some() {
             let Some(dir) = &self.dir else {
                 info!("SIGUSR1: recording is disabled, so there is nothing to dump (see --record)");

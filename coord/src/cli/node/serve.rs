@@ -1,59 +1,37 @@
 //! `quorate serve`: runs one node.
 
-use std::{
-    collections::BTreeMap,
-    fs::{self, DirBuilder, File},
-    io,
-    net::SocketAddr,
-    os::unix::fs::DirBuilderExt as _,
-    sync::Arc,
-    time::Duration,
-};
-
-use quorate_coord::{
-    machine::Machine,
-    metrics::{self, Endpoint},
-    server::{self, Limits, Settings, TOKEN_LIFETIME, expiry::Expiries},
-    upkeep::{Book, COMPARE_EVERY, Expelled, Fresh, Network, Upkeep},
-};
-use quorate_core::{GroupId, Membership, NodeId};
-use quorate_runtime_tokio::Node;
-use quorate_storage_redb::{self as storage, RedbStore};
-use quorate_transport_quic::{self as quic, ClusterId, PeerAddress, QuicTransport};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::{
-    net::TcpSocket,
-    signal::unix::{SignalKind, signal},
-    task::spawn_blocking,
-};
-use tracing::{info, warn};
+use std::{net::SocketAddr, time::Duration};
 
 use super::{
-    certificates::{self, Renewals},
-    config::{self, Member, NodeConfig},
-    logs::{self, LogFormat},
+    config::{self, Compaction},
+    listen::ListenUrl,
+    logs::LogFormat,
     node_args::NodeArgs,
-    otel::Otel,
+    peer_args::PeerArgs,
+    plan::{Plan, Timing},
     recording::RecordArgs,
-    supervise::{self, Event},
-    upkeep_args::{self, FirstStart, UpkeepArgs},
+    upkeep_args::{FirstStart, UpkeepArgs},
+    warnings,
 };
 use crate::cli::{
     Failure, Result,
-    admin::{etcd, schedule::BackupArgs},
-    failure::Context as _,
-    values,
+    admin::schedule::BackupArgs,
+    values::{self, List},
 };
 
-/// The TCP listen backlog.
-const BACKLOG: u32 = 1024;
-
-/// Size of the store's page cache, in bytes. It is small because only lagging followers cause reads of the
-/// log file, and those are sequential.
-const STORE_CACHE: usize = 4 << 20;
+/// The history that is kept by default, unless the node is configured by hand.
+const RETENTION: &str = "1h";
 
 const EXAMPLES: &str = "\
-The --config file is TOML. Paths in it are relative to the file:
+Run the same command on every node and at every start. It forms the cluster once all
+--peers are up, restarts a node, joins a new one, or replaces one that lost its data.
+Nodes authenticate each other with a secret from `quorate secret`, given in
+QUORATE_SECRET or --secret-file, or with certificates for their advertised hosts in
+--ca, --cert and --key. Without --advertise, the node runs alone. An hour of history
+is kept, and the client port serves /metrics.
+
+With --id or --config, you assign ids and certificates, and pass --bootstrap or --join
+at the first start. The --config file is TOML. Paths in it are relative to the file:
 
   format = 1
   id = 1                            # from 1, never used before in this cluster
@@ -96,9 +74,9 @@ The --config file is TOML. Paths in it are relative to the file:
 A peer's HOST may be a name. It is resolved on each connection attempt, so its
 address may change. A [tls] certificate identifies one node of one cluster,
 regardless of address. The files of [tls] and [client-tls] (as flags: --ca, --cert,
---key, --client-tls-…) are reloaded within seconds of a change, and at once on
-SIGHUP. If they can't be used, the node logs why and keeps the previous
-certificates.
+--key, --client-tls-…) and --secret-file are reloaded within seconds of a change, and
+at once on SIGHUP. If they can't be used, the node logs why and keeps the previous
+ones.
 
 `quorate dev` writes such a file and certificates for each of its nodes, and
 `quorate ca issue` does so for a joining node. After the first start, the
@@ -110,10 +88,10 @@ By default, clients are served on this machine only and without TLS. They are
 authenticated only after `quorate auth enable`. The client port also serves etcd's
 HTTP/JSON gateway (/v3/kv/range and so on), /version, /health, /livez and /readyz.
 SIGTERM and SIGINT (Ctrl-C) stop the node gracefully; a leader first transfers
-leadership.
+leadership. Under systemd, use Type=notify.
 
-If metrics are enabled, they are served without authentication at
-http://IP:PORT/metrics, and also at /metrics on the client port.
+Metrics need no authentication. With --id or --config, they are served only if
+--metrics or --listen-metrics-urls is set, and then also on the client port.
 
 RUST_LOG sets the log filter (default: info). Each write is one trace across all
 nodes, from the request through the leader's log to the response. A client can
@@ -130,27 +108,52 @@ in DIR/group-0/kept-N. A recorder failure never stops the node. The recording
 contains client data unless --record-redact is set.
 
 Examples:
-  quorate serve --config node-1/node.toml --bootstrap    first start
+  quorate serve --data ./one                             a single node
+  quorate serve --data /var/lib/quorate --secret-file /etc/quorate/secret \\
+      --advertise a:2380 --peers a:2380,b:2380,c:2380    node a of three
+  quorate serve --data ./one --listen-client 10.0.0.1:2379 \\
+      --client-tls-cert server.pem --client-tls-key server.key \\
+      --client-tls-ca clients.pem
+  quorate serve --config node-1/node.toml --bootstrap    by hand: first start
   quorate serve --config node-1/node.toml                every later start
   quorate serve --config node-4/node.toml --join         first start of an added node
-  quorate serve --id 1 --cluster 00c0ffee00c0ffee --data ./one --bootstrap
-                                                         a single-node cluster
   quorate serve --id 1 --cluster 00c0ffee00c0ffee --data ./n1 --bootstrap \\
       --listen-peer 10.0.0.1:2380 --peer 2=10.0.0.2:2380 --peer 3=10.0.0.3:2380 \\
-      --ca ca.pem --cert n1.pem --key n1.key
-  quorate serve --id 1 --cluster 00c0ffee00c0ffee --data ./one \\
-      --listen-client 10.0.0.1:2379 --client-tls-cert server.pem \\
-      --client-tls-key server.key --client-tls-ca clients.pem";
+      --ca ca.pem --cert n1.pem --key n1.key";
 
 /// `quorate serve`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
+    peers: PeerArgs,
+    /// Name in the member list
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    name: Option<String>,
+    #[command(flatten)]
     node: NodeArgs,
-    /// Cluster id (16 hexadecimal digits)
-    #[arg(long, value_name = "HEX", required_unless_present = "config", value_parser = config::cluster_id::parse)]
+    /// Cluster id (16 hexadecimal digits), with --id
+    #[arg(long, value_name = "HEX", value_parser = config::cluster_id::parse)]
     cluster: Option<u64>,
+    /// Several client listeners: http://IP:PORT, https://IP:PORT, unix://PATH or unixs://PATH; overrides the
+    /// file
+    #[arg(long, value_name = "URLS", value_parser = ListenUrl::parse_list, conflicts_with = "listen_client")]
+    listen_client_urls: Vec<List<ListenUrl>>,
+    /// Client URLs of this node in the member list [default: those of the listeners]
+    #[arg(long, value_name = "URLS", value_parser = values::advertised_urls)]
+    advertise_client_urls: Vec<List<String>>,
+    /// Listeners for /metrics, /health, /livez and /readyz only
+    #[arg(long, value_name = "URLS", value_parser = ListenUrl::parse_list)]
+    listen_metrics_urls: Vec<List<ListenUrl>>,
+    /// Time without a leader before an election, in milliseconds or with a unit [default: 1000]
+    #[arg(long, value_name = "MS", value_parser = values::milliseconds)]
+    election_timeout: Option<Duration>,
+    /// Time between a leader's heartbeats [default: a fifth of the election timeout]
+    #[arg(long, value_name = "MS", value_parser = values::milliseconds)]
+    heartbeat_interval: Option<Duration>,
+    /// Time between progress notifications for idle watches that request them; at least 100ms [default: 10m]
+    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+    watch_progress_notify_interval: Option<Duration>,
     /// Seconds until an unused auth token expires; overrides the file [default, and 0: 300]
     #[arg(long, value_name = "SECONDS")]
     auth_token_ttl: Option<u64>,
@@ -179,373 +182,47 @@ pub(crate) struct Args {
     supervised: bool,
 }
 
-/// Returns the configured thread count, if any, and a future that runs the node until it is stopped.
-///
-/// # Errors
-/// If the configuration is invalid.
-pub(crate) fn prepare(args: Args) -> Result<(Option<u16>, impl Future<Output = Result>)> {
-    let Args {
-        node,
-        cluster,
-        auth_token_ttl,
-        first_start,
-        upkeep,
-        record,
-        backups,
-        metrics,
-        otlp,
-        log_format,
-        supervised,
-    } = args;
-    let mut config = node.config(cluster)?;
-    config.metrics = metrics.or(config.metrics);
-    config.auth_token_ttl = auth_token_ttl.or(config.auth_token_ttl);
-    upkeep.apply(&mut config)?;
-    Ok((config.threads, async move {
-        let otel = otlp.map(|endpoint| Otel::new(&endpoint, config.id)).transpose()?;
-        logs::start(log_format, otel.as_ref())?;
-        config.warn_of_invalid_urls();
-        let stop = Stop::watch(supervised)?;
-        let served = serve(&config, first_start, supervised, &record, &backups, stop).await;
-        if let Some(otel) = otel {
-            otel.end().await;
-        }
-        served
-    }))
-}
-
-/// Creates a node's store, with all configured members as the initial voters.
-///
-/// # Errors
-/// If a store already exists, which is left unchanged, or the directory is not writable.
-pub(crate) fn bootstrap(config: &NodeConfig) -> Result {
-    make(config, FirstStart { bootstrap: true, join: false })
-}
-
-fn make(config: &NodeConfig, first_start: FirstStart) -> Result {
-    etcd::refuse_data_dir(&config.data)?;
-    let voters = Membership::of_voters(first_start.voters(config)?.into_iter().map(NodeId));
-    // Only the owner may read the data.
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(&config.data);
-    made.context(format_args!("can't create {}", config.data.display()))?;
-    let mark = config.data.join(NEW);
-    let is_free = || matches!(RedbStore::identity_in(&config.data), Ok(None));
-    if is_free() {
-        // Create the marker before the store, so that it survives a crash in between. Truncating it discards
-        // what the node of an earlier store wrote.
-        File::create(&mark).context(format_args!("can't write {}", mark.display()))?;
-    }
-    let store = RedbStore::create(&config.data, identity(config), &[(GroupId::default(), voters)]);
-    let made = store.and_then(RedbStore::close);
-    if made.is_err() && is_free() {
-        let _gone = fs::remove_file(&mark);
-    }
-    made.map_err(|error| match error {
-        storage::Error::AlreadyBootstrapped { .. } => {
-            let flag = if first_start.join { "--join" } else { "--bootstrap" };
-            Failure::new(format!("{error} (omit {flag} to open it)"))
-        }
-        error => Failure::new(format!("{}: {error}", config.data.display())),
-    })
-}
-
-/// Marker file for a store that the cluster does not know of yet.
-const NEW: &str = "new";
-
-/// Marker file for a store that must not be used, because the cluster reported that this node id had an
-/// earlier store.
-const REFUSED: &str = "refused";
-
-/// Opens a node's store.
-fn open(config: &NodeConfig) -> Result<RedbStore> {
-    etcd::refuse_data_dir(&config.data)?;
-    if let Ok(why) = fs::read_to_string(config.data.join(REFUSED)) {
-        return Err(Failure::new(format!("{}: {}", config.data.display(), why.trim())));
-    }
-    let options = storage::Options::default().cache_bytes(STORE_CACHE);
-    RedbStore::open_with(options, &config.data, identity(config)).map_err(|error| match error {
-        storage::Error::Missing { .. } => {
-            Failure::new(format!(
-                "{error} (a first start takes --bootstrap for a new cluster, or --join after `quorate member add`)"
-            ))
-        }
-        error => Failure::new(format!("{}: {error}", config.data.display())),
-    })
-}
-
-/// Returns the identity of the node's store.
-pub(crate) fn identity(config: &NodeConfig) -> storage::Identity {
-    storage::Identity { cluster: config.cluster.into(), node: NodeId(config.id) }
-}
-
-/// Runs the configured node.
-async fn serve(
-    config: &NodeConfig,
-    first_start: FirstStart,
-    supervised: bool,
-    record: &RecordArgs,
-    backups: &BackupArgs,
-    stop: Stop,
-) -> Result {
-    let id = NodeId(config.id);
-    // Do everything that can reveal a configuration error first, so that no store is created in that case.
-    let refused = |error: io::Error| {
-        let address = config.listen_client;
-        Failure::new(format!(
-            "can't listen for clients on TCP {address}: {error}: is another node using this address?"
-        ))
-    };
-    let socket = bind(config.listen_client).map_err(refused)?;
-    let book = upkeep_args::book(config);
-    // Install the handler first: opening the store can be slow, and an unhandled SIGUSR1 ends the process.
-    let requests = record.requests()?;
-    let renewals = Renewals::watch(config)?;
-    let transport = transport(config, &book)?.map(Arc::new);
-    let tls = config.client_tls.as_ref().map(certificates::load_clients).transpose();
-    let tls = tls.map_err(|error| Failure::new(format!("client TLS certificates: {error}")))?;
-    // Install the metrics recorder first, so that it sees the node's start.
-    let endpoint = config.metrics.map(Endpoint::open).transpose();
-    let endpoint = endpoint.map_err(|error| Failure::new(error.to_string()))?;
-    let expiries = Expiries::default();
-    let renewals = tokio::spawn(renewals.serve(transport.clone(), tls.clone(), &expiries));
-    let opened = spawn_blocking({
-        let config = config.clone();
-        move || {
-            if first_start.makes_store() {
-                make(&config, first_start)?;
-            }
-            open(&config)
-        }
-    });
-    // Opening can take seconds, during which the transport must keep answering peers.
-    let store = opened.await.context("can't open the store")??;
-    let mut builder = Node::builder(id).store(store).snapshots(config.snapshots.policy());
-    builder = builder.snapshot_limits(config.snapshots.limits()).compare_state_every(COMPARE_EVERY);
-    if let Some(transport) = &transport {
-        builder = builder.transport(transport.clone());
-    }
-    if let Some(recording) = record.recording() {
-        builder = builder.record(recording);
-    }
-    let mut stop = std::pin::pin!(stop.wait());
-    // Starting may wait for a peer's snapshot.
-    let node = tokio::select! {
-        node = builder.start(Machine::new()) => node.map_err(|error| Failure::new(error.to_string()))?,
-        why = &mut stop => {
-            info!(node = %id, %why, "stopped while starting");
-            return Ok(());
-        }
-    };
-    let copies = tokio::spawn(requests.serve(node.clone()));
-    let cluster = cluster(config);
-    let network = transport.clone().map_or(Network::None, |quic| Network::Quic(quic, Some(book)));
-    let mark = config.data.join(NEW);
-    let noted = fs::metadata(&mark).ok().map(|mark| mark.len() > 0);
-    let fresh = noted.map(|again| Fresh { again, mark: Some(mark) });
-    let options = upkeep_args::options(config, cluster.clone(), network, fresh)?;
-    let upkeep = Upkeep::start(&node, options);
-    let backups = backups.start(&node, config.cluster);
-
-    // Listen only now. A client that connected while the store was opening would wait instead of trying
-    // another node.
-    let listener = socket.listen(BACKLOG).map_err(refused)?;
-    if supervised {
-        Event::Ready.report();
-        tokio::spawn(report_leaders(node.leadership()));
-    }
-    let limits = connections(config.limits);
-    info!(node = %id, address = %config.listen_client, tls = tls.is_some(), "serving clients");
-    if let Some(address) = config.metrics {
-        info!(node = %id, %address, "serving metrics");
-    }
-    let watched = endpoint.as_ref().map(|_| metrics::watch(node.clone(), transport));
-    let (quit, quitting) = tokio::sync::oneshot::channel::<()>();
-    let options = server::Options { tls, metrics: endpoint.as_ref().map(Endpoint::page), limits };
-    let ttl = config.auth_token_ttl.filter(|seconds| *seconds > 0);
-    let settings = Settings { token_lifetime: ttl.map_or(TOKEN_LIFETIME, Duration::from_secs), expiries };
-    let served = tokio::spawn(server::serve_with_settings(
-        node.clone(),
-        cluster,
-        listener,
-        options,
-        settings,
-        async {
-            let _dropped = quitting.await;
-        },
-    ));
-    let stopped = tokio::select! {
-        biased;
-        why = stop => {
-            info!(node = %id, %why, "stopping");
-            Ok(())
-        }
-        stopped = node.stopped() => Err(Failure::new(stopped.to_string())),
-        why = upkeep.expelled() => {
-            if matches!(why, Expelled::Reborn { .. })
-                && let Err(error) = fs::write(config.data.join(REFUSED), format!("{why}\n"))
-            {
-                warn!(%error, "this store must not be used again, but the marker file can't be written");
-            }
-            Err(Failure::new(why.to_string()))
-        }
-    };
-    let _gone = quit.send(());
-    // In-flight requests get a short grace period before the node aborts them.
-    let served = served.await;
-    drop((watched, upkeep, backups));
-    node.shutdown().await;
-    renewals.abort();
-    copies.abort();
-    info!(node = %id, "stopped");
-    stopped?;
-    served.context("serving clients")?.context("serving clients")
-}
-
-/// Binds the port without accepting connections yet.
-fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // As `TcpListener::bind` does, so that connections in TIME_WAIT do not block the port.
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    Ok(socket)
-}
-
-/// Returns the cluster as configured, before the node learns the replicated membership.
-fn cluster(config: &NodeConfig) -> server::Cluster {
-    let member = |member: &Member| server::Member {
-        id: member.id,
-        name: format!("node-{}", member.id),
-        // An unspecified address is not one that peers can dial.
-        peer_urls: if is_dialable(&member.peer) { vec![format!("quic://{}", member.peer)] } else { vec![] },
-        client_urls: client_url(config, member).into_iter().collect(),
-    };
-    let members = config.members.iter().map(member).collect();
-    server::Cluster { id: config.cluster, members, quota_bytes: config.quota() }
-}
-
-/// Returns the member's configured client URL. For this node, falls back to its listen address if that is
-/// specific.
-fn client_url(config: &NodeConfig, member: &Member) -> Option<String> {
-    let listens = || {
-        let address = config.listen_client;
-        let scheme = if config.client_tls.is_some() { "https" } else { "http" };
-        let known = member.id == config.id && !address.ip().is_unspecified() && address.port() > 0;
-        known.then(|| format!("{scheme}://{address}"))
-    };
-    member.client.clone().or_else(listens)
-}
-
-fn is_dialable(peer: &str) -> bool {
-    peer.parse().is_ok_and(
-        |address| !matches!(address, PeerAddress::Socket(address) if address.ip().is_unspecified()),
-    )
-}
-
-/// Raises the open-file limit to its maximum, and caps client connections so that the node keeps enough
-/// descriptors. Refusing clients is better than failing to open a snapshot or to reach peers.
-fn connections(limits: Limits) -> Limits {
-    const OWN: u64 = 256;
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-    let Some(files) = (if raised.is_ok() { maximum } else { current }) else { return limits };
-    let most = usize::try_from(files.saturating_sub(OWN).max(files / 2)).unwrap_or(usize::MAX).max(1);
-    if limits.connections > most {
-        warn!(
-            files,
-            "limiting client connections to {most} instead of {}: raise the limit on open files",
-            limits.connections
-        );
-    }
-    Limits { connections: limits.connections.min(most), ..limits }
-}
-
-/// Binds the peer transport, if `[tls]` is configured. Peers are dialled at their configured and last known
-/// addresses.
-fn transport(config: &NodeConfig, book: &Book) -> Result<Option<QuicTransport>> {
-    let Some(tls) = &config.tls else { return Ok(None) };
-    let identity = certificates::load(tls).map_err(|error| Failure::new(error.to_string()))?;
-    let others = config.members.iter().filter(|member| member.id != config.id);
-    let mut peers: BTreeMap<u64, Vec<PeerAddress>> = BTreeMap::new();
-    for member in others {
-        peers.entry(member.id).or_default().push(address_of(member, config.listen_peer)?);
-    }
-    for (id, address) in book.addresses().filter(|(id, _)| *id != config.id) {
-        peers.entry(id).or_default().push(address);
-    }
-    let options = quic::Options {
-        id: NodeId(config.id),
-        cluster: ClusterId(config.cluster),
-        peers: peers.into_iter().map(|(id, all)| (NodeId(id), PeerAddress::Any(all))).collect(),
-        ..quic::Options::new(config.listen_peer, identity)
-    };
-    QuicTransport::bind(options).map(Some).map_err(|error| Failure::new(error.to_string()))
-}
-
-/// Parses a peer's address. A host name is resolved on each dial, so it need not exist yet. An IP address of
-/// the wrong family is refused, because it can never be reached.
-fn address_of(member: &Member, own: SocketAddr) -> Result<PeerAddress> {
-    let address: PeerAddress = member.peer.parse().context(format_args!("node {}", member.id))?;
-    let both = own.is_ipv6() && own.ip().is_unspecified();
-    match address {
-        PeerAddress::Socket(peer) if !both && peer.ip().to_canonical().is_ipv4() != own.is_ipv4() => {
-            Err(Failure::new(format!(
-                "peer {peer} can't be reached from {own}: one is IPv4, the other IPv6; set listen-peer to [::] to use both"
-            )))
-        }
-        address => Ok(address),
-    }
-}
-
-/// Reports the current leader to the supervisor, and every later change.
-async fn report_leaders(mut leadership: tokio::sync::watch::Receiver<quorate_runtime_tokio::Leadership>) {
-    let mut reported = None;
-    loop {
-        let now = *leadership.borrow_and_update();
-        let event = Event::Leader { term: now.term.0, leader: now.leader.map(|leader| leader.0) };
-        if reported.replace(event) != Some(event) {
-            event.report();
-        }
-        if leadership.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-/// The events that stop a node.
-struct Stop {
-    terminate: tokio::signal::unix::Signal,
-    interrupt: tokio::signal::unix::Signal,
-    supervisor: Option<tokio::sync::oneshot::Receiver<()>>,
-}
-
-impl Stop {
-    fn watch(supervised: bool) -> Result<Self> {
-        let on = |kind| signal(kind).context("can't handle signals");
-        Ok(Self {
-            terminate: on(SignalKind::terminate())?,
-            interrupt: on(SignalKind::interrupt())?,
-            supervisor: supervised
-                .then(supervise::supervisor_gone)
-                .transpose()
-                .context("can't watch stdin")?,
-        })
-    }
-
-    /// Waits for a stop event and returns its description.
-    async fn wait(mut self) -> &'static str {
-        let supervisor = async {
-            match self.supervisor {
-                Some(closed) => {
-                    let _sent = closed.await;
-                }
-                None => std::future::pending().await,
-            }
+impl Args {
+    /// Reads the configuration.
+    ///
+    /// # Errors
+    /// If it is invalid.
+    pub(crate) fn plan(self) -> Result<Plan> {
+        let is_manual = self.node.is_manual();
+        let mut plan = if is_manual {
+            Plan::manual(self.node.config(self.cluster)?, self.first_start)
+        } else if self.cluster.is_some() || self.first_start.makes_store() {
+            return Err(Failure::usage(
+                "--cluster, --bootstrap and --join need --id or --config; without those, omit them: \
+                 the node forms or joins its cluster by itself",
+            ));
+        } else {
+            let mut plan = self.node.automatic(self.peers)?;
+            plan.auto_compaction =
+                Some(Compaction { mode: config::periodic(), retention: RETENTION.to_owned() });
+            plan.metrics.enabled = true;
+            plan
         };
-        tokio::select! {
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.interrupt.recv() => "SIGINT",
-            () = supervisor => "the supervisor requested a stop or exited",
+        plan.name = self.name;
+        plan.timing =
+            Timing { election_timeout: self.election_timeout, heartbeat_interval: self.heartbeat_interval };
+        if !self.listen_client_urls.is_empty() {
+            plan.clients.listen = self.listen_client_urls.concat();
         }
+        plan.clients.advertise = self.advertise_client_urls.concat();
+        plan.clients.token_ttl = self.auth_token_ttl.or(plan.clients.token_ttl);
+        plan.clients.watch_progress = self.watch_progress_notify_interval;
+        plan.metrics.address = self.metrics.or(plan.metrics.address);
+        plan.metrics.listen = self.listen_metrics_urls.concat();
+        plan.backups = Some(self.backups);
+        plan.record = self.record;
+        plan.logs.format = self.log_format;
+        plan.logs.otlp = self.otlp;
+        plan.supervised = self.supervised;
+        plan.notices = warnings::unread_variables(is_manual);
+        self.upkeep.apply(&mut plan);
+        plan.validate()?;
+        Ok(plan)
     }
 }
 
@@ -554,6 +231,10 @@ mod tests {
     use clap::Parser;
 
     use super::*;
+    use crate::cli::node::{
+        config::{Member, NodeConfig},
+        plan::{Mode, Trust},
+    };
 
     #[derive(Debug, Parser)]
     struct Alone {
@@ -561,10 +242,57 @@ mod tests {
         args: Args,
     }
 
-    fn config(flags: &str) -> Result<NodeConfig, String> {
+    fn plan(flags: &str) -> Result<Plan, String> {
         let all = std::iter::once("serve").chain(flags.split_whitespace());
         let args = Alone::try_parse_from(all).map_err(|error| error.to_string())?.args;
-        args.node.config(args.cluster).map_err(|error| error.to_string())
+        args.plan().map_err(|error| error.to_string())
+    }
+
+    fn config(flags: &str) -> Result<NodeConfig, String> {
+        let Mode::Manual(config, _) = plan(flags)?.mode else { panic!("{flags}") };
+        Ok(*config)
+    }
+
+    #[test]
+    fn only_the_automatic_mode_compacts_and_records_metrics_by_default() {
+        let defaults =
+            |flags| plan(flags).map(|plan| (plan.auto_compaction().unwrap(), plan.metrics.enabled));
+        let hour = crate::upkeep::AutoCompaction::Periodic(Duration::from_secs(3600));
+        assert_eq!(defaults("--data d"), Ok((Some(hour), true)));
+        assert_eq!(defaults("--data d --auto-compaction-retention 0"), Ok((None, true)));
+        assert_eq!(defaults("--data d --id 1 --cluster 00c0ffee00c0ffee"), Ok((None, false)));
+    }
+
+    #[test]
+    fn peers_and_timers_are_read() {
+        let plan = plan(
+            "--data d --advertise a:1 --peers a:1,quic://b:2 --peers c:3 --secret-file s \
+             --election-timeout 2s --heartbeat-interval 50",
+        )
+        .unwrap();
+        let Mode::Automatic(Some(peering)) = plan.mode else { panic!("{plan:?}") };
+        assert_eq!(
+            (peering.peers.join(" "), peering.trust),
+            ("quic://a:1 quic://b:2 quic://c:3".into(), Trust::SecretFile("s".into()))
+        );
+        let timers = [plan.timing.election_timeout, plan.timing.heartbeat_interval];
+        assert_eq!(timers, [2000, 50].map(|ms| Some(Duration::from_millis(ms))));
+    }
+
+    #[test]
+    fn advertised_client_urls_default_to_the_reachable_listeners() {
+        for (flags, expected) in [
+            ("", "http://127.0.0.1:2379"),
+            ("--listen-client 0.0.0.0:7", "http://a:7"),
+            ("--listen-client-urls unix://s,http://localhost:7", "unix://s http://127.0.0.1:7"),
+            ("--listen-client-urls unix://s,http://localhost:7,http://10.0.0.1:7", "http://10.0.0.1:7"),
+            ("--advertise-client-urls https://x:1,http://y:2", "https://x:1 http://y:2"),
+        ] {
+            assert_eq!(
+                plan(&format!("--data d {flags}")).unwrap().clients.urls(Some("a")).join(" "),
+                expected
+            );
+        }
     }
 
     #[test]
@@ -607,7 +335,19 @@ mod tests {
     fn missing_and_invalid_flags_are_reported() {
         let base = "--id 1 --cluster 00c0ffee00c0ffee --data d";
         for (flags, expected) in [
-            ("".to_owned(), "--id <ID>"),
+            ("".to_owned(), "--data <DIR>"),
+            ("--data d --id 1".to_owned(), "all of --id, --cluster and --data are required"),
+            ("--data d --bootstrap".to_owned(), "need --id or --config"),
+            ("--data d --peers a:1".to_owned(), "--advertise <HOST:PORT>"),
+            ("--data d --listen-peer 127.0.0.1:1".to_owned(), "need --advertise"),
+            ("--data d --advertise a:1".to_owned(), "set QUORATE_SECRET"),
+            ("--data d --advertise a:1 --secret-file s --ca a --cert b --key c".to_owned(), "only one"),
+            ("--data d --peer 2=a:1 --ca a --cert b --key c".to_owned(), "use --advertise and --peers"),
+            (format!("{base} --advertise a:1"), "cannot be used with"),
+            ("--data d --election-timeout 100 --heartbeat-interval 60".to_owned(), "at least twice"),
+            ("--data d --listen-client-urls https://127.0.0.1:1".to_owned(), "needs a server certificate"),
+            ("--data d --listen-client-urls http://a:1".to_owned(), "an IP address or localhost"),
+            ("--data d --listen-metrics-urls http://localhost:2379".to_owned(), "two listeners use"),
             (format!("{base} --peer 2=a:1"), "--ca <FILE>"),
             (format!("{base} --peer 2:a"), "has no ="),
             (format!("{base} --peer x=a:1"), "is not a node id"),

@@ -11,7 +11,8 @@ use std::{
     time::Duration,
 };
 
-use tokio::sync::oneshot;
+use quorate_runtime_tokio::Leadership;
+use tokio::sync::{oneshot, watch};
 
 /// How long a node may take to stop gracefully after stdin closes. Longer than the slowest graceful stop
 /// (requests 2 s, node 1 s, peer notification 1 s, span flush 1 s), and shorter than the supervisor's 6 s.
@@ -63,6 +64,21 @@ impl FromStr for Event {
                 })
             }
             _ => Err(()),
+        }
+    }
+}
+
+/// Reports the current leader to the supervisor, and every later change.
+pub(super) async fn report_leaders(mut leadership: watch::Receiver<Leadership>) {
+    let mut reported = None;
+    loop {
+        let now = *leadership.borrow_and_update();
+        let event = Event::Leader { term: now.term.0, leader: now.leader.map(|leader| leader.0) };
+        if reported.replace(event) != Some(event) {
+            event.report();
+        }
+        if leadership.changed().await.is_err() {
+            return;
         }
     }
 }

@@ -1,12 +1,10 @@
 //! Flags for the background controllers, named as in etcd, and for the first start. The former override
 //! `--config`.
 
-use quorate_coord::{
-    server::Cluster,
-    upkeep::{Book, Fresh, Network, Options},
+use super::{
+    config::{self, Compaction, NodeConfig},
+    plan::Plan,
 };
-
-use super::config::{self, Compaction, NodeConfig};
 use crate::cli::{Failure, Result};
 
 /// Flags for the quota, auto-compaction and the learner limit.
@@ -20,7 +18,7 @@ pub(crate) struct UpkeepArgs {
     #[arg(long, value_name = "MODE", requires = "auto_compaction_retention")]
     auto_compaction_mode: Option<String>,
     /// History to keep: a duration such as 1h, a number of hours, or (in revision mode) of revisions; 0 keeps
-    /// all
+    /// all [default: 1h; with --id or --config, 0]
     #[arg(long, value_name = "RETENTION")]
     auto_compaction_retention: Option<String>,
     /// Maximum number of learners, excluding new voters that are still catching up
@@ -29,37 +27,16 @@ pub(crate) struct UpkeepArgs {
 }
 
 impl UpkeepArgs {
-    /// Overrides the settings in `config` with the flags that were given.
-    ///
-    /// # Errors
-    /// If the resulting configuration is invalid.
-    pub(crate) fn apply(self, config: &mut NodeConfig) -> Result {
-        config.quota_backend_bytes = self.quota_backend_bytes.unwrap_or(config.quota_backend_bytes);
-        config.max_learners = self.max_learners.unwrap_or(config.max_learners);
+    /// Overrides the settings in `plan` with the flags that were given.
+    pub(crate) fn apply(self, plan: &mut Plan) {
+        plan.quota_backend_bytes = self.quota_backend_bytes.unwrap_or(plan.quota_backend_bytes);
+        plan.max_learners = self.max_learners.unwrap_or(plan.max_learners);
         if let Some(retention) = self.auto_compaction_retention {
-            let before = config.auto_compaction.take().map(|before| before.mode);
+            let before = plan.auto_compaction.take().map(|before| before.mode);
             let mode = self.auto_compaction_mode.or(before).unwrap_or_else(config::periodic);
-            config.auto_compaction = Some(Compaction { mode, retention });
+            plan.auto_compaction = Some(Compaction { mode, retention });
         }
-        config.validate()
     }
-}
-
-/// Builds the options of the background controllers.
-pub(crate) fn options(
-    config: &NodeConfig,
-    cluster: Cluster,
-    network: Network,
-    fresh: Option<Fresh>,
-) -> Result<Options> {
-    let auto_compaction = config.auto_compaction.as_ref().map_or(Ok(None), Compaction::parse)?;
-    let max_learners = config.max_learners;
-    Ok(Options { fresh, max_learners, auto_compaction, ..Options::new(cluster, network) })
-}
-
-/// Opens the peer address cache.
-pub(crate) fn book(config: &NodeConfig) -> Book {
-    Book::open(&config.data.join("members.toml"), config.cluster)
 }
 
 /// Flags that create a store at a node's first start.
@@ -112,14 +89,14 @@ mod tests {
             [[members]]\nid = 1\npeer = \"127.0.0.1:2\"\n";
         std::fs::write(&file, text).unwrap();
         let compaction = |mode: Option<&str>, retention: Option<&str>| {
-            let mut config = NodeConfig::read(&file).unwrap();
+            let mut plan =
+                Plan::manual(NodeConfig::read(&file).unwrap(), FirstStart { bootstrap: false, join: false });
             let [auto_compaction_mode, auto_compaction_retention] =
                 [mode, retention].map(|flag| flag.map(str::to_owned));
             let (quota_backend_bytes, max_learners) = (None, None);
             UpkeepArgs { quota_backend_bytes, auto_compaction_mode, auto_compaction_retention, max_learners }
-                .apply(&mut config)
-                .unwrap();
-            let Compaction { mode, retention } = config.auto_compaction.unwrap();
+                .apply(&mut plan);
+            let Compaction { mode, retention } = plan.auto_compaction.unwrap();
             (mode, retention)
         };
         let is = |mode: &str, retention: &str| (mode.to_owned(), retention.to_owned());

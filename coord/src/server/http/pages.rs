@@ -43,12 +43,7 @@ impl Pages {
         match path {
             "/version" => version(),
             "/health" => self.health(uri).await,
-            "/metrics" => {
-                let page = self.metrics.clone();
-                // Rendering many series is slow, and this thread also serves clients.
-                let rendered = spawn_blocking(move || page.as_ref().map(Page::render).unwrap_or_default());
-                text(StatusCode::OK, rendered.await.unwrap_or_default())
-            }
+            "/metrics" => render(self.metrics.clone()).await,
             _ => self.run_checks(checks.unwrap_or_default(), uri).await,
         }
     }
@@ -171,6 +166,13 @@ impl Check {
         let name = rest.strip_prefix('/')?;
         checks.chunks(1).find(|check| check.iter().any(|check| check.name() == name))
     }
+}
+
+/// Serves `/metrics`.
+pub(in crate::server) async fn render(page: Option<Page>) -> Response<Body> {
+    // Rendering many series is slow, and this thread also serves clients.
+    let rendered = spawn_blocking(move || page.as_ref().map(Page::render).unwrap_or_default());
+    text(StatusCode::OK, rendered.await.unwrap_or_default())
 }
 
 fn version() -> Response<Body> {

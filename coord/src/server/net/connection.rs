@@ -1,4 +1,4 @@
-//! Client connections, with or without TLS, and the listener that yields them.
+//! Client connections, with or without TLS, and the stream that yields them.
 
 use std::{
     future::Future as _,
@@ -13,27 +13,24 @@ use std::{
 };
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use futures_util::stream::{SelectAll, select_all};
 use metrics::{Counter, counter};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf},
-    net::{TcpListener, TcpStream},
     sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinSet,
     time::{Sleep, sleep, timeout},
 };
 use tokio_rustls::TlsAcceptor;
 use tokio_stream::Stream;
-use tonic::transport::server::{Connected as _, TcpConnectInfo, TcpIncoming};
+use tonic::transport::server::TcpConnectInfo;
 use tracing::{debug, warn};
 
 use super::{
     handshake::{self, Warnings},
-    tls::Tls,
+    listener::{Accepted, Listener, Socket, addresses},
 };
 use crate::{metrics::names, server::auth::ClientName};
-
-/// The idle time before TCP keepalive probes start, so that dead connections do not accumulate.
-const KEEPALIVE: Duration = Duration::from_secs(60);
 
 /// The time limit for the TLS handshake, and again for receiving as many bytes as [`PREFACE`] has.
 const HANDSHAKE: Duration = Duration::from_secs(10);
@@ -68,8 +65,8 @@ pub(in crate::server) struct Connection {
 }
 
 enum Io {
-    Plain(TcpStream),
-    Tls(Box<tokio_rustls::server::TlsStream<TcpStream>>),
+    Plain(Socket),
+    Tls(Box<tokio_rustls::server::TlsStream<Socket>>),
 }
 
 impl Connection {
@@ -90,22 +87,24 @@ impl Connection {
     }
 
     async fn encrypt(
-        tcp: TcpStream,
+        socket: Socket,
         tls: TlsAcceptor,
+        names_users: bool,
         warnings: Arc<Warnings>,
         permit: OwnedSemaphorePermit,
     ) -> io::Result<Self> {
-        let tls = timeout(HANDSHAKE, handshake::accept(tcp, tls, &warnings)).await??;
-        let name = ClientName::of(tls.get_ref().1.peer_certificates().unwrap_or_default());
+        let tls = timeout(HANDSHAKE, handshake::accept(socket, tls, &warnings)).await??;
+        let certificates = tls.get_ref().1.peer_certificates().filter(|_| names_users);
+        let name = ClientName::of(certificates.unwrap_or_default());
         Ok(Self::new(Io::Tls(Box::new(tls)), name, permit))
     }
 
     pub(in crate::server) fn peer(&self) -> Peer {
-        let tcp = match &self.io {
-            Io::Plain(tcp) => tcp,
+        let socket = match &self.io {
+            Io::Plain(socket) => socket,
             Io::Tls(tls) => tls.get_ref().0,
         };
-        Peer { address: tcp.connect_info(), name: self.name.clone() }
+        Peer { address: addresses(socket), name: self.name.clone() }
     }
 
     /// Returns whether the client starts with the HTTP/2 preface.
@@ -128,7 +127,7 @@ impl Connection {
 
     fn io(self: Pin<&mut Self>) -> Pin<&mut dyn ReadWrite> {
         match &mut self.get_mut().io {
-            Io::Plain(tcp) => Pin::new(tcp),
+            Io::Plain(socket) => Pin::new(socket),
             Io::Tls(tls) => Pin::new(&mut **tls),
         }
     }
@@ -192,7 +191,7 @@ impl AsyncWrite for Connection {
 
     fn is_write_vectored(&self) -> bool {
         match &self.io {
-            Io::Plain(tcp) => tcp.is_write_vectored(),
+            Io::Plain(socket) => socket.is_write_vectored(),
             Io::Tls(tls) => tls.is_write_vectored(),
         }
     }
@@ -206,10 +205,11 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// The stream of accepted connections. A slow TLS handshake does not delay other clients.
+/// The connections of all listeners, under one limit. A slow TLS handshake does not delay other clients.
 pub(in crate::server) struct Incoming {
-    listener: TcpIncoming,
-    tls: Option<Tls>,
+    listeners: SelectAll<Accepted>,
+    /// Whether TLS handshakes offer HTTP/2.
+    http2: bool,
     /// Permits for further connections.
     free: Arc<Semaphore>,
     /// Whether the connection limit has been logged since a connection was last accepted.
@@ -220,18 +220,21 @@ pub(in crate::server) struct Incoming {
 }
 
 impl Incoming {
-    pub(in crate::server) fn new(listener: TcpListener, tls: Option<Tls>, most: usize) -> Self {
-        let listener = TcpIncoming::from(listener).with_nodelay(Some(true)).with_keepalive(Some(KEEPALIVE));
-        let free = Arc::new(Semaphore::new(most));
+    pub(in crate::server) fn new(listeners: Vec<Listener>, most: usize) -> Self {
         Self {
-            listener,
-            tls,
-            free,
+            listeners: select_all(listeners.into_iter().map(Listener::accept)),
+            http2: true,
+            free: Arc::new(Semaphore::new(most)),
             warned: false,
             handshakes: JoinSet::new(),
             warnings: Arc::default(),
             pause: None,
         }
+    }
+
+    /// Stops offering HTTP/2 in TLS handshakes.
+    pub(super) fn http1_only(self) -> Self {
+        Self { http2: false, ..self }
     }
 }
 
@@ -256,8 +259,8 @@ impl Stream for Incoming {
                 ready!(pause.as_mut().poll(cx));
                 self.pause = None;
             }
-            match ready!(Pin::new(&mut self.listener).poll_next(cx)) {
-                Some(Ok(tcp)) => {
+            match ready!(Pin::new(&mut self.listeners).poll_next(cx)) {
+                Some(Ok((socket, tls))) => {
                     let Ok(permit) = self.free.clone().try_acquire_owned() else {
                         if !std::mem::replace(&mut self.warned, true) {
                             warn!("client connection limit reached; closing new connections");
@@ -265,14 +268,16 @@ impl Stream for Incoming {
                         continue;
                     };
                     self.warned = false;
-                    match &self.tls {
+                    match tls {
                         None => {
-                            let client = Connection::new(Io::Plain(tcp), ClientName::default(), permit);
+                            let client = Connection::new(Io::Plain(socket), ClientName::default(), permit);
                             return Poll::Ready(Some(client));
                         }
                         Some(tls) => {
-                            let (tls, warnings) = (tls.acceptor(), self.warnings.clone());
-                            self.handshakes.spawn(Connection::encrypt(tcp, tls, warnings, permit));
+                            let (acceptor, warnings) = (tls.acceptor(self.http2), self.warnings.clone());
+                            let client =
+                                Connection::encrypt(socket, acceptor, tls.names_users(), warnings, permit);
+                            self.handshakes.spawn(client);
                         }
                     }
                 }
@@ -294,18 +299,21 @@ mod tests {
 
     use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
     use rustls::{ClientConfig, RootCertStore, crypto::ring, pki_types::PrivateKeyDer};
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::{TcpListener, TcpStream},
+    };
     use tokio_rustls::TlsConnector;
     use tokio_stream::StreamExt as _;
 
     use super::*;
-    use crate::server::TlsFiles;
+    use crate::server::{Tls, TlsFiles, TlsPolicy};
 
     #[tokio::test(start_paused = true)]
     async fn a_client_that_sends_no_preface_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let mut incoming = Incoming::new(listener, None, 10);
+        let mut incoming = Incoming::new(vec![Listener::Tcp(listener, None)], 10);
         for (said, times_out) in
             [(&b""[..], true), (b"PRI * HTTP/2.0", true), (&[b'x'; PREFACE.len()], false)]
         {
@@ -345,14 +353,17 @@ mod tests {
         fs::write(&cert, own.0.pem()).unwrap();
         fs::write(&key, own.1.serialize_pem()).unwrap();
         fs::write(&ca, authority.pem()).unwrap();
-        let tls = Tls::load(&TlsFiles { cert, key, client_ca: Some(ca) }).unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let mut incoming = Incoming::new(listener, Some(tls), 10);
+        let files = TlsFiles { cert, key, client_ca: Some(ca) };
 
         let mut roots = RootCertStore::empty();
         roots.add(authority.der().clone()).unwrap();
-        for name in [Some("ann"), None] {
+        for (name, anonymous, user) in
+            [(Some("ann"), false, Some("ann")), (None, false, None), (Some("ann"), true, None)]
+        {
+            let tls = Tls::load_with(&files, TlsPolicy { anonymous, tls12_suites: None }).unwrap();
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap();
+            let mut incoming = Incoming::new(vec![Listener::Tcp(listener, Some(tls))], 10);
             let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
             let config = config.with_safe_default_protocol_versions().unwrap();
             let (shown, key) = issue(name);
@@ -365,7 +376,7 @@ mod tests {
                 TlsConnector::from(Arc::new(config)).connect("localhost".try_into().unwrap(), client);
             let (client, served) = tokio::join!(client, incoming.next());
             let Peer { address, name: found } = served.unwrap().peer();
-            assert_eq!((found.0.as_deref(), address.remote_addr), (name, Some(own)));
+            assert_eq!((found.0.as_deref(), address.remote_addr), (user, Some(own)));
             drop(client.unwrap());
         }
     }

@@ -9,12 +9,12 @@ use std::{
 
 use tokio::{
     io::{AsyncWriteExt as _, copy, sink},
-    net::TcpStream,
     time::{Instant, timeout},
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
-use tracing::warn;
+use tracing::{field::display, warn};
 
+use super::listener::{Socket, addresses};
 use crate::tls_advice::{advice, explain};
 
 /// How long a rejected client has to read the alert.
@@ -25,24 +25,24 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Performs the handshake. TLS errors are logged; I/O errors, such as those from TCP health checks, are not.
 pub(super) async fn accept(
-    tcp: TcpStream,
+    socket: Socket,
     tls: TlsAcceptor,
     warnings: &Warnings,
-) -> io::Result<TlsStream<TcpStream>> {
-    let from = tcp.peer_addr()?;
-    let (error, mut tcp) = match tls.accept(tcp).into_fallible().await {
+) -> io::Result<TlsStream<Socket>> {
+    let from = addresses(&socket).remote_addr.map(display);
+    let (error, mut socket) = match tls.accept(socket).into_fallible().await {
         Ok(stream) => return Ok(stream),
         Err(failed) => failed,
     };
     if matches!(error.get_ref(), Some(inner) if inner.is::<rustls::Error>()) {
         if let Some(suppressed) = warnings.admit(advice(&error.to_string())) {
-            warn!(%from, suppressed, "TLS handshake with a client failed: {}", explain(&error));
+            warn!(from, suppressed, "TLS handshake with a client failed: {}", explain(&error));
         }
         // In TLS 1.3 the client is already sending. Closing with unread data would reset the connection,
         // and the client would see "broken pipe" instead of the alert.
         let _closed = timeout(LINGER, async {
-            tcp.shutdown().await?;
-            copy(&mut tcp, &mut sink()).await
+            socket.shutdown().await?;
+            copy(&mut socket, &mut sink()).await
         })
         .await;
     }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use rustls::{
-    InconsistentKeys, RootCertStore, ServerConfig,
+    InconsistentKeys, RootCertStore, ServerConfig, SupportedCipherSuite,
     crypto::ring,
     pki_types::{
         CertificateDer, PrivateKeyDer,
@@ -32,6 +32,22 @@ pub struct TlsFiles {
     /// If set, every client must present a certificate issued by one of these CAs, like etcd's
     /// `--trusted-ca-file`.
     pub client_ca: Option<PathBuf>,
+}
+
+/// Restrictions that etcd's flags can ask for. The default has none.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct TlsPolicy {
+    /// A client certificate admits its holder, but its common name is not a user name.
+    pub(crate) anonymous: bool,
+    /// The IANA names of the allowed TLS 1.2 cipher suites. An empty list leaves only TLS 1.3.
+    pub(crate) tls12_suites: Option<Vec<String>>,
+}
+
+impl TlsPolicy {
+    fn allows(&self, suite: SupportedCipherSuite) -> bool {
+        let (None, Some(allowed)) = (suite.tls13(), &self.tls12_suites) else { return true };
+        allowed.iter().any(|name| suite.suite().as_str() == Some(name.as_str()))
+    }
 }
 
 /// An error in loading [`TlsFiles`].
@@ -77,7 +93,10 @@ pub enum TlsError {
 
 /// A TLS 1.2 and 1.3 server configuration whose certificates can be reloaded at run time. Clones share it.
 #[derive(Clone)]
-pub struct Tls(Arc<RwLock<Arc<ServerConfig>>>);
+pub struct Tls {
+    config: Arc<RwLock<Arc<ServerConfig>>>,
+    policy: Arc<TlsPolicy>,
+}
 
 impl Tls {
     /// Loads the configuration from `files`.
@@ -85,7 +104,12 @@ impl Tls {
     /// # Errors
     /// Fails if a file is missing or invalid, or if the key does not match the certificate.
     pub fn load(files: &TlsFiles) -> Result<Self, TlsError> {
-        Ok(Self(Arc::new(RwLock::new(Arc::new(configure(files)?)))))
+        Self::load_with(files, TlsPolicy::default())
+    }
+
+    pub(crate) fn load_with(files: &TlsFiles, policy: TlsPolicy) -> Result<Self, TlsError> {
+        let config = Arc::new(RwLock::new(Arc::new(configure(files, &policy)?)));
+        Ok(Self { config, policy: Arc::new(policy) })
     }
 
     /// Reloads the files. New connections use the new certificates; existing ones are unaffected.
@@ -94,13 +118,22 @@ impl Tls {
     /// Fails like [`Tls::load`], and then keeps the previous configuration.
     #[doc(alias = "reload")]
     pub fn renew(&self, files: &TlsFiles) -> Result<(), TlsError> {
-        let config = Arc::new(configure(files)?);
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = config;
+        let config = Arc::new(configure(files, &self.policy)?);
+        *self.config.write().unwrap_or_else(PoisonError::into_inner) = config;
         Ok(())
     }
 
-    pub(in crate::server) fn acceptor(&self) -> TlsAcceptor {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone().into()
+    pub(super) fn acceptor(&self, http2: bool) -> TlsAcceptor {
+        let mut config = self.config.read().unwrap_or_else(PoisonError::into_inner).clone();
+        if !http2 {
+            Arc::make_mut(&mut config).alpn_protocols.retain(|protocol| protocol != b"h2");
+        }
+        config.into()
+    }
+
+    /// Returns whether the common name of a client certificate is a user name.
+    pub(super) fn names_users(&self) -> bool {
+        !self.policy.anonymous
     }
 }
 
@@ -110,13 +143,18 @@ impl fmt::Debug for Tls {
     }
 }
 
-fn configure(TlsFiles { cert, key, client_ca }: &TlsFiles) -> Result<ServerConfig, TlsError> {
+fn configure(
+    TlsFiles { cert, key, client_ca }: &TlsFiles,
+    policy: &TlsPolicy,
+) -> Result<ServerConfig, TlsError> {
     let unfit =
         |path: &Path, why: &dyn fmt::Display| TlsError::Unfit { path: path.into(), why: explain(why) };
     let chain = certificates(cert)?;
     let private = private_key(key)?;
     #[allow(deprecated, reason = "rustls deprecates ring for lacking post-quantum key exchange")]
-    let provider = Arc::new(ring::default_provider());
+    let mut provider = ring::default_provider();
+    provider.cipher_suites.retain(|suite| policy.allows(*suite));
+    let provider = Arc::new(provider);
     let builder = ServerConfig::builder_with_provider(provider.clone());
     let builder = builder.with_safe_default_protocol_versions().map_err(|error| unfit(cert, &error))?;
     let builder = match client_ca {

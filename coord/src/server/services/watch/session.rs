@@ -44,9 +44,6 @@ use crate::{
     },
 };
 
-/// The interval of progress notifications for idle watches that request them. This is etcd's default.
-const REPORT_EVERY: Duration = Duration::from_secs(600);
-
 /// How long a large response waits for budget. After that the stream ends, and the client resumes, possibly
 /// on another node.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -138,7 +135,7 @@ impl Session {
     /// Serves the stream until the client disconnects or `over` resolves to the final status.
     pub(super) async fn run(mut self, over: impl Future<Output = Status> + Send) {
         let mut over = std::pin::pin!(over);
-        let mut reports = every(REPORT_EVERY);
+        let mut reports = every(self.context.watch_progress);
         // A client may close its request stream and keep reading.
         let mut requests_open = true;
         let out = self.out.clone();

@@ -1,0 +1,138 @@
+//! A server process that can be started again with the same command line.
+
+use std::{
+    fs::{self, File},
+    io::{Read as _, Write as _},
+    net::TcpStream,
+    path::{Path, PathBuf},
+    process::{Child, Command},
+    time::Duration,
+};
+
+use quorate_coord::pb::etcdserverpb::{Member, MemberListRequest, cluster_client::ClusterClient};
+
+use crate::common::{channel, quorate, signal, tail, until};
+
+pub(crate) const LIMIT: Duration = Duration::from_secs(90);
+
+pub(crate) struct Server {
+    pub(crate) command: Command,
+    log: PathBuf,
+    child: Option<Child>,
+}
+
+/// Returns a command that runs in `dir`. Leading words of the form `NAME=VALUE` are variables.
+pub(crate) fn command(mut program: Command, dir: &Path, line: &str) -> Command {
+    let mut words = line.split_whitespace().peekable();
+    while let Some(variable) = words.next_if(|word| word.starts_with(char::is_uppercase)) {
+        program.envs(variable.split_once('='));
+    }
+    program.current_dir(dir).args(words);
+    program
+}
+
+/// Runs a command that must succeed, and returns its output.
+pub(crate) fn output_of(mut command: Command) -> String {
+    let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+pub(crate) fn secret() -> String {
+    output_of(command(quorate(), Path::new("."), "secret")).trim_end().to_owned()
+}
+
+impl Server {
+    /// Starts `quorate` in `dir`, with its log in `NAME.log`.
+    pub(crate) fn start(dir: &Path, name: &str, line: &str) -> Self {
+        Self::start_as(quorate(), dir, name, line)
+    }
+
+    pub(crate) fn start_as(program: Command, dir: &Path, name: &str, line: &str) -> Self {
+        let mut server =
+            Self { command: command(program, dir, line), log: dir.join(format!("{name}.log")), child: None };
+        server.restart();
+        server
+    }
+
+    /// Starts the process with an empty log.
+    pub(crate) fn restart(&mut self) {
+        assert!(self.child.is_none());
+        self.child = Some(self.command.stderr(File::create(&self.log).unwrap()).spawn().unwrap());
+    }
+
+    pub(crate) fn signal(&self, name: &str) {
+        signal(self.child.as_ref().unwrap().id(), name);
+    }
+
+    pub(crate) fn kill(&mut self) {
+        self.signal("KILL");
+        assert_eq!(self.child.take().unwrap().wait().unwrap().code(), None, "it had exited by itself");
+    }
+
+    pub(crate) async fn stop(&mut self) {
+        self.signal("TERM");
+        assert_eq!(self.exit_code().await, Some(0));
+    }
+
+    pub(crate) async fn exit_code(&mut self) -> Option<i32> {
+        let child = self.child.as_mut().unwrap();
+        until("the process exits", LIMIT, async || child.try_wait().unwrap().is_some()).await;
+        self.child.take().unwrap().wait().unwrap().code()
+    }
+
+    pub(crate) fn log(&self) -> String {
+        fs::read_to_string(&self.log).unwrap()
+    }
+
+    pub(crate) async fn logged(&self, text: &str) {
+        until(text, LIMIT, async || {
+            let log = self.log();
+            assert!(log.contains(text) || !log.lines().any(|line| line.starts_with("error: ")), "it exited");
+            log.contains(text)
+        })
+        .await;
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        if let Some(mut child) = self.child.take() {
+            let _exited = child.kill();
+            let _status = child.wait();
+        }
+        if std::thread::panicking() {
+            eprintln!("--- the end of {}:\n{}", self.log.display(), tail(&self.log, 25));
+        }
+    }
+}
+
+/// Requests a page. Returns the whole response, or nothing if the port is closed.
+pub(crate) fn get(port: u16, path: &str) -> String {
+    let mut response = String::new();
+    let _closed = TcpStream::connect(("127.0.0.1", port)).and_then(|mut stream| {
+        stream.write_all(
+            format!("GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").as_bytes(),
+        )?;
+        stream.read_to_string(&mut response)
+    });
+    response
+}
+
+pub(crate) async fn until_ok(port: u16, path: &str) {
+    until(path, LIMIT, async || get(port, path).starts_with("HTTP/1.1 200 ")).await;
+}
+
+/// Waits until the node at `port` lists exactly `count` members, all of them started voters.
+pub(crate) async fn voters(port: u16, count: usize) -> Vec<Member> {
+    let mut members = Vec::new();
+    until(&format!("{count} voters"), LIMIT, async || {
+        let list =
+            ClusterClient::new(channel(port)).member_list(MemberListRequest { linearizable: true }).await;
+        members = list.map(|list| list.into_inner().members).unwrap_or_default();
+        members.len() == count
+            && members.iter().all(|member| !member.is_learner && !member.client_ur_ls.is_empty())
+    })
+    .await;
+    members
+}
