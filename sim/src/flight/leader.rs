@@ -1,5 +1,7 @@
 //! Checks commit decisions and leader state (S6 to S9, M5) against the acknowledgements in the recording.
 
+use std::collections::BTreeMap;
+
 use quorate_core::{Membership, Raft};
 
 use super::{
@@ -30,13 +32,14 @@ impl View {
             // A joint membership is left in the step that commits it, so the previous membership also counts.
             let (now, before) = (self.live.membership().1, &self.settled_membership);
             let between = self.live.memberships_after(after).iter().map(|(_, membership)| membership);
-            let quorum = between.chain([now, before]).any(|membership| self.is_acked(membership, commit));
+            let quorum =
+                between.chain([now, before]).any(|membership| self.is_acked(term, membership, commit));
             ensure!(
                 quorum,
                 "S8",
                 "node {n} commits {commit}, acknowledged by {:?} (and durable here: {}), which is not a \
                  quorum of {now:?}",
-                self.acked,
+                self.acked_in(term),
                 self.durable_up_to(commit)
             );
             let memberships = self.live.memberships_after(after);
@@ -46,11 +49,11 @@ impl View {
                 let next = memberships.get(at + 1);
                 let replaced = next.is_some_and(|(next, _)| self.live.term_at(*next) != Some(term));
                 ensure!(
-                    *index > commit || replaced || self.is_acked(membership, *index),
+                    *index > commit || replaced || self.is_acked(term, membership, *index),
                     "S8",
                     "node {n} commits {membership:?} at {index}, acknowledged by {:?}, which is not a quorum \
                      of it",
-                    self.acked
+                    self.acked_in(term)
                 );
             }
         }
@@ -61,10 +64,14 @@ impl View {
         Ok(())
     }
 
-    fn is_acked(&self, membership: &Membership, index: u64) -> bool {
+    fn acked_in(&self, term: u64) -> &BTreeMap<u64, u64> {
+        if term == self.acked_before.0 { &self.acked_before.1 } else { &self.acked }
+    }
+
+    fn is_acked(&self, term: u64, membership: &Membership, index: u64) -> bool {
         agree(membership, |slot| match slot as u64 + 1 {
             id if id == self.node => self.durable_up_to(index),
-            id => self.acked.get(&id).is_some_and(|up_to| *up_to >= index),
+            id => self.acked_in(term).get(&id).is_some_and(|up_to| *up_to >= index),
         })
     }
 

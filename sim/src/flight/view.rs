@@ -54,6 +54,8 @@ pub(super) struct View {
     /// The nodes that granted their votes in the current term.
     grants: BTreeSet<u64>,
     pub(super) acked: BTreeMap<u64, u64>,
+    /// The last earlier term that had acknowledgements, and those. Its last decisions may not be checked yet.
+    pub(super) acked_before: (u64, BTreeMap<u64, u64>),
     pub(super) matches: BTreeMap<u64, u64>,
     /// Terms won since the action queue was last empty.
     elections: Vec<u64>,
@@ -118,6 +120,7 @@ impl View {
             led: BTreeSet::new(),
             grants: BTreeSet::new(),
             acked: BTreeMap::new(),
+            acked_before: (0, BTreeMap::new()),
             matches: BTreeMap::new(),
             elections: Vec::new(),
             decisions: Vec::new(),
@@ -191,7 +194,10 @@ impl View {
             || state.term == self.durable_state.term
                 && (self.durable_state.vote.is_none() || state.vote == self.durable_state.vote);
         ensure!(kept, "D3", "node {n} recovered {state:?}, though {:?} was durable", self.durable_state);
-        let safe = self.commit.min(self.durable.last());
+        // The commit index may already cover entries that replace durable ones.
+        let untruncated =
+            self.writes.iter().filter_map(|write| write.truncate).map(|from| from.0.saturating_sub(1));
+        let safe = untruncated.fold(self.commit.min(self.durable.last()), u64::min);
         ensure!(
             found.agrees(&self.durable, safe),
             "D3",
@@ -205,7 +211,9 @@ impl View {
     pub(super) fn on_taken(&mut self, input: &InputSummary, raft: &Raft) {
         if raft.term().0 != self.term {
             self.grants.clear();
-            self.acked.clear();
+            if !self.acked.is_empty() {
+                self.acked_before = (self.term, std::mem::take(&mut self.acked));
+            }
             self.matches.clear();
         }
         match *input {

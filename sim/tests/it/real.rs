@@ -29,8 +29,8 @@ fn a_seed_gives_the_same_digest_on_any_thread() {
 /// Each seed found a bug: see `REGRESSIONS.md`.
 #[test]
 fn regression_seeds_pass() {
-    for seed in [5, 15] {
-        let options = Options { without: vec![Without::Damage], ..Options::new(seed) };
+    let undamaged = |seed| Options { without: vec![Without::Damage], ..Options::new(seed) };
+    for options in [undamaged(26), undamaged(53), short(1622), short(1864)] {
         Stack::Real.run_traced(&options, Trace::Off).0.unwrap();
     }
 }
