@@ -405,6 +405,8 @@ impl Cause {
     fn of(error: &StartError) -> Self {
         match error {
             StartError::Store(error) if error.is::<StateMismatch>() => Self::Mismatch,
+            // The runtime does not export this error's type.
+            StartError::Store(error) if error.to_string().starts_with("no intact snapshot") => Self::Snapshot,
             StartError::Store(_) | StartError::HostClosed => Self::Storage,
             StartError::NoSnapshot { .. } | StartError::Restore { .. } => Self::Snapshot,
             StartError::StorePanicked => Self::Panic,

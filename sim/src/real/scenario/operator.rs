@@ -122,6 +122,8 @@ impl Operator {
         if self.voters().len() >= 3 && self.rng.chance(0.5) {
             let id = self.provision();
             self.change(&[ChangeOp::AddVoter(id), ChangeOp::Remove(member.id)], |now| now.is_voter(id)).await;
+            // Until it has the log, it is no substitute for a voter that the next procedure takes away.
+            self.until_known(|member| member.id == id, &|now: &Membership| now.is_voter(id)).await;
         } else {
             self.add().await;
         }
@@ -174,15 +176,9 @@ impl Operator {
     /// Requests a change in every group until `done` holds for its committed membership.
     async fn change(&mut self, ops: &[ChangeOp], done: impl Fn(&Membership) -> bool) {
         let cluster = self.cluster.clone();
-        let is_done = async |replica: Option<Replica>| {
-            let Some(Replica { node, process, .. }) = replica else { return false };
-            let Some(Ok(status)) = process.ended.unless(node.status()).await else { return false };
-            let now = status.raft;
-            done(&now.membership) && !now.membership.is_joint() && now.membership_index <= now.commit
-        };
         for group in 0..cluster.plan.groups {
             let transition = self.rng.pick(&[Transition::Auto, Transition::Auto, Transition::Implicit]);
-            while !is_done(cluster.leader(group)).await {
+            while !has_committed(cluster.leader(group), &done).await {
                 if let Some(Replica { node, process, .. }) = cluster.leader(group) {
                     let change = node.change_membership(MembershipChange { ops: ops.to_vec(), transition });
                     let result = process.ended.unless(change).await;
@@ -195,12 +191,28 @@ impl Operator {
             }
         }
         // A node with a damaged snapshot asks the members that it knows, so it must not fall far behind.
-        let first = cluster.members().into_iter().find(|member| member.server.slot == 0);
-        let Some(first) = first.filter(|_| cluster.plan.chores.contains(&Chore::SnapshotRot)) else { return };
-        for group in (0..cluster.plan.groups).filter(|_| !ops.contains(&ChangeOp::Remove(first.id))) {
-            while !is_done(first.replica(group)).await {
-                sleep(POLL).await;
+        if cluster.plan.chores.contains(&Chore::SnapshotRot) {
+            let stays = |member: &Member| !ops.contains(&ChangeOp::Remove(member.id));
+            self.until_known(|member| member.server.slot == 0 && stays(member), &done).await;
+        }
+    }
+
+    /// Waits until `done` holds in all groups of the chosen members.
+    async fn until_known(&self, chosen: impl Fn(&Member) -> bool, done: &impl Fn(&Membership) -> bool) {
+        for member in self.cluster.members() {
+            for group in 0..self.cluster.plan.groups {
+                while chosen(&member) && !has_committed(member.replica(group), done).await {
+                    sleep(POLL).await;
+                }
             }
         }
     }
+}
+
+/// Returns whether `replica` runs, and has committed a membership that is not joint and satisfies `done`.
+async fn has_committed(replica: Option<Replica>, done: &impl Fn(&Membership) -> bool) -> bool {
+    let Some(Replica { node, process, .. }) = replica else { return false };
+    let Some(Ok(status)) = process.ended.unless(node.status()).await else { return false };
+    let now = status.raft;
+    done(&now.membership) && !now.membership.is_joint() && now.membership_index <= now.commit
 }
