@@ -59,12 +59,44 @@ need_quorate() {
     QUORATE=$(target_dir debug)/quorate
 }
 
-# Puts a Python with grpcio first on PATH.
-need_grpcio() {
+# need_python NAME REQUIREMENT...: puts a Python with these packages first on PATH.
+need_python() {
     local venv
-    venv=$(target_dir grpcio)
+    venv=$(target_dir "$1")
     [[ -x $venv/bin/pip ]] || python3 -m venv "$venv" || skip "cannot create a Python virtual environment"
-    "$venv/bin/pip" install --quiet --disable-pip-version-check grpcio==1.85.1 grpcio-tools==1.85.1 ||
-        skip "cannot install the Python package grpcio"
+    "$venv/bin/pip" install --quiet --disable-pip-version-check "${@:2}" ||
+        skip "cannot install the Python package $1"
     PATH=$venv/bin:$PATH
+}
+
+need_grpcio() {
+    need_python grpcio grpcio==1.85.1 grpcio-tools==1.85.1
+}
+
+# need_conda PROGRAM PACKAGE VERSION: installs the conda-forge package into the target directory, and puts its
+# programs first on PATH.
+need_conda() {
+    local prefix
+    prefix=$(target_dir conda)/$2-$3
+    if [[ ! -x $prefix/bin/$1 ]]; then
+        command -v micromamba >/dev/null || skip "micromamba is not on PATH; it is needed to install $1"
+        micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "$2=$3" ||
+            skip "cannot install $2 $3 from conda-forge"
+    fi
+    PATH=$prefix/bin:$PATH
+}
+
+# Puts kube-apiserver, kube-controller-manager and kubeadm on PATH.
+need_kubernetes() {
+    need_conda kube-apiserver kubernetes-server 1.34
+}
+
+# isolated COMMAND...: runs the command as root of a new user namespace, in a network that has only loopback.
+# Every process that it starts ends with it.
+isolated() {
+    local unshare=(unshare --map-root-user --net --pid --kill-child --mount-proc)
+    need ip iproute2
+    need bwrap bubblewrap
+    "${unshare[@]}" true || skip "user and network namespaces are not available"
+    "${unshare[@]}" sh -c 'ip link set lo up && exec "$@"' sh "$@"
 }

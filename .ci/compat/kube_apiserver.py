@@ -45,17 +45,19 @@ def new_object(path: str, name: str) -> dict[str, Any]:
 class Api:
     """A client of the API server."""
 
-    def __init__(self, port: int, token: str, certificate: str) -> None:
-        self.port, self.token = port, token
+    def __init__(self, host: str, port: int, certificate: str, token: str | None = None) -> None:
+        self.host, self.port, self.certificate, self.token = host, port, certificate, token
         self.tls = ssl.create_default_context(cafile=certificate)
 
     @contextmanager
     def open(
         self, method: str, path: str, body: Any, query: dict[str, Any]
     ) -> Iterator[http.client.HTTPResponse]:
-        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
+        headers = {"Content-Type": "application/json"}
+        if self.token:
+            headers["Authorization"] = f"Bearer {self.token}"
         connection = http.client.HTTPSConnection(
-            "127.0.0.1", self.port, timeout=TIMEOUT_SECONDS, context=self.tls
+            self.host, self.port, timeout=TIMEOUT_SECONDS, context=self.tls
         )
         with closing(connection):
             connection.request(method, f"{path}?{urlencode(query)}", body and json.dumps(body), headers)
@@ -70,6 +72,14 @@ class Api:
         actual, reply = self.request(method, path, body, **query)
         expect(f"{method} {path} {query} returned {reply!r:.500}; status", actual, status)
         return reply
+
+    def is_ready(self) -> bool:
+        try:
+            return all(
+                self.request("GET", path)[0] == 200 for path in ("/readyz", "/api/v1/namespaces/default")
+            )
+        except OSError:
+            return False
 
     def create(self, path: str, name: str) -> Any:
         return self.expect(201, "POST", path, new_object(path, name))
@@ -124,19 +134,14 @@ def api_server(program: str, cluster: Cluster, compaction_interval: str) -> Iter
         "service-account-signing-key-file": key,
         "service-cluster-ip-range": "10.0.0.0/24",
     }
-    api = Api(port, token, str(certificate))
+    api = Api("127.0.0.1", port, str(certificate), token)
     with log.open("wb") as output:
         command = [program, *(f"--{flag}={value}" for flag, value in flags.items())]
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
 
     def ready() -> bool:
         expect("exit status of kube-apiserver", process.poll(), None)
-        try:
-            return all(
-                api.request("GET", path)[0] == 200 for path in ("/readyz", "/api/v1/namespaces/default")
-            )
-        except OSError:
-            return False
+        return api.is_ready()
 
     try:
         wait_until("kube-apiserver is ready", ready)
