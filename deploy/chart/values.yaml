@@ -1,0 +1,43 @@
+image:
+  # Required. Build the image from deploy/Containerfile, and push it to your registry.
+  repository: ""
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# Use an odd number. Before lowering it, remove the members: see deploy/README.md.
+replicas: 3
+
+# A Secret whose key `secret` holds the output of `quorate secret`. By default, the chart generates one.
+existingSecret: ""
+
+clientTLS:
+  # A Secret with tls.crt and tls.key. By default, clients are served without TLS.
+  secretName: ""
+  # Require client certificates issued by that Secret's ca.crt.
+  requireCertificates: false
+
+# Further flags for `quorate serve`, such as --quota-backend-bytes=1073741824.
+extraArgs: []
+
+storage:
+  size: 8Gi
+  # Defaults to the cluster's default class.
+  className: ""
+
+# The whole state is kept in memory, so a memory limit must be well above the state's size.
+resources:
+  requests:
+    cpu: 100m
+    memory: 128Mi
+
+clusterDomain: cluster.local
+# The address of the client and metrics listeners. Use "[::]" if pods have IPv6 addresses.
+listenHost: 0.0.0.0
+
+podAnnotations: {}
+nodeSelector: {}
+tolerations: []
+# Replaces the default, which prefers a different machine for each pod.
+affinity: {}
