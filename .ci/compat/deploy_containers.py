@@ -1,0 +1,96 @@
+"""Runs the command lines of deploy/Containerfile and deploy/compose.yaml."""
+
+import json
+import os
+import re
+import subprocess
+from pathlib import Path
+
+from deploy_nodes import (
+    DEPLOY,
+    expect_secret_hidden,
+    read,
+    stop,
+    wait_for_voters,
+    write,
+)
+from harness import expect
+from sandbox import Network, Process, Spec, http_status, locate, output
+
+
+def image(name: str, quorate: Path, arguments: list[str] | None = None) -> Spec:
+    """Describes a container of the image. `arguments` replaces its CMD."""
+    final = instructions()
+    command = json.loads(final["ENTRYPOINT"]) + (arguments or json.loads(final["CMD"]))
+    user = int(final["USER"].split(":")[0])
+    expect("the image runs as root", user == 0, False)
+    return Spec(name, command, user, files={final["COPY"].split()[-1]: quorate})
+
+
+def instructions() -> dict[str, str]:
+    stage = (DEPLOY / "Containerfile").read_text().rsplit("\nFROM ", 1)[1]
+    return dict(re.findall(r"^([A-Z]+) (.*)", stage, re.MULTILINE))
+
+
+def check_image(net: Network, quorate: Path) -> None:
+    spec, host = image("single", quorate), net.add_host()
+    (volume,) = json.loads(instructions()["VOLUME"])
+    spec.volumes[volume] = net.directory("volume")
+    port = int(instructions()["EXPOSE"].split("/tcp")[0])
+    node = net.start(spec, host)
+    net.wait_until("the exposed port is ready", lambda: http_status(host.address, port, "/readyz") == 200)
+    write(net, node)
+    stop([node])
+    read(net, [net.start(spec, host)])
+    print("container: one node takes a write and restarts", flush=True)
+
+
+def check_compose(net: Network, quorate: Path) -> None:
+    secret = output(quorate, "secret").strip()
+    config = ["docker-compose", f"--file={DEPLOY}/compose.yaml", f"--env-file={os.devnull}", "config"]
+    environment = {"PATH": os.environ["PATH"], "HOME": str(net.folder)}
+    unset = subprocess.run(config, env=environment, capture_output=True, text=True, check=False)
+    expect("a missing secret is reported", unset.returncode != 0 and "QUORATE_SECRET" in unset.stderr, True)
+    project = json.loads(output(*config, "--format=json", env={**environment, "QUORATE_SECRET": secret}))
+    services = project["services"]
+
+    def start(name: str) -> Process:
+        service, host = services[name], net.add_host()
+        build = service["build"]
+        expect("the container file", Path(build["context"], build["dockerfile"]), DEPLOY / "Containerfile")
+        spec = image(name, quorate, service["command"])
+        spec.environment = service["environment"]
+        # The health check uses these programs of the base image.
+        spec.files.update({f"/usr/bin/{program}": locate(program) for program in ("bash", "grep")})
+        spec.volumes = {volume["target"]: net.directory(volume["source"]) for volume in service["volumes"]}
+        net.publish(name, host.address)
+        return net.start(spec, host)
+
+    def is_healthy(node: Process) -> bool:
+        kind, *command = services[node.spec.hostname]["healthcheck"]["test"]
+        expect("the kind of health check", kind, "CMD")
+        return node.execute(*command).returncode == 0
+
+    first, *others = services
+    nodes = [start(first)]
+    net.wait_until("the first node waits for its peers", lambda: "waiting" in nodes[0].log.read_text())
+    expect("a waiting node is healthy", is_healthy(nodes[0]), False)
+    nodes += map(start, others)
+    net.wait_until("all nodes are healthy", lambda: all(map(is_healthy, nodes)))
+    wait_for_voters(net, nodes, list(services))
+    write(net, nodes[0])
+    expect_secret_hidden(nodes[0], secret)
+    for node in nodes:
+        (port,) = services[node.spec.hostname]["ports"]
+        expect("the address of a published port", port["host_ip"], "127.0.0.1")
+        expect("/version at its target", http_status(node.host.address, port["target"], "/version"), 200)
+
+    # Like `down` and `up`, which give the containers new addresses.
+    stop(nodes)
+    nodes = list(map(start, services))
+    read(net, nodes)
+    for command in ("user add root --no-password", "user grant-role root root", "auth enable"):
+        done = nodes[0].execute("quorate", *command.split())
+        expect(f"{command} printed {done.stderr!r}; exit status", done.returncode, 0)
+    expect("health with authentication", list(map(is_healthy, nodes)), [True] * 3)
+    print("compose: three nodes form a cluster, take a write and restart at new addresses", flush=True)
