@@ -4,6 +4,7 @@
 //! - [`machine`]: the store as a pure state machine, without I/O, clock or randomness. Only these two modules
 //!   are built without the features `client` and `server`.
 //! - `client`: a client for quorate and etcd.
+//! - `embedded`: a node and its client inside your process.
 //! - `server`: the gRPC services on top of a running node.
 //! - `upkeep`: background controllers for membership, alarms and automatic compaction.
 //! - `metrics`: process metrics and the Prometheus endpoint.
@@ -19,6 +20,8 @@ extern crate self as quorate_coord;
 pub mod cli;
 #[cfg(feature = "client")]
 pub mod client;
+#[cfg(feature = "server")]
+pub mod embedded;
 #[cfg(feature = "client")]
 mod executor;
 #[cfg(feature = "fuzz")]

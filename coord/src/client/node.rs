@@ -9,16 +9,17 @@ use std::{
 
 use hyper_util::rt::TokioIo;
 use tokio::{
-    net::{TcpStream, lookup_host},
-    sync::Mutex,
+    net::{TcpStream, UnixStream, lookup_host},
+    sync::{Mutex, mpsc},
     time::timeout,
 };
+use tokio_util::either::Either;
 use tonic::{
     codegen::{Service, http::Uri},
     transport::Channel,
 };
 
-use super::{Endpoint, Error, Result, Tls, error::root};
+use super::{Endpoint, Error, Options, Result, Tls, error::root, options::IN_PROCESS};
 use crate::{executor::ConnectionExecutor, tls_advice::explain};
 
 /// Timeout for establishing a connection.
@@ -36,10 +37,14 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
+type Socket = Either<TcpStream, UnixStream>;
+
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) endpoint: Endpoint,
     transport: tonic::transport::Endpoint,
+    /// The server, if the node runs in this process.
+    in_process: Option<mpsc::Sender<UnixStream>>,
     /// One for each [`Lane`].
     lanes: [Mutex<State>; 2],
 }
@@ -71,7 +76,7 @@ pub(super) struct Connection {
 }
 
 impl Node {
-    pub(super) fn new(endpoint: Endpoint, tls: Option<&Tls>) -> Result<Self> {
+    pub(super) fn new(endpoint: Endpoint, options: &Options) -> Result<Self> {
         let wrong = |error: &dyn std::error::Error| {
             Error::Configuration(format!("{endpoint}: {}", explain(&root(error))))
         };
@@ -82,10 +87,11 @@ impl Node {
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
         if endpoint.is_tls() {
-            let config = tls.map_or_else(|| Tls::new().config(), Tls::config)?;
+            let config = options.tls.as_ref().map_or_else(|| Tls::new().config(), Tls::config)?;
             transport = transport.tls_config(config).map_err(|error| wrong(&error))?;
         }
-        Ok(Self { endpoint, transport, lanes: [State::New, State::New].map(Mutex::new) })
+        let in_process = options.in_process.clone().filter(|_| endpoint.host() == IN_PROCESS);
+        Ok(Self { endpoint, transport, in_process, lanes: [State::New, State::New].map(Mutex::new) })
     }
 
     fn state(&self, lane: Lane) -> &Mutex<State> {
@@ -142,9 +148,19 @@ impl Node {
         Err(last)
     }
 
+    async fn socket(&self) -> io::Result<Socket> {
+        let Some(server) = &self.in_process else {
+            let stream = self.reach().await?;
+            stream.set_nodelay(true)?;
+            return Ok(Either::Left(stream));
+        };
+        let (own, other) = UnixStream::pair()?;
+        server.send(other).await.map_err(|_| io::Error::other("the embedded node has stopped"))?;
+        Ok(Either::Right(own))
+    }
+
     async fn connect(&self) -> Result<Channel, String> {
-        let stream = self.reach().await.map_err(|error| error.to_string())?;
-        stream.set_nodelay(true).map_err(|error| error.to_string())?;
+        let stream = self.socket().await.map_err(|error| error.to_string())?;
         let (executor, run) = ConnectionExecutor::new();
         tokio::spawn(run);
         let transport = self.transport.clone().executor(executor);
@@ -160,11 +176,11 @@ impl Node {
     }
 }
 
-/// A connector that yields an existing TCP stream once.
-struct Once(Option<TcpStream>);
+/// A connector that yields an existing socket once.
+struct Once(Option<Socket>);
 
 impl Service<Uri> for Once {
-    type Response = TokioIo<TcpStream>;
+    type Response = TokioIo<Socket>;
     type Error = io::Error;
     type Future = Ready<io::Result<Self::Response>>;
 

@@ -83,7 +83,7 @@ impl Nodes {
     pub(super) fn only(&self, endpoint: Endpoint) -> Result<Self> {
         let endpoint = endpoint.decided(self.options.tls.is_some());
         let known = self.all().iter().find(|node| node.endpoint == endpoint).cloned();
-        let node = known.map_or_else(|| Node::new(endpoint, self.options.tls.as_ref()).map(Arc::new), Ok)?;
+        let node = known.map_or_else(|| Node::new(endpoint, &self.options).map(Arc::new), Ok)?;
         Ok(Self {
             options: self.options.clone(),
             all: RwLock::new(Arc::new([node])),
@@ -109,7 +109,7 @@ impl Nodes {
             }
             nodes.push(match known.iter().find(|node| node.endpoint == endpoint) {
                 Some(node) => node.clone(),
-                None => Arc::new(Node::new(endpoint, self.options.tls.as_ref())?),
+                None => Arc::new(Node::new(endpoint, &self.options)?),
             });
         }
         if nodes.is_empty() {

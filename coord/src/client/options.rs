@@ -2,10 +2,14 @@
 
 use std::{fmt, time::Duration};
 
+use tokio::{net::UnixStream, sync::mpsc};
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
 use super::{Client, Endpoint, Error, Result};
 use crate::input;
+
+/// The host name of an embedded node. The domain is reserved, so no real host has it.
+pub(super) const IN_PROCESS: &str = "in-process.invalid";
 
 /// Client configuration. [`Client::connect`] uses the defaults.
 ///
@@ -33,6 +37,8 @@ pub struct Options {
     pub(super) tls: Option<Tls>,
     pub(super) in_order: bool,
     pub(super) on_trouble: Option<fn(&str)>,
+    /// Takes the connections to the endpoint [`IN_PROCESS`].
+    pub(super) in_process: Option<mpsc::Sender<UnixStream>>,
 }
 
 /// Login credentials.
@@ -53,7 +59,14 @@ impl fmt::Debug for User {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { timeout: Duration::from_secs(10), user: None, tls: None, in_order: false, on_trouble: None }
+        Self {
+            timeout: Duration::from_secs(10),
+            user: None,
+            tls: None,
+            in_order: false,
+            on_trouble: None,
+            in_process: None,
+        }
     }
 }
 
@@ -132,6 +145,12 @@ impl Options {
         let lists: Vec<String> = endpoints.into_iter().map(|list| list.to_string()).collect();
         let endpoints = lists.iter().flat_map(|list| input::items(list)).map(str::parse::<Endpoint>);
         Client::new(self, endpoints.collect::<Result<_>>()?)
+    }
+
+    /// Creates a client that sends the other end of each of its connections to `server`.
+    #[cfg(feature = "server")]
+    pub(crate) fn connect_in_process(self, server: mpsc::Sender<UnixStream>) -> Result<Client> {
+        Self { in_process: Some(server), ..self }.connect_lazy([format!("http://{IN_PROCESS}:1")])
     }
 }
 

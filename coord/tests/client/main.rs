@@ -28,6 +28,7 @@ mod cluster_change;
 mod commands;
 #[path = "../common/mod.rs"]
 mod common;
+mod embedded;
 mod kv;
 mod lease;
 mod lock;

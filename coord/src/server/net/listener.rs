@@ -3,8 +3,11 @@
 use std::{io, time::Duration};
 
 use futures_util::{StreamExt as _, stream::BoxStream};
-use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
-use tokio_stream::wrappers::UnixListenerStream;
+use tokio::{
+    net::{TcpListener, TcpStream, UnixListener, UnixStream},
+    sync::mpsc,
+};
+use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tokio_util::either::Either;
 use tonic::transport::server::{Connected as _, TcpConnectInfo, TcpIncoming};
 
@@ -24,6 +27,8 @@ pub(super) type Accepted = BoxStream<'static, io::Result<(Socket, Option<Tls>)>>
 pub(crate) enum Listener {
     Tcp(TcpListener, Option<Tls>),
     Unix(UnixListener, Option<Tls>),
+    /// Receives the server's ends of socket pairs, which no other process can reach.
+    InProcess(mpsc::Receiver<UnixStream>),
 }
 
 impl Listener {
@@ -37,6 +42,9 @@ impl Listener {
             Self::Unix(listener, tls) => UnixListenerStream::new(listener)
                 .map(move |stream| Ok((Either::Right(stream?), tls.clone())))
                 .boxed(),
+            Self::InProcess(streams) => {
+                ReceiverStream::new(streams).map(|stream| Ok((Either::Right(stream), None))).boxed()
+            }
         }
     }
 }

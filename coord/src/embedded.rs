@@ -1,0 +1,112 @@
+//! Runs the coordination service inside your process, without a client port.
+//!
+//! ```
+//! use quorate_coord::embedded;
+//!
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let dir = tempfile::tempdir()?;
+//! let coord = embedded::start(embedded::builder(dir.path())).await?;
+//! coord.put("greeting", "hello").await?;
+//! let lock = coord.lock("jobs").await?;
+//! lock.release().await?;
+//! coord.shutdown().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! For a cluster, give the [`builder()`] an address, peers and a secret. Such nodes can share a cluster with
+//! `quorate serve --advertise`.
+
+use std::{ops::Deref, time::Duration};
+
+use quorate::cluster::Member;
+pub use quorate::{Builder, Error, Stopped, builder};
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::JoinHandle,
+};
+
+use crate::{
+    client::{self, Client},
+    machine::Machine,
+    server::{self, Cluster, Limits, Listener, QUOTA_BYTES, Settings},
+    upkeep::{AutoCompaction, Upkeep},
+};
+
+/// How much history is kept for watches and reads at past revisions.
+const RETENTION: Duration = Duration::from_secs(3600);
+
+/// A node of the coordination service, which dereferences to its [`Client`]. Dropping it stops the node.
+#[derive(Debug)]
+pub struct Embedded {
+    client: Client,
+    member: Member<Machine>,
+    _upkeep: Upkeep,
+    stop_serving: oneshot::Sender<()>,
+    server: JoinHandle<()>,
+}
+
+/// Starts a node with the server's default limits and quota, and an hour of history. Like
+/// [`Builder::start`], it returns once the node has caught up with a quorum.
+///
+/// # Errors
+/// As [`Builder::start`].
+pub async fn start(builder: Builder) -> Result<Embedded, Error> {
+    let member = loop {
+        let member = builder.clone().start_member(Machine::new, |runtime| runtime).await?;
+        let Err(stopped) = member.until_ready().await else { break member };
+        member.shutdown().await;
+        if !stopped.is_lost_state() {
+            return Err(stopped.into());
+        }
+    };
+    let (connect, connections) = mpsc::channel(1);
+    let client = client::Options::new()
+        .connect_in_process(connect)
+        .map_err(|error| Error::Start(error.to_string()))?;
+    let upkeep = Upkeep::for_member(&member, QUOTA_BYTES, Some(AutoCompaction::Periodic(RETENTION)));
+    let cluster = Cluster { id: member.cluster_id(), members: Vec::new(), quota_bytes: QUOTA_BYTES };
+    let (node, (stop_serving, stop)) = (member.raft().clone(), oneshot::channel());
+    let server = tokio::spawn(async move {
+        let (listeners, limits) = (vec![Listener::InProcess(connections)], Limits::default());
+        let stop = async {
+            let _dropped = stop.await;
+        };
+        let served =
+            server::serve_with_settings(node, cluster, listeners, None, limits, Settings::default(), stop);
+        if let Err(error) = served.await {
+            tracing::error!(%error, "cannot serve the in-process client");
+        }
+    });
+    Ok(Embedded { client, member, _upkeep: upkeep, stop_serving, server })
+}
+
+impl Embedded {
+    /// Returns a client that tasks can own. It works for as long as this node runs.
+    #[must_use]
+    pub fn client(&self) -> Client {
+        self.client.clone()
+    }
+
+    /// Waits until the node stops by itself, for example because it was removed, and returns the reason.
+    pub async fn stopped(&self) -> Stopped {
+        self.member.stopped().await
+    }
+
+    /// Waits until dropped leases and locks are released, and stops the node gracefully.
+    pub async fn shutdown(self) {
+        self.client.settled().await;
+        drop(self.stop_serving);
+        let _ended = self.server.await;
+        self.member.shutdown().await;
+    }
+}
+
+impl Deref for Embedded {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        &self.client
+    }
+}
