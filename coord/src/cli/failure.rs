@@ -54,6 +54,11 @@ impl Failure {
         Self { what: String::new(), code }
     }
 
+    /// Appends a sentence to the message.
+    pub(crate) fn with_advice(self, advice: &str) -> Self {
+        Self { what: format!("{}. {advice}", self.what.trim_end_matches('.')), ..self }
+    }
+
     /// Replaces the exit code.
     pub(crate) fn with_code(self, code: u8) -> Self {
         Self { code, ..self }

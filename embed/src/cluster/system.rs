@@ -15,7 +15,7 @@ use bytes::Bytes;
 use quorate_core::{GroupId, Membership, NodeId};
 use quorate_runtime_tokio::BoxFuture;
 use quorate_storage_redb::{self as storage, Identity, RedbStore};
-use quorate_transport_quic::{BindError, ClusterId, Credentials, PeerAddress, PeerPort, Secret};
+use quorate_transport_quic::{BindError, CallError, ClusterId, Credentials, PeerAddress, PeerPort, Secret};
 use tokio::{sync::Mutex, task::spawn_blocking};
 use tracing::warn;
 
@@ -113,7 +113,12 @@ impl Network for PeerPort {
 
     fn call(&self, address: &PeerAddress, request: Bytes) -> BoxFuture<Result<Bytes, String>> {
         let call = Self::call(self, address, request);
-        Box::pin(async move { call.await.map_err(|error| error.to_string()) })
+        Box::pin(async move {
+            call.await.map_err(|error| match error {
+                CallError::Unreachable { .. } => format!("{error} (over UDP)"),
+                error => error.to_string(),
+            })
+        })
     }
 
     fn transport(&self, cluster: u64, id: NodeId) -> Arc<dyn PeerControl> {

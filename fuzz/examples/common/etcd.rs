@@ -7,7 +7,7 @@ use quorate_coord::pb::{
     mvccpb::KeyValue,
 };
 
-const PAGE: usize = 128;
+pub(crate) const PAGE: usize = 128;
 
 type Pair = (Vec<u8>, Vec<u8>);
 

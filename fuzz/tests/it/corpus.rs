@@ -37,6 +37,15 @@ fn etcds_files_are_read_and_no_damaged_byte_causes_a_panic() {
     }
 }
 
+#[test]
+fn an_etcd_page_whose_count_is_damaged_to_zero_is_refused() {
+    let mut bytes = examples::etcd::database(7);
+    // The first leaf follows the two meta pages.
+    let count = 2 * examples::etcd::PAGE + 10;
+    assert_eq!(std::mem::take(&mut bytes[count]), 2);
+    assert!(!quorate_coord::fuzz::etcd(&bytes));
+}
+
 /// Nodes of this release and of those before it are in one cluster while it is upgraded. **If this fails, they don't understand each other**: a message
 /// that is written otherwise needs another version on the wire.
 #[test]

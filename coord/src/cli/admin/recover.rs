@@ -186,7 +186,9 @@ fn print_result(dir: &Path, forced: &Forced, new: u64, json: bool) -> Result {
     let node = after.node;
     client::print(
         format!(
-            "node {node} is the only member of the new cluster {cluster}\n\nNext:\n\
+            "node {node} is the only member of the new cluster {cluster}\n\n\
+             Next, start it with its usual command, and then the other nodes with empty directories.\n\n\
+             If it runs with --id or --config, instead:\n\
              - in its configuration: set cluster = \"{cluster}\" and keep only node {node} in [[members]]; remove [tls], which a \
              node without peers doesn't need, or issue certificates for the new cluster\n\
              - start it, without --bootstrap: quorate serve --config …, or\n  \

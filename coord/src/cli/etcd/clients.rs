@@ -33,9 +33,20 @@ pub(super) fn apply(settings: &mut Settings, plan: &mut Plan) -> Result {
 
     clients.tls = certificates(settings)?;
     clients.tls_policy = policy(settings)?;
-    if settings.is_true("client-cert-auth") && !clients.listen.iter().any(|url| url.tls) {
-        let why = "it would have no effect, because --listen-client-urls has no https:// or unixs:// URL";
-        return Err(settings.error("client-cert-auth", why));
+    let why = "it would have no effect, because --listen-client-urls has no https:// or unixs:// URL";
+    if !clients.listen.iter().any(|url| url.tls) {
+        if settings.is_true("client-cert-auth") {
+            return Err(settings.error("client-cert-auth", why));
+        }
+        if settings.is_set("trusted-ca-file") {
+            return Err(settings.error("trusted-ca-file", why));
+        }
+    }
+    if clients.tls.is_none() {
+        let policy = ["cipher-suites", "tls-min-version", "tls-max-version"];
+        let given: Vec<_> = policy.into_iter().filter(|name| settings.is_set(name)).collect();
+        let notice = |name| format!("--{name} applies only to clients with TLS, and no listener has it");
+        settings.notices.extend(given.into_iter().map(notice));
     }
     if settings.is_set("trusted-ca-file") {
         let plain = clients.listen.iter().filter(|url| !url.tls);

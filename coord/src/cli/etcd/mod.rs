@@ -128,7 +128,8 @@ fn logging(settings: &Settings, plan: &mut Plan) -> Result {
         "debug" => Ok("info,quorate=debug"),
         "info" => Ok("info"),
         "warn" => Ok("warn"),
-        "error" | "dpanic" | "panic" | "fatal" => Ok("error"),
+        // Notices about ignored settings and open ports are always logged.
+        "error" | "dpanic" | "panic" | "fatal" => Ok("error,quorate_coord::cli::node=warn"),
         _ => Err(format!("expected debug, info, warn, error, panic or fatal, not {level:?}")),
     })?;
     let format = settings.parse("log-format", |format| match format {

@@ -73,6 +73,13 @@ pub(super) fn peering(
         }
         return Ok(None);
     };
+    if matches!(trust, Trust::Certificates(_)) {
+        settings.notices.push(
+            "any certificate of --peer-trusted-ca-file for both server and client use is accepted as a peer's, from \
+             any address: do not issue such certificates to clients"
+                .to_owned(),
+        );
+    }
     let advertise = own[0].clone();
     let listen = listeners.iter().find(|address| is_same(&address.to_string(), &advertise));
     let listen = *listen

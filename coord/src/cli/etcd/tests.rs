@@ -269,3 +269,14 @@ fn the_documentation_has_the_table() {
     let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/etcd-flags.md")).unwrap();
     assert!(page.ends_with(&tables), "docs/etcd-flags.md must end with:\n{tables}");
 }
+
+#[test]
+fn differences_in_security_are_reported() {
+    let notices = |line: &str| planned(line).unwrap().notices.join("\n");
+    let peers = notices("--peer-cert-file c --peer-key-file k --peer-trusted-ca-file a");
+    assert!(peers.contains("from any address"), "{peers}");
+    assert!(notices("--tls-min-version TLS1.3").contains("no listener has it"));
+    let only_metrics =
+        "--cert-file c --key-file k --trusted-ca-file a --listen-metrics-urls https://127.0.0.1:1";
+    assert!(planned(only_metrics).unwrap_err().contains("would have no effect"));
+}

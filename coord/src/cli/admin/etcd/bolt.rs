@@ -93,7 +93,13 @@ impl<F: Read + Seek> Database<F> {
         }
         let mut page = Vec::new();
         while let Some(id) = pending.pop() {
-            let read = self.read(id, &mut page).and_then(|()| elements(&page, &mut pending, &mut in_order));
+            let read = self.read(id, &mut page).and_then(|()| {
+                // Only the single leaf of an empty bucket has no elements.
+                if number(&page, 10, 2) == 0 && (id != number(bucket, 0, 8) || number(&page, 8, 2) != LEAF) {
+                    return Err("a page has lost its elements".to_owned());
+                }
+                elements(&page, &mut pending, &mut in_order)
+            });
             read.map_err(|why| format!("{why}, at page {id}"))?;
         }
         Ok(())

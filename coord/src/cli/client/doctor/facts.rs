@@ -80,7 +80,10 @@ async fn members(
         }
     }
     match failure {
-        Some(failure) if known.is_empty() => Err(failure),
+        Some(failure) if known.is_empty() => Err(failure.with_advice(
+            "A node keeps its client port closed while it forms or joins a cluster. If the nodes are running, read \
+             their logs, and check that no firewall blocks UDP on the peer port",
+        )),
         failure => Ok((known, failure.map(|failure| failure.to_string()))),
     }
 }
