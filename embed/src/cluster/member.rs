@@ -177,11 +177,11 @@ async fn supervise<M: Registry>(
             _ => Stopped::Runtime(stopped),
         },
         _ = controllers.expelled() => Stopped::Removed(raft.id()),
-        () = patrol::until_replaced(&presence, &raft, &controllers) => {
-            if let Err(error) = presence.update(|state| state.lost = true).await {
+        reason = patrol::until_superseded(&presence, &raft, &controllers) => {
+            if let Err(error) = presence.update(|state| state.lost |= reason.is_lost_state()).await {
                 warn!(%error, "cannot write the node file");
             }
-            Stopped::LostState(raft.id())
+            reason
         }
     };
     if !matches!(reason, Stopped::Runtime(_)) {

@@ -13,7 +13,10 @@ use super::{
     presence::Presence,
     protocol::{self, Answer},
 };
-use crate::members::{Controllers, Record, Registry, control::leader};
+use crate::{
+    Stopped,
+    members::{Controllers, Record, Registry, control::leader},
+};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -22,12 +25,13 @@ const STRANGER_INTERVAL: Duration = Duration::from_secs(60);
 
 const REMINDER: Duration = Duration::from_secs(600);
 
-/// Runs until a peer reports that a later node has taken this node's place, which makes its store an old copy.
-pub(super) async fn until_replaced<M: Registry>(
+/// Runs until a peer reports that a later node has taken this node's place, which makes its store an old copy,
+/// or that it was removed.
+pub(super) async fn until_superseded<M: Registry>(
     presence: &Presence,
     raft: &Node<M>,
     controllers: &Controllers,
-) {
+) -> Stopped {
     let settings = &presence.settings;
     let (Some(network), Some(own)) = (&presence.environment.network, &settings.advertise) else {
         return std::future::pending().await;
@@ -60,13 +64,18 @@ pub(super) async fn until_replaced<M: Registry>(
         };
         let answers = protocol::probe_all(network, &targets).await;
 
-        let mut lists = answers.iter().filter_map(|(_, status)| status.as_ref().ok());
-        let is_replaced = |members: &[Record]| {
-            members.iter().all(|member| member.id != id)
-                && members.iter().any(|member| member.id > id && own.belongs_to(member))
-        };
-        if lists.any(|status| status.cluster == cluster && is_replaced(&status.members)) {
-            return;
+        // Ids only increase, so a list with a later id and without this node's is from after its removal.
+        let lists = answers.iter().filter_map(|(_, status)| status.as_ref().ok());
+        let lists = lists.filter(|status| {
+            status.cluster == cluster && status.members.iter().all(|member| member.id != id)
+        });
+        let later: Vec<&Record> =
+            lists.flat_map(|status| &status.members).filter(|member| member.id > id).collect();
+        if later.iter().any(|member| own.belongs_to(member)) {
+            return Stopped::LostState(raft.id());
+        } else if !later.is_empty() {
+            // Too few of the voters that this node knows may be left to reject its connections.
+            return Stopped::Removed(raft.id());
         }
         let others = in_other_clusters(&answers, cluster);
         if !others.is_empty() && foreign.is_due(&others) {
