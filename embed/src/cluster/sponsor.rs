@@ -74,7 +74,7 @@ impl<M: Registry> Admission<M> {
             if id == node.id() || self.transport.links().contains(&(id, Link::Up)) {
                 return Err(format!("node {id} was last at {address}, and is still connected").into());
             }
-            if !raft.is_voter(id) && !raft.joining().contains(&id) {
+            if raft.learners().contains(&id) && !raft.joining().contains(&id) {
                 kind = Kind::AddLearner;
             }
             // A founder is a voter from the start, and may have voted without publishing its record.
