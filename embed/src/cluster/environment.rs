@@ -54,6 +54,11 @@ pub trait Disk: Debug + Send + Sync + 'static {
     fn create(&self, identity: Identity, membership: Membership) -> BoxFuture<Result<(), storage::Error>>;
     /// Opens the store.
     fn open(&self, identity: Identity) -> BoxFuture<Result<RedbStore, storage::Error>>;
+    /// Returns the host that runs the store of node `id`, in place of one with threads and the system's clock.
+    #[cfg(feature = "virtual-time")]
+    fn host(&self, _id: NodeId) -> Option<quorate_runtime_tokio::HostBuilder> {
+        None
+    }
     /// Releases the directory, after any call that is still running.
     fn close(&self) -> BoxFuture<()>;
 }

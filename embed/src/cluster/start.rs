@@ -55,7 +55,12 @@ async fn run<M: Registry>(
                 presence.set_phase(Phase::Member(None));
                 let state = presence.state();
                 let id = NodeId(state.id);
-                let mut builder = runtime::Node::builder(id).with_config(presence.settings.config.clone());
+                let mut builder = runtime::Node::builder(id);
+                #[cfg(feature = "virtual-time")]
+                if let Some(host) = presence.environment.disk.host(id) {
+                    builder = builder.virtual_host(host);
+                }
+                builder = builder.with_config(presence.settings.config.clone());
                 let network = presence.environment.network.as_ref();
                 let transport = network.map(|network| network.transport(state.cluster, id));
                 if let Some(transport) = &transport {

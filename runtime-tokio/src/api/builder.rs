@@ -320,6 +320,17 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
+    /// Replaces the builder of the node's own host, for example with one that runs
+    /// [in virtual time](HostBuilder::in_virtual_time). It must have this node's id. Call this before setting a
+    /// transport, metrics or snapshot limits, which belong to the host. Ignored for a group of a [`Host`].
+    #[cfg(feature = "virtual-time")]
+    pub fn virtual_host(mut self, builder: HostBuilder) -> Self {
+        if let Home::Own { host, .. } = &mut self.home {
+            *host = builder;
+        }
+        self
+    }
+
     /// Records every input to the node's core for replay with `quorate-sim flight`. A recording failure never
     /// stops the node: see [`Recording`].
     #[cfg(feature = "record")]

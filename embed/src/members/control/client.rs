@@ -71,9 +71,7 @@ impl<M: Registry> Clone for Client<M> {
 /// Returns `None` if the outcome is unknown, because the node cannot be read or later outcomes have displaced
 /// this one. The request may still take effect.
 pub async fn outcome<M: Registry>(node: &Node<M>, number: u64) -> Option<Result<(), MembershipError>> {
-    let mut progress = node.progress();
     loop {
-        progress.mark_unchanged();
         let list = node.read_stale(|machine| machine.member_list().clone()).await.ok()?;
         if let Some(outcome) = list.outcomes.into_iter().find(|outcome| outcome.number == number) {
             return Some(match outcome.code {
@@ -83,11 +81,6 @@ pub async fn outcome<M: Registry>(node: &Node<M>, number: u64) -> Option<Result<
         }
         if list.requests >= number && list.pending.is_none_or(|pending| pending.number != number) {
             return None;
-        }
-        tokio::select! {
-            biased;
-            changed = progress.changed() => changed.ok()?,
-            _ = node.stopped() => return None,
         }
         sleep(POLL_INTERVAL).await;
     }

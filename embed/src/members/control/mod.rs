@@ -122,12 +122,14 @@ impl Controllers {
         let own = configured.iter().position(|member| member.id == node.id().0);
         let own = own.map(|at| Record { version: M::VERSION, ..configured.remove(at) });
         let (expel, expelled) = watch::channel(None);
-        let (samples, views) = watch::channel(None);
+        let channels: [_; 4] = std::array::from_fn(|_| watch::Sender::new(None));
+        let [views, for_publish, for_reconcile, for_peers] =
+            channels.each_ref().map(watch::Sender::subscribe);
         let hints = watch::Sender::default();
         let mut tasks = JoinSet::new();
-        tasks.spawn(view::observe(client.node.clone(), samples));
+        tasks.spawn(view::observe(client.node.clone(), channels.into()));
         if let Some(own) = own {
-            let publish = publish::run(client.clone(), own, views.clone(), expel.clone());
+            let publish = publish::run(client.clone(), own, for_publish, expel.clone());
             tasks.spawn(async move {
                 if let Some(ready) = publish_after {
                     ready.await;
@@ -136,10 +138,10 @@ impl Controllers {
             });
         }
         let policy = policy::Policy { max_learners, alone: matches!(peers, Peers::None) };
-        tasks.spawn(reconcile::run(client.clone(), policy, configured.clone(), views.clone()));
+        tasks.spawn(reconcile::run(client.clone(), policy, configured.clone(), for_reconcile));
         if let Peers::Managed(transport) = peers {
             let sync = peers::PeerSync::new(client, transport, configured, &cached, save);
-            tasks.spawn(sync.run(views.clone(), hints.subscribe(), expel));
+            tasks.spawn(sync.run(for_peers, hints.subscribe(), expel));
         }
         Self { _tasks: tasks, expelled, views, hints }
     }

@@ -23,11 +23,12 @@ pub(crate) struct View {
     pub(crate) raft: Membership,
 }
 
-/// The latest view, or `None` before the first sample.
+/// The latest view, or `None` before the first sample. Each waiting task has a channel of its own, because tokio
+/// wakes the receivers of one channel in random order, which a simulation could not reproduce.
 pub(crate) type Views = watch::Receiver<Option<Arc<View>>>;
 
 /// Samples the list whenever the node makes progress, until it stops.
-pub(super) async fn observe<M: Registry>(node: Node<M>, views: watch::Sender<Option<Arc<View>>>) {
+pub(super) async fn observe<M: Registry>(node: Node<M>, channels: Vec<watch::Sender<Option<Arc<View>>>>) {
     let mut progress = node.progress();
     let (mut current, mut until_current) = (false, pin!(until_current(&node)));
     loop {
@@ -37,14 +38,12 @@ pub(super) async fn observe<M: Registry>(node: Node<M>, views: watch::Sender<Opt
             sleep(RETRY).await;
             continue;
         };
-        let view = View { current, list, raft: status.raft.membership };
-        views.send_if_modified(|seen| {
-            let is_new = seen.as_deref() != Some(&view);
-            if is_new {
-                *seen = Some(Arc::new(view));
+        let view = Some(Arc::new(View { current, list, raft: status.raft.membership }));
+        for channel in &channels {
+            if *channel.borrow() != view {
+                channel.send_replace(view.clone());
             }
-            is_new
-        });
+        }
         sleep(PAUSE).await;
         tokio::select! {
             biased;
