@@ -171,7 +171,8 @@ def flags(mutant: Mutant) -> list[str]:
 def features(mutants: Sequence[Mutant]) -> str:
     """Returns the simulator features that the mutants need."""
     used = {flag for mutant in mutants for flag in flags(mutant)}
-    return ",".join(feature for flag, feature in (("--workload", "coord"), ("--stack", "real")) if flag in used)
+    needs = (("coord", "coord"), ("leases", "coord"), ("--stack", "real"), ("formation", "embed"))
+    return ",".join(feature for flag, feature in needs if flag in used)
 
 
 def places(diagnostic: dict[str, Any]) -> Iterator[tuple[str, int]]:

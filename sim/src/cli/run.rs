@@ -36,7 +36,7 @@ pub(crate) struct Args {
     #[arg(long, value_enum, value_delimiter = ',')]
     without: Vec<Without>,
     /// Workload to run on the nodes [default: drawn from the seed]
-    #[arg(long, value_parser = clap::builder::PossibleValuesParser::new(Service::NAMES))]
+    #[arg(long, value_parser = clap::builder::PossibleValuesParser::new([Service::NAMES, &["formation"]].concat()))]
     workload: Option<String>,
     /// Initial number of nodes, 1 to 9 [default: drawn from the seed]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
@@ -202,8 +202,11 @@ fn as_line(summary: &Summary, seconds: f64, args: &Args) -> String {
     let Summary { runs, simulated, counts, digest, violation } = summary;
     let events = counts[Count::Steps] - counts[Count::Ticks];
     let simulated = *simulated as f64 / 1e6;
+    // The counters that only this workload has.
+    let own: String =
+        counts.iter().skip(Count::ALL.len()).map(|(name, count)| format!("{count} {name}, ")).collect();
     let totals = format!(
-        "{runs} seeds, {simulated:.0} simulated s, {events} events, {} commits, {} elections, {} crashes, {} cuts, {} reads in \
+        "{runs} seeds, {simulated:.0} simulated s, {own}{events} events, {} commits, {} elections, {} crashes, {} cuts, {} reads in \
          {seconds:.1} s ({:.1} seeds/s, {:.0} simulated s/s, {:.0} events/s), digest {digest:016x}",
         counts[Count::Commits],
         counts[Count::Elections],

@@ -29,8 +29,13 @@ impl Stack {
     /// # Errors
     /// Names the first option that it does not support.
     pub fn check(self, options: &Options) -> Result<(), Unsupported> {
-        let why = if self == Self::Model {
+        let formation = options.workload.as_deref() == Some("formation");
+        let why = if self == Self::Model && formation {
+            "is the only one with the formation workload; add --stack real"
+        } else if self == Self::Model {
             return Ok(());
+        } else if formation && !cfg!(feature = "embed") {
+            "has no formation workload in this build; enable the feature `embed` of quorate-sim"
         } else if !cfg!(feature = "real") {
             "is not in this build; enable the feature `real` of quorate-sim"
         } else if matches!(options.profile, Profile::Drift | Profile::Lies | Profile::Stale) {

@@ -1,7 +1,10 @@
 //! Event counters, which show whether a run exercised each fault and protocol path. Their names are JSON
 //! keys.
 
-use std::ops::{AddAssign, Index, IndexMut};
+use std::{
+    collections::BTreeMap,
+    ops::{AddAssign, Index, IndexMut},
+};
 
 use crate::Profile;
 
@@ -201,13 +204,13 @@ impl Count {
     }
 }
 
-/// The value of every [`Count`].
+/// The value of every [`Count`], and of any counters that only one workload has.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Counts([u64; Count::ALL.len()]);
+pub struct Counts([u64; Count::ALL.len()], BTreeMap<&'static str, u64>);
 
 impl Default for Counts {
     fn default() -> Self {
-        Self([0; Count::ALL.len()])
+        Self([0; Count::ALL.len()], BTreeMap::new())
     }
 }
 
@@ -230,6 +233,9 @@ impl AddAssign<&Self> for Counts {
         for (sum, more) in self.0.iter_mut().zip(&other.0) {
             *sum += more;
         }
+        for (name, more) in &other.1 {
+            self.add_named(name, *more);
+        }
     }
 }
 
@@ -239,8 +245,14 @@ impl Counts {
         self[count] += 1;
     }
 
-    /// Returns each counter's name and value.
+    /// Adds to one of the workload's own counters.
+    pub(crate) fn add_named(&mut self, name: &'static str, amount: u64) {
+        *self.1.entry(name).or_default() += amount;
+    }
+
+    /// Returns each counter's name and value. The workload's own counters come last.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
-        Count::ALL.iter().map(|count| (count.name(), self[*count]))
+        let own = self.1.iter().map(|(name, count)| (*name, *count));
+        Count::ALL.iter().map(|count| (count.name(), self[*count])).chain(own)
     }
 }

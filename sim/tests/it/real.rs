@@ -44,6 +44,26 @@ fn the_coordination_store_runs_on_it() {
 }
 
 #[test]
+fn formation_is_reproducible_and_reaches_its_paths() {
+    let options = Options { workload: Some("formation".to_owned()), ..short(0) };
+    assert!(Stack::Model.check(&options).unwrap_err().to_string().contains("--stack real"));
+    let run = |jobs| Stack::Real.run_seeds(0..4, &options, jobs, || true, |_| {});
+    let (first, second) = (run(1), run(2));
+    assert_eq!(first.violation, None);
+    assert_eq!((first.digest, &first.counts), (second.digest, &second.counts));
+    for name in ["clusters formed", "self-replacements", Count::Acknowledged.name()] {
+        assert!(first.counts.iter().any(|(found, count)| found == name && count > 0), "no {name}");
+    }
+}
+
+/// See `REGRESSIONS.md`.
+#[test]
+fn a_removed_node_stops_after_its_peers_were_replaced() {
+    let options = Options { workload: Some("formation".to_owned()), ..Options::new(2929) };
+    Stack::Real.run_traced(&options, Trace::Off).0.unwrap();
+}
+
+#[test]
 fn tracing_does_not_change_a_run() {
     let options = Options { nodes: Some(3), duration: Some(2_000_000), ..Options::new(1) };
     let (traced, Trace::Lines(lines)) = Stack::Real.run_traced(&options, Trace::Lines(Vec::new())) else {

@@ -14,4 +14,6 @@ pub(super) use network::Network;
 pub(super) use process::{Exit, Process};
 pub(super) use run::{Flag, Run, lock, sleep};
 pub(super) use server::Server;
+#[cfg(feature = "embed")]
+pub(super) use transport::Gate;
 pub(super) use transport::Transports;

@@ -58,7 +58,7 @@ impl Network {
     }
 
     /// Cuts the directed `links`, or undoes one such call.
-    pub(super) fn set_cut(&self, links: &[(usize, usize)], cut: bool) {
+    pub(crate) fn set_cut(&self, links: &[(usize, usize)], cut: bool) {
         for link in links {
             let mut state = lock(&self.state);
             let cuts = state.cuts.entry(*link).or_default();

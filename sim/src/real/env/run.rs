@@ -100,6 +100,11 @@ impl Run {
         lock(&self.state).counts[count] += amount;
     }
 
+    #[cfg(feature = "embed")]
+    pub(crate) fn add_named(&self, name: &'static str, amount: u64) {
+        lock(&self.state).counts.add_named(name, amount);
+    }
+
     /// Adds `item` to the run's digest.
     pub(crate) fn digest(&self, item: &impl Hash) {
         lock(&self.state).digest.add(item);

@@ -7,7 +7,7 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -36,7 +36,16 @@ const WINDOW: usize = 32 << 10;
 pub(crate) struct Transports {
     run: Arc<Run>,
     network: Arc<Network>,
+    pub(crate) gate: OnceLock<Arc<dyn Gate>>,
     state: Mutex<State>,
+}
+
+/// Restricts which transports connect, as address books and allow lists do.
+pub(crate) trait Gate: Send + Sync {
+    /// Lets the transports in two slots dial each other. Returns whether they may begin the handshake.
+    fn dial(&self, a: usize, b: usize) -> BoxFuture<bool>;
+    /// Waits until their open connection must close. The future is dropped if it closes for another reason.
+    fn hold(&self, a: usize, b: usize) -> BoxFuture<()>;
 }
 
 struct State {
@@ -86,7 +95,7 @@ impl Transports {
     pub(crate) fn new(run: &Arc<Run>, network: &Arc<Network>) -> Arc<Self> {
         let (ends, connections, witnessed) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let state = Mutex::new(State { ends, connections, witnessed, rng: run.rng(Purpose::Network) });
-        Arc::new(Self { run: run.clone(), network: network.clone(), state })
+        Arc::new(Self { run: run.clone(), network: network.clone(), gate: OnceLock::new(), state })
     }
 
     /// Returns a transport for node `id`, which works while `process` runs in `slot`.
@@ -116,9 +125,13 @@ impl Transports {
     async fn maintain(self: Arc<Self>, a: Arc<End>, b: Arc<End>) {
         let (one, other) = (&a.endpoint, &b.endpoint);
         while one.is_up() && other.is_up() {
-            let admitted =
-                timeout(IDLE, async { tokio::join!(self.greet(&a, &b), self.greet(&b, &a)) }).await;
-            if admitted == Ok((Some(()), Some(()))) && one.is_up() && other.is_up() {
+            let dialled = match self.gate.get() {
+                Some(gate) => timeout(IDLE, gate.dial(one.slot, other.slot)).await == Ok(true),
+                None => true,
+            };
+            let handshake = async { tokio::join!(self.greet(&a, &b), self.greet(&b, &a)) };
+            let admitted = dialled && timeout(IDLE, handshake).await == Ok((Some(()), Some(())));
+            if admitted && one.is_up() && other.is_up() {
                 let side = Side { local: a.clone(), remote: b.clone(), closed: Arc::default() };
                 self.open(&side);
                 side.closed.unless(self.lifetime(one, other)).await;
@@ -147,11 +160,18 @@ impl Transports {
 
     /// Waits until a connection is over for whichever end is left.
     async fn lifetime(&self, a: &Endpoint, b: &Endpoint) {
+        let excluded = async {
+            match self.gate.get() {
+                Some(gate) => gate.hold(a.slot, b.slot).await,
+                None => std::future::pending().await,
+            }
+        };
         tokio::select! {
             biased;
             () = a.down() => {}
             () = b.down() => {}
             () = self.network.broken(a.slot, b.slot, IDLE) => return,
+            () = excluded => return,
         }
         // The peer may notice only by the silence.
         let silent = lock(&self.state).rng.chance(0.5);

@@ -1,0 +1,163 @@
+//! A node's data directory on a simulated disk. It reports every durable step to the history.
+
+use std::{
+    fmt, io,
+    sync::{Arc, Mutex},
+};
+
+use quorate::cluster::environment::{self, Random};
+use quorate_core::{GroupId, Membership, NodeId};
+use quorate_runtime_tokio::{BoxFuture, HostBuilder};
+use quorate_storage_memory::conformance::Disk;
+use quorate_storage_redb::{Directory, Error, Identity, Options, RedbStore};
+
+use super::{history::NodeKey, hosts::World, operator};
+use crate::{
+    real::env::{Process, Server, lock, sleep},
+    rng::Rng,
+};
+
+const NODE_FILE: &str = "quorate.node";
+
+/// Returns the node file on `disk`, or no bytes if there is none.
+pub(super) fn node_file(disk: &Disk) -> Vec<u8> {
+    let read = disk.open(NODE_FILE).and_then(|file| {
+        let mut bytes = vec![0; file.len()? as usize];
+        file.read_at(0, &mut bytes).map(|()| bytes)
+    });
+    read.unwrap_or_default()
+}
+
+/// Deletes everything on `disk` except the node file.
+pub(super) fn delete_store(disk: &Disk) -> io::Result<()> {
+    disk.list()?.iter().filter(|name| *name != NODE_FILE).try_for_each(|name| disk.remove(name))
+}
+
+/// The directory as one process sees it, and that process's random numbers.
+#[derive(Clone)]
+pub(super) struct DataDir {
+    pub(super) world: Arc<World>,
+    pub(super) server: Arc<Server>,
+    pub(super) process: Arc<Process>,
+    pub(super) rng: Arc<Mutex<Rng>>,
+}
+
+impl DataDir {
+    fn mount(&self) -> impl Directory {
+        self.server.drive.mount(&self.process)
+    }
+
+    /// Runs `job` between two pauses, so that the process can end just before it or just after it.
+    fn run<T: Send + 'static>(&self, job: impl FnOnce(&Self) -> T + Send + 'static) -> BoxFuture<T> {
+        let (dir, most) = (self.clone(), self.world.plan.disk_delay);
+        let [before, after] = [(); 2].map(|()| lock(&self.rng).magnitude(1_000, most));
+        Box::pin(async move {
+            sleep(before).await;
+            let result = job(&dir);
+            sleep(after).await;
+            result
+        })
+    }
+
+    fn open_store(&self, identity: Identity) -> Result<RedbStore, Error> {
+        RedbStore::open_on(options(), self.mount(), identity)
+    }
+}
+
+fn options() -> Options {
+    Options::default().journal_bytes(32 << 10)
+}
+
+fn key(identity: Identity) -> NodeKey {
+    NodeKey { cluster: identity.cluster as u64, id: identity.node.0 }
+}
+
+impl fmt::Debug for DataDir {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "slot-{}", self.server.slot)
+    }
+}
+
+impl Random for DataDir {
+    fn next(&self) -> u64 {
+        lock(&self.rng).next()
+    }
+}
+
+impl environment::Disk for DataDir {
+    fn describe(&self) -> String {
+        format!("{self:?}")
+    }
+
+    fn read(&self) -> BoxFuture<io::Result<Option<Vec<u8>>>> {
+        self.run(|dir| {
+            let Some(file) = dir.mount().open(NODE_FILE)? else { return Ok(None) };
+            let mut bytes = vec![0; file.len()? as usize];
+            file.read(0, &mut bytes).map(|()| Some(bytes))
+        })
+    }
+
+    fn write(&self, bytes: Vec<u8>) -> BoxFuture<io::Result<()>> {
+        self.run(move |dir| {
+            let (mount, new) = (dir.mount(), format!("{NODE_FILE}.new"));
+            let file = mount.create(&new)?;
+            file.write(0, &bytes)?;
+            file.sync_data()?;
+            mount.rename(&new, NODE_FILE)?;
+            mount.sync()?;
+            if lock(&dir.world.history).observe(dir.server.slot, &bytes) {
+                operator::ambush(&dir.world, dir.server.slot);
+            }
+            Ok(())
+        })
+    }
+
+    fn identity(&self) -> BoxFuture<Result<Option<Identity>, Error>> {
+        self.run(|dir| {
+            // Opening a store under a wrong identity changes nothing, and the error has the right one.
+            let refusal = |cluster| dir.open_store(Identity { cluster, node: NodeId(0) }).map(drop);
+            let cluster = match refusal(0) {
+                Err(Error::Missing { .. }) => return Ok(None),
+                Err(Error::WrongCluster { found, .. }) => found,
+                other => return other.map(|()| None),
+            };
+            match refusal(cluster) {
+                Err(Error::WrongNode { found, .. }) => Ok(Some(Identity { cluster, node: found })),
+                other => other.map(|()| None),
+            }
+        })
+    }
+
+    fn create(&self, identity: Identity, membership: Membership) -> BoxFuture<Result<(), Error>> {
+        self.run(move |dir| {
+            let mount = dir.mount();
+            let set_aside = || -> io::Result<()> {
+                for name in mount.list()?.iter().filter(|name| *name != NODE_FILE) {
+                    mount.remove(name)?;
+                }
+                mount.sync()
+            };
+            set_aside().map_err(|source| Error::Io { doing: "moving the former store aside", source })?;
+            RedbStore::create_on(options(), mount, identity, &[(GroupId::default(), membership)])?.close()?;
+            lock(&dir.world.history).created(dir.server.slot, key(identity));
+            operator::ambush(&dir.world, dir.server.slot);
+            Ok(())
+        })
+    }
+
+    fn open(&self, identity: Identity) -> BoxFuture<Result<RedbStore, Error>> {
+        self.run(move |dir| {
+            let store = dir.open_store(identity)?;
+            lock(&dir.world.history).opened(key(identity));
+            Ok(store)
+        })
+    }
+
+    fn host(&self, id: NodeId) -> Option<HostBuilder> {
+        Some(self.server.host(id))
+    }
+
+    fn close(&self) -> BoxFuture<()> {
+        Box::pin(async {})
+    }
+}

@@ -1,0 +1,276 @@
+//! Starts a node on each server with the same call every time, and restarts it whenever it stops.
+
+use std::sync::{Arc, Mutex};
+
+use quorate::{Error, Node, Stopped, cluster::environment::Environment};
+use quorate_runtime_tokio::StopReason;
+use quorate_storage_memory::conformance::Disk;
+
+use super::{
+    OLD_COPIES,
+    bank::{Bank, Ledger},
+    disk::{DataDir, delete_store, node_file},
+    history::{Directory, History, NodeKey},
+    logs::SLOT,
+    operator,
+    plan::Plan,
+    port::{Port, Ports},
+};
+use crate::{
+    real::env::{Flag, Gate, Network, Process, Run, Server, Transports, lock, sleep},
+    rng::{Purpose, Rng},
+};
+
+pub(super) struct World {
+    pub(super) run: Arc<Run>,
+    pub(super) plan: Plan,
+    pub(super) network: Arc<Network>,
+    pub(super) ports: Arc<Ports>,
+    pub(super) hosts: Vec<Host>,
+    pub(super) history: Mutex<History>,
+    pub(super) ledger: Mutex<Ledger>,
+    pub(super) ambushes: Mutex<Rng>,
+    transports: Arc<Transports>,
+    /// The operator has put all hosts into the peer lists, because a node had no peer to ask.
+    lists_all: Flag,
+    retire: Flag,
+}
+
+pub(super) struct Host {
+    pub(super) server: Arc<Server>,
+    pub(super) state: Mutex<HostState>,
+    retired: Flag,
+}
+
+#[derive(Default)]
+pub(super) struct HostState {
+    /// The address that the next process advertises.
+    pub(super) address: String,
+    /// The peer list of the last process.
+    pub(super) peers: Vec<String>,
+    /// What happens to the disk before the next start.
+    pub(super) mishap: Option<Mishap>,
+    /// The node, once its start has returned.
+    pub(super) running: Option<Running>,
+}
+
+pub(super) enum Mishap {
+    Wipe,
+    LoseStore,
+    OldCopy(Backup),
+}
+
+/// A copy of a data directory.
+pub(super) struct Backup {
+    pub(super) disk: Disk,
+    pub(super) directory: Directory,
+    pub(super) taken: u64,
+}
+
+#[derive(Clone)]
+pub(super) struct Running {
+    pub(super) node: Node<Bank>,
+    pub(super) key: NodeKey,
+    pub(super) slot: usize,
+    pub(super) process: Arc<Process>,
+}
+
+impl World {
+    pub(super) fn start(run: &Arc<Run>, plan: Plan) -> Arc<Self> {
+        let network = Network::new(run, plan.latency);
+        let (ports, transports) =
+            (Ports::new(run, &network, plan.late_calls), Transports::new(run, &network));
+        transports.gate.get_or_init(|| ports.clone() as Arc<dyn Gate>);
+        let host = |slot| Host {
+            server: Server::new(run, slot, 0),
+            state: Mutex::new(HostState { address: format!("h{slot}:7000"), ..HostState::default() }),
+            retired: Flag::default(),
+        };
+        let world = Arc::new(Self {
+            run: run.clone(),
+            hosts: (0..plan.starts.len()).map(host).collect(),
+            history: Mutex::new(History::new(run, plan.starts.len())),
+            ledger: Mutex::default(),
+            ambushes: Mutex::new(run.rng(Purpose::Faults)),
+            lists_all: Flag::default(),
+            retire: Flag::default(),
+            plan,
+            network,
+            ports,
+            transports,
+        });
+        for slot in 0..world.hosts.len() {
+            run.spawn(SLOT.scope(slot, world.clone().supervise(slot)));
+        }
+        world
+    }
+
+    pub(super) fn running(&self) -> Vec<Running> {
+        let all = self.hosts.iter().filter_map(|host| lock(&host.state).running.clone());
+        all.filter(|running| running.process.is_alive()).collect()
+    }
+
+    /// Returns the slots that have been put into service.
+    pub(super) fn in_service(&self) -> Vec<usize> {
+        (0..self.hosts.len()).filter(|slot| self.plan.starts[*slot] <= self.run.now()).collect()
+    }
+
+    /// Returns the slots that a peer list names now.
+    pub(super) fn listed(&self) -> Vec<usize> {
+        let added = self
+            .in_service()
+            .into_iter()
+            .filter(|slot| (self.plan.lists_grow || self.lists_all.is_set()) && *slot >= self.plan.founders);
+        (0..self.plan.founders).chain(added).collect()
+    }
+
+    pub(super) fn addresses(&self, slots: &[usize]) -> Vec<String> {
+        slots.iter().map(|slot| lock(&self.hosts[*slot].state).address.clone()).collect()
+    }
+
+    /// Describes every host, for a liveness violation.
+    pub(super) async fn describe(&self) -> String {
+        let mut parts = Vec::new();
+        for (slot, host) in self.hosts.iter().enumerate() {
+            let node = lock(&self.history).directory(slot).node();
+            let node = node.map_or_else(|| "empty".to_owned(), |node| node.to_string());
+            let running = lock(&host.state).running.clone();
+            let state = match running {
+                Some(running) => {
+                    let members = running.node.members().await;
+                    format!("members {members:?}")
+                }
+                None => "not started".to_owned(),
+            };
+            parts.push(format!("slot {slot} at {}: {node}, {state}", lock(&host.state).address));
+        }
+        parts.join("; ")
+    }
+
+    /// Shuts all hosts down for good.
+    pub(super) async fn stop(&self) {
+        self.retire.set();
+        for host in &self.hosts {
+            host.server.process().inspect(|process| process.terminate.set());
+            host.retired.wait().await;
+        }
+        self.ports.close();
+    }
+
+    /// Runs one process after another, like a service manager.
+    async fn supervise(self: Arc<Self>, slot: usize) {
+        let (host, run, mut rng) = (&self.hosts[slot], &self.run, self.run.rng(Purpose::Faults));
+        sleep(self.plan.starts[slot]).await;
+        while !self.retire.is_set() {
+            self.suffer(slot);
+            let process = host.server.boot();
+            process.ended.unless(Box::pin(self.serve(slot, &process))).await;
+            let exit = host.server.halt();
+            run.note(|| format!("slot {slot} ends: {exit:?}"));
+            lock(&host.state).running = None;
+            lock(&self.history).ended(slot, &node_file(&host.server.drive.copy()));
+            self.suffer(slot);
+            sleep(rng.magnitude(10_000, if run.calm.is_set() { 300_000 } else { self.plan.downtime })).await;
+        }
+        host.retired.set();
+    }
+
+    /// Applies the pending mishap to the disk of a host that is down.
+    pub(super) fn suffer(&self, slot: usize) {
+        let host = &self.hosts[slot];
+        let Some(mishap) = lock(&host.state).mishap.take() else { return };
+        match mishap {
+            Mishap::Wipe => {
+                self.run.note(|| format!("slot {slot} is wiped"));
+                host.server.drive.restore(&Disk::new());
+                lock(&self.history).wipe(slot);
+            }
+            Mishap::LoseStore => {
+                self.run.note(|| format!("slot {slot} loses its store"));
+                let disk = host.server.drive.copy();
+                delete_store(&disk).expect("a copy has no faults");
+                host.server.drive.restore(&disk);
+                lock(&self.history).lose_store(slot);
+            }
+            Mishap::OldCopy(backup) if operator::is_detectable(self, slot, &backup) => {
+                self.run.note(|| format!("slot {slot} is rolled back to {} µs", backup.taken));
+                self.run.add_named(OLD_COPIES, 1);
+                host.server.drive.restore(&backup.disk);
+                lock(&self.history).restore(slot, backup.directory);
+            }
+            Mishap::OldCopy(_) => {}
+        }
+    }
+
+    /// The main function of a process.
+    async fn serve(self: &Arc<Self>, slot: usize, process: &Arc<Process>) {
+        let (host, listed) = (&self.hosts[slot], self.listed());
+        let (peers, address) = (self.addresses(&listed), lock(&host.state).address.clone());
+        self.run.note(|| format!("slot {slot} starts at {address} with {peers:?}"));
+        lock(&host.state).peers.clone_from(&peers);
+        lock(&self.history).started(slot, listed);
+
+        let (ports, transports) = (self.ports.clone(), self.transports.clone());
+        let port = Port { ports, transports, slot, address: address.clone(), process: process.clone() };
+        let rng = Arc::new(Mutex::new(self.run.rng(Purpose::Disk)));
+        let dir = Arc::new(DataDir {
+            world: self.clone(),
+            server: host.server.clone(),
+            process: process.clone(),
+            rng,
+        });
+        let start = quorate::builder("data")
+            .advertise(address)
+            .peers(peers)
+            .election_timeout(self.plan.election_timeout)
+            .config(|config| config.snapshots = self.plan.snapshots.clone())
+            .environment(Environment { network: Some(Arc::new(port)), disk: dir.clone(), random: dir })
+            .start(Bank::default());
+        let node = match process.terminate.unless(start).await {
+            Some(Ok(node)) => node,
+            Some(Err(error)) => return self.failed(slot, process, &error),
+            None => return,
+        };
+
+        let key = lock(&self.history).directory(slot).node().filter(|key| key.id == node.id().0);
+        let Some(key) = key else {
+            return self
+                .run
+                .fail("identity", format!("slot {slot} runs as node {} without recording it", node.id()));
+        };
+        self.run.note(|| format!("slot {slot} runs as {key}"));
+        lock(&host.state).running = Some(Running { node: node.clone(), key, slot, process: process.clone() });
+        // The Raft node wakes its waiters in a reproducible order, and `Node::stopped` does not.
+        process.terminate.unless(node.raft().stopped()).await;
+        node.shutdown().await;
+        match node.stopped().await {
+            Stopped::Runtime(stopped) if matches!(stopped.why, StopReason::Shutdown) => {}
+            stopped => self.failed(slot, process, &stopped.into()),
+        }
+    }
+
+    /// Checks that an injected fault explains why a node has stopped.
+    fn failed(&self, slot: usize, process: &Process, error: &Error) {
+        if !process.is_alive() {
+            return;
+        }
+        let what = format!("slot {slot} fails: {error}");
+        self.run.note(|| what.clone());
+        let is_intact = lock(&self.history).intact(slot).is_some();
+        let is_lost = !is_intact && lock(&self.history).directory(slot).node().is_some();
+        match error {
+            Error::Stopped(Stopped::Removed(_) | Stopped::LostState(_)) if is_intact => {
+                self.run.fail("removal", format!("{what}; but its store is intact"));
+            }
+            Error::Stopped(Stopped::LostState(_)) => {}
+            // The error says to start with an empty directory.
+            Error::Stopped(Stopped::Removed(_)) => lock(&self.hosts[slot].state).mishap = Some(Mishap::Wipe),
+            // A node without peers has nobody to ask for a new id.
+            Error::Start(_) if is_lost && lock(&self.hosts[slot].state).peers.len() == 1 => {
+                self.lists_all.set();
+            }
+            _ if process.io_failed.is_set() => {}
+            _ => self.run.fail("stop", what),
+        }
+    }
+}

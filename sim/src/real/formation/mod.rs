@@ -1,0 +1,92 @@
+//! The `formation` workload: nodes of the `quorate` crate form, grow and repair a cluster under faults.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `plan` | draws the run's settings |
+//! | `hosts` | starts a node on each server, and restarts it whenever it stops |
+//! | `disk`, `port` | a node's data directory and peer port |
+//! | `history` | follows what the disks hold, and checks clusters, ids and removals |
+//! | `bank` | the application, its clients and their checks |
+//! | `operator` | loses data, moves hosts, and repairs only what the nodes cannot |
+//! | `logs` | copies the nodes' log messages into the trace |
+
+mod bank;
+mod disk;
+mod history;
+mod hosts;
+mod logs;
+mod operator;
+mod plan;
+mod port;
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::timeout;
+
+use super::env::{Nemesis, Run, sleep};
+use crate::{Options, Report, Trace, Violation};
+use hosts::World;
+use plan::Plan;
+
+// The workload's own counters.
+const FORMED: &str = "clusters formed";
+const FORMED_AGAIN: &str = "later clusters formed";
+const INTERRUPTED: &str = "founders interrupted";
+const JOINED: &str = "nodes admitted";
+const REPLACED: &str = "self-replacements";
+const OLD_COPIES: &str = "old copies restored";
+const MOVES: &str = "addresses changed";
+const LEFTOVERS: &str = "members removed by hand";
+const RESETS: &str = "runs without a surviving quorum";
+
+/// How long the recovery may take once the faults have stopped.
+const PATIENCE: Duration = Duration::from_secs(90);
+
+pub(super) fn run(options: &Options, trace: Trace) -> (Result<Report, Violation>, Trace) {
+    let (is_traced, mut logging) = (!matches!(trace, Trace::Off), None);
+    let result = Run::simulate(options.seed, trace, |run| {
+        logging = is_traced.then(|| logs::capture(&run));
+        play(run, Plan::draw(options))
+    });
+    drop(logging);
+    result
+}
+
+async fn play(run: Arc<Run>, plan: Plan) {
+    for name in [FORMED, FORMED_AGAIN, INTERRUPTED, JOINED, REPLACED, OLD_COPIES, MOVES, LEFTOVERS, RESETS] {
+        run.add_named(name, 0);
+    }
+    run.note(|| format!("{plan:?}"));
+    let world = World::start(&run, plan);
+    let leaders = world.clone();
+    let nemesis = Nemesis {
+        run: run.clone(),
+        network: world.network.clone(),
+        servers: world.hosts.iter().map(|host| host.server.clone()).collect(),
+        faults: world.plan.faults.clone(),
+        interval: world.plan.fault_interval,
+        leader: Box::new(move || {
+            let mut running = leaders.running().into_iter();
+            running.find(|it| it.node.leader() == Some(it.node.id())).map(|it| it.slot)
+        }),
+    };
+    nemesis.start();
+    run.spawn(operator::make_trouble(world.clone()));
+    let clients = [(); 2].map(|()| run.spawn(bank::client(world.clone())));
+    sleep(world.plan.duration).await;
+    run.note(|| "the faults stop".to_owned());
+    run.calm.set();
+
+    let recovery = async {
+        operator::until_whole(&world).await;
+        for client in clients {
+            drop(client.await);
+        }
+        bank::use_every_node(&world).await;
+        world.stop().await;
+    };
+    if timeout(PATIENCE, recovery).await.is_err() {
+        let state = world.describe().await;
+        run.fail("liveness", format!("no working cluster of all hosts after {PATIENCE:?}; {state}"));
+    }
+}

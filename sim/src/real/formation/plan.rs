@@ -1,0 +1,123 @@
+//! The settings of one run. Each seed enables its own subset of faults.
+
+use std::time::Duration;
+
+use quorate_runtime_tokio::SnapshotPolicy;
+
+use crate::{
+    Options, Profile, Without,
+    real::env::Fault,
+    rng::{Purpose, Rng},
+};
+
+/// The default length of the fault phase, in µs.
+const DURATION: u64 = 20_000_000;
+
+/// Times are in µs.
+#[derive(Debug)]
+pub(super) struct Plan {
+    pub(super) duration: u64,
+    /// The number of hosts that every peer list names. The others join later.
+    pub(super) founders: usize,
+    /// The time at which each host is first started.
+    pub(super) starts: Vec<u64>,
+    /// Whether the operator adds each new host to the peer lists.
+    pub(super) lists_grow: bool,
+    pub(super) latency: u64,
+    /// The longest time that a process stays down.
+    pub(super) downtime: u64,
+    /// The longest time that an operation on a data directory takes.
+    pub(super) disk_delay: u64,
+    /// The probability that a call, or its response, is delayed.
+    pub(super) late_calls: f64,
+    /// The probability that a step of formation or replacement triggers a fault.
+    pub(super) ambush: f64,
+    pub(super) faults: Vec<Fault>,
+    pub(super) fault_interval: u64,
+    pub(super) troubles: Vec<Trouble>,
+    pub(super) trouble_interval: u64,
+    /// Whether the operator loses data only while a quorum would survive it.
+    pub(super) careful: bool,
+    pub(super) election_timeout: Duration,
+    pub(super) snapshots: SnapshotPolicy,
+}
+
+/// A fault that the environment's own schedule lacks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Trouble {
+    Wipe,
+    /// Wipes every host, within a few seconds.
+    WipeAll,
+    /// Deletes the store and keeps the node file.
+    LoseStore,
+    /// Copies a directory, and restores the copy later.
+    OldCopy,
+    /// Restarts a host at a new address.
+    Move,
+    /// Cuts some of a host's links for longer than the nodes' timeouts.
+    LongCut,
+}
+
+impl Plan {
+    pub(super) fn draw(options: &Options) -> Self {
+        let rng = &mut Rng::new(options.seed, Purpose::Plan);
+        let (profile, with) = (options.profile, |kind| !options.without.contains(&kind));
+        let network = !matches!(profile, Profile::Calm | Profile::Disk);
+        let disk = !matches!(profile, Profile::Calm | Profile::Network);
+        let duration = options.duration.unwrap_or(DURATION);
+
+        let founders = options.nodes.unwrap_or(rng.pick(&[1, 2, 3, 3, 3, 3, 3, 3, 3, 3, 4, 5])).clamp(1, 9);
+        let joiners = 5_usize.saturating_sub(founders).min(rng.pick(&[0, 0, 1, 2]));
+        let joiners = if with(Without::Changes) { joiners } else { 0 };
+        let stagger = rng.pick(&[10_000, 500_000, 3_000_000]);
+        let latest = |slot| if slot < founders { stagger } else { duration };
+        let starts = (0..founders + joiners).map(|slot| rng.below(latest(slot))).collect();
+
+        let mut faults = Vec::new();
+        for fault in Fault::allowed(profile, &options.without) {
+            let weights = match fault {
+                Fault::Partition | Fault::Crash | Fault::TornWrite => 5,
+                _ => 2,
+            };
+            faults.extend(std::iter::repeat_n(fault, rng.index(weights)));
+        }
+        let (careful, loses) = (rng.chance(0.6), disk && with(Without::Rot));
+        let mut troubles = Vec::new();
+        for (trouble, weights, allowed) in [
+            (Trouble::Wipe, 6, loses),
+            (Trouble::WipeAll, 3, loses && !careful),
+            (Trouble::LoseStore, 2, loses),
+            (Trouble::OldCopy, 3, loses),
+            (Trouble::Move, 2, disk && with(Without::Changes)),
+            (Trouble::LongCut, 2, network && with(Without::Cuts)),
+        ] {
+            troubles.extend(std::iter::repeat_n(trouble, rng.index(weights) * usize::from(allowed)));
+        }
+        let (late_calls, ambush) = (rng.pick(&[0.0, 0.05, 0.3]), rng.pick(&[0.0, 0.05, 0.15, 0.3]));
+        Self {
+            duration,
+            founders,
+            starts,
+            lists_grow: rng.chance(0.5),
+            latency: rng.pick(&[1_000, 1_000, 5_000, 20_000]),
+            downtime: rng.pick(&[50_000, 500_000, 3_000_000]),
+            disk_delay: rng.pick(&[4_000, 100_000]),
+            late_calls: if network && with(Without::Holds) { late_calls } else { 0.0 },
+            ambush: if disk && with(Without::CrashesAtActions) { ambush } else { 0.0 },
+            faults,
+            fault_interval: rng.pick(&[700_000, 1_500_000, 4_000_000]),
+            troubles,
+            trouble_interval: rng.pick(&[1_000_000, 3_000_000]),
+            careful,
+            election_timeout: Duration::from_millis(rng.pick(&[400, 600, 1000])),
+            snapshots: SnapshotPolicy {
+                automatic: rng.chance(0.6) && with(Without::Snapshots),
+                entries: rng.pick(&[10, 30]),
+                size_percent: 0,
+                min_pause: Duration::from_secs(1),
+                keep_entries: rng.pick(&[0, 5]),
+                ..SnapshotPolicy::default()
+            },
+        }
+    }
+}
