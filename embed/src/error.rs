@@ -9,7 +9,7 @@ use crate::{CodecError, members::MembershipError};
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The error of any call in this crate.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// A setting is invalid. Nothing was changed.

@@ -83,6 +83,8 @@ pub mod members;
 mod node;
 #[cfg(feature = "node")]
 mod replica;
+#[cfg(feature = "node")]
+mod submit;
 
 #[cfg(feature = "node")]
 pub use {

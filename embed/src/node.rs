@@ -3,11 +3,8 @@
 use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_core::{NodeId, StateMachine, sessions::Sessions};
-use quorate_runtime_tokio::{
-    self as runtime, ProposeError,
-    sessions::{self, Failure, Propose},
-};
+use quorate_core::{NodeId, StateMachine};
+use quorate_runtime_tokio as runtime;
 use tokio::time::timeout;
 
 use crate::{
@@ -17,7 +14,7 @@ use crate::{
         Kind, Registry as _,
         control::{Client, UpdateError},
     },
-    replica::ReplicaReply,
+    submit::Submitter,
 };
 
 /// How long a membership call waits before it reports an unknown outcome.
@@ -35,9 +32,11 @@ pub trait Replicate: sealed::Sealed + 'static {
     type Machine: StateMachine;
 
     #[doc(hidden)]
-    fn encode(command: Self::Command) -> Result<<Self::Machine as StateMachine>::Command>;
+    const TAKES_BATCHES: bool;
     #[doc(hidden)]
-    fn decode(reply: <Self::Machine as StateMachine>::Reply) -> Result<Self::Reply>;
+    fn encode(command: Self::Command) -> Result<Bytes>;
+    #[doc(hidden)]
+    fn decode(reply: Bytes) -> Result<Self::Reply>;
     #[doc(hidden)]
     fn state(machine: &Self::Machine) -> &Self::State;
 }
@@ -58,6 +57,7 @@ impl<A: App> Replicate for A {
     type Reply = <A as App>::Reply;
     type State = A;
     type Machine = Machine<A>;
+    const TAKES_BATCHES: bool = true;
 
     fn encode(command: <A as App>::Command) -> Result<Bytes> {
         let bytes = crate::encode(&command).map_err(Error::Encode)?;
@@ -80,13 +80,15 @@ impl<M: StateMachine> Replicate for Plain<M> {
     type Reply = M::Reply;
     type State = M;
     type Machine = M;
+    // It may rely on each command having its own log index.
+    const TAKES_BATCHES: bool = false;
 
-    fn encode(command: M::Command) -> Result<M::Command> {
-        Ok(command)
+    fn encode(command: M::Command) -> Result<Bytes> {
+        Ok(command.into())
     }
 
-    fn decode(reply: M::Reply) -> Result<M::Reply> {
-        Ok(reply)
+    fn decode(reply: Bytes) -> Result<M::Reply> {
+        M::Reply::try_from(reply).map_err(|error| Error::Reply(error.to_string()))
     }
 
     fn state(machine: &M) -> &M {
@@ -104,7 +106,7 @@ pub struct Node<S: Replicate> {
 
 struct Inner<M: StateMachine> {
     member: Member<Replica<M>>,
-    session: sessions::Client<M, Proposer<M>>,
+    submitter: Submitter<M>,
 }
 
 /// One entry of [`Node::members`].
@@ -123,19 +125,19 @@ pub struct MemberInfo {
 
 impl<S: Replicate> Node<S> {
     pub(crate) fn new(member: Member<Replica<S::Machine>>) -> Self {
-        // These sessions never expire by time, so they need no clock.
-        let session = sessions::Client::new(Proposer(member.raft().clone())).clock(|| 0);
-        Self { inner: Arc::new(Inner { member, session }) }
+        let submitter = Submitter::new(member.raft().clone(), S::TAKES_BATCHES);
+        Self { inner: Arc::new(Inner { member, submitter }) }
     }
 
     /// Replicates `command` to a majority's disks, applies it exactly once, and returns the reply. Retries
-    /// across leader changes and lost messages for up to 30 s.
+    /// across leader changes and lost messages for up to 30 s. Concurrent commands are applied in any order, and
+    /// those of an [`App`] may share a log entry.
     ///
     /// # Errors
     /// After [`Error::Unknown`], or if the call is cancelled, the command may or may not be applied. After
     /// [`Error::Reply`] it was applied. After any other error it was not.
     pub async fn propose(&self, command: S::Command) -> Result<S::Reply> {
-        match self.inner.session.propose(S::encode(command)?).await {
+        match self.inner.submitter.submit(S::encode(command)?).await {
             Ok(reply) => S::decode(reply),
             Err(error) => Err(self.explain(error).await),
         }
@@ -303,25 +305,5 @@ impl<S: Replicate> Clone for Node<S> {
 impl<S: Replicate> fmt::Debug for Node<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Node").field(&self.inner.member).finish()
-    }
-}
-
-/// Submits session commands to a [`Replica`].
-struct Proposer<M: StateMachine>(runtime::Node<Replica<M>>);
-
-impl<M: StateMachine> Propose for Proposer<M> {
-    type Error = ProposeError;
-
-    async fn propose(&self, command: sessions::Command) -> Result<sessions::Reply, ProposeError> {
-        match self.0.propose(command).await? {
-            ReplicaReply::Session(reply) => Ok(reply),
-            reply @ ReplicaReply::Members(_) => {
-                Err(ProposeError::Reply { why: format!("unexpected {reply:?}") })
-            }
-        }
-    }
-
-    fn failure(error: &ProposeError) -> Failure {
-        <runtime::Node<Sessions<M>> as Propose>::failure(error)
     }
 }

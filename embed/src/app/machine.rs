@@ -5,7 +5,7 @@ use std::io::{self, BufReader, BufWriter, Read, Write};
 use bytes::Bytes;
 use quorate_core::{Entry, Frozen, Sink, Source, StateError, StateMachine};
 
-use super::{App, codec};
+use super::{App, batch, codec};
 
 /// The size of the buffer between serde and a snapshot.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -40,12 +40,12 @@ impl<A> Machine<A> {
 }
 
 impl<A: App> Machine<A> {
-    /// Applies the command in `entry`, unless the machine has stopped or stops now.
-    fn run(&mut self, entry: &Entry) -> Option<A::Reply> {
+    /// Applies one command of `entry`, unless the machine has stopped or stops now.
+    fn run(&mut self, entry: &Entry, command: &[u8]) -> Option<A::Reply> {
         if self.error.is_some() {
             return None;
         }
-        match codec::decode(&entry.payload) {
+        match codec::decode(command) {
             Ok(command) => Some(self.app.apply(command)),
             Err(error) => {
                 self.error = Some(format!(
@@ -57,14 +57,9 @@ impl<A: App> Machine<A> {
             }
         }
     }
-}
 
-impl<A: App> StateMachine for Machine<A> {
-    type Command = Bytes;
-    type Reply = Bytes;
-
-    fn apply(&mut self, entry: &Entry) -> Bytes {
-        let Some(reply) = self.run(entry) else { return Bytes::new() };
+    fn reply(&mut self, entry: &Entry, command: &[u8]) -> Bytes {
+        let Some(reply) = self.run(entry, command) else { return Bytes::new() };
         codec::encode(&reply).unwrap_or_else(|error| {
             self.error = Some(format!(
                 "cannot reply to the command at index {}: {error}; upgrade this node to a release of the \
@@ -74,9 +69,23 @@ impl<A: App> StateMachine for Machine<A> {
             Bytes::new()
         })
     }
+}
+
+impl<A: App> StateMachine for Machine<A> {
+    type Command = Bytes;
+    type Reply = Bytes;
+
+    fn apply(&mut self, entry: &Entry) -> Bytes {
+        let Some(commands) = batch::split(&entry.payload) else { return self.reply(entry, &entry.payload) };
+        let replies: Vec<Bytes> = commands.into_iter().map(|command| self.reply(entry, command)).collect();
+        // The proposers get an error for a reply that is too large to send.
+        batch::join(replies.iter()).unwrap_or_default()
+    }
 
     fn apply_unheard(&mut self, entry: &Entry) {
-        self.run(entry);
+        for command in batch::split(&entry.payload).unwrap_or_else(|| vec![&entry.payload]) {
+            self.run(entry, command);
+        }
     }
 
     fn apply_error(&self) -> Option<StateError> {

@@ -1,5 +1,6 @@
 //! Turns a serde type into a replicated state machine: encoding, snapshots and state hashes.
 
+pub(crate) mod batch;
 mod codec;
 mod hash;
 mod machine;

@@ -141,3 +141,26 @@ async fn bad_settings_are_explained_and_create_nothing() {
         assert!(!dir.exists());
     }
 }
+
+#[tokio::test]
+async fn concurrent_commands_share_entries_and_get_their_own_replies() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = within(quorate::open(dir.path(), Counter::default())).await.unwrap();
+    let mut calls = tokio::task::JoinSet::new();
+    for amount in 1..=1000 {
+        let node = node.clone();
+        calls.spawn(async move { (node.propose(amount).await.unwrap(), amount) });
+    }
+    let mut replies = within(calls.join_all()).await;
+    replies.sort_unstable();
+    let mut total = 0;
+    for (reply, amount) in replies {
+        total += amount;
+        assert_eq!(reply, total);
+    }
+    assert!(node.raft().progress().borrow().applied.0 < 1000);
+    node.shutdown().await;
+
+    let node = within(quorate::open(dir.path(), Counter::default())).await.unwrap();
+    assert_eq!(node.read(|counter| counter.0).await.unwrap(), total);
+}

@@ -1,0 +1,41 @@
+//! Several encoded commands, or their replies, as one: [`MARKER`], and then each with its length as 4
+//! little-endian bytes.
+
+use bytes::{Buf as _, Bytes};
+
+/// No format version has this value.
+const MARKER: u8 = 0xfe;
+
+/// Joins `parts`. Returns `None` if one has 4 GiB or more.
+pub(crate) fn join<'a>(parts: impl Iterator<Item = &'a Bytes> + Clone) -> Option<Bytes> {
+    let mut batch = Vec::with_capacity(1 + parts.clone().map(|part| 4 + part.len()).sum::<usize>());
+    batch.push(MARKER);
+    for part in parts {
+        batch.extend_from_slice(&u32::try_from(part.len()).ok()?.to_le_bytes());
+        batch.extend_from_slice(part);
+    }
+    Some(batch.into())
+}
+
+/// Splits a batch. Returns `None` if `bytes` is not a complete batch.
+pub(crate) fn split(bytes: &[u8]) -> Option<Vec<&[u8]>> {
+    let (mut rest, mut parts) = (bytes.strip_prefix(&[MARKER])?, Vec::new());
+    while !rest.is_empty() {
+        let length = rest.try_get_u32_le().ok()?;
+        parts.push(rest.split_off(..length as usize)?);
+    }
+    Some(parts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_encoding_is_stable_and_a_truncated_part_is_refused() {
+        let batch = join([Bytes::from("ab"), Bytes::new()].iter()).unwrap();
+        assert_eq!(batch, &b"\xfe\x02\0\0\0ab\0\0\0\0"[..]);
+        assert_eq!(split(&batch), Some(vec![&b"ab"[..], b""]));
+        assert_eq!((split(&batch[..6]), split(&batch[..9]), split(b"\x01ab")), (None, None, None));
+    }
+}
