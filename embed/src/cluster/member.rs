@@ -112,13 +112,13 @@ impl<M: Registry> Member<M> {
     /// Waits until the node has stopped, and returns the reason. Call [`Member::shutdown`] afterwards to release
     /// the port and the directory.
     pub async fn stopped(&self) -> Stopped {
+        // The Raft node wakes its waiters in order, the supervisor first. The channel would wake them at random,
+        // which a simulation could not reproduce.
+        let stopped = self.raft.stopped().await;
         let reason =
             self.stopped.clone().wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
-        match reason {
-            Some(reason) => reason,
-            // The supervisor was cancelled with its runtime.
-            None => Stopped::Runtime(self.raft.stopped().await),
-        }
+        // There is none if the supervisor was cancelled with its runtime.
+        reason.unwrap_or(Stopped::Runtime(stopped))
     }
 
     /// Stops the node gracefully. On return, the data directory and the port can be used again.

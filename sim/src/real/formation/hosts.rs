@@ -240,8 +240,7 @@ impl World {
         };
         self.run.note(|| format!("slot {slot} runs as {key}"));
         lock(&host.state).running = Some(Running { node: node.clone(), key, slot, process: process.clone() });
-        // The Raft node wakes its waiters in a reproducible order, and `Node::stopped` does not.
-        process.terminate.unless(node.raft().stopped()).await;
+        process.terminate.unless(node.stopped()).await;
         node.shutdown().await;
         match node.stopped().await {
             Stopped::Runtime(stopped) if matches!(stopped.why, StopReason::Shutdown) => {}
