@@ -13,7 +13,8 @@ use crate::machine::Machine;
 /// If an accepted database yields a state that a node could not load.
 pub(crate) fn read(bytes: &[u8]) -> bool {
     let mut tail = Tail::after(0);
-    let is_log = tail.read(bytes).is_ok();
+    // A database starts with a page id of zero, which also reads as an empty log.
+    let is_log = tail.read(bytes).is_ok() && !bytes.starts_with(&[0; 8]);
     let _behind = tail.check(&Machine::new(), true);
     let Ok(state) = state::read(Cursor::new(bytes), bytes.len() as u64, TokenKey::Derived) else {
         return is_log;
