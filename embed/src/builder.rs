@@ -208,7 +208,8 @@ impl Builder {
             Some(environment) => environment,
             None => {
                 let credentials = self.credentials.transpose().map_err(Error::Config)?;
-                system::environment(self.dir, settings.advertise.as_ref(), self.listen, credentials.as_ref())?
+                system::environment(self.dir, settings.advertise.as_ref(), self.listen, credentials.as_ref())
+                    .await?
             }
         };
         cluster::start(settings, environment, new, tune).await

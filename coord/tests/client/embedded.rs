@@ -7,8 +7,8 @@ use quorate_coord::{client::Watch, embedded};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_embedded_nodes_share_keys_watches_locks_and_elections() {
     let (root, secret) = (tempfile::tempdir().unwrap(), quorate::Secret::generate().unwrap().expose());
-    let sockets = [(); 2].map(|()| std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
-    let peers = sockets.map(|socket| socket.local_addr().unwrap().to_string());
+    let port = crate::common::free_ports(2);
+    let peers = [port + 1, port + 11].map(|port| format!("127.0.0.1:{port}"));
     let start = |node: usize| {
         let builder = embedded::builder(root.path().join(node.to_string())).advertise(&peers[node]);
         embedded::start(builder.peers(&peers).secret(&secret).election_timeout(Duration::from_millis(500)))

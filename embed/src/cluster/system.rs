@@ -8,7 +8,7 @@ use std::{
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     sync::Arc,
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use bytes::Bytes;
@@ -16,7 +16,11 @@ use quorate_core::{GroupId, Membership, NodeId};
 use quorate_runtime_tokio::BoxFuture;
 use quorate_storage_redb::{self as storage, Identity, RedbStore};
 use quorate_transport_quic::{BindError, CallError, ClusterId, Credentials, PeerAddress, PeerPort, Secret};
-use tokio::{sync::Mutex, task::spawn_blocking};
+use tokio::{
+    sync::Mutex,
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
 use tracing::warn;
 
 use super::{
@@ -31,6 +35,10 @@ const NODE_FILE: &str = "quorate.node";
 /// those are sequential.
 const STORE_CACHE: usize = 4 << 20;
 
+/// How long to wait for a port that is in use. After a shutdown, a child process that is being spawned may still
+/// share the old socket.
+const BIND_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Derives credentials from secrets that are separated by commas or whitespace.
 pub(crate) fn credentials(secrets: &str) -> Result<Credentials, String> {
     let items = secrets.split(|c: char| c == ',' || c.is_whitespace()).filter(|item| !item.is_empty());
@@ -44,7 +52,7 @@ pub(crate) fn credentials(secrets: &str) -> Result<Credentials, String> {
 }
 
 /// Binds the port and locks the directory. The directory is created last, so a bad setting leaves nothing behind.
-pub(crate) fn environment(
+pub(crate) async fn environment(
     dir: PathBuf,
     advertise: Option<&Address>,
     listen: Option<SocketAddr>,
@@ -53,8 +61,15 @@ pub(crate) fn environment(
     let network = match (advertise, credentials) {
         (None, _) => None,
         (Some(advertise), Some(credentials)) => {
-            let port =
-                bind(advertise, listen, credentials).map_err(|error| Error::Start(error.to_string()))?;
+            let give_up = Instant::now() + BIND_TIMEOUT;
+            let port = loop {
+                match bind(advertise, listen, credentials) {
+                    Err(BindError::Listen { error, .. })
+                        if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < give_up => {}
+                    bound => break bound.map_err(|error| Error::Start(error.to_string()))?,
+                }
+                sleep(BIND_TIMEOUT / 50).await;
+            };
             Some(Arc::new(port) as Arc<dyn Network>)
         }
         (Some(_), None) => {

@@ -164,3 +164,14 @@ async fn concurrent_commands_share_entries_and_get_their_own_replies() {
     let node = within(quorate::open(dir.path(), Counter::default())).await.unwrap();
     assert_eq!(node.read(|counter| counter.0).await.unwrap(), total);
 }
+
+#[tokio::test]
+async fn a_port_that_is_released_a_moment_late_is_still_bound() {
+    let site = Site::new(1);
+    let socket = std::net::UdpSocket::bind(&site.addresses[0]).unwrap();
+    let error = site.builder(0).start(Counter::default()).await.unwrap_err();
+    assert!(matches!(&error, Error::Start(why) if why.contains(&site.addresses[0])), "{error}");
+    // `join!` polls in order, so the first attempt finds the port in use.
+    let (node, ()) = tokio::join!(site.start(0), async { drop(socket) });
+    assert_eq!(node.propose(1).await.unwrap(), 1);
+}
