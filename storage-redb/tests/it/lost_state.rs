@@ -83,6 +83,11 @@ impl Cluster {
     async fn bootstrap(ids: &[u64], started: &[u64]) -> Self {
         let mut cluster = Self::new(ids, |id| created(id, ids));
         cluster.start(started).await;
+        let leader = cluster.node(1).until_led().await.unwrap();
+        if leader != NodeId(1) {
+            cluster.node(leader.0).transfer_leadership(Some(NodeId(1))).await.unwrap();
+            sleep(SETTLE).await;
+        }
         assert_eq!(cluster.node(1).until_led().await.unwrap(), NodeId(1));
         cluster
     }

@@ -60,9 +60,16 @@ async fn heartbeats_overtake_a_huge_append() {
     for round in 1..=100 {
         a.send(&b, heartbeat(round));
     }
-    b.inbox.has(before + 101).await;
-    let all = b.inbox.from(a.id);
-    let at = all.iter().position(|message| message.class() == Class::Append).unwrap();
+    // Late messages from `met` count too, so the append may not be among the first 101.
+    let mut count = before + 101;
+    let (all, at) = loop {
+        b.inbox.has(count).await;
+        let all = b.inbox.from(a.id);
+        match all.iter().position(|message| message.class() == Class::Append) {
+            Some(at) => break (all, at),
+            None => count += 1,
+        }
+    };
     assert_eq!(at, all.len() - 1, "every heartbeat is there before the append that was sent first");
     let Body::Append { entries, .. } = &all[at].body else { unreachable!() };
     assert!(entries.first().unwrap().bytes() > SIZE);
