@@ -15,8 +15,7 @@
 //! # }
 //! ```
 //!
-//! For a cluster, give the [`builder()`] an address, peers and a secret. Such nodes can share a cluster with
-//! `quorate serve --advertise`.
+//! For a cluster, give the [`builder()`] an address, peers and a secret.
 
 use std::{ops::Deref, time::Duration};
 

@@ -257,7 +257,7 @@ impl<S: Replicate> Node<S> {
         self.inner.member.set_credentials(credentials)
     }
 
-    /// Returns the underlying Raft node, for status, snapshots, leadership transfer and changefeeds. Do not
+    /// Returns the underlying Raft node, for status, snapshots and leadership transfer. Do not
     /// let a clone of it outlive this handle, whose tasks manage the membership.
     #[must_use]
     pub fn raft(&self) -> &runtime::Node<Replica<S::Machine>> {

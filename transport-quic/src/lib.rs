@@ -13,7 +13,7 @@
 //! it is signed by an authority listed in the [`Identity`](pki::Identity). The dialling side accepts only the
 //! node it dialled. The listening side accepts any node of its own cluster, or only those on the
 //! [allow-list](Options::allow). Messages carry no sender: everything on a connection is attributed to the
-//! authenticated node. A refused node is told the reason, which is also logged, subject to a rate limit.
+//! authenticated node. A refused node receives the reason, which is also logged, subject to a rate limit.
 //! [`pki`] provides a certificate authority for development.
 //!
 //! The [certificate, key and authorities](QuicTransport::set_identity) and the

@@ -51,7 +51,7 @@ impl Import {
         Ok(())
     }
 
-    /// Adds a lease, whose TTL starts anew.
+    /// Adds a lease, and restarts its TTL.
     pub(crate) fn lease(&mut self, id: i64, ttl: i64) -> Result<(), &'static str> {
         self.machine.leases.grant(id, ttl.min(MAX_TTL)).map(drop).map_err(|_| "a lease id is 0 or repeated")
     }

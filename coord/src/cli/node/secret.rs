@@ -6,7 +6,7 @@ use crate::cli::{Failure, Result, client::print};
 
 const EXAMPLES: &str = "\
 Prints 256 random bits. Give them to every node in QUORATE_SECRET or --secret-file.
-Whoever holds the secret can join the cluster, and so read and change all its data.
+Anyone with the secret can join the cluster and read or change all its data.
 
 Examples:
   (umask 077; quorate secret > /etc/quorate/secret)";

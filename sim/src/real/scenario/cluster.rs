@@ -64,7 +64,7 @@ pub(super) struct Member {
 }
 
 pub(super) enum Mishap {
-    /// The store is created anew with these voters.
+    /// A new store is created with these voters.
     Wipe(Vec<NodeId>),
     OldCopy(Disk),
     Rot,
