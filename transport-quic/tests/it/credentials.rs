@@ -92,12 +92,19 @@ async fn a_secret_is_rotated_in_three_steps_without_a_refusal() {
 #[tokio::test]
 async fn dropping_a_secret_ends_the_calls_of_its_holders() {
     let [old, new] = secrets();
-    let (caller, port) = (bind(&holding(&[&old, &new])), bind(&holding(&[&new, &old])));
-    let received = stall(&port);
-    let pending = stalled_call(&caller, &port, &received).await;
-    port.set_credentials(&holding(&[&new])).unwrap();
-    let why = untrusted(within("the call ends", pending).await.unwrap());
-    assert!(why.contains("no longer accepted"), "{why}");
+    // The call always ends, but QUIC does not guarantee that the reason arrives.
+    for _ in 0..10 {
+        let (caller, port) = (bind(&holding(&[&old, &new])), bind(&holding(&[&new, &old])));
+        let received = stall(&port);
+        let pending = stalled_call(&caller, &port, &received).await;
+        port.set_credentials(&holding(&[&new])).unwrap();
+        let result = within("the call ends", pending).await.unwrap();
+        if !matches!(&result, Err(CallError::Failed { why }) if why.contains("reset by peer")) {
+            let why = untrusted(result);
+            return assert!(why.contains("no longer accepted"), "{why}");
+        }
+    }
+    panic!("the caller never learned the reason");
 }
 
 struct Authority(CertifiedIssuer<'static, KeyPair>);
