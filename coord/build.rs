@@ -2,7 +2,7 @@
 
 use std::{env, error::Error, path::PathBuf};
 
-const FILES: [&str; 7] = [
+const FILES: [&str; 9] = [
     "mvccpb/kv.proto",
     "authpb/auth.proto",
     "etcdserverpb/rpc.proto",
@@ -10,6 +10,8 @@ const FILES: [&str; 7] = [
     "v3electionpb/v3election.proto",
     "quorate/coord/v1/command.proto",
     "quorate/coord/v1/state.proto",
+    "quorate/messaging/v1/messaging.proto",
+    "quorate/messaging/v1/state.proto",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -33,3 +33,18 @@ pub fn json(bytes: &[u8]) {
 pub fn etcd(bytes: &[u8]) -> bool {
     cli::read_etcd_file(bytes)
 }
+
+/// Parses the input as an SQS request.
+pub fn sqs(bytes: &[u8]) {
+    server::sqs::fuzz(bytes);
+}
+
+/// Parses the input as Redis commands.
+pub fn resp(bytes: &[u8]) {
+    server::resp::fuzz(bytes);
+}
+
+/// Answers the input as a DNS query.
+pub fn dns(bytes: &[u8]) {
+    server::discovery::fuzz(bytes);
+}

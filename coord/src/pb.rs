@@ -40,9 +40,19 @@ pub mod quorate {
             }
         }
     }
+
+    #[doc(hidden)]
+    pub mod messaging {
+        pub mod v1 {
+            include!(concat!(env!("OUT_DIR"), "/quorate.messaging.v1.rs"));
+        }
+    }
 }
 
 pub use quorate::coord::v1 as command;
+/// The wire format is stable, but these Rust types gain fields and variants. Use the client's types instead.
+#[doc(hidden)]
+pub use quorate::messaging::v1 as messaging;
 
 /// All definitions as an encoded `FileDescriptorSet`, served by gRPC reflection.
 #[cfg(feature = "server")]

@@ -85,6 +85,8 @@ enum Command {
     Lock(client::LockCommand),
     /// Run a command as the elected leader, or observe an election
     Elect(client::ElectCommand),
+    /// Register, list and watch service instances
+    Service(client::ServiceCommand),
     /// Show the status of each endpoint
     Status(client::StatusCommand),
     /// Check a cluster's health and report problems
@@ -192,6 +194,7 @@ impl Command {
             Self::Lease(command) => command.run().await,
             Self::Lock(command) => command.run().await,
             Self::Elect(command) => command.run().await,
+            Self::Service(command) => command.run().await,
             Self::Doctor(command) => command.run().await,
             Self::Member(command) => command.run().await,
             Self::MoveLeader(command) => command.run().await,

@@ -28,6 +28,7 @@ use crate::pb::etcdserverpb::{
     cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
     maintenance_client::MaintenanceClient, request_op,
 };
+use crate::pb::messaging::{ExecuteRequest, ExecuteResponse, messaging_client::MessagingClient};
 
 /// A request that [`Client::run`](super::Client::run) can send.
 ///
@@ -122,6 +123,9 @@ calls! {
         role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse: |_| false,
         role_grant_permission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse: |_| false,
         role_revoke_permission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse: |_| false,
+    }
+    MessagingClient {
+        execute(ExecuteRequest) -> ExecuteResponse: |_| false,
     }
     HealthClient {
         check(HealthCheckRequest) -> HealthCheckResponse: |_| true,

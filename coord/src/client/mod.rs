@@ -44,6 +44,7 @@ mod call;
 mod claim;
 mod clock;
 mod cluster_pin;
+pub mod discovery;
 mod endpoint;
 mod error;
 mod kv;

@@ -21,8 +21,9 @@ use crate::pb::{
 ///
 /// A command is applied only once all members support its format
 /// ([`Machine::version`](super::Machine::version)). A new kind of command, or a change to the meaning of an
-/// existing one, therefore needs the next format.
-pub const FORMAT: u32 = 2;
+/// existing one, therefore needs the next format. Format 3 adds queues and streams, whose commands are not
+/// variants of [`Command`].
+pub const FORMAT: u32 = 3;
 
 /// A replicated change to the state.
 #[derive(Clone, PartialEq, Debug)]

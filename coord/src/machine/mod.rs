@@ -26,10 +26,9 @@
 //! # Structure
 //!
 //! Each part of the state is an independent module: keys and their history (`store`), leases and their clock
-//! (`lease`), members (`members`), alarms (`alarm`), and users and permissions (`auth`). `txn::Change`
-//! combines the parts that a transaction can modify and commits them as one revision. A new part, such as a
-//! queue, needs a module, a state message in `proto/quorate/coord/v1/state.proto`, commands in
-//! `command.proto` under the next [`FORMAT`], and a field in `Change` if transactions can modify it.
+//! (`lease`), members (`members`), alarms (`alarm`), users and permissions (`auth`), task queues (`queue`) and
+//! event streams (`stream`). `txn::Change` commits changes to keys and leases as one revision, and `messaging`
+//! extends it to queues and streams. New commands need the next [`FORMAT`].
 
 mod alarm;
 mod auth;
@@ -43,12 +42,16 @@ mod history;
 mod import;
 mod lease;
 mod members;
+mod messaging;
+mod queue;
 mod range;
 mod read;
 mod recent;
 mod snapshot;
 mod store;
+mod stream;
 mod ticker;
+mod tree;
 mod txn;
 
 use bytes::Bytes;
@@ -84,6 +87,7 @@ use auth::Auth;
 use hash::Hasher;
 use lease::Leases;
 use members::Members;
+use messaging::{Messaging, is_messaging};
 use range::Keys;
 use read::header;
 use store::Store;
@@ -106,6 +110,7 @@ pub struct Machine {
     members: Members,
     alarms: Alarms,
     auth: Auth,
+    messaging: Messaging,
     /// Oldest first.
     recoveries: Vec<ForcedRecovery>,
     release: Release,
@@ -146,6 +151,7 @@ impl Machine {
             members: Members::new(),
             alarms: Alarms::new(),
             auth: Auth::new(),
+            messaging: Messaging::default(),
             recoveries: Vec::new(),
             release: Release(format),
         }
@@ -320,10 +326,11 @@ impl Machine {
         self.leases.now()
     }
 
-    /// Returns whether the leader needs to send ticks, which is the case while any lease exists.
+    /// Returns whether the leader needs to send ticks, which is the case while any lease or queued
+    /// message exists.
     #[must_use]
     pub fn needs_ticks(&self) -> bool {
-        !self.leases.is_empty()
+        !self.leases.is_empty() || self.messaging.needs_ticks()
     }
 
     /// Returns a lease's TTL and attached keys, or `None` if it does not exist.
@@ -363,6 +370,10 @@ impl Machine {
     }
 
     fn apply_entry(&mut self, entry: &Entry, needs_reply: bool) -> Reply {
+        if is_messaging(&entry.payload) && self.supports_messaging() {
+            let result = self.apply_messaging(entry.payload.clone(), needs_reply);
+            return Reply { revision: self.revision(), result };
+        }
         let command = Command::decode_upto(entry.payload.clone(), self.version());
         match command.and_then(|(command, author)| Ok((command.in_term(entry.id.term)?, author))) {
             Ok((command, author)) => self.apply_for(author.as_ref(), command, needs_reply),
@@ -379,6 +390,7 @@ impl Machine {
             hasher.bytes(&recovery.encode_to_vec());
         }
         self.parts().iter().for_each(|part| hasher.bytes(part));
+        self.messaging_records().for_each(|record| hasher.bytes(&record));
         hasher.finish()
     }
 
@@ -445,8 +457,12 @@ impl Machine {
             // Expiry deletes keys and CORRUPT blocks all writes, so the clock stops.
             Command::Tick(_) if self.alarms.is_raised(AlarmType::Corrupt) => Ok(Response::Ticked),
             Command::Tick(tick) => {
+                let before = self.now();
                 for id in self.leases.tick(tick) {
                     self.end_lease(id);
+                }
+                if self.now() > before {
+                    self.messaging.tick(before, self.leases.now());
                 }
                 Ok(Response::Ticked)
             }
@@ -524,7 +540,7 @@ impl StateMachine for Machine {
     /// that must copy data shared with a snapshot in progress. Nothing runs inline while authentication is
     /// enabled, because permission checks can be slow.
     fn is_brief(&self, entry: &Entry) -> bool {
-        if self.auth_enabled() {
+        if self.auth_enabled() || is_messaging(&entry.payload) {
             return false;
         }
         // Fast path for the common case, which avoids decoding the command twice.
@@ -565,6 +581,7 @@ impl StateMachine for Machine {
         hasher.bytes(&self.now().to_le_bytes());
         hasher.bytes(&self.members.to_state().encode_to_vec());
         hasher.bytes(&self.alarms.to_state().encode_to_vec());
+        self.messaging.summarize(&mut hasher);
         Some(hasher.finish())
     }
 

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! magic       8 bytes   "QRTCOORD"
-//! version     u32       2
+//! version     u32       2, or 3 if there is a messaging section
 //! revision    i64       current revision, at least 1
 //! compacted   i64       revision of the last compaction, or -1
 //! keys        u64       number of keys
@@ -26,6 +26,7 @@
 //! members     string
 //! alarms      string
 //! auth        string
+//! messaging   strings   each a `Record` from `proto/quorate/messaging/v1/state.proto`, then an empty one
 //! digest      u64       `Machine::digest` of the state
 //! ```
 //!
@@ -49,12 +50,17 @@ use super::{
     members::Members,
     store::{Store, Stored, Version},
 };
-use crate::pb::command::ForcedRecovery;
+use crate::pb::{command::ForcedRecovery, messaging::Record};
 
 const MAGIC: &[u8; 8] = b"QRTCOORD";
 
-/// The snapshot format that this release writes. It reads every format from 1.
+/// The format that this release writes for a state without queues, streams or access keys. Those need cluster
+/// version 3 and the next format, so a snapshot is always readable by every member. Every format from 1 can be
+/// read.
 pub const SNAPSHOT_FORMAT: u32 = 2;
+
+/// The format with a messaging section.
+const NEWEST_FORMAT: u32 = 3;
 
 /// Target size of the chunks passed to the sink. Small fields are buffered up to this size, and large values
 /// are split at it.
@@ -67,7 +73,7 @@ pub enum RestoreError {
     #[error("not a key-value store snapshot: it does not start with \"QRTCOORD\"")]
     Magic,
     /// The snapshot's format is unsupported.
-    #[error("unsupported snapshot format {0}: this release supports 1 to {SNAPSHOT_FORMAT}")]
+    #[error("unsupported snapshot format {0}: this release supports 1 to {NEWEST_FORMAT}")]
     Version(u32),
     /// The data ends early.
     #[error("the snapshot is truncated after {at} bytes")]
@@ -103,11 +109,12 @@ pub enum RestoreError {
 }
 
 impl Frozen for Machine {
-    /// Writes the state in format [`SNAPSHOT_FORMAT`].
+    /// Writes the state in the oldest format that can hold it: see [`SNAPSHOT_FORMAT`].
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
         let mut out = Writer { out, chunk: Vec::with_capacity(2 * CHUNK) };
         out.bytes(MAGIC)?;
-        out.number(SNAPSHOT_FORMAT.to_le_bytes())?;
+        let format = if self.messaging.is_unused() { SNAPSHOT_FORMAT } else { NEWEST_FORMAT };
+        out.number(format.to_le_bytes())?;
         out.number(self.revision().to_le_bytes())?;
         out.number(self.compacted().to_le_bytes())?;
         out.number((self.store.len() as u64).to_le_bytes())?;
@@ -135,7 +142,7 @@ impl Frozen for Machine {
             }
         }
         recoveries.iter().for_each(|recovery| hasher.bytes(recovery));
-        for part in self.parts() {
+        for part in self.parts().into_iter().chain(self.messaging_records()) {
             hasher.bytes(&part);
             out.string(&part)?;
         }
@@ -177,7 +184,7 @@ impl SnapshotHead {
             return Err(RestoreError::Magic);
         }
         let format = u32::from_le_bytes(input.array()?);
-        if !(1..=SNAPSHOT_FORMAT).contains(&format) {
+        if !(1..=NEWEST_FORMAT).contains(&format) {
             return Err(RestoreError::Version(format));
         }
         let (revision, compacted) = (input.signed()?, input.signed()?);
@@ -237,6 +244,14 @@ impl Machine {
             machine.alarms = input.part(&mut hasher, Alarms::of_state, "invalid alarm")?;
             machine.auth = input.part(&mut hasher, Auth::of_state, "invalid user or role")?;
         }
+        if head.format >= 3 {
+            let mut restore = |record: &Record| match record.record {
+                Some(_) => machine.messaging.restore(record).map(|()| true),
+                None => Some(false),
+            };
+            while input.part(&mut hasher, &mut restore, "invalid queue, stream or access key")? {}
+            input.check(!machine.messaging.is_unused(), "the messaging section is empty")?;
+        }
         for (lease, key) in bound {
             input.check(machine.leases.has(lease), "a key is attached to a missing lease")?;
             machine.leases.bind(lease, &key);
@@ -247,6 +262,12 @@ impl Machine {
         }
         input.finish()?;
         Ok(machine)
+    }
+
+    /// Encodes the messaging section, if the state has one.
+    pub(super) fn messaging_records(&self) -> impl Iterator<Item = Vec<u8>> {
+        let records = || self.messaging.records().chain([Record::default()]);
+        (!self.messaging.is_unused()).then(records).into_iter().flatten().map(|record| record.encode_to_vec())
     }
 
     /// Encodes the leases, members, alarms and auth state.

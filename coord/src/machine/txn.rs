@@ -45,6 +45,10 @@ impl Path {
         Ok(path)
     }
 
+    pub(super) const fn succeeded(&self) -> bool {
+        self.succeeded
+    }
+
     /// Runs the reads until it is known whether they exceed `most` bytes in total.
     pub(super) fn check_answer(&self, store: &Store, txn: &TxnRequest, most: usize) -> Result<(), KvError> {
         let budget = Cell::new(ResponseBudget::default());

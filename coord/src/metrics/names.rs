@@ -31,6 +31,28 @@ metrics! {
     KV_BYTES = "quorate_kv_bytes", Gauge, Bytes, ["node"],
         "Bytes of keys and values in the store, including history.";
 
+    // Queues and streams.
+    MESSAGE_BYTES = "quorate_message_bytes", Gauge, Bytes, ["node"],
+        "Bytes of queues and streams that count against the message quota.";
+    MESSAGE_QUOTA_BYTES = "quorate_message_quota_bytes", Gauge, Bytes, ["node"],
+        "The size of queues and streams at which new messages are refused.";
+    QUEUE_MESSAGES = "quorate_queue_messages", Gauge, Count, ["node", "queue", "state"],
+        "Messages in the queue: ready, in_flight or delayed.";
+    QUEUE_OLDEST_AGE = "quorate_queue_oldest_message_age_seconds", Gauge, Seconds, ["node", "queue"],
+        "Age of the queue's oldest message that is not delayed, or 0.";
+    STREAM_ENTRIES = "quorate_stream_entries", Gauge, Count, ["node", "stream"],
+        "Entries in the stream.";
+    STREAM_LAG = "quorate_stream_consumer_lag", Gauge, Count, ["node", "stream", "group"],
+        "Entries not yet delivered to the consumer group.";
+    STREAM_PENDING = "quorate_stream_pending_entries", Gauge, Count, ["node", "stream", "group"],
+        "Entries delivered to the consumer group and not yet acknowledged.";
+
+    // Service discovery.
+    DNS_QUERIES = "quorate_dns_queries_total", Counter, Count, ["rcode"],
+        "DNS queries answered, by response code.";
+    MALFORMED_INSTANCES = "quorate_discovery_malformed_instances", Gauge, Count, ["node"],
+        "Keys under the service prefix that are skipped because they are not valid instances.";
+
     BACKUP_AGE = "quorate_backup_age_seconds", Gauge, Seconds, ["node"],
         "Age of this node's newest backup in --backup-dir, or the time since its start if there is none.";
 

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt as _;
 use quorate_runtime_tokio::{Consistency, Leadership, Node};
 use tokio::{
     sync::{Semaphore, SemaphorePermit, watch},
@@ -21,6 +22,7 @@ use super::{
     Cluster, Limits, Settings,
     auth::caller::Authenticator,
     expiry::Expiries,
+    messaging::Messaging,
     middleware::{require_leader, response_budget::ResponseBudget},
     services::{keep_alive::Renewals, watch::Watches},
     status,
@@ -73,6 +75,9 @@ pub(super) struct Context {
     current: Arc<AtomicBool>,
     pub(super) authenticator: Arc<Authenticator>,
     pub(super) expiries: Expiries,
+    pub(super) messaging: Arc<Messaging>,
+    /// The prefix of the keys that hold service instances.
+    pub(super) service_prefix: Arc<str>,
 }
 
 impl Context {
@@ -80,7 +85,7 @@ impl Context {
         node: Node<Machine>,
         cluster: Cluster,
         limits: Limits,
-        Settings { token_lifetime, watch_progress, expiries, monitor: _ }: Settings,
+        Settings { token_lifetime, watch_progress, expiries, message_quota, service_prefix, .. }: Settings,
         stopping: watch::Receiver<bool>,
     ) -> Self {
         let [requests, snapshots] =
@@ -100,6 +105,8 @@ impl Context {
             renewals,
             authenticator,
             expiries,
+            messaging: Arc::new(Messaging::new(message_quota, &limits)),
+            service_prefix,
             stopping,
             current: Arc::default(),
         }
@@ -108,7 +115,20 @@ impl Context {
     /// Resolves to the status with which the server ends a stream: the server is stopping, or the stream
     /// requires a leader and there has been none for [`LEADERLESS`].
     pub(super) fn stream_end(&self, metadata: &MetadataMap) -> impl Future<Output = Status> + Send + use<> {
-        let required = require_leader::is_set(metadata.as_ref());
+        self.ended(require_leader::is_set(metadata.as_ref()))
+    }
+
+    /// Like [`Context::stream_end`], for a wait that requires a leader.
+    pub(super) fn interrupted(&self) -> impl Future<Output = Status> + Send + use<> {
+        self.ended(true)
+    }
+
+    /// Resolves when shutdown begins.
+    pub(super) fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.ended(false).map(drop)
+    }
+
+    fn ended(&self, required: bool) -> impl Future<Output = Status> + Send + use<> {
         let (mut stopping, mut leadership) = (self.stopping.clone(), self.node.leadership());
         async move {
             tokio::select! {

@@ -36,19 +36,26 @@
 
 mod auth;
 mod context;
+pub(crate) mod discovery;
 pub(crate) mod expiry;
 mod http;
 mod limits;
+mod messaging;
 mod middleware;
 mod net;
+mod protocols;
+#[cfg(feature = "stream")]
+pub(crate) mod resp;
 mod services;
+#[cfg(feature = "queue")]
+pub(crate) mod sqs;
 mod status;
 
 use std::{future::Future, sync::Arc, time::Duration};
 
 use metrics::gauge;
 use quorate_runtime_tokio::Node;
-use tokio::{net::TcpListener, sync};
+use tokio::{net::TcpListener, sync, time::timeout};
 use tonic::{codec::CompressionEncoding, service::Routes};
 use tower_layer::Layer as _;
 
@@ -61,6 +68,7 @@ use crate::{
             auth_server::AuthServer, cluster_server::ClusterServer, kv_server::KvServer,
             lease_server::LeaseServer, maintenance_server::MaintenanceServer, watch_server::WatchServer,
         },
+        messaging::messaging_server::MessagingServer,
         v3electionpb::election_server::ElectionServer,
         v3lockpb::lock_server::LockServer,
     },
@@ -80,9 +88,12 @@ use self::{
 };
 
 pub use auth::{ClientName, TOKEN_LIFETIME};
+pub(crate) use discovery::SERVICE_PREFIX;
 pub use limits::{Limits, LimitsError};
+pub(crate) use messaging::MESSAGE_QUOTA_BYTES;
 pub use net::tls::{Tls, TlsError, TlsFiles};
 pub(crate) use net::{listener::Listener, monitor::Monitor, tls::TlsPolicy};
+pub(crate) use protocols::Protocols;
 
 /// The etcd release whose API the server implements, as reported by `Status`.
 ///
@@ -165,6 +176,9 @@ pub(crate) struct Settings {
     pub(crate) watch_progress: Duration,
     pub(crate) expiries: Expiries,
     pub(crate) monitor: Monitor,
+    pub(crate) message_quota: u64,
+    pub(crate) service_prefix: Arc<str>,
+    pub(crate) protocols: Protocols,
 }
 
 impl Default for Settings {
@@ -174,6 +188,9 @@ impl Default for Settings {
             watch_progress: WATCH_PROGRESS,
             expiries: Expiries::default(),
             monitor: Monitor::default(),
+            message_quota: MESSAGE_QUOTA_BYTES,
+            service_prefix: SERVICE_PREFIX.into(),
+            protocols: Protocols::default(),
         }
     }
 }
@@ -213,15 +230,17 @@ pub(crate) async fn serve_with_settings(
     listeners: Vec<Listener>,
     metrics: Option<Page>,
     limits: Limits,
-    settings: Settings,
+    mut settings: Settings,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
     limits.check()?;
     gauge!(names::QUOTA_BYTES.name, "node" => node.id().0.to_string()).set(cluster.quota_bytes as f64);
     let (stopping, stops) = sync::watch::channel(false);
     let clock = tokio::spawn(clock::run(node.clone()));
-    let monitor = settings.monitor.clone();
+    let (monitor, protocols) = (settings.monitor.clone(), std::mem::take(&mut settings.protocols));
     let context = Context::new(node, cluster, limits, settings, stops);
+    let waiters = tokio::spawn(context.messaging.waiters.clone().run(context.node.clone()));
+    let protocols = protocols.serve(&context);
     let begins = tokio::spawn({
         let context = context.clone();
         async move { context.until_current().await }
@@ -256,6 +275,7 @@ pub(crate) async fn serve_with_settings(
         .add_service(configured!(AuthServer::new(context.clone()), max))
         .add_service(configured!(ClusterServer::new(context.clone()), max))
         .add_service(configured!(MaintenanceServer::new(context.clone()), max))
+        .add_service(configured!(MessagingServer::new(context.clone()), max))
         .add_service(configured!(health_server, max))
         .add_service(LazyService::new(move || reflection().build_v1().map(|v1| configured!(v1, max))))
         .add_service(LazyService::new(move || {
@@ -271,6 +291,8 @@ pub(crate) async fn serve_with_settings(
         stopping.send_replace(true);
     };
     accept::serve(Incoming::new(listeners, limits.connections), handlers, shutdown).await;
+    let _aborted = timeout(accept::GRACE, protocols.join_all()).await;
+    waiters.abort();
     clock.abort();
     begins.abort();
     Ok(())

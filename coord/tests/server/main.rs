@@ -10,6 +10,7 @@ mod limits;
 mod locks;
 mod maintenance;
 mod members;
+mod messaging;
 mod pages;
 mod policy;
 mod single;

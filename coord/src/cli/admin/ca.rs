@@ -231,6 +231,9 @@ fn configure(
         listen_client: url.as_deref().map_or(Ok(config::default_client()), listen)?,
         listen_peer: listen(peer)?,
         metrics: None,
+        listen_sqs: None,
+        listen_resp: None,
+        listen_dns: None,
         tls: Some(Tls { ca: "ca.pem".into(), cert: "node.pem".into(), key: "node.key".into() }),
         members,
         ..like

@@ -14,6 +14,7 @@ mod nodes;
 mod output;
 mod password;
 mod requests;
+mod service;
 mod status;
 mod text;
 mod txn;
@@ -29,6 +30,7 @@ pub(crate) use lease::LeaseCommand;
 pub(crate) use maintenance::{AlarmCommand, DefragCommand, HashCommand, MoveLeaderCommand};
 pub(crate) use member::MemberCommand;
 pub(crate) use output::{print, print_json, table};
+pub(crate) use service::ServiceCommand;
 pub(crate) use status::{StatusCommand, size};
 #[cfg(feature = "fuzz")]
 pub(crate) use txn::parse as transaction;

@@ -63,6 +63,21 @@ pub(crate) struct NodeConfig {
     /// Listen address for Prometheus metrics (TCP, HTTP), if enabled.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "some_listen_address")]
     pub(crate) metrics: Option<SocketAddr>,
+    // These are described in `ProtocolArgs`.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "some_listen_address")]
+    pub(crate) listen_sqs: Option<SocketAddr>,
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "some_listen_address")]
+    pub(crate) listen_resp: Option<SocketAddr>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) quota_message_bytes: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "some_listen_address")]
+    pub(crate) listen_dns: Option<SocketAddr>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) dns_domain: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) dns_max_stale: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) service_prefix: Option<String>,
     /// Worker threads for clients and peers; one per core by default. A single thread uses the least CPU per
     /// request, but limits the node to one core. Disk I/O and the state machine have their own threads.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -13,6 +13,7 @@ pub(super) mod node_args;
 mod otel;
 mod peer_args;
 pub(super) mod plan;
+pub(super) mod protocols;
 pub(super) mod recording;
 mod run;
 pub(super) mod secret;

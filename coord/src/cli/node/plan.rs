@@ -9,6 +9,7 @@ use super::{
     config::{self, ClientTls, Compaction, NodeConfig, Snapshots, Tls},
     listen::{self, Address, ListenUrl},
     logs::Logs,
+    protocols::ProtocolArgs,
     recording::RecordArgs,
     upkeep_args::FirstStart,
 };
@@ -39,6 +40,7 @@ pub(crate) struct Plan {
     pub(crate) max_learners: usize,
     pub(crate) clients: Clients,
     pub(crate) metrics: Metrics,
+    pub(crate) protocols: ProtocolArgs,
     pub(crate) backups: Option<BackupArgs>,
     pub(crate) record: RecordArgs,
     pub(crate) logs: Logs,
@@ -185,6 +187,7 @@ impl Plan {
                 watch_progress: None,
             },
             metrics: Metrics::default(),
+            protocols: ProtocolArgs::default(),
             backups: None,
             record: RecordArgs::default(),
             logs: Logs::default(),
@@ -205,6 +208,15 @@ impl Plan {
         plan.clients.limits = config.limits;
         plan.clients.token_ttl = config.auth_token_ttl;
         plan.metrics.address = config.metrics;
+        plan.protocols = ProtocolArgs {
+            listen_sqs: config.listen_sqs,
+            listen_resp: config.listen_resp,
+            quota_message_bytes: config.quota_message_bytes,
+            listen_dns: config.listen_dns,
+            dns_domain: config.dns_domain,
+            dns_max_stale: config.dns_max_stale,
+            service_prefix: config.service_prefix,
+        };
         plan
     }
 
@@ -214,7 +226,10 @@ impl Plan {
         self.timing.validate()?;
         self.snapshots.validate()?;
         self.auto_compaction()?;
-        let urls: Vec<&ListenUrl> = self.clients.listen.iter().chain(&self.metrics.listen).collect();
+        self.protocols.validate()?;
+        let others = self.protocols.urls(self.clients.tls.is_some());
+        let urls = self.clients.listen.iter().chain(&self.metrics.listen).chain(others.iter().flatten());
+        let urls: Vec<&ListenUrl> = urls.collect();
         for (at, url) in urls.iter().enumerate() {
             let is_any_port = matches!(url.address, Address::Ip(address) if address.port() == 0);
             if !is_any_port && urls[..at].iter().any(|other| other.address == url.address) {

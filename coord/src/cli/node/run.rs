@@ -17,6 +17,7 @@ use super::{
     manual::{self, Manual},
     otel::Otel,
     plan::{Mode, Plan},
+    protocols::ReservedProtocols,
     recording::Requests,
     stop::Stop,
     supervise::{self, Event},
@@ -81,7 +82,7 @@ fn instance(plan: &Plan) -> String {
 async fn serve(plan: &Plan, stop: Stop) -> Result {
     // Do everything that can reveal a configuration error first, so that no store is created in that case.
     refuse_data_dir(&plan.data)?;
-    let mut reserved = Reserved::new("clients", &plan.clients.listen)?;
+    let mut reserved = reserve(plan)?;
     // Install the handler first: opening the store can be slow, and an unhandled SIGUSR1 ends the process.
     let dumps = plan.record.requests()?;
     let renewals = Renewals::watch(plan)?;
@@ -106,9 +107,13 @@ async fn serve(plan: &Plan, stop: Stop) -> Result {
             End::Failed(failure) => return Err(failure),
             End::LostState => process.page.iter().for_each(|page| page.retire(id.0)),
         }
-        reserved = Reserved::new("clients", &plan.clients.listen)?;
+        reserved = reserve(plan)?;
     }
     Ok(())
+}
+
+fn reserve(plan: &Plan) -> Result<(Reserved, ReservedProtocols)> {
+    Ok((Reserved::new("clients", &plan.clients.listen)?, plan.protocols.reserve(plan.clients.tls.is_some())?))
 }
 
 /// Installs the metrics recorder if anything serves metrics.
@@ -182,9 +187,14 @@ struct Process<'a> {
 }
 
 impl Process<'_> {
-    async fn serve_clients(&mut self, running: &Running, reserved: Reserved) -> Result<End> {
+    async fn serve_clients(
+        &mut self,
+        running: &Running,
+        reserved: (Reserved, ReservedProtocols),
+    ) -> Result<End> {
         let (plan, node, id) = (self.plan, &running.node, running.node.id());
-        let (listeners, _socket_files) = reserved.listen(self.tls.as_ref())?;
+        let (listeners, _socket_files) = reserved.0.listen(self.tls.as_ref())?;
+        let protocols = reserved.1.listen(self.tls.as_ref())?;
         let mut tasks = JoinSet::new();
         self.announce(node, &mut tasks);
         let _sampler = self.page.as_ref().map(|_| metrics::watch(node.clone(), running.transport.clone()));
@@ -196,13 +206,14 @@ impl Process<'_> {
             listeners,
             self.page.clone(),
             self.limits,
-            self.settings(),
+            self.settings(protocols),
             async {
                 let _dropped = quitting.await;
             },
         ));
+        let others = plan.protocols.urls(self.tls.is_some());
         let chores = async {
-            tokio::join!(self.dumps.serve(node), warnings::open_ports(&plan.clients, node));
+            tokio::join!(self.dumps.serve(node), warnings::open_ports(&plan.clients, &others, node));
             pending().await
         };
         let end = tokio::select! {
@@ -237,6 +248,11 @@ impl Process<'_> {
         for url in &plan.clients.listen {
             info!(node = %id, address = %url.address, tls = url.tls, "serving clients");
         }
+        for (what, url) in ["SQS", "Redis"].iter().zip(plan.protocols.urls(self.tls.is_some())) {
+            url.inspect(
+                |url| info!(node = %id, address = %url.address, tls = url.tls, "serving {what} clients"),
+            );
+        }
         if let Some(address) = plan.metrics.address {
             info!(node = %id, %address, "serving metrics");
         }
@@ -246,7 +262,7 @@ impl Process<'_> {
         systemd::notify("READY=1");
     }
 
-    fn settings(&self) -> Settings {
+    fn settings(&self, protocols: server::Protocols) -> Settings {
         let ttl = self.plan.clients.token_ttl.filter(|seconds| *seconds > 0);
         let progress = self.plan.clients.watch_progress.filter(|interval| !interval.is_zero());
         Settings {
@@ -254,6 +270,9 @@ impl Process<'_> {
             watch_progress: progress.map_or(WATCH_PROGRESS, |interval| interval.max(MIN_WATCH_PROGRESS)),
             expiries: self.expiries.clone(),
             monitor: self.monitor.clone(),
+            message_quota: self.plan.protocols.message_quota(),
+            service_prefix: self.plan.protocols.service_prefix().into(),
+            protocols,
         }
     }
 }

@@ -9,6 +9,7 @@ use super::{
     node_args::NodeArgs,
     peer_args::PeerArgs,
     plan::{Plan, Timing},
+    protocols::ProtocolArgs,
     recording::RecordArgs,
     upkeep_args::{FirstStart, UpkeepArgs},
     warnings,
@@ -40,6 +41,9 @@ at the first start. The --config file is TOML. Paths in it are relative to the f
   listen-client = \"127.0.0.1:2379\"  # TCP, etcd's v3 API
   listen-peer = \"127.0.0.1:2380\"    # UDP, QUIC with mutual TLS
   metrics = \"127.0.0.1:2381\"        # TCP, HTTP, for Prometheus; default: off
+  listen-sqs = \"127.0.0.1:9324\"     # TCP, queues; default: off
+  listen-resp = \"127.0.0.1:6379\"    # TCP, streams; default: off
+  listen-dns = \"127.0.0.1:8600\"     # UDP and TCP, service discovery; default: off
   threads = 2                       # for clients and peers; default: one per core
   quota-backend-bytes = 2147483648  # state size at which writes are refused
   auth-token-ttl = 300              # seconds until an unused token expires
@@ -180,6 +184,8 @@ pub(crate) struct Args {
     /// Stop when stdin closes, and report events on stdout
     #[arg(long, hide = true)]
     supervised: bool,
+    #[command(flatten)]
+    protocols: ProtocolArgs,
 }
 
 impl Args {
@@ -214,6 +220,7 @@ impl Args {
         plan.clients.watch_progress = self.watch_progress_notify_interval;
         plan.metrics.address = self.metrics.or(plan.metrics.address);
         plan.metrics.listen = self.listen_metrics_urls.concat();
+        plan.protocols = self.protocols.or(plan.protocols);
         plan.backups = Some(self.backups);
         plan.record = self.record;
         plan.logs.format = self.log_format;

@@ -36,8 +36,8 @@ pub(super) fn unread_variables(is_manual: bool) -> Vec<String> {
 }
 
 /// Warns about each listener that admits anyone from the network.
-pub(super) async fn open_ports(clients: &Clients, node: &Node<Machine>) {
-    for url in unauthenticated(clients, node).await {
+pub(super) async fn open_ports(clients: &Clients, others: &[Option<ListenUrl>], node: &Node<Machine>) {
+    for url in unauthenticated(clients, others, node).await {
         warn!(
             %url,
             "clients are not authenticated, so anyone who reaches this port can read and change all data: \
@@ -47,10 +47,18 @@ pub(super) async fn open_ports(clients: &Clients, node: &Node<Machine>) {
 }
 
 /// May wait for a leader, because only current state shows whether authentication is enabled.
-async fn unauthenticated<'a>(clients: &'a Clients, node: &Node<Machine>) -> Vec<&'a ListenUrl> {
+async fn unauthenticated<'a>(
+    clients: &'a Clients,
+    others: &'a [Option<ListenUrl>],
+    node: &Node<Machine>,
+) -> Vec<&'a ListenUrl> {
     let verifies = clients.tls.as_ref().is_some_and(|tls| tls.ca.is_some());
-    let mut open: Vec<_> =
-        clients.listen.iter().filter(|url| url.is_exposed() && !(url.tls && verifies)).collect();
+    let mut open: Vec<_> = clients
+        .listen
+        .iter()
+        .chain(others.iter().flatten())
+        .filter(|url| url.is_exposed() && !(url.tls && verifies))
+        .collect();
     while !open.is_empty() {
         match node.read(Machine::auth_enabled).await {
             Ok(true) => open.clear(),
@@ -81,7 +89,7 @@ mod tests {
             ListenUrl::parse_list("http://0.0.0.0:1,https://[::]:2,http://[::1]:3,unix://s").unwrap();
         for (ca, open) in [(None, 2), (Some("ca".into()), 1)] {
             clients.tls = Some(ClientTls { cert: "c".into(), key: "k".into(), ca });
-            assert_eq!(unauthenticated(&clients, &node).await, Vec::from_iter(&clients.listen[..open]));
+            assert_eq!(unauthenticated(&clients, &[], &node).await, Vec::from_iter(&clients.listen[..open]));
         }
         node.shutdown().await;
     }

@@ -23,7 +23,8 @@ use crate::pb::{
     command::{AuthChange, AuthReply, AuthState, Secret, UserState, auth_change::Change},
 };
 pub use error::AuthError;
-use role::{Access, Grant, Role};
+pub(super) use role::Access;
+use role::{Grant, Role};
 
 /// The name of the superuser and of its role.
 const ROOT: &str = "root";
@@ -65,8 +66,13 @@ impl Auth {
         self.token_key.is_some()
     }
 
-    const fn revision(&self) -> u64 {
+    pub(super) const fn revision(&self) -> u64 {
         self.changes.saturating_add(1)
+    }
+
+    /// Returns whether a login by `user` at auth revision `revision` is still valid.
+    pub(super) fn still_knows(&self, user: &str, revision: u64) -> bool {
+        self.user(user).is_some_and(|user| user.since <= revision)
     }
 
     fn user(&self, name: &str) -> Option<&User> {

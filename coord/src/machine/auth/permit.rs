@@ -23,7 +23,13 @@ use crate::pb::{
 
 impl Auth {
     /// Checks that `author` has `access` to every key in the range.
-    fn may(&self, author: &Author, access: Access, key: &[u8], range_end: &[u8]) -> Result<(), AuthError> {
+    pub(in crate::machine) fn may(
+        &self,
+        author: &Author,
+        access: Access,
+        key: &[u8],
+        range_end: &[u8],
+    ) -> Result<(), AuthError> {
         if !self.is_enabled() {
             return Ok(());
         }
@@ -45,7 +51,16 @@ impl Auth {
         if self.is_enabled() && author.revision == 0 { Err(AuthError::UserEmpty) } else { Ok(()) }
     }
 
-    fn is_root(&self, author: &Author) -> Result<(), AuthError> {
+    /// Checks that the caller is a user whose login is still valid.
+    pub(in crate::machine) fn is_current_user(&self, author: &Author) -> Result<(), AuthError> {
+        match self.identify(author) {
+            Err(AuthError::UserNotFound) if self.is_enabled() => Err(AuthError::PermissionDenied),
+            Err(error) if self.is_enabled() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    pub(in crate::machine) fn is_root(&self, author: &Author) -> Result<(), AuthError> {
         if !self.is_enabled() || self.identify(author)?.has(ROOT) {
             Ok(())
         } else {

@@ -72,7 +72,7 @@ mod secrets {
 
         /// Returns whether a login by `user` at auth revision `revision` is still valid.
         pub(crate) fn still_knows(&self, user: &str, revision: u64) -> bool {
-            self.auth.user(user).is_some_and(|user| user.since <= revision)
+            self.auth.still_knows(user, revision)
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::pb::authpb::{Permission, permission::Type};
 
 /// The kind of access that a request needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Access {
+pub(in crate::machine) enum Access {
     Read,
     Write,
 }

@@ -41,12 +41,20 @@ const MAX_ATTEMPTS: usize = 4;
 pub(in crate::server) struct Caller {
     token: Option<HeaderValue>,
     name: Option<Arc<str>>,
+    /// A login that another protocol has verified.
+    login: Option<Arc<Author>>,
 }
 
 impl Caller {
     pub(in crate::server) fn new(headers: &HeaderMap, name: Option<&ClientName>) -> Self {
         let token = TOKEN.iter().find_map(|name| headers.get(name)).cloned();
-        Self { token, name: name.and_then(|ClientName(name)| name.clone()) }
+        Self { token, name: name.and_then(|ClientName(name)| name.clone()), login: None }
+    }
+
+    /// Returns a caller who proved to be `user` at auth revision `revision`.
+    #[cfg_attr(not(any(feature = "queue", feature = "stream")), allow(dead_code))]
+    pub(in crate::server) fn logged_in(user: String, revision: u64) -> Self {
+        Self { token: None, name: None, login: Some(Arc::new(Author { user, revision })) }
     }
 }
 
@@ -77,8 +85,11 @@ impl Authenticator {
         }
         let Some(key) = key else { return Ok(Author::default()) };
         let revision = machine.auth_revision();
-        let user = match (&caller.token, &caller.name) {
-            (Some(token), _) => {
+        let user = match (&caller.token, &caller.name, &caller.login) {
+            (_, _, Some(login)) if login.revision > revision => return Err(InvalidToken::FutureRevision),
+            (_, _, Some(login)) if machine.still_knows(&login.user, login.revision) => login.user.clone(),
+            (_, _, Some(_)) => return Err(InvalidToken::Rejected),
+            (Some(token), ..) => {
                 let token = token.as_bytes();
                 let claim = self.tokens.open(token.strip_prefix(BEARER).unwrap_or(token), key, revision)?;
                 if !machine.still_knows(&claim.user, claim.revision) {
@@ -86,8 +97,8 @@ impl Authenticator {
                 }
                 claim.user
             }
-            (None, Some(name)) => name.to_string(),
-            (None, None) => return Ok(Author::default()),
+            (None, Some(name), _) => name.to_string(),
+            (None, None, _) => return Ok(Author::default()),
         };
         Ok(Author { user, revision })
     }
@@ -97,6 +108,11 @@ impl Context {
     /// Extracts the credentials for [`Context::read_as`] and [`Context::propose_as`].
     pub(in crate::server) fn caller<T>(&self, request: &Request<T>) -> Caller {
         Caller::new(request.metadata().as_ref(), request.extensions().get())
+    }
+
+    /// Returns whether authentication was enabled when a caller was last resolved.
+    pub(in crate::server) fn auth_was_enabled(&self) -> bool {
+        self.authenticator.enabled.load(Relaxed)
     }
 
     /// Like [`Context::read`], but also passes the caller, resolved against the same state. `read` must check

@@ -16,8 +16,8 @@ use crate::{
 /// The state that the pages report on.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct Pages {
-    context: Context,
-    metrics: Option<Page>,
+    pub(in crate::server) context: Context,
+    pub(super) metrics: Option<Page>,
     commits: CommitMonitor,
 }
 

@@ -19,7 +19,7 @@ use super::{
 use crate::executor::ConnectionExecutor;
 
 /// How long in-flight requests may continue after shutdown begins.
-const GRACE: Duration = Duration::from_secs(2);
+pub(in crate::server) const GRACE: Duration = Duration::from_secs(2);
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

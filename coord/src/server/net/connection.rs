@@ -107,6 +107,12 @@ impl Connection {
         Peer { address: addresses(socket), name: self.name.clone() }
     }
 
+    /// Lets the client stay silent after it connects, as pooled Redis clients do.
+    #[cfg(feature = "stream")]
+    pub(in crate::server) fn expect_no_preface(&mut self) {
+        self.preface = None;
+    }
+
     /// Returns whether the client starts with the HTTP/2 preface.
     pub(in crate::server) async fn is_http2(&mut self) -> io::Result<bool> {
         let mut begun = BytesMut::with_capacity(PREFACE.len());
@@ -233,7 +239,7 @@ impl Incoming {
     }
 
     /// Stops offering HTTP/2 in TLS handshakes.
-    pub(super) fn http1_only(self) -> Self {
+    pub(in crate::server) fn http1_only(self) -> Self {
         Self { http2: false, ..self }
     }
 }

@@ -13,9 +13,13 @@ use tonic::{body::Body, client::GrpcService};
 use tower_layer::Layer;
 use tower_service::Service;
 
-use crate::server::http::{
-    gateway::{self, Gateway, GrpcBody},
-    pages::Pages,
+use crate::server::{
+    discovery,
+    http::{
+        console,
+        gateway::{self, Gateway, GrpcBody},
+        pages::Pages,
+    },
 };
 
 /// The outermost layer around the gRPC services.
@@ -63,8 +67,13 @@ where
         let (router, services) = (self.router.0.clone(), self.services.clone());
         Box::pin(async move {
             let (gateway, pages) = &*router;
-            let answer = if gateway::is_gateway_path(request.uri().path()) {
+            let path = request.uri().path();
+            let answer = if gateway::is_gateway_path(path) {
                 gateway.answer(request, services).await
+            } else if path == "/ui" || path.starts_with("/ui/") {
+                console::answer(pages, request).await
+            } else if path == discovery::PROMETHEUS_PATH {
+                discovery::prometheus(&pages.context, request).await
             } else {
                 let (parts, _unread) = request.into_parts();
                 pages.answer(&parts.method, &parts.uri).await

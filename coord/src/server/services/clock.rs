@@ -1,4 +1,4 @@
-//! Advances the replicated lease clock while there are leases that can expire (decision 17).
+//! Advances the replicated lease clock while leases or queued messages exist (decision 17).
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,7 @@ pub(in crate::server) async fn run(node: Node<Machine>) {
             continue;
         };
         if !needed {
-            // No ticks are needed until a lease exists.
+            // No ticks are needed until a lease or a message exists.
             if progress.changed().await.is_err() {
                 return;
             }

@@ -66,6 +66,8 @@ const PATHS: &[(&str, &str)] = &[
     ("/election/leader", "v3electionpb.Election/Leader"),
     ("/election/observe", "v3electionpb.Election/Observe"),
     ("/election/resign", "v3electionpb.Election/Resign"),
+    // Not in etcd.
+    ("/messaging/execute", "quorate.messaging.v1.Messaging/Execute"),
 ];
 
 /// What the gateway needs to call a method.
