@@ -235,6 +235,8 @@ pub(crate) async fn serve_with_settings(
 ) -> Result<(), ServeError> {
     limits.check()?;
     gauge!(names::QUOTA_BYTES.name, "node" => node.id().0.to_string()).set(cluster.quota_bytes as f64);
+    gauge!(names::MESSAGE_QUOTA_BYTES.name, "node" => node.id().0.to_string())
+        .set(settings.message_quota as f64);
     let (stopping, stops) = sync::watch::channel(false);
     let clock = tokio::spawn(clock::run(node.clone()));
     let (monitor, protocols) = (settings.monitor.clone(), std::mem::take(&mut settings.protocols));

@@ -1,1 +1,104 @@
-//! Tests of messaging.
+//! The messaging service on a cluster: long polls, and what they write to the log.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use quorate_coord::pb::messaging::{
+    Content, ExecuteRequest, Operation, QueueChange, QueueMessage, QueueOperation, Receive, Send,
+    messaging_client::MessagingClient, operation::Target, outcome::Result as Done, queue_operation::Action,
+};
+use quorate_coord::server::Options;
+use tokio::task::JoinSet;
+use tonic::{Code, Status, transport::Channel};
+
+use crate::support::{LONG, Served, bytes, leader, start_patient, within};
+
+async fn run(channel: Channel, action: Action, wait: Duration) -> Result<Vec<QueueMessage>, Status> {
+    let target = Some(Target::Queue(QueueOperation { queue: "q".into(), action: Some(action) }));
+    let (operations, wait_ms) = (vec![Operation { target }], wait.as_millis() as u64);
+    let request = ExecuteRequest { operations, wait_ms, ..ExecuteRequest::default() };
+    match MessagingClient::new(channel).execute(request).await?.into_inner().outcomes.remove(0).result {
+        Some(Done::Queue(result)) => Ok(result.messages),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn send(body: &str) -> Action {
+    Action::Send(Send {
+        content: Some(Content { body: bytes(body), ..Content::default() }),
+        ..Send::default()
+    })
+}
+
+fn receive(seconds: u32) -> Action {
+    Action::Receive(Receive { limit: 1, visibility_seconds: Some(seconds) })
+}
+
+/// Starts three nodes with a queue. Returns them with a channel to each.
+async fn cluster() -> (BTreeMap<u64, Served>, Vec<Channel>) {
+    let (_network, mut nodes) = start_patient(3, Options::default(), Duration::from_secs(2)).await;
+    let mut channels = Vec::new();
+    for served in nodes.values_mut() {
+        served.keep();
+        channels.push(served.channel().await);
+    }
+    let create = || run(channels[0].clone(), Action::Create(QueueChange::default()), Duration::ZERO);
+    within(async { while create().await.is_err() {} }).await;
+    (nodes, channels)
+}
+
+async fn applied(served: &Served) -> u64 {
+    served.node.read(|_| ()).await.unwrap();
+    served.node.progress().borrow().applied.0
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn empty_polls_propose_nothing_and_each_message_wakes_one_consumer() {
+    const POLLS: usize = 30;
+    let (nodes, channels) = cluster().await;
+    let polls =
+        |wait| (0..POLLS).map(|n| run(channels[n % 3].clone(), receive(600), wait)).collect::<JoinSet<_>>();
+    let (before, waiting) = (applied(&nodes[&1]).await, polls(LONG));
+    for wait in [Duration::ZERO, Duration::from_millis(200)] {
+        assert!(polls(wait).join_all().await.into_iter().all(|messages| messages.unwrap().is_empty()));
+    }
+    // The cluster may write a few entries of its own.
+    assert!(applied(&nodes[&1]).await - before < POLLS as u64 / 2);
+
+    for n in 0..POLLS {
+        run(channels[n % 2].clone(), send("task"), Duration::ZERO).await.unwrap();
+    }
+    let received = within(waiting.join_all()).await.into_iter().flat_map(Result::unwrap);
+    assert_eq!(received.map(|message| message.id).collect::<BTreeSet<_>>().len(), POLLS);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_visibility_timeout_outlasts_its_leader() {
+    let (mut nodes, channels) = cluster().await;
+    let old = leader(&nodes).await;
+    let survivor = &channels[old as usize % 3];
+    run(survivor.clone(), send("task"), Duration::ZERO).await.unwrap();
+    let asked = Instant::now();
+    let first = run(survivor.clone(), receive(2), LONG).await.unwrap().remove(0);
+    nodes.remove(&old).unwrap().stop().await;
+    let second = within(async {
+        loop {
+            if let Some(message) = run(survivor.clone(), receive(1), LONG).await.unwrap_or_default().pop() {
+                return message;
+            }
+        }
+    });
+    assert_eq!(second.await.id, first.id);
+    assert!(asked.elapsed() >= Duration::from_secs(2));
+}
+
+#[tokio::test]
+async fn queues_wait_for_every_member_to_support_them() {
+    // Without its controllers, the node never publishes its version.
+    let served = crate::support::alone().await;
+    let refused = run(served.channel().await, send("task"), Duration::ZERO).await.unwrap_err();
+    assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
+    assert!(refused.message().contains("every member"), "{refused}");
+}
