@@ -39,6 +39,7 @@ def free_ports(nodes):
 class Cluster:
     """Some nodes, whoever made them."""
 
+    name = ""
     program: str | None = None
 
     def __init__(self, folder, nodes):
@@ -134,10 +135,14 @@ class Quorate(Cluster):
         command = [self.program, "dev", "--nodes", str(len(self.ports)), "--data", self.folder / "data", "--base-port", str(self.ports[0])]
         with open(self.folder / "log", "wb") as log:
             dev = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
-        while not all(self.answers(port) for port in self.ports):
-            time.sleep(0.05)
-        dev.terminate()
-        dev.wait()
+        try:
+            while not all(self.answers(port) for port in self.ports):
+                if dev.poll() is not None:
+                    sys.exit(f"{self.name} does not start:\n{(self.folder / 'log').read_text()[-2000:]}")
+                time.sleep(0.05)
+        finally:
+            dev.terminate()
+            dev.wait()
 
     def answers(self, port):
         """The same by its page: the gateway takes memory, which a node whose clients have gRPC does without. etcd's is always there, and its page waits a second

@@ -1,4 +1,4 @@
-//! Draws what `benches/cluster`, `benches/million`, `benches/failover` or `benches/join` have saved.
+//! Draws what `benches/cluster`, `benches/failover` or `benches/import` have saved.
 //!
 //! `cargo run --profile bench -p quorate-benches --bin plot -- FIGURES.json PLOT.svg --unit '(1/s)'`
 
