@@ -1,1 +1,387 @@
-//! Tests of sqs.
+//! The SQS listener on the wire: errors, bad input, signatures and TLS. `.ci/sqs` tests it with real clients.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{BufRead, BufReader, Read, Write},
+    net::{Shutdown, TcpStream},
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use quorate_coord::pb::{
+    authpb::{Permission, UserAddOptions, permission},
+    etcdserverpb::{
+        AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
+        AuthUserGrantRoleRequest, auth_client::AuthClient,
+    },
+    messaging::{
+        self, AccessKeyOperation, Content, ExecuteRequest, Operation, QueueOperation, access_key_operation,
+        messaging_client::MessagingClient, operation::Target, outcome, queue_operation,
+    },
+};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use ring::{digest, hmac};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, pki_types::PrivateKeyDer};
+use serde_json::{Value, json};
+
+use crate::common::{Cluster, Node, until};
+
+const LIMIT: Duration = Duration::from_secs(60);
+const HOST: &str = "queues.example:9324";
+
+/// The test cluster reserves this port for metrics, which are off.
+fn port(node: &Node) -> u16 {
+    node.port + 2
+}
+
+async fn start(node: &mut Node) {
+    node.start_with(&["--listen-sqs", &format!("127.0.0.1:{}", port(node))]);
+    until("the SQS port opens", LIMIT, async || TcpStream::connect(("127.0.0.1", port(node))).is_ok()).await;
+}
+
+/// Starts one node with the queue `q`.
+async fn cluster() -> Cluster {
+    let mut cluster = Cluster::make(1);
+    let node = &mut cluster.nodes[0];
+    start(node).await;
+    let create = || call(node, "CreateQueue", &json!({"QueueName": "q"}));
+    until("the queue is created", LIMIT, async || create().status == 200).await;
+    cluster
+}
+
+fn connect(node: &Node) -> TcpStream {
+    let stream = TcpStream::connect(("127.0.0.1", port(node))).unwrap();
+    stream.set_read_timeout(Some(LIMIT)).unwrap();
+    stream
+}
+
+#[derive(Clone)]
+struct Request {
+    headers: BTreeMap<&'static str, String>,
+    body: String,
+}
+
+impl Request {
+    fn new(action: &str, body: &(impl ToString + ?Sized)) -> Self {
+        let headers = [("host", HOST.to_owned()), ("x-amz-target", format!("AmazonSQS.{action}"))];
+        Self { headers: headers.into(), body: body.to_string() }
+    }
+
+    fn with(mut self, name: &'static str, value: &str) -> Self {
+        self.headers.insert(name, value.to_owned());
+        self
+    }
+
+    fn head(&self) -> String {
+        let mut headers = self.headers.clone();
+        headers.entry("content-length").or_insert_with(|| self.body.len().to_string());
+        let lines: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+        format!("POST / HTTP/1.1\r\n{lines}\r\n")
+    }
+
+    fn send(&self, mut stream: impl Read + Write) -> Reply {
+        stream.write_all((self.head() + &self.body).as_bytes()).unwrap();
+        Reply::read(&mut BufReader::new(stream))
+    }
+
+    /// Signs the headers in `names`, as of `time`.
+    fn signed(self, (id, secret): &(String, String), names: &str, time: SystemTime) -> Self {
+        let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let sha256 = |text: &str| hex(digest::digest(&digest::SHA256, text.as_bytes()).as_ref());
+        let timestamp = humantime::format_rfc3339_seconds(time).to_string().replace(['-', ':'], "");
+        let request = self.with("x-amz-date", &timestamp);
+        let headers: String =
+            names.split(';').map(|name| format!("{name}:{}\n", request.headers[name])).collect();
+        let canonical = format!("POST\n/\n\n{headers}\n{names}\n{}", sha256(&request.body));
+        let scope = format!("{}/eu-west-1/sqs/aws4_request", &timestamp[..8]);
+        let text = format!("AWS4-HMAC-SHA256\n{timestamp}\n{scope}\n{}", sha256(&canonical));
+        let tag = scope.split('/').chain([&*text]).fold(format!("AWS4{secret}").into_bytes(), |key, part| {
+            hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes()).as_ref().to_vec()
+        });
+        let fields = format!("Credential={id}/{scope}, SignedHeaders={names}, Signature={}", hex(&tag));
+        request.with("authorization", &format!("AWS4-HMAC-SHA256 {fields}"))
+    }
+}
+
+#[derive(Debug)]
+struct Reply {
+    status: u16,
+    headers: BTreeMap<String, String>,
+    body: Value,
+}
+
+impl Reply {
+    fn read(stream: &mut impl BufRead) -> Self {
+        let mut lines = stream.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty());
+        let status = lines.next().expect("a response").split(' ').nth(1).unwrap().parse().unwrap();
+        let header =
+            |line: String| line.split_once(": ").map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let headers: BTreeMap<_, _> = lines.filter_map(header).collect();
+        let mut body = vec![0; headers.get("content-length").map_or(0, |length| length.parse().unwrap())];
+        stream.read_exact(&mut body).unwrap();
+        Self { status, headers, body: serde_json::from_slice(&body).unwrap_or_default() }
+    }
+
+    /// Returns the error's type, or an empty string for a success.
+    fn error(&self) -> &str {
+        assert_eq!(self.status == 200, self.body["__type"].is_null(), "{self:?}");
+        self.body["__type"].as_str().map_or("", |name| name.strip_prefix("com.amazonaws.sqs#").unwrap())
+    }
+}
+
+fn call(node: &Node, action: &str, body: &Value) -> Reply {
+    Request::new(action, body).send(connect(node))
+}
+
+async fn execute(node: &Node, target: Target) -> outcome::Result {
+    let operations = vec![Operation { target: Some(target) }];
+    let request = ExecuteRequest { operations, ..ExecuteRequest::default() };
+    let mut response = MessagingClient::new(node.channel()).execute(request).await.unwrap().into_inner();
+    assert!(response.succeeded, "{response:?}");
+    response.outcomes.remove(0).result.unwrap()
+}
+
+#[tokio::test]
+async fn invalid_requests_get_the_protocols_errors() {
+    let cluster = cluster().await;
+    let node = &cluster.nodes[0];
+    let attribute =
+        |name: &str, value: Value| json!({"MessageBody": "x", "MessageAttributes": {name: value}});
+    let text = || json!({"DataType": "String", "StringValue": "x"});
+    let entries =
+        |ids: &[&str]| json!({"Entries": ids.iter().map(|id| json!({"Id": id})).collect::<Vec<_>>()});
+    let half = "x".repeat((1 << 19) + 1);
+    let halves = json!([{"Id": "a", "MessageBody": half}, {"Id": "b", "MessageBody": half}]);
+    let invalid = "InvalidParameterValue";
+    for (action, mut body, error) in [
+        ("Frobnicate", json!({}), "InvalidAction"),
+        ("AddPermission", json!({}), "UnsupportedOperation"),
+        ("SendMessage", json!({}), "MissingParameter"),
+        ("SendMessage", json!({"MessageBody": 7}), "SerializationException"),
+        ("SendMessage", json!({"MessageBody": "a\u{0}"}), "InvalidMessageContents"),
+        ("SendMessage", json!({"MessageBody": "a\u{ffff}"}), "InvalidMessageContents"),
+        ("SendMessage", json!({"MessageBody": half.repeat(2)}), invalid),
+        ("SendMessage", json!({"MessageBody": "x", "DelaySeconds": -1}), invalid),
+        ("SendMessage", attribute("aWs.x", text()), invalid),
+        ("SendMessage", attribute("a..b", text()), invalid),
+        ("SendMessage", attribute("a", json!({"DataType": "Number", "StringValue": "NaN"})), invalid),
+        ("SendMessage", attribute("a", json!({"DataType": "Binary", "BinaryValue": "!"})), invalid),
+        ("SendMessage", attribute("a", json!({"DataType": "Binary", "StringValue": "x"})), invalid),
+        ("SendMessage", json!({"MessageBody": "x", "MessageSystemAttributes": {"a": text()}}), invalid),
+        ("SendMessageBatch", json!({"Entries": halves}), "BatchRequestTooLong"),
+        ("DeleteMessageBatch", entries(&[]), "EmptyBatchRequest"),
+        ("DeleteMessageBatch", entries(&["a"; 11]), "TooManyEntriesInBatchRequest"),
+        ("DeleteMessageBatch", entries(&["a", "a"]), "BatchEntryIdsNotDistinct"),
+        ("DeleteMessageBatch", entries(&["a b"]), "InvalidBatchEntryId"),
+        ("DeleteMessage", json!({"ReceiptHandle": "x"}), "ReceiptHandleIsInvalid"),
+        ("ReceiveMessage", json!({"MaxNumberOfMessages": 0}), invalid),
+        ("ReceiveMessage", json!({"WaitTimeSeconds": 21}), invalid),
+        ("CreateQueue", json!({"QueueName": "a b"}), invalid),
+        ("CreateQueue", json!({"QueueName": "a.fifo"}), invalid),
+        ("SetQueueAttributes", json!({"Attributes": {"QueueArn": "x"}}), "InvalidAttributeName"),
+        ("SetQueueAttributes", json!({"Attributes": {"DelaySeconds": "901"}}), "InvalidAttributeValue"),
+        ("SetQueueAttributes", json!({"Attributes": {"RedrivePolicy": "{"}}), "InvalidAttributeValue"),
+        ("GetQueueAttributes", json!({"AttributeNames": ["Color"]}), "InvalidAttributeName"),
+    ] {
+        body["QueueUrl"] = "https://elsewhere.example/1/q".into();
+        let reply = call(node, action, &body);
+        assert_eq!(reply.error(), error, "{action} {:.200}: {reply:?}", body.to_string());
+    }
+
+    let unknown = json!({"Ignored": [{"a": "[[[[[[[[[[[[[[[[[[[[\\\"[[[[[[[[[[[[[[[[[[[["}]}).to_string();
+    for (body, error) in [
+        (unknown, ""),
+        ("[]".to_owned(), "SerializationException"),
+        (r#"{"QueueNamePrefix": "a"#.to_owned(), "SerializationException"),
+        (format!(r#"{{"a": {}{}}}"#, "[".repeat(100_000), "]".repeat(100_000)), "SerializationException"),
+        (format!(r#"{{"TagKeys": [{}""]}}"#, r#""","#.repeat(100_000)), "SerializationException"),
+    ] {
+        assert_eq!(Request::new("ListQueues", &body).send(connect(node)).error(), error, "{body:.40}");
+    }
+    let huge = Request::new("SendMessage", "").with("content-length", "1000000000");
+    assert_eq!(huge.send(connect(node)).error(), "RequestEntityTooLarge");
+    let mut query = Request::new("", "Action=ListQueues&Version=2012-11-05");
+    query.headers.remove("x-amz-target");
+    assert!(query.send(connect(node)).body["message"].as_str().unwrap().contains("query protocol"));
+
+    let reply = call(node, "GetQueueUrl", &json!({"QueueName": "a\r\nx-injected: 1".repeat(1000)}));
+    assert_eq!(reply.headers["x-amzn-query-error"], "AWS.SimpleQueueService.NonExistentQueue;Sender");
+    assert!(!reply.headers.contains_key("x-injected") && reply.body.to_string().len() < 1000, "{reply:?}");
+    let get_url = Request::new("GetQueueUrl", &json!({"QueueName": "q"}));
+    assert_eq!(get_url.send(connect(node)).body["QueueUrl"], format!("http://{HOST}/000000000000/q"));
+    let url = format!("http://127.0.0.1:{}/000000000000/q", port(node));
+    assert_eq!(get_url.with("host", "<b>/x").send(connect(node)).body["QueueUrl"], url);
+    assert_eq!(call(node, "ReceiveMessage", &json!({"QueueUrl": "q"})).body, json!({}), "nothing was sent");
+}
+
+#[tokio::test]
+async fn a_stalled_request_times_out() {
+    let mut cluster = Cluster::make(1);
+    let node = &mut cluster.nodes[0];
+    let config = fs::read_to_string(node.config()).unwrap();
+    fs::write(node.config(), config + "[limits]\nrequest-seconds = 1\n").unwrap();
+    start(node).await;
+    let request = Request::new("ListQueues", "{").with("content-length", "2");
+    // On a busy machine, the time limit may close the connection before the headers are read.
+    until("the request times out", LIMIT, async || {
+        let (mut stream, mut reply) = (connect(node), String::new());
+        let _closed = stream.write_all((request.head() + &request.body).as_bytes());
+        let _reset = stream.read_to_string(&mut reply);
+        reply.starts_with("HTTP/1.1 408") && reply.contains("#RequestTimeout")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_binary_body_is_delivered_as_base64() {
+    let cluster = cluster().await;
+    let node = &cluster.nodes[0];
+    let content = Some(Content { body: vec![0xff, 0, 0xfe].into(), ..Content::default() });
+    let send = queue_operation::Action::Send(messaging::Send { content, ..messaging::Send::default() });
+    execute(node, Target::Queue(QueueOperation { queue: "q".into(), action: Some(send) })).await;
+    let reply = call(node, "ReceiveMessage", &json!({"QueueUrl": "q", "MessageAttributeNames": ["All"]}));
+    let message = &reply.body["Messages"][0];
+    assert_eq!(
+        (&message["Body"], &message["MD5OfBody"]),
+        (&json!("/wD+"), &json!("debb2af031d0c029332c113a2dbbb136"))
+    );
+    assert_eq!(message["MessageAttributes"]["quorate.encoding"]["StringValue"], "base64");
+}
+
+/// Starts a long poll, and returns once the server is handling it.
+fn long_poll(node: &Node) -> BufReader<TcpStream> {
+    let request = Request::new("ReceiveMessage", &json!({"QueueUrl": "q", "WaitTimeSeconds": 20}));
+    let request = request.with("expect", "100-continue");
+    let mut stream = BufReader::new(connect(node));
+    stream.get_mut().write_all(request.head().as_bytes()).unwrap();
+    assert_eq!(Reply::read(&mut stream).status, 100);
+    stream.get_mut().write_all(request.body.as_bytes()).unwrap();
+    assert_eq!(call(node, "ListQueues", &json!({})).error(), "");
+    stream
+}
+
+#[tokio::test]
+async fn a_long_poll_ends_with_its_connection_or_the_server() {
+    let mut cluster = cluster().await;
+    let node = &mut cluster.nodes[0];
+    let mut abandoned = long_poll(node);
+    abandoned.get_ref().shutdown(Shutdown::Write).unwrap();
+    assert_eq!(abandoned.fill_buf().unwrap(), b"", "the server closes the connection without a response");
+    let mut waiting = long_poll(node);
+    assert_eq!(call(node, "SendMessage", &json!({"QueueUrl": "q", "MessageBody": "x"})).error(), "");
+    assert_eq!(Reply::read(&mut waiting).body["Messages"][0]["Body"], "x");
+    assert_eq!(call(node, "PurgeQueue", &json!({"QueueUrl": "q"})).error(), "");
+
+    let mut interrupted = long_poll(node);
+    node.stop("TERM");
+    let reply = Reply::read(&mut interrupted);
+    assert_eq!((reply.status, reply.body), (200, json!({})));
+}
+
+/// Enables authentication, with a user `ann` who may use only `q`. Returns her access key.
+async fn enable_authentication(node: &Node) -> (String, String) {
+    let mut auth = AuthClient::new(node.channel());
+    auth.role_add(AuthRoleAddRequest { name: "ann".into() }).await.unwrap();
+    let (perm_type, key) = (permission::Type::Readwrite.into(), "quorate/queues/q".into());
+    let perm = Some(Permission { perm_type, key, ..Permission::default() });
+    auth.role_grant_permission(AuthRoleGrantPermissionRequest { name: "ann".into(), perm }).await.unwrap();
+    for name in ["root", "ann"] {
+        let options = Some(UserAddOptions { no_password: true });
+        let user = AuthUserAddRequest { name: name.into(), options, ..AuthUserAddRequest::default() };
+        auth.user_add(user).await.unwrap();
+        auth.user_grant_role(AuthUserGrantRoleRequest { user: name.into(), role: name.into() })
+            .await
+            .unwrap();
+    }
+    let action = access_key_operation::Action::Create.into();
+    let create = AccessKeyOperation { action, user: "ann".into(), ..AccessKeyOperation::default() };
+    let outcome::Result::AccessKeys(mut key) = execute(node, Target::AccessKey(create)).await else {
+        panic!("not an access key");
+    };
+    auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+    (key.ids.remove(0), String::from_utf8(key.secret.unwrap().bytes.to_vec()).unwrap())
+}
+
+#[tokio::test]
+async fn only_a_valid_signature_logs_in() {
+    let cluster = cluster().await;
+    let node = &cluster.nodes[0];
+    let key = enable_authentication(node).await;
+    let (names, now, hour) = ("host;x-amz-date;x-amz-target", SystemTime::now(), Duration::from_secs(3600));
+    let send = |queue: &str| Request::new("SendMessage", &json!({"QueueUrl": queue, "MessageBody": "x"}));
+    let valid = send("q").signed(&key, names, now);
+    let mismatch = "SignatureDoesNotMatch";
+    for (case, request, error) in [
+        ("the first request after enabling", valid.clone(), ""),
+        ("unsigned", send("q"), "MissingAuthenticationToken"),
+        ("unknown key", send("q").signed(&("QK0".into(), key.1.clone()), names, now), "InvalidClientTokenId"),
+        ("wrong secret", send("q").signed(&(key.0.clone(), "guess".into()), names, now), mismatch),
+        ("changed body", Request { body: valid.body.replace('x', "y"), ..valid.clone() }, mismatch),
+        ("changed action", valid.clone().with("x-amz-target", "AmazonSQS.DeleteQueue"), mismatch),
+        ("changed host", valid.clone().with("host", "other.example"), mismatch),
+        ("old", send("q").signed(&key, names, now - hour), "RequestExpired"),
+        ("future", send("q").signed(&key, names, now + hour), "RequestExpired"),
+        ("unsigned action", send("q").signed(&key, "host;x-amz-date", now), "IncompleteSignature"),
+        ("unsigned host", send("q").signed(&key, "x-amz-date;x-amz-target", now), "IncompleteSignature"),
+        ("repeated header", send("q").signed(&key, "host;host;x-amz-target", now), "IncompleteSignature"),
+        ("invalid date", valid.clone().with("x-amz-date", "2024"), "IncompleteSignature"),
+        ("other scheme", valid.clone().with("authorization", "Bearer x"), "IncompleteSignature"),
+        ("other queue", send("other").signed(&key, names, now), "AccessDenied"),
+    ] {
+        let reply = request.send(connect(node));
+        assert_eq!(reply.error(), error, "{case}: {reply:?}");
+    }
+    let count = json!({"QueueUrl": "q", "AttributeNames": ["ApproximateNumberOfMessages"]});
+    let reply = Request::new("GetQueueAttributes", &count).signed(&key, names, now).send(connect(node));
+    assert_eq!(reply.body, json!({"Attributes": {"ApproximateNumberOfMessages": "1"}}));
+}
+
+#[tokio::test]
+async fn a_client_certificate_logs_in() {
+    let mut cluster = cluster().await;
+    let node = &mut cluster.nodes[0];
+    let key = enable_authentication(node).await;
+    node.kill();
+
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+    let issue = |name: &str| {
+        let (mut params, key) =
+            (CertificateParams::new(["localhost".to_owned()]).unwrap(), KeyPair::generate().unwrap());
+        params.distinguished_name.push(DnType::CommonName, name);
+        (params.signed_by(&key, &authority).unwrap(), key)
+    };
+    let server = issue("server");
+    for (file, text) in
+        [("s.pem", server.0.pem()), ("s.key", server.1.serialize_pem()), ("s.ca", authority.pem())]
+    {
+        fs::write(node.dir.join(file), text).unwrap();
+    }
+    let config = fs::read_to_string(node.config()).unwrap();
+    fs::write(node.config(), config + "[client-tls]\ncert = \"s.pem\"\nkey = \"s.key\"\nca = \"s.ca\"\n")
+        .unwrap();
+    start(node).await;
+
+    let connect_as = |name: &str| {
+        let (mut roots, (certificate, key)) = (RootCertStore::empty(), issue(name));
+        roots.add(authority.der().clone()).unwrap();
+        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+        let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
+        let mut config = config.with_client_auth_cert(vec![certificate.der().clone()], key).unwrap();
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        let client = ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap()).unwrap();
+        StreamOwned::new(client, connect(node))
+    };
+    let request = Request::new("GetQueueUrl", &json!({"QueueName": "q"}));
+    until("the node is ready", LIMIT, async || request.send(connect_as("ann")).status != 503).await;
+    assert_eq!(request.send(connect_as("ann")).body["QueueUrl"], format!("https://{HOST}/000000000000/q"));
+    let signed = |key: &(String, String)| request.clone().signed(key, "host;x-amz-target", SystemTime::now());
+    let placeholder = ("x".to_owned(), "x".to_owned());
+    assert_eq!(signed(&placeholder).send(connect_as("ann")).error(), "");
+    assert_eq!(signed(&placeholder).send(connect_as("eve")).error(), "AccessDenied");
+    assert_eq!(signed(&key).send(connect_as("eve")).error(), "");
+    assert_eq!(signed(&(key.0, "guess".into())).send(connect_as("ann")).error(), "SignatureDoesNotMatch");
+}
