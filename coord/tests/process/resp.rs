@@ -1,1 +1,303 @@
-//! Tests of resp.
+//! The Redis listener: invalid input, batching, blocking, logins and TLS. `.ci/resp` runs real clients.
+
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Read, Write},
+    net::{Shutdown, TcpStream},
+    sync::Arc,
+    time::Duration,
+};
+
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use rustls::{
+    ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto::ring, pki_types::PrivateKeyDer,
+};
+
+use crate::common::{Cluster, Node, quorate, quorate_with, until};
+
+const LIMIT: Duration = Duration::from_secs(120);
+
+/// A connection that sends inline commands, and shows replies on one line.
+struct Client<S = TcpStream>(BufReader<S>);
+
+impl Client {
+    fn new(node: &Node) -> Self {
+        Self(BufReader::new(connect(node)))
+    }
+}
+
+impl<S: Read + Write> Client<S> {
+    fn send(&mut self, input: impl AsRef<[u8]>) {
+        self.0.get_mut().write_all(input.as_ref()).unwrap();
+    }
+
+    fn ask(&mut self, command: &str) -> String {
+        self.send(format!("{command}\r\n"));
+        self.reply()
+    }
+
+    fn expect(&mut self, command: &str, prefix: &str) {
+        let reply = self.ask(command);
+        assert!(reply.starts_with(prefix), "{command}: {reply}");
+    }
+
+    /// Returns "closed" at the end of the input.
+    fn reply(&mut self) -> String {
+        let mut line = String::new();
+        if self.0.read_line(&mut line).unwrap() == 0 {
+            return "closed".into();
+        }
+        match (&line[..1], line[1..].trim_end().parse::<usize>()) {
+            ("$", Ok(length)) => {
+                let mut text = vec![0; length + 2];
+                self.0.read_exact(&mut text).unwrap();
+                String::from_utf8_lossy(&text[..length]).into_owned()
+            }
+            (kind @ ("*" | "%"), Ok(count)) => {
+                let count = if kind == "%" { 2 * count } else { count };
+                format!("[{}]", (0..count).map(|_| self.reply()).collect::<Vec<_>>().join(" "))
+            }
+            _ => line.trim_end().into(),
+        }
+    }
+}
+
+/// The port for metrics is reserved for the node, and unused.
+fn address(node: &Node) -> String {
+    format!("127.0.0.1:{}", node.port + 2)
+}
+
+fn connect(node: &Node) -> TcpStream {
+    let stream = TcpStream::connect(address(node)).unwrap();
+    stream.set_read_timeout(Some(LIMIT)).unwrap();
+    stream.set_write_timeout(Some(LIMIT)).unwrap();
+    stream
+}
+
+/// Starts a single node, with `config` appended to its configuration.
+async fn start(config: &str) -> Cluster {
+    let mut cluster = Cluster::make(1);
+    let node = &mut cluster.nodes[0];
+    fs::write(node.config(), fs::read_to_string(node.config()).unwrap() + config).unwrap();
+    node.start_with(&["--listen-resp", &address(node)]);
+    cluster.wait_for_leader().await;
+    let mut client = Client::new(&cluster.nodes[0]);
+    until("streams are available", LIMIT, async || client.ask("XLEN s") == ":0").await;
+    cluster
+}
+
+async fn log_index(node: &Node) -> u64 {
+    let mut status = None;
+    until("the node reports its status", LIMIT, async || {
+        status = node.status().await;
+        status.is_some()
+    })
+    .await;
+    status.unwrap().raft_index
+}
+
+fn array(arguments: &[&str]) -> String {
+    let strings = arguments.iter().map(|text| format!("${}\r\n{text}\r\n", text.len()));
+    format!("*{}\r\n{}", arguments.len(), strings.collect::<String>())
+}
+
+#[tokio::test]
+async fn invalid_input_gets_a_protocol_error_and_runs_nothing() {
+    let cluster = start("").await;
+    for (input, why) in [
+        ("*1\r\n".repeat(100_000), "expected '$'"),
+        ("*x\r\n".into(), "invalid multibulk length"),
+        (format!("*{}", "1".repeat(100)), "invalid multibulk length"),
+        ("*2147483647\r\n".into(), "65536 arguments"),
+        ("*1\r\n$-1\r\n".into(), "invalid bulk length"),
+        ("*1\r\n$9223372036854775807\r\n".into(), "request-bytes"),
+        (array(&["XADD", "s", "*", "f", &"x".repeat(3 << 20)]), "request-bytes"),
+        ("*1\r\n$1\r\nab\r\n".into(), "longer than announced"),
+        ("x".repeat(70_000), "too big inline request"),
+        ("ECHO \"a\r\n".into(), "unbalanced quotes"),
+        ("POST / HTTP/1.1\r\nHost: a\r\n\r\n".into(), "not HTTP"),
+        ("PURGE /a HTTP/1.0\r\n".into(), "not HTTP"),
+        ("GET /\r\n".into(), "not HTTP"),
+        ("\x16\x03\x01".into(), "does not use TLS"),
+    ] {
+        let mut client = Client::new(&cluster.nodes[0]);
+        // The server may close before it has read everything.
+        let _sent = client.0.get_mut().write_all(format!("PING\r\n{input}XADD s * f v\r\n").as_bytes());
+        assert_eq!(client.reply(), "+PONG");
+        let error = client.reply();
+        assert!(error.starts_with("-ERR Protocol error: ") && error.contains(why), "{why}: {error}");
+    }
+    let mut client = Client::new(&cluster.nodes[0]);
+    client.send(array(&["XADD", "s", "*", "f", &"x".repeat(1600 << 10)]));
+    assert_eq!(client.reply(), "-ERR request is too large");
+    let unknown = "-ERR unknown command 'a  +OK': quorate serves only streams on this port";
+    assert_eq!(client.ask(r#""a\r\n+OK""#), unknown);
+    assert_eq!(client.ask("XLEN s"), ":0");
+}
+
+#[tokio::test]
+async fn a_stalled_large_request_is_dropped_and_an_idle_client_is_not() {
+    let cluster = start("[limits]\nrequest-seconds = 1\n").await;
+    let [mut idle, mut stalled] = [(); 2].map(|()| Client::new(&cluster.nodes[0]));
+    stalled.send(format!("*1\r\n$100000\r\n{}", "x".repeat(50_000)));
+    assert_eq!(stalled.reply(), "closed");
+    assert_eq!(idle.ask("PING"), "+PONG");
+}
+
+#[tokio::test]
+async fn a_pipeline_shares_commits_and_a_transaction_is_one() {
+    let cluster = start("").await;
+    let (node, mut client) = (&cluster.nodes[0], Client::new(&cluster.nodes[0]));
+    let before = log_index(node).await;
+    client.send("XADD s 1-* f v\r\n".repeat(5000));
+    for sequence in 0..5000 {
+        assert_eq!(client.reply(), format!("1-{sequence}"));
+    }
+    let after = log_index(node).await;
+    assert!(after - before < 100, "{} log entries", after - before);
+
+    client.expect("MULTI", "+OK");
+    for command in ["XADD t 1 f v", "XADD t 1 f v", "PING", "XADD t 2 f v", "XLEN t"] {
+        client.expect(command, "+QUEUED");
+    }
+    assert_eq!(Client::new(node).ask("XLEN t"), ":0");
+    let reply = client.ask("EXEC");
+    assert!(reply.starts_with("[1-0 -ERR The ID") && reply.ends_with(" +PONG 2-0 :2]"), "{reply}");
+
+    client.send(format!("MULTI\r\n{}EXEC\r\n", "XADD u * f v\r\n".repeat(4097)));
+    let replies: Vec<_> = (0..4099).map(|_| client.reply()).collect();
+    assert!(replies[4097].starts_with("-ERR the transaction is too large"), "{}", replies[4097]);
+    assert!(replies[4098].starts_with("-EXECABORT"), "{}", replies[4098]);
+    assert_eq!(client.ask("EXISTS u"), ":0");
+}
+
+#[tokio::test]
+async fn a_large_range_is_read_in_pages_before_the_next_command() {
+    let cluster = start("").await;
+    let (mut client, value) = (Client::new(&cluster.nodes[0]), "x".repeat(1 << 20));
+    for id in 1..=10 {
+        client.send(array(&["XADD", "s", &id.to_string(), "f", &value]));
+        assert_eq!(client.reply(), format!("{id}-0"));
+    }
+    client.send("MULTI\r\nXRANGE s - +\r\nEXEC\r\nXRANGE s - +\r\nXREVRANGE s + - COUNT 9\r\nDEL s\r\n");
+    assert_eq!([client.reply(), client.reply()], ["+OK", "+QUEUED"]);
+    assert!(client.reply().starts_with("[-ERR the reply is too large"));
+    for ids in [Vec::from_iter(1..=10), Vec::from_iter((2..=10).rev())] {
+        let entries: Vec<_> = ids.iter().map(|id| format!("[{id}-0 [f {value}]]")).collect();
+        assert!(client.reply() == format!("[{}]", entries.join(" ")), "{ids:?}");
+    }
+    assert_eq!(client.reply(), ":1");
+}
+
+#[tokio::test]
+async fn a_client_may_send_a_whole_pipeline_before_it_reads() {
+    let cluster = start("").await;
+    let (mut client, value) = (Client::new(&cluster.nodes[0]), "x".repeat(1 << 20));
+    client.send(array(&["ECHO", &value]).repeat(40));
+    assert!((0..40).all(|_| client.reply() == value));
+}
+
+#[tokio::test]
+async fn a_blocked_reader_is_woken_unless_it_has_left() {
+    let cluster = start("").await;
+    let [mut client, mut left, mut waiting] = [(); 3].map(|()| Client::new(&cluster.nodes[0]));
+    client.expect("XGROUP CREATE s g $ MKSTREAM", "+OK");
+    left.send("XREADGROUP GROUP g left BLOCK 0 STREAMS s >\r\n");
+    until("the consumer exists", LIMIT, async || client.ask("XINFO CONSUMERS s g").contains("left")).await;
+    left.0.get_ref().shutdown(Shutdown::Write).unwrap();
+    assert_eq!(left.reply(), "closed");
+    client.expect("XADD s 1 f v", "1-0");
+    client.expect("XPENDING s g", "[:0 ");
+
+    // The reply to an earlier command does not wait for the read.
+    waiting.expect("PING\r\nXREAD BLOCK 0 STREAMS other s 0 1\r\nPING", "+PONG");
+    assert_eq!(client.ask("XREAD BLOCK 1 STREAMS s $"), "*-1");
+    client.expect("XADD s 2 f v", "2-0");
+    assert_eq!([waiting.reply(), waiting.reply()], ["[[s [[2-0 [f v]]]]]", "+PONG"]);
+
+    waiting.expect("XREADGROUP GROUP g c NOACK STREAMS s >", "[[s [[1-0");
+    waiting.send("XREADGROUP GROUP g d BLOCK 0 STREAMS s >\r\n");
+    until("the consumer exists", LIMIT, async || client.ask("XINFO CONSUMERS s g").contains("name d")).await;
+    client.expect("DEL s", ":1");
+    assert!(waiting.reply().starts_with("-NOGROUP No such key 's'"));
+}
+
+#[tokio::test]
+async fn users_log_in_and_roles_apply() {
+    let cluster = start("").await;
+    let (node, mut client) = (&cluster.nodes[0], Client::new(&cluster.nodes[0]));
+    let admin = |args: &str| {
+        let args = format!("{args} --endpoints {}", node.endpoint());
+        let output = quorate_with("secret\n", &args.split(' ').collect::<Vec<_>>());
+        assert!(output.status.success(), "{output:?}");
+    };
+    client.expect("AUTH ann secret", "-ERR authentication is not enabled");
+    ["user add root", "user grant-role root root", "user add ann", "role add r", "user grant-role ann r"]
+        .into_iter()
+        .chain(["role grant-permission r readwrite quorate/streams/ann- --prefix", "auth enable"])
+        .for_each(admin);
+
+    for command in ["XADD ann-1 * f v", "XLEN ann-1", "SCAN 0", "XREAD BLOCK 0 STREAMS ann-1 0"] {
+        client.expect(command, "-NOAUTH");
+    }
+    client.expect("HELLO 3 AUTH ann wrong", "-WRONGPASS");
+    client.expect("XLEN ann-1", "-NOAUTH");
+    client.expect("HELLO 3 AUTH ann secret", "[server quorate version 8.6.0 proto :3");
+    client.expect("XADD ann-1 1 f v", "1-0");
+    client.expect("XADD other 1 f v", "-NOPERM");
+    client.expect("DEL ann-1 other", "-NOPERM");
+    client.expect("XLEN ann-1", ":1");
+    admin("user delete ann --user root:secret");
+    client.expect("XLEN ann-1", "-NOAUTH");
+    client.expect("XADD ann-1 * f v", "-NOAUTH");
+    client.expect("AUTH root secret", "+OK");
+    client.expect("XADD other 1 f v", "1-0");
+}
+
+#[tokio::test]
+async fn a_client_certificate_logs_in() {
+    let mut cluster = Cluster::make(1);
+    let node = &mut cluster.nodes[0];
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+    let [_, root, stranger] = ["server", "root", "stranger"].map(|name| {
+        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        params.distinguished_name.push(DnType::CommonName, name);
+        let key = KeyPair::generate().unwrap();
+        let certificate = params.signed_by(&key, &ca).unwrap();
+        fs::write(node.dir.join(format!("{name}.pem")), certificate.pem()).unwrap();
+        fs::write(node.dir.join(format!("{name}.key")), key.serialize_pem()).unwrap();
+        (certificate, key)
+    });
+    fs::write(node.dir.join("clients.pem"), ca.pem()).unwrap();
+    let config = fs::read_to_string(node.config()).unwrap().replace("http://", "https://");
+    let table = "[client-tls]\ncert = \"server.pem\"\nkey = \"server.key\"\nca = \"clients.pem\"\n";
+    fs::write(node.config(), config + table).unwrap();
+    node.start_with(&["--listen-resp", &address(node)]);
+    let admin = |args: &str| {
+        let mut command = quorate();
+        command.current_dir(&node.dir).env("QUORATE_ENDPOINTS", node.endpoint()).args(args.split(' '));
+        command.args(["--cacert", "clients.pem", "--cert", "root.pem", "--key", "root.key"]);
+        command.output().unwrap().status.success()
+    };
+    until("the node serves", LIMIT, async || admin("put a b")).await;
+    for args in ["user add root --no-password", "user grant-role root root", "auth enable"] {
+        assert!(admin(args), "{args}");
+    }
+
+    for ((certificate, key), expected) in [(root, "1-0"), (stranger, "-NOPERM")] {
+        let mut roots = RootCertStore::empty();
+        roots.add(ca.der().clone()).unwrap();
+        let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+        let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+        let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
+        let config = config.with_client_auth_cert(vec![certificate.der().clone()], key).unwrap();
+        let tls = ClientConnection::new(Arc::new(config), "127.0.0.1".try_into().unwrap()).unwrap();
+        Client(BufReader::new(StreamOwned::new(tls, connect(node)))).expect("XADD s 1 f v", expected);
+    }
+    let (mut plain, mut received) = (connect(node), Vec::new());
+    plain.write_all(b"PING\r\n").unwrap();
+    let _reset = plain.read_to_end(&mut received);
+    assert!(!received.starts_with(b"+PONG"));
+}
