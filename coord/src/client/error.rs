@@ -39,6 +39,9 @@ pub enum Error {
         /// The id of the cluster that responded.
         new: u64,
     },
+    /// The caller no longer holds a queue's message: it was deleted or received again, or its visibility
+    /// timeout has ended.
+    StaleReceipt(String),
 }
 
 /// The result of a client operation.
@@ -61,6 +64,7 @@ impl Error {
     #[must_use]
     pub fn is_permission_denied(&self) -> bool {
         self.says("etcdserver: permission denied")
+            || matches!(self, Self::Refused { code: Code::PermissionDenied, message } if message.starts_with("permission denied"))
     }
 
     /// Returns whether this is a rejection with exactly this message.
@@ -84,7 +88,7 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unavailable(why) | Self::Configuration(why) => f.write_str(why),
+            Self::Unavailable(why) | Self::Configuration(why) | Self::StaleReceipt(why) => f.write_str(why),
             Self::Refused { message, .. } => f.write_str(message),
             Self::OutcomeUnknown(why) => write!(f, "{why}; the request may or may not have been applied"),
             Self::Compacted { revision: 0 } => {

@@ -27,6 +27,8 @@
 //! # }
 //! ```
 //!
+//! The [`messaging`] module has task queues, event streams, and transactions across them and keys.
+//!
 //! # Retries
 //!
 //! A client uses one node until it fails, then moves to the next. Reads are retried until the timeout. A
@@ -51,6 +53,7 @@ mod kv;
 mod lease;
 mod lock;
 mod login;
+pub mod messaging;
 mod node;
 mod nodes;
 mod observe;

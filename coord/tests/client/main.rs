@@ -32,6 +32,7 @@ mod embedded;
 mod kv;
 mod lease;
 mod lock;
+mod messaging;
 mod proxy;
 #[path = "../server/support.rs"]
 #[allow(dead_code, reason = "the tests of the server use the rest")]
