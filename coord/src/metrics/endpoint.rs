@@ -12,7 +12,7 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use quorate_runtime_tokio::metrics::names::{COUNT_BUCKETS, SECONDS_BUCKETS};
 use tokio::{net::TcpListener, task::JoinHandle, time::sleep};
 
-use super::{describe, etcd::Aliases, listener, names};
+use super::{describe, etcd::Aliases, listener, messaging, names};
 
 /// How often histogram buffers are drained, which keeps them small.
 const UPKEEP: Duration = Duration::from_secs(1);
@@ -40,7 +40,8 @@ impl Page {
     /// Renders the current metrics in the Prometheus text format.
     #[must_use]
     pub fn render(&self) -> String {
-        let text = self.handle.render();
+        let mut text = self.handle.render();
+        messaging::render(&mut text);
         let retired = self.retired.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if retired.is_empty() {
             return text;

@@ -9,6 +9,7 @@
 mod endpoint;
 pub mod etcd;
 mod listener;
+mod messaging;
 pub mod names;
 mod peers;
 #[cfg(target_os = "linux")]

@@ -10,7 +10,10 @@ use tokio::{
     time::{MissedTickBehavior, interval},
 };
 
-use super::{names, peers};
+use super::{
+    messaging::{Publisher, Sample},
+    names, peers,
+};
 use crate::machine::Machine;
 
 /// The sampling interval.
@@ -30,10 +33,13 @@ impl Drop for Watched {
 }
 
 /// Starts a task that samples the process, store and transport metrics once a second.
+///
+/// The series of individual queues and streams appear only on a [`Page`](super::Page), not in other recorders.
 #[doc(alias = "sample")]
 #[must_use = "sampling stops when this is dropped"]
 pub fn watch(node: Node<Machine>, transport: Option<Arc<QuicTransport>>) -> Watched {
     let task = tokio::spawn(async move {
+        let publisher = Publisher(node.id().0);
         let mut ticks = interval(EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -43,13 +49,16 @@ pub fn watch(node: Node<Machine>, transport: Option<Arc<QuicTransport>>) -> Watc
             if let Some(transport) = &transport {
                 peers::record(node.id(), &transport.stats());
             }
+            let sample = |machine: &Machine| {
+                (machine.revision(), machine.bytes(), machine.message_bytes(), Sample::of(machine))
+            };
             // A stopped node has no new values.
-            if let Ok((revision, bytes)) =
-                node.read_stale(|machine| (machine.revision(), machine.bytes())).await
-            {
+            if let Ok((revision, bytes, message_bytes, messaging)) = node.read_stale(sample).await {
+                publisher.publish(messaging);
                 let label = node.id().0.to_string();
                 gauge!(names::REVISION.name, "node" => label.clone()).set(revision as f64);
                 gauge!(names::KV_BYTES.name, "node" => label.clone()).set(bytes as f64);
+                gauge!(names::MESSAGE_BYTES.name, "node" => label.clone()).set(message_bytes as f64);
                 gauge!(names::KV_BYTES_IN_USE.name, "node" => label).set(bytes as f64);
             }
         }
