@@ -257,3 +257,35 @@ fn a_store_that_is_damaged_is_refused_with_its_file() {
     // The others were stopped too: their ports are free.
     let _free = TcpListener::bind(("127.0.0.1", port)).unwrap();
 }
+
+#[test]
+fn queues_and_streams_are_served_unless_their_port_is_in_use() {
+    let dir = tempfile::tempdir().unwrap();
+    let (port, _taken) = loop {
+        let port = free_ports(2);
+        let mut ports =
+            [3, 4, 13, 14].into_iter().map(|offset| TcpListener::bind(("127.0.0.1", port + offset)));
+        if let Some(Ok(taken)) = ports.next()
+            && ports.all(|bound| bound.is_ok())
+        {
+            break (port, taken);
+        }
+    };
+    let mut dev = Dev::start(dir.path(), port, &["--nodes", "2"]);
+    dev.line(&format!("node 1 | SQS is off because port {} is not free", port + 3));
+    dev.line("CONSOLE");
+    let url = |scheme: &str, offset: u16| format!("{scheme}://127.0.0.1:{}", port + offset);
+    for (node, base, sqs) in [("node-1", 0, "off".to_owned()), ("node-2", 10, url("http", 13))] {
+        let expected = [node, &(url("http", base) + "/ui"), &sqs, &url("redis", base + 4), "off"].join(" ");
+        assert_eq!(dev.line(node).split_whitespace().collect::<Vec<_>>().join(" "), expected);
+    }
+    for (node, protocol, is_served) in [(1, "SQS", false), (1, "Redis", true), (2, "SQS", true)] {
+        let (log, deadline) = (dir.path().join(format!("node-{node}/log")), Instant::now() + START);
+        while fs::read_to_string(&log).unwrap().contains(&format!("serving {protocol} clients")) != is_served
+        {
+            assert!(Instant::now() < deadline, "{protocol} on node {node}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+    dev.stop("INT");
+}

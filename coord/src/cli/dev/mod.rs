@@ -1,6 +1,7 @@
 //! `quorate dev`: runs a local cluster.
 
 mod layout;
+mod listeners;
 mod log;
 mod supervisor;
 
@@ -8,11 +9,13 @@ use std::{
     collections::BTreeMap,
     fmt,
     io::{self, Write as _},
+    net::SocketAddr,
     path::PathBuf,
     time::{Duration, Instant},
 };
 
 use layout::Layout;
+use listeners::Listeners;
 use supervisor::{DesiredState, Notice, Supervisor};
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -35,9 +38,12 @@ same directory resumes the cluster with its data.
 
 Clients are served on 127.0.0.1, ports 2379, 2389, 2399 and so on, without TLS, and
 without authentication until `quorate auth enable`. Each node uses its client port
-plus one for peers, with certificates created at the first start, and plus two for
-metrics. Node N logs to DIR/node-N/log (rotated to log.1; 8 MiB each).
-DIR/node-N/node.toml is a configuration for `quorate serve`.
+plus one for peers, with certificates created at the first start, plus two for
+metrics, three for SQS, four for Redis and, with --dns, five for DNS. The last three
+stay off if their port is in use. The web console is at /ui on the client port.
+
+Node N logs to DIR/node-N/log (rotated to log.1; 8 MiB each). DIR/node-N/node.toml
+is a configuration for `quorate serve`, without the SQS, Redis and DNS listeners.
 
 Examples:
   quorate dev                              three nodes, data in ./quorate-data
@@ -58,6 +64,9 @@ pub(crate) struct Args {
     /// Client port of node 1; each further node adds 10 [default: 2379, or the port last used]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     base_port: Option<u16>,
+    /// Serve service discovery over DNS
+    #[arg(long)]
+    dns: bool,
     /// Do not restart nodes that exit
     #[arg(long)]
     no_restart: bool,
@@ -93,6 +102,7 @@ pub(crate) async fn run(args: Args) -> Result {
         program,
         restart: !args.no_restart,
         record: args.record.then(|| args.how.flags()),
+        dns: args.dns,
         verbose: args.verbose,
         notices,
         desired,
@@ -154,6 +164,7 @@ struct Cluster {
 struct Running {
     pid: u32,
     ready: bool,
+    listeners: Listeners,
 }
 
 impl Cluster {
@@ -178,8 +189,8 @@ impl Cluster {
                 return Err(Failure::new("all nodes have exited"));
             };
             match notice {
-                Notice::Started { pid } => {
-                    self.nodes.insert(node, Running { pid, ready: false });
+                Notice::Started { pid, listeners } => {
+                    self.nodes.insert(node, Running { pid, ready: false, listeners });
                 }
                 Notice::Event(Event::Ready) => {
                     if let Some(running) = self.nodes.get_mut(&node) {
@@ -211,8 +222,8 @@ impl Cluster {
     /// Records and prints a notification.
     fn handle(&mut self, node: u64, notice: Notice) {
         match notice {
-            Notice::Started { pid } => {
-                self.nodes.insert(node, Running { pid, ready: false });
+            Notice::Started { pid, listeners } => {
+                self.nodes.insert(node, Running { pid, ready: false, listeners });
             }
             Notice::Event(Event::Ready) => {
                 if let Some(running) = self.nodes.get_mut(&node) {
@@ -296,14 +307,29 @@ impl Cluster {
         let (what, urls) =
             (if self.layout.fresh { "a new cluster" } else { "the existing cluster" }, urls.join(","));
         self.out(format_args!(
-            "quorate dev: {what}, id {:016x}\n\n{}\n\
+            "quorate dev: {what}, id {:016x}\n\n{}\n{}\n\
              Try:  {program} put greeting hello --endpoints {urls}\n      \
              ETCDCTL_API=3 etcdctl --endpoints {urls} get greeting\n\
              Ctrl-C stops the nodes. Their logs: {}\n",
             self.layout.cluster,
             client::table(&rows),
+            self.listener_table(),
             escape_path(&self.layout.dir.join("node-N/log")),
         ));
+    }
+
+    fn listener_table(&self) -> String {
+        let mut rows = vec![["NODE", "CONSOLE", "QUEUES (SQS)", "STREAMS (REDIS)", "DNS"].map(str::to_owned)];
+        let url = |scheme, address: Option<SocketAddr>| {
+            address.map_or_else(|| "off".to_owned(), |address| format!("{scheme}{address}"))
+        };
+        for plan in &self.layout.nodes {
+            let Listeners { sqs, resp, dns } =
+                self.nodes.get(&plan.id).map(|running| running.listeners).unwrap_or_default();
+            let (node, console) = (format!("node-{}", plan.id), format!("http://{}/ui", plan.client));
+            rows.push([node, console, url("http://", sqs), url("redis://", resp), url("", dns)]);
+        }
+        client::table(&rows)
     }
 
     /// Prints a line, prefixed with the time since the start.

@@ -15,7 +15,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{layout::DevNode, log::Log};
+use super::{layout::DevNode, listeners::Listeners, log::Log};
 use crate::cli::node::supervise::Event;
 
 /// The initial restart delay. It doubles each time the node exits soon after starting.
@@ -49,10 +49,12 @@ pub(crate) enum Notice {
     Started {
         /// The process id.
         pid: u32,
+        /// Its optional listeners.
+        listeners: Listeners,
     },
     /// The node reported an event.
     Event(Event),
-    /// The node logged a line (only with `--verbose`), or its log file can't be written.
+    /// The node logged a line (only with `--verbose`), its log file can't be written, or a listener is off.
     Line(String),
     /// The process exited.
     Exited {
@@ -83,6 +85,8 @@ pub(crate) struct Supervisor {
     pub(crate) restart: bool,
     /// The flight recorder flags, if recording is enabled.
     pub(crate) record: Option<Vec<String>>,
+    /// Whether to serve DNS.
+    pub(crate) dns: bool,
     /// Whether to forward every log line.
     pub(crate) verbose: bool,
     /// Receives notifications, each with its node id.
@@ -116,8 +120,12 @@ impl Supervisor {
     /// Runs the process once.
     async fn run(&mut self, plan: &DevNode) -> io::Result<(u32, Exited)> {
         let log = Log::open(&plan.dir)?;
+        let (listeners, notices) = Listeners::choose(plan.client, self.dns);
+        for notice in notices {
+            self.notify(plan, Notice::Line(notice)).await;
+        }
         let mut command = Command::new(&self.program);
-        command.args(["serve", "--supervised", "--config"]).arg(plan.config());
+        command.args(["serve", "--supervised", "--config"]).arg(plan.config()).args(listeners.flags());
         if let Some(how) = &self.record {
             command.arg("--record").arg(plan.dir.join("flight")).args(how);
         }
@@ -130,7 +138,7 @@ impl Supervisor {
             .kill_on_drop(true)
             .spawn()?;
         let pid = child.id().unwrap_or_default();
-        self.notify(plan, Notice::Started { pid }).await;
+        self.notify(plan, Notice::Started { pid, listeners }).await;
         let events = child.stdout.take().map(|out| tokio::spawn(self.clone().events(plan.clone(), out)));
         let lines = child.stderr.take().map(|err| tokio::spawn(self.clone().lines(plan.clone(), err, log)));
         let status = self.wait(&mut child).await?;
