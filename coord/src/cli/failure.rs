@@ -25,7 +25,7 @@ const USAGE: u8 = 2;
 /// A write was sent, but its outcome is unknown.
 const UNKNOWN: u8 = 3;
 
-/// A lock or leadership was not acquired in time, or was lost.
+/// A lock or leadership was not acquired in time, or was lost, or a message is no longer held.
 const NOT_HELD: u8 = 4;
 
 impl Failure {
@@ -91,7 +91,7 @@ impl From<Error> for Failure {
         };
         let code = match error {
             Error::OutcomeUnknown(_) => UNKNOWN,
-            Error::Lost => NOT_HELD,
+            Error::Lost | Error::StaleReceipt(_) => NOT_HELD,
             _ => FAILED,
         };
         Self { what, code }

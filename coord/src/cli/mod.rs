@@ -36,6 +36,7 @@ Examples:
   quorate get greeting                 read it back
   quorate watch greeting               stream its changes
   quorate lock nightly -- ./job        run a job on one machine at a time
+  quorate queue work jobs -- ./job     run a job for each message of a queue
   quorate doctor                       check the cluster's health
   quorate backup coord.backup          save a backup to a file
 
@@ -45,7 +46,8 @@ Exit codes:
   2  invalid usage
   3  a write was sent, but its outcome is unknown: check whether it took
      effect before retrying
-  4  a lock or leadership was not acquired in time, or was lost
+  4  a lock or leadership was not acquired in time, or was lost; or a message
+     is no longer held
 lock, elect and watch exit with the exit code of the command that they ran.";
 
 /// The whole command line.
@@ -85,6 +87,10 @@ enum Command {
     Lock(client::LockCommand),
     /// Run a command as the elected leader, or observe an election
     Elect(client::ElectCommand),
+    /// Manage task queues, send messages and run workers
+    Queue(client::QueueCommand),
+    /// Append to, read and follow event streams
+    Stream(client::StreamCommand),
     /// Register, list and watch service instances
     Service(client::ServiceCommand),
     /// Show the status of each endpoint
@@ -107,6 +113,8 @@ enum Command {
     User(client::UserCommand),
     /// Manage roles and their permissions
     Role(client::RoleCommand),
+    /// Manage the access keys of SQS clients
+    AccessKey(client::AccessKeyCommand),
     /// Save the state of a running cluster to a file
     #[command(visible_alias = "snapshot")]
     Backup(backup::Args),
@@ -194,6 +202,8 @@ impl Command {
             Self::Lease(command) => command.run().await,
             Self::Lock(command) => command.run().await,
             Self::Elect(command) => command.run().await,
+            Self::Queue(command) => command.run().await,
+            Self::Stream(command) => command.run().await,
             Self::Service(command) => command.run().await,
             Self::Doctor(command) => command.run().await,
             Self::Member(command) => command.run().await,
@@ -204,6 +214,7 @@ impl Command {
             Self::Auth(command) => command.run().await,
             Self::User(command) => command.run().await,
             Self::Role(command) => command.run().await,
+            Self::AccessKey(command) => command.run().await,
             Self::Backup(args) => backup::run(args).await,
             Self::Restore(args) => restore::run(*args),
             Self::Inspect(args) => inspect::run(&args),

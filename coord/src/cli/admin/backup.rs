@@ -21,9 +21,9 @@ use crate::cli::{
 };
 
 const EXAMPLES: &str = "\
-The backup holds all keys, their history since the last compaction, and every
-write acknowledged before the command started. Any node can serve it, and keeps
-serving other clients meanwhile. The file is not encrypted.
+The backup holds all keys, their history since the last compaction, and all queues
+and streams, with every write acknowledged before the command started. Any node can
+serve it, and keeps serving other clients meanwhile. The file is not encrypted.
 
 The backup is written to FILE.partial, verified (SHA-256 and internal checksums),
 synced, and then renamed to FILE. --timeout limits the wait for the response to

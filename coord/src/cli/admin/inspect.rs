@@ -2,7 +2,10 @@
 
 use std::path::PathBuf;
 
-use quorate_coord::{machine::Command, pb::command::ForcedRecovery};
+use quorate_coord::{
+    machine::{Command, SNAPSHOT_FORMAT},
+    pb::{command::ForcedRecovery, messaging::ExecuteRequest},
+};
 use quorate_core::{EntryKind, Index, Load, LoadId, Loaded, LogId, LogReader as _, Membership, Run};
 use quorate_storage_redb::{Error, GroupInspection, Inspection, Inspector, RedbStore, SnapshotInspection};
 use serde_json::{Value, json};
@@ -10,10 +13,12 @@ use serde_json::{Value, json};
 use super::{
     archive::{self, Backup, bytes_text, log_id, log_id_json, members, members_json},
     etcd::{self, TokenKey},
+    messaging::Summary,
 };
 use crate::cli::{
     Failure, Result, client,
     escape::{escape, escape_path},
+    failure::Context as _,
     node::config::cluster_id,
 };
 
@@ -21,7 +26,8 @@ const EXAMPLES: &str = "\
 Reads all data and verifies every checksum. Exits with 1 if it finds a problem.
 Nothing is modified, even if the node was killed. The node must be stopped; use
 `quorate status` for a running node. The state in the newest snapshot is loaded
-into memory.
+into memory, as is a backup with queues or streams. A data directory's queues and
+streams are shown as of that snapshot, followed by the later operations in the log.
 
 Examples:
   quorate inspect node-1/store             a node's data directory
@@ -57,10 +63,18 @@ pub(crate) fn run(args: &Args) -> Result {
     }
     if path.is_file() {
         let backup = Backup::check(path)?;
+        // Queues and streams are at the end of a snapshot, and only in the later formats.
+        let messaging = if backup.head.format > SNAPSHOT_FORMAT {
+            Summary::of(&archive::machine(archive::open(path)?).context(path.display())?)
+        } else {
+            Summary::default()
+        };
         if *json {
-            return client::print_json(&backup.json(path));
+            return client::print_json(&messaging.add_to(backup.json(path)));
         }
-        return client::print(format!("{}: a backup\n{}", escape_path(path), backup.text()).as_bytes());
+        let mut text = format!("{}: a backup\n{}", escape_path(path), backup.text());
+        text.extend(messaging.lines().iter().map(|(what, rest)| format!("{what:<10} {rest}\n")));
+        return client::print(text.as_bytes());
     }
     let inspector = Inspector::open(path).map_err(|error| {
         let shown = path.display();
@@ -96,6 +110,7 @@ pub(crate) fn problem(found: &Inspection) -> Option<String> {
 struct Group<'a> {
     store: &'a GroupInspection,
     state: Option<State>,
+    messaging: Summary,
     /// Forced recoveries, oldest first, each with its log id unless it is in the snapshot.
     recoveries: Vec<(Option<LogId>, ForcedRecovery)>,
     problem: Option<String>,
@@ -111,7 +126,8 @@ struct State {
 
 impl<'a> Group<'a> {
     fn inspect(inspector: &Inspector, store: &'a GroupInspection) -> Self {
-        let mut group = Self { store, state: None, recoveries: Vec::new(), problem: None };
+        let mut group =
+            Self { store, state: None, messaging: Summary::default(), recoveries: Vec::new(), problem: None };
         if let Err(error) = group.state(inspector).and_then(|()| group.log(inspector)) {
             group.problem = Some(error);
         }
@@ -125,6 +141,7 @@ impl<'a> Group<'a> {
         let Some(reader) = reader else { return Ok(()) };
         let machine = archive::machine(reader).map_err(|error| format!("{}: {error}", newest.file))?;
         self.recoveries = machine.recoveries().iter().map(|recovery| (None, recovery.clone())).collect();
+        self.messaging = Summary::of(&machine);
         self.state = Some(State {
             at: newest.last,
             revision: machine.revision(),
@@ -134,7 +151,7 @@ impl<'a> Group<'a> {
         Ok(())
     }
 
-    /// Collects the recovery records in the log after the snapshot.
+    /// Collects the recovery records and the operations on queues and streams in the log after the snapshot.
     fn log(&mut self, inspector: &Inspector) -> Result<(), String> {
         let Some(reader) = inspector.reader().filter(|_| self.store.problem.is_none()) else { return Ok(()) };
         let after = self.state.as_ref().map_or(self.store.base.index, |state| state.at.index);
@@ -145,7 +162,9 @@ impl<'a> Group<'a> {
             let loaded = reader.load(self.store.group, &load).map_err(|error| error.to_string())?;
             let Loaded::Entries(runs) = loaded else { return Ok(()) };
             for entry in runs.iter().flat_map(Run::entries).filter(|entry| entry.kind == EntryKind::Command) {
-                if let Ok(Command::Recovered(recovery)) = Command::decode(entry.payload) {
+                if let Some(request) = ExecuteRequest::from_command(entry.payload.clone()) {
+                    self.messaging.count(request);
+                } else if let Ok(Command::Recovered(recovery)) = Command::decode(entry.payload) {
                     self.recoveries.push((Some(entry.id), recovery));
                 }
             }
@@ -190,6 +209,9 @@ impl<'a> Group<'a> {
             let compacted = archive::compacted(state.compacted);
             line("state", format!("revision {}{compacted}, in the newest snapshot", state.revision));
         }
+        for (what, rest) in self.messaging.lines() {
+            line(what, rest);
+        }
         for (at, recovery) in &self.recoveries {
             let at = at.map_or_else(String::new, |at| format!(" (index {} of the log)", at.index));
             line("RECOVERED", format!("{}{at}", archive::recovery(recovery)));
@@ -230,7 +252,7 @@ impl<'a> Group<'a> {
         });
         let terms =
             self.store.terms.iter().map(|start| json!({ "term": start.term.0, "first": start.first.0 }));
-        json!({
+        self.messaging.add_to(json!({
             "group": group.to_string(),
             "incarnation": incarnation.0,
             "term": hard_state.term.0,
@@ -246,7 +268,7 @@ impl<'a> Group<'a> {
             "state": state,
             "recoveries": recoveries.collect::<Vec<_>>(),
             "problem": self.store.problem.as_ref().or(self.problem.as_ref()),
-        })
+        }))
     }
 }
 

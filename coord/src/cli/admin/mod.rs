@@ -5,6 +5,7 @@ pub(super) mod backup;
 pub(super) mod ca;
 pub(super) mod etcd;
 pub(super) mod inspect;
+mod messaging;
 mod partial;
 mod progress;
 pub(super) mod recover;

@@ -1,5 +1,5 @@
-//! A watchdog process that stops the child of `lock` or `elect` if they are killed by SIGKILL. It reads a
-//! pipe from its parent, which the kernel closes however the parent exits.
+//! A watchdog process that stops the child of a command such as `lock` if that command is killed by SIGKILL.
+//! It reads a pipe from its parent, which the kernel closes however the parent exits.
 
 use std::{
     io::{self, Read as _, Write as _},
@@ -53,7 +53,7 @@ impl GuardCommand {
                 Err(_) => break,
             }
         }
-        eprintln!("quorate was killed and no longer holds the lock: stopping the command that it ran");
+        eprintln!("quorate was killed: stopping the command that it ran");
         if !stopping {
             // The lease outlasts the grace period: had it not been renewed recently, the parent would have
             // sent `STOPPING`.

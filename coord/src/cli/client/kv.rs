@@ -213,7 +213,7 @@ impl CompactCommand {
 }
 
 /// Reads all of stdin.
-fn stdin() -> Result<Vec<u8>> {
+pub(super) fn stdin() -> Result<Vec<u8>> {
     let mut input = Vec::new();
     match std::io::stdin().lock().take(MAX_INPUT + 1).read_to_end(&mut input) {
         Ok(_) if input.len() as u64 > MAX_INPUT => {

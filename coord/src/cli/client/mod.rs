@@ -10,6 +10,7 @@ mod kv;
 mod lease;
 mod maintenance;
 mod member;
+mod messaging;
 mod nodes;
 mod output;
 mod password;
@@ -29,6 +30,7 @@ pub(crate) use kv::{CompactCommand, DelCommand, GetCommand, PutCommand, TxnComma
 pub(crate) use lease::LeaseCommand;
 pub(crate) use maintenance::{AlarmCommand, DefragCommand, HashCommand, MoveLeaderCommand};
 pub(crate) use member::MemberCommand;
+pub(crate) use messaging::{AccessKeyCommand, QueueCommand, StreamCommand, show};
 pub(crate) use output::{print, print_json, table};
 pub(crate) use service::ServiceCommand;
 pub(crate) use status::{StatusCommand, size};
