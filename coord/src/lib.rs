@@ -21,6 +21,8 @@ pub mod cli;
 #[cfg(feature = "client")]
 pub mod client;
 #[cfg(feature = "server")]
+mod doctor;
+#[cfg(feature = "server")]
 pub mod embedded;
 #[cfg(feature = "client")]
 mod executor;

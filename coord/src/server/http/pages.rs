@@ -183,7 +183,7 @@ fn version() -> Response<Body> {
 }
 
 /// Returns every value of a query parameter. No supported value needs percent-decoding.
-fn query_values<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
+pub(super) fn query_values<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
     let parts = uri.query().unwrap_or_default().split('&');
     let parts = parts.map(|part| part.split_once('=').unwrap_or((part, "")));
     parts.filter(move |(found, _)| *found == name).map(|(_, value)| value)

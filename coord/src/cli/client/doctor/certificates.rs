@@ -18,16 +18,10 @@ use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
 use tonic::{Request, Response, Status, transport::Channel};
 
-use crate::cli::client::{Common, nodes};
-
-/// A certificate that is presented or trusted.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Certificate {
-    /// Which certificate it is, as in "peer certificate of http://n1:2379".
-    pub(super) name: String,
-    /// The expiry time, in seconds since the Unix epoch.
-    pub(super) ends: i64,
-}
+use crate::{
+    cli::client::{Common, nodes},
+    doctor::Certificate,
+};
 
 /// Timeout for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);

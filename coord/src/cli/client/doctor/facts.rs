@@ -1,6 +1,6 @@
 //! Collects facts about a cluster, without evaluating them.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use quorate_coord::{
     client::{Client, Endpoint, Get},
@@ -8,48 +8,14 @@ use quorate_coord::{
 };
 use tokio::time::sleep;
 
-use super::{
-    certificates::{self, Certificate},
-    metrics::{self, Scrape},
+use super::{certificates, metrics};
+use crate::{
+    cli::{
+        Result,
+        client::{Common, maintenance, nodes},
+    },
+    doctor::{Facts, Node, PAUSE},
 };
-use crate::cli::{
-    Result,
-    client::{Common, maintenance, nodes},
-};
-
-/// The delay between the two status samples.
-pub(super) const PAUSE: Duration = Duration::from_secs(1);
-
-/// Everything collected.
-#[derive(Debug)]
-pub(super) struct Facts {
-    pub(super) nodes: Vec<Node>,
-    /// Why there is no member list. `nodes` then has only those that answer at the given endpoints.
-    pub(super) unlisted: Option<String>,
-    /// Endpoints that are not the client URL of any member.
-    pub(super) unknown_endpoints: Vec<String>,
-    /// The latency of a linearizable read.
-    pub(super) read: Result<Duration, String>,
-    /// The member id and name of each alarm.
-    pub(super) alarms: Result<Vec<(u64, &'static str)>, String>,
-    pub(super) scrapes: Vec<Scrape>,
-    pub(super) certificates: Vec<Certificate>,
-}
-
-/// A member, as seen from this machine.
-#[derive(Debug)]
-pub(super) struct Node {
-    pub(super) id: u64,
-    pub(super) name: String,
-    pub(super) learner: bool,
-    /// The advertised client URL, or else the given endpoint at which the member answers.
-    pub(super) endpoint: Option<String>,
-    pub(super) peer_urls: Vec<String>,
-    /// Two status samples, [`PAUSE`] apart.
-    pub(super) status: [Result<StatusResponse, String>; 2],
-    /// The compaction revision, and the hash up to a revision that all members have.
-    pub(super) hash: Option<(i64, u32)>,
-}
 
 /// Returns each member with its client endpoint, and the error if the member list is unavailable.
 ///
@@ -139,8 +105,11 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
     let is_member = |endpoint: &Endpoint| reached.iter().any(|(known, _)| known == endpoint);
     let unknown_endpoints = client.endpoints().into_iter().filter(|endpoint| !is_member(endpoint));
     let places: Vec<Endpoint> = reached.iter().map(|(endpoint, _)| endpoint.clone()).collect();
+    let hashes: Vec<_> = nodes.iter().filter_map(|node| node.hash).collect();
     Ok(Facts {
         nodes,
+        partial: false,
+        diverged: maintenance::differ(&hashes),
         unlisted,
         unknown_endpoints: unknown_endpoints.map(|endpoint| endpoint.to_string()).collect(),
         read,

@@ -2,15 +2,16 @@
 
 mod certificates;
 mod facts;
-mod findings;
 mod metrics;
 
 use quorate_coord::client::Endpoint;
 use serde_json::json;
 
 use super::{Common, output};
-use crate::cli::{Failure, Result, values};
-use findings::{Finding, Level};
+use crate::{
+    cli::{Failure, Result, escape::escape, values},
+    doctor::{self, Finding, Level},
+};
 
 const EXAMPLES: &str = "\
 Queries every member, changes nothing, and takes a few seconds. Checks
@@ -42,14 +43,14 @@ impl DoctorCommand {
     pub(crate) async fn run(self) -> Result {
         let Self { metrics, common } = self;
         let facts = facts::gather(&common, &metrics.concat()).await?;
-        let findings = findings::of(&facts);
+        let findings = doctor::evaluate(&facts);
         let count = |level| findings.iter().filter(|finding| finding.level == level).count();
         let problems = count(Level::Problem);
         if common.json {
             let all = findings.iter().map(Finding::json).collect::<Vec<_>>();
             output::print_json(&json!({ "healthy": problems == 0, "findings": all }))?;
         } else {
-            let text: String = findings.iter().map(Finding::text).collect();
+            let text: String = findings.iter().map(lines).collect();
             output::print(text.as_bytes())?;
         }
         match problems {
@@ -57,5 +58,34 @@ impl DoctorCommand {
             1 => Err(Failure::new("found 1 problem")),
             more => Err(Failure::new(format!("found {more} problems"))),
         }
+    }
+}
+
+/// Formats a finding for a terminal.
+fn lines(finding: &Finding) -> String {
+    let level = match finding.level {
+        Level::Ok => "ok      ",
+        Level::Note => "note    ",
+        Level::Problem => "PROBLEM ",
+    };
+    let advice =
+        if finding.advice.is_empty() { String::new() } else { format!("         {}\n", finding.advice) };
+    format!("{level} {}\n{advice}", escape(&finding.what))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn findings_are_lines_with_advice() {
+        let finding = Finding {
+            level: Level::Problem,
+            check: "leader",
+            what: "there is no leader".into(),
+            advice: "Look.",
+        };
+        assert_eq!(lines(&finding), "PROBLEM  there is no leader\n         Look.\n");
+        assert_eq!(finding.json()["level"], "problem");
     }
 }

@@ -101,10 +101,13 @@ impl Gateway {
             None => answer.await,
             Some(limit) => timeout(limit, answer).await.unwrap_or_else(|_elapsed| Err(deadline::exceeded())),
         };
-        answer.unwrap_or_else(|status| {
-            respond(json::http_status(status.code()), Full::new(json::of_error(&status)))
-        })
+        answer.unwrap_or_else(|status| error_response(&status))
     }
+}
+
+/// Builds the response of a failed unary call.
+pub(super) fn error_response(status: &Status) -> Response<Body> {
+    respond(json::http_status(status.code()), Full::new(json::of_error(status)))
 }
 
 /// Makes the gRPC call.

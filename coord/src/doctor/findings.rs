@@ -5,15 +5,15 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use quorate_coord::{pb::etcdserverpb::StatusResponse, server::expiry};
+use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
-use super::facts::{Facts, Node};
-use crate::cli::client::{maintenance, size};
+use super::{Facts, Node};
+use crate::{pb::etcdserverpb::StatusResponse, server::expiry};
 
 /// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Level {
+pub(crate) enum Level {
     Ok,
     /// Worth knowing, or could not be determined.
     Note,
@@ -22,28 +22,17 @@ pub(super) enum Level {
 
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Finding {
-    pub(super) level: Level,
+pub(crate) struct Finding {
+    pub(crate) level: Level,
     /// The name of the check, for JSON output.
-    pub(super) check: &'static str,
-    pub(super) what: String,
+    pub(crate) check: &'static str,
+    pub(crate) what: String,
     /// The suggested remedy.
-    pub(super) advice: &'static str,
+    pub(crate) advice: &'static str,
 }
 
 impl Finding {
-    pub(super) fn text(&self) -> String {
-        let level = match self.level {
-            Level::Ok => "ok      ",
-            Level::Note => "note    ",
-            Level::Problem => "PROBLEM ",
-        };
-        let advice =
-            if self.advice.is_empty() { String::new() } else { format!("         {}\n", self.advice) };
-        format!("{level} {}\n{advice}", crate::cli::escape::escape(&self.what))
-    }
-
-    pub(super) fn json(&self) -> Value {
+    pub(crate) fn json(&self) -> Value {
         let level = match self.level {
             Level::Ok => "ok",
             Level::Note => "note",
@@ -71,7 +60,7 @@ const VERY_SOON: Duration = Duration::from_secs(7 * 86_400);
 const BEHIND: u64 = 100;
 
 /// Runs all checks.
-pub(super) fn of(facts: &Facts) -> Vec<Finding> {
+pub(crate) fn of(facts: &Facts) -> Vec<Finding> {
     let mut found = Found::default();
     reachable(facts, &mut found);
     peers(facts, &mut found);
@@ -143,6 +132,12 @@ fn reachable(facts: &Facts, found: &mut Found) {
             format!("can't list the members: {why}"),
             "Give every member's client address in --endpoints. If a majority is running, check that their peer ports are open for UDP.",
         );
+    } else if facts.partial {
+        found.note(
+            check,
+            "this node cannot query all other members, so they were not checked",
+            "Open the leader's console, or run `quorate doctor`.",
+        );
     } else if here == all && facts.nodes.len() == 1 {
         found.ok(check, "the only member answers; no failure can be tolerated");
     } else if here == all {
@@ -185,7 +180,7 @@ fn peers(facts: &Facts, found: &mut Found) {
     let voters = facts.nodes.iter().filter(|node| !node.learner).count();
     // Without a running majority, having no leader says nothing about the network.
     let could_have_leader = answering(facts).filter(|(node, ..)| !node.learner).count() > voters / 2;
-    if !uses_udp || !could_have_leader || facts.nodes.len() < 2 {
+    if facts.partial || !uses_udp || !could_have_leader || facts.nodes.len() < 2 {
         return;
     }
     for (node, before, now) in answering(facts) {
@@ -289,7 +284,7 @@ fn lag(facts: &Facts, found: &mut Found) {
 
 fn contents(facts: &Facts, found: &mut Found) {
     let hashes: Vec<_> = facts.nodes.iter().filter_map(|node| node.hash).collect();
-    if maintenance::differ(&hashes) {
+    if facts.diverged {
         found.problem(
             "hash",
             "the members' data differs",
@@ -325,9 +320,10 @@ fn space(facts: &Facts, found: &mut Found) {
     for (node, _, now) in answering(facts) {
         let (used, quota) = (now.db_size, now.db_size_quota);
         if quota > 0 && used > quota / 5 * 4 {
+            let [used, quota] = [used, quota].map(|bytes| HumanBytes(bytes.unsigned_abs()));
             found.problem(
                 "room",
-                format!("{} uses {} of its {} quota", describe(node), size(used), size(quota)),
+                format!("{} uses {used} of its {quota} quota", describe(node)),
                 "Writes fail at the quota. Discard history with `quorate compact`, then run `quorate defrag --cluster`.",
             );
         }
@@ -414,7 +410,7 @@ mod tests {
     use quorate_coord::pb::etcdserverpb::ResponseHeader;
 
     use super::{
-        super::{certificates::Certificate, metrics::Scrape},
+        super::{Certificate, Scrape},
         *,
     };
 
@@ -449,6 +445,8 @@ mod tests {
         };
         Facts {
             nodes: (1..=3).map(node).collect(),
+            partial: false,
+            diverged: false,
             unlisted: None,
             unknown_endpoints: vec![],
             read: Ok(Duration::from_millis(2)),
@@ -504,7 +502,8 @@ mod tests {
         assert_eq!(found(|facts| now(facts, 1).version = "3.4.23".into()), [(Note, "version")]);
         assert_eq!(found(|facts| now(facts, 1).raft_applied_index = 800), [(Problem, "lag")]);
         assert_eq!(found(|facts| now(facts, 1).raft_applied_index = 1000), []);
-        assert_eq!(found(|facts| facts.nodes[1].hash = Some((5, 98))), [(Problem, "hash")]);
+        assert_eq!(found(|facts| facts.diverged = true), [(Problem, "hash")]);
+        assert_eq!(found(|facts| facts.partial = true), [(Note, "reachable")]);
         assert_eq!(found(|facts| facts.nodes[1].hash = Some((6, 98))), [(Note, "hash")]);
         assert_eq!(found(|facts| facts.alarms = Ok(vec![(1, "NOSPACE")])), [(Problem, "alarm")]);
         assert_eq!(
@@ -543,17 +542,5 @@ mod tests {
         let etcd =
             |facts: &mut Facts| (0..3).for_each(|n| facts.nodes[n].peer_urls = vec!["http://a:1".into()]);
         assert_eq!(suspected(&[0, 1, 2], etcd), 0);
-    }
-
-    #[test]
-    fn findings_are_lines_with_advice() {
-        let finding = Finding {
-            level: Level::Problem,
-            check: "leader",
-            what: "there is no leader".into(),
-            advice: "Look.",
-        };
-        assert_eq!(finding.text(), "PROBLEM  there is no leader\n         Look.\n");
-        assert_eq!(finding.json()["level"], "problem");
     }
 }
