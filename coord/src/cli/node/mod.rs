@@ -6,6 +6,8 @@
 mod automatic;
 mod certificates;
 pub(super) mod config;
+#[cfg(feature = "dns")]
+mod dns;
 pub(super) mod listen;
 pub(super) mod logs;
 mod manual;

@@ -229,7 +229,8 @@ impl Plan {
         self.protocols.validate()?;
         let others = self.protocols.urls(self.clients.tls.is_some());
         let urls = self.clients.listen.iter().chain(&self.metrics.listen).chain(others.iter().flatten());
-        let urls: Vec<&ListenUrl> = urls.collect();
+        let dns = self.protocols.dns_url();
+        let urls: Vec<&ListenUrl> = urls.chain(&dns).collect();
         for (at, url) in urls.iter().enumerate() {
             let is_any_port = matches!(url.address, Address::Ip(address) if address.port() == 0);
             if !is_any_port && urls[..at].iter().any(|other| other.address == url.address) {

@@ -2,9 +2,13 @@
 
 use std::net::SocketAddr;
 
+#[cfg(feature = "dns")]
+use super::dns::{self, ReservedDns};
 use super::listen::{Address, ListenUrl, Reserved};
 use crate::{
-    cli::{Failure, Result, values},
+    cli::{Failure, Result, failure::Context as _, values},
+    client::discovery::check_prefix,
+    input,
     server::{MESSAGE_QUOTA_BYTES, Protocols, SERVICE_PREFIX, Tls},
 };
 
@@ -27,7 +31,7 @@ pub(crate) struct ProtocolArgs {
     /// Domain of the DNS names [default: quorate]
     #[arg(long, value_name = "DOMAIN")]
     pub(crate) dns_domain: Option<String>,
-    /// How long DNS keeps answering after the node has lost contact with a quorum
+    /// How long DNS keeps answering after the node has lost contact with a quorum [default: 3600]
     #[arg(long, value_name = "SECONDS")]
     pub(crate) dns_max_stale: Option<u64>,
     /// Prefix of the keys that hold service instances [default: services/]
@@ -59,7 +63,9 @@ impl ProtocolArgs {
                 return Err(Failure::new(format!("{flag} needs a build with the cargo feature `{feature}`")));
             }
         }
-        Ok(())
+        #[cfg(feature = "dns")]
+        dns::validate(self)?;
+        check_prefix(self.service_prefix()).context("service-prefix")
     }
 
     pub(super) fn message_quota(&self) -> u64 {
@@ -67,12 +73,17 @@ impl ProtocolArgs {
     }
 
     pub(super) fn service_prefix(&self) -> &str {
-        self.service_prefix.as_deref().unwrap_or(SERVICE_PREFIX)
+        self.service_prefix.as_deref().map_or(SERVICE_PREFIX, input::trim)
     }
 
     /// Returns the SQS and RESP listeners.
     pub(super) fn urls(&self, tls: bool) -> [Option<ListenUrl>; 2] {
         [self.listen_sqs, self.listen_resp].map(|at| at.map(|at| ListenUrl { address: Address::Ip(at), tls }))
+    }
+
+    /// Returns the TCP listener for DNS.
+    pub(super) fn dns_url(&self) -> Option<ListenUrl> {
+        self.listen_dns.map(|at| ListenUrl { address: Address::Ip(at), tls: false })
     }
 
     /// Binds the sockets, without accepting connections yet.
@@ -81,6 +92,8 @@ impl ProtocolArgs {
         Ok(ReservedProtocols {
             sqs: Reserved::new("SQS clients", sqs.as_slice())?,
             resp: Reserved::new("Redis clients", resp.as_slice())?,
+            #[cfg(feature = "dns")]
+            dns: ReservedDns::new(self)?,
         })
     }
 }
@@ -88,10 +101,16 @@ impl ProtocolArgs {
 pub(super) struct ReservedProtocols {
     sqs: Reserved,
     resp: Reserved,
+    #[cfg(feature = "dns")]
+    dns: Option<ReservedDns>,
 }
 
 impl ReservedProtocols {
     pub(super) fn listen(self, tls: Option<&Tls>) -> Result<Protocols> {
-        Ok(Protocols { sqs: self.sqs.listen(tls)?.0, resp: self.resp.listen(tls)?.0, dns: None })
+        #[cfg(feature = "dns")]
+        let dns = self.dns.map(ReservedDns::listen).transpose()?;
+        #[cfg(not(feature = "dns"))]
+        let dns = None;
+        Ok(Protocols { sqs: self.sqs.listen(tls)?.0, resp: self.resp.listen(tls)?.0, dns })
     }
 }

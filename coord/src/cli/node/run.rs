@@ -253,6 +253,9 @@ impl Process<'_> {
                 |url| info!(node = %id, address = %url.address, tls = url.tls, "serving {what} clients"),
             );
         }
+        if let Some(address) = plan.protocols.listen_dns {
+            info!(node = %id, %address, "serving DNS");
+        }
         if let Some(address) = plan.metrics.address {
             info!(node = %id, %address, "serving metrics");
         }

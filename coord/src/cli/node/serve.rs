@@ -44,6 +44,9 @@ at the first start. The --config file is TOML. Paths in it are relative to the f
   listen-sqs = \"127.0.0.1:9324\"     # TCP, queues; default: off
   listen-resp = \"127.0.0.1:6379\"    # TCP, streams; default: off
   listen-dns = \"127.0.0.1:8600\"     # UDP and TCP, service discovery; default: off
+  dns-domain = \"quorate\"            # as in web.service.quorate
+  dns-max-stale = 3600              # seconds for which DNS answers without a quorum
+  service-prefix = \"services/\"      # keys that DNS and Prometheus expose
   threads = 2                       # for clients and peers; default: one per core
   quota-backend-bytes = 2147483648  # state size at which writes are refused
   auth-token-ttl = 300              # seconds until an unused token expires

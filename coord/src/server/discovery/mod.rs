@@ -1,32 +1,33 @@
-//! Service discovery.
+//! Serves the instances under the service prefix over DNS and to Prometheus.
 
-use http::{Request, Response, StatusCode};
-use tonic::body::Body;
+mod basic_auth;
+#[cfg(feature = "dns")]
+mod dns;
+mod prometheus;
 
-use super::{context::Context, http::pages::text};
+use metrics::gauge;
 
-/// The default prefix of the keys that hold service instances.
-pub(crate) const SERVICE_PREFIX: &str = "services/";
+use super::context::Context;
+pub(crate) use crate::client::discovery::DEFAULT_PREFIX as SERVICE_PREFIX;
+use crate::metrics::names::MALFORMED_INSTANCES;
+#[cfg(feature = "fuzz")]
+pub(crate) use dns::fuzz;
+#[cfg(feature = "dns")]
+pub(crate) use dns::{Dns, Domain};
+pub(super) use prometheus::{PROMETHEUS_PATH, prometheus};
 
-/// The path of Prometheus's HTTP service discovery.
-pub(super) const PROMETHEUS_PATH: &str = "/discovery/prometheus";
-
-/// The sockets and settings of the DNS listener.
+/// Without the feature `dns`, there is no DNS listener.
+#[cfg(not(feature = "dns"))]
 #[derive(Debug)]
-pub(crate) struct Dns {}
+pub(crate) enum Dns {}
 
+#[cfg(not(feature = "dns"))]
 impl Dns {
-    /// Answers queries until shutdown begins.
-    pub(super) async fn serve(self, context: Context) {
-        context.stopping().await;
+    pub(super) async fn serve(self, _context: Context) {
+        match self {}
     }
 }
 
-/// Serves [`PROMETHEUS_PATH`].
-pub(super) async fn prometheus(_context: &Context, _request: Request<Body>) -> Response<Body> {
-    text(StatusCode::NOT_FOUND, "404 page not found\n")
+fn record_malformed(context: &Context, count: usize) {
+    gauge!(MALFORMED_INSTANCES.name, "node" => context.node.id().0.to_string()).set(count as f64);
 }
-
-/// Answers arbitrary input as a DNS query.
-#[cfg(feature = "fuzz")]
-pub(crate) fn fuzz(_bytes: &[u8]) {}
