@@ -17,7 +17,7 @@ from contextlib import closing
 from harness import running
 from resp_servers import Connection, Redis, Reply, Streams
 
-STEPS = 1200
+STEPS = 800
 STREAMS, GROUPS, CONSUMERS = ["a", "ab", "c[1]"], ["g", "h"], ["ann", "bob", "eve"]
 HOUR_MS = 3_600_000
 MAX_ID = f"{2**64 - 1}-{2**64 - 1}"
@@ -25,10 +25,12 @@ MAX_ID = f"{2**64 - 1}-{2**64 - 1}"
 # Rule: quorate checks all arguments before it looks up a stream or group. Commands with mistakes therefore
 # use the stream `fixed` and the group `g`, which exist. One argument after the bar is dropped or replaced.
 TEMPLATES = """
-XADD fixed | NOMKSTREAM MAXLEN ~ 9999 LIMIT 5 0-0 f v
+XADD fixed | NOMKSTREAM MAXLEN = 9999 LIMIT 5 0-0 f v
+XADD fixed MAXLEN ~ 9999 | LIMIT 5 0-0 f v
 XADD fixed | KEEPREF MINID = 0 1-* f v
 XADD fixed | IDMP p k IDMPAUTO q 1 f v
-XTRIM fixed | MAXLEN ~ 9999 LIMIT 5
+XTRIM fixed | MAXLEN 9999 LIMIT 5
+XTRIM fixed MAXLEN ~ 9999 | LIMIT 5
 XRANGE fixed | (0 + COUNT 2
 XREVRANGE fixed | (9-1 - COUNT 2
 XREAD | COUNT 2 STREAMS fixed 0

@@ -12,6 +12,7 @@ use super::{
 use crate::pb::messaging::StreamOperation;
 
 /// A parsed request.
+#[allow(clippy::large_enum_variant, reason = "most commands are calls, and a box would cost an allocation")]
 pub(super) enum Command {
     Call(Call),
     /// The reply depends on no state.

@@ -159,6 +159,8 @@ impl Wire {
 
     /// Sends output and buffers input until the client disconnects.
     pub(super) async fn disconnected(&mut self) -> io::Result<()> {
+        // A transaction in the same input may have ended since `receive`.
+        self.input.extra = 0;
         poll_fn(|cx| {
             let _sent = self.poll_send(cx)?;
             self.read_up_to(usize::MAX, cx)?;

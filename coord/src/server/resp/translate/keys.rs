@@ -16,8 +16,8 @@ use crate::{
 const DEFAULT_SCAN_COUNT: u64 = 10;
 const MAX_SCAN_COUNT: u64 = 1000;
 
-/// Bounds the time that matching takes.
-const MAX_PATTERN_BYTES: usize = 256;
+/// The limit on a pattern's length times the names that it is matched against, which bounds the time.
+const MAX_MATCH_BYTES: usize = 16 << 10;
 
 pub(in crate::server::resp) fn delete(arguments: &mut Arguments<'_>) -> Parsed<Command> {
     let parts = arguments.0.iter().map(|name| operation(name.clone(), Action::Remove(Empty {})));
@@ -42,10 +42,7 @@ pub(in crate::server::resp) fn scan(arguments: &mut Arguments<'_>) -> Parsed<Com
             ensure(count > 0, "syntax error")?;
         } else if arguments.option("MATCH", 1) {
             pattern = arguments.bytes()?;
-            ensure(
-                pattern.len() <= MAX_PATTERN_BYTES,
-                &format!("a pattern can have {MAX_PATTERN_BYTES} bytes"),
-            )?;
+            ensure(pattern.len() <= MAX_MATCH_BYTES, &format!("a pattern can have {MAX_MATCH_BYTES} bytes"))?;
         } else if arguments.option("TYPE", 1) {
             wants_streams = arguments.next()?.eq_ignore_ascii_case(b"stream");
         } else {
@@ -55,6 +52,7 @@ pub(in crate::server::resp) fn scan(arguments: &mut Arguments<'_>) -> Parsed<Com
     if !wants_streams {
         return Ok(Command::Constant(Reply::array([Reply::text("0"), Reply::array([])])));
     }
-    let scan = ScanStreams { cursor, limit: count.min(MAX_SCAN_COUNT) as u32 };
+    let affordable = (MAX_MATCH_BYTES / pattern.len().max(1)) as u64;
+    let scan = ScanStreams { cursor, limit: count.min(MAX_SCAN_COUNT).min(affordable) as u32 };
     call(Bytes::new(), Action::Scan(scan), Shape::Scan { pattern })
 }
