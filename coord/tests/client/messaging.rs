@@ -4,15 +4,17 @@ use std::{ops::Bound::Excluded, time::Duration};
 
 use quorate_coord::{
     client::{
-        Client, Compare, Error, Get, Put,
+        Client, Compare, Error, Get, Options, Put,
         messaging::{Entry, EntryId, Outcome, Queue, QueueSettings, Receive},
     },
     embedded,
 };
+use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use crate::{
     common::until,
+    proxy::{Proxy, Way},
     support::{Cluster, Kind},
 };
 
@@ -22,6 +24,14 @@ async fn create(client: &Client, name: &str) -> Queue {
     let (queue, settings) = (client.queue(name), QueueSettings::new().visibility(Duration::from_secs(3600)));
     until("the queue exists", LIMIT, async || queue.create(settings.clone()).await.is_ok()).await;
     queue
+}
+
+/// Returns a node process, a client for it and a proxy to it.
+async fn node_with_proxy() -> (crate::common::Cluster, Client, Proxy) {
+    let cluster = crate::common::Cluster::start(1).await;
+    let url = format!("http://{}", cluster.nodes[0].endpoint());
+    let client = Options::new().timeout(LIMIT).connect_lazy([&url]).unwrap();
+    (cluster, client, Proxy::to(&url).await)
 }
 
 fn ids(entries: Result<Vec<Entry>, Error>) -> Vec<EntryId> {
@@ -80,6 +90,63 @@ async fn an_embedded_transaction_is_atomic_and_names_the_failed_condition() {
     assert_eq!(events.trim_before(second).await, Ok(1));
     drop(lock);
     coord.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_poll_outlasts_the_timeout_and_a_broken_connection() {
+    let (_cluster, direct, proxy) = node_with_proxy().await;
+    let jobs = create(&direct, "jobs").await;
+    let client = Options::new().timeout(Duration::from_secs(1)).connect_lazy([&proxy.url]).unwrap();
+    // On a busy machine, any request can exceed so short a timeout.
+    until("an empty poll lasts as long as requested", LIMIT, async || {
+        let (started, wait) = (Instant::now(), Duration::from_millis(1500));
+        let Ok(received) = client.queue("jobs").receive(Receive::new().wait(wait)).await else {
+            return false;
+        };
+        assert!(received.is_empty() && started.elapsed() >= wait);
+        true
+    })
+    .await;
+
+    let client = Options::new().timeout(LIMIT).connect_lazy([&proxy.url]).unwrap();
+    let (queue, stream) = (client.queue("jobs"), client.stream("events"));
+    let disturb = async {
+        sleep(Duration::from_millis(300)).await;
+        proxy.cut().await;
+        sleep(Duration::from_millis(300)).await;
+        jobs.send("late").await.unwrap();
+        direct.stream("events").append([("n", "1")]).await.unwrap()
+    };
+    let (received, read, id) = tokio::join!(
+        queue.receive(Receive::new().wait(Duration::MAX)),
+        stream.read(EntryId::ZERO, 0, Duration::MAX),
+        disturb
+    );
+    assert_eq!(received.unwrap()[0].body, "late");
+    assert_eq!(ids(read), [id]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_send_with_a_lost_response_is_not_repeated() {
+    let (_cluster, direct, proxy) = node_with_proxy().await;
+    let jobs = create(&direct, "jobs").await;
+    let queue = Options::new().timeout(LIMIT).connect_lazy([&proxy.url]).unwrap().queue("jobs");
+    // On a busy machine, the response can arrive before the connection is cut.
+    until("a response is lost", LIMIT, async || {
+        jobs.purge().await.unwrap();
+        queue.info().await.unwrap();
+        proxy.set(Way::Late);
+        let lose_response = async {
+            until("the message arrives", LIMIT, async || jobs.info().await.unwrap().ready > 0).await;
+            proxy.set(Way::Silent);
+            sleep(Duration::from_millis(1100)).await;
+            proxy.cut().await;
+        };
+        let (sent, ()) = tokio::join!(queue.send("once"), lose_response);
+        assert_eq!(jobs.info().await.unwrap().ready, 1);
+        matches!(sent, Err(Error::OutcomeUnknown(_)))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
