@@ -4,3 +4,4 @@ pub(crate) mod directory;
 pub(crate) mod header;
 pub(crate) mod medium;
 pub(crate) mod overlay;
+mod zeros;

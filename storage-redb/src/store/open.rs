@@ -362,7 +362,7 @@ fn open_database(
     Database::builder()
         .set_cache_size(options.cache_bytes)
         .set_check_integrity_on_open(options.verify_on_open)
-        .create_with_backend(OffsetBackend(medium, owner.database_offset()))
+        .create_with_backend(OffsetBackend::new(medium, owner.database_offset()))
         .map_err(|error| from_redb(name, "opening the database", error))
 }
 
