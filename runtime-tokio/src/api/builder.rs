@@ -252,6 +252,16 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
+    /// Lets snapshot transfers exceed their rate limits while proposals stay fast; see
+    /// [`HostBuilder::max_snapshot_speedup`]. A node of a [`Host`] uses the host's setting.
+    pub fn max_snapshot_speedup(mut self, factor: u32) -> Self {
+        self.home = match self.home {
+            Home::Own { host, store } => Home::Own { host: host.max_snapshot_speedup(factor), store },
+            home @ Home::Host(_) => home,
+        };
+        self
+    }
+
     /// Sets how long a leader's store may leave pending writes unpersisted before the leader transfers
     /// leadership or steps down. Default: one election timeout.
     pub const fn disk_stall_timeout(mut self, timeout: Duration) -> Self {

@@ -636,6 +636,7 @@ impl<S: StateMachine> Driver<S> {
             let proposed_at = batch.first().map_or(self.now, |(_, answer)| answer.proposed_at);
             let after = self.now.since(proposed_at);
             self.batching.committed(after);
+            self.shared.host.scheduler.pacer.observe(Duration::from_micros(after));
             self.shared.meter.committed(Duration::from_micros(after), batch.len());
         }
         let count = apply.entries.iter().map(Run::count).sum::<u64>();

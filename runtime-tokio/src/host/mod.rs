@@ -82,6 +82,7 @@ pub struct HostBuilder {
     transport: Option<Arc<dyn Transport>>,
     metrics: MetricsLevel,
     snapshots: SnapshotLimits,
+    max_snapshot_speedup: u32,
     #[cfg(feature = "virtual-time")]
     duration: Option<serial::WorkDuration>,
     #[cfg(feature = "virtual-time")]
@@ -97,6 +98,7 @@ impl HostBuilder {
             transport: None,
             metrics: MetricsLevel::PerHost,
             snapshots: SnapshotLimits::standard(),
+            max_snapshot_speedup: 1,
             #[cfg(feature = "virtual-time")]
             duration: None,
             #[cfg(feature = "virtual-time")]
@@ -114,6 +116,16 @@ impl HostBuilder {
     /// Sets the snapshot rate and concurrency limits that all groups share.
     pub fn snapshot_limits(mut self, limits: SnapshotLimits) -> Self {
         self.snapshots = limits;
+        self
+    }
+
+    /// Lets snapshot transfers run at up to `factor` times [`SnapshotLimits::send_rate`] and
+    /// [`SnapshotLimits::receive_rate`], for as long as the 99th percentile of this host's proposal latency stays
+    /// within twice its value before the transfer. Otherwise they slow down again, but not below those rates.
+    ///
+    /// Set it on both the sender and the receiver. Default 1, which keeps the rates fixed, as does 0.
+    pub const fn max_snapshot_speedup(mut self, factor: u32) -> Self {
+        self.max_snapshot_speedup = factor;
         self
     }
 
@@ -175,7 +187,11 @@ impl HostBuilder {
             id: self.id,
             transport: self.transport,
             clock,
-            scheduler: SnapshotScheduler::new(self.snapshots, runner.clone()),
+            scheduler: SnapshotScheduler::with_speedup(
+                self.snapshots,
+                self.max_snapshot_speedup,
+                runner.clone(),
+            ),
             runner,
             runtime,
             groups: GroupTable::default(),
@@ -204,6 +220,7 @@ impl fmt::Debug for HostBuilder {
             .field("transport", &self.transport)
             .field("metrics", &self.metrics)
             .field("snapshot_limits", &self.snapshots)
+            .field("max_snapshot_speedup", &self.max_snapshot_speedup)
             .finish_non_exhaustive()
     }
 }

@@ -150,6 +150,7 @@ impl<S: StateMachine> Shared<S> {
         }
         count(&self.counters.forwarded, 1);
         self.meter.forwarded();
+        let sent = Instant::now();
         let answer = transport.forward(self.group, leader, request).instrument(span);
         let answer = match timeout_at(deadline, answer).await {
             Ok(Ok(answer)) => answer,
@@ -171,7 +172,10 @@ impl<S: StateMachine> Shared<S> {
             }
         };
         match forward::decode_answer(answer) {
-            Ok(Ok(reply)) => Ok(reply),
+            Ok(Ok(reply)) => {
+                self.host.scheduler.pacer.observe(sent.elapsed());
+                Ok(reply)
+            }
             Ok(Err(refusal)) => Err(refusal.into()),
             Err(error) => {
                 warn!(

@@ -15,6 +15,7 @@ pub(crate) mod erased;
 pub(crate) mod error;
 mod event;
 pub(crate) mod monitor;
+mod pacer;
 pub(crate) mod policy;
 mod progress;
 pub(crate) mod scheduler;

@@ -8,7 +8,7 @@ use std::{
 use quorate_core::{GroupId, Term};
 use tokio::sync::{Semaphore, watch};
 
-use super::{progress::ProgressTracker, scrub::Scrubber, throttle::Throttle};
+use super::{pacer::Pacer, progress::ProgressTracker, scrub::Scrubber, throttle::Throttle};
 use crate::{
     exec::{serial::Runner, sync::Mutex},
     types::config::SnapshotLimits,
@@ -29,6 +29,8 @@ pub(crate) struct SnapshotScheduler {
     pub(crate) take_throttle: Throttle,
     pub(crate) send_throttle: Throttle,
     pub(crate) receive_throttle: Throttle,
+    /// Scales the rates of the send and receive throttles.
+    pub(crate) pacer: Pacer,
     pub(crate) scrubber: Scrubber,
     pub(crate) tracker: Arc<ProgressTracker>,
     slots: Mutex<BTreeMap<GroupId, Slot>>,
@@ -73,7 +75,13 @@ pub(crate) struct StagingClaim {
 }
 
 impl SnapshotScheduler {
+    #[cfg(test)]
     pub(crate) fn new(limits: SnapshotLimits, runner: Runner) -> Arc<Self> {
+        Self::with_speedup(limits, 1, runner)
+    }
+
+    /// Lets transfers run at up to `max_speedup` times the rates in `limits`.
+    pub(crate) fn with_speedup(limits: SnapshotLimits, max_speedup: u32, runner: Runner) -> Arc<Self> {
         Arc::new(Self {
             runner,
             taking: Arc::new(Semaphore::new(1)),
@@ -83,6 +91,7 @@ impl SnapshotScheduler {
             take_throttle: Throttle::new(limits.take_rate),
             send_throttle: Throttle::new(limits.send_rate),
             receive_throttle: Throttle::new(limits.receive_rate),
+            pacer: Pacer::new(max_speedup),
             scrubber: Scrubber::new(),
             tracker: Arc::default(),
             slots: Mutex::default(),

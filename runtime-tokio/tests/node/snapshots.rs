@@ -701,3 +701,45 @@ async fn between_a_leaders_snapshot_and_its_state_none_is_taken() {
     assert_eq!(cluster.converged().await.len(), 400);
     cluster.shutdown().await;
 }
+
+/// Returns the virtual seconds that a snapshot of 1 MB takes at a configured 64 KiB/s, beside a client of the
+/// leader. Store operations take 1 ms before the transfer, and `store_ms` during it.
+async fn transfer_seconds(max_speedup: u32, store_ms: u64) -> u64 {
+    let (mut cluster, delay) = (Cluster::of(3), Arc::new(AtomicU64::new(1)));
+    let rate = NonZeroU64::new(64 << 10);
+    for id in cluster.ids() {
+        let delay = delay.clone();
+        let host = Host::builder(id).in_virtual_time(move |_| Duration::from_millis(delay.load(SeqCst)));
+        let host = host.transport(cluster.network.transport(id));
+        let limits = SnapshotLimits { send_rate: rate, receive_rate: rate, ..small_chunks() };
+        let policy = SnapshotPolicy { entries: 1_000, ..often() };
+        let configure = |builder: Builder<Words>| {
+            builder
+                .virtual_host(host)
+                .snapshots(policy)
+                .snapshot_limits(limits)
+                .max_snapshot_speedup(max_speedup)
+        };
+        cluster.start_node(id, configure).await;
+    }
+    let left = cluster.others(cluster.leader().await)[0];
+    let leader = leave_behind(&cluster, left, 0..1_000).await;
+    cluster.network.heal();
+    until(|| cluster.node(left).snapshot_progress().pop()).await;
+    delay.store(store_ms, SeqCst);
+    let began = tokio::time::Instant::now();
+    while cluster.node(left).snapshot_counts().received == 0 {
+        within(cluster.node(leader).propose("meanwhile")).await.unwrap();
+        sleep(Duration::from_millis(50)).await;
+    }
+    let seconds = began.elapsed().as_secs();
+    cluster.shutdown().await;
+    seconds
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transfer_exceeds_its_rate_only_if_allowed_and_while_proposals_stay_fast() {
+    let (fixed, fast, slowed) =
+        (transfer_seconds(1, 1).await, transfer_seconds(16, 1).await, transfer_seconds(16, 10).await);
+    assert!(fixed >= 14 && fast <= 4 && slowed >= 14, "{fixed} s, {fast} s, {slowed} s");
+}

@@ -192,9 +192,10 @@ pub(crate) struct Snapshots {
     /// Entries kept before a snapshot, for slightly lagging followers. Same as etcd's
     /// `snapshot-catchup-entries`.
     pub(crate) keep_entries: u64,
-    /// Rate limit in bytes per second, applied separately to taking, sending and receiving snapshots. 0 is
-    /// unlimited, which can slow down clients.
-    pub(crate) rate: u64,
+    /// A fixed rate limit in bytes per second, applied separately to taking, sending and receiving snapshots. 0 is
+    /// unlimited, which can slow down clients. If it is absent, transfers adapt their rate to write latency.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) rate: Option<u64>,
 }
 
 /// Default of [`Snapshots::entries`].
@@ -203,17 +204,13 @@ pub(crate) const SNAPSHOT_ENTRIES: u64 = 100_000;
 pub(crate) const SNAPSHOT_BYTES: u64 = 64 << 20;
 /// Default of [`Snapshots::keep_entries`].
 pub(crate) const SNAPSHOT_KEEP: u64 = 10_000;
-/// Default of [`Snapshots::rate`].
-pub(crate) const SNAPSHOT_RATE: u64 = 32 << 20;
+/// The rate without [`Snapshots::rate`], and the factor by which transfers may then exceed it.
+const SNAPSHOT_RATE: u64 = 32 << 20;
+const SNAPSHOT_SPEEDUP: u32 = 16;
 
 impl Default for Snapshots {
     fn default() -> Self {
-        Self {
-            entries: SNAPSHOT_ENTRIES,
-            bytes: SNAPSHOT_BYTES,
-            keep_entries: SNAPSHOT_KEEP,
-            rate: SNAPSHOT_RATE,
-        }
+        Self { entries: SNAPSHOT_ENTRIES, bytes: SNAPSHOT_BYTES, keep_entries: SNAPSHOT_KEEP, rate: None }
     }
 }
 
@@ -235,16 +232,20 @@ impl Snapshots {
 
     /// Returns the process-wide snapshot limits.
     pub(crate) fn limits(self) -> SnapshotLimits {
-        let rate = NonZeroU64::new(self.rate);
+        let rate = NonZeroU64::new(self.rate.unwrap_or(SNAPSHOT_RATE));
         SnapshotLimits { take_rate: rate, send_rate: rate, receive_rate: rate, ..SnapshotLimits::default() }
+    }
+
+    /// Returns the factor by which transfers may exceed [`Self::limits`]. A configured rate is never exceeded.
+    pub(crate) const fn max_speedup(self) -> u32 {
+        if self.rate.is_some() { 1 } else { SNAPSHOT_SPEEDUP }
     }
 
     pub(super) fn validate(self) -> Result<()> {
         let wrong = |error: SnapshotConfigError| Failure::new(error.to_string());
         self.policy().validate().map_err(wrong)?;
         let least = self.limits().chunk_bytes as u64;
-        if self.rate != 0 && self.rate < least {
-            let rate = self.rate;
+        if let Some(rate) = self.rate.filter(|rate| (1..least).contains(rate)) {
             return Err(Failure::new(format!("snapshots: rate must be 0 or at least {least}, not {rate}")));
         }
         self.limits().validate().map_err(wrong)
@@ -568,6 +569,8 @@ client = "http://127.0.0.1:2389"
         assert!(message.ends_with("snapshots: bytes must be at least 1, not 0"), "{message}");
         let limits = with("rate = 1048576").unwrap().snapshots.limits();
         assert_eq!([limits.take_rate, limits.send_rate, limits.receive_rate], [NonZeroU64::new(1 << 20); 3]);
+        assert_eq!(with("entries = 5").unwrap().snapshots.max_speedup(), SNAPSHOT_SPEEDUP);
+        assert_eq!(with("rate = 33554432").unwrap().snapshots.max_speedup(), 1);
         assert_eq!(with("rate = 0").unwrap().snapshots.limits().send_rate, None);
         let message = with("rate = 1000").unwrap_err().to_string();
         assert!(message.ends_with("snapshots: rate must be 0 or at least 131072, not 1000"), "{message}");

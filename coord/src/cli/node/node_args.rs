@@ -72,9 +72,10 @@ pub(crate) struct NodeArgs {
     /// Log entries to keep before a snapshot, for slightly lagging followers
     #[arg(long, value_name = "COUNT", default_value_t = config::SNAPSHOT_KEEP)]
     snapshot_keep: u64,
-    /// Rate limit for writing, sending and receiving snapshots, in bytes per second; 0 is unlimited
-    #[arg(long, value_name = "BYTES", default_value_t = config::SNAPSHOT_RATE)]
-    snapshot_rate: u64,
+    /// Fixed rate limit for writing, sending and receiving snapshots, in bytes per second; 0 is unlimited
+    /// [default: 32 MiB/s, and up to 512 MiB/s for transfers while writes stay fast]
+    #[arg(long, value_name = "BYTES")]
+    snapshot_rate: Option<u64>,
 }
 
 impl NodeArgs {

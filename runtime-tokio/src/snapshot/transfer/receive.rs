@@ -215,7 +215,7 @@ impl Offer<'_> {
                     if offset != expected || len > total - expected {
                         return Err(FrameError::Offset { expected, found: offset, total }.into());
                     }
-                    scheduler.receive_throttle.pass(bytes.len()).await;
+                    scheduler.pacer.pass(&scheduler.receive_throttle, bytes.len()).await;
                     unsynced += len;
                     let sync = unsynced >= scheduler.limits.sync_bytes;
                     staging.write(bytes, sync).await?;

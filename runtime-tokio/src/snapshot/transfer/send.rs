@@ -148,7 +148,7 @@ async fn chunks<W: AsyncWrite + Unpin>(
         let left = usize::try_from(total - offset).unwrap_or(usize::MAX);
         let len = left.min(scheduler.limits.chunk_bytes);
         let chunk = read(scheduler, bytes, offset, len).await?;
-        scheduler.send_throttle.pass(len).await;
+        scheduler.pacer.pass(&scheduler.send_throttle, len).await;
         let frame = Frame::Chunk { offset, bytes: chunk };
         with_stall_timeout(stall, frame::write(to, &frame)).await?;
         offset += len as u64;
