@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use prost::Message as _;
 use quorate_coord::{
     pb::{
         etcdserverpb::{
@@ -13,7 +14,7 @@ use quorate_coord::{
     },
     server::{Limits, MAX_MESSAGE_BYTES, Options},
 };
-use tokio::{sync::mpsc, time::timeout};
+use tokio::{net::TcpStream, sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
@@ -415,4 +416,64 @@ async fn a_stream_ends_with_the_server_and_if_asked_without_a_leader() {
     assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: server stopped"));
     stopping.await.unwrap();
     assert!(nodes[&2].kv().await.range(get("a")).await.is_ok());
+}
+
+/// The small responses are batched, and the large ones between them are not.
+#[tokio::test(flavor = "multi_thread")]
+async fn batched_and_large_responses_keep_their_order() {
+    let served = alone().await;
+    let (mut kv, mut stream) = (served.kv().await, Stream::open(&served).await);
+    kv.put(put("k", &"v".repeat(100_000))).await.unwrap();
+    for n in 0..100 {
+        stream.watch(WatchCreateRequest { prev_kv: n % 40 == 39, ..on("k", "") }).await;
+    }
+    let value = "w".repeat(2_000);
+    kv.put(put("k", &value)).await.unwrap();
+    for n in 0..100 {
+        let response = stream.next().await;
+        let [event] = &response.events[..] else { panic!("{response:?}") };
+        assert_eq!((response.watch_id, event.prev_kv.is_some()), (n, n % 40 == 39));
+        assert_eq!(event.kv.as_ref().unwrap().value, value);
+    }
+    served.stop().await;
+}
+
+#[tokio::test]
+async fn one_change_reaches_many_watches_in_few_frames() {
+    const WATCHES: usize = 400;
+    let served = alone().await;
+    let socket = TcpStream::connect(served.url.trim_start_matches("http://")).await.unwrap();
+    let (mut client, connection) = h2::client::handshake(socket).await.unwrap();
+    let connection = tokio::spawn(connection);
+    let request = http::Request::post(format!("{}/etcdserverpb.Watch/Watch", served.url));
+    let request = request.header("content-type", "application/grpc").body(()).unwrap();
+    let (response, mut requests) = client.send_request(request, false).unwrap();
+    let create =
+        WatchRequest { request_union: Some(RequestUnion::CreateRequest(on("k", ""))) }.encode_to_vec();
+    let create = [&[0, 0, 0, 0, create.len() as u8], &create[..]].concat();
+    requests.send_data(create.repeat(WATCHES).into(), false).unwrap();
+    let mut body = within(response).await.unwrap().into_body();
+    // Receives a response for every watch, and returns the number of HTTP/2 frames that carried them.
+    let mut frames = async |events: usize| {
+        let (mut buffer, mut frames, mut responses) = (Vec::new(), 0, 0);
+        while responses < WATCHES {
+            let frame = within(body.data()).await.unwrap().unwrap();
+            body.flow_control().release_capacity(frame.len()).unwrap();
+            buffer.extend_from_slice(&frame);
+            frames += 1;
+            while let Some(([_, len @ ..], rest)) = buffer.split_first_chunk::<5>()
+                && let Some((message, rest)) = rest.split_at_checked(u32::from_be_bytes(*len) as usize)
+            {
+                assert_eq!(WatchResponse::decode(message).unwrap().events.len(), events);
+                (buffer, responses) = (rest.to_vec(), responses + 1);
+            }
+        }
+        frames
+    };
+    frames(0).await;
+    served.kv().await.put(put("k", "v")).await.unwrap();
+    let frames = frames(1).await;
+    assert!(frames <= 10, "{frames} frames");
+    connection.abort();
+    served.stop().await;
 }

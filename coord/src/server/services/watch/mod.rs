@@ -15,6 +15,10 @@ mod session;
 
 use std::sync::Arc;
 
+use futures_util::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
 use quorate_runtime_tokio::Node;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tonic::{Request, Response, Status, Streaming, async_trait};
@@ -36,7 +40,7 @@ use dispatcher::Dispatcher;
 use index::Scope;
 use session::Session;
 
-/// How many responses may be queued for a client before its stream has to wait.
+/// How many batches of responses may be queued for a client before its stream has to wait.
 const MAX_QUEUED: usize = 4;
 
 /// The limit on watches of a range that is neither a key nor a prefix. Every change is compared with each.
@@ -86,13 +90,13 @@ impl Watches {
 /// Permits for the watch limit and, if it applies, the range limit.
 type WatchPermits = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
 
-/// A response on its way to the client. A large one holds response budget and the stream's slot for large
-/// responses.
-type Outgoing = (Result<WatchResponse, Status>, Option<(ResponsePermit, OwnedSemaphorePermit)>);
+/// A batch of responses on its way to the client. A large response travels alone, and holds response budget and
+/// the stream's slot for large responses.
+type Outgoing = (Result<Vec<WatchResponse>, Status>, Option<(ResponsePermit, OwnedSemaphorePermit)>);
 
 #[async_trait]
 impl Watch for Context {
-    type WatchStream = ResponseStream<WatchResponse, (ResponsePermit, OwnedSemaphorePermit)>;
+    type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 
     async fn watch(
         &self,
@@ -100,8 +104,10 @@ impl Watch for Context {
     ) -> Result<Response<Self::WatchStream>, Status> {
         let (over, caller) = (self.stream_end(request.metadata()), self.caller(&request));
         let permit = self.watches.admit()?;
-        let (out, responses) = mpsc::channel(MAX_QUEUED);
+        let (out, batches) = mpsc::channel(MAX_QUEUED);
         tokio::spawn(Session::new(self.clone(), caller, request.into_inner(), out, permit).run(over));
-        Ok(Response::new(ResponseStream::new(responses)))
+        // tonic encodes the responses that are ready into one buffer, so a batch leaves in few writes.
+        let batches = ResponseStream::new(batches).map_ok(|batch| stream::iter(batch).map(Ok::<_, Status>));
+        Ok(Response::new(batches.try_flatten().boxed()))
     }
 }

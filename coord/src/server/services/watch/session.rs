@@ -66,6 +66,9 @@ pub(super) struct Session {
     /// The next request, if it has been read ahead. An inner `None` is the end of the requests.
     peeked: Option<std::result::Result<Option<WatchRequest>, Status>>,
     out: mpsc::Sender<Outgoing>,
+    /// Small responses that are not yet in `out`, and their approximate size. Empty between notifications.
+    batch: Vec<WatchResponse>,
+    batch_bytes: usize,
     queue: NotificationQueue,
     /// Keyed by watch number. Notifications for watches that are no longer here are ignored.
     watches: HashMap<u64, OpenWatch>,
@@ -121,6 +124,8 @@ impl Session {
             requests,
             peeked: None,
             out,
+            batch: Vec::new(),
+            batch_bytes: 0,
             queue: NotificationQueue::default(),
             watches: HashMap::new(),
             ids: BTreeMap::new(),
@@ -308,9 +313,9 @@ impl Session {
                 for (watch, matches) in matches {
                     let events =
                         matches.into_iter().flatten().filter_map(|at| recent.events.get(at as usize));
-                    self.send_events(watch, events, recent.upto).await?;
+                    self.batch_events(watch, events, recent.upto).await?;
                 }
-                Ok(())
+                self.flush().await
             }
             Notification::Behind { watch, next } => self.catch_up(watch, next).await,
             Notification::Compacted { watch, compacted } => self.compacted(watch, compacted).await,
@@ -318,8 +323,8 @@ impl Session {
         }
     }
 
-    /// Sends a watch its events up to revision `upto`.
-    async fn send_events(
+    /// Adds a watch's events up to revision `upto` to the batch.
+    async fn batch_events(
         &mut self,
         watch: u64,
         events: impl Iterator<Item = &Event> + Send,
@@ -334,7 +339,7 @@ impl Session {
         while let Some((last, response)) = responses.next() {
             // The header must not claim revisions whose events are still unsent.
             let revision = if responses.peek().is_some() { last } else { upto };
-            self.respond(revision, WatchResponse { watch_id, ..response }).await?;
+            self.batch(revision, WatchResponse { watch_id, ..response }).await?;
         }
         Ok(())
     }
@@ -352,7 +357,8 @@ impl Session {
             while let Some(part) = parts.recv().await {
                 match part {
                     Part::Events { events, upto } => {
-                        self.send_events(number, events.iter(), upto).await?;
+                        self.batch_events(number, events.iter(), upto).await?;
+                        self.flush().await?;
                         next = upto.saturating_add(1);
                         // The request may cancel this watch, so serve it before sending the rest.
                         if self.has_request() {
@@ -408,9 +414,9 @@ impl Session {
         };
         let idle: Vec<i64> = self.watches.values_mut().filter_map(idle).collect();
         for watch_id in idle {
-            self.respond(revision, WatchResponse { watch_id, ..WatchResponse::default() }).await?;
+            self.batch(revision, WatchResponse { watch_id, ..WatchResponse::default() }).await?;
         }
-        Ok(())
+        self.flush().await
     }
 
     /// Responds with the node's current revision, or with none if the node is stopping or overloaded.
@@ -420,10 +426,35 @@ impl Session {
     }
 
     async fn respond(&mut self, revision: i64, response: WatchResponse) -> Result {
+        self.batch(revision, response).await?;
+        self.flush().await
+    }
+
+    /// Adds a response to the batch, which the caller must flush. Sending each response separately would wake
+    /// the connection and write to its socket for every few watches.
+    async fn batch(&mut self, revision: i64, response: WatchResponse) -> Result {
         let response = WatchResponse { header: Some(self.context.header(revision)), ..response };
         let bytes = response.encoded_len();
-        let held = if bytes < LARGE_BYTES { None } else { self.reserve_large(bytes).await? };
-        self.out.send((Ok(response), held)).await.map_err(|_gone| Closed)
+        // A full batch takes no more memory than the largest response that needs no budget.
+        let memory = bytes + size_of::<WatchResponse>() + size_of_val(response.events.as_slice());
+        if self.batch_bytes + memory > LARGE_BYTES {
+            self.flush().await?;
+        }
+        if bytes >= LARGE_BYTES {
+            let held = self.reserve_large(bytes).await?;
+            return self.out.send((Ok(vec![response]), held)).await.map_err(|_gone| Closed);
+        }
+        self.batch.push(response);
+        self.batch_bytes += memory;
+        Ok(())
+    }
+
+    async fn flush(&mut self) -> Result {
+        if self.batch.is_empty() {
+            return Ok(());
+        }
+        self.batch_bytes = 0;
+        self.out.send((Ok(std::mem::take(&mut self.batch)), None)).await.map_err(|_gone| Closed)
     }
 
     /// Waits until a large response may be sent. It first waits for the stream's previous one, so that a
