@@ -1,4 +1,4 @@
-//! Measures snapshots of a million keys, for the figures in the documentation of `Machine::freeze`.
+//! Measures snapshots of a million keys, and the cost of writes while one is held.
 //!
 //! `cargo run --release -p quorate-coord --example million_keys`
 

@@ -22,7 +22,7 @@ use crate::pb::{
 /// A command is applied only once all members support its format
 /// ([`Machine::version`](super::Machine::version)). A new kind of command, or a change to the meaning of an
 /// existing one, therefore needs the next format. Format 3 adds queues and streams, whose commands are not
-/// variants of [`Command`].
+/// variants of [`Command`], and bounds the number of leases that one tick ends.
 pub const FORMAT: u32 = 3;
 
 /// A replicated change to the state.
@@ -79,13 +79,12 @@ impl Command {
         matches!(payload, [0x08, 1..=0x7f, 0x12, ..])
     }
 
-    /// Returns whether the command touches at most a few individual keys, and `free` holds for each one it
-    /// may change.
-    pub(super) fn is_brief(&self, free: impl Fn(&Bytes) -> bool) -> bool {
+    /// Returns whether the command touches at most a few individual keys.
+    pub(super) fn is_brief(&self) -> bool {
         match self {
-            Self::Put(put) => free(&put.key),
-            Self::DeleteRange(delete) => delete.range_end.is_empty() && free(&delete.key),
-            Self::Txn(txn) => is_brief(txn, free),
+            Self::Put(_) => true,
+            Self::DeleteRange(delete) => delete.range_end.is_empty(),
+            Self::Txn(txn) => is_brief(txn, |_| true),
             Self::Compact(_)
             | Self::Recovered(_)
             | Self::Tick(_)

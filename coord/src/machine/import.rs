@@ -28,26 +28,25 @@ impl Import {
         if kv.mod_revision != revision || !(2..=revision).contains(&kv.create_revision) || kv.version < 1 {
             return Err("a key has impossible revisions");
         }
-        // Copy the value, so that it does not keep its source's buffer alive.
-        let value = Bytes::copy_from_slice(&kv.value);
-        let stored = Stored { created: kv.create_revision, version: kv.version, value, lease: kv.lease };
-        self.add(&kv.key, Version { modified: revision, order, stored: Some(stored) })
+        let stored =
+            Stored { created: kv.create_revision, version: kv.version, value: &kv.value, lease: kv.lease };
+        self.add(&Version { key: &kv.key, modified: revision, order, stored: Some(stored) })
     }
 
     /// Adds a deletion, in the same order as [`Import::put`].
     pub(crate) fn delete(&mut self, revision: i64, order: u32, key: &[u8]) -> Result<(), &'static str> {
-        self.add(key, Version { modified: revision, order, stored: None })
+        self.add(&Version { key, modified: revision, order, stored: None })
     }
 
-    fn add(&mut self, key: &[u8], version: Version) -> Result<(), &'static str> {
-        if key.is_empty() {
+    fn add(&mut self, version: &Version<'_>) -> Result<(), &'static str> {
+        if version.key.is_empty() {
             return Err("a key is empty");
         }
         if version.modified < 2 || version.place() <= self.last {
             return Err("a revision is out of order");
         }
         self.last = version.place();
-        self.machine.store.insert(key, version);
+        self.machine.store.insert(version);
         Ok(())
     }
 
@@ -73,10 +72,10 @@ impl Import {
         machine.store.set_revisions(revision, compacted);
         let mut orphans = Vec::new();
         for (key, _, versions) in machine.store.iter() {
-            match versions.last().and_then(|version| version.stored.as_ref()).map_or(0, |it| it.lease) {
+            match versions.last().and_then(|version| version.stored).map_or(0, |it| it.lease) {
                 0 => {}
                 lease if machine.leases.has(lease) => machine.leases.bind(lease, key),
-                _ => orphans.push(key.clone()),
+                _ => orphans.push(Bytes::copy_from_slice(key)),
             }
         }
         orphans.iter().for_each(|key| machine.store.clear_lease(key));

@@ -10,12 +10,15 @@
 //! been measured before the renewal, but the second cannot have been, because its sender has applied the
 //! first. A lease lives for at least its TTL and, while a leader sends ticks, for at most about two ticks
 //! more. Without a leader, leases do not expire.
+//!
+//! From cluster version 3, a tick ends a bounded number of leases. The rest are *overdue*: they still exist
+//! and can be renewed, and the leader sends further ticks without delay until none is left.
 
-use std::{collections::BTreeSet, ops::Bound};
+use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::{cow::CowMap, error::KvError};
+use super::{error::KvError, tree::Tree};
 use crate::pb::command::{LeaseState, LeasesState, Tick};
 
 /// Minimum lease TTL in seconds, as in etcd by default. Shorter requests are raised to it.
@@ -24,20 +27,20 @@ pub const MIN_TTL: i64 = 2;
 /// Maximum lease TTL in seconds, as in etcd.
 pub const MAX_TTL: i64 = 9_000_000_000;
 
-/// All leases and their attached keys.
-#[derive(Clone, PartialEq, Debug)]
+/// All leases and their attached keys. Ids are ordered as unsigned numbers.
+#[derive(Clone, PartialEq, Default, Debug)]
 pub(super) struct Leases {
     /// The replicated clock: milliseconds counted by ticks.
     now: u64,
-    leases: CowMap<Lease>,
+    leases: Tree<u64, Lease>,
     /// Attached keys, indexed by lease id and key.
-    keys: CowMap<()>,
+    keys: Tree<Bytes, ()>,
     /// Expiry queue, indexed by deadline and lease id.
-    due: CowMap<()>,
+    due: Tree<(u64, u64), ()>,
     /// Renewed since the last tick.
-    renewed: BTreeSet<i64>,
+    renewed: Tree<u64, ()>,
     /// Renewed between the last two ticks.
-    settling: BTreeSet<i64>,
+    settling: Tree<u64, ()>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -61,25 +64,18 @@ pub struct LeaseInfo {
 
 impl Leases {
     pub(super) fn new() -> Self {
-        Self {
-            now: 0,
-            leases: CowMap::new(),
-            keys: CowMap::new(),
-            due: CowMap::new(),
-            renewed: BTreeSet::new(),
-            settling: BTreeSet::new(),
-        }
+        Self::default()
     }
 
     pub(super) const fn now(&self) -> u64 {
         self.now
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(super) const fn is_empty(&self) -> bool {
         self.leases.is_empty()
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(super) const fn len(&self) -> usize {
         self.leases.len()
     }
 
@@ -89,11 +85,11 @@ impl Leases {
 
     /// Returns all lease ids, ascending as unsigned numbers.
     pub(super) fn ids(&self) -> Vec<i64> {
-        self.leases.iter().filter_map(|(id, _)| parse(id)).collect()
+        self.leases.iter().map(|(id, _)| id.cast_signed()).collect()
     }
 
     pub(super) fn info(&self, id: i64) -> Option<LeaseInfo> {
-        let (_, lease) = self.leases.get(&number(id))?;
+        let lease = self.leases.get(&number(id))?;
         let left =
             |deadline: u64| i64::try_from(deadline.saturating_sub(self.now) / 1000).unwrap_or(i64::MAX);
         let remaining = lease.deadline.map_or(lease.ttl, left);
@@ -113,20 +109,19 @@ impl Leases {
         }
         let ttl = ttl.max(MIN_TTL);
         self.insert(id, Lease { ttl, deadline: None });
-        self.renewed.insert(id);
+        self.renewed.insert(number(id), ());
         Ok(ttl)
     }
 
     /// Renews a lease and returns its TTL in seconds, or 0 if it does not exist.
     pub(super) fn renew(&mut self, id: i64) -> i64 {
-        let Some((_, lease)) = self.leases.get(&number(id)) else { return 0 };
+        let Some(lease) = self.leases.get_mut(&number(id)) else { return 0 };
         let ttl = lease.ttl;
-        if let Some(deadline) = lease.deadline {
-            self.due.remove(&due(deadline, id));
-            self.insert(id, Lease { ttl, deadline: None });
+        if let Some(deadline) = lease.deadline.take() {
+            self.due.remove(&(deadline, number(id)));
         }
-        self.settling.remove(&id);
-        self.renewed.insert(id);
+        self.settling.remove(&number(id));
+        self.renewed.insert(number(id), ());
         ttl
     }
 
@@ -134,10 +129,10 @@ impl Leases {
     pub(super) fn end(&mut self, id: i64) -> Option<Vec<Bytes>> {
         let lease = self.leases.remove(&number(id))?;
         if let Some(deadline) = lease.deadline {
-            self.due.remove(&due(deadline, id));
+            self.due.remove(&(deadline, number(id)));
         }
-        self.renewed.remove(&id);
-        self.settling.remove(&id);
+        self.renewed.remove(&number(id));
+        self.settling.remove(&number(id));
         let keys: Vec<Bytes> = self.bound(id).collect();
         for key in &keys {
             self.unbind(id, key);
@@ -145,46 +140,49 @@ impl Leases {
         Some(keys)
     }
 
-    /// Advances the clock and returns the expired leases.
-    pub(super) fn tick(&mut self, tick: Tick) -> Vec<i64> {
+    /// Advances the clock, unless the tick counts from another time.
+    pub(super) fn tick(&mut self, tick: Tick) {
         if tick.from != self.now || tick.to <= self.now {
-            return Vec::new();
+            return;
         }
         self.now = tick.to;
         let settled = std::mem::replace(&mut self.settling, std::mem::take(&mut self.renewed));
-        for id in settled {
-            let Some((_, lease)) = self.leases.get(&number(id)) else { continue };
-            let ttl = lease.ttl;
-            let deadline = self.now.saturating_add(u64::try_from(ttl).unwrap_or(0).saturating_mul(1000));
-            self.insert(id, Lease { ttl, deadline: Some(deadline) });
-            mark(&mut self.due, &due(deadline, id));
+        for (id, ()) in settled.iter() {
+            let Some(lease) = self.leases.get_mut(id) else { continue };
+            let deadline =
+                self.now.saturating_add(u64::try_from(lease.ttl).unwrap_or(0).saturating_mul(1000));
+            lease.deadline = Some(deadline);
+            self.due.insert((deadline, *id), ());
         }
-        let over = due(self.now, -1);
-        let over = self.due.range((&[], Bound::Included(&over)));
-        over.filter_map(|(due, ())| parse(due.get(8..)?)).collect()
+    }
+
+    /// Returns the lease with the earliest deadline, if the clock has reached it.
+    pub(super) fn overdue(&self) -> Option<i64> {
+        let ((deadline, id), ()) = self.due.first()?;
+        (*deadline <= self.now).then_some(id.cast_signed())
     }
 
     /// Attaches `key` to lease `id`. Id 0 means no lease.
     pub(super) fn bind(&mut self, id: i64, key: &[u8]) {
         if id != 0 {
-            mark(&mut self.keys, &of_lease(id, key));
+            self.keys.insert(of_lease(id, key).into(), ());
         }
     }
 
     pub(super) fn unbind(&mut self, id: i64, key: &[u8]) {
         if id != 0 {
-            self.keys.remove(&of_lease(id, key));
+            self.keys.remove(&of_lease(id, key)[..]);
         }
     }
 
     /// Converts to the snapshot form. Attachments are omitted because each key records its lease.
     pub(super) fn to_state(&self) -> LeasesState {
-        let state = |(id, lease): &(Bytes, Lease)| {
-            let id = parse(id)?;
-            let waits = if self.renewed.contains(&id) { 2 } else { u32::from(self.settling.contains(&id)) };
-            Some(LeaseState { id, ttl: lease.ttl, waits, deadline: lease.deadline.unwrap_or(0) })
+        let state = |(id, lease): &(u64, Lease)| {
+            let (renewed, settling) = (self.renewed.get(id).is_some(), self.settling.get(id).is_some());
+            let waits = if renewed { 2 } else { u32::from(settling) };
+            LeaseState { id: id.cast_signed(), ttl: lease.ttl, waits, deadline: lease.deadline.unwrap_or(0) }
         };
-        LeasesState { now: self.now, leases: self.leases.iter().filter_map(state).collect() }
+        LeasesState { now: self.now, leases: self.leases.iter().map(state).collect() }
     }
 
     /// Restores from a snapshot; the caller then attaches the keys. Returns `None` if the state is invalid.
@@ -195,54 +193,32 @@ impl Leases {
                 return None;
             }
             match (waits, deadline) {
-                (2, 0) => _ = leases.renewed.insert(id),
-                (1, 0) => _ = leases.settling.insert(id),
-                (0, deadline) if deadline > state.now => mark(&mut leases.due, &due(deadline, id)),
+                (2, 0) => leases.renewed.insert(number(id), ()),
+                (1, 0) => leases.settling.insert(number(id), ()),
+                (0, 1..) => leases.due.insert((deadline, number(id)), ()),
                 _ => return None,
-            }
+            };
             leases.insert(id, Lease { ttl, deadline: (waits == 0).then_some(deadline) });
         }
         Some(leases)
     }
 
     fn insert(&mut self, id: i64, lease: Lease) {
-        let id = number(id);
-        let new = |lease| (Bytes::copy_from_slice(&id), lease);
-        self.leases.update(&id, lease, |_, was, lease| *was = lease, new);
+        self.leases.insert(number(id), lease);
     }
 
     fn bound(&self, id: i64) -> impl Iterator<Item = Bytes> {
-        let begin = number(id);
-        let own = self.keys.range((&begin, Bound::Unbounded));
-        let own: Vec<Bytes> = own
-            .take_while(|(key, ())| key.starts_with(&begin))
-            .map(|(key, ())| key.slice(begin.len()..))
-            .collect();
-        own.into_iter()
+        let prefix = id.to_be_bytes();
+        let keys = self.keys.ascending(Bound::Included(&prefix[..]));
+        keys.take_while(move |(key, ())| key.starts_with(&prefix))
+            .map(move |(key, ())| key.slice(prefix.len()..))
     }
 }
 
-/// Encodes a lease id so that byte order matches numeric order, with negative ids last.
-const fn number(id: i64) -> [u8; 8] {
-    id.to_be_bytes()
-}
-
-fn parse(id: &[u8]) -> Option<i64> {
-    id.try_into().ok().map(i64::from_be_bytes)
+const fn number(id: i64) -> u64 {
+    id.cast_unsigned()
 }
 
 fn of_lease(id: i64, key: &[u8]) -> Vec<u8> {
-    [&number(id), key].concat()
-}
-
-fn due(deadline: u64, id: i64) -> [u8; 16] {
-    let mut due = [0; 16];
-    let (time, lease) = due.split_at_mut(8);
-    time.copy_from_slice(&deadline.to_be_bytes());
-    lease.copy_from_slice(&number(id));
-    due
-}
-
-fn mark(set: &mut CowMap<()>, item: &[u8]) {
-    set.update(item, (), |_, (), ()| (), |()| (Bytes::copy_from_slice(item), ()));
+    [&id.to_be_bytes(), key].concat()
 }

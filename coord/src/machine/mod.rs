@@ -34,10 +34,8 @@ mod alarm;
 mod auth;
 mod check;
 mod command;
-mod cow;
 mod error;
 mod hash;
-mod history;
 #[cfg(feature = "server")]
 mod import;
 mod lease;
@@ -92,6 +90,13 @@ use range::Keys;
 use read::header;
 use store::Store;
 use txn::{Change, Path};
+
+/// The cluster version from which a tick ends no more leases than [`EXPIRY_STEP`] allows.
+const PACED_EXPIRY: u32 = 3;
+
+/// A tick stops ending leases once it has removed this many leases and keys in total. Replicas must agree on
+/// it, so changing it needs a new cluster version.
+const EXPIRY_STEP: usize = 1_000;
 
 /// A batch of events returned by [`Machine::recent`].
 #[derive(Clone, PartialEq, Debug)]
@@ -240,6 +245,22 @@ impl Machine {
         Ok(read::range(&self.store, range, self.revision()))
     }
 
+    /// Returns roughly how many keys [`Machine::range`] visits, in logarithmic time.
+    #[cfg(feature = "server")]
+    pub(crate) fn range_cost(&self, range: &RangeRequest) -> usize {
+        read::cost(&self.store, range)
+    }
+
+    /// Returns the number of keys in the ranges of a transaction, in logarithmic time.
+    #[cfg(feature = "server")]
+    pub(crate) fn txn_cost(&self, txn: &TxnRequest) -> usize {
+        self.weigh(txn).all
+    }
+
+    fn weigh(&self, txn: &TxnRequest) -> Weight {
+        weigh(txn, &|key, end| self.store.span(&Keys::of(key, end)))
+    }
+
     /// Executes a read-only transaction ([`is_read_only`]). Any writes in it are skipped.
     ///
     /// # Errors
@@ -258,7 +279,7 @@ impl Machine {
     /// [`KvError::TooManyOps`] if the ranges hold more than about `most` keys in total, not counting the
     /// largest range.
     pub fn check_ranges(&self, txn: &TxnRequest, most: usize) -> Result<(), KvError> {
-        let Weight { all, heaviest } = weigh(txn, &|key, end| self.store.span(&Keys::of(key, end)));
+        let Weight { all, heaviest } = self.weigh(txn);
         if all - heaviest <= most { Ok(()) } else { Err(KvError::TooManyOps) }
     }
 
@@ -331,6 +352,12 @@ impl Machine {
     #[must_use]
     pub fn needs_ticks(&self) -> bool {
         !self.leases.is_empty() || self.messaging.needs_ticks()
+    }
+
+    /// Returns whether expired leases are waiting for another tick, which need not advance the clock.
+    #[cfg(feature = "server")]
+    pub(crate) fn has_overdue_leases(&self) -> bool {
+        self.leases.overdue().is_some() && !self.alarms.is_raised(AlarmType::Corrupt)
     }
 
     /// Returns a lease's TTL and attached keys, or `None` if it does not exist.
@@ -458,9 +485,8 @@ impl Machine {
             Command::Tick(_) if self.alarms.is_raised(AlarmType::Corrupt) => Ok(Response::Ticked),
             Command::Tick(tick) => {
                 let before = self.now();
-                for id in self.leases.tick(tick) {
-                    self.end_lease(id);
-                }
+                self.leases.tick(tick);
+                self.expire_leases();
                 if self.now() > before {
                     self.messaging.tick(before, self.leases.now());
                 }
@@ -477,9 +503,7 @@ impl Machine {
                 }))
             }
             Command::LeaseRevoke(revoke) => {
-                if !self.end_lease(revoke.id) {
-                    return Err(KvError::LeaseNotFound);
-                }
+                self.end_lease(revoke.id).ok_or(KvError::LeaseNotFound)?;
                 Ok(Response::LeaseRevoke(LeaseRevokeResponse { header: Some(header(self.revision())) }))
             }
             Command::LeaseRenew(renewal) => {
@@ -514,12 +538,24 @@ impl Machine {
         Change::new(&mut self.store, &mut self.leases, needs_reply)
     }
 
-    /// Revokes a lease and deletes its keys in one revision. Returns whether it existed.
-    fn end_lease(&mut self, id: i64) -> bool {
+    /// Revokes a lease and deletes its keys in one revision. Returns their number, or `None` if it does not
+    /// exist.
+    fn end_lease(&mut self, id: i64) -> Option<usize> {
         let mut change = self.change(false);
-        let there = change.end_lease(id);
+        let deleted = change.end_lease(id);
         change.commit();
-        there
+        deleted
+    }
+
+    /// Ends overdue leases in order of deadline, each in its own revision.
+    fn expire_leases(&mut self) {
+        let mut left = if self.version() >= PACED_EXPIRY { EXPIRY_STEP } else { usize::MAX };
+        while left > 0
+            && let Some(id) = self.leases.overdue()
+        {
+            let Some(keys) = self.end_lease(id) else { return };
+            left = left.saturating_sub(1 + keys);
+        }
     }
 }
 
@@ -536,19 +572,15 @@ impl StateMachine for Machine {
         self.apply_entry(entry, false);
     }
 
-    /// A write to a few keys takes microseconds and can run inline. A range delete cannot, nor can a write
-    /// that must copy data shared with a snapshot in progress. Nothing runs inline while authentication is
-    /// enabled, because permission checks can be slow.
+    /// A write to a few keys takes microseconds and can run inline. A range delete cannot. Nothing runs inline
+    /// while authentication is enabled, because permission checks can be slow.
     fn is_brief(&self, entry: &Entry) -> bool {
         if self.auth_enabled() || is_messaging(&entry.payload) {
             return false;
         }
-        // Fast path for the common case, which avoids decoding the command twice.
-        if !self.store.is_held() && Command::looks_like_put(&entry.payload) {
-            return true;
-        }
-        let free = |key: &Bytes| !self.store.is_shared(key);
-        Command::decode(entry.payload.clone()).is_ok_and(|it| it.is_brief(free))
+        // Recognizing a put by its first bytes avoids decoding it twice.
+        Command::looks_like_put(&entry.payload)
+            || Command::decode(entry.payload.clone()).is_ok_and(|command| command.is_brief())
     }
 
     fn membership(&mut self, id: LogId, membership: &Membership) {
@@ -585,14 +617,8 @@ impl StateMachine for Machine {
         Some(hasher.finish())
     }
 
-    /// Takes a copy-on-write snapshot. The cost is one step per hundred or so keys, and no value is ever
-    /// copied.
-    ///
-    /// With 1,000,000 keys of 20 bytes and values of 100 bytes it took about 0.6 ms, or 1 to 4 ms (45 ms at
-    /// worst) if many keys had changed since the previous snapshot. While the snapshot is held, the first
-    /// write among each hundred or so adjacent keys copies their handles and those of their history, so
-    /// scattered writes took 50 to 110 µs instead of 12 µs. Measured on two shared AMD EPYC cores with
-    /// `cargo run --release -p quorate-coord --example million_keys`.
+    /// Takes a copy-on-write snapshot, in a time that does not depend on the number of keys. While it is held,
+    /// a write copies the tree nodes on its path that are still shared. No key or value is ever copied.
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
         Some(Box::new(self.clone()))
     }

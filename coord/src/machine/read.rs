@@ -24,40 +24,74 @@ pub(super) fn check(store: &Store, range: &RangeRequest, in_txn: bool) -> Result
 pub(super) fn range(store: &Store, range: &RangeRequest, newest: i64) -> RangeResponse {
     let keys = Keys::of(&range.key, &range.range_end);
     let at = if range.revision > 0 { range.revision } else { newest };
-    let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    let order = Order::of(range);
-    let mut count = 0_usize;
-    let mut found = Vec::new();
-    // Collect one key beyond the limit to compute `more`, or all keys if sorting decides which come first. As
-    // in etcd, that requires an explicit sort order: with only a sort target, the limit applies before
-    // sorting.
-    let takes_all = range.sort_order() != SortOrder::None || has_bounds(range);
-    let enough = if takes_all { usize::MAX } else { limit.saturating_add(1) };
-    for item in store.at(&keys, at) {
-        count = count.saturating_add(1);
-        if !range.count_only && found.len() < enough && is_wanted(range, &item) {
-            found.push(item);
-        }
-    }
-    if let Some(order) = order {
-        // The sort is stable, so ties stay in ascending key order in both directions.
-        found.sort_by(|a, b| order.compare(a, b));
-    }
-    let more = found.len() > limit;
-    found.truncate(limit);
-    let kvs = found.into_iter().map(|item| {
+    let limit = limit(range);
+    let to_key_value = |item: Found<'_>| {
         let mut kv = item.to_key_value();
         if range.keys_only {
             kv.value.clear();
         }
         kv
-    });
-    RangeResponse {
-        header: Some(header(newest)),
-        kvs: kvs.collect(),
-        more,
-        count: i64::try_from(count).unwrap_or(i64::MAX),
+    };
+    let (mut kvs, mut more) = (Vec::new(), false);
+    // Set if the scan has passed every key, which makes counting them again unnecessary.
+    let mut count = None;
+    if !range.count_only {
+        let order = Order::of(range);
+        let (reverse, mut seen) = (order.as_ref().is_some_and(Order::is_by_key), 0);
+        let found =
+            store.scan(&keys, at, reverse).inspect(|_| seen += 1).filter(|item| is_wanted(range, item));
+        if let Some(order) = order.filter(|order| !order.is_by_key()) {
+            // One key beyond the limit tells whether there are more.
+            let enough = if sorts_all(range) { usize::MAX } else { limit.saturating_add(1) };
+            let mut found: Vec<_> = found.take(enough).collect();
+            // The sort is stable, so ties stay in ascending key order in both directions.
+            found.sort_by(|a, b| order.compare(a, b));
+            more = found.len() > limit;
+            kvs = found.into_iter().take(limit).map(to_key_value).collect();
+        } else {
+            for item in found {
+                more = kvs.len() == limit;
+                if more {
+                    break;
+                }
+                // Most responses have one key, and `Vec` would allocate room for four.
+                if kvs.is_empty() {
+                    kvs.reserve_exact(1);
+                }
+                kvs.push(to_key_value(item));
+            }
+        }
+        count = (!more).then_some(seen);
     }
+    let count = count.unwrap_or_else(|| store.count(&keys, at));
+    RangeResponse { header: Some(header(newest)), kvs, more, count: i64::try_from(count).unwrap_or(i64::MAX) }
+}
+
+/// Returns roughly how many keys a request visits, in logarithmic time.
+#[cfg(feature = "server")]
+pub(super) fn cost(store: &Store, range: &RangeRequest) -> usize {
+    if range.range_end.is_empty() {
+        return 1;
+    }
+    let is_old = (1..store.revision()).contains(&range.revision);
+    let is_sorted = Order::of(range).is_some_and(|order| !order.is_by_key()) && sorts_all(range);
+    let most = if is_old || is_sorted || has_bounds(range) {
+        usize::MAX
+    } else if range.count_only {
+        1
+    } else {
+        limit(range)
+    };
+    store.span(&Keys::of(&range.key, &range.range_end)).min(most)
+}
+
+fn limit(range: &RangeRequest) -> usize {
+    usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
+}
+
+/// Returns whether sorting precedes the limit. As in etcd, a sort target alone sorts only the first keys.
+fn sorts_all(range: &RangeRequest) -> bool {
+    range.sort_order() != SortOrder::None || has_bounds(range)
 }
 
 /// Returns a header containing only the revision.
@@ -86,6 +120,11 @@ impl Order {
     fn of(range: &RangeRequest) -> Option<Self> {
         let (target, descend) = (range.sort_target(), range.sort_order() == SortOrder::Descend);
         (target != SortTarget::Key || descend).then_some(Self { target, descend })
+    }
+
+    /// Returns whether a reverse scan produces this order.
+    fn is_by_key(&self) -> bool {
+        self.target == SortTarget::Key
     }
 
     fn compare(&self, a: &Found<'_>, b: &Found<'_>) -> Ordering {

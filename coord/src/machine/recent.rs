@@ -2,9 +2,8 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use bytes::Bytes;
-
-use crate::pb::mvccpb::Event;
+use super::store::Record;
+use crate::pb::mvccpb::{Event, KeyValue};
 
 /// Changes per chunk.
 const CHUNK: usize = 256;
@@ -16,22 +15,23 @@ const CHUNKS: usize = 128;
 const KEPT: usize = 4096;
 const KEPT_BYTES: usize = 16 << 20;
 
-/// A reference to the version of a key that a change created.
+/// What is retained of a change.
 #[derive(Clone, Debug)]
-pub(super) struct ChangeRef {
-    pub(super) revision: i64,
-    pub(super) order: u32,
-    pub(super) key: Bytes,
-    /// A copy of the event, made before compaction removes that version.
-    pub(super) kept: Option<Arc<Event>>,
+pub(super) enum Change {
+    /// The version that it created, which the store still has.
+    Version(Record),
+    /// Its event, built before compaction removed that version or the previous one.
+    Kept(Arc<Event>),
+    /// Nothing, so that the memory of a compacted version is freed.
+    Dropped,
 }
 
 /// All changes since some revision. Not part of the replicated state: replicas may retain different amounts.
 /// Clones share chunks.
 #[derive(Clone, Debug)]
 pub(super) struct Recent {
-    /// Oldest first. No chunk is empty.
-    chunks: VecDeque<Arc<Vec<ChangeRef>>>,
+    /// Each change with its revision, oldest first. No chunk is empty.
+    chunks: VecDeque<Arc<Vec<(i64, Change)>>>,
     /// Every change after this revision is present.
     after: i64,
 }
@@ -42,7 +42,8 @@ impl Recent {
         Self { chunks: VecDeque::new(), after: revision }
     }
 
-    pub(super) fn push(&mut self, change: ChangeRef) {
+    pub(super) fn push(&mut self, revision: i64, record: Record) {
+        let change = (revision, Change::Version(record));
         match self.chunks.back_mut() {
             Some(last) if last.len() < CHUNK => Arc::make_mut(last).push(change),
             _ => {
@@ -52,43 +53,38 @@ impl Recent {
             }
         }
         if self.chunks.len() > CHUNKS
-            && let Some(last) = self.chunks.pop_front().as_ref().and_then(|gone| gone.last())
+            && let Some((last, _)) = self.chunks.pop_front().as_ref().and_then(|gone| gone.last())
         {
             // Later chunks may hold more of this revision, but it is now incomplete.
-            self.after = last.revision;
+            self.after = *last;
         }
     }
 
     /// Prepares for a compaction at `revision`. Copies the newest affected events for watchers that have not
     /// received them yet, and drops the older ones.
-    pub(super) fn keep(&mut self, revision: i64, event: impl Fn(&ChangeRef) -> Option<Event>) {
+    pub(super) fn keep(&mut self, revision: i64, event: impl Fn(&Record) -> Option<Event>) {
         let (mut count, mut bytes) = (0, 0);
-        for chunk in self.chunks.iter_mut().rev() {
-            for change in Arc::make_mut(chunk).iter_mut().rev() {
-                // Changes at `revision` itself need a copy too: their previous values are compacted.
-                if change.revision > revision || change.revision <= self.after {
-                    continue;
-                }
-                if count == KEPT || bytes >= KEPT_BYTES {
-                    self.after = change.revision;
-                    continue;
-                }
-                if change.kept.is_none() {
-                    change.kept = event(change).map(Arc::new);
-                }
-                count += 1;
-                bytes += change.kept.as_ref().map_or(0, |event| {
-                    let size =
-                        |kv: &Option<crate::pb::mvccpb::KeyValue>| kv.as_ref().map_or(0, |kv| kv.value.len());
-                    change.key.len() + size(&event.kv) + size(&event.prev_kv)
-                });
+        let changes = self.chunks.iter_mut().rev().flat_map(|chunk| Arc::make_mut(chunk).iter_mut().rev());
+        // Changes at `revision` itself need a copy too: their previous values are compacted.
+        for (at, change) in changes.filter(|(at, _)| *at <= revision) {
+            if count == KEPT || bytes >= KEPT_BYTES {
+                self.after = self.after.max(*at);
+            }
+            if *at <= self.after {
+                *change = Change::Dropped;
+                continue;
+            }
+            if let Change::Version(record) = change {
+                *change = event(record).map_or(Change::Dropped, |event| Change::Kept(Arc::new(event)));
+            }
+            count += 1;
+            if let Change::Kept(event) = change {
+                let size = |kv: &KeyValue| kv.key.len() + kv.value.len();
+                bytes +=
+                    event.kv.as_ref().map_or(0, size) + event.prev_kv.as_ref().map_or(0, |kv| kv.value.len());
             }
         }
-        while self
-            .chunks
-            .front()
-            .and_then(|chunk| chunk.last())
-            .is_some_and(|last| last.revision <= self.after)
+        while self.chunks.front().and_then(|chunk| chunk.last()).is_some_and(|(last, _)| *last <= self.after)
         {
             self.chunks.pop_front();
         }
@@ -100,14 +96,13 @@ impl Recent {
     }
 
     /// Returns the changes from `revision` on, or `None` if some are no longer retained.
-    pub(super) fn since(&self, revision: i64) -> Option<impl Iterator<Item = &ChangeRef>> {
+    pub(super) fn since(&self, revision: i64) -> Option<impl Iterator<Item = &(i64, Change)>> {
         let known = revision > self.after;
         known.then(|| {
-            let first = self
-                .chunks
-                .partition_point(|chunk| chunk.last().is_some_and(|change| change.revision < revision));
+            let first =
+                self.chunks.partition_point(|chunk| chunk.last().is_some_and(|(at, _)| *at < revision));
             let change = self.chunks.range(first..).flat_map(|chunk| chunk.iter());
-            change.skip_while(move |change| change.revision < revision)
+            change.skip_while(move |(at, _)| *at < revision)
         })
     }
 }
@@ -115,26 +110,33 @@ impl Recent {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::machine::store::Version;
+
+    /// Adds `count` changes, three per revision.
+    fn fill(recent: &mut Recent, count: usize) {
+        for n in 0..count {
+            let (modified, order) = (2 + n as i64 / 3, n as u32 % 3);
+            recent.push(modified, Record::new(&Version { key: b"", modified, order, stored: None }));
+        }
+    }
 
     fn revisions(recent: &Recent, since: i64) -> Option<Vec<i64>> {
-        Some(recent.since(since)?.map(|change| change.revision).collect())
+        Some(recent.since(since)?.map(|(at, _)| *at).collect())
     }
 
     #[test]
     fn a_compaction_leaves_the_newest_changes_in_whole_revisions() {
         let mut recent = Recent::after(1);
-        for n in 0..3 * KEPT {
-            let (revision, order) = (2 + n as i64 / 3, n as u32 % 3);
-            recent.push(ChangeRef { revision, order, key: Bytes::new(), kept: None });
-        }
+        fill(&mut recent, 3 * KEPT);
         let newest = KEPT as i64 + 1;
-        let event = |change: &ChangeRef| Some(Event { r#type: change.order as i32, ..Event::default() });
-        recent.keep(newest - 10, event);
+        recent.keep(newest - 10, |_| Some(Event::default()));
         // A partly dropped revision counts as missing.
         let first = newest - 10 - (KEPT as i64 / 3) + 1;
         assert_eq!((recent.first(), revisions(&recent, first - 1)), (first, None));
-        let known: Vec<&ChangeRef> = recent.since(first).unwrap().collect();
-        assert!(known.iter().all(|change| change.kept.is_some() == (change.revision <= newest - 10)));
+        let known: Vec<_> = recent.since(first).unwrap().collect();
+        assert!(known.iter().all(|(at, change)| matches!(change, Change::Kept(_)) == (*at <= newest - 10)));
+        let mut all = recent.chunks.iter().flat_map(|chunk| chunk.iter());
+        assert!(all.all(|(at, change)| *at > newest - 10 || !matches!(change, Change::Version(_))));
         assert_eq!(known.len() as i64, 3 * (newest + 1 - first));
     }
 
@@ -144,11 +146,7 @@ mod tests {
         assert_eq!(revisions(&recent, 1), None);
         assert_eq!(revisions(&recent, 2), Some(vec![]));
         let all = CHUNK * CHUNKS + CHUNK;
-        // Three changes per revision.
-        for n in 0..all {
-            let (revision, order) = (2 + n as i64 / 3, n as u32 % 3);
-            recent.push(ChangeRef { revision, order, key: Bytes::new(), kept: None });
-        }
+        fill(&mut recent, all);
         let newest = 2 + (all as i64 - 1) / 3;
         assert_eq!(revisions(&recent, newest), Some(vec![newest; (all - 1) % 3 + 1]));
         assert_eq!(revisions(&recent, newest + 1), Some(vec![]));

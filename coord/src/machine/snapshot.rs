@@ -48,7 +48,7 @@ use super::{
     hash::Hasher,
     lease::Leases,
     members::Members,
-    store::{Store, Stored, Version},
+    store::{self, Store, Stored, Version, Versions},
 };
 use crate::pb::{command::ForcedRecovery, messaging::Record};
 
@@ -126,7 +126,7 @@ impl Frozen for Machine {
             out.string(key)?;
             out.count(count)?;
             for version in versions {
-                version.hash(key, &mut hasher);
+                version.hash(&mut hasher);
                 hasher.number(version.order.into());
                 out.number(version.modified.to_le_bytes())?;
                 out.number(version.order.to_le_bytes())?;
@@ -138,7 +138,7 @@ impl Frozen for Machine {
                 for number in [stored.created, stored.version, stored.lease] {
                     out.number(number.to_le_bytes())?;
                 }
-                out.string(&stored.value)?;
+                out.string(stored.value)?;
             }
         }
         recoveries.iter().for_each(|recovery| hasher.bytes(recovery));
@@ -223,18 +223,16 @@ impl Machine {
         let mut hasher = machine.begin_digest();
         // Leases come later in the snapshot, so keys are attached afterwards.
         let mut bound = Vec::new();
-        let mut before: Option<Bytes> = None;
-        for _ in 0..keys {
-            let key = input.string()?;
-            input.check(before.as_ref().is_none_or(|before| *before < key), "a key is out of order")?;
-            let versions = input.versions(&key, &head, &mut hasher)?;
-            if let Some(stored) = versions.last().and_then(|version| version.stored.as_ref())
-                && stored.lease != 0
-            {
-                bound.push((stored.lease, key.clone()));
+        let (mut key, mut before, mut value) = (Vec::new(), Vec::new(), Vec::new());
+        for n in 0..keys {
+            input.string_into(&mut key)?;
+            input.check(n == 0 || before < key, "a key is out of order")?;
+            let versions = input.versions(&key, &mut value, &head, &mut hasher)?;
+            if let Some(current) = versions.current().filter(|current| current.lease() != 0) {
+                bound.push((current.lease(), key.clone()));
             }
-            machine.store.append(key.clone(), versions);
-            before = Some(key);
+            machine.store.append(&key, versions);
+            std::mem::swap(&mut key, &mut before);
         }
         recoveries.iter().for_each(|(bytes, _)| hasher.bytes(bytes));
         machine.recoveries = recoveries.into_iter().map(|(_, recovery)| recovery).collect();
@@ -408,9 +406,17 @@ impl<'a> Reader<'a> {
     }
 
     fn string(&mut self) -> Result<Bytes, RestoreError> {
+        let mut out = Vec::new();
+        self.string_into(&mut out)?;
+        Ok(out.into_boxed_slice().into())
+    }
+
+    /// Replaces the contents of `out` with the next string.
+    fn string_into(&mut self, out: &mut Vec<u8>) -> Result<(), RestoreError> {
         let len = self.count()? as usize;
+        out.clear();
         // The length is untrusted: preallocate at most one chunk.
-        let mut out = Vec::with_capacity(len.min(CHUNK));
+        out.reserve_exact(len.min(CHUNK));
         while out.len() < len {
             let some = self.some(len - out.len())?;
             if some.is_empty() {
@@ -418,19 +424,19 @@ impl<'a> Reader<'a> {
             }
             out.extend_from_slice(some);
         }
-        Ok(out.into_boxed_slice().into())
+        Ok(())
     }
 
+    /// Reads the versions of `key`. `value` is a reusable buffer.
     fn versions(
         &mut self,
-        key: &Bytes,
+        key: &[u8],
+        value: &mut Vec<u8>,
         head: &SnapshotHead,
         hasher: &mut Hasher,
-    ) -> Result<Vec<Version>, RestoreError> {
-        let count = self.count()? as usize;
-        self.check(count > 0, "a key has no versions")?;
-        // The count is untrusted, so limit the preallocation.
-        let mut versions = Vec::with_capacity(count.min(64));
+    ) -> Result<Versions, RestoreError> {
+        let count = self.count()?;
+        let mut versions: Option<Versions> = None;
         let mut before: Option<(i64, u32)> = None;
         for _ in 0..count {
             let modified = self.signed()?;
@@ -448,19 +454,23 @@ impl<'a> Reader<'a> {
                 let (created, version, lease) = (self.signed()?, self.signed()?, self.signed()?);
                 self.check((2..=modified).contains(&created), "a key was created after it was written")?;
                 self.check(version >= 1, "a version's number is below 1")?;
-                Some(Stored { created, version, value: self.string()?, lease })
+                self.string_into(value)?;
+                Some(Stored { created, version, value, lease })
             } else {
                 None
             };
-            let version = Version { modified, order, stored };
-            version.hash(key, hasher);
+            let version = Version { key, modified, order, stored };
+            version.hash(hasher);
             if head.format >= 2 {
                 hasher.number(order.into());
             }
-            versions.push(version);
+            let record = store::Record::new(&version);
+            match &mut versions {
+                Some(versions) => versions.push(record),
+                None => versions = Some(Versions::new(record)),
+            }
         }
-        versions.shrink_to_fit();
-        Ok(versions)
+        versions.ok_or(RestoreError::Inconsistent { what: "a key has no versions", at: self.at })
     }
 
     /// Reads one part of the state, which must be canonically encoded.

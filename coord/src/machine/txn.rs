@@ -2,8 +2,6 @@
 
 use std::{cell::Cell, cmp::Ordering};
 
-use bytes::Bytes;
-
 use super::{
     check::MAX_ANSWER_BYTES,
     error::KvError,
@@ -167,19 +165,14 @@ impl<'a> Change<'a> {
     }
 
     pub(super) fn put(&mut self, put: &PutRequest) -> PutResponse {
-        let (mut prev_kv, mut before, mut lease) = (None, 0, put.lease);
-        self.store.put(&put.key, self.next, |was| {
-            // Only on request: sharing a value allocates memory that lives as long as the version.
-            prev_kv = was.filter(|_| put.prev_kv).map(Found::to_key_value);
-            before = was.map_or(0, |was| was.lease());
-            if put.ignore_lease {
-                lease = before;
-            }
-            let value =
-                if put.ignore_value { was.as_ref().map_or(&[][..], |was| was.value()) } else { &put.value };
-            // Copy, so that a small value does not keep its log entry and the whole batch in memory.
-            (Bytes::copy_from_slice(value), lease)
+        let (mut prev_kv, mut before) = (None, 0);
+        let contents =
+            ((!put.ignore_value).then_some(&put.value[..]), (!put.ignore_lease).then_some(put.lease));
+        self.store.put(&put.key, self.next, contents, |was| {
+            prev_kv = put.prev_kv.then(|| was.to_key_value());
+            before = was.lease();
         });
+        let lease = if put.ignore_lease { before } else { put.lease };
         if before != lease {
             self.leases.unbind(before, &put.key);
             self.leases.bind(lease, &put.key);
@@ -190,32 +183,25 @@ impl<'a> Change<'a> {
 
     pub(super) fn delete_range(&mut self, delete: &DeleteRangeRequest) -> DeleteRangeResponse {
         let keys = Keys::of(&delete.key, &delete.range_end);
-        let prev_kvs = if delete.prev_kv && self.needs_reply {
-            self.store.at(&keys, i64::MAX).map(Found::to_key_value).collect()
-        } else {
-            Vec::new()
-        };
-        // This clones reference-counted handles, not the key bytes.
-        let there: Vec<(Bytes, i64)> =
-            self.store.at(&keys, i64::MAX).map(|was| (was.key().clone(), was.lease())).collect();
-        for (key, lease) in &there {
-            self.delete(key, *lease);
-        }
-        let deleted = i64::try_from(there.len()).unwrap_or(i64::MAX);
+        let (mut prev_kvs, mut deleted) = (Vec::new(), 0);
+        self.store.delete(&keys, self.next, |was| {
+            if delete.prev_kv && self.needs_reply {
+                prev_kvs.push(was.to_key_value());
+            }
+            self.leases.unbind(was.lease(), was.key());
+            deleted += 1;
+        });
+        self.changed |= deleted > 0;
         DeleteRangeResponse { header: Some(header(self.newest())), deleted, prev_kvs }
     }
 
-    /// Revokes a lease and deletes its keys in order. Returns `false` if it does not exist.
-    pub(super) fn end_lease(&mut self, id: i64) -> bool {
-        let Some(keys) = self.leases.end(id) else { return false };
-        keys.iter().for_each(|key| self.delete(key, id));
-        true
-    }
-
-    fn delete(&mut self, key: &Bytes, lease: i64) {
-        self.leases.unbind(lease, key);
-        self.store.delete(key, self.next);
-        self.changed = true;
+    /// Revokes a lease and deletes its keys in order. Returns their number, or `None` if it does not exist.
+    pub(super) fn end_lease(&mut self, id: i64) -> Option<usize> {
+        let keys = self.leases.end(id)?;
+        let count = keys.len();
+        self.changed |= count > 0;
+        keys.into_iter().for_each(|key| self.store.delete(&Keys::One(key), self.next, |_| ()));
+        Some(count)
     }
 
     pub(super) fn txn(&mut self, txn: &TxnRequest, path: &Path) -> TxnResponse {
@@ -296,13 +282,13 @@ fn holds(store: &Store, compare: &Compare) -> bool {
     let keys = Keys::of(&compare.key, &compare.range_end);
     let mut found = store.at(&keys, store.revision()).peekable();
     if found.peek().is_some() {
-        return found.all(|found| holds_for(&found.to_key_value(), compare));
+        return found.all(|found| holds_for(Some(&found), compare));
     }
     // A missing key compares as all zeros, but every comparison of its value fails.
-    compare.target() != CompareTarget::Value && holds_for(&KeyValue::default(), compare)
+    compare.target() != CompareTarget::Value && holds_for(None, compare)
 }
 
-fn holds_for(found: &KeyValue, compare: &Compare) -> bool {
+fn holds_for(found: Option<&Found<'_>>, compare: &Compare) -> bool {
     let with = compare.target_union.as_ref();
     // An operand whose type does not match the target is treated as zero or empty.
     let number = match (compare.target(), with) {
@@ -317,11 +303,11 @@ fn holds_for(found: &KeyValue, compare: &Compare) -> bool {
         _ => &[],
     };
     let ordering = match compare.target() {
-        CompareTarget::Version => found.version.cmp(&number),
-        CompareTarget::Create => found.create_revision.cmp(&number),
-        CompareTarget::Mod => found.mod_revision.cmp(&number),
-        CompareTarget::Lease => found.lease.cmp(&number),
-        CompareTarget::Value => found.value[..].cmp(value),
+        CompareTarget::Version => found.map_or(0, Found::version).cmp(&number),
+        CompareTarget::Create => found.map_or(0, Found::create_revision).cmp(&number),
+        CompareTarget::Mod => found.map_or(0, Found::mod_revision).cmp(&number),
+        CompareTarget::Lease => found.map_or(0, Found::lease).cmp(&number),
+        CompareTarget::Value => found.map_or(&[][..], Found::value).cmp(value),
     };
     match compare.result() {
         CompareResult::Equal => ordering == Ordering::Equal,

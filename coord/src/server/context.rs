@@ -12,7 +12,7 @@ use std::{
 use futures_util::FutureExt as _;
 use quorate_runtime_tokio::{Consistency, Leadership, Node};
 use tokio::{
-    sync::{Semaphore, SemaphorePermit, watch},
+    sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch},
     task::spawn_blocking,
     time::{sleep, timeout},
 };
@@ -20,7 +20,7 @@ use tonic::{Status, metadata::MetadataMap};
 
 use super::{
     Cluster, Limits, Settings,
-    auth::caller::Authenticator,
+    auth::caller::{Authenticator, Caller},
     expiry::Expiries,
     messaging::Messaging,
     middleware::{require_leader, response_budget::ResponseBudget},
@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     machine::{KvError, Machine},
-    pb::etcdserverpb::ResponseHeader,
+    pb::{command::Author, etcdserverpb::ResponseHeader},
 };
 
 /// How long without a leader indicates a partition. An election finishes sooner.
@@ -37,6 +37,12 @@ const LEADERLESS: Duration = Duration::from_secs(3);
 
 /// The delay between attempts at the first linearizable read.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A read that visits more keys than this runs on a view. A shorter one delays apply by about 0.1 ms.
+const LONG_READ_KEYS: usize = 1_024;
+
+/// How many long reads run at once.
+const VIEWS: usize = 2;
 
 /// How a read of the state machine is served.
 #[derive(Clone, Copy, Debug)]
@@ -64,6 +70,8 @@ pub(super) struct Context {
     pub(super) snapshots: Arc<Semaphore>,
     /// Allows one full scan of the state at a time.
     scans: Arc<Semaphore>,
+    /// Permits for long reads, each of which holds a view of the state and a blocking thread.
+    views: Arc<Semaphore>,
     pub(super) response_budget: ResponseBudget,
     pub(super) limits: Limits,
     pub(super) watches: Watches,
@@ -98,6 +106,7 @@ impl Context {
             requests,
             snapshots,
             scans: Arc::new(Semaphore::new(1)),
+            views: Arc::new(Semaphore::new(VIEWS)),
             response_budget: ResponseBudget::new(limits.answer_bytes),
             limits,
             watches,
@@ -185,12 +194,43 @@ impl Context {
     ) -> Result<R, Status> {
         let permit = self.scans.clone().acquire_owned().await.map_err(|_never_closed| status::stopped())?;
         let machine = self.read(true, |machine| Ok(machine.clone())).await?;
-        let scanned = spawn_blocking(move || {
-            let found = read(&machine);
-            drop((machine, permit));
-            found
-        });
-        scanned.await.map_err(|_panicked| status::stopped())?.map_err(|error| status::of_request(&error))
+        on_view(machine, permit, read).await
+    }
+
+    /// Like [`Context::read_as`], for a request of any size. If `cost` says that it visits many keys, it runs
+    /// on a clone of the state, so that writes do not wait for it.
+    pub(super) async fn read_keys<Q: Send + 'static, R: Send + 'static>(
+        &self,
+        caller: &Caller,
+        options: impl Into<ReadOptions>,
+        request: Box<Q>,
+        cost: fn(&Machine, &Q) -> usize,
+        read: impl FnOnce(&Machine, &Author, Box<Q>) -> Result<R, KvError> + Send + 'static,
+    ) -> Result<R, Status> {
+        let if_short = move |machine: &Machine, author: &Author| {
+            if cost(machine, &request) > LONG_READ_KEYS {
+                return Ok(Err(Box::new(move |view: &Machine, author: &Author| read(view, author, request))));
+            }
+            read(machine, author, request).map(Ok)
+        };
+        match self.read_as(caller, options, if_short).await? {
+            Ok(answer) => Ok(answer),
+            // Boxed to keep the future of a short read small.
+            Err(long) => Box::pin(self.read_view(caller, long)).await,
+        }
+    }
+
+    /// Runs `read` on a clone of the local state, which is at least as new as what any earlier read saw.
+    async fn read_view<R: Send + 'static>(
+        &self,
+        caller: &Caller,
+        read: impl FnOnce(&Machine, &Author) -> Result<R, KvError> + Send + 'static,
+    ) -> Result<R, Status> {
+        // The permit comes first, so that waiting reads do not keep old states in memory.
+        let permit = self.views.clone().acquire_owned().await.map_err(|_never_closed| status::stopped())?;
+        let clone = |machine: &Machine, author: &Author| Ok((machine.clone(), author.clone()));
+        let (view, author) = self.read_as(caller, ReadOptions { stale: true, inline: true }, clone).await?;
+        on_view(view, permit, move |view| read(view, &author)).await
     }
 
     pub(super) fn is_current(&self) -> bool {
@@ -223,6 +263,21 @@ impl Context {
     }
 }
 
+/// Runs `read` on a blocking thread. The view is dropped there too, since that frees whatever writes have
+/// replaced meanwhile.
+async fn on_view<R: Send + 'static>(
+    view: Machine,
+    permit: OwnedSemaphorePermit,
+    read: impl FnOnce(&Machine) -> Result<R, KvError> + Send + 'static,
+) -> Result<R, Status> {
+    let task = spawn_blocking(move || {
+        let found = read(&view);
+        drop((view, permit));
+        found
+    });
+    task.await.map_err(|_panicked| status::stopped())?.map_err(|error| status::of_request(&error))
+}
+
 /// Waits until there has been no leader for [`LEADERLESS`].
 async fn leaderless(leadership: &mut watch::Receiver<Leadership>) {
     loop {
@@ -246,5 +301,40 @@ impl Context {
         let (stops, stopping) = watch::channel(false);
         let cluster = Cluster { id: 1, members: vec![], quota_bytes: u64::MAX };
         (Self::new(node, cluster, Limits::default(), Settings::default(), stopping), stops)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use tokio::sync::oneshot;
+    use tonic::Request;
+
+    use super::*;
+    use crate::pb::etcdserverpb::PutRequest;
+
+    #[tokio::test]
+    async fn a_write_completes_during_a_long_read_which_does_not_see_it() {
+        let (ctx, _stops) = Context::alone().await;
+        ctx.until_current().await;
+        let caller = ctx.caller(&Request::new(()));
+        let ((started, has_started), (finish, may_finish)) = (oneshot::channel(), mpsc::channel::<()>());
+        let read = move |machine: &Machine, _: &Author, _: Box<()>| {
+            started.send(()).unwrap();
+            let _closed = may_finish.recv();
+            Ok(machine.revision())
+        };
+        let write = async {
+            has_started.await.unwrap();
+            let put = ctx.put_for(&caller, PutRequest { key: "a".into(), ..PutRequest::default() });
+            let written = timeout(Duration::from_secs(60), put).await;
+            drop(finish);
+            written.unwrap().unwrap().into_inner().header.unwrap().revision
+        };
+        let read = ctx.read_keys(&caller, false, Box::new(()), |_, ()| LONG_READ_KEYS + 1, read);
+        let (read, written) = tokio::join!(read, write);
+        assert_eq!((read.unwrap(), written), (1, 2));
+        ctx.node.shutdown().await;
     }
 }

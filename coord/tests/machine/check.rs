@@ -61,7 +61,7 @@ fn only_commands_of_a_few_keys_are_brief() {
 }
 
 #[test]
-fn what_a_copy_under_way_holds_is_not_changed_briefly() {
+fn a_small_write_stays_inline_while_a_view_is_held() {
     let mut machine = Machine::new();
     assert!(machine.apply_command(Command::Put(put("a", "1"))).result.is_ok());
     let entry = |command: Command| {
@@ -69,10 +69,7 @@ fn what_a_copy_under_way_holds_is_not_changed_briefly() {
         Entry { id, kind: EntryKind::Command, payload: command.encode() }
     };
     let changes = [Command::Put(put("a", "2")), Command::Txn(txn([op(delete("a", ""))]))].map(entry);
-    assert!(changes.iter().all(|change| machine.is_brief(change)));
-    let copy = machine.clone();
-    assert!(!changes.iter().any(|change| machine.is_brief(change)));
-    drop(copy);
+    let _view = machine.clone();
     assert!(changes.iter().all(|change| machine.is_brief(change)));
 }
 

@@ -7,9 +7,10 @@ use prost::Message as _;
 use quorate_coord::{
     machine::{Command, FIRST_VERSION, FORMAT, KvError, Machine, Response},
     pb::command::{
-        self, CommandError, MemberRecord, MembersChange, MembersReply, MembershipWish, RaftMembers,
-        WishEnded, command::Op, members_change::Change, membership_wish::Kind,
+        self, CommandError, LeaseRenewal, MemberRecord, MembersChange, MembersReply, MembershipWish,
+        RaftMembers, Tick, WishEnded, command::Op, members_change::Change, membership_wish::Kind,
     },
+    pb::etcdserverpb::{LeaseGrantRequest, PutRequest},
 };
 use quorate_core::{
     ChangeOp, Entry, EntryKind, Index, LogId, Membership, MembershipChange, NodeId, StateMachine as _, Term,
@@ -238,6 +239,47 @@ fn the_version_is_what_all_members_know_and_never_goes_down() {
     assert_eq!(log.machine.version(), 7);
 }
 
+/// Returns a cluster of this version in which leases 1 to 1,200, with one key each, have just expired.
+fn after_mass_expiry(version: u32) -> Machine {
+    let mut log = Log::told(1);
+    log.change(Change::Record(record(1, "", version))).unwrap();
+    let mut machine = log.machine;
+    for id in 1..=1_200 {
+        machine.apply_command(Command::LeaseGrant(LeaseGrantRequest { id, ttl: 2 }));
+        machine.apply_command(Command::Put(PutRequest { lease: id, ..put(&id.to_string(), "") }));
+    }
+    for (from, to) in [(0, 1), (1, 2), (2, 2_002)] {
+        machine.apply_command(Command::Tick(Tick { from, to }));
+    }
+    machine
+}
+
+#[test]
+fn before_version_3_one_tick_ends_every_expired_lease() {
+    let machine = after_mass_expiry(2);
+    assert_eq!((machine.lease_count(), machine.revision()), (0, 2_401));
+}
+
+#[test]
+fn from_version_3_leases_end_in_steps_that_survive_a_snapshot() {
+    let mut machine = after_mass_expiry(3);
+    assert_eq!(machine.leases(), Vec::from_iter(501..=1_200));
+    assert_eq!(machine.lease(501).unwrap().remaining, 0);
+    let mut snapshot = Vec::new();
+    machine.freeze().unwrap().write(&mut snapshot).unwrap();
+    let mut restored = Machine::read_snapshot(&mut &snapshot[..]).unwrap();
+    for replica in [&mut machine, &mut restored] {
+        // An overdue lease still has its keys, so its holder may keep it.
+        replica.apply_command(Command::LeaseRenew(LeaseRenewal { ids: vec![600] }));
+        for left in [200, 1, 1] {
+            replica.apply_command(Command::Tick(Tick::default()));
+            assert_eq!((replica.lease_count(), replica.now()), (left, 2_002));
+        }
+        assert_eq!((replica.leases(), replica.revision()), (vec![600], 2_400));
+    }
+    assert_eq!(machine, restored);
+}
+
 /// A write of a format that only later releases know.
 fn write(format: u32, n: u32) -> Bytes {
     let op = Some(Op::Put(put(&format!("{}", n % 7), &n.to_string())));
@@ -320,7 +362,9 @@ fn an_older_release_stops_where_it_can_not_follow() {
     let why = log.machine.flush().unwrap_err().to_string();
     assert_eq!(log.machine.apply_error().unwrap().to_string(), why);
     assert!(
-        why.starts_with("the cluster is at version 9, but this release supports versions up to 2"),
+        why.starts_with(&format!(
+            "the cluster is at version 9, but this release supports versions up to {FORMAT}"
+        )),
         "{why}"
     );
     let mut state = Vec::new();

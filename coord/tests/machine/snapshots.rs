@@ -1,10 +1,12 @@
 //! Restoring a snapshot yields the original state or an error.
 
+mod released;
+
 use bytes::Bytes;
 use proptest::{collection::vec, prelude::*};
 use prost::Message as _;
 use quorate_coord::{
-    machine::{Command, Machine, RestoreError, SNAPSHOT_FORMAT},
+    machine::{Command, Machine, RestoreError},
     pb::{
         command::{
             ForcedRecovery, LeaseState, LeasesState, MembersChange, MembershipWish, RaftMembers, Tick,
@@ -201,13 +203,10 @@ fn every_truncation_and_every_flipped_bit_is_noticed() {
 #[test]
 fn another_format_is_named_with_the_one_that_is_known() {
     let mut other = write(&Machine::new());
-    other[8..12].copy_from_slice(&3_u32.to_le_bytes());
+    other[8..12].copy_from_slice(&4_u32.to_le_bytes());
     let error = read(&other).unwrap_err();
-    assert!(matches!(error, RestoreError::Version(3)));
-    assert_eq!(
-        error.to_string(),
-        format!("unsupported snapshot format 3: this release supports 1 to {SNAPSHOT_FORMAT}")
-    );
+    assert!(matches!(error, RestoreError::Version(4)));
+    assert_eq!(error.to_string(), "unsupported snapshot format 4: this release supports 1 to 3");
 }
 
 /// As it was written before there were leases.

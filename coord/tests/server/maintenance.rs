@@ -6,8 +6,8 @@ use quorate_coord::{
     machine::{Command, Machine},
     pb::etcdserverpb::{
         AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, DeleteRangeRequest,
-        DowngradeRequest, MoveLeaderRequest, StatusRequest, alarm_request::AlarmAction,
-        downgrade_request::DowngradeAction,
+        DowngradeRequest, MoveLeaderRequest, RequestOp, StatusRequest, TxnRequest,
+        alarm_request::AlarmAction, downgrade_request::DowngradeAction, request_op::Request as Op,
     },
     server::Member,
     upkeep::AutoCompaction,
@@ -78,6 +78,22 @@ async fn over_the_quota_only_requests_that_free_space_succeed() {
     for served in nodes.into_values() {
         served.stop().await;
     }
+}
+
+#[tokio::test]
+async fn a_physical_compaction_returns_when_the_memory_is_free() {
+    let served = alone().await;
+    let mut kv = served.kv().await;
+    let mut revision = 0;
+    // Far more versions than one step frees.
+    for _ in 0..200 {
+        let puts = (0..128).map(|n| RequestOp { request: Some(Op::RequestPut(put(&format!("{n:03}"), ""))) });
+        let txn = TxnRequest { success: puts.collect(), ..TxnRequest::default() };
+        revision = kv.txn(txn).await.unwrap().into_inner().header.unwrap().revision;
+    }
+    kv.compact(CompactionRequest { revision, physical: true }).await.unwrap();
+    assert_eq!(served.node.read_stale(Machine::bytes).await.unwrap(), 128 * (64 + 3));
+    served.stop().await;
 }
 
 /// One node of three has applied a command that the others have not.

@@ -17,7 +17,7 @@ mod role;
 
 use bytes::Bytes;
 
-use super::{cow::CowMap, error::KvError};
+use super::{error::KvError, tree::Tree};
 use crate::pb::{
     authpb,
     command::{AuthChange, AuthReply, AuthState, Secret, UserState, auth_change::Change},
@@ -34,8 +34,8 @@ const ROOT: &str = "root";
 pub(super) struct Auth {
     /// Number of changes so far.
     changes: u64,
-    users: CowMap<User>,
-    roles: CowMap<Role>,
+    users: Tree<Bytes, User>,
+    roles: Tree<Bytes, Role>,
     /// The key that signs tokens. Present exactly when authentication is enabled.
     token_key: Option<Secret>,
 }
@@ -59,7 +59,7 @@ impl User {
 
 impl Auth {
     pub(super) fn new() -> Self {
-        Self { changes: 0, users: CowMap::new(), roles: CowMap::new(), token_key: None }
+        Self { changes: 0, users: Tree::default(), roles: Tree::default(), token_key: None }
     }
 
     pub(super) const fn is_enabled(&self) -> bool {
@@ -76,11 +76,11 @@ impl Auth {
     }
 
     fn user(&self, name: &str) -> Option<&User> {
-        self.users.get(name.as_bytes()).map(|(_, user)| user)
+        self.users.get(name.as_bytes())
     }
 
     fn role(&self, name: &str) -> Option<&Role> {
-        self.roles.get(name.as_bytes()).map(|(_, role)| role)
+        self.roles.get(name.as_bytes())
     }
 
     /// Applies a change that has already been authorized.
@@ -210,11 +210,11 @@ impl Auth {
             return Err(AuthError::InvalidAuthMgmt);
         }
         self.roles.remove(name.as_bytes()).ok_or(AuthError::RoleNotFound)?;
-        let lose = |_: &Bytes, user: &mut User| {
+        for (key, user) in self.users.clone().iter().filter(|(_, user)| user.has(name)) {
+            let mut user = user.clone();
             user.roles.retain(|has| has != name);
-            true
-        };
-        self.users.retain(|user| user.has(name), lose);
+            self.users.insert(key.clone(), user);
+        }
         self.count();
         Ok(())
     }
@@ -280,7 +280,7 @@ impl Auth {
                 && user.password.as_ref().is_none_or(|hash| !user.no_password && !hash.bytes.is_empty())
                 && (2..=auth.revision()).contains(&user.since)
         };
-        let named = auth.users.get(&[]).is_none() && auth.roles.get(&[]).is_none();
+        let named = auth.user("").is_none() && auth.role("").is_none();
         let in_charge = auth.user(ROOT).is_some_and(|root| root.has(ROOT));
         let enabled = auth.token_key.as_ref().is_none_or(|key| in_charge && !key.bytes.is_empty());
         // Unsorted or duplicate entries do not survive the round trip.
@@ -289,9 +289,8 @@ impl Auth {
     }
 }
 
-fn set<V: Clone>(map: &mut CowMap<V>, name: &str, value: V) {
-    let new = |value| (Bytes::copy_from_slice(name.as_bytes()), value);
-    map.update(name.as_bytes(), value, |_, was, value| *was = value, new);
+fn set<V: Clone>(map: &mut Tree<Bytes, V>, name: &str, value: V) {
+    map.insert(Bytes::copy_from_slice(name.as_bytes()), value);
 }
 
 /// Converts a stored name, which is always UTF-8, back to a string.

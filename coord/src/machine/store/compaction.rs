@@ -1,16 +1,14 @@
 //! Incremental compaction (decision 33). Old revisions become unreadable at once, and their memory is freed
 //! in bounded steps.
 
-use bytes::Bytes;
-
-use super::{Store, Version, changed, cost};
-use crate::machine::{error::KvError, history::History, recent::Recent};
+use super::{Record, Separator, Store, Versions, events::changed};
+use crate::machine::{error::KvError, recent::Recent};
 
 /// Approximate number of versions freed per step.
 const SWEEP: usize = 2_048;
 
-/// Cost of scanning one chunk of keys, measured in versions freed.
-const SCAN_COST: usize = 32;
+/// Cost of scanning one leaf of keys, measured in versions freed.
+const SCAN_COST: usize = 16;
 
 impl Store {
     /// Discards the versions superseded before `revision`, which stays readable and watchable. Also runs one
@@ -30,8 +28,8 @@ impl Store {
         self.sweep_all();
         self.compacted = revision;
         let keys = &self.keys;
-        self.recent.keep(revision, |change| changed(keys, change));
-        self.unswept = Some(Bytes::new());
+        self.recent.keep(revision, |record| changed(keys, record));
+        self.unswept = Some(Separator::new(&[]));
         self.sweep();
         Ok(())
     }
@@ -45,7 +43,7 @@ impl Store {
     pub(in crate::machine) fn set_revisions(&mut self, revision: i64, compacted: i64) {
         (self.revision, self.compacted) = (revision, compacted);
         self.recent = Recent::after(revision);
-        self.unswept = Some(Bytes::new());
+        self.unswept = Some(Separator::new(&[]));
         self.sweep_all();
     }
 
@@ -67,21 +65,24 @@ impl Store {
         while left > 0
             && let Some(from) = &self.unswept
         {
-            let wanted = |versions: &History<Version>| superseded(versions, self.compacted) > 0;
-            let mut unfinished = false;
-            let next = self.keys.retain_around(from, wanted, |key, versions| {
-                // A single key can have millions of versions.
-                let all = superseded(versions, self.compacted);
-                let gone = all.min(left);
-                left -= gone;
-                unfinished |= gone < all;
-                for version in versions.iter().take(gone) {
-                    self.bytes = self.bytes.saturating_sub(cost(key, version));
-                    self.sum = self.sum.wrapping_sub(version.fingerprint(key));
-                }
-                versions.forget(gone);
-                !versions.is_empty()
-            });
+            let (leaf, next) = self.keys.leaf(&**from);
+            let (next, mut unfinished) = (next.cloned(), false);
+            // Editing a leaf copies it if a clone shares it, so look first.
+            if leaf.iter().any(|versions| superseded(versions, self.compacted) > 0) {
+                self.keys.edit_leaf(&**from, |leaf| {
+                    leaf.retain_mut(|versions| {
+                        // A single key can have millions of versions.
+                        let all = superseded(versions, self.compacted);
+                        let gone = all.min(left);
+                        left -= gone;
+                        unfinished |= gone < all;
+                        versions.iter().take(gone).for_each(|record| self.usage.subtract(&record.unpack()));
+                        let stays = gone < versions.len();
+                        versions.forget(gone);
+                        stays
+                    });
+                });
+            }
             if !unfinished {
                 self.unswept = next;
             }
@@ -92,12 +93,15 @@ impl Store {
 
 /// Returns how many of the oldest versions a compaction at `revision` discards. Later writes do not change
 /// the result.
-pub(super) fn superseded(versions: &History<Version>, revision: i64) -> usize {
-    let before = versions.partition_point(|version| version.modified < revision);
-    let changed = versions.get(before).is_some_and(|version| version.modified == revision);
+pub(super) fn superseded(versions: &Versions, revision: i64) -> usize {
+    if versions.is_minimal() {
+        return 0;
+    }
+    let before = versions.partition_point(|record| record.modified() < revision);
+    let changed = versions.get(before).map(Record::modified) == Some(revision);
     // If `revision` did not modify the key, the last earlier version is its value at `revision`. Keep that
     // version unless it is a tombstone.
     let last = before.saturating_sub(1);
-    let lives = versions.get(last).is_some_and(|version| version.stored.is_some());
+    let lives = versions.get(last).is_some_and(|record| !record.is_tombstone());
     if lives && !changed { last } else { before }
 }

@@ -1,24 +1,34 @@
 //! The multi-version (MVCC) key store.
 
 mod compaction;
+mod events;
+mod history;
 #[cfg(feature = "server")]
 mod import;
+mod record;
+mod separator;
+mod versions;
 
-use bytes::Bytes;
+use std::iter;
 
 use super::{
-    cow::CowMap,
     error::KvError,
     hash::Hasher,
-    history::History,
-    range::Keys,
-    recent::{ChangeRef, Recent},
+    range::{Bounds, Keys},
+    recent::Recent,
+    tree::{BTree, Item as _, Total, is_within},
 };
-use crate::pb::mvccpb::{Event, KeyValue, event::EventType};
 use compaction::superseded;
+pub(super) use record::{Found, Record, Stored, Version};
+use separator::Separator;
+use versions::Presence;
+pub(super) use versions::Versions;
 
-/// Approximate memory overhead per version, in addition to the key and value. Used by [`Store::bytes`].
+/// What each version counts towards [`Store::bytes`], in addition to the key and value. Quota decisions
+/// depend on it, so it must be the same in every release.
 const VERSION_BYTES: u64 = 64;
+
+type KeyTree = BTree<Versions, Separator, Presence>;
 
 /// All keys, with their versions since the last compaction.
 ///
@@ -26,17 +36,23 @@ const VERSION_BYTES: u64 = 64;
 /// key can have several versions within a revision, of which the last is visible.
 #[derive(Clone, Debug)]
 pub(super) struct Store {
-    keys: CowMap<History<Version>>,
+    keys: KeyTree,
     revision: i64,
     compacted: i64,
     /// The sweep cursor: from this key on, compacted versions may still be in memory.
-    unswept: Option<Bytes>,
-    bytes: u64,
-    /// The sum of the fingerprints of all versions. See [`Store::sum`].
-    sum: u64,
+    unswept: Option<Separator>,
+    usage: Usage,
     /// Number of changes so far in the pending revision.
     next_order: u32,
     recent: Recent,
+}
+
+/// Running totals over all versions in memory.
+#[derive(Clone, Copy, PartialEq, Default, Debug)]
+struct Usage {
+    bytes: u64,
+    /// The sum of the fingerprints. See [`Store::sum`].
+    sum: u64,
 }
 
 impl PartialEq for Store {
@@ -45,32 +61,13 @@ impl PartialEq for Store {
         let state = |store: &Self| {
             let mut store = store.clone();
             store.sweep_all();
-            (store.revision, store.compacted, store.bytes, store.sum, store.keys)
+            (store.revision, store.compacted, store.usage, store.keys)
         };
         state(self) == state(other)
     }
 }
 
 impl Eq for Store {}
-
-/// One version of a key.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Version {
-    /// The revision that created this version.
-    pub(super) modified: i64,
-    /// Number of earlier changes in that revision.
-    pub(super) order: u32,
-    /// The contents, or `None` for a tombstone.
-    pub(super) stored: Option<Stored>,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Stored {
-    pub(super) created: i64,
-    pub(super) version: i64,
-    pub(super) value: Bytes,
-    pub(super) lease: i64,
-}
 
 impl Store {
     /// Creates an empty store at revision 1, as in etcd.
@@ -81,42 +78,14 @@ impl Store {
     /// Creates an empty store with the given revisions, to be filled with [`Store::append`].
     pub(super) fn at_revision(revision: i64, compacted: i64) -> Self {
         let recent = Recent::after(revision);
-        Self {
-            keys: CowMap::new(),
-            revision,
-            compacted,
-            unswept: None,
-            bytes: 0,
-            sum: 0,
-            next_order: 0,
-            recent,
-        }
+        let (keys, usage) = (BTree::default(), Usage::default());
+        Self { keys, revision, compacted, unswept: None, usage, next_order: 0, recent }
     }
 
-    /// Adds a key and its versions. The key must sort after all existing keys.
-    pub(super) fn append(&mut self, key: Bytes, versions: Vec<Version>) {
-        for version in &versions {
-            self.bytes = self.bytes.saturating_add(cost(&key, version));
-            self.sum = self.sum.wrapping_add(version.fingerprint(&key));
-        }
-        let at = key.clone();
-        self.keys.update(
-            &at,
-            versions.into(),
-            |_, there, versions| *there = versions,
-            |versions| (key, versions),
-        );
-    }
-
-    /// Returns whether a clone of the store exists.
-    pub(super) fn is_held(&self) -> bool {
-        self.keys.is_cloned()
-    }
-
-    /// Returns whether writing `key` would copy its chunk, with the newest versions of every key in it,
-    /// because a clone shares it.
-    pub(super) fn is_shared(&self, key: &[u8]) -> bool {
-        self.keys.is_shared(key)
+    /// Adds a key that the store does not have.
+    pub(super) fn append(&mut self, key: &[u8], versions: Versions) {
+        versions.iter().for_each(|record| self.usage.add(&record.unpack()));
+        self.keys.upsert(key, |_, _| Some(versions));
     }
 
     /// Returns the number of keys, including deleted keys that still have history.
@@ -125,10 +94,11 @@ impl Store {
     }
 
     /// Iterates over all keys in order, with the number of versions and the versions of each.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&Bytes, usize, impl Iterator<Item = &Version>)> {
-        self.keys.iter().filter_map(|(key, versions)| {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], usize, impl Iterator<Item = Version<'_>>)> {
+        self.keys.iter().filter_map(|versions| {
             let gone = if self.is_swept() { 0 } else { superseded(versions, self.compacted) };
-            (gone < versions.len()).then(|| (key, versions.len() - gone, versions.iter().skip(gone)))
+            let kept = versions.iter().skip(gone).map(Record::unpack);
+            (gone < versions.len()).then(|| (versions.key(), versions.len() - gone, kept))
         })
     }
 
@@ -145,13 +115,13 @@ impl Store {
 
     /// Returns the approximate memory use in bytes.
     pub(super) const fn bytes(&self) -> u64 {
-        self.bytes
+        self.usage.bytes
     }
 
     /// Returns an incrementally maintained hash of all versions, or `None` during a sweep. It covers only the
     /// length of each value: the contents come from the log, which is the same on all replicas.
     pub(super) fn sum(&self) -> Option<u64> {
-        self.is_swept().then_some(self.sum)
+        self.is_swept().then_some(self.usage.sum)
     }
 
     /// Completes the pending revision and makes `revision` current.
@@ -171,240 +141,219 @@ impl Store {
         }
     }
 
-    /// Iterates over the keys that exist at `revision`, in order.
+    /// Iterates over the keys that exist at `revision`, in ascending order.
     pub(super) fn at<'a>(&'a self, keys: &'a Keys, revision: i64) -> impl Iterator<Item = Found<'a>> {
-        // Most reads are for the current value of one key, which takes one lookup and no history search.
-        let (one, many) = match keys {
-            Keys::One(key) => (self.keys.get(key), None),
-            Keys::Between(..) | Keys::From(_) => (None, keys.bounds().map(|bounds| self.keys.range(bounds))),
+        self.scan(keys, revision, false)
+    }
+
+    /// Like [`Store::at`], in descending order if `reverse` is set.
+    pub(super) fn scan<'a>(
+        &'a self,
+        keys: &'a Keys,
+        revision: i64,
+        reverse: bool,
+    ) -> impl Iterator<Item = Found<'a>> {
+        // Most reads are for one key, which needs no cursor.
+        let (mut one, mut many) = match keys {
+            Keys::One(key) => (self.keys.item(&key[..]), None),
+            Keys::Between(..) | Keys::From(_) => {
+                (None, keys.bounds().map(|bounds| self.existing(bounds, revision, reverse)))
+            }
         };
-        one.into_iter().chain(many.into_iter().flatten()).filter_map(move |(key, versions)| {
-            let by_then = |version: &Version| version.modified <= revision;
-            let version = match versions.last()? {
-                newest if by_then(newest) => newest,
-                _ => versions.get(versions.partition_point(by_then).checked_sub(1)?)?,
-            };
-            let stored = version.stored.as_ref()?;
-            Some(Found { key, modified: version.modified, stored })
+        iter::from_fn(move || match &mut many {
+            Some(many) => many.next(),
+            None => one.take()?.at(revision),
         })
     }
 
-    /// Returns an upper bound on the keys that [`Store::at`] scans, including those not yet swept.
+    fn existing<'a>(
+        &'a self,
+        (begin, end): Bounds<'a>,
+        revision: i64,
+        reverse: bool,
+    ) -> impl Iterator<Item = Found<'a>> {
+        let mut cursor =
+            self.keys.seek(reverse, |key| if reverse { is_within(key, end) } else { key < begin });
+        iter::from_fn(move || cursor.next_skipping(|presence| presence.live_at(revision) == Some(0)))
+            .take_while(move |it| if reverse { it.key() >= begin } else { is_within(it.key(), end) })
+            .filter_map(move |versions| versions.at(revision))
+    }
+
+    /// Returns the number of keys that exist at `revision`. Takes logarithmic time, plus a step for each leaf
+    /// in which a key has been created or deleted since.
+    pub(super) fn count(&self, keys: &Keys, revision: i64) -> usize {
+        let Some((begin, end)) = keys.bounds() else { return 0 };
+        let of_subtree = |total: &Total<Presence>| total.summary.live_at(revision);
+        let of_leaf = |leaf: &[Versions]| leaf.iter().filter(|versions| versions.exists_at(revision)).count();
+        self.keys.measure(Some(begin), end, &of_subtree, &of_leaf)
+    }
+
+    /// Returns the number of keys in a range, including deleted keys that are still in memory.
     pub(super) fn span(&self, keys: &Keys) -> usize {
-        keys.bounds().map_or(0, |bounds| self.keys.span(bounds))
+        keys.bounds().map_or(0, |(begin, end)| self.keys.count(Some(begin), end))
     }
 
     /// Returns the current version of `key`.
     pub(super) fn get(&self, key: &[u8]) -> Option<Found<'_>> {
-        let (key, versions) = self.keys.get(key)?;
-        newest(key, versions)
+        self.keys.item(key)?.current()
     }
 
-    /// Writes a key in the pending `revision`. `what` computes the value and lease from the current version.
+    /// Writes a key in the pending `revision`. A `value` or `lease` of `None` keeps the current one. If the
+    /// key exists, `replaced` is called with its current version.
     pub(super) fn put(
         &mut self,
-        key: &Bytes,
+        key: &[u8],
         revision: i64,
-        what: impl FnOnce(Option<Found<'_>>) -> (Bytes, i64),
+        (value, lease): (Option<&[u8]>, Option<i64>),
+        replaced: impl FnOnce(Found<'_>),
     ) {
-        self.push(key, revision, |was| {
-            let (created, version) =
-                was.map_or((revision, 1), |was| (was.stored.created, was.stored.version.saturating_add(1)));
-            let (value, lease) = what(was);
-            Some(Stored { created, version, value, lease })
+        let order = next(&mut self.next_order);
+        self.keys.upsert(key, |versions, key| {
+            let was = versions.as_deref().and_then(Versions::current);
+            let stored = Stored {
+                created: was.map_or(revision, |was| was.create_revision()),
+                version: was.map_or(1, |was| was.version().saturating_add(1)),
+                value: value.or(was.map(|was| was.value())).unwrap_or_default(),
+                lease: lease.or(was.map(|was| was.lease())).unwrap_or(0),
+            };
+            let version = Version { key, modified: revision, order, stored: Some(stored) };
+            let record = log(&version, &mut self.usage, &mut self.recent);
+            if let Some(was) = was {
+                replaced(was);
+            }
+            push(versions, record)
         });
     }
 
-    /// Deletes an existing key in the pending `revision`.
-    pub(super) fn delete(&mut self, key: &Bytes, revision: i64) {
-        self.push(key, revision, |_| None);
-    }
-
-    /// Appends a version of `key`, which `stored` computes from the current one.
-    fn push(&mut self, key: &Bytes, revision: i64, stored: impl FnOnce(Option<Found<'_>>) -> Option<Stored>) {
-        let order = self.next_order;
-        self.next_order = self.next_order.saturating_add(1);
-        let (bytes, sum) = (&mut self.bytes, &mut self.sum);
-        let make = |was: Option<Found<'_>>| {
-            let version = Version { modified: revision, order, stored: stored(was) };
-            *bytes = bytes.saturating_add(cost(key, &version));
-            *sum = sum.wrapping_add(version.fingerprint(key));
-            version
+    /// Deletes the existing keys of a range in the pending `revision`, and calls `deleted` with the last
+    /// version of each, in order.
+    pub(super) fn delete(&mut self, keys: &Keys, revision: i64, mut deleted: impl FnMut(Found<'_>)) {
+        let mut delete = |versions: &mut Versions| {
+            let Some(was) = versions.current() else { return };
+            let order = next(&mut self.next_order);
+            let tombstone = Version { key: was.key(), modified: revision, order, stored: None };
+            let record = log(&tombstone, &mut self.usage, &mut self.recent);
+            deleted(was);
+            versions.push(record);
         };
-        let key = self.keys.update(
-            key,
-            make,
-            |key, versions, make| {
-                let version = make(newest(key, versions));
-                versions.push(version);
-            },
-            |make| (Bytes::copy_from_slice(key), vec![make(None)].into()),
-        );
-        self.recent.push(ChangeRef { revision, order, key, kept: None });
-    }
-
-    /// Returns the oldest revision that [`Store::recent`] accepts.
-    pub(super) const fn recent_from(&self) -> i64 {
-        self.recent.first()
-    }
-
-    /// Returns all events from `revision` on, in order, or `None` if that would need a scan of the keys.
-    pub(super) fn recent(&self, revision: i64) -> Option<impl Iterator<Item = Event>> {
-        let change = self.recent.since(revision)?;
-        Some(change.filter_map(|change| match &change.kept {
-            Some(event) => Some(Event::clone(event)),
-            None => changed(&self.keys, change),
-        }))
-    }
-
-    /// Returns the events for `keys` from `revision` on, in order. Scans the whole range first.
-    pub(super) fn history<'a>(&'a self, keys: &Keys, revision: i64) -> impl Iterator<Item = Event> + use<'a> {
-        let in_range = keys.bounds().map(|bounds| self.keys.range(bounds)).into_iter().flatten();
-        let mut places = Vec::new();
-        for (key, versions) in in_range {
-            let first = versions.partition_point(|version| version.modified < revision);
-            let changes = (first..).map_while(|at| Some((at, versions.get(at)?)));
-            places.extend(changes.map(|(at, version)| (version.place(), key, versions, at)));
+        if let Keys::One(key) = keys {
+            self.keys.upsert(&key[..], |versions, _| {
+                delete(versions?);
+                None
+            });
+            return;
         }
-        places.sort_unstable_by_key(|(place, ..)| *place);
-        places.into_iter().filter_map(|((modified, _), key, versions, at)| {
-            let mut event = event(key, versions, at)?;
-            // A value from before the compaction is hidden even if it has not been swept yet.
-            event.prev_kv.take_if(|_| modified == self.compacted);
-            Some(event)
-        })
+        let Some((begin, end)) = keys.bounds() else { return };
+        let mut from = Separator::new(begin);
+        // Each round finds the next existing key and deletes the rest of its leaf.
+        loop {
+            let mut cursor = self.keys.seek(false, |key| key < &*from);
+            let first =
+                iter::from_fn(|| cursor.next_skipping(|presence| presence.live_at(i64::MAX) == Some(0)))
+                    .take_while(|versions| is_within(versions.key(), end))
+                    .find(|versions| versions.is_live());
+            let Some(first) = first else { return };
+            from = first.separator();
+            let following = self.keys.leaf(&*from).1.cloned();
+            self.keys.edit_leaf(&*from, |leaf| {
+                let start = leaf.partition_point(|versions| versions.key() < &*from);
+                let stop = leaf.partition_point(|versions| is_within(versions.key(), end));
+                leaf[start..stop].iter_mut().for_each(&mut delete);
+            });
+            let Some(following) = following else { return };
+            from = following;
+        }
     }
 
     /// Hashes all versions up to `revision`.
     pub(super) fn hash(&self, revision: i64, hasher: &mut Hasher) {
-        for (key, _, versions) in self.iter() {
+        for (_, _, versions) in self.iter() {
             for version in versions.filter(|version| version.modified <= revision) {
-                version.hash(key, hasher);
+                version.hash(hasher);
                 hasher.number(version.order.into());
             }
         }
     }
 }
 
-/// Returns the current version of a key, unless it is deleted.
-fn newest<'a>(key: &'a Bytes, versions: &'a History<Version>) -> Option<Found<'a>> {
-    let version = versions.last()?;
-    Some(Found { key, modified: version.modified, stored: version.stored.as_ref()? })
+/// Returns the counter's value and increments it.
+const fn next(counter: &mut u32) -> u32 {
+    let value = *counter;
+    *counter = value.saturating_add(1);
+    value
 }
 
-/// Reconstructs the event for a change from the key's history.
-fn changed(keys: &CowMap<History<Version>>, change: &ChangeRef) -> Option<Event> {
-    let (key, versions) = keys.get(&change.key)?;
-    let place = (change.revision, change.order);
-    let at = versions.partition_point(|version| version.place() < place);
-    versions.get(at).filter(|version| version.place() == place)?;
-    event(key, versions, at)
+/// Packs a new version, and accounts for it in the totals and the recent changes.
+fn log(version: &Version<'_>, usage: &mut Usage, recent: &mut Recent) -> Record {
+    let record = Record::new(version);
+    usage.add(version);
+    recent.push(version.modified, record.clone());
+    record
 }
 
-/// Builds the event for the version at index `at`.
-fn event(key: &Bytes, versions: &History<Version>, at: usize) -> Option<Event> {
-    let version = versions.get(at)?;
-    let whole = |version: &Version| {
-        let stored = version.stored.as_ref()?;
-        Some(Found { key, modified: version.modified, stored }.to_key_value())
-    };
-    let kv = whole(version);
-    let r#type = if kv.is_some() { EventType::Put } else { EventType::Delete };
-    let deletion = || KeyValue { key: key.clone(), mod_revision: version.modified, ..KeyValue::default() };
-    // The previous value is the one before the transaction, ignoring its earlier writes to the key.
-    let before = (0..at).filter_map(|at| versions.get(at)).rfind(|before| before.modified < version.modified);
-    // A key that the transaction deleted and put again is new, as in etcd.
-    let created = version.stored.as_ref().is_some_and(|stored| stored.created == version.modified);
-    Some(Event {
-        r#type: r#type.into(),
-        kv: Some(kv.unwrap_or_else(deletion)),
-        prev_kv: before.filter(|_| !created).and_then(whole),
-    })
+/// Appends `record` to a key's versions, or returns the versions of a new key.
+fn push(versions: Option<&mut Versions>, record: Record) -> Option<Versions> {
+    let Some(versions) = versions else { return Some(Versions::new(record)) };
+    versions.push(record);
+    None
 }
 
-impl Version {
-    /// Returns this version's position in the global order of changes.
-    pub(super) const fn place(&self) -> (i64, u32) {
-        (self.modified, self.order)
+impl Usage {
+    fn add(&mut self, version: &Version<'_>) {
+        self.bytes = self.bytes.saturating_add(cost(version));
+        self.sum = self.sum.wrapping_add(version.fingerprint());
     }
 
-    /// Hashes this version of `key`, omitting the contents of the value.
-    fn fingerprint(&self, key: &[u8]) -> u64 {
-        let mut hasher = Hasher::new();
-        hasher.bytes(key);
-        hasher.number(self.modified);
-        hasher.number(self.order.into());
-        if let Some(Stored { created, version, value, lease }) = &self.stored {
-            for number in [*created, *version, *lease, value.len() as i64] {
-                hasher.number(number);
-            }
-        }
-        hasher.finish()
-    }
-
-    /// Hashes this version of `key`, omitting its order within the revision.
-    pub(super) fn hash(&self, key: &[u8], hasher: &mut Hasher) {
-        hasher.bytes(key);
-        hasher.number(self.modified);
-        match &self.stored {
-            None => hasher.number(0),
-            Some(stored) => {
-                hasher.number(stored.version);
-                hasher.number(stored.created);
-                hasher.number(stored.lease);
-                hasher.bytes(&stored.value);
-            }
-        }
+    fn subtract(&mut self, version: &Version<'_>) {
+        self.bytes = self.bytes.saturating_sub(cost(version));
+        self.sum = self.sum.wrapping_sub(version.fingerprint());
     }
 }
 
-fn cost(key: &[u8], version: &Version) -> u64 {
-    let value = version.stored.as_ref().map_or(0, |stored| stored.value.len());
-    VERSION_BYTES.saturating_add((key.len() as u64).saturating_add(value as u64))
+fn cost(version: &Version<'_>) -> u64 {
+    let value = version.stored.map_or(0, |stored| stored.value.len());
+    VERSION_BYTES.saturating_add((version.key.len() as u64).saturating_add(value as u64))
 }
 
-/// A view of a key that exists.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Found<'a> {
-    key: &'a Bytes,
-    modified: i64,
-    stored: &'a Stored,
-}
+#[cfg(test)]
+mod tests {
+    use std::{cell::Cell, ops::Bound::Unbounded};
 
-impl Found<'_> {
-    pub(super) const fn mod_revision(&self) -> i64 {
-        self.modified
+    use super::*;
+
+    fn put(store: &mut Store, key: u32) {
+        let revision = store.revision() + 1;
+        store.put(&key.to_be_bytes(), revision, (Some(b"value"), None), |_| ());
+        store.commit(revision);
     }
 
-    pub(super) const fn create_revision(&self) -> i64 {
-        self.stored.created
+    /// Returns how many keys a count of all keys at `revision` inspects one by one.
+    fn inspected(store: &Store, revision: i64) -> usize {
+        let keys = Cell::new(0);
+        let of_subtree = |total: &Total<Presence>| total.summary.live_at(revision);
+        store
+            .keys
+            .measure(Some(&[0][..]), Unbounded, &of_subtree, &|leaf| keys.replace(keys.get() + leaf.len()));
+        keys.get()
     }
 
-    pub(super) const fn version(&self) -> i64 {
-        self.stored.version
+    #[test]
+    fn a_count_inspects_only_its_first_leaf_and_those_with_later_creations() {
+        let mut store = Store::new();
+        (0..10_000).for_each(|n| put(&mut store, 2 * n));
+        let listed = store.revision();
+        // Overwrites do not change which keys exist.
+        (0..10_000).step_by(10).for_each(|n| put(&mut store, 2 * n));
+        assert_eq!(inspected(&store, listed), 64);
+        put(&mut store, 9_999);
+        assert!((65..=128).contains(&inspected(&store, listed)));
+        assert_eq!(inspected(&store, store.revision()), 64);
+        let all = Keys::From(vec![0].into());
+        assert_eq!((store.count(&all, listed), store.count(&all, store.revision())), (10_000, 10_001));
     }
 
-    pub(super) const fn lease(&self) -> i64 {
-        self.stored.lease
-    }
-
-    pub(super) const fn key(&self) -> &Bytes {
-        self.key
-    }
-
-    pub(super) const fn value(&self) -> &Bytes {
-        &self.stored.value
-    }
-
-    /// Converts to the response form. The key and value are shared, not copied.
-    pub(super) fn to_key_value(self) -> KeyValue {
-        KeyValue {
-            key: self.key.clone(),
-            create_revision: self.stored.created,
-            mod_revision: self.modified,
-            version: self.stored.version,
-            value: self.stored.value.clone(),
-            lease: self.stored.lease,
-        }
+    #[test]
+    fn a_key_takes_at_most_32_bytes_of_its_leaf() {
+        assert!(size_of::<Versions>() <= 32);
     }
 }

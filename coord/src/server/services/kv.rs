@@ -1,5 +1,9 @@
 //! The key-value service.
 
+use std::time::Duration;
+
+use quorate_core::StateMachine as _;
+use tokio::time::sleep;
 use tonic::{Request, Response, Status, async_trait};
 
 use crate::{
@@ -20,6 +24,9 @@ use crate::{
         status::{mismatch, of_request, response_too_large},
     },
 };
+
+/// How often a physical compaction checks whether its versions have been freed.
+const SWEEP_POLL: Duration = Duration::from_millis(5);
 
 #[async_trait]
 impl Kv for Context {
@@ -47,10 +54,18 @@ impl Kv for Context {
         request: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
         let caller = self.caller(&request);
-        let compact = Command::Compact(request.into_inner());
+        let CompactionRequest { revision, physical } = request.into_inner();
+        // A physical command would free everything in one step, blocking every replica meanwhile.
+        let compact = Command::Compact(CompactionRequest { revision, physical: false });
         let Applied::Compact(mut response) = self.propose_as(&caller, compact).await? else {
             return Err(mismatch());
         };
+        if physical {
+            tokio::select! {
+                () = self.until_swept(revision) => {}
+                status = self.interrupted() => return Err(status),
+            }
+        }
         response.header = self.fill(response.header);
         Ok(Response::new(response))
     }
@@ -66,13 +81,13 @@ impl Context {
         let _admitted = self.admit()?;
         check_range(&range).map_err(|error| of_request(&error))?;
         let options = ReadOptions { stale: range.serializable, inline: range.range_end.is_empty() };
-        // Boxed because it passes through several nested futures.
-        let range = Box::new(range);
-        let read = move |machine: &Machine, author: &Author| {
+        let read = |machine: &Machine, author: &Author, range: Box<RangeRequest>| {
             machine.may_read(author, &range.key, &range.range_end)?;
             machine.range(&range)
         };
-        let mut response = self.read_as(caller, options, read).await?;
+        // Boxed because it passes through several nested futures.
+        let mut response =
+            self.read_keys(caller, options, Box::new(range), Machine::range_cost, read).await?;
         response.header = self.fill(response.header);
         self.response_budget.admit(response).await
     }
@@ -118,12 +133,13 @@ impl Context {
             // A read-only transaction needs no log entry.
             let options = ReadOptions { stale: is_serializable(&txn), inline: is_brief(&txn, |_| true) };
             let (most, keys) = (self.max_read_bytes(), self.limits.txn_keys);
-            let read = move |machine: &Machine, author: &Author| {
+            let read = move |machine: &Machine, author: &Author, txn: Box<TxnRequest>| {
                 machine.may_txn(author, &txn)?;
                 machine.check_ranges(&txn, keys)?;
                 machine.txn(&txn, most)
             };
-            let mut response = self.read_as(caller, options, read).await?;
+            let mut response =
+                self.read_keys(caller, options, Box::new(txn), Machine::txn_cost, read).await?;
             response.header = self.fill(response.header);
             return self.response_budget.admit(response).await;
         }
@@ -135,6 +151,17 @@ impl Context {
             }
             Applied::TooLong => Err(response_too_large()),
             _ => Err(mismatch()),
+        }
+    }
+
+    /// Waits until this node has freed the versions that the compaction at `revision` discards.
+    async fn until_swept(&self, revision: i64) {
+        // A later compaction finishes the sweep of an earlier one.
+        let is_swept = move |machine: &Machine| {
+            machine.compacted() > revision || (machine.compacted() == revision && machine.is_tidy())
+        };
+        while !self.read_local(is_swept).await.unwrap_or(false) {
+            sleep(SWEEP_POLL).await;
         }
     }
 
@@ -151,14 +178,14 @@ impl Context {
             return Ok(txn);
         }
         let (most, keys) = (self.max_read_bytes(), self.limits.txn_keys);
-        let check = move |machine: &Machine, author: &Author| {
+        let check = move |machine: &Machine, author: &Author, txn: Box<TxnRequest>| {
             // An unauthorized caller is refused at apply time, and must learn nothing about sizes here.
             if machine.may_txn(author, &txn).is_ok() {
                 machine.check_ranges(&txn, keys)?;
                 machine.check_answer(&txn, most)?;
             }
-            Ok(txn)
+            Ok(*txn)
         };
-        self.read_as(caller, true, check).await
+        self.read_keys(caller, true, Box::new(txn), Machine::txn_cost, check).await
     }
 }

@@ -1,6 +1,8 @@
 //! A copy-on-write list of a key's versions, cheap to clone at any length (decision 32).
 
-use std::{collections::VecDeque, mem, sync::Arc};
+use std::{mem, sync::Arc};
+
+use crate::machine::tree::Tree;
 
 /// Versions per block. `newest` reaches exactly this capacity by growing 50% at a time from one.
 const BLOCK: usize = 11;
@@ -9,52 +11,63 @@ const BLOCK: usize = 11;
 /// rest.
 #[derive(Clone, Debug)]
 pub(super) struct History<T> {
-    /// Full blocks, except that compaction may have shortened the first. Most keys have none.
-    blocks: Option<Arc<VecDeque<Block<T>>>>,
+    /// Most keys have none.
+    blocks: Option<Arc<Blocks<T>>>,
     /// Empty only if the whole list is empty.
     newest: Vec<T>,
 }
 
-type Block<T> = Arc<Vec<T>>;
+#[derive(Clone, Debug)]
+struct Blocks<T> {
+    /// Consecutively numbered blocks. All are full, except that compaction may have shortened the first.
+    tree: Tree<usize, Arc<[T]>>,
+    /// The number of items dropped, counted from the start of block 0.
+    dropped: usize,
+}
 
 impl<T: Clone> History<T> {
     pub(super) fn len(&self) -> usize {
         self.in_blocks() + self.newest.len()
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
-        self.newest.is_empty()
-    }
-
-    pub(super) fn last(&self) -> Option<&T> {
-        self.newest.last()
-    }
-
     pub(super) fn get(&self, at: usize) -> Option<&T> {
-        let place = at + self.missing();
-        match self.block(place / BLOCK) {
-            Some(first) if place < BLOCK => first.get(at),
-            Some(block) => block.get(place % BLOCK),
-            None => self.newest.get(at - self.in_blocks()),
+        if let Some(at) = at.checked_sub(self.in_blocks()) {
+            return self.newest.get(at);
         }
+        let Blocks { tree, dropped } = self.blocks.as_deref()?;
+        let place = dropped + at;
+        let block = tree.get(&(place / BLOCK))?;
+        block.get(place % BLOCK - (BLOCK - block.len()))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &T> {
-        self.blocks.as_deref().into_iter().flatten().flat_map(|block| block.iter()).chain(&self.newest)
+        let blocks = self.blocks.iter().flat_map(|blocks| blocks.tree.iter());
+        blocks.flat_map(|(_, block)| block.iter()).chain(&self.newest)
     }
 
     /// Returns the length of the prefix for which `before` holds, like the slice method.
     pub(super) fn partition_point(&self, before: impl Fn(&T) -> bool) -> usize {
-        let all_before = |block: &Block<T>| block.last().is_some_and(&before);
-        let whole = self.blocks.as_ref().map_or(0, |blocks| blocks.partition_point(all_before));
-        let part = self.block(whole).map_or(&self.newest, |block| block);
-        (whole * BLOCK).saturating_sub(self.missing()) + part.partition_point(before)
+        let (mut low, mut high) = (0, self.in_blocks());
+        if self.newest.first().is_some_and(&before) {
+            return high + self.newest.partition_point(before);
+        }
+        while low < high {
+            let middle = low.midpoint(high);
+            if self.get(middle).is_some_and(&before) {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        low
     }
 
     pub(super) fn push(&mut self, item: T) {
         if self.newest.len() == BLOCK {
-            Arc::make_mut(self.blocks.get_or_insert_default())
-                .push_back(Arc::new(mem::take(&mut self.newest)));
+            let blocks =
+                self.blocks.get_or_insert_with(|| Arc::new(Blocks { tree: Tree::default(), dropped: 0 }));
+            let Blocks { tree, dropped } = Arc::make_mut(blocks);
+            tree.insert(*dropped / BLOCK + tree.len(), self.newest.drain(..).collect());
         }
         // Most keys have few versions. With `Vec`'s default growth, spare capacity would dominate memory use.
         if self.newest.len() == self.newest.capacity() {
@@ -65,54 +78,27 @@ impl<T: Clone> History<T> {
 
     /// Drops the oldest `count` items and frees their memory. The cost does not depend on how many remain.
     pub(super) fn forget(&mut self, mut count: usize) {
-        if count == 0 {
-            return;
-        }
         if let Some(more) = count.checked_sub(self.in_blocks()) {
             self.blocks = None;
-            drop_front(&mut self.newest, more);
-        } else if let Some(blocks) = self.blocks.as_mut().map(Arc::make_mut) {
-            while let Some(first) = blocks.front_mut().filter(|_| count > 0) {
+            self.newest.drain(..more.min(self.newest.len()));
+            self.newest.shrink_to_fit();
+        } else if let Some(Blocks { tree, dropped }) = self.blocks.as_mut().map(Arc::make_mut) {
+            *dropped += count;
+            while count > 0
+                && let Some((number, first)) = tree.pop_first()
+            {
                 if count < first.len() {
-                    drop_front(Arc::make_mut(first), count);
-                    break;
+                    tree.insert(number, first[count..].into());
                 }
-                count -= first.len();
-                blocks.pop_front();
-            }
-            if blocks.len() < blocks.capacity() / 4 {
-                blocks.shrink_to_fit();
+                count = count.saturating_sub(first.len());
             }
         }
-    }
-
-    fn block(&self, at: usize) -> Option<&Block<T>> {
-        self.blocks.as_ref()?.get(at)
-    }
-
-    /// Returns how many items have been dropped from the first block.
-    fn missing(&self) -> usize {
-        self.block(0).map_or(0, |first| BLOCK - first.len())
     }
 
     fn in_blocks(&self) -> usize {
-        self.blocks.as_ref().map_or(0, |blocks| blocks.len() * BLOCK) - self.missing()
+        self.blocks.as_ref().map_or(0, |blocks| blocks.tree.len() * BLOCK - blocks.dropped % BLOCK)
     }
 }
-
-fn drop_front<T>(items: &mut Vec<T>, count: usize) {
-    items.drain(..count.min(items.len()));
-    items.shrink_to_fit();
-}
-
-impl<T: Clone + PartialEq> PartialEq for History<T> {
-    /// Compares the contents, ignoring block boundaries.
-    fn eq(&self, other: &Self) -> bool {
-        self.iter().eq(other.iter())
-    }
-}
-
-impl<T: Clone + Eq> Eq for History<T> {}
 
 /// Leaves no spare capacity.
 impl<T: Clone> From<Vec<T>> for History<T> {
@@ -132,13 +118,11 @@ mod tests {
 
     fn agree(history: &History<usize>, model: &[usize]) {
         assert!(history.iter().eq(model), "{history:?}");
-        assert_eq!((history.len(), history.is_empty()), (model.len(), model.is_empty()));
-        assert_eq!(history.last(), model.last());
+        assert_eq!(history.len(), model.len());
         for n in 0..6 * BLOCK {
             assert_eq!(history.get(n), model.get(n));
             assert_eq!(history.partition_point(|item| *item < n), model.partition_point(|item| *item < n));
         }
-        assert_eq!(*history, model.to_vec().into(), "equal, however it came about");
     }
 
     #[test]
