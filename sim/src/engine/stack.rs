@@ -40,8 +40,8 @@ impl Stack {
             "is not in this build; enable the feature `real` of quorate-sim"
         } else if matches!(options.profile, Profile::Drift | Profile::Lies | Profile::Stale) {
             "injects only faults that quorate survives; run the profiles drift, lies and stale on the model stack"
-        } else if options.workload.as_deref() == Some("leases") {
-            "has no leases workload; run it on the model stack"
+        } else if matches!(options.workload.as_deref(), Some("leases" | "messaging")) {
+            "has no leases or messaging workload; run it on the model stack"
         } else if options.faults != Faults::default() || !options.planned.is_empty() {
             "has no fault rates or scripted faults; choose a profile, or use the model stack"
         } else {

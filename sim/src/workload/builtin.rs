@@ -60,6 +60,8 @@ impl Service {
         "coord",
         #[cfg(feature = "coord")]
         "leases",
+        #[cfg(feature = "coord")]
+        "messaging",
     ];
 
     /// The name of the service that a [`Builder`](crate::Builder) creates.
@@ -89,6 +91,8 @@ impl Service {
             }
             #[cfg(feature = "coord")]
             "leases" => Some(super::leases::service(keys.into(), reads)),
+            #[cfg(feature = "coord")]
+            "messaging" => Some(super::messaging::service(keys.into(), reads)),
             _ => None,
         }
     }

@@ -38,6 +38,10 @@ pub struct Coord {
 }
 
 impl Coord {
+    pub(super) const fn of(store: Machine) -> Self {
+        Self { store, applied: 0, chain: 0 }
+    }
+
     /// Returns the underlying store.
     #[must_use]
     pub const fn store(&self) -> &Machine {

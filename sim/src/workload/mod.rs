@@ -21,6 +21,8 @@ mod keyed;
 mod leases;
 pub mod list;
 mod machine;
+#[cfg(feature = "coord")]
+mod messaging;
 mod oracle;
 mod random;
 pub mod register;

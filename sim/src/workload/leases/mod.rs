@@ -21,14 +21,15 @@ pub(super) fn service(keys: u64, reads: f64) -> Service {
     let load = super::coord::CoordLoad { keys, reads };
     let extensions = Extensions {
         stateful: Arc::new(move || Box::new(clients::LockClients::new(load))),
-        task: Arc::new(|| Box::new(Clock(Ticker::new()))),
+        task: Arc::new(|| Box::<Clock>::default()),
         auditor: Arc::new(|drift| Box::new(audit::Audit::new(drift))),
     };
     Service { extensions: Some(extensions), ..Service::new("leases", load, Coord::default) }
 }
 
-/// Sends ticks as long as there are leases.
-struct Clock(Ticker);
+/// Sends ticks as long as the store needs them.
+#[derive(Default)]
+pub(super) struct Clock(Ticker);
 
 impl BackgroundTask for Clock {
     fn next(&mut self, term: Term, machine: &dyn Replica, now: Instant) -> Option<Bytes> {
