@@ -6,7 +6,7 @@ use quorate_coord::{
     pb::{
         command::{Author, MemberRecord, MembersChange, RaftMembers, Tick, members_change::Change},
         messaging::{
-            Acknowledge, ChangeVisibility, Content, Empty, ExecuteRequest, ExecuteResponse, Label,
+            Acknowledge, ChangeVisibility, Content, Empty, ExecuteRequest, ExecuteResponse, Failure, Label,
             ListQueues, Operation, QueueChange, QueueMessage, QueueOperation, QueueResult, QueueSettings,
             Receive, Redrive, Send, failure::Code, operation::Target, outcome::Result as Done,
             queue_operation::Action,
@@ -254,6 +254,19 @@ fn invalid_operations_are_refused() {
         assert_eq!(replica.run(queue, action.clone()), Err(code), "{queue:?} {action:?}");
     }
     replica.run("q", create(small)).unwrap();
+}
+
+#[test]
+fn the_work_of_one_request_is_bounded() {
+    let mut replica = Replica::with(&["a", "b", "c", "d", "e"].map(|name| (name, plain())));
+    replica.run("a", send(&"x".repeat(1 << 20))).unwrap();
+    let redrive = |from, to: &str| on(from, Action::Redrive(Redrive { destination: to.into(), limit: 1 }));
+    let list = on("", Action::List(ListQueues::default()));
+    for (pair, count) in [([redrive("a", "b"), redrive("b", "a")], 16), ([list.clone(), list], 4096)] {
+        let response =
+            replica.execute(request(Vec::from_iter(pair.into_iter().cycle().take(count)))).unwrap();
+        assert_eq!(response.outcomes.last().unwrap().failure().map(Failure::code), Some(Code::TooLarge));
+    }
 }
 
 #[test]

@@ -6,14 +6,15 @@ use std::{
 };
 
 use quorate_coord::pb::messaging::{
-    Content, ExecuteRequest, Operation, QueueChange, QueueMessage, QueueOperation, Receive, Send,
-    messaging_client::MessagingClient, operation::Target, outcome::Result as Done, queue_operation::Action,
+    Append, Content, EntryId, ExecuteRequest, Field, Operation, QueueChange, QueueMessage, QueueOperation,
+    Read, Receive, Send, StreamOperation, messaging_client::MessagingClient, operation::Target,
+    outcome::Result as Done, queue_operation::Action, stream_operation::Action as Stream,
 };
-use quorate_coord::server::Options;
+use quorate_coord::server::{Limits, Options};
 use tokio::task::JoinSet;
 use tonic::{Code, Status, transport::Channel};
 
-use crate::support::{LONG, Served, bytes, leader, start_patient, within};
+use crate::support::{LONG, Served, alone, alone_with, bytes, leader, start_patient, within};
 
 async fn run(channel: Channel, action: Action, wait: Duration) -> Result<Vec<QueueMessage>, Status> {
     let target = Some(Target::Queue(QueueOperation { queue: "q".into(), action: Some(action) }));
@@ -94,10 +95,38 @@ async fn a_visibility_timeout_outlasts_its_leader() {
     assert!(asked.elapsed() >= Duration::from_secs(2));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_entry_may_wake_more_readers_than_the_node_runs_requests() {
+    let limits = Limits { requests: 4, ..Limits::default() };
+    let mut served = alone_with(Options { limits, ..Options::default() }).await;
+    served.keep();
+    let client = MessagingClient::new(served.channel().await);
+    let run = |action, wait_ms| {
+        let target = Some(Target::Stream(StreamOperation { stream: "s".into(), action: Some(action) }));
+        let request =
+            ExecuteRequest { operations: vec![Operation { target }], wait_ms, ..ExecuteRequest::default() };
+        let mut client = client.clone();
+        async move { client.execute(request).await }
+    };
+    let mut readers = JoinSet::new();
+    let read = Stream::Read(Read { after: Some(EntryId::default()), limit: 0 });
+    within(async { while run(read.clone(), 0).await.is_err() {} }).await;
+    for _ in 0..100 {
+        readers.spawn(run(read.clone(), 60_000));
+        // One read at a time gives the reader time to start waiting.
+        within(async { while run(read.clone(), 2).await.is_err() {} }).await;
+    }
+    let append = Stream::Append(Append { fields: vec![Field::default()], ..Append::default() });
+    within(async { while run(append.clone(), 0).await.is_err() {} }).await;
+    // A few may have been refused when they arrived.
+    let answered = within(readers.join_all()).await.into_iter().flatten().count();
+    assert!(answered >= 75, "{answered}");
+}
+
 #[tokio::test]
 async fn queues_wait_for_every_member_to_support_them() {
     // Without its controllers, the node never publishes its version.
-    let served = crate::support::alone().await;
+    let served = alone().await;
     let refused = run(served.channel().await, send("task"), Duration::ZERO).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
     assert!(refused.message().contains("every member"), "{refused}");

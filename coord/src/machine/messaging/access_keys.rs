@@ -12,6 +12,9 @@ use crate::{
 
 const MAX_PER_USER: usize = 16;
 
+/// The cost of visiting a key.
+const KEY_BYTES: u64 = 64;
+
 /// Access keys by id. Like a token, a key ends when its user is deleted or gets a new password.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub(super) struct AccessKeys(Tree<String, AccessKey>);
@@ -56,6 +59,7 @@ impl AccessKeys {
         if !scope.auth.still_knows(user, u64::MAX) {
             return Err(Code::NotFound.with(format!("the user {user:?} does not exist")));
         }
+        scope.spend(KEY_BYTES * self.len() as u64)?;
         let list = || AccessKeyResult { ids: self.of(user, scope.auth), secret: None };
         Ok((operation.action() == Action::List).then(list))
     }

@@ -76,12 +76,17 @@ impl Machine {
     ) -> Result<Response, KvError> {
         let command = MessagingCommand::decode(payload)
             .map_err(|_| KvError::BadCommand("a messaging command is malformed".into()))?;
-        let mut response = self.transact(command, needs_reply)?;
+        let Some(mut response) = self.transact(command, needs_reply)? else { return Ok(Response::TooLong) };
         response.header = Some(header(self.revision()));
         Ok(if needs_reply { response.wrap() } else { Response::Ticked })
     }
 
-    fn transact(&mut self, command: MessagingCommand, needs_reply: bool) -> Result<ExecuteResponse, KvError> {
+    /// Returns `None` if the request took effect, but its reads of keys are too large to return.
+    fn transact(
+        &mut self,
+        command: MessagingCommand,
+        needs_reply: bool,
+    ) -> Result<Option<ExecuteResponse>, KvError> {
         let (author, request) = (command.author.unwrap_or_default(), command.request.unwrap_or_default());
         let keys = request.keys.clone().unwrap_or_default();
         self.authorize(&author, &keys)?;
@@ -102,16 +107,20 @@ impl Machine {
                     if let Some(before) = before {
                         self.messaging = before;
                     }
-                    return Ok(aborted(response.outcomes));
+                    return Ok(Some(aborted(response.outcomes)));
                 }
             }
         }
         if request.keys.is_some() {
             let mut change = self.change(needs_reply);
             let results = change.txn(&keys, &path);
+            let too_long = change.is_too_long();
             response.keys = Some(TxnResponse { header: Some(header(change.commit())), ..results });
+            if too_long {
+                return Ok(None);
+            }
         }
-        Ok(response)
+        Ok(Some(response))
     }
 
     fn authorize(&self, author: &Author, keys: &TxnRequest) -> Result<(), KvError> {

@@ -10,7 +10,8 @@ use crate::{
     },
 };
 
-/// The limit on the payload bytes in one response. The first payload is exempt.
+/// The limit on the bytes that one request returns, copies or visits, so that it cannot stall the replicas. Its
+/// first item is exempt.
 const MAX_RESPONSE_BYTES: u64 = 8 << 20;
 
 /// The kinds of object that roles grant access to. Each is protected like the key `PREFIX/NAME`.
@@ -72,6 +73,12 @@ impl Scope<'_> {
         let fits = before == 0 || before + bytes <= MAX_RESPONSE_BYTES;
         self.response_bytes.set(if fits { before + bytes } else { before });
         fits
+    }
+
+    /// Like [`Scope::respond_with`], for work that cannot stop early.
+    pub(in crate::machine) fn spend(&self, bytes: u64) -> Result<(), Failure> {
+        let too_much = || Code::TooLarge.with("the request reads too much: ask for less, or split it");
+        self.respond_with(bytes).then_some(()).ok_or_else(too_much)
     }
 }
 

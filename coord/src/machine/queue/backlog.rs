@@ -116,11 +116,11 @@ impl Backlog {
         heads.flat_map(|head| groups.members_of(group_of(head)).take_while(is_ready)).take(limit).collect()
     }
 
-    /// Returns a message whose timer a tick from `from` to `to` starts or ends.
+    /// Returns a message whose timer a tick from `from` to `to` ends or, failing that, starts.
     pub(super) fn due(&self, from: u64, to: u64) -> Option<u64> {
-        let running = || self.timers.ascending(Included(&(Timer::FIRST_RUNNING, 0))).next();
+        let running = self.timers.ascending(Included(&(Timer::FIRST_RUNNING, 0))).next();
         let is_due = |((timer, _), ()): &&((Timer, u64), ())| timer.is_due(from, to);
-        self.timers.first().filter(is_due).or_else(|| running().filter(is_due)).map(|(key, ())| key.1)
+        running.filter(is_due).or_else(|| self.timers.first().filter(is_due)).map(|(key, ())| key.1)
     }
 
     /// Adds a message. `sequence` must not be in use.

@@ -177,6 +177,7 @@ impl Queues {
         let limit = if redrive.limit == 0 { MAX_REDRIVE } else { redrive.limit };
         let limit = check::within("limit", limit, &(1..=MAX_REDRIVE))?;
         let mut moved = 0;
+        scope.spend(MESSAGE_BYTES * u64::from(limit))?;
         for sequence in self.get(name)?.backlog.next(limit as usize) {
             match self.destination(name, sequence, redrive, scope) {
                 Ok(to) => self.transfer(name, sequence, &to, "", scope.clock)?,
@@ -195,10 +196,14 @@ impl Queues {
         redrive: &Redrive,
         scope: &Scope<'_>,
     ) -> Result<String, Failure> {
-        let to = match self.get(name)?.backlog.get(sequence) {
-            Some(message) if redrive.destination.is_empty() => message.payload.load::<StoredMessage>().source,
-            _ => redrive.destination.clone(),
-        };
+        let mut to = redrive.destination.clone();
+        if let Some(Message { payload, .. }) = self.get(name)?.backlog.get(sequence) {
+            // A move copies the payload, and updates several indexes.
+            scope.spend(16 * MESSAGE_BYTES + payload.len())?;
+            if to.is_empty() {
+                to = payload.load::<StoredMessage>().source;
+            }
+        }
         if to.is_empty() {
             return Err(Code::Invalid.with("the next message is not a dead letter: name a destination"));
         }

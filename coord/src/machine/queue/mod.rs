@@ -61,16 +61,22 @@ impl Queue {
         self.definition.settings.as_ref().expect("`check::changed` sets all settings")
     }
 
-    fn describe(&self) -> QueueInfo {
+    /// Describes the queue without its labels, which can be large.
+    fn summarize(&self) -> QueueInfo {
+        let QueueInfo { name, settings, created_ms, modified_ms, .. } = &self.definition;
         let [ready, in_flight, delayed] = self.backlog.counts();
-        let oldest_sent_ms = self.backlog.oldest().map_or(0, |it| it.load::<StoredMessage>().sent_ms);
         QueueInfo {
-            oldest_sent_ms,
+            name: name.clone(),
+            settings: settings.clone(),
+            tags: Vec::new(),
+            annotations: Vec::new(),
+            created_ms: *created_ms,
+            modified_ms: *modified_ms,
+            oldest_sent_ms: self.backlog.oldest().map_or(0, |it| it.load::<StoredMessage>().sent_ms),
             ready,
             in_flight,
             delayed,
             bytes: self.bytes(),
-            ..self.definition.clone()
         }
     }
 }
@@ -86,7 +92,7 @@ impl Queues {
     }
 
     pub(super) fn describe_all(&self) -> impl Iterator<Item = QueueInfo> {
-        self.queues.iter().map(|(_, queue)| queue.describe())
+        self.queues.iter().map(|(_, queue)| queue.summarize())
     }
 
     pub(super) fn available(&self, name: &str) -> Option<u64> {
@@ -110,7 +116,18 @@ impl Queues {
         check::name(name)?;
         needs.iter().try_for_each(|access| scope.authorize(*access, Kind::Queue, name.as_bytes()))?;
         Ok(match action {
-            Action::Describe(_) => Some(described(vec![self.get(name)?.describe()], scope)?),
+            Action::Describe(_) => {
+                let queue = self.get(name)?;
+                scope.spend(queue.definition_bytes)?;
+                let (tags, annotations) =
+                    (queue.definition.tags.clone(), queue.definition.annotations.clone());
+                let queues = vec![QueueInfo { tags, annotations, ..queue.summarize() }];
+                Some(QueueResult { queues, ..QueueResult::default() })
+            }
+            Action::Create(_) | Action::Update(_) => {
+                scope.spend(self.get(name).map_or(0, |queue| queue.definition_bytes))?;
+                None
+            }
             Action::Receive(receive) => {
                 let queue = self.get(name)?;
                 queue.receive_limits(*receive)?;
@@ -154,18 +171,18 @@ impl Queues {
         let limit = if list.limit == 0 { MAX_LISTED } else { list.limit };
         let limit = check::within("limit", limit, &(1..=MAX_LISTED))?;
         let from = if *list.after < *prefix { Included(prefix) } else { Excluded(&*list.after) };
-        let is_wanted = |(name, queue): &&(Arc<str>, Arc<Queue>)| {
-            ["", queue.settings().dead_letter_queue()].contains(&&*list.dead_letter_queue)
-                && scope.authorize(Access::Read, Kind::Queue, name.as_bytes()).is_ok()
-        };
-        let named = self.queues.ascending(from).take_while(|(name, _)| name.starts_with(prefix));
-        // Labels can be large, so only `describe` returns them.
-        let brief =
-            |queue: &Queue| QueueInfo { tags: Vec::new(), annotations: Vec::new(), ..queue.describe() };
-        described(
-            named.filter(is_wanted).take(limit as usize).map(|(_, queue)| brief(queue)).collect(),
-            scope,
-        )
+        let mut queues = Vec::new();
+        for (name, queue) in self.queues.ascending(from).take_while(|(name, _)| name.starts_with(prefix)) {
+            scope.spend(QUEUE_BYTES)?;
+            let is_wanted = ["", queue.settings().dead_letter_queue()].contains(&&*list.dead_letter_queue);
+            if is_wanted && scope.authorize(Access::Read, Kind::Queue, name.as_bytes()).is_ok() {
+                queues.push(queue.summarize());
+            }
+            if queues.len() == limit as usize {
+                break;
+            }
+        }
+        Ok(QueueResult { queues, ..QueueResult::default() })
     }
 
     fn create(&mut self, name: &str, change: &QueueChange, scope: &Scope<'_>) -> Result<(), Failure> {
@@ -235,12 +252,6 @@ impl Queues {
 
 fn cost(definition: &QueueInfo) -> u64 {
     QUEUE_BYTES + definition.encoded_len() as u64
-}
-
-fn described(queues: Vec<QueueInfo>, scope: &Scope<'_>) -> Result<QueueResult, Failure> {
-    let result = QueueResult { queues, ..QueueResult::default() };
-    let fits = scope.respond_with(result.encoded_len() as u64);
-    fits.then_some(result).ok_or_else(|| Code::TooLarge.with("the response is too large: split the request"))
 }
 
 fn not_found(name: &str) -> Failure {

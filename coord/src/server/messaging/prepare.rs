@@ -26,6 +26,9 @@ use crate::{
 /// The limit on the operations on queues and streams in one request.
 pub(in crate::server) const MAX_OPERATIONS: usize = 4096;
 
+/// The state machine refuses longer names, so they are not worth a copy.
+const MAX_NAME_BYTES: usize = 1024;
+
 pub(super) fn prepare(request: &mut ExecuteRequest, limits: &Limits) -> Result<(), Status> {
     if request.operations.len() > MAX_OPERATIONS {
         return Err(of_request(&KvError::TooManyOps));
@@ -82,14 +85,18 @@ pub(super) fn always_writes(request: &ExecuteRequest) -> bool {
 /// Returns what the request could wait for. Nothing, unless it only receives or reads new entries.
 pub(super) fn sources(request: &ExecuteRequest) -> Vec<Source> {
     let source = |operation: &Operation| match operation.target.as_ref()? {
-        Target::Queue(QueueOperation { queue, action: Some(Queue::Receive(_)) }) if queue.len() <= 80 => {
+        Target::Queue(QueueOperation { queue, action: Some(Queue::Receive(_)) })
+            if queue.len() <= MAX_NAME_BYTES =>
+        {
             Some(Source::Queue(Bytes::copy_from_slice(queue.as_bytes())))
         }
-        Target::Stream(StreamOperation { stream, action: Some(action) }) => match action {
-            Stream::Read(_) => Some(Source::Stream(stream.clone())),
-            Stream::ReadGroup(read) if read.pending_after.is_none() => Some(Source::Stream(stream.clone())),
-            _ => None,
-        },
+        Target::Stream(StreamOperation { stream, action: Some(action) }) => {
+            let waits = match action {
+                Stream::ReadGroup(read) => read.pending_after.is_none() && read.group.len() <= MAX_NAME_BYTES,
+                action => matches!(action, Stream::Read(_)),
+            };
+            (waits && stream.len() <= MAX_NAME_BYTES).then(|| Source::Stream(Bytes::copy_from_slice(stream)))
+        }
         _ => None,
     };
     if request.keys.as_ref().is_some_and(|keys| !is_read_only(keys)) {

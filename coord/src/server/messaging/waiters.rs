@@ -19,7 +19,7 @@ use crate::machine::Machine;
 const RETRY: Duration = Duration::from_millis(50);
 
 /// A queue or stream that a request waits for.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) enum Source {
     Queue(Bytes),
     Stream(Bytes),
@@ -40,7 +40,7 @@ impl Source {
 pub(in crate::server) struct Waiters {
     waiting: Mutex<Waiting>,
     added: Notify,
-    queues: Mutex<HashMap<Bytes, Weak<Receivers>>>,
+    consumers: Mutex<HashMap<(Source, Bytes), Weak<Consumers>>>,
 }
 
 #[derive(Debug, Default)]
@@ -50,17 +50,17 @@ struct Waiting {
     last_id: u64,
 }
 
-/// Coordinates a node's receives from one queue, so that one new message causes one proposal.
+/// Coordinates a node's requests on one queue or consumer group, so that one new message causes one proposal.
 #[derive(Debug, Default)]
-pub(super) struct Receivers {
-    /// Held by the long poll that watches the queue. The others wait behind it, in order.
+pub(super) struct Consumers {
+    /// Held by the request that watches for messages. The others wait behind it, in order.
     pub(super) turn: tokio::sync::Mutex<()>,
     /// The number of messages that proposals in flight ask for.
     reserved: Mutex<u64>,
     pub(super) released: Notify,
 }
 
-impl Receivers {
+impl Consumers {
     /// Reserves `count` messages until the guard is dropped, unless all `available` ones are reserved.
     pub(super) fn reserve(&self, count: u64, available: u64) -> Option<impl Sized + Send> {
         let mut reserved = lock(&self.reserved);
@@ -75,18 +75,18 @@ impl Receivers {
 }
 
 impl Waiters {
-    /// Returns the receivers of a queue, which exist for as long as a request uses them.
-    pub(super) fn receivers(&self, queue: Bytes) -> Arc<Receivers> {
-        let mut queues = lock(&self.queues);
-        if let Some(receivers) = queues.get(&queue).and_then(Weak::upgrade) {
-            return receivers;
+    /// Returns the consumers of a queue or of a stream's group, which exist while a request uses them.
+    pub(super) fn consumers(&self, source: &Source, group: &[u8]) -> Arc<Consumers> {
+        let (key, mut all) = ((source.clone(), Bytes::copy_from_slice(group)), lock(&self.consumers));
+        if let Some(consumers) = all.get(&key).and_then(Weak::upgrade) {
+            return consumers;
         }
-        if queues.len() == queues.capacity() {
-            queues.retain(|_, receivers| receivers.strong_count() > 0);
+        if all.len() == all.capacity() {
+            all.retain(|_, consumers| consumers.strong_count() > 0);
         }
-        let receivers = Arc::default();
-        queues.insert(queue, Arc::downgrade(&receivers));
-        receivers
+        let consumers = Arc::default();
+        all.insert(key, Arc::downgrade(&consumers));
+        consumers
     }
 
     /// Waits until the signal of a source differs from the one given.
