@@ -79,7 +79,14 @@ impl Raft {
             matches!(sender_role, SenderRole::PreCandidate | SenderRole::Candidate)
                 && self.memberships.current().contains(from)
         };
+        let is_late_snapshot = !leads
+            && message.term == self.hard_state.term
+            && matches!(message.body, Body::InstallSnapshot { .. });
         let result = self.receive(from, message);
+        if is_late_snapshot && result.is_ok() {
+            // A transfer can outlast the whole handshake, and its acknowledgement does not wake the leader.
+            self.send(from, Body::HeartbeatReply { round: self.round_heard, asleep: false });
+        }
         if wakes && self.asleep && result.is_ok() {
             if !leads {
                 // Act as if the leader had just been heard. It received the same request and gets time to

@@ -5,7 +5,7 @@ use crate::common;
 use common::*;
 use quorate_core::{
     Body, ChangeOp, Config, Index, Input, Membership, MembershipChange, MembershipParts, Message, NodeId,
-    Proposal, ReadKind, Rejected, RequestId, RoleKind, Term, Token,
+    Proposal, ReadKind, Rejected, RequestId, RoleKind, Snapshot, Term, Token,
 };
 
 /// Three nodes that sleep, led by node 1.
@@ -213,6 +213,21 @@ fn what_wakes_a_follower() {
         let due = cluster.raft(2).deadline().unwrap().0.since(cluster.now);
         assert!((100_000..=2_000_000).contains(&due), "{name}: {due}");
     }
+}
+
+#[test]
+fn a_follower_that_a_late_snapshot_wakes_does_not_depose_its_leader() {
+    let mut cluster = sleep(Cluster::with(3, |config| {
+        (config.quiesce_after, config.pre_vote) = (config.election_timeout, false);
+    }));
+    let (term, last) = (cluster.raft(1).term(), cluster.raft(1).last());
+    let snapshot = Box::new(Snapshot { last, membership: Membership::of_voters([1, 2, 3].map(NodeId)) });
+    cluster.receive(1, 2, term.0, Body::InstallSnapshot { snapshot }).unwrap();
+    cluster.run(10_000_000);
+    assert_eq!(
+        (cluster.leader(), cluster.raft(2).term(), sleepers(&cluster)),
+        (Some(1), term, vec![1, 2, 3])
+    );
 }
 
 /// A request wakes it, and the leader has its time to be heard. Then, or if it was woken by something else, the log alone counts,
