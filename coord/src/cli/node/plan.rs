@@ -273,6 +273,7 @@ impl Plan {
             .config(|config| self.timing.apply(config))
             .snapshots(self.snapshots.policy())
             .snapshot_limits(self.snapshots.limits())
+            .max_snapshot_speedup(self.snapshots.max_speedup())
             .compare_state_every(COMPARE_EVERY);
         match self.record.recording() {
             Some(recording) => builder.record(recording),
