@@ -28,6 +28,9 @@ use crate::{
 /// The limit on a reply that is collected from several requests.
 const MAX_REPLY_BYTES: usize = 64 << 20;
 
+/// How long a blocked read waits for a leader.
+const PATIENCE: Duration = Duration::from_secs(30);
+
 /// Runs requests as one client.
 #[derive(Clone, Copy)]
 pub(super) struct Executor<'a> {
@@ -91,12 +94,19 @@ impl Executor<'_> {
         render: &Render,
         block_ms: u64,
     ) -> Result<Reply, Close> {
-        let start = Instant::now();
+        let (start, mut retrying_since) = (Instant::now(), Instant::now());
         let timeout = Duration::from_millis(if block_ms == 0 { u64::MAX } else { block_ms });
         loop {
             let result = match self.run_one(&operation).await {
                 Ok(Ok(result)) => result,
                 Ok(Err(failure)) => return Ok(render.failure(&failure)),
+                Err(status)
+                    if status.message() == NO_LEADER
+                        && start.elapsed() < timeout
+                        && retrying_since.elapsed() < PATIENCE =>
+                {
+                    continue;
+                }
                 Err(status) => return refusal_or_close(&status),
             };
             let operations = pin_positions(&mut operation, &result.parts);
@@ -119,6 +129,7 @@ impl Executor<'_> {
                 Err(status) if status.message() == NO_LEADER => {}
                 Err(status) => return refusal_or_close(&status),
             }
+            retrying_since = Instant::now();
         }
     }
 }
@@ -127,6 +138,15 @@ impl Executor<'_> {
 pub(super) const fn may_stop_early(operation: &StreamOperation) -> bool {
     use Action::{ListPending, Range, RemoveConsumer, Trim};
     matches!(operation.action, Some(Range(_) | ListPending(_) | Trim(_) | RemoveConsumer(_)))
+}
+
+/// Returns whether an operation can use up the response budget, which the operations of a request share.
+pub(super) const fn may_be_large(operation: &StreamOperation) -> bool {
+    use Action::{Batch, Claim, ClaimIdle, DescribeGroup, Inspect, Scan};
+    matches!(
+        operation.action,
+        Some(Batch(_) | Claim(_) | ClaimIdle(_) | DescribeGroup(_) | Inspect(_) | Scan(_))
+    )
 }
 
 /// Makes an operation continue after `result`. Returns `false` if it has reached its limit.

@@ -8,7 +8,7 @@ use tracing::debug;
 use super::{
     client::Client,
     command::{self, Call, Command},
-    execute::{Executor, may_stop_early, refusal_or_close, stream_result, wrap},
+    execute::{Executor, may_be_large, may_stop_early, refusal_or_close, stream_result, wrap},
     render::Render,
     reply::Reply,
     request::Request,
@@ -146,8 +146,9 @@ impl Session {
                 }
                 // Later commands must see its whole effect, so it ends the batch.
                 let last = may_stop_early(&call.operation).then(|| call.operation.clone());
+                let ends_batch = last.is_some() || may_be_large(&call.operation);
                 self.pipeline.push(call, bytes);
-                if last.is_some() {
+                if ends_batch {
                     self.flush(last).await?;
                 }
             }
