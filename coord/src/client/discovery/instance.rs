@@ -68,12 +68,13 @@ impl Instance {
     /// Adds a tag.
     ///
     /// # Errors
-    /// [`Error::Configuration`] if the tag is invalid.
+    /// [`Error::Configuration`] if the tag is invalid, or the instance would have more than 64.
     pub fn with_tag(mut self, tag: &str) -> Result<Self> {
         check_name("tag", tag).map_err(Error::Configuration)?;
         if !self.has_tag(tag) {
             self.tags.push(tag.to_owned());
         }
+        check_tag_count(&self.tags).map_err(Error::Configuration)?;
         Ok(self)
     }
 
@@ -134,8 +135,15 @@ impl Instance {
             Value::Null => strings(&value["Metadata"]["tags"]).unwrap_or_default(),
             tags => strings(tags).ok_or("\"Tags\" is not an array of strings")?,
         };
+        check_tag_count(&tags)?;
         Ok(Self { id: id.to_owned(), tags, ..Self::unnamed(service, address)? })
     }
+}
+
+/// Every DNS listener indexes each tag, outside the quota.
+fn check_tag_count(tags: &[String]) -> Result<(), String> {
+    const MAX_TAGS: usize = 64;
+    if tags.len() <= MAX_TAGS { Ok(()) } else { Err(format!("an instance can have {MAX_TAGS} tags")) }
 }
 
 fn strings(array: &Value) -> Option<Vec<String>> {
