@@ -122,14 +122,19 @@ export class Cluster {
    */
   async call(path, request, id = 1) {
     const headers = this.token ? { authorization: this.token } : undefined;
+    let attempts = 0;
     const response = await eventually(async () => {
       const body = JSON.stringify(request);
+      attempts += 1;
       const response = await fetch(`${this.url(id)}/v3/${path}`, { method: "POST", headers, body });
       if (response.status === 503) throw new Error(`${path}: ${await response.text()}`);
       return response;
     });
-    if (!response.ok) throw new Error(`${path}: ${await response.text()}`);
-    return response.json();
+    const text = await response.text();
+    // An earlier attempt may have taken effect.
+    const repeated = attempts > 1 && /already exists|user name is empty/.test(text);
+    if (!response.ok && !repeated) throw new Error(`${path}: ${text}`);
+    return JSON.parse(text);
   }
 
   /** @type {(key: string | Buffer, value: string | Buffer, lease?: string) => Promise<unknown>} */

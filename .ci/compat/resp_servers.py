@@ -90,7 +90,8 @@ class Streams(Quorate):
         return self.resp_ports[node]
 
     def command(self, node: int) -> list[Any]:
-        return [*super().command(node), "--listen-resp", f"127.0.0.1:{self.resp_port(node)}"]
+        address = f"127.0.0.1:{self.resp_port(node)}"
+        return [*super().command(node), "--listen-resp", address, "--election-timeout", "2s"]
 
     def wait(self, node: int) -> None:
         super().wait(node)

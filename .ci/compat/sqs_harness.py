@@ -15,7 +15,7 @@ class WithSqs(Quorate):
         return f"127.0.0.1:{self.ports[node] + 1}"
 
     def command(self, node: int) -> list[Any]:
-        return [*super().command(node), "--listen-sqs", self.sqs_address(node)]
+        return [*super().command(node), "--listen-sqs", self.sqs_address(node), "--election-timeout", "2s"]
 
     def client(self, node: int, key: tuple[str, str] = ("any", "any")) -> Any:
         return boto3.client(

@@ -156,6 +156,16 @@ impl Cluster {
         cluster
     }
 
+    /// Starts a cluster in which a stalled machine is unlikely to cause an election.
+    pub(crate) async fn start_patient(count: u16) -> Self {
+        let mut cluster = Self::make(count);
+        for node in &mut cluster.nodes {
+            node.start_with(&["--election-timeout", "3s"]);
+        }
+        cluster.wait_for_leader().await;
+        cluster
+    }
+
     /// The directory of a node that is added later, as the program makes it; it is not started.
     pub(crate) fn prepare(&mut self, id: u64, port: u16) {
         let dir = self.dir.path().join(format!("node-{id}"));

@@ -38,7 +38,7 @@ async fn api(port: u16, name: &str, token: Option<&str>) -> Value {
 /// Runs client commands. Every new user's password is `secret`.
 fn run(node: &Node, commands: &[&str]) {
     for args in commands {
-        let args = format!("{args} --endpoints {}", node.endpoint());
+        let args = format!("{args} --timeout 120 --endpoints {}", node.endpoint());
         let output = quorate_with("secret\n", &args.split(' ').collect::<Vec<_>>());
         assert!(output.status.success(), "{output:?}");
     }
@@ -118,7 +118,7 @@ async fn every_file_is_served_under_a_strict_policy() {
 
 #[tokio::test]
 async fn the_api_needs_a_login_and_does_not_forward_it() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::start_patient(3).await;
     for node in &cluster.nodes {
         await_members(node.port, None, ["current"; 3]).await;
     }

@@ -261,16 +261,8 @@ fn a_store_that_is_damaged_is_refused_with_its_file() {
 #[test]
 fn queues_and_streams_are_served_unless_their_port_is_in_use() {
     let dir = tempfile::tempdir().unwrap();
-    let (port, _taken) = loop {
-        let port = free_ports(2);
-        let mut ports =
-            [3, 4, 13, 14].into_iter().map(|offset| TcpListener::bind(("127.0.0.1", port + offset)));
-        if let Some(Ok(taken)) = ports.next()
-            && ports.all(|bound| bound.is_ok())
-        {
-            break (port, taken);
-        }
-    };
+    let port = free_ports(2);
+    let _taken = TcpListener::bind(("127.0.0.1", port + 3)).unwrap();
     let mut dev = Dev::start(dir.path(), port, &["--nodes", "2"]);
     dev.line(&format!("node 1 | SQS is off because port {} is not free", port + 3));
     dev.line("CONSOLE");

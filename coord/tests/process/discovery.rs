@@ -385,7 +385,7 @@ async fn large_answers_are_truncated_over_udp_and_bounded_over_tcp() {
 async fn an_instance_is_registered_while_it_is_healthy_and_running() {
     let (cluster, [dns], client) = start("").await;
     let status = Arc::new(AtomicU16::new(200));
-    let listener = TcpListener::bind(("127.0.0.1", free_ports(1))).await.unwrap();
+    let listener = TcpListener::bind(("127.0.0.1", free_ports(1) + 5)).await.unwrap();
     let address = listener.local_addr().unwrap();
     let health = tokio::spawn({
         let status = status.clone();

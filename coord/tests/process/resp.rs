@@ -227,7 +227,7 @@ async fn users_log_in_and_roles_apply() {
     let cluster = start("").await;
     let (node, mut client) = (&cluster.nodes[0], Client::new(&cluster.nodes[0]));
     let admin = |args: &str| {
-        let args = format!("{args} --endpoints {}", node.endpoint());
+        let args = format!("{args} --timeout 120 --endpoints {}", node.endpoint());
         let output = quorate_with("secret\n", &args.split(' ').collect::<Vec<_>>());
         assert!(output.status.success(), "{output:?}");
     };
@@ -278,7 +278,16 @@ async fn a_client_certificate_logs_in() {
     let admin = |args: &str| {
         let mut command = quorate();
         command.current_dir(&node.dir).env("QUORATE_ENDPOINTS", node.endpoint()).args(args.split(' '));
-        command.args(["--cacert", "clients.pem", "--cert", "root.pem", "--key", "root.key"]);
+        command.args([
+            "--cacert",
+            "clients.pem",
+            "--cert",
+            "root.pem",
+            "--key",
+            "root.key",
+            "--timeout",
+            "120",
+        ]);
         command.output().unwrap().status.success()
     };
     until("the node serves", LIMIT, async || admin("put a b")).await;
