@@ -9,11 +9,13 @@ use quorate_sim::Schedule;
 mod choices;
 mod coord;
 mod ledger;
+mod messaging;
 mod store;
 
 pub use coord::{machine, requests, state};
 pub use ledger::Ledger;
-pub use quorate_coord::fuzz::{json, txn};
+pub use messaging::messaging;
+pub use quorate_coord::fuzz::{dns, json, resp, sqs, txn};
 pub use store::{contents, store};
 
 #[path = "../shared/chaos.rs"]
@@ -123,4 +125,8 @@ pub const TARGETS: &[Target] = &[
     ("json", json),
     ("txn", txn),
     ("etcd", etcd),
+    ("messaging", messaging),
+    ("sqs", sqs),
+    ("resp", resp),
+    ("dns", dns),
 ];

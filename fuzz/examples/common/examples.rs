@@ -20,6 +20,7 @@ use quorate_core::{
 use quorate_runtime_tokio::sessions::{self, SessionId};
 
 pub(crate) mod etcd;
+mod protocols;
 
 /// For each target, some.
 pub(crate) fn all() -> Vec<(&'static str, Vec<Vec<u8>>)> {
@@ -30,6 +31,10 @@ pub(crate) fn all() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("json", json()),
         ("txn", TXNS.iter().map(|text| text.as_bytes().to_vec()).collect()),
         ("etcd", etcd::seeds()),
+        ("messaging", protocols::requests()),
+        ("sqs", protocols::sqs()),
+        ("resp", protocols::resp()),
+        ("dns", protocols::dns()),
         ("machine", noise(400)),
         ("store", noise(60)),
         ("contents", noise(40)),

@@ -1,0 +1,56 @@
+//! Queues, streams and transactions.
+
+use prost::Message as _;
+use quorate_coord::{
+    machine::{Command, FORMAT, Machine},
+    pb::{
+        command::{Author, MemberRecord, MembersChange, RaftMembers, Tick, members_change::Change},
+        messaging::{ExecuteRequest, ExecuteResponse},
+    },
+};
+use quorate_core::{Entry, EntryKind, Frozen as _, Index, LogId, StateMachine as _, Term};
+
+/// Small enough to be reached.
+const QUOTA_BYTES: u64 = 4096;
+
+/// Applies the input as length-delimited requests. An empty one advances the clock.
+///
+/// # Panics
+/// If a failed request changes the state, a local answer differs from the replicated one, or the final state
+/// does not survive a snapshot.
+pub fn messaging(mut bytes: &[u8]) {
+    let mut machine = Machine::new();
+    let raft = RaftMembers { voters: vec![1], next_id: 2, ..RaftMembers::default() };
+    let record = MemberRecord { id: 1, format: FORMAT, ..MemberRecord::default() };
+    for change in [Change::Raft(raft), Change::Record(record)] {
+        machine.apply_command(Command::Members(MembersChange { cluster: 1, term: 0, change: Some(change) }));
+    }
+    while let Ok(request) = ExecuteRequest::decode_length_delimited(&mut bytes) {
+        if request == ExecuteRequest::default() {
+            let from = machine.now();
+            machine.apply_command(Command::Tick(Tick { from, to: from + 20_000 }));
+        } else {
+            // The wall clock may go backwards.
+            execute(&mut machine, request, bytes.len() as u64 % 97);
+        }
+    }
+    let mut snapshot = Vec::new();
+    machine.write(&mut snapshot).expect("writing to memory cannot fail");
+    let restored = Machine::read_snapshot(&mut &snapshot[..]).expect("a snapshot can be read");
+    assert_eq!((restored.state_hash(), restored), (machine.state_hash(), machine));
+}
+
+fn execute(machine: &mut Machine, request: ExecuteRequest, time_ms: u64) {
+    let before = machine.clone();
+    let local = machine.query_messaging(&Author::default(), &request, time_ms);
+    let payload = request.into_command(Author::default(), time_ms, QUOTA_BYTES);
+    let reply =
+        machine.apply(&Entry { id: LogId::new(Term(1), Index(1)), kind: EntryKind::Command, payload });
+    let response = ExecuteResponse::from_reply(reply);
+    if !response.as_ref().is_ok_and(|response| response.succeeded || response.keys.is_some()) {
+        assert_eq!(*machine, before, "{response:?}");
+    }
+    if let (Ok(Some(local)), Ok(response)) = (local, response) {
+        assert_eq!(local.outcomes, response.outcomes);
+    }
+}
