@@ -54,4 +54,6 @@ mod pages {
     struct Guide;
     #[doc = include_str!("../docs/migration.md")]
     struct Migration;
+    #[doc = include_str!("../docs/transactions.md")]
+    struct Transactions;
 }
