@@ -2,7 +2,7 @@
 
 use prost::Message as _;
 use quorate_coord::{
-    machine::{Command, FORMAT, Machine},
+    machine::{Command, Machine, NEWEST_VERSION},
     pb::{
         command::{Author, MemberRecord, MembersChange, RaftMembers, Tick, members_change::Change},
         messaging::{ExecuteRequest, ExecuteResponse},
@@ -21,7 +21,7 @@ const QUOTA_BYTES: u64 = 4096;
 pub fn messaging(mut bytes: &[u8]) {
     let mut machine = Machine::new();
     let raft = RaftMembers { voters: vec![1], next_id: 2, ..RaftMembers::default() };
-    let record = MemberRecord { id: 1, format: FORMAT, ..MemberRecord::default() };
+    let record = MemberRecord { id: 1, format: NEWEST_VERSION, ..MemberRecord::default() };
     for change in [Change::Raft(raft), Change::Record(record)] {
         machine.apply_command(Command::Members(MembersChange { cluster: 1, term: 0, change: Some(change) }));
     }

@@ -17,13 +17,12 @@ use crate::pb::{
     },
 };
 
-/// The newest command and reply format that this release supports. It reads every format from 1.
+/// The newest format of a [`Command`] or [`Reply`]. This release reads every format from 1.
 ///
 /// A command is applied only once all members support its format
 /// ([`Machine::version`](super::Machine::version)). A new kind of command, or a change to the meaning of an
-/// existing one, therefore needs the next format. Format 3 adds queues and streams, whose commands are not
-/// variants of [`Command`], and bounds the number of leases that one tick ends.
-pub const FORMAT: u32 = 3;
+/// existing one, therefore needs a format above [`NEWEST_VERSION`](super::NEWEST_VERSION).
+pub const FORMAT: u32 = 2;
 
 /// A replicated change to the state.
 #[derive(Clone, PartialEq, Debug)]

@@ -10,11 +10,15 @@ use bytes::Bytes;
 use quorate::members::{self, MemberList, MembershipError, Receipt, Registry, Update};
 use quorate_core::{Index, Membership};
 
-use super::{Command, FORMAT, KvError, Machine, Reply, Response};
+use super::{Command, KvError, Machine, Reply, Response};
 use crate::pb::command::{CommandError, MembersChange, MembersReply, MembersState, RaftMembers};
 
 /// The initial cluster version. Every release supports command formats up to this one.
 pub const FIRST_VERSION: u32 = members::FIRST_VERSION;
+
+/// The newest cluster version that this release supports. Version 3 adds queues and streams, whose commands are
+/// not variants of [`Command`], and ends leases in steps.
+pub const NEWEST_VERSION: u32 = 3;
 
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Members {
@@ -67,7 +71,11 @@ impl Members {
 }
 
 impl Registry for Machine {
-    const VERSION: u32 = FORMAT;
+    const VERSION: u32 = NEWEST_VERSION;
+
+    fn supported_version(&self) -> u32 {
+        self.release.0.min(NEWEST_VERSION)
+    }
 
     fn member_list(&self) -> &MemberList {
         &self.members.list

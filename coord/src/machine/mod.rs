@@ -28,7 +28,7 @@
 //! Each part of the state is an independent module: keys and their history (`store`), leases and their clock
 //! (`lease`), members (`members`), alarms (`alarm`), users and permissions (`auth`), task queues (`queue`) and
 //! event streams (`stream`). `txn::Change` commits changes to keys and leases as one revision, and `messaging`
-//! extends it to queues and streams. New commands need the next [`FORMAT`].
+//! extends it to queues and streams. New commands need the next [`NEWEST_VERSION`].
 
 mod alarm;
 mod auth;
@@ -68,7 +68,7 @@ pub use error::KvError;
 #[cfg(feature = "server")]
 pub(crate) use import::Import;
 pub use lease::{LeaseInfo, MAX_TTL, MIN_TTL};
-pub use members::{FIRST_VERSION, places};
+pub use members::{FIRST_VERSION, NEWEST_VERSION, places};
 pub use snapshot::{RestoreError, SNAPSHOT_FORMAT, SnapshotHead};
 pub use ticker::Ticker;
 
@@ -143,7 +143,7 @@ impl Machine {
     /// Creates an empty store at revision 1.
     #[must_use]
     pub fn new() -> Self {
-        Self::of_release(FORMAT)
+        Self::of_release(NEWEST_VERSION)
     }
 
     /// Creates an empty store that acts as a release whose newest command format is `format`, for testing
@@ -354,9 +354,10 @@ impl Machine {
         !self.leases.is_empty() || self.messaging.needs_ticks()
     }
 
-    /// Returns whether expired leases are waiting for another tick, which need not advance the clock.
-    #[cfg(feature = "server")]
-    pub(crate) fn has_overdue_leases(&self) -> bool {
+    /// Returns whether expired leases are waiting for another tick. While they are, the leader should propose
+    /// `Tick::default()`, which ends more of them without advancing the clock.
+    #[must_use]
+    pub fn has_overdue_leases(&self) -> bool {
         self.leases.overdue().is_some() && !self.alarms.is_raised(AlarmType::Corrupt)
     }
 

@@ -34,7 +34,7 @@ use tokio::{
 use tracing::debug;
 
 use crate::{
-    machine::{Command, FORMAT, Machine},
+    machine::{Command, Machine, NEWEST_VERSION},
     pb::command::MemberRecord,
     server::{Cluster, Member},
 };
@@ -167,7 +167,7 @@ impl Upkeep {
         let own = cluster.members.into_iter().find(|member| member.id == node.id().0);
         if let (Some(fresh), Some(Member { id, name, peer_urls, client_urls })) = (fresh, own) {
             let (done, registered) = oneshot::channel();
-            let own = MemberRecord { id, name, peer_urls, client_urls, format: FORMAT };
+            let own = MemberRecord { id, name, peer_urls, client_urls, format: NEWEST_VERSION };
             upkeep.tasks.spawn(register::run(ctx.clone(), own, fresh, done));
             options.publish_after = Some(Box::pin(async {
                 if registered.await.is_err() {

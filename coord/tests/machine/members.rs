@@ -5,7 +5,7 @@ use bytes::Bytes;
 use proptest::{collection::vec, prelude::*};
 use prost::Message as _;
 use quorate_coord::{
-    machine::{Command, FIRST_VERSION, FORMAT, KvError, Machine, Response},
+    machine::{Command, FIRST_VERSION, FORMAT, KvError, Machine, NEWEST_VERSION, Response},
     pb::command::{
         self, CommandError, LeaseRenewal, MemberRecord, MembersChange, MembersReply, MembershipWish,
         RaftMembers, Tick, WishEnded, command::Op, members_change::Change, membership_wish::Kind,
@@ -363,7 +363,7 @@ fn an_older_release_stops_where_it_can_not_follow() {
     assert_eq!(log.machine.apply_error().unwrap().to_string(), why);
     assert!(
         why.starts_with(&format!(
-            "the cluster is at version 9, but this release supports versions up to {FORMAT}"
+            "the cluster is at version 9, but this release supports versions up to {NEWEST_VERSION}"
         )),
         "{why}"
     );

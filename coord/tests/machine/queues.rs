@@ -2,7 +2,7 @@
 
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 use quorate_coord::{
-    machine::{Command, FORMAT, KvError, Machine, SnapshotHead},
+    machine::{Command, KvError, Machine, NEWEST_VERSION, SnapshotHead},
     pb::{
         command::{Author, MemberRecord, MembersChange, RaftMembers, Tick, members_change::Change},
         messaging::{
@@ -29,7 +29,7 @@ impl Replica {
     pub(crate) fn new() -> Self {
         let mut machine = Machine::new();
         let raft = RaftMembers { voters: vec![1], next_id: 2, ..RaftMembers::default() };
-        let record = MemberRecord { id: 1, format: FORMAT, ..MemberRecord::default() };
+        let record = MemberRecord { id: 1, format: NEWEST_VERSION, ..MemberRecord::default() };
         for change in [Change::Raft(raft), Change::Record(record)] {
             let change = MembersChange { cluster: 1, term: 0, change: Some(change) };
             machine.apply_command(Command::Members(change)).result.unwrap();

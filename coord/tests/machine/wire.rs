@@ -3,10 +3,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_coord::{
-    machine::{
-        Command, FIRST_VERSION, FORMAT, KvError, MAX_TXN_DEPTH, Machine, Reply, ReplyError, Response,
-        check_txn,
-    },
+    machine::{Command, FORMAT, KvError, MAX_TXN_DEPTH, Machine, Reply, ReplyError, Response, check_txn},
     pb::{
         command,
         etcdserverpb::{CompactionRequest, PutRequest},
@@ -60,15 +57,15 @@ fn what_is_no_command_gets_an_error_and_changes_nothing() {
         (vec![], "format 0"),
         (vec![0xff; 5], "is no command"),
         (b"not protobuf".to_vec(), "is no command"),
-        (other(FIRST_VERSION + 1, a_put.clone()), "format 3 can't be applied: all members know 1 to 2"),
+        (other(FORMAT + 1, a_put.clone()), "format 3 can't be applied: all members know 1 to 2"),
         (other(0, a_put.clone()), "format 0"),
-        (other(FIRST_VERSION, None), "of no kind"),
+        (other(FORMAT, None), "of no kind"),
     ];
     // A kind from the future: field 200, a message.
-    let mut future = other(FIRST_VERSION, None);
+    let mut future = other(FORMAT, None);
     future.extend([0xc2, 0x0c, 0]);
     cases.push((future, "of no kind"));
-    let truncated = other(FIRST_VERSION, a_put);
+    let truncated = other(FORMAT, a_put);
     cases.push((truncated[..truncated.len() - 1].to_vec(), "is no command"));
 
     let mut machine = Machine::new();
@@ -89,10 +86,7 @@ fn a_reply_that_can_not_be_read_says_why() {
     let reply = command::CommandReply { version: FORMAT, result: None, revision: 1 };
     let decode = |reply: &command::CommandReply| Reply::try_from(Bytes::from(reply.encode_to_vec()));
     assert_eq!(decode(&reply), Err(ReplyError::Empty));
-    assert_eq!(
-        decode(&command::CommandReply { version: FORMAT + 1, ..reply }),
-        Err(ReplyError::Format(FORMAT + 1))
-    );
+    assert_eq!(decode(&command::CommandReply { version: 3, ..reply }), Err(ReplyError::Format(3)));
     assert!(matches!(Reply::try_from(Bytes::from_static(b"\xff")), Err(ReplyError::Decode(_))));
 }
 

@@ -311,8 +311,10 @@ async fn a_newer_release_does_not_run_ahead_of_the_others() {
     for served in nodes.values() {
         let refused =
             served.node.propose(write(served.node.id().0 as u32)).await.unwrap().result.unwrap_err();
-        let expected = format!("quorate: a command of format {next} can't be applied: all members know 1 to");
-        assert!(refused.to_string().starts_with(&expected), "{refused}");
+        assert_eq!(
+            refused.to_string(),
+            "quorate: a command of format 3 can't be applied: all members know 1 to 2"
+        );
     }
     let digests = async || {
         let mut all = Vec::new();

@@ -97,7 +97,8 @@ async fn a_visibility_timeout_outlasts_its_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_entry_may_wake_more_readers_than_the_node_runs_requests() {
-    let limits = Limits { requests: 4, ..Limits::default() };
+    let mut limits = Limits::default();
+    limits.requests = 4;
     let mut served = alone_with(Options { limits, ..Options::default() }).await;
     served.keep();
     let client = MessagingClient::new(served.channel().await);

@@ -34,6 +34,11 @@ pub trait Registry: StateMachine<Command = Bytes> {
     /// The newest command format that this release supports; at least [`FIRST_VERSION`].
     const VERSION: u32;
 
+    /// Returns the version that this replica publishes, which is lower only if it imitates an older release.
+    fn supported_version(&self) -> u32 {
+        Self::VERSION
+    }
+
     /// Returns the list.
     fn member_list(&self) -> &MemberList;
 

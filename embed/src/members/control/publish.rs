@@ -11,10 +11,11 @@ use crate::members::{Change, Record, Registry, host_ports};
 /// Publishes `own`. After that, changes by others, such as new peer URLs, stand until the next start.
 pub(super) async fn run<M: Registry>(
     client: Client<M>,
-    own: Record,
+    mut own: Record,
     mut views: Views,
     expel: watch::Sender<Option<Expelled>>,
 ) {
+    own.version = client.node.read_stale(M::supported_version).await.unwrap_or(own.version);
     let mut published = false;
     while let Some(view) = newest(&mut views).await {
         if let Some(known) = view.member(client.cluster, own.id) {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_coord::{
-    machine::{Command, FORMAT, Machine},
+    machine::{Command, Machine, NEWEST_VERSION},
     pb::{
         command::{Author, MemberRecord, MembersChange, RaftMembers, members_change::Change},
         messaging::{
@@ -55,7 +55,7 @@ pub(super) fn service(keys: u64, reads: f64) -> Service {
 fn initial() -> Machine {
     let mut machine = Machine::new();
     let raft = RaftMembers { voters: vec![1], next_id: 2, ..RaftMembers::default() };
-    let record = MemberRecord { id: 1, format: FORMAT, ..MemberRecord::default() };
+    let record = MemberRecord { id: 1, format: NEWEST_VERSION, ..MemberRecord::default() };
     for change in [Change::Raft(raft), Change::Record(record)] {
         machine.apply_command(Command::Members(MembersChange { cluster: 1, term: 0, change: Some(change) }));
     }
@@ -65,12 +65,7 @@ fn initial() -> Machine {
         on_queue(name, Queue::Create(QueueChange { settings, ..QueueChange::default() }))
     };
     let (group, after) = (GROUP.into(), Some(EntryId::default()));
-    let group = on_stream(Stream::CreateGroup(CreateGroup {
-        group,
-        after,
-        create_stream: true,
-        ..Default::default()
-    }));
+    let group = on_stream(Stream::CreateGroup(CreateGroup { group, after, create_stream: true }));
     let operations = [create(DEAD_LETTERS, ""), create(STANDARD, DEAD_LETTERS), create(FIFO, ""), group];
     let payload = request(operations).into_command(Author::default(), 0, u64::MAX);
     machine.apply(&Entry { id: LogId::new(Term(1), Index(1)), kind: EntryKind::Command, payload });

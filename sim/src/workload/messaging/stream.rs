@@ -28,11 +28,7 @@ impl Stream {
             Action::Append(append) => {
                 let (new, last) = (id(result.id), self.last);
                 ensure!(new > last, "stream", "the id {new:?} follows {last:?}");
-                self.entries.push_back(StreamEntry {
-                    id: result.id,
-                    fields: append.fields.clone(),
-                    ..Default::default()
-                });
+                self.entries.push_back(StreamEntry { id: result.id, fields: append.fields.clone() });
                 self.last = new;
             }
             Action::Trim(trim) => {
