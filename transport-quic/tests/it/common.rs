@@ -86,6 +86,14 @@ pub(crate) async fn met(nodes: &[&Node]) {
         let settled = || node.transport.stats().open_connections == nodes.len() - 1;
         eventually("one connection is left for each pair", settled).await;
     }
+    // Repeated markers may still be in flight. A last one flushes them, so that tests can count messages.
+    for from in nodes {
+        for to in nodes.iter().filter(|to| to.id != from.id) {
+            let last = (GROUP, from.id, heartbeat(rand()));
+            from.send(to, last.2.clone());
+            eventually("the last marker arrives", || to.inbox.all().contains(&last)).await;
+        }
+    }
 }
 
 /// An earlier holder of the port may still be on its way out.

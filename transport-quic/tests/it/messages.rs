@@ -98,8 +98,10 @@ async fn heartbeats_pass_an_append_that_is_stuck() {
     let answer = a.transport.forward(GROUP, b.id, "ab".into()).await;
     assert_eq!(answer, Ok("ba".into()), "requests pass, too");
     b.inbox.open.store(true, Relaxed);
-    b.inbox.has(before + 52).await;
-    assert_eq!(of_class(b.inbox.from(a.id), Class::Append), [append(1, 100), append(2, 20 << 20)]);
+    let appends = || of_class(b.inbox.from(a.id), Class::Append);
+    eventually("both appends arrive", || appends().len() >= 2).await;
+    // Not `assert_eq`, which would print 20 MiB.
+    assert!(appends() == [append(1, 100), append(2, 20 << 20)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -34,7 +34,7 @@ static TOKEN: [HeaderName; 2] = [HeaderName::from_static("token"), AUTHORIZATION
 const BEARER: &[u8] = b"Bearer ";
 
 /// How many times a command is proposed if its author was missing or out of date.
-const MAX_ATTEMPTS: usize = 4;
+const MAX_ATTEMPTS: u8 = 4;
 
 /// The unverified credentials of a request.
 #[derive(Clone)]
