@@ -125,7 +125,7 @@ impl Queue {
     }
 
     /// Moves up to `limit` ready messages, at most 1,000, and returns their number. Without a `destination`,
-    /// each dead letter returns to the queue that it came from.
+    /// each dead letter returns to the queue that it came from. One call moves at most about 8 MiB.
     pub async fn redrive(&self, destination: Option<&str>, limit: u32) -> Result<u32> {
         if limit == 0 {
             return Ok(0);

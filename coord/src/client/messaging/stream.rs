@@ -119,7 +119,7 @@ impl Stream {
         self.trim(Keep::MinId(id.encode())).await
     }
 
-    /// One request deletes only so many entries.
+    /// Repeats the request until the trim is complete, because the server limits the work per request.
     async fn trim(&self, keep: Keep) -> Result<u64> {
         let (trim, mut deleted) = (pb::Trim { keep: Some(keep), ..Default::default() }, 0);
         loop {
