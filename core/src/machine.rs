@@ -74,8 +74,9 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Called after each batch of entries, so that a state machine with its own storage can commit them
-    /// together. They need not be durable on return: after a crash, entries beyond [`StateMachine::applied`]
-    /// are applied again. Does nothing by default.
+    /// together. A batch ends before any read, snapshot, hash, cleanup or restore. Its entries need not be
+    /// durable on return: after a crash, those beyond [`StateMachine::applied`] are applied again. Does nothing
+    /// by default.
     ///
     /// # Errors
     /// If the storage failed. The node then stops, but the batch's replies may already have been sent. Use
@@ -107,6 +108,16 @@ pub trait StateMachine: Send + 'static {
     /// means that no hash is available, at least for now.
     fn state_hash(&self) -> Option<u64> {
         None
+    }
+
+    /// Returns whether a driver that compares replicas should hash the state after `entry`. `scheduled` is the
+    /// driver's own choice, which the default accepts.
+    ///
+    /// Override this to let a command request a comparison, because all replicas then hash at the same index.
+    /// Such a command must not be [brief](StateMachine::is_brief). The driver calls this for every entry, so it
+    /// must be cheap. Sessions do not forward the call.
+    fn is_hash_due(&self, _entry: &Entry, scheduled: bool) -> bool {
+        scheduled
     }
 
     /// Takes a point-in-time snapshot, which another thread serializes while commands continue to be applied.

@@ -164,7 +164,7 @@ mod exec;
 mod types;
 
 pub use api::{Builder, Node};
-pub use divergence::Divergence;
+pub use divergence::{Agreement, Divergence};
 #[cfg(feature = "virtual-time")]
 pub use exec::serial::Kind as WorkKind;
 pub use feed::{DEFAULT_BATCH_BYTES, Feed, FeedEntries, FeedError, FeedItem};

@@ -65,6 +65,13 @@ impl<M> Sessions<M> {
         &self.machine
     }
 
+    /// Returns the wrapped state machine, for a change that is not a session command. Every replica must make
+    /// the same change at the same entry.
+    #[must_use]
+    pub const fn machine_mut(&mut self) -> &mut M {
+        &mut self.machine
+    }
+
     /// Returns the number of open sessions.
     #[must_use]
     pub fn open(&self) -> usize {

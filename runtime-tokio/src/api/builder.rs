@@ -458,8 +458,7 @@ impl<S: StateMachine> Builder<S> {
         if let Some(every) = self.compare_state_every {
             let restored = recovered.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.last.index);
             let origin = Origin { incarnation: recovered.incarnation, restored };
-            let (host, meter, found) =
-                (host.shared.clone(), shared.meter.clone(), shared.divergences.clone());
+            let (host, meter, found) = (host.shared.clone(), shared.meter.clone(), shared.findings.clone());
             let members = at.membership.members();
             let detector =
                 DivergenceDetector::new(group, Stride::new(every), origin, members, host, meter, found);

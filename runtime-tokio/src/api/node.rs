@@ -12,10 +12,10 @@ use super::builder::Builder;
 #[cfg(feature = "record")]
 use crate::telemetry::record::{DumpError, RecordingDump, RecordingStatus};
 use crate::{
-    divergence::Divergence,
+    divergence::{Agreement, Divergence},
     feed::Feed,
     integrity::StateMismatch,
-    request::{Shared, inbox::DriverStatus, pending::AdminOp},
+    request::{Retry, Shared, inbox::DriverStatus, pending::AdminOp},
     snapshot::{SnapshotCounts, SnapshotProgress},
     types::{
         consistency::Consistency,
@@ -52,7 +52,21 @@ impl<S: StateMachine> Node<S> {
     /// See [`ProposeError`]. [`ProposeError::Unknown`] means that the command may have been, or may still be,
     /// applied.
     pub async fn propose(&self, command: impl Into<S::Command>) -> Result<S::Reply, ProposeError> {
-        self.shared().propose(&command.into().into()).await
+        self.shared().propose(&command.into().into(), Retry::UntilTimeout).await
+    }
+
+    /// Like [`Node::propose`], but makes one attempt and does not wait for a leader. A caller that waits with
+    /// [`Node::leader_changed`] between attempts therefore knows when its command has not left the node.
+    ///
+    /// # Errors
+    /// As [`Node::propose`].
+    pub async fn try_propose(&self, command: impl Into<S::Command>) -> Result<S::Reply, ProposeError> {
+        self.shared().propose(&command.into().into(), Retry::Never).await
+    }
+
+    /// Returns a future that completes at the first change of [`Node::leadership`] after this call.
+    pub fn leader_changed(&self) -> impl Future<Output = ()> + Send + '_ {
+        self.shared().leader_changed.notified()
     }
 
     /// Performs a linearizable read (dissertation 6.4): runs `read` once the state machine reflects every
@@ -223,7 +237,8 @@ impl<S: StateMachine> Node<S> {
         Ok(NodeStatus { raft, answering, counts: shared.counters.load() })
     }
 
-    /// Returns a watch channel with the current term, leader and role.
+    /// Returns a watch channel with the current term, leader and role. A node that has stopped is a follower
+    /// without a leader.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.shared().leadership.subscribe()
@@ -234,7 +249,25 @@ impl<S: StateMachine> Node<S> {
     /// application or operator decides how to respond.
     #[must_use]
     pub fn divergences(&self) -> watch::Receiver<Vec<Divergence>> {
-        self.shared().divergences.subscribe()
+        self.shared().findings.divergences.subscribe()
+    }
+
+    /// Returns a watch channel that tells whether a majority shares this replica's state.
+    /// [`Builder::compare_state_every`] enables the comparison.
+    #[must_use]
+    pub fn agreement(&self) -> watch::Receiver<Agreement> {
+        self.shared().findings.agreement.subscribe()
+    }
+
+    /// Hashes the state at the last applied entry and sends the hash to the other replicas. It is compared with
+    /// those that hash at the same entry, as all do when the group is idle. Writes nothing to the log, and does
+    /// nothing unless [`Builder::compare_state_every`] is set.
+    ///
+    /// # Errors
+    /// As [`Node::read_stale`].
+    pub async fn compare_state(&self) -> Result<(), ReadError> {
+        let Some(detector) = self.shared().detector.get().cloned() else { return Ok(()) };
+        self.shared().read_internal(1, move |machine, at| detector.hash(machine, at.last.index)).await
     }
 
     /// Returns a watch channel with the node's leadership and log indexes.

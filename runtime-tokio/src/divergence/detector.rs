@@ -3,16 +3,17 @@
 
 use std::{
     collections::BTreeSet,
+    mem,
     sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak},
     time::Duration,
 };
 
 use bytes::Bytes;
-use quorate_core::{GroupId, Index, NodeId};
+use quorate_core::{GroupId, Index, NodeId, StateMachine};
 use tokio::{sync::watch, time::timeout};
 use tracing::{error, warn};
 
-use super::{Comparison, Divergence, Origin, Report, Stride, accepted};
+use super::{Agreement, Comparison, Divergence, Origin, Report, Stride, accepted};
 use crate::{
     host,
     telemetry::metrics::Meter,
@@ -29,10 +30,16 @@ pub(crate) struct DivergenceDetector {
     stride: Stride,
     host: Arc<host::Shared>,
     meter: Arc<Meter>,
-    /// All divergences found.
-    found: watch::Sender<Vec<Divergence>>,
+    found: Findings,
     state: Mutex<State>,
     warned: Once,
+}
+
+/// The channels on which a detector publishes its results.
+#[derive(Clone, Default)]
+pub(crate) struct Findings {
+    pub(crate) divergences: watch::Sender<Vec<Divergence>>,
+    pub(crate) agreement: watch::Sender<Agreement>,
 }
 
 struct State {
@@ -54,7 +61,7 @@ impl DivergenceDetector {
         members: Vec<NodeId>,
         host: Arc<host::Shared>,
         meter: Arc<Meter>,
-        found: watch::Sender<Vec<Divergence>>,
+        found: Findings,
     ) -> Arc<Self> {
         let comparison = Comparison::new(host.id, origin, members.iter().copied());
         let others = others(host.id, members);
@@ -68,8 +75,18 @@ impl DivergenceDetector {
         self.stride.next(applied) == applied
     }
 
+    /// Hashes `machine`, which has applied `index`, and compares it with the other replicas.
+    pub(crate) fn hash(self: &Arc<Self>, machine: &impl StateMachine, index: Index) {
+        match machine.state_hash() {
+            Some(hash) => self.own(index, hash),
+            None if machine.is_tidy() => self.missing_hash(index),
+            // The hash may be unavailable until deferred cleanup is done.
+            None => {}
+        }
+    }
+
     /// Compares the local `hash` at `index` and reports it to all peers. Never blocks.
-    pub(crate) fn own(self: &Arc<Self>, index: Index, hash: u64) {
+    fn own(self: &Arc<Self>, index: Index, hash: u64) {
         let mut state = self.lock();
         let found = state.comparison.own(index, hash);
         let idle = state.mark_all_behind();
@@ -82,7 +99,7 @@ impl DivergenceDetector {
     }
 
     /// Warns, the first time only, that the state machine had no hash to compare at `index`.
-    pub(crate) fn missing_hash(&self, index: Index) {
+    fn missing_hash(&self, index: Index) {
         self.warned.call_once(|| {
             warn!(
                 node = %self.host.id, group = %self.group, %index,
@@ -103,7 +120,7 @@ impl DivergenceDetector {
     pub(crate) fn restored(&self, to: Index, members: Vec<NodeId>) {
         let mut state = self.lock();
         state.comparison.restored(to);
-        drop(state);
+        self.publish(state, &[]);
         self.members(members);
     }
 
@@ -136,7 +153,7 @@ impl DivergenceDetector {
         found.iter().for_each(|_| self.meter.diverged());
         let all = state.comparison.divergences();
         if !all.is_empty() {
-            self.found.send_if_modified(|published| {
+            self.found.divergences.send_if_modified(|published| {
                 let changed = published != all;
                 if changed {
                     all.clone_into(published);
@@ -144,6 +161,8 @@ impl DivergenceDetector {
                 changed
             });
         }
+        let agreement = state.comparison.agreement();
+        self.found.agreement.send_if_modified(|published| mem::replace(published, agreement) != agreement);
         drop(state);
         for divergence in found {
             let Divergence { node: other, last_equal, first_different, ours, theirs, minority } = divergence;

@@ -22,7 +22,7 @@ use std::{collections::BTreeMap, fmt, iter, num::NonZeroU64};
 
 use quorate_core::{Incarnation, Index, NodeId};
 
-pub(crate) use detector::DivergenceDetector;
+pub(crate) use detector::{DivergenceDetector, Findings};
 pub(crate) use wire::{Report, accepted};
 
 /// Hashes kept per replica. A replica that lags further is not compared.
@@ -94,6 +94,19 @@ impl fmt::Display for Divergence {
     }
 }
 
+/// How this replica's state compares with the others'. Each field is the highest index with that result since the
+/// node started or restored a snapshot, or 0. See [`Node::agreement`](crate::Node::agreement).
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct Agreement {
+    /// A majority of the members, including this one, had the same hash.
+    pub confirmed: Index,
+    /// At least one member had another hash.
+    pub disputed: Index,
+    /// A majority of the members had the same hash, and this one had another.
+    pub outvoted: Index,
+}
+
 /// One replica's record of its own and its peers' hashes. Each hash costs a few comparisons.
 #[derive(Debug)]
 pub(crate) struct Comparison {
@@ -102,6 +115,7 @@ pub(crate) struct Comparison {
     peers: BTreeMap<NodeId, Replica>,
     /// At most one per peer, kept until the node stops.
     divergences: Vec<Divergence>,
+    agreement: Agreement,
 }
 
 #[derive(Default, Debug)]
@@ -119,7 +133,8 @@ impl Comparison {
     /// Creates the comparison for replica `me`, whose state comes from `origin`, with the other `members`.
     pub(crate) fn new(me: NodeId, origin: Origin, members: impl IntoIterator<Item = NodeId>) -> Self {
         let own = Replica { origin, ..Replica::default() };
-        let mut comparison = Self { me, own, peers: BTreeMap::new(), divergences: Vec::new() };
+        let agreement = Agreement::default();
+        let mut comparison = Self { me, own, peers: BTreeMap::new(), divergences: Vec::new(), agreement };
         comparison.members(members);
         comparison
     }
@@ -135,6 +150,7 @@ impl Comparison {
     pub(crate) fn restored(&mut self, to: Index) {
         let origin = Origin { restored: to, ..self.own.origin };
         self.own = Replica { origin, ..Replica::default() };
+        self.agreement = Agreement::default();
         for peer in self.peers.values_mut() {
             (peer.equal, peer.alarmed) = (Index(0), false);
         }
@@ -143,6 +159,7 @@ impl Comparison {
     /// Records the local `hash` at `index`. Returns the divergences that this reveals.
     pub(crate) fn own(&mut self, index: Index, hash: u64) -> Vec<Divergence> {
         self.own.keep(index, hash);
+        self.tally(index);
         let peers: Vec<_> = self.peers.keys().copied().collect();
         let found: Vec<_> = peers.into_iter().filter_map(|peer| self.compare(peer, index)).collect();
         self.judge();
@@ -172,6 +189,7 @@ impl Comparison {
             if let Some(peer) = self.peers.get_mut(&node) {
                 peer.keep(*index, *hash);
             }
+            self.tally(*index);
             found = found.or(self.compare(node, *index));
         }
         // A third replica's report may show which of two is wrong.
@@ -182,6 +200,28 @@ impl Comparison {
     /// Returns all divergences found since the node started, with their latest details.
     pub(crate) fn divergences(&self) -> &[Divergence] {
         &self.divergences
+    }
+
+    pub(crate) const fn agreement(&self) -> Agreement {
+        self.agreement
+    }
+
+    /// Counts the hashes at `index`, and updates the agreement.
+    fn tally(&mut self, index: Index) {
+        let Some(ours) = self.own.hashes.get(&index) else { return };
+        let theirs = self.peers.values().filter_map(|peer| peer.hashes.get(&index));
+        let hashes: Vec<&u64> = theirs.chain([ours]).collect();
+        let members = self.peers.len() + 1;
+        let has_majority = |hash: &u64| hashes.iter().filter(|other| **other == hash).count() * 2 > members;
+        let Agreement { confirmed, disputed, outvoted } = &mut self.agreement;
+        if hashes.iter().any(|hash| *hash != ours) {
+            *disputed = index.max(*disputed);
+        }
+        if has_majority(ours) {
+            *confirmed = index.max(*confirmed);
+        } else if hashes.iter().any(|hash| has_majority(hash)) {
+            *outvoted = index.max(*outvoted);
+        }
     }
 
     /// Compares with `node` at `index`, and returns the position of any divergence found.
@@ -206,7 +246,7 @@ impl Comparison {
 
     /// Determines the minority of each divergence that has none yet.
     fn judge(&mut self) {
-        let Self { me, peers, divergences, own } = self;
+        let Self { me, peers, divergences, own, .. } = self;
         for divergence in divergences.iter_mut().filter(|divergence| divergence.minority.is_empty()) {
             let Divergence { node, first_different, ours, theirs, .. } = *divergence;
             // Other replicas may have no hash at exactly that index.

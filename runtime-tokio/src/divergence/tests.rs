@@ -208,3 +208,24 @@ fn a_third_one_that_had_no_hash_at_first_decides_with_its_next() {
     let verdicts: Vec<_> = comparison.divergences().iter().map(|found| found.minority.clone()).collect();
     assert_eq!(verdicts, [[NodeId(1)]; 2]);
 }
+
+#[test]
+fn the_agreement_needs_a_majority_of_all_members() {
+    let at = |confirmed, disputed, outvoted| Agreement {
+        confirmed: Index(confirmed),
+        disputed: Index(disputed),
+        outvoted: Index(outvoted),
+    };
+    let mut one = of([ONE, TWO, THREE], ONE);
+    one.own(Index(10), 1);
+    assert_eq!(one.agreement(), at(0, 0, 0));
+    one.report(TWO, &report(&[(10, 1), (20, 3), (30, 5)]));
+    assert_eq!(one.agreement(), at(10, 0, 0));
+    one.own(Index(20), 2);
+    one.report(THREE, &report(&[(20, 4), (30, 5)]));
+    assert_eq!(one.agreement(), at(10, 20, 0), "three different states");
+    one.own(Index(30), 6);
+    assert_eq!(one.agreement(), at(10, 30, 30));
+    one.restored(Index(40));
+    assert_eq!(one.agreement(), at(0, 0, 0));
+}

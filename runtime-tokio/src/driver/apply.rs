@@ -99,6 +99,8 @@ pub(crate) struct Applier<S: StateMachine> {
     quit: Arc<AtomicBool>,
     /// Completed jobs that have not been reported to the driver.
     unreported: u32,
+    /// The state has changed since the last flush.
+    unflushed: bool,
     /// A [`Job::Cleanup`] has been requested and has not run yet.
     cleanup_queued: bool,
     _alive: Alive,
@@ -150,13 +152,27 @@ impl<S: StateMachine> Applier<S> {
         quit: Arc<AtomicBool>,
         alive: Alive,
     ) -> Self {
-        Self { machine, at, shared, quit, unreported: 0, cleanup_queued: false, _alive: alive }
+        Self {
+            machine,
+            at,
+            shared,
+            quit,
+            unreported: 0,
+            unflushed: false,
+            cleanup_queued: false,
+            _alive: alive,
+        }
     }
 
     fn run_jobs(&mut self, jobs: &mut VecDeque<Job<S>>) -> ControlFlow<()> {
         // Pop one at a time. After a panic the remaining jobs are dropped only once the stop reason is set,
         // so their callers see it.
-        while let Some(job) = jobs.pop_front() {
+        while let Some(next) = jobs.front() {
+            // A state machine may buffer its changes until it is flushed.
+            if !matches!(next, Job::Apply { .. }) {
+                self.flush()?;
+            }
+            let Some(job) = jobs.pop_front() else { break };
             match job {
                 Job::Applied(answer) => {
                     let applied = catch_unwind(AssertUnwindSafe(|| self.machine.applied()));
@@ -266,6 +282,7 @@ impl<S: StateMachine> Applier<S> {
                 return ControlFlow::Break(());
             }
         }
+        self.unflushed = true;
         self.unreported += 1;
         if self.unreported == REPORT_EVERY { self.report() } else { ControlFlow::Continue(()) }
     }
@@ -298,6 +315,7 @@ impl<S: StateMachine> Applier<S> {
                 if let Some(detector) = self.shared.detector.get() {
                     detector.restored(at.index, self.at.membership.members());
                 }
+                self.unflushed = true;
                 self.unreported += 1;
                 self.shared.inbox.snapshot_event(SnapshotEvent::Restored { at: at.index, bytes });
                 self.report()
@@ -329,14 +347,20 @@ impl<S: StateMachine> Applier<S> {
             return ControlFlow::Continue(());
         }
         self.unreported = 0;
+        self.flush()?;
+        self.shared.inbox.applied(self.at.last.index);
+        ControlFlow::Continue(())
+    }
+
+    fn flush(&mut self) -> ControlFlow<()> {
+        if !std::mem::take(&mut self.unflushed) {
+            return ControlFlow::Continue(());
+        }
         let machine = &mut self.machine;
         let flushed =
             catch_unwind(AssertUnwindSafe(|| machine.flush())).unwrap_or_else(|panic| Err(panicked(&*panic)));
         match flushed {
-            Ok(()) => {
-                self.shared.inbox.applied(self.at.last.index);
-                ControlFlow::Continue(())
-            }
+            Ok(()) => ControlFlow::Continue(()),
             Err(error) => self.fail(&error),
         }
     }
@@ -407,7 +431,7 @@ fn apply<S: StateMachine>(
             answer.send(Ok(reply));
         }
         if let Some(detector) = detector {
-            compare(machine, &entry, &at.membership, detector);
+            compare(machine, &entry, &at.membership, detector)?;
         }
     }
     Ok(Some(applied))
@@ -415,23 +439,19 @@ fn apply<S: StateMachine>(
 
 /// Passes the state hash to the divergence detector if one is due at this index.
 fn compare<S: StateMachine>(
-    machine: &S,
+    machine: &mut S,
     applied: &Entry,
     current: &Membership,
     detector: &Arc<DivergenceDetector>,
-) {
+) -> Result<(), StateError> {
     if applied.kind == EntryKind::Membership {
         detector.members(current.members());
     }
-    let index = applied.id.index;
-    if detector.is_due(index) {
-        match machine.state_hash() {
-            Some(hash) => detector.own(index, hash),
-            None if machine.is_tidy() => detector.missing_hash(index),
-            // The hash may be unavailable until deferred cleanup is done.
-            None => {}
-        }
+    if machine.is_hash_due(applied, detector.is_due(applied.id.index)) {
+        machine.flush()?;
+        detector.hash(machine, applied.id.index);
     }
+    Ok(())
 }
 
 /// Applies one entry. Returns a reply only for a command that a proposer waits for.

@@ -1,14 +1,17 @@
 //! The shutdown guard: publishes why a node stopped and releases its group.
 
-use std::sync::Arc;
+use std::{mem, sync::Arc};
 
-use quorate_core::StateMachine;
+use quorate_core::{RoleKind, StateMachine};
 use tracing::{error, info};
 
 use crate::{
     host::{self, GroupSlot, Host, SlotError},
     request::Shared,
-    types::error::{StopReason, Stopped},
+    types::{
+        error::{StopReason, Stopped},
+        status::Leadership,
+    },
 };
 
 /// Publishes the stop reason and releases the group's slot at the host, however the driver ends. That
@@ -45,6 +48,7 @@ impl<S: StateMachine> ShutdownGuard<S> {
         let stopped = Stopped { why: self.why.clone() };
         let (node, group, why) = (self.shared.id(), self.shared.group, &self.why);
         self.shared.inbox.close(&stopped);
+        self.forget_leader();
         let first = self.shared.stopped.send_if_modified(|known| {
             let first = known.is_none();
             let stopped = known.get_or_insert(stopped);
@@ -69,6 +73,15 @@ impl<S: StateMachine> ShutdownGuard<S> {
                 error!(%node, %group, %why, "stopped");
             }
         }
+    }
+
+    /// Publishes that the node neither leads nor knows a leader.
+    fn forget_leader(&self) {
+        let Shared { leadership, progress, leader_changed, .. } = &*self.shared;
+        let none = Leadership { leader: None, role: RoleKind::Follower, ..*leadership.borrow() };
+        leadership.send_if_modified(|known| mem::replace(known, none) != none);
+        progress.send_if_modified(|known| mem::replace(&mut known.leadership, none) != none);
+        leader_changed.notify_waiters();
     }
 
     /// Stops writes and deliveries for this incarnation.

@@ -27,4 +27,5 @@ mod retry;
 mod snapshots;
 mod state;
 
+pub(crate) use propose::Retry;
 pub(crate) use state::Shared;

@@ -2,6 +2,8 @@
 //!
 //! A proposal is retried only if it is certain that it was not appended.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_core::{NodeId, StateMachine};
 use tokio::{
@@ -20,12 +22,19 @@ use crate::{
     },
 };
 
+/// Whether to repeat an attempt that had no effect.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Retry {
+    UntilTimeout,
+    Never,
+}
+
 impl<S: StateMachine> Shared<S> {
     /// Implements [`Node::propose`](crate::Node::propose).
-    pub(crate) async fn propose(&self, command: &Bytes) -> Result<S::Reply, ProposeError> {
+    pub(crate) async fn propose(&self, command: &Bytes, retry: Retry) -> Result<S::Reply, ProposeError> {
         let begun = Instant::now();
         let request = Request::propose(self.id(), self.group, command.len());
-        let result = self.route(&request, command).instrument(request.span.clone()).await;
+        let result = self.route(&request, command, retry).instrument(request.span.clone()).await;
         match &result {
             Ok(_) => {
                 self.meter.replied(begun.elapsed());
@@ -40,7 +49,12 @@ impl<S: StateMachine> Shared<S> {
         result
     }
 
-    async fn route(&self, request: &Request, command: &Bytes) -> Result<S::Reply, ProposeError> {
+    async fn route(
+        &self,
+        request: &Request,
+        command: &Bytes,
+        retry: Retry,
+    ) -> Result<S::Reply, ProposeError> {
         // A command that can never fit is rejected here, whichever node leads.
         self.inbox.limits().size_of(command).map_err(|refusal| self.propose_error(refusal))?;
         let leader = self.leadership.borrow().leader;
@@ -85,6 +99,9 @@ impl<S: StateMachine> Shared<S> {
                 Err(Failed::NotDelivered(why)) => why,
                 Err(Failed::Refused(refusal)) => return Err(self.propose_error(refusal)),
             };
+            if retry == Retry::Never {
+                return Err(ProposeError::NoLeader { waited: Duration::ZERO, last });
+            }
             if !attempts.backoff(hint.is_some(), &self.leader_changed).await {
                 return Err(ProposeError::NoLeader { waited: self.request_timeout, last });
             }

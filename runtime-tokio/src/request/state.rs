@@ -17,7 +17,7 @@ use super::{
     inbox::{Inbox, Limits},
 };
 use crate::{
-    divergence::{Divergence, DivergenceDetector},
+    divergence::{DivergenceDetector, Findings},
     exec::sync::atomic::AtomicUsize,
     feed::{Feed, Recent},
     host,
@@ -49,8 +49,8 @@ pub(crate) struct Shared<S: StateMachine> {
     pub(crate) admission: Arc<Admission>,
     /// Present if state comparison is enabled. Set before the group receives traffic.
     pub(crate) detector: OnceLock<Arc<DivergenceDetector>>,
-    /// The divergences that `detector` has found.
-    pub(crate) divergences: watch::Sender<Vec<Divergence>>,
+    /// What `detector` has found.
+    pub(crate) findings: Findings,
     /// Recently applied entries, for feeds.
     pub(crate) recent: Arc<Recent>,
     /// The number of pending reads.
@@ -97,7 +97,7 @@ impl<S: StateMachine> Shared<S> {
             on_stop: Notify::new(),
             admission: Admission::new(request_timeout),
             detector: OnceLock::new(),
-            divergences: watch::Sender::new(Vec::new()),
+            findings: Findings::default(),
             // The apply worker sets the start index once it has restored the state.
             recent: Arc::new(Recent::new(Index(0), feed_bytes, NodeLog::new(shared.clone()))),
             reads: Arc::default(),

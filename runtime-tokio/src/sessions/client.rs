@@ -26,6 +26,11 @@ pub trait Propose: Send + Sync {
     /// Replicates and applies `command`, and returns the reply.
     fn propose(&self, command: Command) -> impl Future<Output = Result<Reply, Self::Error>> + Send;
 
+    /// Like [`Propose::propose`], which the default calls, but fails instead of waiting for a leader.
+    fn try_propose(&self, command: Command) -> impl Future<Output = Result<Reply, Self::Error>> + Send {
+        self.propose(command)
+    }
+
     /// Classifies an error. Reporting no effect for a command that may have been applied can make the client
     /// apply it twice.
     fn failure(error: &Self::Error) -> Failure;
@@ -45,6 +50,10 @@ impl<M: StateMachine> Propose for Node<Sessions<M>> {
 
     async fn propose(&self, command: Command) -> Result<Reply, ProposeError> {
         Self::propose(self, command).await
+    }
+
+    async fn try_propose(&self, command: Command) -> Result<Reply, ProposeError> {
+        Self::try_propose(self, command).await
     }
 
     fn failure(error: &ProposeError) -> Failure {
@@ -157,6 +166,8 @@ struct Attempts {
     deadline: Instant,
     pause: Duration,
     last: String,
+    /// Give up at a failure that had no effect, unless an earlier attempt may have had one.
+    fail_fast: bool,
 }
 
 /// How an attempt ended.
@@ -219,8 +230,22 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
     /// # Errors
     /// See [`SessionError`].
     pub async fn propose(&self, command: impl Into<M::Command>) -> Result<M::Reply, SessionError<P::Error>> {
-        let command: Bytes = command.into().into();
-        let mut attempts = Attempts::new(self.timeout);
+        self.run(command.into().into(), Attempts::new(self.timeout)).await
+    }
+
+    /// Like [`Client::propose`], but returns [`SessionError::NotApplied`] as soon as an attempt has had no
+    /// effect, for example because there is no leader. Once an attempt may have been applied, it retries as usual.
+    ///
+    /// # Errors
+    /// See [`SessionError`].
+    pub async fn try_propose(
+        &self,
+        command: impl Into<M::Command>,
+    ) -> Result<M::Reply, SessionError<P::Error>> {
+        self.run(command.into().into(), Attempts { fail_fast: true, ..Attempts::new(self.timeout) }).await
+    }
+
+    async fn run(&self, command: Bytes, mut attempts: Attempts) -> Result<M::Reply, SessionError<P::Error>> {
         loop {
             let slot = self.slot(&mut attempts).await?;
             if let Some(reply) = self.apply(&slot, &command, &mut attempts).await? {
@@ -360,7 +385,8 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
         maybe_applied: &mut bool,
     ) -> Result<Reply, SessionError<P::Error>> {
         loop {
-            match self.attempt(command(), attempts.deadline).await {
+            let fail_fast = attempts.fail_fast && !*maybe_applied;
+            match self.attempt(command(), attempts.deadline, fail_fast).await {
                 Ended::Replied(reply) => return Ok(reply),
                 Ended::Late => {
                     "timed out waiting for a reply".clone_into(&mut attempts.last);
@@ -372,6 +398,10 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
                     if !failure.again && !*maybe_applied {
                         return Err(SessionError::Refused(error));
                     }
+                    if fail_fast && !*maybe_applied {
+                        let last = attempts.last.clone();
+                        return Err(SessionError::NotApplied { waited: Duration::ZERO, last });
+                    }
                     if !failure.again || !attempts.pause().await {
                         return Err(attempts.failed(*maybe_applied));
                     }
@@ -380,8 +410,15 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
         }
     }
 
-    async fn attempt(&self, command: Command, deadline: Instant) -> Ended<P::Error> {
-        match timeout_at(deadline, self.proposer.propose(command)).await {
+    async fn attempt(&self, command: Command, deadline: Instant, fail_fast: bool) -> Ended<P::Error> {
+        let proposal = async {
+            if fail_fast {
+                self.proposer.try_propose(command).await
+            } else {
+                self.proposer.propose(command).await
+            }
+        };
+        match timeout_at(deadline, proposal).await {
             Ok(Ok(reply)) => Ended::Replied(reply),
             Ok(Err(error)) => {
                 let failure = P::failure(&error);
@@ -458,7 +495,7 @@ impl Attempts {
         let pause = Duration::from_millis(1);
         let last = "another task is registering the session".to_owned();
         let deadline = Instant::now() + timeout.min(Self::FOR_EVER);
-        Self { waited: timeout, deadline, pause, last }
+        Self { waited: timeout, deadline, pause, last, fail_fast: false }
     }
 
     /// Waits before the next attempt. Returns `false` if no time remains for one.

@@ -1,12 +1,15 @@
 //! State machines that keep their state in storage of their own.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    num::NonZeroU64,
+    sync::{Arc, Mutex},
+};
 
 use bytes::Bytes;
-use quorate_core::{Entry, LogId, Membership, NodeId, StateError, StateMachine, Term};
+use quorate_core::{Entry, Frozen, Index, LogId, Membership, NodeId, Sink, StateError, StateMachine, Term};
 use quorate_runtime_tokio::{MemoryStore, Node, ProposeError, StartError, StopReason};
 
-use crate::support::{alone, within};
+use crate::support::{LONG, alone, within};
 
 /// Words, and up to where in the log they are.
 #[derive(Clone, Default, PartialEq, Debug)]
@@ -134,4 +137,77 @@ async fn storage_that_fails_stops_the_node() {
     let node = start(&store, &disk).await.unwrap();
     let words = within(node.read(|machine| machine.state.words.clone())).await.unwrap();
     assert_eq!(words, ["kept", "in the log"]);
+}
+
+/// Counts commands, and commits the count only in `flush`.
+struct Buffered {
+    committed: u8,
+    pending: u8,
+    /// Each command waits for a message, so that the test can queue other work behind it.
+    gate: std::sync::mpsc::Receiver<()>,
+}
+
+impl StateMachine for Buffered {
+    type Command = Bytes;
+    type Reply = Bytes;
+
+    fn apply(&mut self, _: &Entry) -> Bytes {
+        self.gate.recv().unwrap();
+        self.pending += 1;
+        Bytes::new()
+    }
+
+    fn flush(&mut self) -> Result<(), StateError> {
+        self.committed += std::mem::take(&mut self.pending);
+        Ok(())
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        assert_eq!(self.pending, 0, "the hash would be stale");
+        Some(self.committed.into())
+    }
+
+    fn freeze(&self) -> Option<Box<dyn Frozen>> {
+        Some(Box::new(Count(self.committed)))
+    }
+}
+
+struct Count(u8);
+
+impl Frozen for Count {
+    fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
+        out.put(&[self.0])
+    }
+}
+
+#[tokio::test]
+async fn reads_snapshots_and_hashes_see_what_is_committed_only_in_flush() {
+    for hash_every in [NonZeroU64::MAX, NonZeroU64::MIN] {
+        let (open, gate) = std::sync::mpsc::channel();
+        let builder =
+            Node::builder(NodeId(1)).store(alone()).request_timeout(LONG).compare_state_every(hash_every);
+        let node = builder.start(Buffered { committed: 0, pending: 0, gate }).await.unwrap();
+        within(node.read(|_| ())).await.unwrap();
+        let committed = |index| node.until(move |now| now.commit >= Index(index));
+        // The worker waits in the first command, and then takes the second one and both reads together.
+        let second = async {
+            committed(2).await.unwrap();
+            node.propose("second").await
+        };
+        let reads = async {
+            committed(3).await.unwrap();
+            let release = async {
+                while node.status().await.unwrap().counts.reads < 3 {
+                    tokio::task::yield_now().await;
+                }
+                (0..2).for_each(|_| open.send(()).unwrap());
+            };
+            tokio::join!(node.read(|machine| machine.committed), node.freeze(), release)
+        };
+        let (_, _, (read, frozen, ())) =
+            within(async { tokio::join!(node.propose("first"), second, reads) }).await;
+        let ((at, frozen), mut bytes) = (frozen.unwrap(), Vec::new());
+        frozen.write(&mut bytes).unwrap();
+        assert_eq!((read, at.last.index, bytes), (Ok(2), Index(3), vec![2]));
+    }
 }
