@@ -62,6 +62,9 @@ struct Owner {
     socket: Mutex<Option<Arc<dyn AsyncUdpSocket>>>,
 }
 
+/// A follower can forward any command that a leader's log can hold, which is at most 32 MiB.
+const FORWARD_BYTES: usize = 33 << 20;
+
 /// How long `close` waits for the socket to be released.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -74,7 +77,8 @@ impl PeerPort {
     /// from another authority, or valid for only one TLS role).
     pub fn bind(listen: SocketAddr, credentials: &Credentials) -> Result<Self, BindError> {
         let runtime = Handle::try_current().map_err(|_| BindError::NoRuntime)?;
-        let (limits, versions) = (Limits::default(), Versions::all());
+        let limits = Limits { forward_bytes: FORWARD_BYTES, ..Limits::default() };
+        let versions = Versions::all();
         let (tls, server) = Tls::new(&credentials.keys, credentials.subject, &limits, &versions)?;
         let failed = |error| BindError::Listen { listen, error };
         let (endpoint, socket) =
