@@ -1,15 +1,24 @@
 //! [`Builder`]: a node's settings, and the calls that start it.
 
-use std::{net::SocketAddr, path::PathBuf, time::Duration};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use quorate_core::StateMachine;
 use quorate_runtime_tokio::{self as runtime, NodeConfig};
 
 use crate::{
     App, Credentials, Error, Machine, Node, Plain, Replica, Replicate, Result,
-    cluster::{self, Member, Settings, address::Address, environment::Environment, system},
+    cluster::{self, Checkpoint, Member, Settings, address::Address, environment::Environment, system},
+    guard::Policy,
     members::Registry,
+    replica::{AppHooks, MAX_APP_VERSION, Monitor},
+    submit::{Limits, entry_overhead},
 };
+
+/// The highest [`Builder::max_command_bytes`]. With its overhead, such a command fits into the largest log entry.
+const MAX_COMMAND_BYTES: usize = 31 << 20;
+
+/// A longer [`Builder::propose_timeout`] is cut to this, so that no deadline overflows.
+const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Log entries between two comparisons of the replicas' state hashes.
 const COMPARE_EVERY: u64 = 10_000;
@@ -35,6 +44,10 @@ pub fn builder(dir: impl Into<PathBuf>) -> Builder {
         client_urls: Vec::new(),
         join_only: false,
         max_learners: 1,
+        propose_timeout: Duration::from_secs(30),
+        max_command_bytes: None,
+        stop_on_divergence: true,
+        verify_snapshots: true,
         config: NodeConfig { state_hash_every: Some(COMPARE_EVERY), ..NodeConfig::default() },
         environment: None,
     }
@@ -54,6 +67,10 @@ pub struct Builder {
     client_urls: Vec<String>,
     join_only: bool,
     max_learners: usize,
+    propose_timeout: Duration,
+    max_command_bytes: Option<usize>,
+    stop_on_divergence: bool,
+    verify_snapshots: bool,
     config: NodeConfig,
     environment: Option<Environment>,
 }
@@ -130,8 +147,40 @@ impl Builder {
         self
     }
 
+    /// Sets how long each call of [`Node::propose`] may take. Default 30 s.
+    pub const fn propose_timeout(mut self, timeout: Duration) -> Self {
+        self.propose_timeout = timeout;
+        self
+    }
+
+    /// Limits the encoded size of a command, whether this node leads or forwards it. Use the same limit on all
+    /// nodes. It can be up to 31 MiB. The default is what the log takes, a few bytes less than 16 MiB.
+    pub const fn max_command_bytes(mut self, bytes: usize) -> Self {
+        self.max_command_bytes = Some(bytes);
+        self
+    }
+
+    /// Sets whether the node stops if its state differs from a majority's ([`Stopped::Diverged`]), or from what it
+    /// recorded before a restart ([`Stopped::StateChanged`]). With `false`, it logs an error and **serves the
+    /// different state**. Default `true`.
+    ///
+    /// [`Stopped::Diverged`]: crate::Stopped::Diverged
+    /// [`Stopped::StateChanged`]: crate::Stopped::StateChanged
+    pub const fn stop_on_divergence(mut self, stop: bool) -> Self {
+        self.stop_on_divergence = stop;
+        self
+    }
+
+    /// Sets whether each snapshot of an [`App`] is decoded and compared with the state before it replaces the log.
+    /// That briefly takes memory for the encoded state and for another copy. With `false`, a wrong serde attribute
+    /// **can lose data**. Default `true`.
+    pub const fn verify_snapshots(mut self, verify: bool) -> Self {
+        self.verify_snapshots = verify;
+        self
+    }
+
     /// Changes the runtime's settings, such as the snapshot policy. The defaults are the runtime's, except that
-    /// replicas compare their state hashes every 10,000 entries.
+    /// `state_hash_every` is 10,000. Setting it to `None` turns off all comparisons between replicas.
     pub fn config(mut self, change: impl FnOnce(&mut NodeConfig)) -> Self {
         change(&mut self.config);
         self
@@ -144,18 +193,27 @@ impl Builder {
         self
     }
 
-    /// Starts the node. `app` is the state before the first command, and must be the same on all nodes and at
-    /// every start.
+    /// Starts the node. `app` is the state at [version](App#upgrades) 1, before the first command. A new cluster
+    /// stores its first leader's value and uses that from then on; a node with another one logs a warning.
     ///
-    /// Returns once the node is in contact with a quorum and has caught up. Until then it waits, and logs the
-    /// reason through `tracing`, so start the nodes of one process concurrently. Cancelling the call is safe; the
+    /// Returns once the node has caught up with a quorum and compared its state with theirs. Until then it waits,
+    /// and logs the reason through `tracing`, so start the nodes of one process concurrently. Cancelling the call is safe; the
     /// port and the directory are released a moment later.
     ///
     /// # Errors
     /// If a setting is invalid, the directory or the port cannot be used, the node was removed, its data is
-    /// damaged and it has no peers, or its snapshot is damaged and no peer provides one within 30 s.
+    /// damaged and it has no peers, or its snapshot is damaged and no peer provides one within 30 s. Also if its
+    /// release is older than the cluster's version, or computes another state.
     pub async fn start<A: App>(self, app: A) -> Result<Node<A>> {
-        self.start_node(move || Machine::new(app.clone())).await
+        if !(1..=MAX_APP_VERSION).contains(&A::VERSION) {
+            let why = format!("`App::VERSION` is {}, but must be from 1 to {MAX_APP_VERSION}", A::VERSION);
+            return Err(Error::Config(why));
+        }
+        let mut machine = Machine::new(app);
+        machine.snapshots.verify = self.verify_snapshots;
+        machine.snapshots.store_hash = true;
+        machine.snapshots.enforce_hash = self.stop_on_divergence;
+        self.start_node(move || (machine.clone(), Some(AppHooks::new()))).await
     }
 
     /// Like [`Builder::start`], for a hand-written state machine. `new` returns an empty one, and is called again
@@ -164,8 +222,8 @@ impl Builder {
     ///
     /// # Errors
     /// As [`Builder::start`].
-    pub async fn start_machine<M: StateMachine>(self, new: impl FnMut() -> M) -> Result<Node<Plain<M>>> {
-        self.start_node(new).await
+    pub async fn start_machine<M: StateMachine>(self, mut new: impl FnMut() -> M) -> Result<Node<Plain<M>>> {
+        self.start_node(move || (new(), None)).await
     }
 
     /// Starts a state machine that holds the [member list](crate::members) itself, without sessions. `tune`
@@ -180,30 +238,62 @@ impl Builder {
         mut new: impl FnMut() -> M,
         tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M>,
     ) -> Result<Member<M>> {
-        self.launch(|| Ok(new()), tune).await
+        self.launch(M::VERSION, |_| Ok(new()), tune).await
     }
 
-    async fn start_node<S: Replicate>(mut self, mut new: impl FnMut() -> S::Machine) -> Result<Node<S>> {
-        let mut new = move || Replica::new(new()).map_err(|error| Error::Config(error.to_string()));
-        if new()?.state_hash().is_none() {
+    async fn start_node<S: Replicate>(
+        mut self,
+        mut new: impl FnMut() -> (S::Machine, Option<AppHooks<S::Machine>>),
+    ) -> Result<Node<S>> {
+        let limits = self.limits().map_err(Error::Config)?;
+        let stops = self.stop_on_divergence;
+        let mut new = move |monitor: &Arc<Monitor>| {
+            let (machine, app) = new();
+            Replica::new(machine, app, monitor.clone()).map_err(|error| Error::Config(error.to_string()))
+        };
+        let (version, initial_hash) = new(&Arc::default())
+            .map(|replica| (replica.supported_version(), replica.machine().state_hash()))?;
+        if initial_hash.is_none() {
             self.config.state_hash_every = None;
         }
+        let compares = self.config.state_hash_every.is_some();
+        let policy = Policy { tick: self.config.election_timeout, compares, stops };
         loop {
-            let member = self.clone().launch(&mut new, |builder| builder).await?;
-            let Err(stopped) = member.until_ready().await else { return Ok(Node::new(member)) };
-            member.shutdown().await;
-            if !stopped.is_lost_state() {
-                return Err(stopped.into());
+            let monitor = Arc::<Monitor>::default();
+            let new = |checkpoint| Ok(new(&monitor)?.expecting(checkpoint, stops));
+            let launched = self.clone().launch(version, new, |builder| builder).await;
+            let member = launched.map_err(|error| monitor.fault().cloned().map_or(error, Error::Stopped))?;
+            match Node::start(member, monitor, policy, limits, initial_hash).await {
+                Err(stopped) if stopped.is_lost_state() => {}
+                started => return Ok(started?),
             }
         }
     }
 
+    /// Returns the limits of commands, and makes room for the largest in the log.
+    fn limits(&mut self) -> Result<Limits, String> {
+        if self.propose_timeout.is_zero() {
+            return Err("propose_timeout must not be zero".into());
+        }
+        let log_bytes = &mut self.config.limits.max_uncommitted_bytes;
+        if let Some(bytes) = self.max_command_bytes {
+            if !(1..=MAX_COMMAND_BYTES).contains(&bytes) {
+                return Err(format!("max_command_bytes is {bytes}, but must be from 1 to 31 MiB"));
+            }
+            *log_bytes = (bytes + entry_overhead()).max(*log_bytes);
+        }
+        let entry_bytes = log_bytes.saturating_sub(entry_overhead());
+        let command_bytes = self.max_command_bytes.unwrap_or(entry_bytes);
+        Ok(Limits { timeout: self.propose_timeout.min(YEAR), command_bytes, entry_bytes })
+    }
+
     async fn launch<M: Registry>(
         self,
-        new: impl FnMut() -> Result<M>,
+        version: u32,
+        new: impl FnMut(Option<Checkpoint>) -> Result<M>,
         tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M>,
     ) -> Result<Member<M>> {
-        let settings = self.settings().map_err(Error::Config)?;
+        let settings = self.settings(version).map_err(Error::Config)?;
         let environment = match self.environment {
             Some(environment) => environment,
             None => {
@@ -215,7 +305,7 @@ impl Builder {
         cluster::start(settings, environment, new, tune).await
     }
 
-    fn settings(&self) -> Result<Settings, String> {
+    fn settings(&self, version: u32) -> Result<Settings, String> {
         self.config.validate().map_err(|error| error.to_string())?;
         let advertise = self.advertise.as_deref().map(Address::parse).transpose();
         let advertise = advertise.map_err(|why| format!("advertised address: {why}"))?;
@@ -234,6 +324,7 @@ impl Builder {
             join_only: self.join_only,
             max_learners: self.max_learners,
             config: self.config.clone(),
+            version,
         })
     }
 }

@@ -1,6 +1,6 @@
 //! The crate's error types.
 
-use quorate_core::NodeId;
+use quorate_core::{Index, NodeId};
 use quorate_runtime_tokio::{self as runtime, ProposeError, ReadError, sessions::SessionError};
 
 use crate::{CodecError, members::MembershipError};
@@ -28,10 +28,23 @@ pub enum Error {
     /// repeat it.
     #[error("{0}")]
     Unknown(String),
-    /// A command could not be encoded and decoded again, so nothing was proposed.
+    /// The command [needs a version](crate::App::required_version) that the cluster has not reached, so nothing was
+    /// proposed. Retry once every member has been upgraded.
+    #[error(
+        "the command needs version {required} of the application, and the cluster is at version {current} until \
+         every member runs a newer one"
+    )]
+    #[non_exhaustive]
+    NeedsVersion {
+        /// The version that the command needs.
+        required: u32,
+        /// The cluster's version.
+        current: u32,
+    },
+    /// A command could not be encoded and decoded again as the same value, so nothing was proposed.
     #[error(transparent)]
     Encode(CodecError),
-    /// The command was applied, but its reply could not be decoded.
+    /// The command was applied, but its reply could not be encoded and decoded again as the same value.
     #[error("the command was applied, but its reply cannot be decoded: {0}")]
     Reply(String),
     /// A membership change was rejected.
@@ -54,6 +67,43 @@ pub enum Stopped {
         "node {0} has lost state: its data directory is an old copy. Start it again, and it rejoins under a new id"
     )]
     LostState(NodeId),
+    /// The node's release is older than the cluster's [version](crate::App::VERSION).
+    #[error(
+        "the cluster has switched to version {cluster} of the application, and this release has version {release}. \
+         Run a release with `App::VERSION` {cluster} or later"
+    )]
+    #[non_exhaustive]
+    Outdated {
+        /// The cluster's version.
+        cluster: u32,
+        /// The version of this release.
+        release: u32,
+    },
+    /// The log or a snapshot gives another state than it did when it was written. The node has not served that state.
+    #[error(
+        "this release computes another state from {} than the one that was recorded, because `apply`, `migrate`, \
+         `state_hash` or the state's type has changed or is not deterministic. The data is intact. Either run the \
+         previous release, or raise `App::VERSION` and let `App::migrate` turn the change on",
+        .index.map_or("the snapshot".to_owned(), |index| format!("the log up to index {index}"))
+    )]
+    #[non_exhaustive]
+    StateChanged {
+        /// The entry after which the states differ, or `None` if a snapshot was read differently.
+        index: Option<Index>,
+    },
+    /// A majority of the members agree on a state, and this node has another.
+    #[error(
+        "node {node} has another state than a majority of the members at index {index}, so it has stopped and kept \
+         its data. If it runs another release than they do, run theirs. Otherwise check that `apply` is \
+         deterministic, and start the node with an empty directory"
+    )]
+    #[non_exhaustive]
+    Diverged {
+        /// This node.
+        node: NodeId,
+        /// The entry after which the states were compared.
+        index: Index,
+    },
     /// The node was shut down, or its storage or state machine failed.
     #[error(transparent)]
     Runtime(runtime::Stopped),

@@ -42,6 +42,11 @@
 //!
 //! A node that replaces itself moves its former files to `before-node-ID` in its directory. It deletes nothing.
 //!
+//! # Upgrades
+//!
+//! Before you change `apply` or the state's type, read about [upgrades](App#upgrades). A node does not serve a state
+//! that differs from what it computed before, or from a majority's.
+//!
 //! # Testing
 //!
 //! `quorate-sim` runs the same type under crashes, partitions and disk faults, and finds nondeterminism and
@@ -78,6 +83,8 @@ mod builder;
 pub mod cluster;
 #[cfg(feature = "node")]
 mod error;
+#[cfg(feature = "node")]
+mod guard;
 pub mod members;
 #[cfg(feature = "node")]
 mod node;

@@ -5,16 +5,22 @@ use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_core::{NodeId, StateMachine};
 use quorate_runtime_tokio as runtime;
-use tokio::time::timeout;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, timeout, timeout_at},
+};
 
 use crate::{
     App, Credentials, Error, Machine, Replica, Result, Stopped,
+    app::{Formats, round_trip},
     cluster::{Member, address::Address},
+    guard::{Guard, Policy},
     members::{
         Kind, Registry as _,
         control::{Client, UpdateError},
     },
-    submit::Submitter,
+    replica::{Monitor, Release},
+    submit::{Limits, Submitter},
 };
 
 /// How long a membership call waits before it reports an unknown outcome.
@@ -34,7 +40,9 @@ pub trait Replicate: sealed::Sealed + 'static {
     #[doc(hidden)]
     const TAKES_BATCHES: bool;
     #[doc(hidden)]
-    fn encode(command: Self::Command) -> Result<Bytes>;
+    fn required_version(command: &Self::Command) -> u32;
+    #[doc(hidden)]
+    fn encode(command: Self::Command, formats: Formats) -> Result<Bytes>;
     #[doc(hidden)]
     fn decode(reply: Bytes) -> Result<Self::Reply>;
     #[doc(hidden)]
@@ -59,11 +67,12 @@ impl<A: App> Replicate for A {
     type Machine = Machine<A>;
     const TAKES_BATCHES: bool = true;
 
-    fn encode(command: <A as App>::Command) -> Result<Bytes> {
-        let bytes = crate::encode(&command).map_err(Error::Encode)?;
-        // In the log, a command that its own type cannot decode would stop every replica for good.
-        crate::decode::<<A as App>::Command>(&bytes).map_err(Error::Encode)?;
-        Ok(bytes)
+    fn required_version(command: &<A as App>::Command) -> u32 {
+        <A as App>::required_version(command)
+    }
+
+    fn encode(command: <A as App>::Command, formats: Formats) -> Result<Bytes> {
+        round_trip(&command, formats).map(|(bytes, _)| bytes).map_err(Error::Encode)
     }
 
     fn decode(reply: Bytes) -> Result<<A as App>::Reply> {
@@ -83,7 +92,11 @@ impl<M: StateMachine> Replicate for Plain<M> {
     // It may rely on each command having its own log index.
     const TAKES_BATCHES: bool = false;
 
-    fn encode(command: M::Command) -> Result<Bytes> {
+    fn required_version(_: &M::Command) -> u32 {
+        1
+    }
+
+    fn encode(command: M::Command, _: Formats) -> Result<Bytes> {
         Ok(command.into())
     }
 
@@ -106,7 +119,8 @@ pub struct Node<S: Replicate> {
 
 struct Inner<M: StateMachine> {
     member: Member<Replica<M>>,
-    submitter: Submitter<M>,
+    guard: Arc<Guard<M>>,
+    _watch: JoinSet<()>,
 }
 
 /// One entry of [`Node::members`].
@@ -121,23 +135,58 @@ pub struct MemberInfo {
     pub address: Option<String>,
     /// `false` for a learner.
     pub is_voter: bool,
+    /// The [`App::VERSION`] of the release that the member last started with, or `None` until it has started.
+    pub version: Option<u32>,
 }
 
 impl<S: Replicate> Node<S> {
-    pub(crate) fn new(member: Member<Replica<S::Machine>>) -> Self {
-        let submitter = Submitter::new(member.raft().clone(), S::TAKES_BATCHES);
-        Self { inner: Arc::new(Inner { member, submitter }) }
+    /// Waits until `member` may serve, and shuts it down if it stops first.
+    pub(crate) async fn start(
+        member: Member<Replica<S::Machine>>,
+        monitor: Arc<Monitor>,
+        policy: Policy,
+        limits: Limits,
+        initial_hash: Option<u64>,
+    ) -> Result<Self, Stopped> {
+        let (raft, file) = (member.raft().clone(), member.node_file());
+        let submitter = Submitter::new(raft.clone(), S::TAKES_BATCHES, limits);
+        let guard = Arc::new(Guard { raft, submitter, monitor, file, policy });
+        let ready = async {
+            member.until_ready().await?;
+            tokio::select! {
+                biased;
+                stopped = member.stopped() => Err(stopped),
+                () = guard.prepare(initial_hash) => Ok(()),
+            }
+        };
+        if let Err(stopped) = ready.await {
+            member.shutdown().await;
+            return Err(guard.monitor.fault().cloned().unwrap_or(stopped));
+        }
+        let mut watch = JoinSet::new();
+        watch.spawn(guard.clone().watch());
+        Ok(Self { inner: Arc::new(Inner { member, guard, _watch: watch }) })
     }
 
     /// Replicates `command` to a majority's disks, applies it exactly once, and returns the reply. Retries
-    /// across leader changes and lost messages for up to 30 s. Concurrent commands are applied in any order, and
-    /// those of an [`App`] may share a log entry.
+    /// across leader changes and lost messages until the [timeout](crate::Builder::propose_timeout). Concurrent
+    /// commands are applied in any order, and those of an [`App`] may share a log entry.
+    ///
+    /// If the call is cancelled while the command waits for a leader, the command is dropped. If it has been sent,
+    /// it may still be applied.
     ///
     /// # Errors
-    /// After [`Error::Unknown`], or if the call is cancelled, the command may or may not be applied. After
-    /// [`Error::Reply`] it was applied. After any other error it was not.
+    /// After [`Error::Unknown`], the command may or may not be applied. After [`Error::Reply`] it was applied.
+    /// After any other error it was not.
     pub async fn propose(&self, command: S::Command) -> Result<S::Reply> {
-        match self.inner.submitter.submit(S::encode(command)?).await {
+        let Guard { submitter, monitor, .. } = &*self.inner.guard;
+        let deadline = Instant::now() + submitter.limits().timeout;
+        let required = S::required_version(&command);
+        let command = S::encode(command, monitor.formats())?;
+        if required > self.version() {
+            Box::pin(self.check_version(required, deadline)).await?;
+        }
+        match submitter.submit(command, deadline).await {
             Ok(reply) => S::decode(reply),
             Err(error) => Err(self.explain(error).await),
         }
@@ -178,7 +227,13 @@ impl<S: Replicate> Node<S> {
         self.raft().id()
     }
 
-    /// Returns the leader, if this node knows one.
+    /// Returns the [version](App#upgrades) of this node's state. It never decreases.
+    #[must_use]
+    pub fn version(&self) -> u32 {
+        self.inner.guard.monitor.version()
+    }
+
+    /// Returns the leader, if this node is running and knows one.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.raft().leadership().borrow().leader
@@ -202,6 +257,7 @@ impl<S: Replicate> Node<S> {
             address: Address::all_of(record).next().map(|address| address.host_port().to_owned()),
             is_voter: raft.is_voter(NodeId(record.id)),
             name: record.name.clone(),
+            version: (record.version > 0).then(|| Release::unpack(record.version).app),
         });
         Ok(members.collect())
     }
@@ -266,12 +322,24 @@ impl<S: Replicate> Node<S> {
 
     /// Waits until the node has stopped, and returns the reason.
     pub async fn stopped(&self) -> Stopped {
-        self.inner.member.stopped().await
+        let stopped = self.inner.member.stopped().await;
+        self.inner.guard.monitor.fault().cloned().unwrap_or(stopped)
     }
 
     /// Stops the node gracefully. On return, the data directory and the port can be used again.
     pub async fn shutdown(&self) {
+        self.inner.guard.checkpoint().await;
         self.inner.member.shutdown().await;
+    }
+
+    /// Checks the version with a linearizable read, because this node may not have applied the switch yet.
+    async fn check_version(&self, required: u32, deadline: Instant) -> Result<()> {
+        let read = timeout_at(deadline, self.read(|_| ())).await;
+        read.unwrap_or_else(|_| {
+            Err(Error::Unavailable("the cluster's version could not be read in time".into()))
+        })?;
+        let current = self.version();
+        if current >= required { Ok(()) } else { Err(Error::NeedsVersion { required, current }) }
     }
 
     async fn change(&self, kind: Kind, id: u64, urls: Vec<String>) -> Result<NodeId> {

@@ -17,6 +17,11 @@ pub(crate) fn join<'a>(parts: impl Iterator<Item = &'a Bytes> + Clone) -> Option
     Some(batch.into())
 }
 
+/// Returns how many parts of `part_bytes` fit into a batch of `batch_bytes`.
+pub(crate) const fn capacity(batch_bytes: usize, part_bytes: usize) -> usize {
+    batch_bytes.saturating_sub(1) / (4 + part_bytes)
+}
+
 /// Splits a batch. Returns `None` if `bytes` is not a complete batch.
 pub(crate) fn split(bytes: &[u8]) -> Option<Vec<&[u8]>> {
     let (mut rest, mut parts) = (bytes.strip_prefix(&[MARKER])?, Vec::new());

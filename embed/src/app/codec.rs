@@ -1,28 +1,46 @@
-//! The format of commands, replies and snapshots: a version byte, then MessagePack with field and variant
-//! names.
+//! The format of commands, replies and snapshots: a version byte, then the value with field and variant names.
+//!
+//! Version 1 is MessagePack. Version 2 is the [tagged](super::tagged) format, used only for a value that version 1
+//! would change.
 //!
 //! Types that have two representations, such as `IpAddr`, use the human-readable one. serde expects that one
 //! when it decodes flattened fields and tagged enums, whatever the format says.
 
-use std::io::{ErrorKind, Read, Write};
+use std::{
+    borrow::Cow,
+    fmt::Display,
+    io::{ErrorKind, Read, Write},
+    mem::discriminant,
+};
 
 use bytes::Bytes;
-use rmp_serde::{Deserializer, Serializer, decode::Error as DecodeError};
+use rmp_serde::decode::Error as DecodeError;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::hash;
+use super::{
+    fingerprint::{Fingerprint, difference},
+    tagged,
+    walk::split_name,
+};
 
-const VERSION: u8 = 1;
+const MESSAGE_PACK: u8 = 1;
+const TAGGED: u8 = 2;
+
+/// Starts the text that takes the place of a reply that could not be encoded.
+const FAILURE: u8 = 0xfc;
+
+/// An error message is cut to this many characters, because it can quote the data.
+const MESSAGE_CHARS: usize = 500;
 
 /// An error from encoding or decoding a command, a reply or a state.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CodecError {
-    /// The value cannot be serialized.
+    /// The value cannot be serialized, or would be decoded as another value.
     #[error("cannot encode the value: {0}")]
     Encode(String),
     /// The data starts with this unknown version.
-    #[error("unknown format version {0} (known versions: {VERSION})")]
+    #[error("unknown format version {0} (known versions: {MESSAGE_PACK} and {TAGGED})")]
     UnknownVersion(u8),
     /// The data is not a value of the expected type.
     #[error("invalid data: {0}")]
@@ -32,56 +50,155 @@ pub enum CodecError {
 /// Encodes a command or reply of an [`App`](crate::App).
 ///
 /// # Errors
-/// If the value's `Serialize` implementation fails, or it contains `Some(None)` or `Some(())`.
+/// If the value's `Serialize` implementation fails, or the value is [too deep](crate::App#encoding).
 pub fn encode<T: Serialize>(value: &T) -> Result<Bytes, CodecError> {
     let mut bytes = Vec::with_capacity(64);
-    write(value, &mut bytes)?;
+    write(value, Formats::All, &mut bytes)?;
     Ok(bytes.into())
 }
 
 /// Decodes a command or reply of an [`App`](crate::App).
 ///
 /// # Errors
-/// If the format version is unknown, or `bytes` is not exactly one value of type `T`.
+/// If the format version is unknown, `bytes` is not exactly one value of type `T`, or it stands for a reply that
+/// could not be encoded.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    read(bytes)
+    match bytes.split_first() {
+        Some((&FAILURE, why)) => Err(CodecError::Encode(printable(String::from_utf8_lossy(why)))),
+        _ => read(bytes),
+    }
 }
 
-pub(super) fn write<T: Serialize>(value: &T, mut out: impl Write) -> Result<(), CodecError> {
-    // Hashing rejects the values that MessagePack would silently change.
-    hash::of(value)?;
-    out.write_all(&[VERSION]).map_err(|error| CodecError::Encode(error.to_string()))?;
-    let mut serializer = Serializer::new(out).with_struct_map().with_human_readable();
-    value.serialize(&mut serializer).map_err(|error| CodecError::Encode(error.to_string()))
+/// The formats that every member of the cluster can read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Formats {
+    /// A member runs the first release of this crate.
+    First,
+    All,
+}
+
+/// Encodes `value`, and checks that it decodes as an equal value. Returns the bytes and the decoded value.
+pub(crate) fn round_trip<T: Serialize + DeserializeOwned>(
+    value: &T,
+    formats: Formats,
+) -> Result<(Bytes, T), CodecError> {
+    let mut bytes = Vec::with_capacity(64);
+    let before = write(value, formats, &mut bytes)?;
+    let copy: T = decode(&bytes).map_err(|error| locate::<T>(&bytes, error))?;
+    if Fingerprint::of(&copy).ok() == Some(before) && is_same_variant(value, &copy) {
+        return Ok((bytes.into(), copy));
+    }
+    Err(unencodable(format!(
+        "{} would be decoded as another value; check its serde attributes, such as `untagged`, `default` and \
+         `skip_deserializing`",
+        subject(&difference(value, &copy))
+    )))
+}
+
+/// Encodes a reply, or the reason why it would not reach the caller unchanged.
+pub(super) fn encode_reply<T: Serialize + DeserializeOwned>(reply: &T) -> Bytes {
+    let why = match round_trip(reply, Formats::All) {
+        Ok((bytes, _)) => return bytes,
+        Err(CodecError::Encode(why) | CodecError::Decode(why)) => why,
+        Err(error) => error.to_string(),
+    };
+    [&[FAILURE], why.as_bytes()].concat().into()
+}
+
+/// serde does not show which variant of an untagged enum it serializes, but the outermost one can be seen.
+fn is_same_variant<T>(a: &T, b: &T) -> bool {
+    discriminant(a) == discriminant(b) || split_name::<T>().0 == split_name::<Cow<'_, str>>().0
+}
+
+/// Adds the path of the field at fault to the error from decoding `bytes`. Tracking it every time would be slow.
+#[cold]
+fn locate<T: DeserializeOwned>(bytes: &[u8], error: CodecError) -> CodecError {
+    let (CodecError::Decode(why), Some((&version, mut body))) = (&error, bytes.split_first()) else {
+        return error;
+    };
+    let path = if version == TAGGED {
+        let tracked = serde_path_to_error::deserialize::<_, T>(&mut tagged::Reader::new(&mut body));
+        tracked.err().map(|error| error.path().to_string())
+    } else {
+        let mut deserializer = rmp_serde::Deserializer::new(body).with_human_readable();
+        let tracked = serde_path_to_error::deserialize::<_, T>(&mut deserializer);
+        tracked.err().map(|error| error.path().to_string())
+    };
+    let subject = subject(path.as_deref().unwrap_or_default().trim_start_matches('.'));
+    CodecError::Decode(printable(format!(
+        "{subject} cannot be decoded again: {why}; check its serde attributes"
+    )))
+}
+
+fn subject(path: &str) -> String {
+    if path.is_empty() { "it".to_owned() } else { format!("`{path}`") }
+}
+
+pub(super) fn write<T: Serialize>(
+    value: &T,
+    formats: Formats,
+    mut out: impl Write,
+) -> Result<Fingerprint, CodecError> {
+    // This also checks the depth, which the serializers do not.
+    let fingerprint = Fingerprint::of(value).map_err(unencodable)?;
+    if !fingerprint.has_empty_some {
+        out.write_all(&[MESSAGE_PACK]).map_err(unencodable)?;
+        let mut serializer = rmp_serde::Serializer::new(out).with_struct_map().with_human_readable();
+        value.serialize(&mut serializer).map_err(unencodable)?;
+    } else if formats == Formats::All {
+        out.write_all(&[TAGGED]).map_err(unencodable)?;
+        tagged::write(value, &mut out).map_err(unencodable)?;
+    } else {
+        return Err(unencodable(
+            "it contains `Some(None)`, `Some(())` or an optional JSON `null`, which a member with an older \
+             release of quorate cannot read; upgrade every member first",
+        ));
+    }
+    Ok(fingerprint)
 }
 
 pub(super) fn read<T: DeserializeOwned>(mut input: impl Read) -> Result<T, CodecError> {
-    match next_byte(&mut input)? {
-        Some(VERSION) => {}
+    let value = match next_byte(&mut input)? {
+        Some(MESSAGE_PACK) => {
+            let mut deserializer = rmp_serde::Deserializer::new(&mut input).with_human_readable();
+            T::deserialize(&mut deserializer).map_err(invalid_message_pack)?
+        }
+        Some(TAGGED) => T::deserialize(&mut tagged::Reader::new(&mut input)).map_err(invalid)?,
         Some(version) => return Err(CodecError::UnknownVersion(version)),
-        None => return Err(CodecError::Decode("it is empty".into())),
-    }
-    let value = T::deserialize(&mut Deserializer::new(&mut input).with_human_readable()).map_err(invalid)?;
+        None => return Err(invalid("it is empty")),
+    };
     match next_byte(&mut input)? {
         None => Ok(value),
-        Some(_) => Err(CodecError::Decode("there are extra bytes after the value".into())),
+        Some(_) => Err(invalid("there are extra bytes after the value")),
     }
 }
 
 fn next_byte(input: &mut impl Read) -> Result<Option<u8>, CodecError> {
     let mut byte = [0];
-    let read = input.read(&mut byte).map_err(|error| CodecError::Decode(error.to_string()))?;
+    let read = input.read(&mut byte).map_err(invalid)?;
     Ok((read == 1).then_some(byte[0]))
 }
 
-fn invalid(error: DecodeError) -> CodecError {
-    CodecError::Decode(match error {
+fn invalid_message_pack(error: DecodeError) -> CodecError {
+    match error {
         DecodeError::InvalidMarkerRead(error) | DecodeError::InvalidDataRead(error)
             if error.kind() == ErrorKind::UnexpectedEof =>
         {
-            "it is truncated".into()
+            invalid("it is truncated")
         }
-        // The message can quote the data, such as the name of an unknown variant.
-        error => error.to_string().replace(char::is_control, "\u{fffd}"),
-    })
+        error => invalid(error),
+    }
+}
+
+fn invalid(why: impl Display) -> CodecError {
+    CodecError::Decode(printable(why))
+}
+
+fn unencodable(why: impl Display) -> CodecError {
+    CodecError::Encode(printable(why))
+}
+
+fn printable(message: impl Display) -> String {
+    let replace = |c: char| if c.is_control() { '\u{fffd}' } else { c };
+    message.to_string().chars().take(MESSAGE_CHARS).map(replace).collect()
 }

@@ -4,32 +4,13 @@
 //! Nodes of different releases compare these hashes, so the algorithm is a format and must not change. It
 //! detects accidents and does not resist an attacker.
 
-use std::{
-    any::type_name,
-    collections::{LinkedList, VecDeque},
-    fmt::Display,
-};
-
 use serde::{Serialize, Serializer, ser};
 
-use super::CodecError;
+use super::walk::{Error, MAX_DEPTH, is_ordered};
 
-/// Returns the hash of `value`.
-///
-/// # Errors
-/// If serialization fails, or `value` contains a `Some` that MessagePack would turn into `None`.
-pub(super) fn of<T: Serialize>(value: &T) -> Result<u64, CodecError> {
-    value.serialize(Hasher).map(|digest| digest.hash).map_err(|Error(message)| CodecError::Encode(message))
-}
-
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct Error(String);
-
-impl ser::Error for Error {
-    fn custom<T: Display>(message: T) -> Self {
-        Self(message.to_string())
-    }
+/// Returns the hash of `value`, or `None` if it is too deep or its serialization fails.
+pub(super) fn of<T: Serialize>(value: &T) -> Option<u64> {
+    value.serialize(Hasher { depth: 0 }).ok().map(|digest| digest.hash)
 }
 
 /// Seeds the hash, so that values of different kinds differ.
@@ -61,11 +42,18 @@ struct Digest {
 }
 
 /// Adds `word` to `state`, using the SplitMix64 finalizer.
-const fn mix(state: u64, word: u64) -> u64 {
+pub(super) const fn mix(state: u64, word: u64) -> u64 {
     let mut x = state.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ word;
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     x ^ (x >> 31)
+}
+
+pub(super) fn mix_bytes(state: u64, bytes: &[u8]) -> u64 {
+    let (words, rest) = bytes.as_chunks::<8>();
+    let state = words.iter().fold(state, |state, word| mix(state, u64::from_le_bytes(*word)));
+    let last = rest.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
+    if rest.is_empty() { state } else { mix(state, last) }
 }
 
 impl Digest {
@@ -80,13 +68,8 @@ impl Digest {
     }
 
     fn bytes(kind: Kind, bytes: &[u8]) -> Self {
-        let mut digest = Self::word(kind, bytes.len() as u64);
-        for chunk in bytes.chunks(8) {
-            let mut word = [0; 8];
-            word[..chunk.len()].copy_from_slice(chunk);
-            digest.hash = mix(digest.hash, u64::from_le_bytes(word));
-        }
-        digest
+        let digest = Self::word(kind, bytes.len() as u64);
+        Self { hash: mix_bytes(digest.hash, bytes), ..digest }
     }
 
     fn text(text: &str) -> Self {
@@ -99,37 +82,19 @@ impl Digest {
     }
 }
 
-/// Returns whether `C` is a collection whose order is part of its value.
-///
-/// serde presents lists and sets alike, so only the type's name tells them apart. Names can change between
-/// Rust releases, so they are compared with names from the same compiler.
-fn is_ordered<C>() -> bool {
-    fn path<T>() -> &'static str {
-        let name = type_name::<T>().trim_start_matches('&');
-        name.split_once('<').map_or(name, |(path, _)| path)
-    }
-    let name = path::<C>();
-    name.starts_with('[')
-        || name == path::<Vec<()>>()
-        || name == path::<VecDeque<()>>()
-        || name == path::<LinkedList<()>>()
-}
-
 /// Accumulates the parts of a tuple, collection or struct.
 struct Compound {
     digest: Digest,
     variant: Option<&'static str>,
     /// The hash of the map key whose value comes next.
     key: u64,
+    /// Hashes the parts.
+    hasher: Hasher,
 }
 
 impl Compound {
-    const fn new(kind: Kind, variant: Option<&'static str>) -> Self {
-        Self { digest: Digest::word(kind, 0), variant, key: 0 }
-    }
-
     fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        let value = value.serialize(Hasher)?;
+        let value = value.serialize(self.hasher)?;
         let Digest { kind, hash, empty } = &mut self.digest;
         *hash = match kind {
             Kind::Set => hash.wrapping_add(mix(0, value.hash)),
@@ -140,7 +105,7 @@ impl Compound {
     }
 
     fn entry<T: Serialize + ?Sized>(&mut self, key: u64, value: &T) -> Result<(), Error> {
-        let value = value.serialize(Hasher)?;
+        let value = value.serialize(self.hasher)?;
         if !(self.digest.kind == Kind::Struct && value.empty) {
             self.digest.hash = self.digest.hash.wrapping_add(mix(key, value.hash));
             self.digest.empty = false;
@@ -153,7 +118,20 @@ impl Compound {
     }
 }
 
-struct Hasher;
+#[derive(Clone, Copy)]
+struct Hasher {
+    depth: usize,
+}
+
+impl Hasher {
+    fn nested(self) -> Result<Self, Error> {
+        if self.depth < MAX_DEPTH { Ok(Self { depth: self.depth + 1 }) } else { Err(Error::too_deep()) }
+    }
+
+    fn compound(self, kind: Kind, variant: Option<&'static str>) -> Result<Compound, Error> {
+        Ok(Compound { digest: Digest::word(kind, 0), variant, key: 0, hasher: self.nested()? })
+    }
+}
 
 /// Implements `Serializer` methods by converting the value and calling a wider method.
 macro_rules! widen {
@@ -217,14 +195,7 @@ impl Serializer for Hasher {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<Digest, Error> {
-        let value = value.serialize(self)?;
-        if value.kind == Kind::Nil {
-            return Err(Error(format!(
-                "this `Option<{}>` would be decoded as `None`, because MessagePack cannot represent \
-                 `Some(None)` or `Some(())`; use an enum or a `bool` instead",
-                type_name::<T>()
-            )));
-        }
+        let value = value.serialize(self.nested()?)?;
         Ok(Digest { empty: false, ..Digest::word(Kind::Some, value.hash) })
     }
 
@@ -245,7 +216,7 @@ impl Serializer for Hasher {
         _: &'static str,
         value: &T,
     ) -> Result<Digest, Error> {
-        value.serialize(self)
+        value.serialize(self.nested()?)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -255,21 +226,21 @@ impl Serializer for Hasher {
         variant: &'static str,
         value: &T,
     ) -> Result<Digest, Error> {
-        Ok(value.serialize(self)?.in_variant(variant))
+        Ok(value.serialize(self.nested()?)?.in_variant(variant))
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<Digest, Error> {
-        let mut compound = Compound::new(if is_ordered::<I>() { Kind::List } else { Kind::Set }, None);
+        let mut compound = self.compound(if is_ordered::<I>() { Kind::List } else { Kind::Set }, None)?;
         items.into_iter().try_for_each(|item| compound.element(&item))?;
         Ok(compound.finish())
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Compound, Error> {
-        Ok(Compound::new(Kind::Set, None))
+        self.compound(Kind::Set, None)
     }
 
     fn serialize_tuple(self, _: usize) -> Result<Compound, Error> {
-        Ok(Compound::new(Kind::Tuple, None))
+        self.compound(Kind::Tuple, None)
     }
 
     fn serialize_tuple_struct(self, _: &'static str, len: usize) -> Result<Compound, Error> {
@@ -283,16 +254,16 @@ impl Serializer for Hasher {
         variant: &'static str,
         _: usize,
     ) -> Result<Compound, Error> {
-        Ok(Compound::new(Kind::Tuple, Some(variant)))
+        self.compound(Kind::Tuple, Some(variant))
     }
 
     fn serialize_map(self, len: Option<usize>) -> Result<Compound, Error> {
         // serde presents a struct with a flattened field as a map of unknown length.
-        Ok(Compound::new(if len.is_some() { Kind::Map } else { Kind::Struct }, None))
+        self.compound(if len.is_some() { Kind::Map } else { Kind::Struct }, None)
     }
 
     fn serialize_struct(self, _: &'static str, _: usize) -> Result<Compound, Error> {
-        Ok(Compound::new(Kind::Struct, None))
+        self.compound(Kind::Struct, None)
     }
 
     fn serialize_struct_variant(
@@ -302,7 +273,7 @@ impl Serializer for Hasher {
         variant: &'static str,
         _: usize,
     ) -> Result<Compound, Error> {
-        Ok(Compound::new(Kind::Struct, Some(variant)))
+        self.compound(Kind::Struct, Some(variant))
     }
 }
 
@@ -336,7 +307,7 @@ impl ser::SerializeMap for Compound {
     type Error = Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
-        self.key = key.serialize(Hasher)?.hash;
+        self.key = key.serialize(self.hasher)?.hash;
         Ok(())
     }
 

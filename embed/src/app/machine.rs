@@ -1,14 +1,13 @@
 //! The [`StateMachine`] that runs an [`App`].
 
-use std::io::{self, BufReader, BufWriter, Read, Write};
-
 use bytes::Bytes;
-use quorate_core::{Entry, Frozen, Sink, Source, StateError, StateMachine};
+use quorate_core::{Entry, Frozen, Source, StateError, StateMachine};
 
-use super::{App, batch, codec};
-
-/// The size of the buffer between serde and a snapshot.
-const BUFFER_BYTES: usize = 64 * 1024;
+use super::{
+    App, CodecError, batch,
+    codec::{self, Formats},
+    snapshot::{self, FrozenApp, SnapshotOptions},
+};
 
 /// Decoding a larger command takes too long to do inline.
 const BRIEF_BYTES: usize = 1024;
@@ -17,20 +16,23 @@ const BRIEF_BYTES: usize = 1024;
 ///
 /// Create its commands with [`encode`](crate::encode) and read its replies with [`decode`](crate::decode).
 ///
-/// If it cannot decode a command or encode a reply, it stops: it ignores all later commands, provides no
-/// snapshot or hash, and returns the reason from [`apply_error`](StateMachine::apply_error) and
-/// [`flush`](StateMachine::flush). Its replies are then empty, which `decode` rejects.
+/// If it cannot decode a command, it stops: it ignores all later commands, provides no snapshot or hash, and
+/// returns the reason from [`apply_error`](StateMachine::apply_error) and [`flush`](StateMachine::flush). Its
+/// replies are then empty, which `decode` rejects.
+///
+/// It never calls [`App::migrate`], because versions need the member list of a [`Node`](crate::Node).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Machine<A> {
     app: A,
     /// Why the replica must stop.
     error: Option<String>,
+    pub(crate) snapshots: SnapshotOptions,
 }
 
 impl<A> Machine<A> {
     /// Creates a state machine with `app` as its initial state.
     pub const fn new(app: A) -> Self {
-        Self { app, error: None }
+        Self { app, error: None, snapshots: SnapshotOptions::STANDALONE }
     }
 
     /// Returns the current state.
@@ -59,15 +61,16 @@ impl<A: App> Machine<A> {
     }
 
     fn reply(&mut self, entry: &Entry, command: &[u8]) -> Bytes {
-        let Some(reply) = self.run(entry, command) else { return Bytes::new() };
-        codec::encode(&reply).unwrap_or_else(|error| {
-            self.error = Some(format!(
-                "cannot reply to the command at index {}: {error}; upgrade this node to a release of the \
-                 application that can encode the reply, then restart it",
-                entry.id.index
-            ));
-            Bytes::new()
-        })
+        self.run(entry, command).map_or_else(Bytes::new, |reply| codec::encode_reply(&reply))
+    }
+
+    pub(crate) fn migrate(&mut self, version: u32) {
+        self.app.migrate(version);
+    }
+
+    /// Returns bytes from which [`StateMachine::restore`] recreates the state.
+    pub(crate) fn export(&self) -> Result<Bytes, CodecError> {
+        snapshot::read_back(&self.app, Formats::All).map(|(bytes, _)| bytes)
     }
 }
 
@@ -105,73 +108,12 @@ impl<A: App> StateMachine for Machine<A> {
     }
 
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
-        if self.error.is_some() { None } else { Some(Box::new(FrozenApp(self.app.clone()))) }
+        let frozen = || Box::new(FrozenApp { app: self.app.clone(), options: self.snapshots }) as _;
+        self.error.is_none().then(frozen)
     }
 
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
-        let mut stream = Stream { inner: state, error: None };
-        let app = codec::read(BufReader::with_capacity(BUFFER_BYTES, &mut stream));
-        stream.finish()?;
-        self.app = app.map_err(|error| {
-            format!(
-                "cannot decode the snapshot: {error}; run a release of the application that understands it \
-                 (new fields need `#[serde(default)]`)"
-            )
-        })?;
-        Ok(())
-    }
-}
-
-struct FrozenApp<A>(A);
-
-impl<A: App> Frozen for FrozenApp<A> {
-    fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
-        let mut stream = Stream { inner: out, error: None };
-        let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, &mut stream);
-        let written = codec::write(&self.0, &mut buffered);
-        let flushed = buffered.flush();
-        drop(buffered);
-        stream.finish()?;
-        written?;
-        Ok(flushed?)
-    }
-}
-
-/// Adapts a [`Sink`] or [`Source`] to `std::io`. It keeps the first error, so that a storage failure is not
-/// reported as a problem with the application's types.
-struct Stream<T> {
-    inner: T,
-    error: Option<StateError>,
-}
-
-impl<T> Stream<T> {
-    fn call(&mut self, call: impl FnOnce(&mut T) -> Result<usize, StateError>) -> io::Result<usize> {
-        if self.error.is_none() {
-            match call(&mut self.inner) {
-                Ok(len) => return Ok(len),
-                Err(error) => self.error = Some(error),
-            }
-        }
-        Err(io::ErrorKind::Other.into())
-    }
-
-    fn finish(self) -> Result<(), StateError> {
-        self.error.map_or(Ok(()), Err)
-    }
-}
-
-impl<S: Source + ?Sized> Read for Stream<&mut S> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        self.call(|source| Source::read(&mut **source, out))
-    }
-}
-
-impl<S: Sink + ?Sized> Write for Stream<&mut S> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.call(|sink| sink.put(bytes).map(|()| bytes.len()))
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
+        self.app = snapshot::restore(state, self.snapshots)?;
         Ok(())
     }
 }

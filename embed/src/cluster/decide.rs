@@ -166,6 +166,7 @@ mod tests {
             join_only: false,
             max_learners: 1,
             config: NodeConfig::default(),
+            version: 2,
         };
         let answer = |(peer, status): (&Address, Option<Status>)| {
             let status = status.map(|status| Status { address: peer.to_string(), ..status });

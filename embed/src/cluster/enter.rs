@@ -11,10 +11,10 @@ use super::{
     address::Address,
     decide::{Step, decide, founder},
     presence::{Phase, Presence},
-    protocol::{self, JOIN_TIMEOUT, Join, QUICK, Request, Response},
+    protocol::{self, JOIN_TIMEOUT, Join, QUICK, Refusal, Request, Response},
     state::State,
 };
-use crate::{Result, members::Record};
+use crate::{Error, Result, members::Record};
 
 /// The pause between rounds of probes grows from the first value to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
@@ -22,9 +22,8 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_
 /// Waiting is normal while the other nodes start. After this long it is logged as a warning.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Returns once the node file holds an identity and the plan for its store. `version` is the newest command
-/// format that this node supports.
-pub(super) async fn enter(presence: &Presence, version: u32) -> Result<()> {
+/// Returns once the node file holds an identity and the plan for its store.
+pub(super) async fn enter(presence: &Presence) -> Result<()> {
     let token = presence.random();
     let address = presence.settings.advertise.as_ref().map(ToString::to_string).unwrap_or_default();
     presence
@@ -37,15 +36,17 @@ pub(super) async fn enter(presence: &Presence, version: u32) -> Result<()> {
     let (began, mut pause) = (Instant::now(), PAUSES.0);
     let (mut early, mut late) = (Reminder::every(PATIENCE), Reminder::every(Duration::from_secs(30)));
     loop {
-        match round(presence, version).await {
+        let why = match round(presence).await {
             Ok(planned) => return presence.commit(|state| *state = planned).await,
-            Err(why) if began.elapsed() < PATIENCE && early.is_due(&why) => {
-                info!("this node is waiting: {why}");
+            Err(Refusal { why, is_final: true }) => {
+                return Err(Error::Start(format!("this node cannot join: {why}")));
             }
-            Err(why) if began.elapsed() >= PATIENCE && late.is_due(&why) => {
-                warn!("this node is waiting: {why}");
-            }
-            Err(_) => {}
+            Err(Refusal { why, .. }) => why,
+        };
+        if began.elapsed() < PATIENCE && early.is_due(&why) {
+            info!("this node is waiting: {why}");
+        } else if began.elapsed() >= PATIENCE && late.is_due(&why) {
+            warn!("this node is waiting: {why}");
         }
         presence.set_phase(Phase::Searching);
         sleep(pause).await;
@@ -54,29 +55,30 @@ pub(super) async fn enter(presence: &Presence, version: u32) -> Result<()> {
 }
 
 /// Probes the peers once and acts on their answers. Returns the new state, or the reason to wait.
-async fn round(presence: &Presence, version: u32) -> Result<State, String> {
+async fn round(presence: &Presence) -> Result<State, Refusal> {
     let (round, state) = (presence.begin_round(), presence.state());
     let answers = match &presence.environment.network {
         Some(network) => protocol::probe_all(network, &presence.contacts()).await,
         None => Vec::new(),
     };
     match decide(&presence.settings, &state, &answers) {
-        Step::Wait(why) => Err(why),
+        Step::Wait(why) => Err(why.into()),
         _ if !presence.act(round) => Err("the cluster is being formed".into()),
         Step::Found(planned) => {
             info!(cluster = %ClusterId(planned.cluster), node = planned.id, "the cluster was formed");
             Ok(planned)
         }
-        Step::Form(tokens) => form(presence, tokens).await,
+        Step::Form(tokens) => Ok(form(presence, tokens).await?),
         Step::Join(cluster, sponsors) => {
             let mut refusals = Vec::new();
             for sponsor in sponsors {
-                match join(presence, &sponsor, cluster, state.id, version).await {
+                match join(presence, &sponsor, cluster, state.id).await {
                     Ok(planned) => return Ok(planned),
-                    Err(why) => refusals.push(format!("{sponsor}: {why}")),
+                    Err(refusal) if refusal.is_final => return Err(refusal),
+                    Err(Refusal { why, .. }) => refusals.push(format!("{sponsor}: {why}")),
                 }
             }
-            Err(format!("the cluster has not admitted it ({})", refusals.join("; ")))
+            Err(format!("the cluster has not admitted it ({})", refusals.join("; ")).into())
         }
     }
 }
@@ -108,14 +110,13 @@ async fn join(
     sponsor: &Address,
     cluster: u64,
     former_id: u64,
-    version: u32,
-) -> Result<State, String> {
+) -> Result<State, Refusal> {
     let network = presence.environment.network.as_deref().ok_or("this node has no peer port")?;
     let attempt = presence.random();
     presence.set_phase(Phase::Busy(attempt));
     // The default name depends on the id, so the node publishes it later.
     let name = presence.settings.name.clone().unwrap_or_default();
-    let record = Some(Record { name, ..presence.settings.record(0, version) });
+    let record = Some(Record { name, ..presence.settings.record(0) });
     let request = Request::Join(Join { cluster, attempt, record, former_id });
     match protocol::call(network, sponsor, request, JOIN_TIMEOUT + QUICK).await? {
         Response::Welcome(welcome) if welcome.id != 0 && !welcome.voters.is_empty() => {

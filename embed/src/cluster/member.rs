@@ -1,6 +1,6 @@
 //! [`Member`]: a running Raft node, with the tasks that keep it part of its cluster.
 
-use std::{any::Any, fmt, sync::Arc, time::Duration};
+use std::{any::Any, fmt, io, sync::Arc, time::Duration};
 
 use quorate_runtime_tokio::{self as runtime, StateMismatch};
 use quorate_transport_quic::{ClusterId, Credentials, QuicTransport};
@@ -12,7 +12,7 @@ use tokio::{
 use tracing::warn;
 
 use super::{
-    patrol,
+    Checkpoint, patrol,
     presence::{Phase, Presence},
     sponsor::Admission,
     system,
@@ -49,7 +49,7 @@ impl<M: Registry> Member<M> {
         let state = presence.state();
         let mut known = state.members.clone();
         known.retain(|member| member.id != state.id);
-        known.push(presence.settings.record(state.id, M::VERSION));
+        known.push(presence.settings.record(state.id));
 
         let mut options =
             Options::new(state.cluster, known.clone(), transport.clone().map_or(Peers::None, Peers::Managed));
@@ -128,6 +128,10 @@ impl<M: Registry> Member<M> {
         self.presence.close().await;
     }
 
+    pub(crate) fn node_file(&self) -> NodeFile {
+        NodeFile(self.presence.clone())
+    }
+
     pub(crate) fn stop_reason(&self) -> Option<Stopped> {
         self.stopped.borrow().clone()
     }
@@ -160,6 +164,18 @@ impl<M: Registry> fmt::Debug for Member<M> {
             .field("cluster", &ClusterId(self.cluster))
             .field("raft", &self.raft)
             .finish_non_exhaustive()
+    }
+}
+
+/// Write access to the part of the node file that belongs to the state machine.
+pub(crate) struct NodeFile(Arc<Presence>);
+
+impl NodeFile {
+    pub(crate) async fn update_checkpoint(
+        &self,
+        update: impl FnOnce(&mut Option<Checkpoint>),
+    ) -> io::Result<()> {
+        self.0.update(|state| update(&mut state.checkpoint)).await
     }
 }
 

@@ -37,7 +37,9 @@ use crate::members::Record;
 use address::Address;
 
 pub use member::Member;
+pub(crate) use member::NodeFile;
 pub(crate) use start::start;
+pub(crate) use state::Checkpoint;
 
 /// A node's validated settings.
 #[derive(Debug)]
@@ -50,17 +52,19 @@ pub(crate) struct Settings {
     pub(crate) join_only: bool,
     pub(crate) max_learners: usize,
     pub(crate) config: NodeConfig,
+    /// The [`Record::version`] of this node's release.
+    pub(crate) version: u32,
 }
 
 impl Settings {
     /// Returns the record that this node publishes as member `id`.
-    fn record(&self, id: u64, version: u32) -> Record {
+    fn record(&self, id: u64) -> Record {
         Record {
             id,
             name: self.name.clone().unwrap_or_else(|| format!("node-{id}")),
             peer_urls: self.advertise.iter().map(|address| address.url().to_owned()).collect(),
             client_urls: self.client_urls.clone(),
-            version,
+            version: self.version,
         }
     }
 

@@ -11,7 +11,7 @@ use super::{
     Settings,
     address::Address,
     environment::Environment,
-    protocol::{Join, Request, RequestFrame, Response, ResponseFrame, Status, Welcome},
+    protocol::{Join, Refusal, Request, RequestFrame, Response, ResponseFrame, Status, Welcome},
     state::{State, Unreadable},
 };
 use crate::{Error, Result};
@@ -19,7 +19,7 @@ use crate::{Error, Result};
 /// The part of a running member that admits other nodes.
 pub(super) trait Sponsor: Send + Sync {
     fn has_leader(&self) -> bool;
-    fn admit(self: Arc<Self>, join: Join) -> BoxFuture<Result<Welcome, String>>;
+    fn admit(self: Arc<Self>, join: Join) -> BoxFuture<Result<Welcome, Refusal>>;
 }
 
 #[derive(Clone)]
@@ -84,9 +84,7 @@ impl Presence {
                         Some(presence) => presence.answer(request).await,
                         None => Err("it is shutting down".into()),
                     };
-                    ResponseFrame { response: Some(response.unwrap_or_else(Response::Refused)) }
-                        .encode_to_vec()
-                        .into()
+                    ResponseFrame::from(response).encode_to_vec().into()
                 })
             }));
         }
@@ -164,7 +162,7 @@ impl Presence {
         self.environment.disk.close().await;
     }
 
-    async fn answer(&self, request: Bytes) -> Result<Response, String> {
+    async fn answer(&self, request: Bytes) -> Result<Response, Refusal> {
         match RequestFrame::decode(request).ok().and_then(|frame| frame.request) {
             Some(Request::Probe(())) => Ok(Response::Status(self.status(&self.lock()))),
             Some(Request::Confirm(token)) => {

@@ -1,6 +1,6 @@
 //! The requests that nodes send to each other's addresses, outside Raft.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt::Display, sync::Arc, time::Duration};
 
 use prost::Message as _;
 use tokio::{task::JoinSet, time::timeout};
@@ -36,6 +36,31 @@ pub(super) enum Request {
 pub(super) struct ResponseFrame {
     #[prost(oneof = "Response", tags = "1, 2, 3")]
     pub(super) response: Option<Response>,
+    /// See [`Refusal::is_final`].
+    #[prost(bool, tag = "4")]
+    pub(super) is_final: bool,
+}
+
+impl From<Result<Response, Refusal>> for ResponseFrame {
+    fn from(result: Result<Response, Refusal>) -> Self {
+        match result {
+            Ok(response) => Self { response: Some(response), is_final: false },
+            Err(Refusal { why, is_final }) => Self { response: Some(Response::Refused(why)), is_final },
+        }
+    }
+}
+
+/// Why a request failed.
+pub(super) struct Refusal {
+    pub(super) why: String,
+    /// No member will ever accept the request.
+    pub(super) is_final: bool,
+}
+
+impl<T: Display> From<T> for Refusal {
+    fn from(why: T) -> Self {
+        Self { why: why.to_string(), is_final: false }
+    }
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
@@ -113,11 +138,12 @@ pub(super) async fn call(
     address: &Address,
     request: Request,
     limit: Duration,
-) -> Result<Response, String> {
+) -> Result<Response, Refusal> {
     let call = network.call(address.parsed(), RequestFrame { request: Some(request) }.encode_to_vec().into());
     let bytes = timeout(limit, call).await.map_err(|_| "no response".to_owned())??;
-    match ResponseFrame::decode(bytes).ok().and_then(|frame| frame.response) {
-        Some(Response::Refused(why)) => Err(why.replace(char::is_control, " ")),
+    let ResponseFrame { response, is_final } = ResponseFrame::decode(bytes).unwrap_or_default();
+    match response {
+        Some(Response::Refused(why)) => Err(Refusal { why: why.replace(char::is_control, " "), is_final }),
         Some(response) => Ok(response),
         None => Err("its response is not one that this release knows".into()),
     }
@@ -129,7 +155,7 @@ pub(super) async fn ask(
     address: &Address,
     request: Request,
 ) -> Result<Status, String> {
-    match call(network, address, request, QUICK).await? {
+    match call(network, address, request, QUICK).await.map_err(|refusal| refusal.why)? {
         Response::Status(status) => Ok(status),
         Response::Welcome(_) | Response::Refused(_) => Err("unexpected response".into()),
     }

@@ -11,14 +11,12 @@ use super::{
     address::Address,
     environment::Network,
     presence::Sponsor,
-    protocol::{self, JOIN_TIMEOUT, Join, Request, Welcome},
+    protocol::{self, JOIN_TIMEOUT, Join, Refusal, Request, Welcome},
 };
 use crate::members::{
     Change, Kind, Link, PeerControl, Record, Registry,
     control::{Client, leader, without_address},
 };
-
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 pub(super) struct Admission<M: Registry> {
     pub(super) client: Client<M>,
@@ -35,24 +33,27 @@ impl<M: Registry> Sponsor for Admission<M> {
         leader(&self.client.node).is_some()
     }
 
-    fn admit(self: Arc<Self>, join: Join) -> BoxFuture<Result<Welcome, String>> {
+    fn admit(self: Arc<Self>, join: Join) -> BoxFuture<Result<Welcome, Refusal>> {
         Box::pin(async move {
             let _turn = self.turn.try_lock().map_err(|_| "it is admitting another node")?;
             let admitted = timeout(JOIN_TIMEOUT, self.run(join)).await;
-            admitted.map_err(|_| "the membership change timed out")?.map_err(|error| error.to_string())
+            admitted.map_err(|_| "the membership change timed out")?
         })
     }
 }
 
 impl<M: Registry> Admission<M> {
-    async fn run(&self, join: Join) -> Result<Welcome, BoxError> {
+    async fn run(&self, join: Join) -> Result<Welcome, Refusal> {
         let (client, node) = (&self.client, &self.client.node);
         let record = join.record.filter(|record| record.version > 0).ok_or("the request has no record")?;
         let address = Address::all_of(&record).next().ok_or("the request has no address")?;
         if join.cluster != client.cluster {
             return Err("it belongs to another cluster".into());
         }
-        let list = node.read(|machine| machine.member_list().clone()).await?;
+        let version = record.version;
+        let read = node.read(move |machine| (machine.member_list().clone(), machine.check_joiner(version)));
+        let (list, is_supported) = read.await?;
+        is_supported.map_err(|why| Refusal { why, is_final: true })?;
         if list.cluster != client.cluster || without_address(&list, &self.known).is_some() {
             return Err("the member list is being initialized".into());
         }

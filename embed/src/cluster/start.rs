@@ -8,7 +8,7 @@ use quorate_storage_redb::{self as storage, RedbStore};
 use tracing::warn;
 
 use super::{
-    Member, Settings,
+    Checkpoint, Member, Settings,
     enter::enter,
     environment::Environment,
     presence::{Phase, Presence},
@@ -30,7 +30,7 @@ enum Found {
 pub(crate) async fn start<M: Registry>(
     settings: Settings,
     environment: Environment,
-    new: impl FnMut() -> Result<M>,
+    new: impl FnMut(Option<Checkpoint>) -> Result<M>,
     tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M>,
 ) -> Result<Member<M>> {
     let presence = Presence::load(settings, environment).await?;
@@ -43,7 +43,7 @@ pub(crate) async fn start<M: Registry>(
 
 async fn run<M: Registry>(
     presence: &Arc<Presence>,
-    mut new: impl FnMut() -> Result<M>,
+    mut new: impl FnMut(Option<Checkpoint>) -> Result<M>,
     mut tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M>,
 ) -> Result<Member<M>> {
     let (dir, mut replaced) = (presence.environment.disk.describe(), false);
@@ -71,7 +71,7 @@ async fn run<M: Registry>(
                     }
                     builder = builder.transport(transport.clone());
                 }
-                let machine = new()?;
+                let machine = new(state.checkpoint)?;
                 match tune(builder.store(*store)).start(machine).await {
                     Ok(raft) => return Ok(Member::new(presence.clone(), raft, transport)),
                     Err(error) if means_lost_state(&error) => Some(error.to_string()),
@@ -98,7 +98,7 @@ async fn run<M: Registry>(
             presence.commit(|state| state.lost |= state.is_empty()).await?;
             replaced = true;
         }
-        enter(presence, M::VERSION).await?;
+        enter(presence).await?;
     }
 }
 

@@ -38,6 +38,19 @@ pub(super) struct State {
     /// The address for which the token was drawn. A copy of the directory at another address draws its own.
     #[prost(string, tag = "8")]
     pub(super) token_address: String,
+    #[prost(message, optional, tag = "9")]
+    pub(super) checkpoint: Option<Checkpoint>,
+}
+
+/// The hash of the application's state after a committed entry. A replay of the log must reproduce it.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(crate) struct Checkpoint {
+    #[prost(uint64, tag = "1")]
+    pub(crate) index: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) term: u64,
+    #[prost(fixed64, tag = "3")]
+    pub(crate) hash: u64,
 }
 
 #[derive(PartialEq, Eq, Debug)]
@@ -115,10 +128,11 @@ mod tests {
             planned_voters: vec![6],
             lost: true,
             token_address: "a".into(),
+            checkpoint: Some(Checkpoint { index: 7, term: 8, hash: 9 }),
         };
         let file = state.to_file();
         let body = b"\x09\x01\0\0\0\0\0\0\0\x11\x02\0\0\0\0\0\0\0\x18\x03\x22\x08\x04\0\0\0\0\0\0\0\
-            \x2a\x02\x08\x05\x32\x01\x06\x38\x01\x42\x01a";
+            \x2a\x02\x08\x05\x32\x01\x06\x38\x01\x42\x01a\x4a\x0d\x08\x07\x10\x08\x19\x09\0\0\0\0\0\0\0";
         assert_eq!((&file[..5], &file[9..]), (&b"QNOD\x01"[..], &body[..]));
         assert_eq!(State::from_file(&file), Ok(state));
         for at in 0..file.len() {

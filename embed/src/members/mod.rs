@@ -39,6 +39,14 @@ pub trait Registry: StateMachine<Command = Bytes> {
         Self::VERSION
     }
 
+    /// Checks whether a node that supports `version` may join. The default admits every node.
+    ///
+    /// # Errors
+    /// The reason why the node cannot apply this state, which ends its attempt to join.
+    fn check_joiner(&self, _version: u32) -> Result<(), String> {
+        Ok(())
+    }
+
     /// Returns the list.
     fn member_list(&self) -> &MemberList;
 

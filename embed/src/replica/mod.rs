@@ -1,26 +1,38 @@
-//! [`Replica`]: the application's state machine, with client sessions and the member list.
+//! [`Replica`]: the application's state machine, with client sessions, the member list and the application's version.
 //!
-//! A member update or its reply is [`MEMBERS`] followed by a protobuf message. Anything else belongs to the
-//! sessions. A snapshot is [`MAGIC`], [`VERSION`], the length of the member list as 4 little-endian bytes, the
-//! list, and the snapshot of the sessions.
+//! A member update or its reply is [`MEMBERS`] followed by a protobuf message. Apart from those and the
+//! [`control`] entries, everything belongs to the sessions.
+
+mod control;
+mod monitor;
+mod release;
+mod snapshot;
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_core::{
-    Entry, Frozen, LogId, Membership, Sink, Source, StateError, StateMachine,
+    Entry, Frozen, Index, LogId, Membership, Source, StateError, StateMachine,
     sessions::{self, Limits, Sessions, SessionsError},
 };
+use tokio::time::Instant;
+use tracing::error;
 
-use crate::members::{FIRST_VERSION, MemberList, MembershipError, Receipt, Registry, Update};
+use crate::{
+    App, CodecError, Machine, Stopped,
+    app::Formats,
+    cluster::Checkpoint,
+    members::{MemberList, MembershipError, Receipt, Registry, Update},
+};
+use control::Recorded;
+
+pub(crate) use control::{Control, Due, InitialPiece};
+pub(crate) use monitor::Monitor;
+pub(crate) use release::{MAX_APP_VERSION, PROTOCOL, Release};
 
 /// No session command or reply starts with this byte.
 const MEMBERS: u8 = 0xff;
-
-const MAGIC: &[u8; 4] = b"QREP";
-const VERSION: u8 = 1;
-
-/// Bounds the allocation for the member list of a damaged snapshot.
-const MAX_LIST_BYTES: u32 = 16 << 20;
 
 /// Part of the format: replicas that started with different limits would diverge.
 const LIMITS: Limits = Limits { sessions: 4096, outstanding: 4096, reply_bytes: 16 << 20, idle: None };
@@ -30,6 +42,49 @@ const LIMITS: Limits = Limits { sessions: 4096, outstanding: 4096, reply_bytes: 
 pub struct Replica<M> {
     members: MemberList,
     sessions: Sessions<M>,
+    /// `None` until the initial state is recorded or the version is raised.
+    recorded: Option<Recorded>,
+    /// The part of the initial state that has been applied.
+    pieces: Vec<u8>,
+
+    // The remaining fields are not replicated.
+    /// `None` for a hand-written state machine.
+    app: Option<AppHooks<M>>,
+    monitor: Arc<Monitor>,
+    /// What the replay must reproduce.
+    expected: Option<Expected>,
+    /// The last command or membership, or `None` if none has followed the snapshot.
+    last: Option<LogId>,
+    /// The last entry that asked for a comparison.
+    compare_at: Index,
+    error: Option<String>,
+}
+
+/// The parts of an [`App`] that [`StateMachine`] does not offer.
+#[derive(Debug)]
+pub(crate) struct AppHooks<M> {
+    pub(crate) version: u32,
+    migrate: fn(&mut M, u32),
+    export: fn(&M) -> Result<Bytes, CodecError>,
+    set_formats: fn(&mut M, Formats),
+}
+
+impl<A: App> AppHooks<Machine<A>> {
+    pub(crate) const fn new() -> Self {
+        Self {
+            version: A::VERSION,
+            migrate: Machine::migrate,
+            export: Machine::export,
+            set_formats: |machine, formats| machine.snapshots.formats = formats,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Expected {
+    checkpoint: Checkpoint,
+    /// Whether another hash stops the replica.
+    enforce: bool,
 }
 
 /// The reply of a [`Replica`].
@@ -53,14 +108,93 @@ struct MembersReply {
 }
 
 impl<M: StateMachine> Replica<M> {
-    pub(crate) fn new(machine: M) -> Result<Self, SessionsError> {
-        Ok(Self { members: MemberList::new(), sessions: Sessions::new(machine, LIMITS)? })
+    pub(crate) fn new(
+        machine: M,
+        app: Option<AppHooks<M>>,
+        monitor: Arc<Monitor>,
+    ) -> Result<Self, SessionsError> {
+        let mut replica = Self {
+            members: MemberList::new(),
+            sessions: Sessions::new(machine, LIMITS)?,
+            recorded: None,
+            pieces: Vec::new(),
+            app,
+            monitor,
+            expected: None,
+            last: None,
+            compare_at: Index(0),
+            error: None,
+        };
+        replica.publish(Index(1));
+        Ok(replica)
+    }
+
+    /// Makes the replica check its replay against the checkpoint of the node's previous run.
+    pub(crate) fn expecting(mut self, checkpoint: Option<Checkpoint>, enforce: bool) -> Self {
+        self.expected = checkpoint.map(|checkpoint| Expected { checkpoint, enforce });
+        self.monitor.set_replaying(self.expected.is_some());
+        self
     }
 
     /// Returns the application's state machine.
     #[must_use]
     pub const fn machine(&self) -> &M {
         self.sessions.machine()
+    }
+
+    /// Hashes the application's state, and passes the hash to the monitor for the node file.
+    pub(crate) fn checkpoint(&self) -> Option<u64> {
+        let began = Instant::now();
+        let hash = self.machine().state_hash();
+        let mut hashed = self.monitor.hashed();
+        hashed.took = began.elapsed();
+        // A hand-written state machine has no versions, so it may change its hash between releases.
+        if let Some((last, hash)) = self.last.zip(hash).filter(|_| self.app.is_some()) {
+            hashed.checkpoint = Some(Checkpoint { index: last.index.0, term: last.term.0, hash });
+        }
+        hash
+    }
+
+    fn release(&self) -> Release {
+        Release { protocol: PROTOCOL, app: self.app.as_ref().map_or(1, |app| app.version) }
+    }
+
+    /// Returns whether a member has started, and none runs the first release of this crate.
+    fn all_run_this_protocol(&self) -> bool {
+        Release::of_started(&self.members).is_some_and(|common| !common.is_first())
+    }
+
+    /// Passes on what follows from the member list and the version, as of `index`.
+    fn publish(&mut self, index: Index) {
+        self.monitor.publish(index, self.version(), self.all_run_this_protocol());
+        if let Some(app) = &self.app {
+            (app.set_formats)(self.sessions.machine_mut(), self.monitor.formats());
+        }
+    }
+
+    /// Finishes the entry `id`.
+    fn applied_entry(&mut self, id: LogId) {
+        self.last = Some(id);
+        if !self.pieces.is_empty() && !self.takes_initial_state() {
+            self.pieces = Vec::new();
+        }
+        let Some(expected) = self.expected.take_if(|expected| expected.checkpoint.index <= id.index.0) else {
+            return;
+        };
+        let Checkpoint { index, term, hash } = expected.checkpoint;
+        // Otherwise a snapshot has skipped the entry, or the store is an older copy that never had it.
+        let is_the_entry = (index, term) == (id.index.0, id.term.0) && self.monitor.is_replaying();
+        if is_the_entry
+            && self.apply_error().is_none()
+            && self.machine().state_hash().is_some_and(|ours| ours != hash)
+        {
+            let changed = Stopped::StateChanged { index: Some(id.index) };
+            if expected.enforce {
+                return self.monitor.fail(changed);
+            }
+            error!("{changed}");
+        }
+        self.monitor.set_replaying(false);
     }
 
     fn update(&mut self, entry: &Entry, update: &[u8]) -> Result<Receipt, MembershipError> {
@@ -77,23 +211,35 @@ impl<M: StateMachine> StateMachine for Replica<M> {
     type Reply = ReplicaReply;
 
     fn apply(&mut self, entry: &Entry) -> ReplicaReply {
-        match entry.payload.strip_prefix(&[MEMBERS]) {
-            Some(update) => ReplicaReply::Members(self.update(entry, update)),
-            None => ReplicaReply::Session(self.sessions.apply(entry)),
-        }
+        let reply = if let Some(update) = entry.payload.strip_prefix(&[MEMBERS]) {
+            let result = self.update(entry, update);
+            self.publish(entry.id.index);
+            ReplicaReply::Members(result)
+        } else if let Some(message) = self.control_in(entry) {
+            self.apply_control(entry, message);
+            self.publish(entry.id.index);
+            ReplicaReply::Session(sessions::Reply::Applied(Bytes::new()))
+        } else {
+            ReplicaReply::Session(self.sessions.apply(entry))
+        };
+        self.applied_entry(entry.id);
+        reply
     }
 
     fn apply_error(&self) -> Option<StateError> {
-        self.sessions.apply_error()
+        let fault = self.monitor.fault().map(|fault| fault.clone().into());
+        fault.or_else(|| self.error.as_deref().map(StateError::from)).or_else(|| self.sessions.apply_error())
     }
 
     fn is_brief(&self, entry: &Entry) -> bool {
-        self.sessions.is_brief(entry)
+        !self.monitor.is_replaying() && self.sessions.is_brief(entry) && self.control_in(entry).is_none()
     }
 
     fn membership(&mut self, id: LogId, membership: &Membership) {
         self.members.follow(id.index, membership);
         self.sessions.membership(id, membership);
+        self.publish(id.index);
+        self.applied_entry(id);
     }
 
     fn flush(&mut self) -> Result<(), StateError> {
@@ -109,42 +255,63 @@ impl<M: StateMachine> StateMachine for Replica<M> {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        Some(self.sessions.state_hash()? ^ u64::from(crc32c::crc32c(&self.members.encode_to_vec())))
+        let state = self.checkpoint()?;
+        let members = u64::from(crc32c::crc32c(&self.members.encode_to_vec()));
+        if self.all_run_this_protocol() {
+            Some(state ^ members ^ (u64::from(self.version()) << 32))
+        } else {
+            // The hash of the first release, which includes the cached replies.
+            Some(self.sessions.state_hash()? ^ members)
+        }
+    }
+
+    /// An unverified replay is not compared: two nodes with the same wrong release could outvote the right one.
+    fn is_hash_due(&self, entry: &Entry, scheduled: bool) -> bool {
+        (scheduled || entry.id.index == self.compare_at) && !self.monitor.is_replaying()
     }
 
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
-        let sessions = self.sessions.freeze()?;
-        Some(Box::new(FrozenReplica { members: self.members.encode_to_vec(), sessions }))
+        self.freeze_all()
     }
 
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
-        let mut header = [0; 9];
-        let complete = state.read(&mut header)? == header.len();
-        let [magic @ .., version, a, b, c, d] = header;
-        if !complete || magic != *MAGIC {
-            return Err("not a snapshot of a `quorate::Node`".into());
-        }
-        if version != VERSION {
-            return Err(format!("unknown snapshot version {version}; this release supports {VERSION}").into());
-        }
-        let length = u32::from_le_bytes([a, b, c, d]);
-        let mut bytes = vec![0; length.min(MAX_LIST_BYTES) as usize];
-        let complete = state.read(&mut bytes)? == length as usize;
-        let members = MemberList::decode(&*bytes).ok().filter(|list| complete && list.is_valid());
-        self.members = members.ok_or("the snapshot's member list is damaged")?;
-        self.sessions.restore(state)
+        self.restore_all(state).inspect_err(|error| {
+            if let Some(reason) = error.downcast_ref::<Stopped>() {
+                self.monitor.fail(reason.clone());
+            }
+        })?;
+        let before = self.last.take().map_or(Index(0), |last| last.index);
+        self.publish(before.plus(1));
+        Ok(())
     }
 }
 
 impl<M: StateMachine> Registry for Replica<M> {
-    const VERSION: u32 = FIRST_VERSION;
+    const VERSION: u32 = PROTOCOL;
+
+    fn supported_version(&self) -> u32 {
+        self.release().pack()
+    }
+
+    fn check_joiner(&self, version: u32) -> Result<(), String> {
+        let joiner = Release::unpack(version);
+        if joiner.app < self.version() {
+            return Err(Stopped::Outdated { cluster: self.version(), release: joiner.app }.to_string());
+        }
+        if joiner.is_first() && self.recorded.is_some() {
+            return Err(
+                "the cluster's data needs a newer release of quorate than this node's; upgrade it".into()
+            );
+        }
+        Ok(())
+    }
 
     fn member_list(&self) -> &MemberList {
         &self.members
     }
 
     fn command(update: &Update) -> Bytes {
-        tagged(update)
+        tagged(MEMBERS, update)
     }
 
     fn result(reply: ReplicaReply) -> Result<Receipt, MembershipError> {
@@ -157,8 +324,8 @@ impl<M: StateMachine> Registry for Replica<M> {
     }
 }
 
-fn tagged(message: &impl prost::Message) -> Bytes {
-    [&[MEMBERS][..], &message.encode_to_vec()].concat().into()
+fn tagged(tag: u8, message: &impl prost::Message) -> Bytes {
+    [&[tag][..], &message.encode_to_vec()].concat().into()
 }
 
 impl From<ReplicaReply> for Bytes {
@@ -166,11 +333,11 @@ impl From<ReplicaReply> for Bytes {
         match reply {
             ReplicaReply::Session(reply) => reply.into(),
             ReplicaReply::Members(Ok(receipt)) => {
-                tagged(&MembersReply { receipt: Some(receipt), ..MembersReply::default() })
+                tagged(MEMBERS, &MembersReply { receipt: Some(receipt), ..MembersReply::default() })
             }
             ReplicaReply::Members(Err(error)) => {
                 let (code, detail) = error.code();
-                tagged(&MembersReply { receipt: None, code, detail: detail.into() })
+                tagged(MEMBERS, &MembersReply { receipt: None, code, detail: detail.into() })
             }
         }
     }
@@ -183,18 +350,5 @@ impl TryFrom<Bytes> for ReplicaReply {
         let Some(reply) = bytes.strip_prefix(&[MEMBERS]) else { return Ok(Self::Session(bytes.try_into()?)) };
         let MembersReply { receipt, code, detail } = MembersReply::decode(reply)?;
         Ok(Self::Members(receipt.ok_or_else(|| MembershipError::from_code(code, detail))))
-    }
-}
-
-struct FrozenReplica {
-    members: Vec<u8>,
-    sessions: Box<dyn Frozen>,
-}
-
-impl Frozen for FrozenReplica {
-    fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
-        let length = u32::try_from(self.members.len())?.to_le_bytes();
-        out.put(&[&MAGIC[..], &[VERSION], &length, &self.members].concat())?;
-        self.sessions.write(out)
     }
 }

@@ -15,20 +15,12 @@ use quorate_runtime_tokio::{
     MemoryStore, Node, ProposeError, StopReason,
     sessions::{Client, Command, Limits, Sessions},
 };
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{
+    Deserialize, Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 
-/// A state of any type. A command replaces it, and the reply is the previous state.
-#[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
-struct Cell<T>(T);
-
-impl<T: Clone + Serialize + DeserializeOwned + Send + 'static> App for Cell<T> {
-    type Command = T;
-    type Reply = T;
-
-    fn apply(&mut self, command: T) -> T {
-        std::mem::replace(&mut self.0, command)
-    }
-}
+use crate::support::Cell;
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 enum Old {
@@ -86,7 +78,7 @@ fn added_fields_are_tolerated_in_both_directions() {
 #[test]
 fn invalid_data_is_refused() {
     let error = |bytes: &[u8]| decode::<Old>(bytes).unwrap_err().to_string();
-    assert_eq!(error(b"\x02\xa5Close"), "unknown format version 2 (known versions: 1)");
+    assert_eq!(error(b"\x03\xa5Close"), "unknown format version 3 (known versions: 1 and 2)");
     assert_eq!(error(b""), "invalid data: it is empty");
     assert_eq!(error(b"\x01\xa5Close\x00"), "invalid data: there are extra bytes after the value");
     assert!(error(b"\x01\xa2\x1b\n").contains("unknown variant `\u{fffd}\u{fffd}`"));
@@ -97,12 +89,20 @@ fn invalid_data_is_refused() {
 }
 
 #[test]
-fn values_that_would_change_are_not_encoded() {
-    assert!(matches!(encode(&vec![Some(None::<u8>)]), Err(CodecError::Encode(_))));
-    assert!(matches!(encode(&Some(Cell(()))), Err(CodecError::Encode(_))));
-    assert_eq!(decode(&encode(&Some(Some(0))).unwrap()), Ok(Some(Some(0))));
-    let frozen = Machine::new(Cell(Some(()))).freeze().unwrap();
-    assert!(frozen.write(&mut Vec::new()).unwrap_err().to_string().contains("`Option<()>`"));
+fn the_second_format_is_pinned_and_used_only_for_an_empty_some() {
+    assert_eq!(encode(&Some(Some(0))).unwrap(), b"\x01\x00"[..]);
+    assert_eq!(encode(&Some(Cell(()))).unwrap(), b"\x02\x02\x00"[..]);
+
+    let value =
+        (Some(None::<u8>), (true, 300_u16, -2_i8, 1.0_f32, 0.0_f64), 'a', Bytes::from("b"), deposit());
+    let bytes = b"\x02\x0b\x02\x01\x0b\x04\x05\xac\x02\x06\x01\x07\0\0\x80\x3f\x08\0\0\0\0\0\0\0\0\x0d\x09\x01a\x0a\x01b\
+        \x0c\x09\x07Deposit\x0c\x09\x07account\x09\x03ada\x09\x06amount\x05\x0a\x0d\x0d\x0d";
+    assert_eq!(encode(&value).unwrap(), bytes[..]);
+    assert_eq!(decode(bytes), Ok(value));
+    for len in 1..bytes.len() {
+        assert_eq!(decode::<IgnoredAny>(&bytes[..len]), Err(CodecError::Decode("it is truncated".into())));
+    }
+    assert!(decode::<IgnoredAny>(&[2; 100_000]).unwrap_err().to_string().contains("256 levels"));
 }
 
 #[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
@@ -183,12 +183,24 @@ fn the_hash_is_pinned() {
     assert_eq!(hash(value), 0xfd62_f111_b4fb_8da8);
 }
 
+/// A map that is serialized as a list of its entries.
+#[derive(Clone, Deserialize)]
+struct Pairs(HashMap<u32, u32>);
+
+impl Serialize for Pairs {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.iter().collect::<Vec<_>>().serialize(serializer)
+    }
+}
+
 #[test]
 fn the_hash_ignores_the_order_of_unordered_collections() {
     let sets = || (0..50).map(|key| (key, (0..key).collect())).collect::<HashMap<u32, HashSet<u32>>>();
     let sorted: BTreeMap<u32, BTreeSet<u32>> = (0..50).map(|key| (key, (0..key).collect())).collect();
     assert_eq!(hash(sets()), hash(sets()));
     assert_eq!(hash(sets()), hash(sorted));
+    let pairs = || Pairs((0..50).map(|key| (key, key)).collect());
+    assert_eq!(hash(pairs()), hash(pairs()));
     assert_eq!(hash(BinaryHeap::from(vec![3, 1, 2])), hash(BinaryHeap::from(vec![3, 2, 1])));
 }
 
@@ -253,13 +265,6 @@ fn an_undecodable_command_stops_the_machine() {
     assert!(decode::<Old>(&machine.apply(&entry(8, &Old::Close))).is_err());
     assert_eq!(machine.app().0, deposit());
     assert_stopped(&mut machine, &["index 7", "unknown variant `Audit`", "upgrade this node"]);
-}
-
-#[test]
-fn an_unencodable_reply_stops_the_machine() {
-    let mut machine = Machine::new(Cell(Some(())));
-    assert!(decode::<Option<()>>(&machine.apply(&entry(3, &None::<()>))).is_err());
-    assert_stopped(&mut machine, &["index 3", "cannot encode", "upgrade this node"]);
 }
 
 async fn start<A: App>(store: &MemoryStore, app: A) -> Node<Sessions<Machine<A>>> {

@@ -1,4 +1,4 @@
-//! Runs `examples/bank.rs` as real processes.
+//! Runs the two banks in `examples` as real processes.
 
 use std::{env, fs, path::PathBuf, process::Stdio};
 
@@ -16,11 +16,20 @@ struct Process {
 }
 
 impl Process {
-    /// Starts node `node`, which lists the first three addresses as its peers.
     fn start(site: &Site, node: usize, secret: &str) -> Self {
-        let program = env::current_exe().unwrap().parent().unwrap().with_file_name("examples").join("bank");
+        Self::run("bank", &[], site, node, secret)
+    }
+
+    fn release(release: &str, site: &Site, node: usize) -> Self {
+        Self::run("upgrade", &[release], site, node, &SECRET)
+    }
+
+    /// Starts node `node`, which lists the first three addresses as its peers.
+    fn run(example: &str, args: &[&str], site: &Site, node: usize, secret: &str) -> Self {
+        let program = env::current_exe().unwrap().parent().unwrap().with_file_name("examples").join(example);
         let log = site.dir(node).with_extension("log");
         let mut child = Command::new(program)
+            .args(args)
             .env("DATA", site.dir(node))
             .env("ADDRESS", &site.addresses[node])
             .env("PEERS", site.addresses[..3].join(","))
@@ -30,7 +39,7 @@ impl Process {
             .stderr(fs::File::create(&log).unwrap())
             .kill_on_drop(true)
             .spawn()
-            .expect("the example is missing: run `cargo build --example bank`");
+            .expect("the example is missing: run `cargo build --examples`");
         let output = BufReader::new(child.stdout.take().unwrap()).lines();
         Self { child, output, log }
     }
@@ -41,6 +50,11 @@ impl Process {
 
     async fn receive(&mut self) -> String {
         within(self.output.next_line()).await.unwrap().unwrap_or_else(|| panic!("exited: {}", self.log()))
+    }
+
+    async fn ask(&mut self, line: &str) -> String {
+        self.send(line).await;
+        self.receive().await
     }
 
     /// Deposits 1, and checks that the balance grows by exactly that.
@@ -125,6 +139,88 @@ async fn no_deposit_is_lost_or_doubled() {
         node.deposit(&mut total).await;
         assert!(!node.log().contains(&*SECRET));
     }
+}
+
+/// A cluster of `examples/upgrade.rs`, and the balance that its replies imply.
+struct Rollout {
+    site: Site,
+    nodes: Vec<Process>,
+    balance: u64,
+    has_fee: bool,
+}
+
+impl Rollout {
+    /// Kills `node` and starts `release` in its place, while another node makes deposits.
+    async fn replace(&mut self, node: usize, release: &str) {
+        const DEPOSITS: usize = 30;
+        let client = (node + 1) % 3;
+        self.nodes[node].child.kill().await.unwrap();
+        self.nodes[client].send(&["ada 10"; DEPOSITS].join("\n")).await;
+        self.nodes[node] = Process::release(release, &self.site, node);
+        let (answered, mut deposits) = (std::cell::Cell::new(false), DEPOSITS);
+        let [restarted, client] = self.nodes.get_disjoint_mut([node, client]).unwrap();
+        let load = async {
+            while deposits > 0 {
+                let balance: u64 = client.receive().await.parse().unwrap();
+                self.has_fee |= balance == self.balance + 9;
+                self.balance += if self.has_fee { 9 } else { 10 };
+                assert_eq!(balance, self.balance);
+                if answered.get() {
+                    deposits -= 1;
+                } else {
+                    client.send("ada 10").await;
+                }
+            }
+        };
+        tokio::join!(load, async { answered.set(!restarted.ask("").await.is_empty()) });
+    }
+
+    /// Kills the leader, whichever release it runs, and restarts it.
+    async fn kill_leader(&mut self, releases: [&str; 3]) {
+        for node in (0..3).cycle() {
+            if self.nodes[node].ask("").await.contains("leader: true") {
+                return self.replace(node, releases[node]).await;
+            }
+        }
+    }
+
+    async fn assert_version(&mut self, version: u32) {
+        for node in &mut self.nodes {
+            assert_eq!(node.ask("ada 0").await, self.balance.to_string());
+            until(async || node.ask("").await.contains(&format!("version: {version}"))).await;
+            assert!(!node.log().contains("diverge"), "{}", node.log());
+        }
+    }
+}
+
+#[tokio::test]
+async fn two_releases_upgrade_and_roll_back_under_load() {
+    let site = Site::new(3);
+    let nodes = (0..3).map(|node| Process::release("1", &site, node)).collect();
+    let mut rollout = Rollout { site, nodes, balance: 0, has_fee: false };
+    rollout.assert_version(1).await;
+
+    rollout.replace(0, "2").await;
+    rollout.replace(1, "2").await;
+    within(rollout.kill_leader(["2", "2", "1"])).await;
+    assert!(rollout.nodes[0].ask("close ada").await.contains("needs version 2"));
+
+    rollout.replace(0, "1").await;
+    rollout.replace(2, "2").await;
+    rollout.assert_version(1).await;
+    assert!(!rollout.has_fee);
+
+    rollout.replace(0, "2").await;
+    within(rollout.kill_leader(["2"; 3])).await;
+    rollout.assert_version(2).await;
+    assert!(rollout.has_fee);
+
+    rollout.nodes[1].child.kill().await.unwrap();
+    let mut old = Process::release("1", &rollout.site, 1);
+    assert!(!within(old.child.wait()).await.unwrap().success());
+    assert!(old.log().contains("switched to version 2"), "{}", old.log());
+    rollout.nodes[1] = Process::release("2", &rollout.site, 1);
+    assert_eq!(rollout.nodes[1].ask("close ada").await, rollout.balance.to_string());
 }
 
 #[test]

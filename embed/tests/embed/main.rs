@@ -4,5 +4,10 @@
 mod app;
 mod bank;
 mod cluster;
+mod divergence;
+mod propose;
+mod shapes;
 mod single;
 mod support;
+mod upgrade;
+mod values;

@@ -8,7 +8,7 @@ use quorate::{
     core::{Entry, StateMachine},
 };
 
-use crate::support::{Counter, SECRET, Site, address, within};
+use crate::support::{Cell, Counter, SECRET, Site, address, within};
 
 #[tokio::test]
 async fn state_survives_restarts_with_and_without_a_snapshot() {
@@ -63,35 +63,16 @@ async fn a_command_that_cannot_be_decoded_stops_the_node_and_loses_nothing() {
     node.propose("ada".into()).await.unwrap();
     node.shutdown().await;
 
+    let error = within(quorate::open(dir.path(), Cell(vec![0_u8]))).await.unwrap_err();
+    assert!(
+        matches!(error, Error::Stopped(_)) && error.to_string().contains("decode the command"),
+        "{error}"
+    );
     let error = within(quorate::open(dir.path(), Counter::default())).await.unwrap_err();
-    assert!(matches!(error, Error::Stopped(_)) && error.to_string().contains("decode"), "{error}");
+    assert!(error.to_string().contains("cannot read the cluster's initial state"), "{error}");
 
     let node = within(quorate::open(dir.path(), Names(vec![]))).await.unwrap();
     assert_eq!(node.read(|names| names.0.clone()).await.unwrap(), ["ada"]);
-}
-
-/// Omits an empty name, and then cannot decode itself.
-#[derive(Clone, serde::Serialize, serde::Deserialize)]
-struct Rename {
-    #[serde(skip_serializing_if = "String::is_empty")]
-    name: String,
-}
-
-impl quorate::App for Rename {
-    type Command = Self;
-    type Reply = ();
-
-    fn apply(&mut self, command: Self) {
-        *self = command;
-    }
-}
-
-#[tokio::test]
-async fn a_command_that_does_not_round_trip_never_reaches_the_log() {
-    let (dir, name) = (tempfile::tempdir().unwrap(), |name: &str| Rename { name: name.into() });
-    let node = within(quorate::open(dir.path(), name("ada"))).await.unwrap();
-    assert!(matches!(node.propose(name("")).await, Err(Error::Encode(_))));
-    node.propose(name("grace")).await.unwrap();
 }
 
 struct Latest(Bytes);
@@ -121,7 +102,9 @@ async fn bad_settings_are_explained_and_create_nothing() {
     let dir = root.path().join("data");
     let short = &SECRET[..20];
     let listed = |builder: Builder| builder.advertise(address()).peers([address()]);
-    let cases: [(&dyn Fn(Builder) -> Builder, &str); 7] = [
+    let cases: [(&dyn Fn(Builder) -> Builder, &str); 9] = [
+        (&|builder| builder.max_command_bytes(32 << 20), "from 1 to 31 MiB"),
+        (&|builder| builder.propose_timeout(std::time::Duration::ZERO), "must not be zero"),
         (&|builder| listed(builder), "needs the cluster's secret"),
         (&|builder| listed(builder).secret(short), "quorate secret"),
         (&|builder| listed(builder).secret(""), "quorate secret"),

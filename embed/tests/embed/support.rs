@@ -1,4 +1,4 @@
-//! A counter application, and in-process clusters of it.
+//! Small applications, and in-process clusters of them.
 
 use std::{
     fs,
@@ -13,7 +13,7 @@ use std::{
 };
 
 use quorate::{App, Builder, Node, Secret};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tempfile::TempDir;
 use tokio::{task::JoinSet, time::sleep};
 
@@ -27,6 +27,54 @@ impl App for Counter {
     fn apply(&mut self, amount: u64) -> u64 {
         self.0 += amount;
         self.0
+    }
+}
+
+/// A state of any type. A command replaces it, and the reply is the previous state.
+#[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct Cell<T>(pub(crate) T);
+
+impl<T: Clone + Serialize + DeserializeOwned + Send + 'static> App for Cell<T> {
+    type Command = T;
+    type Reply = T;
+
+    fn apply(&mut self, command: T) -> T {
+        std::mem::replace(&mut self.0, command)
+    }
+}
+
+/// Starts a node without peers.
+pub(crate) async fn open<A: App>(dir: impl AsRef<Path>, app: A) -> quorate::Result<Node<A>> {
+    within(quorate::open(dir.as_ref(), app)).await
+}
+
+pub(crate) async fn stop_all<A: App>(nodes: &[Node<A>]) {
+    for node in nodes {
+        node.shutdown().await;
+    }
+}
+
+/// Returns the position of the leader, once the first node knows one.
+pub(crate) async fn leader<A: App>(nodes: &[Node<A>]) -> usize {
+    let id = within(nodes[0].raft().until_led()).await.unwrap();
+    nodes.iter().position(|node| node.id() == id).unwrap()
+}
+
+/// Collects the log of this thread, and so of a current-thread runtime's tasks.
+pub(crate) struct Log {
+    file: tempfile::NamedTempFile,
+    _default: tracing::subscriber::DefaultGuard,
+}
+
+impl Log {
+    pub(crate) fn capture() -> Self {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt().with_writer(file.reopen().unwrap()).finish();
+        Self { file, _default: tracing::subscriber::set_default(subscriber) }
+    }
+
+    pub(crate) fn contains(&self, text: &str) -> bool {
+        fs::read_to_string(&self.file).unwrap().contains(text)
     }
 }
 
@@ -112,10 +160,19 @@ impl Site {
     }
 
     pub(crate) async fn start_all(&self) -> Vec<Node<Counter>> {
+        self.start_each(|builder| builder, |_| Counter::default()).await
+    }
+
+    /// Starts all nodes concurrently. `app` gets the position of each.
+    pub(crate) async fn start_each<A: App>(
+        &self,
+        configure: impl Fn(Builder) -> Builder,
+        app: impl Fn(usize) -> A,
+    ) -> Vec<Node<A>> {
         let mut starts = JoinSet::new();
         for node in 0..self.addresses.len() {
-            let builder = self.builder(node);
-            starts.spawn(async move { (node, builder.start(Counter::default()).await.unwrap()) });
+            let (builder, app) = (configure(self.builder(node)), app(node));
+            starts.spawn(async move { (node, builder.start(app).await.unwrap()) });
         }
         let mut nodes = within(starts.join_all()).await;
         nodes.sort_by_key(|(position, _)| *position);

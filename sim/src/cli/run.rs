@@ -36,7 +36,7 @@ pub(crate) struct Args {
     #[arg(long, value_enum, value_delimiter = ',')]
     without: Vec<Without>,
     /// Workload to run on the nodes [default: drawn from the seed]
-    #[arg(long, value_parser = clap::builder::PossibleValuesParser::new([Service::NAMES, &["formation"]].concat()))]
+    #[arg(long, value_parser = clap::builder::PossibleValuesParser::new([Service::NAMES, &["formation", "upgrade"]].concat()))]
     workload: Option<String>,
     /// Initial number of nodes, 1 to 9 [default: drawn from the seed]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]

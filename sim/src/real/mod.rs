@@ -18,7 +18,7 @@ use crate::{Options, Report, Trace, Violation, workload::custom::Custom};
 /// Runs a seed. The caller has [checked](crate::Stack::check) the options.
 pub(crate) fn run(options: &Options, custom: &Custom, trace: Trace) -> (Result<Report, Violation>, Trace) {
     #[cfg(feature = "embed")]
-    if options.workload.as_deref() == Some("formation") {
+    if matches!(options.workload.as_deref(), Some("formation" | "upgrade")) {
         return formation::run(options, trace);
     }
     env::Run::simulate(options.seed, trace, |run| scenario::play(run, options.clone(), custom.clone()))

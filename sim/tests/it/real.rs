@@ -56,6 +56,18 @@ fn formation_is_reproducible_and_reaches_its_paths() {
     }
 }
 
+#[test]
+fn upgrades_are_reproducible_and_reach_their_paths() {
+    let options = Options { workload: Some("upgrade".to_owned()), ..Options::new(0) };
+    let run = |jobs| Stack::Real.run_seeds(0..4, &options, jobs, || true, |_| {});
+    let (first, second) = (run(1), run(2));
+    assert_eq!(first.violation, None);
+    assert_eq!((first.digest, &first.counts), (second.digest, &second.counts));
+    for name in ["versions switched during faults", "old releases refused", "commands before their version"] {
+        assert!(first.counts.iter().any(|(found, count)| found == name && count > 0), "no {name}");
+    }
+}
+
 /// See `REGRESSIONS.md`.
 #[test]
 fn a_removed_node_stops_after_its_peers_were_replaced() {

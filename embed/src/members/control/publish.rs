@@ -19,9 +19,10 @@ pub(super) async fn run<M: Registry>(
     let mut published = false;
     while let Some(view) = newest(&mut views).await {
         if let Some(known) = view.member(client.cluster, own.id) {
-            // The record is lost when another cluster's list is discarded. Compare only against a current view,
-            // because a stale one may hide a later change.
-            if known.version == 0 || !published && view.current && !is_known(&own, known) {
+            // The version is lost when another cluster's list is discarded, and a late update from this node's
+            // previous run can overwrite it. Compare only against a current view: a stale one may hide a later
+            // change, and a release that cannot replay the log must not be published.
+            if view.current && (known.version != own.version || !published && !is_known(&own, known)) {
                 published |= client.attempt(0, Change::Publish(own.clone())).await;
                 // Give the record time to appear in the view.
                 sleep(RETRY).await;
@@ -71,13 +72,14 @@ mod tests {
     async fn a_stale_view_that_matches_does_not_prevent_publication() {
         let raft = Membership::of_voters([NodeId(1)]);
         let builder = Node::builder(NodeId(1)).store(MemoryStore::new(raft.clone()));
-        let node = builder.start(Replica::new(Machine::new(Nothing)).unwrap()).await.unwrap();
+        let node =
+            builder.start(Replica::new(Machine::new(Nothing), None, Arc::default()).unwrap()).await.unwrap();
         let client = Client { node: node.clone(), cluster: 7 };
         let view = async |current| {
             let list = node.read(|machine| machine.member_list().clone()).await.unwrap();
             Arc::new(View { current, list, raft: raft.clone() })
         };
-        let record = |name: &str| Record { id: 1, name: name.into(), version: 2, ..Record::default() };
+        let record = |name: &str| Record { id: 1, name: name.into(), version: 3, ..Record::default() };
         let members = RaftMembers { index: 1, next_id: 2, voters: vec![1], learners: vec![] };
         client.propose(0, Change::Initialize(members)).await.unwrap();
         client.propose(0, Change::Publish(record("configured"))).await.unwrap();

@@ -1,4 +1,4 @@
-//! The application, its clients, and the check that no deposit is lost or doubled.
+//! The clients, and the check that no deposit is lost or doubled.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,9 +6,11 @@ use std::{
 };
 
 use quorate::Error;
-use serde::{Deserialize, Serialize};
 
-use super::hosts::{Running, World};
+use super::{
+    TOO_EARLY,
+    hosts::{Running, World},
+};
 use crate::{
     Count,
     real::env::{lock, sleep},
@@ -17,21 +19,6 @@ use crate::{
 
 /// A client's mean pause between two calls, in µs.
 const THINK: u64 = 400_000;
-
-/// The numbers of all deposits, in order.
-#[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Bank(Vec<u64>);
-
-impl quorate::App for Bank {
-    type Command = u64;
-    /// The deposit's position.
-    type Reply = usize;
-
-    fn apply(&mut self, deposit: u64) -> usize {
-        self.0.push(deposit);
-        self.0.len() - 1
-    }
-}
 
 /// What the clients have been told.
 #[derive(Default)]
@@ -105,7 +92,14 @@ async fn deposit(world: &World, running: &Running) -> bool {
         ledger.deposits += 1;
         (ledger.deposits, ledger.len(running.key.cluster))
     };
-    let result = running.node.propose(number).await;
+    let had_switched = lock(&world.rollout).has_switched(running.key.cluster);
+    let result = running.node.deposit(number).await;
+    if let Err(error @ Error::NeedsVersion { .. }) = &result {
+        world.run.add_named(TOO_EARLY, 1);
+        if had_switched {
+            world.run.fail("version", format!("{}: after the switch, {error}", running.key));
+        }
+    }
     world.run.note(|| format!("deposit {number} at {}: {result:?}", running.key));
     world.run.digest(&(world.run.now(), number, result.as_ref().ok()));
     let mut ledger = lock(&world.ledger);
@@ -138,8 +132,13 @@ async fn deposit(world: &World, running: &Running) -> bool {
 async fn audit(world: &World, running: &Running) -> bool {
     let cluster = running.key.cluster;
     let least = lock(&world.ledger).len(cluster);
-    let Ok(Bank(deposits)) = running.node.read(Bank::clone).await else { return false };
+    let had_switched = lock(&world.rollout).has_switched(cluster);
+    let Ok(state) = running.node.read().await else { return false };
     world.run.count(Count::Reads);
+    if let Err(what) = lock(&world.rollout).check(cluster, &state, had_switched) {
+        world.run.fail("version", format!("{}: {what}", running.key));
+    }
+    let deposits = state.deposits;
     let verdict = if deposits.len() < least {
         Err(format!("a read finds {} deposits, after {least} were made", deposits.len()))
     } else {

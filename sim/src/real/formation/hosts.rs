@@ -2,19 +2,21 @@
 
 use std::sync::{Arc, Mutex};
 
-use quorate::{Error, Node, Stopped, cluster::environment::Environment};
+use quorate::{Error, Stopped, cluster::environment::Environment};
 use quorate_runtime_tokio::StopReason;
 use quorate_storage_memory::conformance::Disk;
 
 use super::{
-    OLD_COPIES,
-    bank::{Bank, Ledger},
+    OLD_COPIES, OUTDATED,
+    bank::Ledger,
     disk::{DataDir, delete_store, node_file},
     history::{Directory, History, NodeKey},
     logs::SLOT,
     operator,
     plan::Plan,
     port::{Port, Ports},
+    releases::{AnyNode, Release},
+    rollout::Rollout,
 };
 use crate::{
     real::env::{Flag, Gate, Network, Process, Run, Server, Transports, lock, sleep},
@@ -29,6 +31,7 @@ pub(super) struct World {
     pub(super) hosts: Vec<Host>,
     pub(super) history: Mutex<History>,
     pub(super) ledger: Mutex<Ledger>,
+    pub(super) rollout: Mutex<Rollout>,
     pub(super) ambushes: Mutex<Rng>,
     transports: Arc<Transports>,
     /// The operator has put all hosts into the peer lists, because a node had no peer to ask.
@@ -46,6 +49,8 @@ pub(super) struct Host {
 pub(super) struct HostState {
     /// The address that the next process advertises.
     pub(super) address: String,
+    /// The release that the next process runs.
+    pub(super) release: Release,
     /// The peer list of the last process.
     pub(super) peers: Vec<String>,
     /// What happens to the disk before the next start.
@@ -69,7 +74,7 @@ pub(super) struct Backup {
 
 #[derive(Clone)]
 pub(super) struct Running {
-    pub(super) node: Node<Bank>,
+    pub(super) node: AnyNode,
     pub(super) key: NodeKey,
     pub(super) slot: usize,
     pub(super) process: Arc<Process>,
@@ -91,6 +96,7 @@ impl World {
             hosts: (0..plan.starts.len()).map(host).collect(),
             history: Mutex::new(History::new(run, plan.starts.len())),
             ledger: Mutex::default(),
+            rollout: Mutex::default(),
             ambushes: Mutex::new(run.rng(Purpose::Faults)),
             lists_all: Flag::default(),
             retire: Flag::default(),
@@ -209,6 +215,11 @@ impl World {
         self.run.note(|| format!("slot {slot} starts at {address} with {peers:?}"));
         lock(&host.state).peers.clone_from(&peers);
         lock(&self.history).started(slot, listed);
+        let release = lock(&host.state).release;
+        let former = lock(&self.history).directory(slot).node();
+        if let Some(key) = former.filter(|_| release == Release::Second) {
+            lock(&self.rollout).holdouts.remove(&key);
+        }
 
         let (ports, transports) = (self.ports.clone(), self.transports.clone());
         let port = Port { ports, transports, slot, address: address.clone(), process: process.clone() };
@@ -219,14 +230,13 @@ impl World {
             process: process.clone(),
             rng,
         });
-        let start = quorate::builder("data")
+        let builder = quorate::builder("data")
             .advertise(address)
             .peers(peers)
             .election_timeout(self.plan.election_timeout)
             .config(|config| config.snapshots = self.plan.snapshots.clone())
-            .environment(Environment { network: Some(Arc::new(port)), disk: dir.clone(), random: dir })
-            .start(Bank::default());
-        let node = match process.terminate.unless(start).await {
+            .environment(Environment { network: Some(Arc::new(port)), disk: dir.clone(), random: dir });
+        let node = match process.terminate.unless(AnyNode::start(builder, release, slot)).await {
             Some(Ok(node)) => node,
             Some(Err(error)) => return self.failed(slot, process, &error),
             None => return,
@@ -239,6 +249,9 @@ impl World {
                 .fail("identity", format!("slot {slot} runs as node {} without recording it", node.id()));
         };
         self.run.note(|| format!("slot {slot} runs as {key}"));
+        if release == Release::First {
+            lock(&self.rollout).holdouts.insert(key);
+        }
         lock(&host.state).running = Some(Running { node: node.clone(), key, slot, process: process.clone() });
         process.terminate.unless(node.stopped()).await;
         node.shutdown().await;
@@ -268,8 +281,23 @@ impl World {
             Error::Start(_) if is_lost && lock(&self.hosts[slot].state).peers.len() == 1 => {
                 self.lists_all.set();
             }
+            Error::Stopped(Stopped::Outdated { .. }) => self.outdated(slot, &what),
+            Error::Start(why) if why.contains("the cluster has switched") => self.outdated(slot, &what),
+            Error::Stopped(Stopped::Diverged { .. } | Stopped::StateChanged { .. }) => {
+                self.run.fail("version", what)
+            }
             _ if process.io_failed.is_set() => {}
             _ => self.run.fail("stop", what),
         }
+    }
+
+    /// Checks that the cluster was free to switch without the host in `slot`, and upgrades that host.
+    fn outdated(&self, slot: usize, what: &str) {
+        let node = lock(&self.history).intact(slot);
+        if node.is_some_and(|node| lock(&self.rollout).holdouts.contains(&node)) {
+            self.run.fail("version", format!("{what}; but it has been a member with that release"));
+        }
+        self.run.add_named(OUTDATED, 1);
+        lock(&self.hosts[slot].state).release = Release::Second;
     }
 }

@@ -1,4 +1,5 @@
-//! The `formation` workload: nodes of the `quorate` crate form, grow and repair a cluster under faults.
+//! The `formation` workload: nodes of the `quorate` crate form, grow and repair a cluster under faults. The
+//! `upgrade` workload also moves them to a second release of their application.
 //!
 //! | module | job |
 //! | --- | --- |
@@ -6,7 +7,8 @@
 //! | `hosts` | starts a node on each server, and restarts it whenever it stops |
 //! | `disk`, `port` | a node's data directory and peer port |
 //! | `history` | follows what the disks hold, and checks clusters, ids and removals |
-//! | `bank` | the application, its clients and their checks |
+//! | `releases`, `bank` | the application; its clients and their checks |
+//! | `rollout` | upgrades hosts and rolls them back, and checks the switch |
 //! | `operator` | loses data, moves hosts, and repairs only what the nodes cannot |
 //! | `logs` | copies the nodes' log messages into the trace |
 
@@ -18,6 +20,8 @@ mod logs;
 mod operator;
 mod plan;
 mod port;
+mod releases;
+mod rollout;
 
 use std::{sync::Arc, time::Duration};
 
@@ -38,6 +42,10 @@ const OLD_COPIES: &str = "old copies restored";
 const MOVES: &str = "addresses changed";
 const LEFTOVERS: &str = "members removed by hand";
 const RESETS: &str = "runs without a surviving quorum";
+const SWITCHES: &str = "versions switched during faults";
+const ROLLBACKS: &str = "hosts rolled back";
+const OUTDATED: &str = "old releases refused";
+const TOO_EARLY: &str = "commands before their version";
 
 /// How long the recovery may take once the faults have stopped.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -72,13 +80,22 @@ async fn play(run: Arc<Run>, plan: Plan) {
     };
     nemesis.start();
     run.spawn(operator::make_trouble(world.clone()));
+    if world.plan.upgrades {
+        run.spawn(rollout::roll(world.clone()));
+    }
     let clients = [(); 2].map(|()| run.spawn(bank::client(world.clone())));
     sleep(world.plan.duration).await;
     run.note(|| "the faults stop".to_owned());
     run.calm.set();
 
     let recovery = async {
+        if world.plan.upgrades {
+            rollout::upgrade_all(&world);
+        }
         operator::until_whole(&world).await;
+        if world.plan.upgrades {
+            rollout::until_switched(&world).await;
+        }
         for client in clients {
             drop(client.await);
         }

@@ -101,7 +101,7 @@ pub(super) fn ambush(world: &Arc<World>, slot: usize) {
 }
 
 /// Ends the process in `slot`, if there is one.
-fn end(world: &World, slot: usize, rng: &mut Rng) {
+pub(super) fn end(world: &World, slot: usize, rng: &mut Rng) {
     if let Some(process) = world.hosts[slot].server.process() {
         world.run.count(Count::Crashes);
         process.end(rng.pick(&[Exit::Killed, Exit::PowerLoss]));
@@ -135,7 +135,7 @@ pub(super) fn is_detectable(world: &World, slot: usize, backup: &Backup) -> bool
 async fn watch_promotions(world: Arc<World>) {
     loop {
         for Running { node, key, process, .. } in world.running() {
-            let Some(Ok(status)) = process.ended.unless(node.raft().status()).await else { continue };
+            let Some(Some(status)) = process.ended.unless(node.status()).await else { continue };
             if status.raft.membership_index <= status.raft.commit {
                 for voter in status.raft.membership.voters() {
                     lock(&world.history).promoted(NodeKey { id: voter.0, ..key });

@@ -17,6 +17,8 @@ const DURATION: u64 = 20_000_000;
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) duration: u64,
+    /// Whether hosts move to the second release.
+    pub(super) upgrades: bool,
     /// The number of hosts that every peer list names. The others join later.
     pub(super) founders: usize,
     /// The time at which each host is first started.
@@ -96,6 +98,7 @@ impl Plan {
         let (late_calls, ambush) = (rng.pick(&[0.0, 0.05, 0.3]), rng.pick(&[0.0, 0.05, 0.15, 0.3]));
         Self {
             duration,
+            upgrades: options.workload.as_deref() == Some("upgrade"),
             founders,
             starts,
             lists_grow: rng.chance(0.5),

@@ -1,0 +1,158 @@
+//! Writes and reads the snapshot of an [`App`]: its [encoding](super::codec), optionally preceded by [`HASHED`] and
+//! its state hash as 8 little-endian bytes.
+
+use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Write};
+
+use bytes::Bytes;
+use quorate_core::{Frozen, Sink, Source, StateError};
+use tracing::error;
+
+use super::{
+    App, CodecError,
+    codec::{self, Formats},
+};
+use crate::Stopped;
+
+/// No format version has this value.
+const HASHED: u8 = 0xfb;
+
+/// The size of the buffer between serde and a snapshot.
+const BUFFER_BYTES: usize = 64 * 1024;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct SnapshotOptions {
+    pub(crate) formats: Formats,
+    /// Read the state back before writing it.
+    pub(crate) verify: bool,
+    /// Store the hash of a verified state, so that a release that reads it differently notices.
+    pub(crate) store_hash: bool,
+    /// Refuse a snapshot whose state has another hash than the stored one, instead of logging that.
+    pub(crate) enforce_hash: bool,
+}
+
+impl SnapshotOptions {
+    /// The options of a machine that does not know which releases its peers run.
+    pub(super) const STANDALONE: Self =
+        Self { formats: Formats::All, verify: true, store_hash: false, enforce_hash: true };
+}
+
+pub(super) struct FrozenApp<A> {
+    pub(super) app: A,
+    pub(super) options: SnapshotOptions,
+}
+
+impl<A: App> Frozen for FrozenApp<A> {
+    fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
+        let SnapshotOptions { formats, verify, store_hash, .. } = self.options;
+        if !verify {
+            return self.stream(out);
+        }
+        let (bytes, hash) = read_back(&self.app, formats).map_err(|error| {
+            format!("the log is kept, because the state would not survive a restart: {error}")
+        })?;
+        if let Some(hash) = hash.filter(|_| store_hash && formats == Formats::All) {
+            out.put(&[&[HASHED][..], &hash.to_le_bytes()].concat())?;
+        }
+        bytes.chunks(BUFFER_BYTES).try_for_each(|chunk| out.put(chunk))
+    }
+}
+
+impl<A: App> FrozenApp<A> {
+    /// Writes the state without holding its encoding in memory.
+    fn stream(&self, out: &mut dyn Sink) -> Result<(), StateError> {
+        let mut stream = Stream { inner: out, error: None };
+        let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, &mut stream);
+        let written = codec::write(&self.app, self.options.formats, &mut buffered);
+        let flushed = buffered.flush();
+        drop(buffered);
+        stream.finish()?;
+        written?;
+        Ok(flushed?)
+    }
+}
+
+/// Encodes `app`, and checks that the bytes decode as an equal state. Returns them and the state's hash.
+pub(super) fn read_back<A: App>(app: &A, formats: Formats) -> Result<(Bytes, Option<u64>), CodecError> {
+    let (bytes, copy) = codec::round_trip(app, formats)?;
+    let hash = app.state_hash();
+    if copy.state_hash() != hash {
+        let why = "its `state_hash` changes when it is decoded; check for `#[serde(skip)]` fields";
+        return Err(CodecError::Encode(why.into()));
+    }
+    Ok((bytes, hash))
+}
+
+/// Reads a snapshot.
+///
+/// # Errors
+/// [`Stopped::StateChanged`] if the state has another hash than the stored one.
+pub(super) fn restore<A: App>(source: &mut dyn Source, options: SnapshotOptions) -> Result<A, StateError> {
+    let mut stream = Stream { inner: source, error: None };
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, &mut stream);
+    let stored = read_hash(&mut input);
+    let app = codec::read::<A>(input);
+    stream.finish()?;
+    let app = app.map_err(|error| {
+        format!(
+            "cannot decode the snapshot: {error}; run a release of the application that understands it \
+             (new fields need `#[serde(default)]`)"
+        )
+    })?;
+    if stored?.is_some_and(|stored| app.state_hash().is_some_and(|hash| hash != stored)) {
+        let changed = Stopped::StateChanged { index: None };
+        if options.enforce_hash {
+            return Err(changed.into());
+        }
+        error!("{changed}");
+    }
+    Ok(app)
+}
+
+fn read_hash(input: &mut BufReader<impl Read>) -> io::Result<Option<u64>> {
+    if input.fill_buf()?.first() != Some(&HASHED) {
+        return Ok(None);
+    }
+    input.consume(1);
+    let mut hash = [0; 8];
+    input.read_exact(&mut hash)?;
+    Ok(Some(u64::from_le_bytes(hash)))
+}
+
+/// Adapts a [`Sink`] or [`Source`] to `std::io`. It keeps the first error, so that a storage failure is not
+/// reported as a problem with the application's types.
+struct Stream<T> {
+    inner: T,
+    error: Option<StateError>,
+}
+
+impl<T> Stream<T> {
+    fn call(&mut self, call: impl FnOnce(&mut T) -> Result<usize, StateError>) -> io::Result<usize> {
+        if self.error.is_none() {
+            match call(&mut self.inner) {
+                Ok(len) => return Ok(len),
+                Err(error) => self.error = Some(error),
+            }
+        }
+        Err(io::ErrorKind::Other.into())
+    }
+
+    fn finish(self) -> Result<(), StateError> {
+        self.error.map_or(Ok(()), Err)
+    }
+}
+
+impl<S: Source + ?Sized> Read for Stream<&mut S> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        self.call(|source| Source::read(&mut **source, out))
+    }
+}
+
+impl<S: Sink + ?Sized> Write for Stream<&mut S> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.call(|sink| sink.put(bytes).map(|()| bytes.len()))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

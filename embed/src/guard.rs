@@ -1,0 +1,251 @@
+//! Keeps a node from serving a state that is not its cluster's (decision 41).
+//!
+//! [`Guard::prepare`] runs before a start returns, and [`Guard::watch`] from then on.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_core::{Index, RoleKind, StateMachine};
+use quorate_runtime_tokio::{self as runtime, Agreement};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, error, warn};
+
+use crate::{
+    Replica, Stopped,
+    cluster::{Checkpoint, NodeFile},
+    members::Registry as _,
+    replica::{Control, Due, InitialPiece, Monitor},
+    submit::Submitter,
+};
+
+/// How often a starting node checks whether the entries that it waits for have been applied.
+const POLL: Duration = Duration::from_millis(10);
+
+/// The size of a piece of the initial state, if commands may be that large.
+const PIECE_BYTES: usize = 1 << 20;
+
+/// An upper bound of the bytes that an entry adds to a piece.
+const PIECE_OVERHEAD: usize = 32;
+
+/// How often a starting node asks for a comparison that nobody answers. Its peers may have turned them off.
+const UNANSWERED: u32 = 3;
+
+/// The pause between two hashes is at least this many times as long as a hash takes.
+const PAUSE_PER_HASH: u32 = 100;
+
+/// Replicas are compared at least once in this many ticks.
+const TICKS_PER_COMPARISON: u32 = 10;
+
+pub(crate) struct Guard<M: StateMachine> {
+    pub(crate) raft: runtime::Node<Replica<M>>,
+    pub(crate) submitter: Submitter<M>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) file: NodeFile,
+    pub(crate) policy: Policy,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Policy {
+    /// The shortest pause between two checks: the election timeout.
+    pub(crate) tick: Duration,
+    /// Whether replicas compare their hashes.
+    pub(crate) compares: bool,
+    /// Whether a diverged node stops.
+    pub(crate) stops: bool,
+}
+
+impl<M: StateMachine> Guard<M> {
+    /// Returns once the node, which has caught up, may serve. Never returns if the node stops first.
+    pub(crate) async fn prepare(&self, initial_hash: Option<u64>) {
+        // A snapshot may have skipped the checkpoint.
+        self.monitor.set_replaying(false);
+        while self.raft.read_stale(has_published(self.raft.id().0)).await != Ok(true) {
+            sleep(POLL).await;
+        }
+        while !self.propose_due().await {
+            sleep(POLL).await;
+        }
+        let recorded = self.raft.read_stale(Replica::initial_hash).await.unwrap_or_default();
+        if initial_hash.zip(recorded).is_some_and(|(ours, recorded)| ours != recorded) {
+            warn!(
+                node = %self.raft.id(),
+                "this node's initial state is ignored, because the cluster was formed with another one; use a \
+                 command or `App::migrate` to change the state"
+            );
+        }
+        if self.policy.compares && self.policy.stops {
+            tokio::select! {
+                biased;
+                () = self.until_outvoted() => std::future::pending().await,
+                () = self.until_confirmed() => {}
+            }
+        }
+    }
+
+    /// Records and compares hashes, and switches versions, until the node stops.
+    pub(crate) async fn watch(self: Arc<Self>) {
+        tokio::select! {
+            biased;
+            _ = self.raft.stopped() => {}
+            () = self.until_outvoted(), if self.policy.stops => {}
+            () = self.tick_forever() => {}
+        }
+    }
+
+    /// Records the hash of the current state, so that the next start can verify its replay up to here.
+    pub(crate) async fn checkpoint(&self) {
+        if self.raft.read_stale(Replica::checkpoint).await.is_ok() {
+            self.save().await;
+        }
+    }
+
+    /// Proposes the initial state or a migration, if one is due. Returns `true` if none was.
+    async fn propose_due(&self) -> bool {
+        match self.raft.read_stale(Replica::due).await {
+            Ok(None) => return true,
+            Ok(Some(Due::Initial)) => drop(self.propose_initial_state().await),
+            Ok(Some(Due::Migrate(to))) => {
+                let deadline = Instant::now() + self.policy.tick * TICKS_PER_COMPARISON;
+                if let Err(error) = self.submitter.submit_alone(Control::Migrate(to).into(), deadline).await {
+                    debug!(node = %self.raft.id(), %error, "the switch to version {to} will be retried");
+                }
+                // The leader may have replied before this node applied the entry.
+                let _retried_anyway = self.raft.read(|_| ()).await;
+            }
+            Err(_) => {}
+        }
+        false
+    }
+
+    /// On the leader, replicates its state, to which no command has been applied. Gives up at the first failure.
+    async fn propose_initial_state(&self) -> Option<()> {
+        let leadership = *self.raft.leadership().borrow();
+        if leadership.role != RoleKind::Leader {
+            return None;
+        }
+        let state = self.raft.read_stale(Replica::export).await.ok()?.unwrap_or_else(|error| {
+            warn!(%error, "the initial state cannot be replicated, so every node must be started with the same one");
+            Bytes::new()
+        });
+        let size = self.submitter.limits().entry_bytes.saturating_sub(PIECE_OVERHEAD).clamp(1, PIECE_BYTES);
+        for offset in (0..state.len().max(1)).step_by(size) {
+            let bytes = state.slice(offset..state.len().min(offset + size));
+            let piece = InitialPiece {
+                term: leadership.term.0,
+                offset: offset as u64,
+                bytes,
+                total: state.len() as u64,
+            };
+            self.raft.propose(Control::Initial(piece)).await.ok()?;
+        }
+        Some(())
+    }
+
+    /// Waits until a majority has the same state, or no member is known to have another.
+    async fn until_confirmed(&self) {
+        let from = self.raft.progress().borrow().applied;
+        let mut unanswered = 0;
+        while self.monitor.comparable_since().is_some() && unanswered < UNANSWERED {
+            // The read waits for this node's own hash.
+            if self.raft.propose(Control::Compare(())).await.is_err() || self.raft.read(|_| ()).await.is_err()
+            {
+                sleep(POLL).await;
+                continue;
+            }
+            let is_disputed = self.agreement().disputed > from;
+            let patience = self.pause() * if is_disputed { TICKS_PER_COMPARISON } else { 1 };
+            let confirmed = async {
+                while self.agreement().confirmed <= from {
+                    sleep(POLL).await;
+                }
+            };
+            if timeout(patience, confirmed).await.is_ok() {
+                return;
+            }
+            if self.agreement().disputed > from {
+                error!(
+                    node = %self.raft.id(),
+                    "this node is waiting: its state differs from another member's, and no majority agrees on one. \
+                     Start the missing members, or set `stop_on_divergence(false)` on the node whose state to keep \
+                     and start the others with empty directories, one at a time"
+                );
+            } else {
+                unanswered += 1;
+            }
+        }
+    }
+
+    /// Waits until a majority has another state, and then stops the node.
+    async fn until_outvoted(&self) {
+        let is_outvoted = |agreement: &Agreement| {
+            let is_proof = self.monitor.comparable_since().is_some_and(|since| agreement.outvoted >= since);
+            is_proof && agreement.outvoted >= agreement.confirmed
+        };
+        let Ok(index) = self.raft.agreement().wait_for(is_outvoted).await.map(|found| found.outvoted) else {
+            return;
+        };
+        // The recorded hash is of the wrong state. If the fault was in memory, a replay gives the right one.
+        self.monitor.hashed().is_wrong = true;
+        self.save().await;
+        let reason = Stopped::Diverged { node: self.raft.id(), index };
+        error!("{reason}");
+        self.monitor.fail(reason);
+        self.raft.shutdown().await;
+    }
+
+    async fn tick_forever(&self) {
+        let mut applied = Index(0);
+        loop {
+            let confirmed = self.agreement().confirmed;
+            for tick in 1..=TICKS_PER_COMPARISON {
+                sleep(self.pause()).await;
+                let progress = *self.raft.progress().borrow();
+                let is_busy = std::mem::replace(&mut applied, progress.applied) != progress.applied;
+                let is_leader = progress.leadership.role == RoleKind::Leader;
+                let is_last = tick == TICKS_PER_COMPARISON;
+                if is_leader && is_busy && !self.propose_due().await {
+                    // Try again at the next tick.
+                    applied = Index(0);
+                }
+                if !self.policy.compares || !is_busy && !is_last {
+                    continue;
+                }
+                // Replicas that are at rest hash at the same index, and need no entry for that.
+                let needs_entry = is_last && is_busy && self.agreement().confirmed == confirmed;
+                if self.raft.compare_state().await.is_ok() {
+                    self.save().await;
+                }
+                if is_leader && needs_entry && self.monitor.comparable_since().is_some() {
+                    let _repeated_later = self.raft.propose(Control::Compare(())).await;
+                }
+            }
+        }
+    }
+
+    fn agreement(&self) -> Agreement {
+        *self.raft.agreement().borrow()
+    }
+
+    fn pause(&self) -> Duration {
+        self.policy.tick.max(self.monitor.hashed().took.saturating_mul(PAUSE_PER_HASH))
+    }
+
+    /// Writes the latest hash to the node file.
+    async fn save(&self) {
+        let update = |stored: &mut Option<Checkpoint>| {
+            let hashed = self.monitor.hashed();
+            *stored = hashed.checkpoint.or(*stored).filter(|_| !hashed.is_wrong);
+        };
+        if let Err(error) = self.file.update_checkpoint(update).await {
+            warn!(node = %self.raft.id(), %error, "cannot record the state's hash in the node file");
+        }
+    }
+}
+
+/// Returns a read that tells whether the member list has the release that node `id` runs now.
+fn has_published<M: StateMachine>(id: u64) -> impl FnOnce(&Replica<M>) -> bool {
+    move |replica| {
+        let mut members = replica.member_list().members.iter();
+        members.any(|member| member.id == id && member.version == replica.supported_version())
+    }
+}

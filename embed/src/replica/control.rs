@@ -1,0 +1,163 @@
+//! The entries that record the initial state, switch to a new version, and request a comparison.
+//!
+//! Each is [`CONTROL`] followed by a protobuf message. The first release of this crate ignores such an entry. It must
+//! not ignore a [`Control::Migrate`], so that one is sent as a session command, at which it stops.
+
+use bytes::Bytes;
+use quorate_core::{Entry, Index, StateMachine, sessions::Command};
+use tracing::info;
+
+use super::{Release, Replica};
+use crate::{CodecError, Stopped};
+
+/// No session command, and no command of an `App`, starts with this byte.
+const CONTROL: u8 = 0xfd;
+
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub(crate) enum Control {
+    /// Makes every replica hash its state at this entry.
+    #[prost(message, tag = "1")]
+    Compare(()),
+    #[prost(message, tag = "2")]
+    Initial(InitialPiece),
+    /// Switches to this version of the application, if all members still support it.
+    #[prost(uint32, tag = "3")]
+    Migrate(u32),
+}
+
+/// A piece of the initial state. A piece at offset 0 discards those before it.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct InitialPiece {
+    /// The piece is valid only in an entry of this term, so that the pieces of two leaders cannot mix.
+    #[prost(uint64, tag = "1")]
+    pub(crate) term: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) offset: u64,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub(crate) bytes: Bytes,
+    /// The length of the whole state, or 0 if it cannot be encoded. Every replica then keeps its own.
+    #[prost(uint64, tag = "4")]
+    pub(crate) total: u64,
+}
+
+#[derive(prost::Message)]
+struct Frame {
+    #[prost(oneof = "Control", tags = "1, 2, 3")]
+    control: Option<Control>,
+}
+
+impl From<Control> for Bytes {
+    fn from(control: Control) -> Self {
+        super::tagged(CONTROL, &Frame { control: Some(control) })
+    }
+}
+
+/// The next entry that the cluster needs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Due {
+    Initial,
+    Migrate(u32),
+}
+
+impl<M: StateMachine> Replica<M> {
+    pub(crate) fn due(&self) -> Option<Due> {
+        if self.takes_initial_state() {
+            return Some(Due::Initial);
+        }
+        let common = Release::of_all(&self.members)?.app;
+        (common > self.version()).then_some(Due::Migrate(common))
+    }
+
+    /// Encodes the application's current state.
+    pub(crate) fn export(&self) -> Result<Bytes, CodecError> {
+        self.app.as_ref().map_or(Ok(Bytes::new()), |app| (app.export)(self.machine()))
+    }
+
+    /// Returns the message in `entry`, if that is a control entry.
+    pub(super) fn control_in(&self, entry: &Entry) -> Option<Bytes> {
+        let payload = match Command::try_from(entry.payload.clone()) {
+            // The commands of a hand-written state machine can start with any byte.
+            Ok(Command::Apply { command, .. }) if self.app.is_some() => command,
+            _ => entry.payload.clone(),
+        };
+        (payload.first() == Some(&CONTROL)).then(|| payload.slice(1..))
+    }
+
+    pub(super) fn apply_control(&mut self, entry: &Entry, message: Bytes) {
+        let index = entry.id.index;
+        match <Frame as prost::Message>::decode(message).ok().and_then(|frame| frame.control) {
+            Some(Control::Compare(())) => self.compare_at = index,
+            Some(Control::Initial(piece)) if piece.term == entry.id.term.0 => self.add_piece(index, &piece),
+            Some(Control::Migrate(to)) if Release::of_all(&self.members).is_some_and(|all| all.app >= to) => {
+                self.migrate(index, to);
+            }
+            Some(Control::Initial(_) | Control::Migrate(_)) => {}
+            None => {
+                self.error =
+                    Some(format!("entry {index} needs a newer release of quorate; upgrade this node"));
+            }
+        }
+    }
+
+    /// Returns whether the cluster can still agree on an initial state: no command can have been applied.
+    pub(super) fn takes_initial_state(&self) -> bool {
+        let is_untouched = self.recorded.is_none() && self.sessions.open() == 0;
+        is_untouched && self.app.is_some() && self.all_run_this_protocol()
+    }
+
+    fn add_piece(&mut self, index: Index, piece: &InitialPiece) {
+        if piece.offset == 0 {
+            self.pieces.clear();
+        }
+        if !self.takes_initial_state() || piece.offset != self.pieces.len() as u64 {
+            return;
+        }
+        self.pieces.extend_from_slice(&piece.bytes);
+        if (self.pieces.len() as u64) < piece.total {
+            return;
+        }
+        let state = std::mem::take(&mut self.pieces);
+        if !state.is_empty()
+            && let Err(error) = self.sessions.machine_mut().restore(&mut &state[..])
+        {
+            self.error = Some(format!("cannot read the cluster's initial state: {error}"));
+            return;
+        }
+        self.recorded = Some(Recorded { version: 1, initial_hash: self.machine().state_hash() });
+        self.compare_at = index;
+        // A founder that is slow to start must not keep a new cluster at version 1.
+        self.migrate(index, Release::of_started(&self.members).map_or(1, |started| started.app));
+    }
+
+    fn migrate(&mut self, index: Index, to: u32) {
+        let Some(app) = self.app.as_ref().filter(|_| to > self.version()) else { return };
+        if to > app.version {
+            return self.monitor.fail(Stopped::Outdated { cluster: to, release: app.version });
+        }
+        for version in self.version() + 1..=to {
+            (app.migrate)(self.sessions.machine_mut(), version);
+        }
+        info!(%index, "the application's state is at version {to}");
+        self.recorded = Some(Recorded { version: to, initial_hash: self.initial_hash() });
+        self.compare_at = index;
+    }
+
+    /// Returns the version of the application's state.
+    pub(crate) fn version(&self) -> u32 {
+        self.recorded.map_or(1, |recorded| recorded.version)
+    }
+
+    /// Returns the hash of the state with which the cluster was formed, if that is known.
+    pub(crate) fn initial_hash(&self) -> Option<u64> {
+        self.recorded?.initial_hash
+    }
+}
+
+/// What the control entries have established.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(super) struct Recorded {
+    #[prost(uint32, tag = "1")]
+    pub(super) version: u32,
+    #[prost(fixed64, optional, tag = "2")]
+    pub(super) initial_hash: Option<u64>,
+}

@@ -1,0 +1,97 @@
+//! The snapshot of a [`Replica`]: [`MAGIC`], a version byte, the member list, in version 2 a [`Recorded`], and the
+//! snapshot of the sessions. Each message is preceded by its length as 4 little-endian bytes.
+//!
+//! Version 1 is written while nothing is recorded, so that the first release of this crate can read it.
+
+use prost::Message;
+use quorate_core::{Frozen, Sink, Source, StateError, StateMachine};
+
+use super::{Replica, control::Recorded};
+use crate::{Stopped, members::MemberList};
+
+const MAGIC: &[u8; 4] = b"QREP";
+
+/// Bounds the allocation for a message of a damaged snapshot.
+const MAX_MESSAGE_BYTES: u32 = 16 << 20;
+
+impl<M: StateMachine> Replica<M> {
+    pub(super) fn freeze_all(&self) -> Option<Box<dyn Frozen>> {
+        let sessions = self.sessions.freeze()?;
+        if self.monitor.is_replaying() {
+            return Some(Box::new(Postponed("the replay of the log has not been verified yet")));
+        }
+        if !self.pieces.is_empty() {
+            return Some(Box::new(Postponed("the initial state is still being replicated")));
+        }
+        Some(Box::new(FrozenReplica { members: self.members.clone(), recorded: self.recorded, sessions }))
+    }
+
+    pub(super) fn restore_all(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
+        let mut header = [0; 5];
+        let complete = state.read(&mut header)? == header.len();
+        let [magic @ .., version] = header;
+        if !complete || magic != *MAGIC {
+            return Err("not a snapshot of a `quorate::Node`".into());
+        }
+        if !(1..=2).contains(&version) {
+            return Err(format!("unknown snapshot version {version}; this release supports 1 and 2").into());
+        }
+        let members = read_message(state)?.filter(MemberList::is_valid);
+        self.members = members.ok_or("the snapshot's member list is damaged")?;
+        self.recorded = match version {
+            1 => None,
+            _ => Some(read_message(state)?.ok_or("the snapshot's version record is damaged")?),
+        };
+        self.pieces = Vec::new();
+        let (cluster, release) = (self.version(), self.release().app);
+        if cluster > release {
+            return Err(Stopped::Outdated { cluster, release }.into());
+        }
+        self.sessions.restore(state)
+    }
+}
+
+/// Returns `None` if the message is damaged.
+fn read_message<T: Message + Default>(state: &mut dyn Source) -> Result<Option<T>, StateError> {
+    let mut length = [0; 4];
+    if state.read(&mut length)? < length.len() {
+        return Ok(None);
+    }
+    let length = u32::from_le_bytes(length);
+    let mut bytes = vec![0; length.min(MAX_MESSAGE_BYTES) as usize];
+    let complete = state.read(&mut bytes)? == length as usize;
+    Ok(T::decode(&*bytes).ok().filter(|_| complete))
+}
+
+fn write_message(message: &impl Message, out: &mut dyn Sink) -> Result<(), StateError> {
+    let bytes = message.encode_to_vec();
+    out.put(&u32::try_from(bytes.len())?.to_le_bytes())?;
+    out.put(&bytes)
+}
+
+struct FrozenReplica {
+    members: MemberList,
+    recorded: Option<Recorded>,
+    sessions: Box<dyn Frozen>,
+}
+
+impl Frozen for FrozenReplica {
+    fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
+        out.put(MAGIC)?;
+        out.put(&[if self.recorded.is_some() { 2 } else { 1 }])?;
+        write_message(&self.members, out)?;
+        if let Some(recorded) = &self.recorded {
+            write_message(recorded, out)?;
+        }
+        self.sessions.write(out)
+    }
+}
+
+/// A snapshot that fails, so that the runtime tries again later. Without one, it would never ask again.
+struct Postponed(&'static str);
+
+impl Frozen for Postponed {
+    fn write(&self, _: &mut dyn Sink) -> Result<(), StateError> {
+        Err(self.0.into())
+    }
+}

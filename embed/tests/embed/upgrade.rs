@@ -1,0 +1,275 @@
+//! New releases of an application, with and without a new version, and the initial state.
+
+use std::{
+    fs,
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
+    time::Duration,
+};
+
+use quorate::{App, Error, Node, Stopped};
+use serde::{Deserialize, Serialize};
+
+use crate::support::{Cell, Counter, Log, Site, copy_dir, open, stop_all, until, within};
+
+/// Release `V` of an account. Each migration raises the fee by 1. With `EAGER`, it charges 1 from the start.
+#[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
+struct Account<const V: u32, const EAGER: bool = false> {
+    balance: u64,
+    #[serde(default)]
+    migrations: Vec<(u32, u64)>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Command {
+    Deposit(u64),
+    Reset,
+}
+
+impl<const V: u32, const EAGER: bool> App for Account<V, EAGER> {
+    type Command = Command;
+    type Reply = u64;
+    const VERSION: u32 = V;
+
+    fn apply(&mut self, command: Command) -> u64 {
+        let fee = self.migrations.len() as u64 + u64::from(EAGER);
+        self.balance = match command {
+            Command::Deposit(amount) => self.balance + amount - fee,
+            Command::Reset => 0,
+        };
+        self.balance
+    }
+
+    fn migrate(&mut self, version: u32) {
+        self.migrations.push((version, self.balance));
+    }
+
+    fn required_version(command: &Command) -> u32 {
+        if matches!(command, Command::Reset) { 2 } else { 1 }
+    }
+}
+
+async fn start<const V: u32>(site: &Site, node: usize) -> quorate::Result<Node<Account<V>>> {
+    within(site.builder(node).start(Account::default())).await
+}
+
+async fn deposit<A: App<Command = Command, Reply = u64>>(node: &Node<A>) -> u64 {
+    node.propose(Command::Deposit(10)).await.unwrap()
+}
+
+#[track_caller]
+fn assert_changed(error: &Error) {
+    assert!(matches!(error, Error::Stopped(Stopped::StateChanged { .. })), "{error}");
+    assert!(
+        error.to_string().contains("Either run the previous release, or raise `App::VERSION`"),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+async fn all_replicas_migrate_at_one_index_once_every_member_is_upgraded() {
+    let site = Site::new(3);
+    let old = site.start_each(|builder| builder, |_| Account::<1>::default()).await;
+    assert_eq!(deposit(&old[0]).await, 10);
+    old[0].raft().snapshot().await.unwrap();
+
+    let mut new = Vec::new();
+    for node in 0..2 {
+        old[node].shutdown().await;
+        new.push(start::<2>(&site, node).await.unwrap());
+        deposit(&new[node]).await;
+        let early = new[node].propose(Command::Reset).await;
+        assert!(matches!(early, Err(Error::NeedsVersion { required: 2, current: 1, .. })), "{early:?}");
+    }
+    let mut versions: Vec<_> = new[0].members().await.unwrap().iter().map(|member| member.version).collect();
+    versions.sort();
+    assert_eq!(versions, [Some(1), Some(2), Some(2)]);
+
+    // A node that is rolled back holds up the switch again.
+    new[1].shutdown().await;
+    let rolled_back = start::<1>(&site, 1).await.unwrap();
+    old[2].shutdown().await;
+    new.push(start::<2>(&site, 2).await.unwrap());
+    assert_eq!((deposit(&rolled_back).await, new[2].version()), (40, 1));
+
+    rolled_back.shutdown().await;
+    new[1] = start::<2>(&site, 1).await.unwrap();
+    assert_eq!((new[1].version(), deposit(&new[0]).await), (2, 49));
+    assert_eq!(new[2].propose(Command::Reset).await.unwrap(), 0);
+    for node in &new {
+        assert_eq!(node.read(|account| account.migrations.clone()).await.unwrap(), [(2, 40)]);
+    }
+}
+
+#[tokio::test]
+async fn removing_the_last_old_member_switches_the_version() {
+    let site = Site::new(3);
+    let old = site.start_each(|builder| builder, |_| Account::<1>::default()).await;
+    let mut new = Vec::new();
+    for node in 0..2 {
+        old[node].shutdown().await;
+        new.push(start::<2>(&site, node).await.unwrap());
+    }
+    old[2].shutdown().await;
+    until(async || new[0].remove_member(old[2].id()).await.is_ok()).await;
+    until(async || new[0].version() == 2).await;
+}
+
+#[tokio::test]
+async fn an_older_release_can_neither_start_nor_join_after_the_switch() {
+    let site = Site::new(3);
+    let mut nodes = site.start_each(|builder| builder, |_| Account::<2>::default()).await;
+    for with_snapshot in [false, true] {
+        if with_snapshot {
+            nodes[2].raft().snapshot().await.unwrap();
+        }
+        nodes[2].shutdown().await;
+        let error = start::<1>(&site, 2).await.unwrap_err();
+        assert!(matches!(error, Error::Stopped(Stopped::Outdated { cluster: 2, release: 1, .. })), "{error}");
+        nodes[2] = start::<2>(&site, 2).await.unwrap();
+    }
+
+    nodes[2].shutdown().await;
+    fs::remove_dir_all(site.dir(2)).unwrap();
+    let members = nodes[0].members().await.unwrap();
+    let error = start::<1>(&site, 2).await.unwrap_err();
+    assert!(error.to_string().contains("cannot join: the cluster has switched to version 2"), "{error}");
+    assert_eq!(nodes[0].members().await.unwrap(), members);
+    assert_eq!(deposit(&start::<2>(&site, 2).await.unwrap()).await, 9);
+}
+
+#[tokio::test]
+async fn each_migration_runs_once_in_a_new_cluster_and_across_skipped_releases() {
+    let [fresh, upgraded] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    open(&upgraded, Account::<1>::default()).await.unwrap().shutdown().await;
+    for dir in [&fresh, &upgraded] {
+        for with_snapshot in [false, true, false] {
+            let node = open(dir, Account::<3>::default()).await.unwrap();
+            assert_eq!(node.version(), 3);
+            assert_eq!(node.read(|account| account.migrations.clone()).await.unwrap(), [(2, 0), (3, 0)]);
+            if with_snapshot {
+                node.raft().snapshot().await.unwrap();
+            }
+            node.shutdown().await;
+        }
+    }
+    assert!(matches!(open(&fresh, Account::<0>::default()).await, Err(Error::Config(_))));
+}
+
+#[tokio::test]
+async fn a_changed_apply_is_refused_and_the_previous_release_still_works() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = open(&dir, Account::<1>::default()).await.unwrap();
+    deposit(&node).await;
+    node.shutdown().await;
+
+    assert_changed(&open(&dir, Account::<1, true>::default()).await.unwrap_err());
+    // A new version does not excuse a change before its migration, and the failed start switches nothing.
+    assert_changed(&open(&dir, Account::<2, true>::default()).await.unwrap_err());
+    let node = open(&dir, Account::<1>::default()).await.unwrap();
+    assert_eq!(deposit(&node).await, 20);
+    node.shutdown().await;
+
+    let lenient = quorate::builder(dir.path()).stop_on_divergence(false).start(Account::<1, true>::default());
+    assert_eq!(within(lenient).await.unwrap().read(|account| account.balance).await.unwrap(), 18);
+}
+
+#[tokio::test]
+async fn a_changed_apply_is_refused_after_a_crash() {
+    let site = Site::new(2);
+    let node = within(quorate::builder(site.dir(0)).start(Account::<1>::default())).await.unwrap();
+    let node_file = || fs::read(site.dir(0).join("quorate.node")).unwrap();
+    deposit(&node).await;
+    let before = node_file();
+    deposit(&node).await;
+    until(async || node_file() != before).await;
+    // This copy is what a crash would leave.
+    copy_dir(&site.dir(0), &site.dir(1));
+    assert_changed(&open(site.dir(1), Account::<1, true>::default()).await.unwrap_err());
+}
+
+#[tokio::test]
+async fn a_release_that_reads_a_snapshot_differently_is_refused() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Renamed {
+        #[serde(default)]
+        total: u64,
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let node = open(&dir, Cell(Account::<1>::default())).await.unwrap();
+    node.propose(Account { balance: 10, migrations: vec![] }).await.unwrap();
+    node.raft().snapshot().await.unwrap();
+    node.shutdown().await;
+    assert_changed(&open(&dir, Cell(Renamed::default())).await.unwrap_err());
+}
+
+#[tokio::test]
+async fn a_wrong_replay_is_never_written_to_a_snapshot() {
+    /// Stands for a changed `apply` that is slow enough for a snapshot to become due during the replay.
+    static CHANGED: AtomicBool = AtomicBool::new(false);
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Slow(u64);
+
+    impl App for Slow {
+        type Command = ();
+        type Reply = ();
+
+        fn apply(&mut self, (): ()) {
+            self.0 += 1;
+            if CHANGED.load(SeqCst) {
+                self.0 += 1;
+                std::thread::sleep(Duration::from_millis(10));
+            }
+        }
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let node = open(&dir, Slow(0)).await.unwrap();
+    for _ in 0..60 {
+        node.propose(()).await.unwrap();
+    }
+    node.shutdown().await;
+
+    let log = Log::capture();
+    CHANGED.store(true, SeqCst);
+    let eager = quorate::builder(dir.path()).config(|config| {
+        config.limits.max_applying_bytes = 1;
+        config.snapshots.entries = 10;
+        config.snapshots.keep_entries = 0;
+    });
+    assert_changed(&within(eager.start(Slow(0))).await.unwrap_err());
+    assert!(log.contains("the replay of the log has not been verified yet"));
+    CHANGED.store(false, SeqCst);
+    assert_eq!(open(&dir, Slow(0)).await.unwrap().read(|slow| slow.0).await.unwrap(), 60);
+}
+
+#[tokio::test]
+async fn the_initial_state_that_formed_the_cluster_wins_at_every_start() {
+    let (site, log) = (Site::new(3), Log::capture());
+    let mut nodes = site.start_each(|builder| builder, |node| Counter(100 * (node as u64 + 1))).await;
+    let total = nodes[0].propose(1).await.unwrap();
+    assert!([101, 201, 301].contains(&total) && log.contains("initial state is ignored"));
+    for node in &nodes {
+        assert_eq!(node.read(|counter| counter.0).await.unwrap(), total);
+    }
+    nodes[1].raft().snapshot().await.unwrap();
+    stop_all(&nodes).await;
+    fs::remove_dir_all(site.dir(2)).unwrap();
+    nodes = site.start_each(|builder| builder, |_| Counter(7)).await;
+    for node in &nodes {
+        assert_eq!(node.read(|counter| counter.0).await.unwrap(), total);
+    }
+}
+
+#[tokio::test]
+async fn an_initial_state_may_be_larger_than_a_log_entry() {
+    let (dir, log, text) = (tempfile::tempdir().unwrap(), Log::capture(), "0123456789".repeat(1000));
+    for initial in [&*text, &*text, "another"] {
+        assert!(!log.contains("initial state is ignored"));
+        let builder =
+            quorate::builder(dir.path()).config(|config| config.limits.max_uncommitted_bytes = 1000);
+        let node = within(builder.start(Cell(initial.to_owned()))).await.unwrap();
+        assert_eq!(node.read(|cell| cell.0.clone()).await.unwrap(), text);
+        node.shutdown().await;
+    }
+    assert!(log.contains("initial state is ignored"));
+}

@@ -1,0 +1,207 @@
+//! Commands, replies and states that serde would change or cannot read back.
+
+use std::{borrow::Cow, collections::BTreeMap};
+
+use quorate::{App, Error, core::Index};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::{Value, json};
+
+use crate::support::{Cell, Log, Site, open, stop_all, within};
+
+/// Cannot be decoded if it has no tags.
+#[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
+struct Job {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tags: Vec<String>,
+}
+
+/// `Reduced` is decoded as `Full`, and `Refund` too.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Price {
+    Full { cents: u64 },
+    Reduced { cents: u64, off: u64 },
+    Refund { cents: u64 },
+}
+
+/// Each command spoils or repairs the state, and returns it.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+struct Shop {
+    jobs: Vec<Job>,
+    prices: BTreeMap<String, Price>,
+    nested: Value,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Spoil {
+    Job,
+    Price,
+    Depth(usize),
+    Repair,
+}
+
+const EMPTY: Shop = Shop { jobs: Vec::new(), prices: BTreeMap::new(), nested: Value::Null };
+
+fn nested(depth: usize, innermost: Value) -> Value {
+    (0..depth).fold(innermost, |value, _| Value::Object([("a".to_owned(), value)].into_iter().collect()))
+}
+
+impl App for Shop {
+    type Command = Spoil;
+    type Reply = Self;
+
+    fn apply(&mut self, spoil: Spoil) -> Self {
+        match spoil {
+            Spoil::Job => self.jobs = vec![Job { tags: vec!["a".into()] }, Job::default()],
+            Spoil::Price => drop(self.prices.insert("tea\n".into(), Price::Reduced { cents: 9, off: 1 })),
+            Spoil::Depth(depth) => self.nested = nested(depth, Value::Null),
+            Spoil::Repair => *self = EMPTY,
+        }
+        self.clone()
+    }
+}
+
+#[tokio::test]
+async fn a_null_works_in_commands_replies_and_snapshots() {
+    let site = Site::new(3);
+    let values = [
+        Some(Some(Value::Null)),
+        Some(None),
+        None,
+        Some(Some(json!({"a": [null]}))),
+        Some(Some(Value::Null)),
+    ];
+    let nodes = site.start_each(|builder| builder, |_| Cell(values[0].clone())).await;
+    for (pair, node) in values.windows(2).zip(nodes.iter().cycle()) {
+        assert_eq!(node.propose(pair[1].clone()).await.unwrap(), pair[0]);
+    }
+    nodes[0].raft().snapshot().await.unwrap();
+    stop_all(&nodes).await;
+    for node in &site.start_each(|builder| builder, |_| Cell(None::<Option<Value>>)).await {
+        assert_eq!(node.read(|cell| cell.0.clone()).await.unwrap(), values[4]);
+    }
+}
+
+#[tokio::test]
+async fn a_state_that_would_change_keeps_its_log_and_its_reply_fails_only_the_caller() {
+    for (spoil, expected) in [
+        (Spoil::Job, "`jobs[1]` cannot be decoded again: missing field `tags`"),
+        (Spoil::Price, "`prices.tea\u{fffd}.off` would be decoded as another value"),
+        (Spoil::Depth(256), "more than 256 levels deep"),
+    ] {
+        let (dir, mut state) = (tempfile::tempdir().unwrap(), EMPTY);
+        state.apply(spoil);
+        let start =
+            || within(quorate::builder(dir.path()).config(|it| it.snapshots.keep_entries = 0).start(EMPTY));
+        let node = start().await.unwrap();
+        let reply = node.propose(spoil).await;
+        assert!(matches!(&reply, Err(Error::Reply(why)) if why.contains(expected)), "{reply:?}");
+        let error = node.raft().snapshot().await.unwrap_err().to_string();
+        assert!(error.contains("the log is kept") && error.contains(expected), "{error}");
+        assert_eq!(node.raft().status().await.unwrap().raft.base.index, Index(0));
+        node.shutdown().await;
+
+        let node = start().await.unwrap();
+        assert_eq!(node.read(Shop::clone).await.unwrap(), state);
+        assert_eq!(node.propose(Spoil::Repair).await.unwrap(), EMPTY);
+        node.raft().snapshot().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_state_whose_own_hash_would_change_is_not_written() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Hidden(u8, #[serde(skip)] u64);
+
+    impl App for Hidden {
+        type Command = ();
+        type Reply = ();
+
+        fn apply(&mut self, (): ()) {
+            self.1 += 1;
+        }
+
+        fn state_hash(&self) -> Option<u64> {
+            Some(self.1)
+        }
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let node = open(&dir, Hidden::default()).await.unwrap();
+    node.propose(()).await.unwrap();
+    assert!(node.raft().snapshot().await.unwrap_err().to_string().contains("`state_hash` changes"));
+}
+
+#[tokio::test]
+async fn the_check_of_snapshots_can_be_turned_off() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = within(quorate::builder(dir.path()).verify_snapshots(false).start(EMPTY)).await.unwrap();
+    node.propose(Spoil::Price).await.unwrap_err();
+    node.raft().snapshot().await.unwrap();
+    node.shutdown().await;
+    let prices = open(&dir, EMPTY).await.unwrap().read(|shop| shop.prices.clone()).await.unwrap();
+    assert_eq!(prices["tea\n"], Price::Full { cents: 9 });
+}
+
+#[tokio::test]
+async fn an_initial_state_that_cannot_be_read_back_still_serves() {
+    let (dir, log) = (tempfile::tempdir().unwrap(), Log::capture());
+    for _ in 0..2 {
+        let node = open(&dir, Cell(Job::default())).await.unwrap();
+        assert_eq!(node.read(|cell| cell.0.clone()).await.unwrap(), Job::default());
+        node.shutdown().await;
+    }
+    assert!(log.contains("the initial state cannot be replicated"));
+}
+
+/// Proposes `command` to a state of `initial`, and returns the reason if it is refused.
+async fn refusal<T>(initial: T, command: T) -> Option<String>
+where
+    T: Clone + PartialEq + Serialize + DeserializeOwned + Send + 'static,
+{
+    let dir = tempfile::tempdir().unwrap();
+    let node = open(&dir, Cell(initial.clone())).await.unwrap();
+    let result = node.propose(command.clone()).await;
+    let state = node.read(|cell| cell.0.clone()).await.unwrap();
+    assert!(state == if result.is_ok() { command } else { initial });
+    result.err().map(|error| if let Error::Encode(why) = error { why.to_string() } else { panic!("{error}") })
+}
+
+#[tokio::test]
+async fn a_command_that_would_change_is_refused() {
+    #[derive(Clone, PartialEq, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Size {
+        Small(u32),
+        Large(u64),
+    }
+    let (full, reduced) = (Price::Full { cents: 9 }, Price::Reduced { cents: 9, off: 1 });
+    assert!(
+        refusal(vec![], vec![full.clone(), reduced]).await.unwrap().contains("`[1].off` would be decoded")
+    );
+    assert!(refusal(full, Price::Refund { cents: 9 }).await.unwrap().contains("it would be decoded"));
+    assert!(refusal(None, Some(Size::Large(1))).await.is_some());
+    assert!(refusal(None, Some(Job::default())).await.unwrap().contains("missing field `tags`"));
+    assert_eq!(refusal(Cow::from(""), Cow::Borrowed("a")).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_deepest_value_fits_on_every_stack() {
+    // The state adds one level to the command. An optional `null` selects the second format.
+    for marker in [None, Some(Value::Null)] {
+        let value = |depth| (marker.clone(), nested(depth, Value::Null));
+        assert!(refusal(value(0), value(256)).await.unwrap().contains("more than 256 levels"));
+        let (dir, deepest) = (tempfile::tempdir().unwrap(), value(254));
+        let node = open(&dir, Cell(deepest.clone())).await.unwrap();
+        let (proposer, command) = (node.clone(), deepest.clone());
+        assert_eq!(
+            tokio::spawn(async move { proposer.propose(command).await }).await.unwrap().unwrap(),
+            deepest
+        );
+        node.raft().snapshot().await.unwrap();
+        node.shutdown().await;
+        assert_eq!(
+            open(&dir, Cell(value(0))).await.unwrap().read(|cell| cell.0.clone()).await.unwrap(),
+            deepest
+        );
+    }
+}
