@@ -172,15 +172,16 @@ impl Builder {
     }
 
     /// Sets whether each snapshot of an [`App`] is decoded and compared with the state before it replaces the log.
-    /// That briefly takes memory for the encoded state and for another copy. With `false`, a wrong serde attribute
-    /// **can lose data**. Default `true`.
+    /// That briefly takes memory for the encoded state and for another copy. With `false`, snapshots hold no hash, and
+    /// a wrong serde attribute **can lose data**. Default `true`.
     pub const fn verify_snapshots(mut self, verify: bool) -> Self {
         self.verify_snapshots = verify;
         self
     }
 
     /// Changes the runtime's settings, such as the snapshot policy. The defaults are the runtime's, except that
-    /// `state_hash_every` is 10,000. Setting it to `None` turns off all comparisons between replicas.
+    /// `state_hash_every` is 10,000. With `None`, replicas never compare their states, and hash them only for
+    /// snapshots and at shutdown.
     pub fn config(mut self, change: impl FnOnce(&mut NodeConfig)) -> Self {
         change(&mut self.config);
         self
@@ -196,7 +197,8 @@ impl Builder {
     /// Starts the node. `app` is the state at [version](App#upgrades) 1, before the first command. A new cluster
     /// stores its first leader's value and uses that from then on; a node with another one logs a warning.
     ///
-    /// Returns once the node has caught up with a quorum and compared its state with theirs. Until then it waits,
+    /// Returns once the node has caught up with a quorum and compared its state with any peers that report theirs.
+    /// Until then it waits,
     /// and logs the reason through `tracing`, so start the nodes of one process concurrently. Cancelling the call is safe; the
     /// port and the directory are released a moment later.
     ///
@@ -219,6 +221,9 @@ impl Builder {
     /// Like [`Builder::start`], for a hand-written state machine. `new` returns an empty one, and is called again
     /// if the node has to replace its data. The machine must keep its state in memory, because
     /// [sessions](quorate_core::sessions) require that.
+    ///
+    /// It has no versions and no recorded initial state. To roll out another `state_hash`, turn off
+    /// [`stop_on_divergence`](Builder::stop_on_divergence) until all nodes have it.
     ///
     /// # Errors
     /// As [`Builder::start`].

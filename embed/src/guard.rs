@@ -2,7 +2,7 @@
 //!
 //! [`Guard::prepare`] runs before a start returns, and [`Guard::watch`] from then on.
 
-use std::{sync::Arc, time::Duration};
+use std::{future::pending, mem, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_core::{Index, RoleKind, StateMachine};
@@ -12,7 +12,7 @@ use tracing::{debug, error, warn};
 
 use crate::{
     Replica, Stopped,
-    cluster::{Checkpoint, NodeFile},
+    cluster::{Checkpoint, JOIN_TIMEOUT, NodeFile, REMINDER},
     members::Registry as _,
     replica::{Control, Due, InitialPiece, Monitor},
     submit::Submitter,
@@ -57,12 +57,24 @@ pub(crate) struct Policy {
 impl<M: StateMachine> Guard<M> {
     /// Returns once the node, which has caught up, may serve. Never returns if the node stops first.
     pub(crate) async fn prepare(&self, initial_hash: Option<u64>) {
+        let mut prepared = pin!(self.prepare_silently(initial_hash));
+        while timeout(REMINDER, &mut prepared).await.is_err() {
+            warn!(node = %self.raft.id(), "this node is waiting to agree with a quorum on its version and state");
+        }
+    }
+
+    async fn prepare_silently(&self, initial_hash: Option<u64>) {
         // A snapshot may have skipped the checkpoint.
         self.monitor.set_replaying(false);
         while self.raft.read_stale(has_published(self.raft.id().0)).await != Ok(true) {
             sleep(POLL).await;
         }
-        while !self.propose_due().await {
+        loop {
+            match self.raft.read_stale(Replica::due).await {
+                Ok(None) => break,
+                Ok(Some(due)) => self.propose(due).await,
+                Err(_) => {}
+            }
             sleep(POLL).await;
         }
         let recorded = self.raft.read_stale(Replica::initial_hash).await.unwrap_or_default();
@@ -76,7 +88,7 @@ impl<M: StateMachine> Guard<M> {
         if self.policy.compares && self.policy.stops {
             tokio::select! {
                 biased;
-                () = self.until_outvoted() => std::future::pending().await,
+                () = self.stop_if_outvoted() => {}
                 () = self.until_confirmed() => {}
             }
         }
@@ -87,7 +99,7 @@ impl<M: StateMachine> Guard<M> {
         tokio::select! {
             biased;
             _ = self.raft.stopped() => {}
-            () = self.until_outvoted(), if self.policy.stops => {}
+            () = self.stop_if_outvoted(), if self.policy.stops => {}
             () = self.tick_forever() => {}
         }
     }
@@ -99,22 +111,15 @@ impl<M: StateMachine> Guard<M> {
         }
     }
 
-    /// Proposes the initial state or a migration, if one is due. Returns `true` if none was.
-    async fn propose_due(&self) -> bool {
-        match self.raft.read_stale(Replica::due).await {
-            Ok(None) => return true,
-            Ok(Some(Due::Initial)) => drop(self.propose_initial_state().await),
-            Ok(Some(Due::Migrate(to))) => {
-                let deadline = Instant::now() + self.policy.tick * TICKS_PER_COMPARISON;
-                if let Err(error) = self.submitter.submit_alone(Control::Migrate(to).into(), deadline).await {
-                    debug!(node = %self.raft.id(), %error, "the switch to version {to} will be retried");
-                }
-                // The leader may have replied before this node applied the entry.
-                let _retried_anyway = self.raft.read(|_| ()).await;
-            }
-            Err(_) => {}
+    /// Proposes the initial state or a migration. The caller retries if it is still due afterwards.
+    async fn propose(&self, due: Due) {
+        let Due::Migrate(to) = due else { return drop(self.propose_initial_state().await) };
+        let deadline = Instant::now() + self.policy.tick * TICKS_PER_COMPARISON;
+        if let Err(error) = self.submitter.submit_alone(Control::Migrate(to).into(), deadline).await {
+            debug!(node = %self.raft.id(), %error, "the switch to version {to} will be retried");
         }
-        false
+        // The leader may have replied before this node applied the entry.
+        let _retried_anyway = self.raft.read(|_| ()).await;
     }
 
     /// On the leader, replicates its state, to which no command has been applied. Gives up at the first failure.
@@ -146,14 +151,18 @@ impl<M: StateMachine> Guard<M> {
         let from = self.raft.progress().borrow().applied;
         let mut unanswered = 0;
         while self.monitor.comparable_since().is_some() && unanswered < UNANSWERED {
-            // The read waits for this node's own hash.
-            if self.raft.propose(Control::Compare(())).await.is_err() || self.raft.read(|_| ()).await.is_err()
-            {
+            if self.raft.propose(Control::Compare(())).await.is_err() {
                 sleep(POLL).await;
                 continue;
             }
-            let is_disputed = self.agreement().disputed > from;
-            let patience = self.pause() * if is_disputed { TICKS_PER_COMPARISON } else { 1 };
+            // This waits for the node's own hash, which can take longer than a read may.
+            while self.raft.read(|_| ()).await.is_err() {
+                sleep(POLL).await;
+            }
+            let patience = match self.agreement().disputed > from {
+                true => self.pause() * TICKS_PER_COMPARISON,
+                false => self.policy.tick + self.monitor.hashed().took * 2,
+            };
             let confirmed = async {
                 while self.agreement().confirmed <= from {
                     sleep(POLL).await;
@@ -162,64 +171,82 @@ impl<M: StateMachine> Guard<M> {
             if timeout(patience, confirmed).await.is_ok() {
                 return;
             }
-            if self.agreement().disputed > from {
+            if self.agreement().disputed <= from {
+                unanswered += 1;
+            } else if self.has_arbitrary_hash().await {
+                return;
+            } else {
                 error!(
                     node = %self.raft.id(),
                     "this node is waiting: its state differs from another member's, and no majority agrees on one. \
                      Start the missing members, or set `stop_on_divergence(false)` on the node whose state to keep \
                      and start the others with empty directories, one at a time"
                 );
-            } else {
-                unanswered += 1;
             }
         }
     }
 
-    /// Waits until a majority has another state, and then stops the node.
-    async fn until_outvoted(&self) {
+    /// Stops the node once a majority has another state. Never returns.
+    async fn stop_if_outvoted(&self) {
         let is_outvoted = |agreement: &Agreement| {
             let is_proof = self.monitor.comparable_since().is_some_and(|since| agreement.outvoted >= since);
             is_proof && agreement.outvoted >= agreement.confirmed
         };
-        let Ok(index) = self.raft.agreement().wait_for(is_outvoted).await.map(|found| found.outvoted) else {
-            return;
-        };
-        // The recorded hash is of the wrong state. If the fault was in memory, a replay gives the right one.
-        self.monitor.hashed().is_wrong = true;
-        self.save().await;
-        let reason = Stopped::Diverged { node: self.raft.id(), index };
-        error!("{reason}");
-        self.monitor.fail(reason);
-        self.raft.shutdown().await;
+        let outvoted = self.raft.agreement().wait_for(is_outvoted).await.map(|found| found.outvoted);
+        if let Ok(index) = outvoted
+            && !self.has_arbitrary_hash().await
+        {
+            // The recorded hash is of the wrong state. If the fault was in memory, a replay gives the right one.
+            self.monitor.hashed().is_wrong = true;
+            self.save().await;
+            let reason = Stopped::Diverged { node: self.raft.id(), index };
+            error!("{reason}");
+            self.monitor.fail(reason);
+            self.raft.shutdown().await;
+        }
+        pending().await
+    }
+
+    async fn has_arbitrary_hash(&self) -> bool {
+        self.raft.read_stale(Replica::has_arbitrary_hash).await == Ok(true)
     }
 
     async fn tick_forever(&self) {
         let mut applied = Index(0);
-        loop {
-            let confirmed = self.agreement().confirmed;
-            for tick in 1..=TICKS_PER_COMPARISON {
-                sleep(self.pause()).await;
-                let progress = *self.raft.progress().borrow();
-                let is_busy = std::mem::replace(&mut applied, progress.applied) != progress.applied;
-                let is_leader = progress.leadership.role == RoleKind::Leader;
-                let is_last = tick == TICKS_PER_COMPARISON;
-                if is_leader && is_busy && !self.propose_due().await {
-                    // Try again at the next tick.
-                    applied = Index(0);
-                }
-                if !self.policy.compares || !is_busy && !is_last {
-                    continue;
-                }
-                // Replicas that are at rest hash at the same index, and need no entry for that.
-                let needs_entry = is_last && is_busy && self.agreement().confirmed == confirmed;
-                if self.raft.compare_state().await.is_ok() {
-                    self.save().await;
-                }
-                if is_leader && needs_entry && self.monitor.comparable_since().is_some() {
-                    let _repeated_later = self.raft.propose(Control::Compare(())).await;
-                }
+        let mut due_since = None;
+        for tick in (1..=TICKS_PER_COMPARISON).cycle() {
+            sleep(self.pause()).await;
+            let progress = *self.raft.progress().borrow();
+            let is_busy = mem::replace(&mut applied, progress.applied) != progress.applied;
+            let is_leader = progress.leadership.role == RoleKind::Leader;
+            if is_busy || due_since.is_some() {
+                due_since = self.propose_overdue(due_since, is_leader).await;
+            }
+            let is_comparison = tick == TICKS_PER_COMPARISON;
+            if !self.policy.compares || !(is_busy || is_comparison) {
+                continue;
+            }
+            if self.raft.compare_state().await.is_ok() {
+                self.save().await;
+            }
+            // Replicas that are at rest hash at the same index, and need no entry for that.
+            if is_comparison && is_busy && is_leader && self.monitor.comparable_since().is_some() {
+                let _repeated_later = self.raft.propose(Control::Compare(())).await;
             }
         }
+    }
+
+    /// Proposes what no starting node has, such as the switch after the last old member was removed. Returns since
+    /// when something has been due.
+    async fn propose_overdue(&self, since: Option<Instant>, is_leader: bool) -> Option<Instant> {
+        let since = since.unwrap_or_else(Instant::now);
+        let Ok(due) = self.raft.read_stale(Replica::due).await else { return Some(since) };
+        let due = due?;
+        // A member that replaces itself is absent for a moment, and may return with its old release.
+        if is_leader && since.elapsed() > JOIN_TIMEOUT {
+            self.propose(due).await;
+        }
+        Some(since)
     }
 
     fn agreement(&self) -> Agreement {

@@ -72,7 +72,7 @@ impl<A: App> Replicate for A {
     }
 
     fn encode(command: <A as App>::Command, formats: Formats) -> Result<Bytes> {
-        round_trip(&command, formats).map(|(bytes, _)| bytes).map_err(Error::Encode)
+        round_trip(&command, formats).map(|encoded| encoded.bytes).map_err(Error::Encode)
     }
 
     fn decode(reply: Bytes) -> Result<<A as App>::Reply> {
@@ -183,10 +183,13 @@ impl<S: Replicate> Node<S> {
         let deadline = Instant::now() + submitter.limits().timeout;
         let required = S::required_version(&command);
         let command = S::encode(command, monitor.formats())?;
-        if required > self.version() {
-            Box::pin(self.check_version(required, deadline)).await?;
-        }
-        match submitter.submit(command, deadline).await {
+        submitter.check_size(&command)?;
+        let result = if required <= self.version() {
+            submitter.submit(command, deadline).await
+        } else {
+            Box::pin(self.submit_if_switched(command, required, deadline)).await
+        };
+        match result {
             Ok(reply) => S::decode(reply),
             Err(error) => Err(self.explain(error).await),
         }
@@ -333,13 +336,17 @@ impl<S: Replicate> Node<S> {
     }
 
     /// Checks the version with a linearizable read, because this node may not have applied the switch yet.
-    async fn check_version(&self, required: u32, deadline: Instant) -> Result<()> {
+    async fn submit_if_switched(&self, command: Bytes, required: u32, deadline: Instant) -> Result<Bytes> {
         let read = timeout_at(deadline, self.read(|_| ())).await;
         read.unwrap_or_else(|_| {
             Err(Error::Unavailable("the cluster's version could not be read in time".into()))
         })?;
         let current = self.version();
-        if current >= required { Ok(()) } else { Err(Error::NeedsVersion { required, current }) }
+        if current < required {
+            return Err(Error::NeedsVersion { required, current });
+        }
+        // In the queue, it would wait behind calls with later deadlines.
+        self.inner.guard.submitter.submit_alone(command, deadline).await
     }
 
     async fn change(&self, kind: Kind, id: u64, urls: Vec<String>) -> Result<NodeId> {

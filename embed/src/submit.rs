@@ -96,14 +96,18 @@ impl<M: StateMachine> Submitter<M> {
         self.courier.limits
     }
 
-    pub(crate) async fn submit(&self, command: Bytes, deadline: Instant) -> Result<Bytes> {
+    pub(crate) fn check_size(&self, command: &Bytes) -> Result<()> {
         let (bytes, limit) = (command.len(), self.limits().command_bytes);
         if bytes > limit {
             return Err(Error::Refused(format!(
                 "a command of {bytes} bytes is too big: the limit is {limit}; see `Builder::max_command_bytes`"
             )));
         }
-        let Some(queue) = self.queue.as_ref().filter(|_| bytes <= MAX_COMMAND_BYTES) else {
+        Ok(())
+    }
+
+    pub(crate) async fn submit(&self, command: Bytes, deadline: Instant) -> Result<Bytes> {
+        let Some(queue) = self.queue.as_ref().filter(|_| command.len() <= MAX_COMMAND_BYTES) else {
             // Boxed, so that the future of a batched command stays small.
             return Box::pin(self.submit_alone(command, deadline)).await;
         };

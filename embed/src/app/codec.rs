@@ -20,7 +20,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{
     fingerprint::{Fingerprint, difference},
     tagged,
-    walk::split_name,
+    walk::type_path,
 };
 
 const MESSAGE_PACK: u8 = 1;
@@ -77,28 +77,56 @@ pub enum Formats {
     All,
 }
 
-/// Encodes `value`, and checks that it decodes as an equal value. Returns the bytes and the decoded value.
+/// A value's encoding, which decodes as an equal value.
+pub(crate) struct RoundTrip<T> {
+    pub(crate) bytes: Bytes,
+    pub(super) copy: T,
+    /// A list of the copy has another order. So does a `HashMap` that is converted to a `Vec` for serialization.
+    pub(super) is_reordered: bool,
+}
+
+/// Encodes `value`, and checks that it decodes as an equal value.
 pub(crate) fn round_trip<T: Serialize + DeserializeOwned>(
     value: &T,
     formats: Formats,
-) -> Result<(Bytes, T), CodecError> {
+) -> Result<RoundTrip<T>, CodecError> {
+    let (fingerprint, version) = inspect(value, formats)?;
+    let attempt = |version| round_trip_as(version, value, fingerprint);
+    // A field with its own `deserialize_with` can expect `Some(None)` as MessagePack writes it.
+    attempt(version)
+        .or_else(|error| if version == TAGGED { attempt(MESSAGE_PACK).or(Err(error)) } else { Err(error) })
+}
+
+fn round_trip_as<T: Serialize + DeserializeOwned>(
+    version: u8,
+    value: &T,
+    fingerprint: Fingerprint,
+) -> Result<RoundTrip<T>, CodecError> {
     let mut bytes = Vec::with_capacity(64);
-    let before = write(value, formats, &mut bytes)?;
+    write_as(version, value, &mut bytes)?;
     let copy: T = decode(&bytes).map_err(|error| locate::<T>(&bytes, error))?;
-    if Fingerprint::of(&copy).ok() == Some(before) && is_same_variant(value, &copy) {
-        return Ok((bytes.into(), copy));
+    let is_reordered = Fingerprint::of(&copy).ok() != Some(fingerprint);
+    let has_same_items =
+        || Fingerprint::ignoring_order(value).ok() == Fingerprint::ignoring_order(&copy).ok();
+    if is_same_variant(value, &copy) && (!is_reordered || has_same_items()) {
+        return Ok(RoundTrip { bytes: bytes.into(), copy, is_reordered });
     }
-    Err(unencodable(format!(
+    Err(altered(value, &copy))
+}
+
+/// Returns the error for a `value` that was decoded as `copy`.
+pub(super) fn altered<T: Serialize>(value: &T, copy: &T) -> CodecError {
+    unencodable(format!(
         "{} would be decoded as another value; check its serde attributes, such as `untagged`, `default` and \
          `skip_deserializing`",
-        subject(&difference(value, &copy))
-    )))
+        subject(&difference(value, copy))
+    ))
 }
 
 /// Encodes a reply, or the reason why it would not reach the caller unchanged.
 pub(super) fn encode_reply<T: Serialize + DeserializeOwned>(reply: &T) -> Bytes {
     let why = match round_trip(reply, Formats::All) {
-        Ok((bytes, _)) => return bytes,
+        Ok(encoded) => return encoded.bytes,
         Err(CodecError::Encode(why) | CodecError::Decode(why)) => why,
         Err(error) => error.to_string(),
     };
@@ -107,7 +135,7 @@ pub(super) fn encode_reply<T: Serialize + DeserializeOwned>(reply: &T) -> Bytes 
 
 /// serde does not show which variant of an untagged enum it serializes, but the outermost one can be seen.
 fn is_same_variant<T>(a: &T, b: &T) -> bool {
-    discriminant(a) == discriminant(b) || split_name::<T>().0 == split_name::<Cow<'_, str>>().0
+    discriminant(a) == discriminant(b) || type_path::<T>() == type_path::<Cow<'_, str>>()
 }
 
 /// Adds the path of the field at fault to the error from decoding `bytes`. Tracking it every time would be slow.
@@ -134,27 +162,30 @@ fn subject(path: &str) -> String {
     if path.is_empty() { "it".to_owned() } else { format!("`{path}`") }
 }
 
-pub(super) fn write<T: Serialize>(
-    value: &T,
-    formats: Formats,
-    mut out: impl Write,
-) -> Result<Fingerprint, CodecError> {
-    // This also checks the depth, which the serializers do not.
+pub(super) fn write<T: Serialize>(value: &T, formats: Formats, out: impl Write) -> Result<(), CodecError> {
+    write_as(inspect(value, formats)?.1, value, out)
+}
+
+/// Returns the fingerprint of `value` and the version that it needs. Checks its depth, which MessagePack does not.
+fn inspect<T: Serialize>(value: &T, formats: Formats) -> Result<(Fingerprint, u8), CodecError> {
     let fingerprint = Fingerprint::of(value).map_err(unencodable)?;
-    if !fingerprint.has_empty_some {
-        out.write_all(&[MESSAGE_PACK]).map_err(unencodable)?;
-        let mut serializer = rmp_serde::Serializer::new(out).with_struct_map().with_human_readable();
-        value.serialize(&mut serializer).map_err(unencodable)?;
-    } else if formats == Formats::All {
-        out.write_all(&[TAGGED]).map_err(unencodable)?;
-        tagged::write(value, &mut out).map_err(unencodable)?;
-    } else {
-        return Err(unencodable(
+    match (fingerprint.has_empty_some, formats) {
+        (false, _) => Ok((fingerprint, MESSAGE_PACK)),
+        (true, Formats::All) => Ok((fingerprint, TAGGED)),
+        (true, Formats::First) => Err(unencodable(
             "it contains `Some(None)`, `Some(())` or an optional JSON `null`, which a member with an older \
              release of quorate cannot read; upgrade every member first",
-        ));
+        )),
     }
-    Ok(fingerprint)
+}
+
+fn write_as<T: Serialize>(version: u8, value: &T, mut out: impl Write) -> Result<(), CodecError> {
+    out.write_all(&[version]).map_err(unencodable)?;
+    if version == TAGGED {
+        return tagged::write(value, &mut out).map_err(unencodable);
+    }
+    let mut serializer = rmp_serde::Serializer::new(out).with_struct_map().with_human_readable();
+    value.serialize(&mut serializer).map_err(unencodable)
 }
 
 pub(super) fn read<T: DeserializeOwned>(mut input: impl Read) -> Result<T, CodecError> {

@@ -24,7 +24,15 @@ pub(super) struct Fingerprint {
 
 impl Fingerprint {
     pub(super) fn of<T: Serialize>(value: &T) -> Result<Self, Error> {
-        let mut hasher = Hasher::new();
+        Self::with(Hasher::new(), value)
+    }
+
+    /// Treats every list as a set.
+    pub(super) fn ignoring_order<T: Serialize>(value: &T) -> Result<Self, Error> {
+        Self::with(Hasher { lists: Order::Any, ..Hasher::new() }, value)
+    }
+
+    fn with<T: Serialize>(mut hasher: Hasher, value: &T) -> Result<Self, Error> {
         walk(value, &mut hasher)?;
         Ok(Self { hash: hasher.current.hash, has_empty_some: hasher.has_empty_some })
     }
@@ -34,6 +42,7 @@ struct Hasher {
     /// The innermost open group, and those around it.
     current: Frame,
     outer: Vec<Frame>,
+    lists: Order,
     /// The hash of the value that the last token completed.
     last: u64,
     /// No token that MessagePack writes has followed the last `Some`.
@@ -59,7 +68,14 @@ enum Order {
 impl Hasher {
     const fn new() -> Self {
         let current = Frame { order: Order::Fixed, hash: 0 };
-        Self { current, outer: Vec::new(), last: 0, after_some: false, has_empty_some: false }
+        Self {
+            current,
+            outer: Vec::new(),
+            lists: Order::Fixed,
+            last: 0,
+            after_some: false,
+            has_empty_some: false,
+        }
     }
 
     #[inline]
@@ -80,7 +96,7 @@ impl Hasher {
     fn open(&mut self, group: Group) {
         let (order, hash) = match group {
             Group::Some => (Order::Fixed, 1),
-            Group::List => (Order::Fixed, 2),
+            Group::List => (self.lists, 2),
             Group::Set => (Order::Any, 3),
             Group::Map => (Order::Key, 4),
             Group::Newtype(name) => (Order::Fixed, text(5, name)),

@@ -14,6 +14,7 @@ use serde::{Serialize, de::DeserializeOwned};
 pub use codec::{CodecError, decode, encode};
 pub(crate) use codec::{Formats, round_trip};
 pub use machine::Machine;
+pub(crate) use snapshot::has_arbitrary_hash;
 
 /// A replicated state and the commands that change it.
 ///
@@ -153,10 +154,10 @@ pub use machine::Machine;
 /// | When | What happens |
 /// | --- | --- |
 /// | A member still runs version 1, or has never started | The state stays at version 1, and `Close` fails with [`Error::NeedsVersion`](crate::Error::NeedsVersion). Any node can be rolled back |
-/// | The last member starts with version 2, or is removed | One log entry makes every replica call `migrate(2)` |
+/// | The last member starts with version 2, or was removed 10 s ago | One log entry makes every replica call `migrate(2)` |
 /// | From then on | A release with version 1 cannot start ([`Stopped::Outdated`](crate::Stopped::Outdated)) or join |
 ///
-/// A new cluster also begins at version 1 and runs every migration, so it ends up like an upgraded one.
+/// A new cluster also begins at version 1 and runs every migration at once, so it ends up like an upgraded one.
 ///
 /// - Data is stored with field and variant names. You can reorder them, but rename one only with
 ///   `#[serde(rename)]`.
@@ -189,7 +190,7 @@ pub use machine::Machine;
 /// - serde cannot decode a 128-bit integer inside a flattened field, or inside an untagged or internally
 ///   tagged enum.
 /// - The comparison sees what serde shows. It misses `#[serde(skip)]` fields, and a mix-up of two variants of a
-///   nested untagged enum whose fields have the same names and types.
+///   nested untagged enum whose fields have the same names and types. In commands and replies, it ignores order.
 ///
 /// # Large states
 ///
@@ -233,7 +234,8 @@ pub trait App: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// The default hashes the serialized state, with the same result on every platform and Rust release.
     ///
     /// - Order counts in tuples, arrays, slices, `Vec`, `VecDeque` and `LinkedList`. It is ignored in maps,
-    ///   sets and all other collections, and in a `Vec` of references that was collected for serialization.
+    ///   sets and all other collections. If you convert a `HashMap` to a `Vec` for serialization, sort it: a node
+    ///   that finds its own hash arbitrary logs that, and never stops because of it.
     /// - A struct field that is zero, `false`, `None`, empty, or a struct or tuple of such values is ignored.
     ///   Adding one therefore keeps the hash. Put a field with any other default, such as an enum variant, in an
     ///   `Option`.

@@ -9,7 +9,8 @@ use tracing::error;
 
 use super::{
     App, CodecError,
-    codec::{self, Formats},
+    codec::{self, Formats, RoundTrip},
+    fingerprint::Fingerprint,
 };
 use crate::Stopped;
 
@@ -18,6 +19,11 @@ const HASHED: u8 = 0xfb;
 
 /// The size of the buffer between serde and a snapshot.
 const BUFFER_BYTES: usize = 64 * 1024;
+
+/// The fewest and the most copies that [`varies`] decodes, and their total size in between. Two copies of a map with
+/// two entries have the same order half of the time.
+const COPIES: (usize, usize) = (4, 32);
+const COPIES_BYTES: usize = 16 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SnapshotOptions {
@@ -73,13 +79,39 @@ impl<A: App> FrozenApp<A> {
 
 /// Encodes `app`, and checks that the bytes decode as an equal state. Returns them and the state's hash.
 pub(super) fn read_back<A: App>(app: &A, formats: Formats) -> Result<(Bytes, Option<u64>), CodecError> {
-    let (bytes, copy) = codec::round_trip(app, formats)?;
-    let hash = app.state_hash();
-    if copy.state_hash() != hash {
-        let why = "its `state_hash` changes when it is decoded; check for `#[serde(skip)]` fields";
-        return Err(CodecError::Encode(why.into()));
+    let RoundTrip { bytes, copy, is_reordered } = codec::round_trip(app, formats)?;
+    if is_reordered && !varies(&bytes, |copy: &A| Fingerprint::of(copy).ok()) {
+        return Err(codec::altered(app, &copy));
     }
-    Ok((bytes, hash))
+    let hash = app.state_hash();
+    if copy.state_hash() == hash {
+        return Ok((bytes, hash));
+    }
+    if varies(&bytes, A::state_hash) {
+        return Ok((bytes, None));
+    }
+    Err(CodecError::Encode(
+        "its `state_hash` changes when it is decoded; check for `#[serde(skip)]` fields".into(),
+    ))
+}
+
+/// Returns whether equal copies of `app` have different hashes, and logs an error if so.
+pub(crate) fn has_arbitrary_hash<A: App>(app: &A) -> bool {
+    let is_arbitrary = codec::encode(app).is_ok_and(|bytes| varies(&bytes, A::state_hash));
+    if is_arbitrary {
+        error!(
+            "equal states have different hashes, so a changed state cannot be detected. If a `HashMap` or `HashSet` \
+             is converted to a `Vec` for serialization, sort it; or else override `App::state_hash`"
+        );
+    }
+    is_arbitrary
+}
+
+/// Returns whether `measure` differs between decodings of `bytes`, as the order of a `HashMap` does.
+fn varies<A: App, T: PartialEq>(bytes: &[u8], measure: impl Fn(&A) -> T) -> bool {
+    let copies = (COPIES_BYTES / bytes.len().max(1)).clamp(COPIES.0, COPIES.1);
+    let mut measures = (0..copies).map(|_| codec::decode(bytes).ok().map(|copy| measure(&copy)));
+    measures.next().is_some_and(|first| measures.any(|other| other != first))
 }
 
 /// Reads a snapshot.
@@ -98,7 +130,8 @@ pub(super) fn restore<A: App>(source: &mut dyn Source, options: SnapshotOptions)
              (new fields need `#[serde(default)]`)"
         )
     })?;
-    if stored?.is_some_and(|stored| app.state_hash().is_some_and(|hash| hash != stored)) {
+    let differs = stored?.is_some_and(|stored| app.state_hash().is_some_and(|hash| hash != stored));
+    if differs && !has_arbitrary_hash(&app) {
         let changed = Stopped::StateChanged { index: None };
         if options.enforce_hash {
             return Err(changed.into());

@@ -6,7 +6,7 @@
 //! | Tag | Followed by | Used for |
 //! | --- | --- | --- |
 //! | 0, 1 | | `()` and unit structs; `None` |
-//! | 2 | a value | `Some` |
+//! | 2 | a value | `Some` around a value with tag 0, 1 or 2. Any other `Some` is written as its content |
 //! | 3, 4 | | `false`; `true` |
 //! | 5, 6 | a number | the integer *n*; the integer −1 − *n* |
 //! | 7, 8 | 4 or 8 little-endian bytes | `f32`; `f64` |
@@ -14,7 +14,10 @@
 //! | 11 | values, and tag 13 | sequences and tuples |
 //! | 12 | keys and values, and tag 13 | maps, structs, and other variants as a map with one entry |
 
-use std::io::{self, Read, Write};
+use std::{
+    io::{self, Read, Write},
+    mem,
+};
 
 use serde::{
     Deserializer, Serialize,
@@ -43,13 +46,15 @@ const MAP: u8 = 12;
 const END: u8 = 13;
 
 pub(super) fn write<T: Serialize>(value: &T, out: &mut dyn Write) -> Result<(), walk::Error> {
-    walk::walk(value, &mut Writer { out, ends: Vec::new() } as &mut dyn Visitor)
+    walk::walk(value, &mut Writer { out, ends: Vec::new(), somes: 0 } as &mut dyn Visitor)
 }
 
 struct Writer<'a> {
     out: &'a mut dyn Write,
     /// The bytes that end each open group.
     ends: Vec<&'static [u8]>,
+    /// The number of `Some`s around the next value.
+    somes: usize,
 }
 
 impl Visitor for Writer<'_> {
@@ -60,6 +65,14 @@ impl Visitor for Writer<'_> {
 
 impl Writer<'_> {
     fn token(&mut self, token: Token<'_>) -> io::Result<()> {
+        match token {
+            Token::Open(Group::Some) => self.somes += 1,
+            Token::Open(Group::Newtype(_)) => {}
+            Token::Unit | Token::UnitStruct(_) | Token::None => {
+                (0..mem::take(&mut self.somes)).try_for_each(|_| self.tagged(SOME, &[]))?;
+            }
+            _ => self.somes = 0,
+        }
         match token {
             Token::Unit | Token::UnitStruct(_) => self.tagged(UNIT, &[]),
             Token::None => self.tagged(NONE, &[]),
@@ -72,8 +85,7 @@ impl Writer<'_> {
             Token::Char(value) => self.bytes(STR, value.encode_utf8(&mut [0; 4]).as_bytes()),
             Token::Str(name) | Token::UnitVariant { name, .. } => self.bytes(STR, name.as_bytes()),
             Token::Bytes(value) => self.bytes(BYTES, value),
-            Token::Open(Group::Newtype(_)) => self.open(&[], &[]),
-            Token::Open(Group::Some) => self.open(&[SOME], &[]),
+            Token::Open(Group::Some | Group::Newtype(_)) => self.open(&[], &[]),
             Token::Open(Group::List | Group::Set | Group::Tuple(_)) => self.open(&[LIST], &[END]),
             Token::Open(Group::Map | Group::Struct(_)) => self.open(&[MAP], &[END]),
             Token::Open(Group::Variant { name, .. }) => {
@@ -222,7 +234,6 @@ impl<'de> Deserializer<'de> for &mut Reader<'_> {
         }
     }
 
-    /// Accepts a bare value too, so that a later release can make a field optional.
     fn deserialize_option<V: de::Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.peek()? {
             NONE | SOME => self.deserialize_any(visitor),

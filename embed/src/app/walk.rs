@@ -81,20 +81,17 @@ pub(super) fn walk<T: Serialize, V: Visitor + ?Sized>(value: &T, visitor: &mut V
 /// serde presents lists and sets alike, so only the type's name tells them apart. Names can change between
 /// Rust releases, so they are compared with names from the same compiler.
 pub(super) fn is_ordered<C>() -> bool {
-    let (path, item) = split_name::<C>();
-    if path == split_name::<Vec<()>>().0 {
-        // A `Vec` of references was collected for serialization, perhaps from a `HashMap`.
-        return !item.trim_start_matches('(').starts_with('&');
-    }
+    let path = type_path::<C>();
     path.starts_with('[')
-        || path == split_name::<VecDeque<()>>().0
-        || path == split_name::<LinkedList<()>>().0
+        || path == type_path::<Vec<()>>()
+        || path == type_path::<VecDeque<()>>()
+        || path == type_path::<LinkedList<()>>()
 }
 
-/// Splits the name of `T` into its path and its parameters.
-pub(super) fn split_name<T>() -> (&'static str, &'static str) {
+/// Returns the name of `T` without its parameters.
+pub(super) fn type_path<T>() -> &'static str {
     let name = type_name::<T>().trim_start_matches('&');
-    name.split_once('<').unwrap_or((name, ""))
+    name.split_once('<').map_or(name, |(path, _)| path)
 }
 
 struct Walker<'a, V: ?Sized> {

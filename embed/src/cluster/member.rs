@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// How often a node that waits for a quorum says so.
-const REMINDER: Duration = Duration::from_secs(10);
+pub(crate) const REMINDER: Duration = Duration::from_secs(10);
 
 /// A running member of a cluster, from [`Builder::start_member`](crate::Builder::start_member). Keep it for as long
 /// as the [Raft node](Member::raft) is in use: dropping it stops the tasks that manage the membership.

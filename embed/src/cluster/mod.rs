@@ -37,7 +37,8 @@ use crate::members::Record;
 use address::Address;
 
 pub use member::Member;
-pub(crate) use member::NodeFile;
+pub(crate) use member::{NodeFile, REMINDER};
+pub(crate) use protocol::JOIN_TIMEOUT;
 pub(crate) use start::start;
 pub(crate) use state::Checkpoint;
 

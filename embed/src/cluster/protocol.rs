@@ -12,7 +12,7 @@ use crate::members::Record;
 pub(super) const QUICK: Duration = Duration::from_secs(2);
 
 /// How long a sponsor works on a [`Join`].
-pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
+pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct RequestFrame {

@@ -1,7 +1,8 @@
 //! The entries that record the initial state, switch to a new version, and request a comparison.
 //!
 //! Each is [`CONTROL`] followed by a protobuf message. The first release of this crate ignores such an entry. It must
-//! not ignore a [`Control::Migrate`], so that one is sent as a session command, at which it stops.
+//! not ignore a [`Control::Migrate`], so that one is sent as a session command, at which it stops. One follows the
+//! initial state, even if the version is 1.
 
 use bytes::Bytes;
 use quorate_core::{Entry, Index, StateMachine, sessions::Command};
@@ -64,8 +65,16 @@ impl<M: StateMachine> Replica<M> {
         if self.takes_initial_state() {
             return Some(Due::Initial);
         }
-        let common = Release::of_all(&self.members)?.app;
-        (common > self.version()).then_some(Due::Migrate(common))
+        self.next_version().map(Due::Migrate)
+    }
+
+    /// Returns the highest version to which the cluster may switch now, if there is one.
+    fn next_version(&self) -> Option<u32> {
+        let current = self.recorded.map_or(1, |recorded| recorded.version);
+        // A founder that is slow to start must not hold up a new cluster.
+        let common =
+            if current == 0 { Release::of_started(&self.members) } else { Release::of_all(&self.members) };
+        common.map(|common| common.app).filter(|version| *version > current)
     }
 
     /// Encodes the application's current state.
@@ -87,8 +96,8 @@ impl<M: StateMachine> Replica<M> {
         let index = entry.id.index;
         match <Frame as prost::Message>::decode(message).ok().and_then(|frame| frame.control) {
             Some(Control::Compare(())) => self.compare_at = index,
-            Some(Control::Initial(piece)) if piece.term == entry.id.term.0 => self.add_piece(index, &piece),
-            Some(Control::Migrate(to)) if Release::of_all(&self.members).is_some_and(|all| all.app >= to) => {
+            Some(Control::Initial(piece)) if piece.term == entry.id.term.0 => self.add_piece(&piece),
+            Some(Control::Migrate(to)) if self.next_version().is_some_and(|next| next >= to) => {
                 self.migrate(index, to);
             }
             Some(Control::Initial(_) | Control::Migrate(_)) => {}
@@ -105,7 +114,7 @@ impl<M: StateMachine> Replica<M> {
         is_untouched && self.app.is_some() && self.all_run_this_protocol()
     }
 
-    fn add_piece(&mut self, index: Index, piece: &InitialPiece) {
+    fn add_piece(&mut self, piece: &InitialPiece) {
         if piece.offset == 0 {
             self.pieces.clear();
         }
@@ -123,14 +132,11 @@ impl<M: StateMachine> Replica<M> {
             self.error = Some(format!("cannot read the cluster's initial state: {error}"));
             return;
         }
-        self.recorded = Some(Recorded { version: 1, initial_hash: self.machine().state_hash() });
-        self.compare_at = index;
-        // A founder that is slow to start must not keep a new cluster at version 1.
-        self.migrate(index, Release::of_started(&self.members).map_or(1, |started| started.app));
+        self.recorded = Some(Recorded { version: 0, initial_hash: self.machine().state_hash() });
     }
 
     fn migrate(&mut self, index: Index, to: u32) {
-        let Some(app) = self.app.as_ref().filter(|_| to > self.version()) else { return };
+        let Some(app) = self.app.as_ref().filter(|_| to >= self.version()) else { return };
         if to > app.version {
             return self.monitor.fail(Stopped::Outdated { cluster: to, release: app.version });
         }
@@ -144,7 +150,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Returns the version of the application's state.
     pub(crate) fn version(&self) -> u32 {
-        self.recorded.map_or(1, |recorded| recorded.version)
+        self.recorded.map_or(1, |recorded| recorded.version.max(1))
     }
 
     /// Returns the hash of the state with which the cluster was formed, if that is known.
@@ -156,6 +162,7 @@ impl<M: StateMachine> Replica<M> {
 /// What the control entries have established.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub(super) struct Recorded {
+    /// The version of the last [`Control::Migrate`], or 0 if only the initial state has been recorded.
     #[prost(uint32, tag = "1")]
     pub(super) version: u32,
     #[prost(fixed64, optional, tag = "2")]

@@ -21,7 +21,7 @@ use tracing::error;
 
 use crate::{
     App, CodecError, Machine, Stopped,
-    app::Formats,
+    app::{Formats, has_arbitrary_hash},
     cluster::Checkpoint,
     members::{MemberList, MembershipError, Receipt, Registry, Update},
 };
@@ -66,6 +66,7 @@ pub(crate) struct AppHooks<M> {
     pub(crate) version: u32,
     migrate: fn(&mut M, u32),
     export: fn(&M) -> Result<Bytes, CodecError>,
+    has_arbitrary_hash: fn(&M) -> bool,
     set_formats: fn(&mut M, Formats),
 }
 
@@ -75,6 +76,7 @@ impl<A: App> AppHooks<Machine<A>> {
             version: A::VERSION,
             migrate: Machine::migrate,
             export: Machine::export,
+            has_arbitrary_hash: |machine| has_arbitrary_hash(machine.app()),
             set_formats: |machine, formats| machine.snapshots.formats = formats,
         }
     }
@@ -155,6 +157,11 @@ impl<M: StateMachine> Replica<M> {
         hash
     }
 
+    /// Returns whether equal states can have different hashes, in which case a difference proves nothing.
+    pub(crate) fn has_arbitrary_hash(&self) -> bool {
+        self.app.as_ref().is_some_and(|app| (app.has_arbitrary_hash)(self.machine()))
+    }
+
     fn release(&self) -> Release {
         Release { protocol: PROTOCOL, app: self.app.as_ref().map_or(1, |app| app.version) }
     }
@@ -184,10 +191,8 @@ impl<M: StateMachine> Replica<M> {
         let Checkpoint { index, term, hash } = expected.checkpoint;
         // Otherwise a snapshot has skipped the entry, or the store is an older copy that never had it.
         let is_the_entry = (index, term) == (id.index.0, id.term.0) && self.monitor.is_replaying();
-        if is_the_entry
-            && self.apply_error().is_none()
-            && self.machine().state_hash().is_some_and(|ours| ours != hash)
-        {
+        let differs = || self.machine().state_hash().is_some_and(|ours| ours != hash);
+        if is_the_entry && self.apply_error().is_none() && differs() && !self.has_arbitrary_hash() {
             let changed = Stopped::StateChanged { index: Some(id.index) };
             if expected.enforce {
                 return self.monitor.fail(changed);
@@ -298,7 +303,7 @@ impl<M: StateMachine> Registry for Replica<M> {
         if joiner.app < self.version() {
             return Err(Stopped::Outdated { cluster: self.version(), release: joiner.app }.to_string());
         }
-        if joiner.is_first() && self.recorded.is_some() {
+        if joiner.is_first() && (self.recorded.is_some() || self.all_run_this_protocol()) {
             return Err(
                 "the cluster's data needs a newer release of quorate than this node's; upgrade it".into()
             );

@@ -1,7 +1,8 @@
 //! The snapshot of a [`Replica`]: [`MAGIC`], a version byte, the member list, in version 2 a [`Recorded`], and the
 //! snapshot of the sessions. Each message is preceded by its length as 4 little-endian bytes.
 //!
-//! Version 1 is written while nothing is recorded, so that the first release of this crate can read it.
+//! Version 1 is written while nothing is recorded, which is so for as long as a member runs the first release of this
+//! crate.
 
 use prost::Message;
 use quorate_core::{Frozen, Sink, Source, StateError, StateMachine};

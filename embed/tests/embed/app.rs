@@ -183,24 +183,12 @@ fn the_hash_is_pinned() {
     assert_eq!(hash(value), 0xfd62_f111_b4fb_8da8);
 }
 
-/// A map that is serialized as a list of its entries.
-#[derive(Clone, Deserialize)]
-struct Pairs(HashMap<u32, u32>);
-
-impl Serialize for Pairs {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.0.iter().collect::<Vec<_>>().serialize(serializer)
-    }
-}
-
 #[test]
 fn the_hash_ignores_the_order_of_unordered_collections() {
     let sets = || (0..50).map(|key| (key, (0..key).collect())).collect::<HashMap<u32, HashSet<u32>>>();
     let sorted: BTreeMap<u32, BTreeSet<u32>> = (0..50).map(|key| (key, (0..key).collect())).collect();
     assert_eq!(hash(sets()), hash(sets()));
     assert_eq!(hash(sets()), hash(sorted));
-    let pairs = || Pairs((0..50).map(|key| (key, key)).collect());
-    assert_eq!(hash(pairs()), hash(pairs()));
     assert_eq!(hash(BinaryHeap::from(vec![3, 1, 2])), hash(BinaryHeap::from(vec![3, 2, 1])));
 }
 

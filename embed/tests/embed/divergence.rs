@@ -5,6 +5,7 @@ use std::{
     collections::HashMap,
     fs,
     sync::atomic::{AtomicBool, Ordering::SeqCst},
+    time::Duration,
 };
 
 use quorate::{App, Builder, Error, Node, Stopped, core::Index};
@@ -118,6 +119,28 @@ async fn a_starting_node_waits_while_no_majority_agrees() {
     let _second = within(site.builder(1).start(Tally::<1>::default())).await.unwrap();
     within(first).await.unwrap().unwrap();
     assert_diverged(&nodes[2]).await;
+}
+
+#[tokio::test]
+async fn a_node_starts_although_a_hash_takes_longer_than_a_read_may() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Large;
+
+    impl App for Large {
+        type Command = ();
+        type Reply = ();
+
+        fn apply(&mut self, (): ()) {}
+
+        fn state_hash(&self) -> Option<u64> {
+            std::thread::sleep(Duration::from_millis(300));
+            Some(0)
+        }
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let builder =
+        quorate::builder(dir.path()).config(|config| config.request_timeout = Duration::from_millis(200));
+    within(builder.start(Large)).await.unwrap();
 }
 
 #[tokio::test]

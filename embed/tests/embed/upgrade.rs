@@ -109,8 +109,13 @@ async fn removing_the_last_old_member_switches_the_version() {
         old[node].shutdown().await;
         new.push(start::<2>(&site, node).await.unwrap());
     }
+    // A member that replaces itself is removed too, but must still be able to return.
     old[2].shutdown().await;
-    until(async || new[0].remove_member(old[2].id()).await.is_ok()).await;
+    fs::remove_dir_all(site.dir(2)).unwrap();
+    let replaced = start::<1>(&site, 2).await.unwrap();
+    replaced.shutdown().await;
+    assert_eq!(new[0].version(), 1);
+    until(async || new[0].remove_member(replaced.id()).await.is_ok()).await;
     until(async || new[0].version() == 2).await;
 }
 

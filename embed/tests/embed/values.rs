@@ -1,9 +1,12 @@
 //! Commands, replies and states that serde would change or cannot read back.
 
-use std::{borrow::Cow, collections::BTreeMap};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, HashSet},
+};
 
 use quorate::{App, Error, core::Index};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 use crate::support::{Cell, Log, Site, open, stop_all, within};
@@ -151,6 +154,60 @@ async fn an_initial_state_that_cannot_be_read_back_still_serves() {
         node.shutdown().await;
     }
     assert!(log.contains("the initial state cannot be replicated"));
+}
+
+#[tokio::test]
+async fn a_set_that_is_serialized_as_a_list_keeps_working() {
+    #[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
+    #[serde(into = "Vec<u8>")]
+    struct Set(HashSet<u8>);
+
+    impl From<Set> for Vec<u8> {
+        fn from(set: Set) -> Self {
+            set.0.into_iter().collect()
+        }
+    }
+    let (site, log, mut state) = (Site::new(3), Log::capture(), Set::default());
+    // With two items, a majority has the same order by chance.
+    for size in [2, 2, 50, 50] {
+        let nodes = site.start_each(|builder| builder, |_| Cell(Set::default())).await;
+        let next = Set((0..size).collect());
+        assert_eq!(nodes[0].propose(next.clone()).await.unwrap(), std::mem::replace(&mut state, next));
+        nodes[0].raft().snapshot().await.unwrap();
+        stop_all(&nodes).await;
+    }
+    assert!(log.contains("equal states have different hashes"));
+}
+
+#[tokio::test]
+async fn a_state_that_decoding_would_sort_is_not_written() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Queue {
+        #[serde(deserialize_with = "sorted")]
+        items: Vec<u8>,
+    }
+    fn sorted<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+        std::collections::BTreeSet::deserialize(deserializer).map(Vec::from_iter)
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let node = open(&dir, Cell(Queue { items: vec![2, 1] })).await.unwrap();
+    assert!(node.raft().snapshot().await.unwrap_err().to_string().contains("`items[0]` would be decoded"));
+}
+
+#[tokio::test]
+async fn a_patch_field_with_its_own_deserializer_works() {
+    #[derive(Clone, PartialEq, Serialize, Deserialize)]
+    struct Patch {
+        #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+        limit: Option<Option<u32>>,
+        note: Option<Value>,
+    }
+    fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Option<u32>>, D::Error> {
+        Option::deserialize(deserializer).map(Some)
+    }
+    for (limit, note) in [(Some(None), None), (Some(Some(5)), Some(Value::Null))] {
+        assert_eq!(refusal(Patch { limit: None, note: None }, Patch { limit, note }).await, None);
+    }
 }
 
 /// Proposes `command` to a state of `initial`, and returns the reason if it is refused.

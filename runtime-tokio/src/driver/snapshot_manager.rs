@@ -295,7 +295,10 @@ impl SnapshotManager {
             Err(error @ (SnapshotError::Superseded | SnapshotError::Stopped(_))) => {
                 debug!(%node, %group, %error, "snapshot not taken");
             }
-            Err(error) => warn!(%node, %group, %error, "snapshot not taken"),
+            Err(error) => {
+                self.log.attempted(Duration::from_micros(now.0), self.policy.min_pause);
+                warn!(%node, %group, %error, "snapshot not taken");
+            }
         }
         waiting.unwrap_or_default()
     }
