@@ -207,9 +207,11 @@ impl Builder {
     /// damaged and it has no peers, or its snapshot is damaged and no peer provides one within 30 s. Also if its
     /// release is older than the cluster's version, or computes another state.
     pub async fn start<A: App>(self, app: A) -> Result<Node<A>> {
-        if !(1..=MAX_APP_VERSION).contains(&A::VERSION) {
-            let why = format!("`App::VERSION` is {}, but must be from 1 to {MAX_APP_VERSION}", A::VERSION);
-            return Err(Error::Config(why));
+        const {
+            assert!(
+                A::VERSION >= 1 && A::VERSION <= MAX_APP_VERSION,
+                "`App::VERSION` must be from 1 to 16,777,216"
+            )
         }
         let mut machine = Machine::new(app);
         machine.snapshots.verify = self.verify_snapshots;

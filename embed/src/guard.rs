@@ -113,7 +113,10 @@ impl<M: StateMachine> Guard<M> {
 
     /// Proposes the initial state or a migration. The caller retries if it is still due afterwards.
     async fn propose(&self, due: Due) {
-        let Due::Migrate(to) = due else { return drop(self.propose_initial_state().await) };
+        let Due::Migrate(to) = due else {
+            self.propose_initial_state().await;
+            return;
+        };
         let deadline = Instant::now() + self.policy.tick * TICKS_PER_COMPARISON;
         if let Err(error) = self.submitter.submit_alone(Control::Migrate(to).into(), deadline).await {
             debug!(node = %self.raft.id(), %error, "the switch to version {to} will be retried");
@@ -151,10 +154,7 @@ impl<M: StateMachine> Guard<M> {
         let from = self.raft.progress().borrow().applied;
         let mut unanswered = 0;
         while self.monitor.comparable_since().is_some() && unanswered < UNANSWERED {
-            if self.raft.propose(Control::Compare(())).await.is_err() {
-                sleep(POLL).await;
-                continue;
-            }
+            let was_applied = self.raft.propose(Control::Compare(())).await.is_ok();
             // This waits for the node's own hash, which can take longer than a read may.
             while self.raft.read(|_| ()).await.is_err() {
                 sleep(POLL).await;
@@ -172,7 +172,7 @@ impl<M: StateMachine> Guard<M> {
                 return;
             }
             if self.agreement().disputed <= from {
-                unanswered += 1;
+                unanswered += u32::from(was_applied);
             } else if self.has_arbitrary_hash().await {
                 return;
             } else {

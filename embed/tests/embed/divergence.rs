@@ -17,6 +17,9 @@ use crate::support::{Log, Site, until, within};
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 struct Tally<const STEP: u64 = 1>(Cell<u64>);
 
+/// A total that is slow to hash.
+const SLOW: u64 = u64::MAX;
+
 impl<const STEP: u64> App for Tally<STEP> {
     type Command = ();
     type Reply = HashMap<u64, ()>;
@@ -24,6 +27,13 @@ impl<const STEP: u64> App for Tally<STEP> {
     fn apply(&mut self, (): ()) -> HashMap<u64, ()> {
         *self.0.get_mut() += STEP;
         (0..20).map(|key| (key, ())).collect()
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        if self.0.get() == SLOW {
+            std::thread::sleep(Duration::from_millis(300));
+        }
+        Some(self.0.get())
     }
 }
 
@@ -123,24 +133,10 @@ async fn a_starting_node_waits_while_no_majority_agrees() {
 
 #[tokio::test]
 async fn a_node_starts_although_a_hash_takes_longer_than_a_read_may() {
-    #[derive(Clone, Serialize, Deserialize)]
-    struct Large;
-
-    impl App for Large {
-        type Command = ();
-        type Reply = ();
-
-        fn apply(&mut self, (): ()) {}
-
-        fn state_hash(&self) -> Option<u64> {
-            std::thread::sleep(Duration::from_millis(300));
-            Some(0)
-        }
-    }
     let dir = tempfile::tempdir().unwrap();
     let builder =
         quorate::builder(dir.path()).config(|config| config.request_timeout = Duration::from_millis(200));
-    within(builder.start(Large)).await.unwrap();
+    within(builder.start(Tally::<1>(Cell::new(SLOW)))).await.unwrap();
 }
 
 #[tokio::test]

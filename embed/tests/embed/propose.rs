@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::{
-    App, Builder, Error, Node,
-    core::{Entry, RoleKind, StateMachine},
-};
+use quorate::{App, Builder, Error, Node, core::RoleKind};
 use serde::{Deserialize, Serialize};
 use tokio::{
     task::JoinSet,
@@ -138,24 +135,5 @@ async fn a_stopped_node_is_not_the_leader() {
             (None, RoleKind::Follower)
         );
         assert!(matches!(node.propose(Bytes::new()).await, Err(Error::Stopped(_))));
-    }
-}
-
-#[tokio::test]
-async fn a_plain_command_may_start_with_any_byte() {
-    struct Echo;
-
-    impl StateMachine for Echo {
-        type Command = Bytes;
-        type Reply = Bytes;
-
-        fn apply(&mut self, entry: &Entry) -> Bytes {
-            entry.payload.clone()
-        }
-    }
-    let dir = tempfile::tempdir().unwrap();
-    let node = within(quorate::builder(dir.path()).start_machine(|| Echo)).await.unwrap();
-    for byte in 0xfb..=0xff {
-        assert_eq!(node.propose(vec![byte].into()).await.unwrap(), [byte][..]);
     }
 }

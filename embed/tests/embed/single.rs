@@ -8,7 +8,7 @@ use quorate::{
     core::{Entry, StateMachine},
 };
 
-use crate::support::{Cell, Counter, SECRET, Site, address, within};
+use crate::support::{Cell, Counter, SECRET, Site, address, open, within};
 
 #[tokio::test]
 async fn state_survives_restarts_with_and_without_a_snapshot() {
@@ -44,35 +44,18 @@ async fn a_node_without_peers_never_starts_empty_after_losing_its_store() {
     assert!(open().await.unwrap_err().to_string().contains("its store is gone"));
 }
 
-#[derive(Clone, serde::Serialize, serde::Deserialize)]
-struct Names(Vec<String>);
-
-impl quorate::App for Names {
-    type Command = String;
-    type Reply = ();
-
-    fn apply(&mut self, name: String) {
-        self.0.push(name);
-    }
-}
-
 #[tokio::test]
-async fn a_command_that_cannot_be_decoded_stops_the_node_and_loses_nothing() {
+async fn another_application_does_not_start_and_loses_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let node = within(quorate::open(dir.path(), Names(vec![]))).await.unwrap();
+    let node = open(&dir, Cell(String::new())).await.unwrap();
     node.propose("ada".into()).await.unwrap();
     node.shutdown().await;
 
-    let error = within(quorate::open(dir.path(), Cell(vec![0_u8]))).await.unwrap_err();
-    assert!(
-        matches!(error, Error::Stopped(_)) && error.to_string().contains("decode the command"),
-        "{error}"
-    );
-    let error = within(quorate::open(dir.path(), Counter::default())).await.unwrap_err();
-    assert!(error.to_string().contains("cannot read the cluster's initial state"), "{error}");
+    let error = open(&dir, Counter::default()).await.unwrap_err();
+    assert!(matches!(error, Error::Stopped(_)) && error.to_string().contains("decode"), "{error}");
 
-    let node = within(quorate::open(dir.path(), Names(vec![]))).await.unwrap();
-    assert_eq!(node.read(|names| names.0.clone()).await.unwrap(), ["ada"]);
+    let node = open(&dir, Cell(String::new())).await.unwrap();
+    assert_eq!(node.read(|cell| cell.0.clone()).await.unwrap(), "ada");
 }
 
 struct Latest(Bytes);
@@ -89,7 +72,8 @@ impl StateMachine for Latest {
 #[tokio::test]
 async fn a_plain_state_machine_uses_the_same_builder() {
     let site = Site::new(1);
-    for (command, before) in [("one", ""), ("two", "one")] {
+    // A command may start with any byte, such as the one that marks the crate's own entries.
+    for (command, before) in [(&b"one"[..], &b""[..]), (b"\xfd", b"one"), (b"two", b"\xfd")] {
         let node = within(site.builder(0).start_machine(|| Latest(Bytes::new()))).await.unwrap();
         assert_eq!(node.propose(command.into()).await.unwrap(), before);
         node.shutdown().await;

@@ -1,22 +1,30 @@
 //! New releases of an application, with and without a new version, and the initial state.
 
-use std::{
-    fs,
-    sync::atomic::{AtomicBool, Ordering::SeqCst},
-    time::Duration,
-};
+use std::{collections::BTreeSet, fs, sync::Mutex, time::Duration};
 
 use quorate::{App, Error, Node, Stopped};
 use serde::{Deserialize, Serialize};
 
 use crate::support::{Cell, Counter, Log, Site, copy_dir, open, stop_all, until, within};
 
-/// Release `V` of an account. Each migration raises the fee by 1. With `EAGER`, it charges 1 from the start.
+/// Release `V` of an account. Each migration raises the fee by 1.
 #[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
-struct Account<const V: u32, const EAGER: bool = false> {
+struct Account<const V: u32> {
+    owner: String,
     balance: u64,
     #[serde(default)]
     migrations: Vec<(u32, u64)>,
+}
+
+/// Stands for a release that changes `apply` without a migration: these owners pay another 1, slowly.
+static CHANGED: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
+
+/// Returns an empty account of `owner`, and switches between the original and the changed `apply` for it.
+fn release<const V: u32>(owner: &'static str, is_changed: bool) -> Account<V> {
+    let mut changed = CHANGED.lock().unwrap();
+    changed.remove(owner);
+    changed.extend(is_changed.then_some(owner));
+    Account { owner: owner.into(), ..Account::default() }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -25,13 +33,17 @@ enum Command {
     Reset,
 }
 
-impl<const V: u32, const EAGER: bool> App for Account<V, EAGER> {
+impl<const V: u32> App for Account<V> {
     type Command = Command;
     type Reply = u64;
     const VERSION: u32 = V;
 
     fn apply(&mut self, command: Command) -> u64 {
-        let fee = self.migrations.len() as u64 + u64::from(EAGER);
+        let mut fee = self.migrations.len() as u64;
+        if CHANGED.lock().unwrap().contains(&*self.owner) {
+            fee += 1;
+            std::thread::sleep(Duration::from_millis(10));
+        }
         self.balance = match command {
             Command::Deposit(amount) => self.balance + amount - fee,
             Command::Reset => 0,
@@ -157,39 +169,41 @@ async fn each_migration_runs_once_in_a_new_cluster_and_across_skipped_releases()
             node.shutdown().await;
         }
     }
-    assert!(matches!(open(&fresh, Account::<0>::default()).await, Err(Error::Config(_))));
 }
 
 #[tokio::test]
 async fn a_changed_apply_is_refused_and_the_previous_release_still_works() {
     let dir = tempfile::tempdir().unwrap();
-    let node = open(&dir, Account::<1>::default()).await.unwrap();
+    let node = open(&dir, release::<1>("ada", false)).await.unwrap();
     deposit(&node).await;
     node.shutdown().await;
 
-    assert_changed(&open(&dir, Account::<1, true>::default()).await.unwrap_err());
+    assert_changed(&open(&dir, release::<1>("ada", true)).await.unwrap_err());
     // A new version does not excuse a change before its migration, and the failed start switches nothing.
-    assert_changed(&open(&dir, Account::<2, true>::default()).await.unwrap_err());
-    let node = open(&dir, Account::<1>::default()).await.unwrap();
+    assert_changed(&open(&dir, release::<2>("ada", true)).await.unwrap_err());
+    let node = open(&dir, release::<1>("ada", false)).await.unwrap();
     assert_eq!(deposit(&node).await, 20);
     node.shutdown().await;
 
-    let lenient = quorate::builder(dir.path()).stop_on_divergence(false).start(Account::<1, true>::default());
+    let lenient = quorate::builder(dir.path()).stop_on_divergence(false).start(release::<1>("ada", true));
     assert_eq!(within(lenient).await.unwrap().read(|account| account.balance).await.unwrap(), 18);
 }
 
 #[tokio::test]
 async fn a_changed_apply_is_refused_after_a_crash() {
     let site = Site::new(2);
-    let node = within(quorate::builder(site.dir(0)).start(Account::<1>::default())).await.unwrap();
+    let node = open(site.dir(0), release::<1>("grace", false)).await.unwrap();
     let node_file = || fs::read(site.dir(0).join("quorate.node")).unwrap();
     deposit(&node).await;
-    let before = node_file();
-    deposit(&node).await;
-    until(async || node_file() != before).await;
+    // The first change can be from before the deposit.
+    for _ in 0..2 {
+        let before = node_file();
+        deposit(&node).await;
+        until(async || node_file() != before).await;
+    }
     // This copy is what a crash would leave.
     copy_dir(&site.dir(0), &site.dir(1));
-    assert_changed(&open(site.dir(1), Account::<1, true>::default()).await.unwrap_err());
+    assert_changed(&open(site.dir(1), release::<1>("grace", true)).await.unwrap_err());
 }
 
 #[tokio::test]
@@ -200,8 +214,8 @@ async fn a_release_that_reads_a_snapshot_differently_is_refused() {
         total: u64,
     }
     let dir = tempfile::tempdir().unwrap();
-    let node = open(&dir, Cell(Account::<1>::default())).await.unwrap();
-    node.propose(Account { balance: 10, migrations: vec![] }).await.unwrap();
+    let node = open(&dir, Account::<1>::default()).await.unwrap();
+    deposit(&node).await;
     node.raft().snapshot().await.unwrap();
     node.shutdown().await;
     assert_changed(&open(&dir, Cell(Renamed::default())).await.unwrap_err());
@@ -209,42 +223,23 @@ async fn a_release_that_reads_a_snapshot_differently_is_refused() {
 
 #[tokio::test]
 async fn a_wrong_replay_is_never_written_to_a_snapshot() {
-    /// Stands for a changed `apply` that is slow enough for a snapshot to become due during the replay.
-    static CHANGED: AtomicBool = AtomicBool::new(false);
-
-    #[derive(Clone, Default, Serialize, Deserialize)]
-    struct Slow(u64);
-
-    impl App for Slow {
-        type Command = ();
-        type Reply = ();
-
-        fn apply(&mut self, (): ()) {
-            self.0 += 1;
-            if CHANGED.load(SeqCst) {
-                self.0 += 1;
-                std::thread::sleep(Duration::from_millis(10));
-            }
-        }
-    }
     let dir = tempfile::tempdir().unwrap();
-    let node = open(&dir, Slow(0)).await.unwrap();
+    let node = open(&dir, release::<1>("alan", false)).await.unwrap();
     for _ in 0..60 {
-        node.propose(()).await.unwrap();
+        deposit(&node).await;
     }
     node.shutdown().await;
 
+    // A snapshot becomes due during the slow replay.
     let log = Log::capture();
-    CHANGED.store(true, SeqCst);
     let eager = quorate::builder(dir.path()).config(|config| {
         config.limits.max_applying_bytes = 1;
         config.snapshots.entries = 10;
         config.snapshots.keep_entries = 0;
     });
-    assert_changed(&within(eager.start(Slow(0))).await.unwrap_err());
+    assert_changed(&within(eager.start(release::<1>("alan", true))).await.unwrap_err());
     assert!(log.contains("the replay of the log has not been verified yet"));
-    CHANGED.store(false, SeqCst);
-    assert_eq!(open(&dir, Slow(0)).await.unwrap().read(|slow| slow.0).await.unwrap(), 60);
+    assert_eq!(deposit(&open(&dir, release::<1>("alan", false)).await.unwrap()).await, 610);
 }
 
 #[tokio::test]

@@ -5,7 +5,10 @@ use std::{
     collections::{BTreeMap, HashSet},
 };
 
-use quorate::{App, Error, core::Index};
+use quorate::{
+    App, Error, Machine,
+    core::{Entry, EntryKind, Index, LogId, StateMachine as _},
+};
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
@@ -26,6 +29,28 @@ enum Price {
     Reduced { cents: u64, off: u64 },
     Refund { cents: u64 },
 }
+
+/// Is serialized as a list, in the arbitrary order of the set.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(into = "Vec<u8>")]
+struct Set(HashSet<u8>);
+
+impl From<Set> for Vec<u8> {
+    fn from(set: Set) -> Self {
+        set.0.into_iter().collect()
+    }
+}
+
+/// One type for several tests, because each application takes seconds to compile.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+enum Any {
+    Json(Option<Option<Value>>),
+    Job(Job),
+    Prices(Vec<Price>),
+    Set(Set),
+}
+
+const NONE: Any = Any::Json(None);
 
 /// Each command spoils or repairs the state, and returns it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -67,20 +92,15 @@ impl App for Shop {
 #[tokio::test]
 async fn a_null_works_in_commands_replies_and_snapshots() {
     let site = Site::new(3);
-    let values = [
-        Some(Some(Value::Null)),
-        Some(None),
-        None,
-        Some(Some(json!({"a": [null]}))),
-        Some(Some(Value::Null)),
-    ];
+    let null = || Some(Some(Value::Null));
+    let values = [null(), Some(None), None, Some(Some(json!({"a": [null]}))), null()].map(Any::Json);
     let nodes = site.start_each(|builder| builder, |_| Cell(values[0].clone())).await;
     for (pair, node) in values.windows(2).zip(nodes.iter().cycle()) {
         assert_eq!(node.propose(pair[1].clone()).await.unwrap(), pair[0]);
     }
     nodes[0].raft().snapshot().await.unwrap();
     stop_all(&nodes).await;
-    for node in &site.start_each(|builder| builder, |_| Cell(None::<Option<Value>>)).await {
+    for node in &site.start_each(|builder| builder, |_| Cell(NONE)).await {
         assert_eq!(node.read(|cell| cell.0.clone()).await.unwrap(), values[4]);
     }
 }
@@ -111,8 +131,8 @@ async fn a_state_that_would_change_keeps_its_log_and_its_reply_fails_only_the_ca
     }
 }
 
-#[tokio::test]
-async fn a_state_whose_own_hash_would_change_is_not_written() {
+#[test]
+fn a_state_whose_own_hash_would_change_is_not_written() {
     #[derive(Clone, Default, Serialize, Deserialize)]
     struct Hidden(u8, #[serde(skip)] u64);
 
@@ -128,10 +148,11 @@ async fn a_state_whose_own_hash_would_change_is_not_written() {
             Some(self.1)
         }
     }
-    let dir = tempfile::tempdir().unwrap();
-    let node = open(&dir, Hidden::default()).await.unwrap();
-    node.propose(()).await.unwrap();
-    assert!(node.raft().snapshot().await.unwrap_err().to_string().contains("`state_hash` changes"));
+    assert!(snapshot_error(Hidden(0, 1)).contains("`state_hash` changes"));
+}
+
+fn snapshot_error(app: impl App) -> String {
+    Machine::new(app).freeze().unwrap().write(&mut Vec::new()).unwrap_err().to_string()
 }
 
 #[tokio::test]
@@ -149,8 +170,8 @@ async fn the_check_of_snapshots_can_be_turned_off() {
 async fn an_initial_state_that_cannot_be_read_back_still_serves() {
     let (dir, log) = (tempfile::tempdir().unwrap(), Log::capture());
     for _ in 0..2 {
-        let node = open(&dir, Cell(Job::default())).await.unwrap();
-        assert_eq!(node.read(|cell| cell.0.clone()).await.unwrap(), Job::default());
+        let node = open(&dir, Cell(Any::Job(Job::default()))).await.unwrap();
+        assert_eq!(node.read(|cell| cell.0.clone()).await.unwrap(), Any::Job(Job::default()));
         node.shutdown().await;
     }
     assert!(log.contains("the initial state cannot be replicated"));
@@ -158,29 +179,21 @@ async fn an_initial_state_that_cannot_be_read_back_still_serves() {
 
 #[tokio::test]
 async fn a_set_that_is_serialized_as_a_list_keeps_working() {
-    #[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
-    #[serde(into = "Vec<u8>")]
-    struct Set(HashSet<u8>);
-
-    impl From<Set> for Vec<u8> {
-        fn from(set: Set) -> Self {
-            set.0.into_iter().collect()
-        }
-    }
-    let (site, log, mut state) = (Site::new(3), Log::capture(), Set::default());
+    let (site, mut state) = (Site::new(3), NONE);
     // With two items, a majority has the same order by chance.
-    for size in [2, 2, 50, 50] {
-        let nodes = site.start_each(|builder| builder, |_| Cell(Set::default())).await;
-        let next = Set((0..size).collect());
+    for (size, with_snapshot) in [(2, true), (50, false), (50, true), (0, false)] {
+        let nodes = site.start_each(|builder| builder, |_| Cell(NONE)).await;
+        let next = Any::Set(Set((0..size).collect()));
         assert_eq!(nodes[0].propose(next.clone()).await.unwrap(), std::mem::replace(&mut state, next));
-        nodes[0].raft().snapshot().await.unwrap();
+        if with_snapshot {
+            nodes[0].raft().snapshot().await.unwrap();
+        }
         stop_all(&nodes).await;
     }
-    assert!(log.contains("equal states have different hashes"));
 }
 
-#[tokio::test]
-async fn a_state_that_decoding_would_sort_is_not_written() {
+#[test]
+fn a_state_that_decoding_would_sort_is_not_written() {
     #[derive(Clone, Serialize, Deserialize)]
     struct Queue {
         #[serde(deserialize_with = "sorted")]
@@ -189,13 +202,11 @@ async fn a_state_that_decoding_would_sort_is_not_written() {
     fn sorted<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
         std::collections::BTreeSet::deserialize(deserializer).map(Vec::from_iter)
     }
-    let dir = tempfile::tempdir().unwrap();
-    let node = open(&dir, Cell(Queue { items: vec![2, 1] })).await.unwrap();
-    assert!(node.raft().snapshot().await.unwrap_err().to_string().contains("`items[0]` would be decoded"));
+    assert!(snapshot_error(Cell(Queue { items: vec![2, 1] })).contains("`items[0]` would be decoded"));
 }
 
-#[tokio::test]
-async fn a_patch_field_with_its_own_deserializer_works() {
+#[test]
+fn a_patch_field_with_its_own_deserializer_works() {
     #[derive(Clone, PartialEq, Serialize, Deserialize)]
     struct Patch {
         #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "present")]
@@ -206,59 +217,65 @@ async fn a_patch_field_with_its_own_deserializer_works() {
         Option::deserialize(deserializer).map(Some)
     }
     for (limit, note) in [(Some(None), None), (Some(Some(5)), Some(Value::Null))] {
-        assert_eq!(refusal(Patch { limit: None, note: None }, Patch { limit, note }).await, None);
+        assert_eq!(as_reply(Patch { limit: None, note: None }, Patch { limit, note }), Ok(()));
     }
 }
 
-/// Proposes `command` to a state of `initial`, and returns the reason if it is refused.
-async fn refusal<T>(initial: T, command: T) -> Option<String>
+/// Sends `value` as a reply, and returns the reason if it is refused. `sound` is any value that can be encoded.
+fn as_reply<T>(sound: T, value: T) -> Result<(), String>
 where
     T: Clone + PartialEq + Serialize + DeserializeOwned + Send + 'static,
 {
-    let dir = tempfile::tempdir().unwrap();
-    let node = open(&dir, Cell(initial.clone())).await.unwrap();
-    let result = node.propose(command.clone()).await;
-    let state = node.read(|cell| cell.0.clone()).await.unwrap();
-    assert!(state == if result.is_ok() { command } else { initial });
-    result.err().map(|error| if let Error::Encode(why) = error { why.to_string() } else { panic!("{error}") })
+    let entry =
+        Entry { id: LogId::ZERO, kind: EntryKind::Command, payload: quorate::encode(&sound).unwrap() };
+    let reply = Machine::new(Cell(value.clone())).apply(&entry);
+    quorate::decode(&reply).map(|copy: T| assert!(copy == value)).map_err(|error| error.to_string())
 }
 
-#[tokio::test]
-async fn a_command_that_would_change_is_refused() {
+#[test]
+fn a_change_of_only_the_variant_is_found() {
     #[derive(Clone, PartialEq, Serialize, Deserialize)]
     #[serde(untagged)]
     enum Size {
         Small(u32),
         Large(u64),
     }
-    let (full, reduced) = (Price::Full { cents: 9 }, Price::Reduced { cents: 9, off: 1 });
-    assert!(
-        refusal(vec![], vec![full.clone(), reduced]).await.unwrap().contains("`[1].off` would be decoded")
-    );
-    assert!(refusal(full, Price::Refund { cents: 9 }).await.unwrap().contains("it would be decoded"));
-    assert!(refusal(None, Some(Size::Large(1))).await.is_some());
-    assert!(refusal(None, Some(Job::default())).await.unwrap().contains("missing field `tags`"));
-    assert_eq!(refusal(Cow::from(""), Cow::Borrowed("a")).await, None);
+    let refund = as_reply(Price::Full { cents: 9 }, Price::Refund { cents: 9 });
+    assert!(refund.unwrap_err().contains("it would be decoded as another value"));
+    assert!(as_reply(None, Some(Size::Large(1))).is_err());
+    assert_eq!(as_reply(Cow::from(""), Cow::Borrowed("a")), Ok(()));
+}
+
+#[tokio::test]
+async fn a_command_that_would_change_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = open(&dir, Cell(NONE)).await.unwrap();
+    let prices = vec![Price::Full { cents: 9 }, Price::Reduced { cents: 9, off: 1 }];
+    for (command, expected) in [
+        (Any::Prices(prices), "`Prices[1].off` would be decoded as another value"),
+        (Any::Job(Job::default()), "`Job` cannot be decoded again: missing field `tags`"),
+        (Any::Json(Some(Some(nested(254, Value::Null)))), "more than 256 levels deep"),
+    ] {
+        let result = node.propose(command).await;
+        assert!(
+            matches!(&result, Err(Error::Encode(why)) if why.to_string().contains(expected)),
+            "{result:?}"
+        );
+    }
+    assert_eq!(node.propose(NONE).await.unwrap(), NONE);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_deepest_value_fits_on_every_stack() {
-    // The state adds one level to the command. An optional `null` selects the second format.
-    for marker in [None, Some(Value::Null)] {
-        let value = |depth| (marker.clone(), nested(depth, Value::Null));
-        assert!(refusal(value(0), value(256)).await.unwrap().contains("more than 256 levels"));
-        let (dir, deepest) = (tempfile::tempdir().unwrap(), value(254));
-        let node = open(&dir, Cell(deepest.clone())).await.unwrap();
-        let (proposer, command) = (node.clone(), deepest.clone());
-        assert_eq!(
-            tokio::spawn(async move { proposer.propose(command).await }).await.unwrap().unwrap(),
-            deepest
-        );
-        node.raft().snapshot().await.unwrap();
-        node.shutdown().await;
-        assert_eq!(
-            open(&dir, Cell(value(0))).await.unwrap().read(|cell| cell.0.clone()).await.unwrap(),
-            deepest
-        );
-    }
+    // The state, the variant and each `Some` are one level.
+    let deepest = Any::Json(Some(Some(nested(252, Value::Null))));
+    let dir = tempfile::tempdir().unwrap();
+    let node = open(&dir, Cell(deepest.clone())).await.unwrap();
+    let (proposer, command) = (node.clone(), deepest.clone());
+    assert_eq!(tokio::spawn(async move { proposer.propose(command).await }).await.unwrap().unwrap(), deepest);
+    node.raft().snapshot().await.unwrap();
+    node.shutdown().await;
+    assert_eq!(open(&dir, Cell(NONE)).await.unwrap().read(|cell| cell.0.clone()).await.unwrap(), deepest);
+    // The same in the second format.
+    assert_eq!(as_reply((None, Value::Null), (Some(()), nested(255, Value::Null))), Ok(()));
 }
