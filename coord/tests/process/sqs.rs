@@ -134,6 +134,14 @@ fn call(node: &Node, action: &str, body: &Value) -> Reply {
     Request::new(action, body).send(connect(node))
 }
 
+/// Lists the queues with an access key's id and secret. Returns as [`Reply::error`].
+pub(crate) fn signed_request_error(port: u16, key: &(String, String)) -> String {
+    let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    stream.set_read_timeout(Some(LIMIT)).unwrap();
+    let request = Request::new("ListQueues", "{}");
+    request.signed(key, "host;x-amz-date;x-amz-target", SystemTime::now()).send(stream).error().to_owned()
+}
+
 async fn execute(node: &Node, target: Target) -> outcome::Result {
     let operations = vec![Operation { target: Some(target) }];
     let request = ExecuteRequest { operations, ..ExecuteRequest::default() };
