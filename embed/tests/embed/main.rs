@@ -6,6 +6,7 @@ mod bank;
 mod cluster;
 mod divergence;
 mod propose;
+mod released;
 mod shapes;
 mod single;
 mod support;
