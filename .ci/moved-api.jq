@@ -1,5 +1,5 @@
-# Reduces the rustdoc JSON of the released quorate-runtime-tokio to the items that $crate defines today, and
-# renames the crate to match. Every public item belongs to exactly one crate. Used by release-compat.
+# Reduces the rustdoc JSON of the first release's quorate-runtime-tokio to the items that $crate defines today,
+# and renames the crate to match. Every public item belongs to exactly one crate. Used by release-compat.
 
 def item_name: .name // .inner.use.name // "";
 

@@ -1,0 +1,221 @@
+"""Upgrades three processes of the `bank` example one at a time under deposits, and rolls one back.
+
+Usage: PYTHONPATH=benches python3 .ci/compat/bank_upgrade.py OLD_BANK NEW_BANK
+
+Each process deposits 1 at a time into an account of its own, so each reply must be the previous one plus 1.
+After every step, each node must report the acknowledged balance of every process that has ended.
+"""
+
+import os
+import secrets
+import subprocess
+import sys
+import tempfile
+import threading
+from pathlib import Path
+
+from harness import TIMEOUT_SECONDS, expect, wait_until
+from servers import free_ports
+
+NODES = range(3)
+# The example keeps the defaults. Replicas compare hashes every 10,000 entries.
+COMPARE_ENTRIES = 10_000
+# A node takes a snapshot after 64 MiB of commands, and keeps 16 MiB of the log before it.
+KEPT_BYTES = 16 << 20
+LARGE_ACCOUNT = "x" * (512 << 10)
+
+
+class Process:
+    """One run of a node, and the thread that makes its deposits."""
+
+    def __init__(self, binary: str, settings: dict[str, str], log: Path) -> None:
+        self.log = log
+        self.account = log.stem
+        self.acknowledged = 0
+        self.error: str | None = None
+        self.ending = threading.Event()
+        self.lock = threading.Lock()
+        with log.open("w") as file:
+            self.child = subprocess.Popen(
+                [binary], env=os.environ | settings, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=file, bufsize=0
+            )
+        self.thread = threading.Thread(target=self.load, daemon=True)
+        self.thread.start()
+
+    def deposit(self, account: str, amount: int) -> int | None:
+        """Returns the new balance, or None if the process has exited."""
+        assert self.child.stdin and self.child.stdout
+        with self.lock:
+            try:
+                self.child.stdin.write(f"{account} {amount}\n".encode())
+            except BrokenPipeError:
+                return None
+            reply = self.child.stdout.readline()
+        return int(reply) if reply else None
+
+    def load(self) -> None:
+        # The pause lets other threads take the lock.
+        while not self.ending.wait(0.001):
+            balance = self.deposit(self.account, 1)
+            if balance is None and self.ending.is_set():
+                return
+            if balance != self.acknowledged + 1:
+                self.error = f"{self.account}: the reply after {self.acknowledged} deposits was {balance}"
+                return
+            self.acknowledged += 1
+
+    def end(self, kill: bool) -> set[int]:
+        """Ends the process, and returns the balances that its account may have."""
+        assert self.child.stdin
+        self.ending.set()
+        if kill:
+            self.child.kill()
+        self.thread.join(TIMEOUT_SECONDS)
+        self.child.stdin.close()
+        expect(f"the exit status of {self.account}", self.child.wait(TIMEOUT_SECONDS), -9 if kill else 0)
+        expect("the error", self.error, None)
+        return {self.acknowledged, self.acknowledged + 1} if kill else {self.acknowledged}
+
+
+class Cluster:
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        base = free_ports(len(NODES))
+        self.addresses = [f"127.0.0.1:{base + 10 * node}" for node in NODES]
+        self.secret = secrets.token_hex(32)
+        self.binaries: dict[int, str] = {}
+        self.running: dict[int, Process] = {}
+        self.started: list[Process] = []
+        # The possible balances of the accounts that get no more deposits.
+        self.balances: dict[str, set[int]] = {}
+
+    def start(self, node: int, binary: str) -> None:
+        settings = {
+            "DATA": str(self.folder / str(node)),
+            "ADDRESS": self.addresses[node],
+            "PEERS": ",".join(self.addresses),
+            "QUORATE_SECRET": self.secret,
+        }
+        process = Process(binary, settings, self.folder / f"node-{node + 1}-run-{len(self.started)}.log")
+        self.binaries[node] = binary
+        self.running[node] = process
+        self.started.append(process)
+
+    def end(self, node: int, kill: bool) -> None:
+        process = self.running.pop(node)
+        self.balances[process.account] = process.end(kill)
+
+    def restart(self, node: int, binary: str, kill: bool) -> None:
+        """Keeps a node down until it has missed deposits."""
+        self.end(node, kill)
+        self.wait_for_deposits(20)
+        self.start(node, binary)
+
+    def wait_for_deposits(self, count: int) -> None:
+        """Waits until every running node has acknowledged `count` more deposits."""
+        goals = {process: process.acknowledged + count for process in self.running.values()}
+
+        def reached() -> bool:
+            for process in goals:
+                expect("the error", process.error, None)
+            return all(process.acknowledged >= goal for process, goal in goals.items())
+
+        wait_until(f"every node acknowledges {count} deposits", reached)
+
+    def wait_for_compaction(self) -> None:
+        """Writes large commands until every running node has a snapshot far beyond its current log."""
+        process = next(iter(self.running.values()))
+
+        def write() -> None:
+            expect("the balance of the large account", process.deposit(LARGE_ACCOUNT, 0), 0)
+
+        for _ in range(2 * KEPT_BYTES // len(LARGE_ACCOUNT)):
+            write()
+        earlier = set(self.folder.glob("*/*.snapshot"))
+
+        def taken() -> bool:
+            write()
+            return all(set(self.folder.glob(f"{node}/*.snapshot")) - earlier for node in self.running)
+
+        wait_until("every node takes a snapshot", taken)
+        self.wait_for_deposits(20)
+
+    def check(self, step: str) -> None:
+        self.wait_for_deposits(20)
+        for account, possible in self.balances.items():
+            for node, process in self.running.items():
+                balance = process.deposit(account, 0)
+                if balance not in possible:
+                    sys.exit(f"FAILED: {step}: node {node + 1} reports {balance} for {account}, not {possible}")
+                possible &= {balance}
+        for process in self.started:
+            log = process.log.read_text()
+            # A node that cannot read its data would otherwise pass by replacing itself.
+            for text in ("divergence", "rejoin under a new id"):
+                if text in log:
+                    sys.exit(f"FAILED: {step}: {process.log.name} contains '{text}'")
+        total = sum(process.acknowledged for process in self.started)
+        print(f"{step}: none of {total} deposits is lost or doubled", flush=True)
+
+
+def exercise(cluster: Cluster) -> None:
+    """Takes a mixed cluster through a hash comparison, a snapshot transfer to each node, and a leader kill."""
+    # A node has one deposit in flight, so no two share an entry.
+    cluster.wait_for_deposits(COMPARE_ENTRIES // len(NODES) + 1)
+    cluster.check("  hashes compared")
+    for node in NODES:
+        cluster.end(node, kill=True)
+        cluster.wait_for_compaction()
+        cluster.start(node, cluster.binaries[node])
+        cluster.check(f"  node {node + 1} killed, and restored from a snapshot")
+        expect("a snapshot was installed", "snapshot installed" in cluster.running[node].log.read_text(), True)
+
+
+def upgrade(cluster: Cluster, old: str, new: str) -> None:
+    for node in NODES:
+        cluster.start(node, old)
+    cluster.check("before the upgrade")
+    cluster.restart(0, new, kill=False)
+    cluster.check("node 1 upgraded after a stop")
+    exercise(cluster)
+    cluster.restart(1, new, kill=True)
+    cluster.check("node 2 upgraded after a kill")
+    exercise(cluster)
+    for node, kill in ((0, False), (1, True)):
+        cluster.restart(node, old, kill)
+        cluster.check(f"node {node + 1} rolled back after a {'kill' if kill else 'stop'}")
+        cluster.restart(node, new, kill)
+        cluster.check(f"node {node + 1} upgraded again")
+    cluster.restart(2, new, kill=False)
+    cluster.check("node 3 upgraded after a stop")
+    for process in cluster.running.values():
+        process.ending.set()
+    for process in cluster.running.values():
+        process.thread.join(TIMEOUT_SECONDS)
+    for node in NODES:
+        cluster.end(node, kill=False)
+    for node in NODES:
+        cluster.start(node, new)
+    cluster.check("after a full restart")
+
+
+def main(old: str, new: str) -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        cluster = Cluster(Path(folder))
+        try:
+            upgrade(cluster, old, new)
+        except BaseException:
+            for process in cluster.started[-len(NODES) :]:
+                lines = process.log.read_text().splitlines()
+                print(f"--- end of {process.log.name}", *lines[-20:], sep="\n", file=sys.stderr)
+            raise
+        finally:
+            for process in cluster.started:
+                process.child.kill()
+                process.child.wait()
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 3:
+        sys.exit(__doc__)
+    main(sys.argv[1], sys.argv[2])
