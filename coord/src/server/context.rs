@@ -133,6 +133,7 @@ impl Context {
     }
 
     /// Resolves when shutdown begins.
+    #[cfg_attr(not(any(feature = "queue", feature = "stream", feature = "dns")), allow(dead_code))]
     pub(super) fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
         self.ended(false).map(drop)
     }

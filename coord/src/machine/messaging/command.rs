@@ -191,6 +191,7 @@ impl Machine {
     }
 
     /// Returns an access key, if it is still valid.
+    #[cfg_attr(not(feature = "queue"), allow(dead_code))]
     pub(crate) fn access_key(&self, id: &str) -> Option<&AccessKey> {
         let Messaging { access_keys, .. } = &self.messaging;
         access_keys.get(id, &self.auth)
