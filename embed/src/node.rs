@@ -12,7 +12,7 @@ use tokio::{
 
 use crate::{
     App, Credentials, Error, Machine, Replica, Result, Stopped,
-    app::{Formats, round_trip},
+    app::{Formats, encode_command},
     cluster::{Member, address::Address},
     guard::{Guard, Policy},
     members::{
@@ -72,7 +72,7 @@ impl<A: App> Replicate for A {
     }
 
     fn encode(command: <A as App>::Command, formats: Formats) -> Result<Bytes> {
-        round_trip(&command, formats).map(|encoded| encoded.bytes).map_err(Error::Encode)
+        encode_command(&command, formats).map_err(Error::Encode)
     }
 
     fn decode(reply: Bytes) -> Result<<A as App>::Reply> {

@@ -8,13 +8,41 @@ const MARKER: u8 = 0xfe;
 
 /// Joins `parts`. Returns `None` if one has 4 GiB or more.
 pub(crate) fn join<'a>(parts: impl Iterator<Item = &'a Bytes> + Clone) -> Option<Bytes> {
-    let mut batch = Vec::with_capacity(1 + parts.clone().map(|part| 4 + part.len()).sum::<usize>());
-    batch.push(MARKER);
+    let mut batch = Builder::with_capacity(parts.clone().map(|part| 4 + part.len()).sum());
     for part in parts {
-        batch.extend_from_slice(&u32::try_from(part.len()).ok()?.to_le_bytes());
-        batch.extend_from_slice(part);
+        batch.push(|out| out.extend_from_slice(part));
     }
-    Some(batch.into())
+    batch.finish()
+}
+
+/// Builds a batch from parts that are written in place.
+pub(super) struct Builder {
+    bytes: Vec<u8>,
+    overflowed: bool,
+}
+
+impl Builder {
+    pub(super) fn with_capacity(bytes: usize) -> Self {
+        let mut bytes = Vec::with_capacity(1 + bytes);
+        bytes.push(MARKER);
+        Self { bytes, overflowed: false }
+    }
+
+    /// Adds the bytes that `write` appends as one part.
+    pub(super) fn push(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+        self.bytes.extend_from_slice(&[0; 4]);
+        let start = self.bytes.len();
+        write(&mut self.bytes);
+        match u32::try_from(self.bytes.len() - start) {
+            Ok(length) => self.bytes[start - 4..start].copy_from_slice(&length.to_le_bytes()),
+            Err(_) => self.overflowed = true,
+        }
+    }
+
+    /// Returns `None` if a part has 4 GiB or more.
+    pub(super) fn finish(self) -> Option<Bytes> {
+        (!self.overflowed).then(|| self.bytes.into())
+    }
 }
 
 /// Returns how many parts of `part_bytes` fit into a batch of `batch_bytes`.

@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use rmp_serde::decode::Error as DecodeError;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize as _, Serialize, de::DeserializeOwned};
 
 use super::{
     fingerprint::{Fingerprint, difference},
@@ -28,6 +28,11 @@ const TAGGED: u8 = 2;
 
 /// Starts the text that takes the place of a reply that could not be encoded.
 const FAILURE: u8 = 0xfc;
+
+/// Most commands fit into this many bytes without a reallocation.
+const COMMAND_CAPACITY: usize = 512;
+
+const EXTRA_BYTES: &str = "there are extra bytes after the value";
 
 /// An error message is cut to this many characters, because it can quote the data.
 const MESSAGE_CHARS: usize = 500;
@@ -65,7 +70,19 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Bytes, CodecError> {
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     match bytes.split_first() {
         Some((&FAILURE, why)) => Err(CodecError::Encode(printable(String::from_utf8_lossy(why)))),
+        Some((&MESSAGE_PACK, body)) => decode_message_pack(body),
         _ => read(bytes),
+    }
+}
+
+/// Decodes from a slice, which unlike a reader needs no buffer for each string.
+fn decode_message_pack<T: DeserializeOwned>(body: &[u8]) -> Result<T, CodecError> {
+    let mut deserializer = rmp_serde::Deserializer::from_read_ref(body).with_human_readable();
+    let value = T::deserialize(&mut deserializer).map_err(invalid_message_pack)?;
+    // The deserializer does not tell its position, but only at the end does it fail to read a marker.
+    match bool::deserialize(&mut deserializer) {
+        Err(DecodeError::InvalidMarkerRead(_)) => Ok(value),
+        _ => Err(invalid(EXTRA_BYTES)),
     }
 }
 
@@ -77,39 +94,55 @@ pub enum Formats {
     All,
 }
 
-/// A value's encoding, which decodes as an equal value.
-pub(crate) struct RoundTrip<T> {
-    pub(crate) bytes: Bytes,
+/// The value that an encoding decodes as, which is equal to the original.
+pub(super) struct Decoded<T> {
     pub(super) copy: T,
     /// A list of the copy has another order. So does a `HashMap` that is converted to a `Vec` for serialization.
     pub(super) is_reordered: bool,
 }
 
-/// Encodes `value`, and checks that it decodes as an equal value.
-pub(crate) fn round_trip<T: Serialize + DeserializeOwned>(
-    value: &T,
+/// Encodes a command, and checks that it decodes as an equal value.
+pub(crate) fn encode_command<T: Serialize + DeserializeOwned>(
+    command: &T,
     formats: Formats,
-) -> Result<RoundTrip<T>, CodecError> {
-    let (fingerprint, version) = inspect(value, formats)?;
-    let attempt = |version| round_trip_as(version, value, fingerprint);
-    // A field with its own `deserialize_with` can expect `Some(None)` as MessagePack writes it.
-    attempt(version)
-        .or_else(|error| if version == TAGGED { attempt(MESSAGE_PACK).or(Err(error)) } else { Err(error) })
+) -> Result<Bytes, CodecError> {
+    let mut bytes = Vec::with_capacity(COMMAND_CAPACITY);
+    // The first release decodes from a reader.
+    let decode = |bytes: &[u8]| if formats == Formats::First { read(bytes) } else { decode(bytes) };
+    round_trip(command, formats, &mut bytes, decode)?;
+    Ok(bytes.into())
 }
 
-fn round_trip_as<T: Serialize + DeserializeOwned>(
-    version: u8,
+/// Appends the encoding of `value` to `out`, and checks that `decode` gives an equal value. That must be the function
+/// that decodes it later, because a `Deserialize` that borrows works with [`decode`] and fails with [`read`].
+pub(super) fn round_trip<T: Serialize + DeserializeOwned>(
     value: &T,
-    fingerprint: Fingerprint,
-) -> Result<RoundTrip<T>, CodecError> {
-    let mut bytes = Vec::with_capacity(64);
-    write_as(version, value, &mut bytes)?;
-    let copy: T = decode(&bytes).map_err(|error| locate::<T>(&bytes, error))?;
+    formats: Formats,
+    out: &mut Vec<u8>,
+    decode: impl Fn(&[u8]) -> Result<T, CodecError>,
+) -> Result<Decoded<T>, CodecError> {
+    let (fingerprint, version) = inspect(value, formats)?;
+    let start = out.len();
+    let mut attempt = |version| {
+        out.truncate(start);
+        write_as(version, value, &mut *out)?;
+        let bytes = &out[start..];
+        compare(value, fingerprint, decode(bytes).map_err(|error| locate::<T>(bytes, error))?)
+    };
+    match attempt(version) {
+        // A field with its own `deserialize_with` can expect `Some(None)` as MessagePack writes it.
+        Err(error) if version == TAGGED => attempt(MESSAGE_PACK).or(Err(error)),
+        result => result,
+    }
+}
+
+/// Checks that `copy` equals `value`, which has this fingerprint.
+fn compare<T: Serialize>(value: &T, fingerprint: Fingerprint, copy: T) -> Result<Decoded<T>, CodecError> {
     let is_reordered = Fingerprint::of(&copy).ok() != Some(fingerprint);
     let has_same_items =
         || Fingerprint::ignoring_order(value).ok() == Fingerprint::ignoring_order(&copy).ok();
     if is_same_variant(value, &copy) && (!is_reordered || has_same_items()) {
-        return Ok(RoundTrip { bytes: bytes.into(), copy, is_reordered });
+        return Ok(Decoded { copy, is_reordered });
     }
     Err(altered(value, &copy))
 }
@@ -123,14 +156,17 @@ pub(super) fn altered<T: Serialize>(value: &T, copy: &T) -> CodecError {
     ))
 }
 
-/// Encodes a reply, or the reason why it would not reach the caller unchanged.
-pub(super) fn encode_reply<T: Serialize + DeserializeOwned>(reply: &T) -> Bytes {
-    let why = match round_trip(reply, Formats::All) {
-        Ok(encoded) => return encoded.bytes,
+/// Appends a reply to `out`, or else the reason why it would not reach the caller unchanged.
+pub(super) fn write_reply<T: Serialize + DeserializeOwned>(reply: &T, out: &mut Vec<u8>) {
+    let start = out.len();
+    let why = match round_trip(reply, Formats::All, out, decode) {
+        Ok(_) => return,
         Err(CodecError::Encode(why) | CodecError::Decode(why)) => why,
         Err(error) => error.to_string(),
     };
-    [&[FAILURE], why.as_bytes()].concat().into()
+    out.truncate(start);
+    out.push(FAILURE);
+    out.extend_from_slice(why.as_bytes());
 }
 
 /// serde does not show which variant of an untagged enum it serializes, but the outermost one can be seen.
@@ -200,7 +236,7 @@ pub(super) fn read<T: DeserializeOwned>(mut input: impl Read) -> Result<T, Codec
     };
     match next_byte(&mut input)? {
         None => Ok(value),
-        Some(_) => Err(invalid("there are extra bytes after the value")),
+        Some(_) => Err(invalid(EXTRA_BYTES)),
     }
 }
 

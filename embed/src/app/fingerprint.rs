@@ -5,6 +5,7 @@
 use std::mem;
 
 use serde::Serialize;
+use smallvec::SmallVec;
 
 use super::{
     hash::{mix, mix_bytes},
@@ -41,7 +42,7 @@ impl Fingerprint {
 struct Hasher {
     /// The innermost open group, and those around it.
     current: Frame,
-    outer: Vec<Frame>,
+    outer: SmallVec<[Frame; 8]>,
     lists: Order,
     /// The hash of the value that the last token completed.
     last: u64,
@@ -66,11 +67,12 @@ enum Order {
 }
 
 impl Hasher {
-    const fn new() -> Self {
+    #[inline]
+    fn new() -> Self {
         let current = Frame { order: Order::Fixed, hash: 0 };
         Self {
             current,
-            outer: Vec::new(),
+            outer: SmallVec::new(),
             lists: Order::Fixed,
             last: 0,
             after_some: false,
@@ -93,6 +95,7 @@ impl Hasher {
         }
     }
 
+    #[inline]
     fn open(&mut self, group: Group) {
         let (order, hash) = match group {
             Group::Some => (Order::Fixed, 1),
@@ -108,10 +111,12 @@ impl Hasher {
     }
 }
 
+#[inline]
 fn text(seed: u64, text: &str) -> u64 {
     bytes(seed, text.as_bytes())
 }
 
+#[inline]
 fn bytes(seed: u64, bytes: &[u8]) -> u64 {
     mix_bytes(mix(seed, bytes.len() as u64), bytes)
 }
@@ -122,7 +127,8 @@ const fn integer(seed: u32, value: u128) -> u64 {
 }
 
 impl Visitor for Hasher {
-    #[inline]
+    // Inlined into the walker, where the kind of token is known.
+    #[inline(always)]
     fn visit(&mut self, token: Token<'_>) -> Result<(), Error> {
         self.has_empty_some |= self.after_some && matches!(token, Token::Unit | Token::None);
         if !matches!(token, Token::Open(Group::Newtype(_))) {

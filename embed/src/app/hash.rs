@@ -49,6 +49,7 @@ pub(super) const fn mix(state: u64, word: u64) -> u64 {
     x ^ (x >> 31)
 }
 
+#[inline]
 pub(super) fn mix_bytes(state: u64, bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<8>();
     let state = words.iter().fold(state, |state, word| mix(state, u64::from_le_bytes(*word)));

@@ -9,6 +9,9 @@ use super::{
     snapshot::{self, FrozenApp, SnapshotOptions},
 };
 
+/// The bytes that are reserved for each reply.
+const REPLY_CAPACITY: usize = 32;
+
 /// Decoding a larger command takes too long to do inline.
 const BRIEF_BYTES: usize = 1024;
 
@@ -60,8 +63,11 @@ impl<A: App> Machine<A> {
         }
     }
 
-    fn reply(&mut self, entry: &Entry, command: &[u8]) -> Bytes {
-        self.run(entry, command).map_or_else(Bytes::new, |reply| codec::encode_reply(&reply))
+    /// Applies one command, and appends its reply to `out`.
+    fn reply(&mut self, entry: &Entry, command: &[u8], out: &mut Vec<u8>) {
+        if let Some(reply) = self.run(entry, command) {
+            codec::write_reply(&reply, out);
+        }
     }
 
     pub(crate) fn migrate(&mut self, version: u32) {
@@ -79,10 +85,17 @@ impl<A: App> StateMachine for Machine<A> {
     type Reply = Bytes;
 
     fn apply(&mut self, entry: &Entry) -> Bytes {
-        let Some(commands) = batch::split(&entry.payload) else { return self.reply(entry, &entry.payload) };
-        let replies: Vec<Bytes> = commands.into_iter().map(|command| self.reply(entry, command)).collect();
+        let Some(commands) = batch::split(&entry.payload) else {
+            let mut reply = Vec::with_capacity(REPLY_CAPACITY);
+            self.reply(entry, &entry.payload, &mut reply);
+            return reply.into();
+        };
+        let mut replies = batch::Builder::with_capacity(REPLY_CAPACITY * commands.len());
+        for command in commands {
+            replies.push(|out| self.reply(entry, command, out));
+        }
         // The proposers get an error for a reply that is too large to send.
-        batch::join(replies.iter()).unwrap_or_default()
+        replies.finish().unwrap_or_default()
     }
 
     fn apply_unheard(&mut self, entry: &Entry) {

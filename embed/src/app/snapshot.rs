@@ -9,7 +9,7 @@ use tracing::error;
 
 use super::{
     App, CodecError,
-    codec::{self, Formats, RoundTrip},
+    codec::{self, Decoded, Formats},
     fingerprint::Fingerprint,
 };
 use crate::Stopped;
@@ -79,7 +79,10 @@ impl<A: App> FrozenApp<A> {
 
 /// Encodes `app`, and checks that the bytes decode as an equal state. Returns them and the state's hash.
 pub(super) fn read_back<A: App>(app: &A, formats: Formats) -> Result<(Bytes, Option<u64>), CodecError> {
-    let RoundTrip { bytes, copy, is_reordered } = codec::round_trip(app, formats)?;
+    let mut bytes = Vec::new();
+    let Decoded { copy, is_reordered } =
+        codec::round_trip(app, formats, &mut bytes, |bytes| codec::read(bytes))?;
+    let bytes = Bytes::from(bytes);
     if is_reordered && !varies(&bytes, |copy: &A| Fingerprint::of(copy).ok()) {
         return Err(codec::altered(app, &copy));
     }

@@ -80,7 +80,10 @@ fn invalid_data_is_refused() {
     let error = |bytes: &[u8]| decode::<Old>(bytes).unwrap_err().to_string();
     assert_eq!(error(b"\x03\xa5Close"), "unknown format version 3 (known versions: 1 and 2)");
     assert_eq!(error(b""), "invalid data: it is empty");
-    assert_eq!(error(b"\x01\xa5Close\x00"), "invalid data: there are extra bytes after the value");
+    for extra in 0..=u8::MAX {
+        let bytes = [&b"\x01\xa5Close"[..], &[extra]].concat();
+        assert_eq!(error(&bytes), "invalid data: there are extra bytes after the value");
+    }
     assert!(error(b"\x01\xa2\x1b\n").contains("unknown variant `\u{fffd}\u{fffd}`"));
     let bytes = encode(&deposit()).unwrap();
     for len in 1..bytes.len() {

@@ -206,6 +206,19 @@ fn a_state_that_decoding_would_sort_is_not_written() {
 }
 
 #[test]
+fn a_state_that_only_a_slice_could_decode_is_not_written() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Name {
+        #[serde(deserialize_with = "borrowed")]
+        text: String,
+    }
+    fn borrowed<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+        <&str>::deserialize(deserializer).map(String::from)
+    }
+    assert!(snapshot_error(Cell(Name { text: "ada".into() })).contains("`text` cannot be decoded again"));
+}
+
+#[test]
 fn a_patch_field_with_its_own_deserializer_works() {
     #[derive(Clone, PartialEq, Serialize, Deserialize)]
     struct Patch {
