@@ -211,7 +211,7 @@ impl Builder {
             assert!(
                 A::VERSION >= 1 && A::VERSION <= MAX_APP_VERSION,
                 "`App::VERSION` must be from 1 to 16,777,216"
-            )
+            );
         }
         let mut machine = Machine::new(app);
         machine.snapshots.verify = self.verify_snapshots;

@@ -204,7 +204,7 @@ impl<M: StateMachine> Guard<M> {
             self.monitor.fail(reason);
             self.raft.shutdown().await;
         }
-        pending().await
+        pending::<()>().await;
     }
 
     async fn has_arbitrary_hash(&self) -> bool {

@@ -117,9 +117,9 @@ async fn removing_the_last_old_member_switches_the_version() {
     let site = Site::new(3);
     let old = site.start_each(|builder| builder, |_| Account::<1>::default()).await;
     let mut new = Vec::new();
-    for node in 0..2 {
-        old[node].shutdown().await;
-        new.push(start::<2>(&site, node).await.unwrap());
+    for (position, node) in old[..2].iter().enumerate() {
+        node.shutdown().await;
+        new.push(start::<2>(&site, position).await.unwrap());
     }
     // A member that replaces itself is removed too, but must still be able to return.
     old[2].shutdown().await;

@@ -230,19 +230,18 @@ fn a_patch_field_with_its_own_deserializer_works() {
         Option::deserialize(deserializer).map(Some)
     }
     for (limit, note) in [(Some(None), None), (Some(Some(5)), Some(Value::Null))] {
-        assert_eq!(as_reply(Patch { limit: None, note: None }, Patch { limit, note }), Ok(()));
+        assert_eq!(as_reply(&Patch { limit: None, note: None }, &Patch { limit, note }), Ok(()));
     }
 }
 
 /// Sends `value` as a reply, and returns the reason if it is refused. `sound` is any value that can be encoded.
-fn as_reply<T>(sound: T, value: T) -> Result<(), String>
+fn as_reply<T>(sound: &T, value: &T) -> Result<(), String>
 where
     T: Clone + PartialEq + Serialize + DeserializeOwned + Send + 'static,
 {
-    let entry =
-        Entry { id: LogId::ZERO, kind: EntryKind::Command, payload: quorate::encode(&sound).unwrap() };
+    let entry = Entry { id: LogId::ZERO, kind: EntryKind::Command, payload: quorate::encode(sound).unwrap() };
     let reply = Machine::new(Cell(value.clone())).apply(&entry);
-    quorate::decode(&reply).map(|copy: T| assert!(copy == value)).map_err(|error| error.to_string())
+    quorate::decode(&reply).map(|copy: T| assert!(copy == *value)).map_err(|error| error.to_string())
 }
 
 #[test]
@@ -253,10 +252,10 @@ fn a_change_of_only_the_variant_is_found() {
         Small(u32),
         Large(u64),
     }
-    let refund = as_reply(Price::Full { cents: 9 }, Price::Refund { cents: 9 });
+    let refund = as_reply(&Price::Full { cents: 9 }, &Price::Refund { cents: 9 });
     assert!(refund.unwrap_err().contains("it would be decoded as another value"));
-    assert!(as_reply(None, Some(Size::Large(1))).is_err());
-    assert_eq!(as_reply(Cow::from(""), Cow::Borrowed("a")), Ok(()));
+    assert!(as_reply(&None, &Some(Size::Large(1))).is_err());
+    assert_eq!(as_reply(&Cow::from(""), &Cow::Borrowed("a")), Ok(()));
 }
 
 #[tokio::test]
@@ -290,5 +289,5 @@ async fn the_deepest_value_fits_on_every_stack() {
     node.shutdown().await;
     assert_eq!(open(&dir, Cell(NONE)).await.unwrap().read(|cell| cell.0.clone()).await.unwrap(), deepest);
     // The same in the second format.
-    assert_eq!(as_reply((None, Value::Null), (Some(()), nested(255, Value::Null))), Ok(()));
+    assert_eq!(as_reply(&(None, Value::Null), &(Some(()), nested(255, Value::Null))), Ok(()));
 }

@@ -284,7 +284,7 @@ impl World {
             Error::Stopped(Stopped::Outdated { .. }) => self.outdated(slot, &what),
             Error::Start(why) if why.contains("the cluster has switched") => self.outdated(slot, &what),
             Error::Stopped(Stopped::Diverged { .. } | Stopped::StateChanged { .. }) => {
-                self.run.fail("version", what)
+                self.run.fail("version", what);
             }
             _ if process.io_failed.is_set() => {}
             _ => self.run.fail("stop", what),
