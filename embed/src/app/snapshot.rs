@@ -103,7 +103,7 @@ pub(crate) fn has_arbitrary_hash<A: App>(app: &A) -> bool {
     let is_arbitrary = codec::encode(app).is_ok_and(|bytes| varies(&bytes, A::state_hash));
     if is_arbitrary {
         error!(
-            "equal states have different hashes, so a changed state cannot be detected. If a `HashMap` or `HashSet` \
+            "equal states have different hashes, so a changed state cannot be detected. If a hash map or hash set \
              is converted to a `Vec` for serialization, sort it; or else override `App::state_hash`"
         );
     }
