@@ -68,6 +68,8 @@ pub(crate) struct Log {
 
 impl Log {
     pub(crate) fn capture() -> Self {
+        // Without a subscriber, the first thread to reach a log statement would turn it off for all threads.
+        let _already_set = tracing_subscriber::fmt().with_writer(std::io::sink).try_init();
         let file = tempfile::NamedTempFile::new().unwrap();
         let subscriber = tracing_subscriber::fmt().with_writer(file.reopen().unwrap()).finish();
         Self { file, _default: tracing::subscriber::set_default(subscriber) }

@@ -237,8 +237,11 @@ async fn a_wrong_replay_is_never_written_to_a_snapshot() {
         config.snapshots.entries = 10;
         config.snapshots.keep_entries = 0;
     });
-    assert_changed(&within(eager.start(release::<1>("alan", true))).await.unwrap_err());
-    assert!(log.contains("the replay of the log has not been verified yet"));
+    until(async || {
+        assert_changed(&eager.clone().start(release::<1>("alan", true)).await.unwrap_err());
+        log.contains("the replay of the log has not been verified yet")
+    })
+    .await;
     assert_eq!(deposit(&open(&dir, release::<1>("alan", false)).await.unwrap()).await, 610);
 }
 
