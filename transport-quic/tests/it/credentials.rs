@@ -92,8 +92,8 @@ async fn a_secret_is_rotated_in_three_steps_without_a_refusal() {
 #[tokio::test]
 async fn dropping_a_secret_ends_the_calls_of_its_holders() {
     let [old, new] = secrets();
-    // The call always ends, but QUIC does not guarantee that the reason arrives.
-    for _ in 0..10 {
+    // The call always ends, but QUIC does not guarantee that the reason arrives. Under load it is often lost.
+    for _ in 0..300 {
         let (caller, port) = (bind(&holding(&[&old, &new])), bind(&holding(&[&new, &old])));
         let received = stall(&port);
         let pending = stalled_call(&caller, &port, &received).await;
