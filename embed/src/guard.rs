@@ -7,7 +7,10 @@ use std::{future::pending, mem, pin::pin, sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_core::{Index, RoleKind, StateMachine};
 use quorate_runtime_tokio::{self as runtime, Agreement};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep, timeout},
+};
 use tracing::{debug, error, warn};
 
 use crate::{
@@ -106,7 +109,7 @@ impl<M: StateMachine> Guard<M> {
 
     /// Records the hash of the current state, so that the next start can verify its replay up to here.
     pub(crate) async fn checkpoint(&self) {
-        if self.raft.read_stale(Replica::checkpoint).await.is_ok() {
+        if self.read_slowly(Replica::checkpoint).await.is_some() {
             self.save().await;
         }
     }
@@ -131,7 +134,7 @@ impl<M: StateMachine> Guard<M> {
         if leadership.role != RoleKind::Leader {
             return None;
         }
-        let state = self.raft.read_stale(Replica::export).await.ok()?.unwrap_or_else(|error| {
+        let state = self.read_slowly(Replica::export).await?.unwrap_or_else(|error| {
             warn!(%error, "the initial state cannot be replicated, so every node must be started with the same one");
             Bytes::new()
         });
@@ -208,7 +211,14 @@ impl<M: StateMachine> Guard<M> {
     }
 
     async fn has_arbitrary_hash(&self) -> bool {
-        self.raft.read_stale(Replica::has_arbitrary_hash).await == Ok(true)
+        self.read_slowly(Replica::has_arbitrary_hash).await == Some(true)
+    }
+
+    /// Runs a read of the whole state. Once it has begun, it may take longer than the runtime's timeout.
+    async fn read_slowly<R: Send + 'static>(&self, read: fn(&Replica<M>) -> R) -> Option<R> {
+        let (sender, result) = oneshot::channel();
+        let _timed_out = self.raft.read_stale(move |replica| drop(sender.send(read(replica)))).await;
+        result.await.ok()
     }
 
     async fn tick_forever(&self) {
