@@ -35,6 +35,20 @@ const KEYS: &[(&str, &str)] = &[
     ("peer-transport-security.auto-tls", "peer-auto-tls"),
     ("peer-transport-security.allowed-cn", "peer-cert-allowed-cn"),
     ("peer-transport-security.allowed-hostname", "peer-cert-allowed-hostname"),
+    ("peer-transport-security.skip-client-san-verification", "peer-skip-client-san-verification"),
+    ("discovery-config.token", "discovery-token"),
+    ("discovery-config.client.endpoints", "discovery-endpoints"),
+    ("discovery-config.client.dial-timeout", "discovery-dial-timeout"),
+    ("discovery-config.client.request-timeout", "discovery-request-timeout"),
+    ("discovery-config.client.keepalive-time", "discovery-keepalive-time"),
+    ("discovery-config.client.keepalive-timeout", "discovery-keepalive-timeout"),
+    ("discovery-config.client.secure.insecure-transport", "discovery-insecure-transport"),
+    ("discovery-config.client.secure.insecure-skip-tls-verify", "discovery-insecure-skip-tls-verify"),
+    ("discovery-config.client.secure.cert", "discovery-cert"),
+    ("discovery-config.client.secure.key", "discovery-key"),
+    ("discovery-config.client.secure.cacert", "discovery-cacert"),
+    ("discovery-config.client.auth.username", "discovery-user"),
+    ("discovery-config.client.auth.password", "discovery-password"),
     ("socket-options.reuse-address", "socket-reuse-address"),
     ("socket-options.reuse-port", "socket-reuse-port"),
     ("experimental-snapshot-catch-up-entries", "experimental-snapshot-catchup-entries"),
@@ -44,7 +58,10 @@ const KEYS: &[(&str, &str)] = &[
 const SECURITY_WORDS: [&str; 10] =
     ["auth", "ca-", "cert", "cipher", "crl", "key", "secret", "secur", "tls", "trust"];
 
-/// A value at one of the two levels that the file can have.
+/// The most levels of keys, as in `discovery-config.client.secure.cert`.
+const LEVELS: usize = 4;
+
+/// A value at any level of the file.
 #[derive(Clone, Debug)]
 enum Value {
     Null,
@@ -89,7 +106,8 @@ pub(super) fn read(path: &Path) -> Result<Settings> {
 /// Replaces a section with its entries, named `SECTION.KEY`.
 fn flatten(entry: Entry) -> Vec<Entry> {
     let Value::Section(entries) = entry.value else { return vec![entry] };
-    entries.into_iter().map(|inner| Entry { key: format!("{}.{}", entry.key, inner.key), ..inner }).collect()
+    let qualify = |inner: Entry| Entry { key: format!("{}.{}", entry.key, inner.key), ..inner };
+    entries.into_iter().map(qualify).flat_map(flatten).collect()
 }
 
 /// Returns the flag that a key sets. etcd skips unknown keys; that is an error here if it could weaken
@@ -106,6 +124,8 @@ fn flag_of(key: &str) -> Result<Option<Flag>, String> {
             Err(format!("is in the wrong place, where etcd ignores it: make it `{key}` under `{section}`"))
         }
         (Some(flag), _) => Ok(Some(flag)),
+        // Discovery is refused, so the settings of its client protect nothing.
+        (None, _) if key.starts_with("discovery-config.client.") => Ok(None),
         (None, _) if key.contains('.') || SECURITY_WORDS.iter().any(|word| key.contains(word)) => {
             Err("is unknown, and may be meant as a security setting: correct or remove it".to_owned())
         }
@@ -162,8 +182,11 @@ impl<'a> Reader<'a> {
                 (anchor, Value::Null)
             }
             Event::Scalar(text, _, anchor, _) => (anchor, Value::Scalar(text.into_owned())),
-            Event::SequenceStart(anchor, _) if depth <= 2 => (anchor, Value::List(self.list()?)),
-            Event::MappingStart(anchor, _) if depth < 2 => (anchor, Value::Section(self.section(depth + 1)?)),
+            Event::SequenceStart(anchor, _) if depth <= LEVELS => (anchor, Value::List(self.list()?)),
+            Event::MappingStart(anchor, _) if depth < LEVELS => {
+                (anchor, Value::Section(self.section(depth + 1)?))
+            }
+            // Aliases of sections within sections would multiply the size at each level.
             Event::Alias(anchor) => match self.anchors.get(&anchor) {
                 Some(value) if depth < 2 || !matches!(value, Value::Section(_)) => return Ok(value.clone()),
                 _ => return Err(self.fault("this alias cannot be used here")),

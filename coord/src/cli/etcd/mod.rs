@@ -82,6 +82,9 @@ fn plan(command_line: Settings, variables: &Variables) -> Result<Plan> {
     plan.metrics.enabled = true;
     plan.timing.election_timeout = settings.milliseconds("election-timeout")?;
     plan.timing.heartbeat_interval = settings.milliseconds("heartbeat-interval")?;
+    for flag in ["experimental-max-learners", "max-learners"] {
+        plan.max_learners = settings.number(flag)?.unwrap_or(plan.max_learners);
+    }
     clients::apply(&mut settings, &mut plan)?;
     storage(&settings, &mut plan)?;
     plan.backups = backups(&settings)?;

@@ -230,6 +230,31 @@ fn a_file_replaces_flags_and_variables() {
 }
 
 #[test]
+fn the_learner_limit_is_honoured() {
+    assert_eq!(planned("--max-learners 3").unwrap().max_learners, 3);
+    assert_eq!(planned("ETCD_EXPERIMENTAL_MAX_LEARNERS=2").unwrap().max_learners, 2);
+    assert_eq!(from_file("max-learners: 0", "").unwrap().max_learners, 0);
+}
+
+#[test]
+fn discovery_is_refused_and_its_tuning_is_ignored() {
+    for plan in [
+        planned("ETCD_DISCOVERY_TOKEN=t"),
+        planned("ETCD_DISCOVERY_ENDPOINTS=http://a:1"),
+        from_file("discovery-token: t", ""),
+        from_file("discovery-config: {token: t}", ""),
+        from_file("discovery-config: {client: {endpoints: ['http://a:1']}}", ""),
+    ] {
+        let error = plan.unwrap_err();
+        assert!(error.contains("is not supported. There is no discovery"), "{error}");
+    }
+    let tuning = "discovery-config: {token: '', client: {endpoints: [], secure: {cert: c, server-name: s}}}";
+    let notices = from_file(tuning, "").unwrap().notices.join("\n");
+    assert!(notices.contains("`discovery-config.client.secure.cert` is ignored"), "{notices}");
+    assert!(notices.contains("`discovery-config.client.secure.server-name` is unknown"), "{notices}");
+}
+
+#[test]
 fn errors_in_a_file_name_their_line() {
     for (yaml, expected) in [
         ("", "line 1: the file has no settings"),
@@ -248,7 +273,11 @@ fn errors_in_a_file_name_their_line() {
             "peer-transport-security:\n  allowed-cn: [a]",
             "`peer-transport-security.allowed-cn` is not supported",
         ),
-        ("a:\n  b:\n    c: d", "line 3: the value is nested too deeply"),
+        ("a:\n  b:\n    c: {d: {e: f}}", "line 3: the value is nested too deeply"),
+        (
+            "peer-transport-security:\n  skip-client-san-verification: false",
+            "`peer-transport-security.skip-client-san-verification` is not supported",
+        ),
         ("a: &a [x]\nb: [*a]", "line 2: expected text"),
     ] {
         let error = from_file(yaml, "").unwrap_err();
