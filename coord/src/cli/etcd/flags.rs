@@ -52,6 +52,23 @@ impl Flag {
     pub(super) fn variable(self) -> String {
         format!("ETCD_{}", self.name.to_ascii_uppercase().replace('-', "_"))
     }
+
+    /// Returns whether a security flag with this canonical value acts in etcd as if it were not given.
+    pub(super) fn is_default(self, value: &str) -> bool {
+        let default = match self.name {
+            "auth-token" => "simple",
+            "auth-token-ttl" => "300",
+            "bcrypt-cost" => "10",
+            "cors" | "host-whitelist" => "*",
+            "enable-grpc-gateway" => "true",
+            "self-signed-cert-validity" => "1",
+            "tls-max-version" => "TLS1.3",
+            "tls-min-version" => "TLS1.2",
+            _ if self.kind == Kind::Bool => "false",
+            _ => "",
+        };
+        value == default
+    }
 }
 
 type Flags = &'static [(&'static str, Kind)];

@@ -128,7 +128,10 @@ impl Settings {
             return Ok(());
         }
         let why = format!("all settings come from {path}");
-        if flag.row.security {
+        // Container images export defaults. Of those, only the token lifetime can be stricter than the file.
+        let is_stricter =
+            flag.name == "auth-token-ttl" && self.number::<i64>(flag.name)? > value.parse::<i64>().ok();
+        if flag.row.security && (is_stricter || !flag.is_default(value)) {
             return Err(Failure::new(format!(
                 "{source} is a security setting and would have no effect, because {why}: move it there, or remove it"
             )));

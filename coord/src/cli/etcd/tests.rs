@@ -230,6 +230,28 @@ fn a_file_replaces_flags_and_variables() {
 }
 
 #[test]
+fn a_security_default_beside_a_file_is_dropped_with_a_notice() {
+    let expected = effect(planned("--name a").unwrap());
+    for given in [
+        "ETCD_AUTO_TLS=false",
+        "ETCD_CLIENT_CERT_AUTH=0",
+        "ETCD_AUTH_TOKEN=simple",
+        "ETCD_AUTH_TOKEN_TTL=300",
+        "--tls-min-version=TLS1.2",
+    ] {
+        let plan = from_file("name: a", given).unwrap();
+        let notice = format!("{} is ignored, because", given.split_once('=').unwrap().0);
+        assert!(plan.notices[0].starts_with(&notice), "{:?}", plan.notices);
+        assert_eq!(effect(plan), expected);
+    }
+    for (yaml, given) in
+        [("auth-token-ttl: 301", "ETCD_AUTH_TOKEN_TTL=300"), ("name: a", "ETCD_ENABLE_GRPC_GATEWAY=false")]
+    {
+        assert!(from_file(yaml, given).unwrap_err().contains("is a security setting"), "{given}");
+    }
+}
+
+#[test]
 fn the_learner_limit_is_honoured() {
     assert_eq!(planned("--max-learners 3").unwrap().max_learners, 3);
     assert_eq!(planned("ETCD_EXPERIMENTAL_MAX_LEARNERS=2").unwrap().max_learners, 2);
