@@ -155,12 +155,14 @@ async fn requests_are_bounded_in_size() {
 async fn a_node_says_how_it_is() {
     let served = alone().await;
     let (mut kv, mut maintenance) = (served.kv().await, served.maintenance().await);
+    let empty = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
+    assert_eq!((empty.db_size, empty.db_size_in_use), (1, 1), "etcdctl divides by the size");
     kv.put(put("a", "1")).await.unwrap();
     let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
     is_filled(status.header, 2);
     assert_eq!((status.version.as_str(), status.leader, status.is_learner), (ETCD_API_VERSION, 1, false));
     assert!(status.raft_index >= 2 && status.raft_applied_index >= 2 && status.raft_term > 0, "{status:?}");
-    assert!(status.db_size > 0 && status.db_size_in_use > 0 && status.errors.is_empty(), "{status:?}");
+    assert!(status.db_size > 1 && status.db_size_in_use > 1 && status.errors.is_empty(), "{status:?}");
 
     served.stop().await;
 }

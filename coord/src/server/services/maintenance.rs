@@ -53,7 +53,8 @@ impl Maintenance for Context {
         let read = |machine: &Machine| (machine.revision(), machine.bytes(), machine.alarms().to_vec());
         let (revision, bytes, alarms) = self.read_local(read).await?;
         let (raft, id) = (self.node.status().await.map_err(|_| stopped())?.raft, self.node.id());
-        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+        // `etcdctl endpoint status` of etcd 3.6 divides by the size.
+        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX).max(1);
         let no_leader = raft.leader.is_none().then(|| NO_LEADER.to_owned());
         let mut response = Response::new(StatusResponse {
             header: Some(self.header(revision)),
