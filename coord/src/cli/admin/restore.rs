@@ -30,7 +30,7 @@ use crate::cli::{
 
 const EXAMPLES: &str = "\
 Creates the data directory of one node. SOURCE is a backup, a file saved by
-`etcdctl snapshot save` from quorate or from etcd 3.4 or 3.5, or the data directory
+`etcdctl snapshot save` from quorate or from etcd 3.4 to 3.6, or the data directory
 of a cleanly stopped etcd member. It is never modified. Keys, history, revisions,
 leases, users and roles carry over.
 

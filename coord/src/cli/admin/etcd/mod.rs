@@ -103,7 +103,16 @@ impl Source {
             return Err(damaged("its SHA-256 does not match, so it is damaged or truncated".into()));
         }
         let reader = Progress::new("reading etcd's data", bytes, &file);
-        let state = state::read(reader, bytes - bytes % SECTOR, token_key).map_err(damaged)?;
+        let state = state::read(reader, bytes - bytes % SECTOR, token_key).map_err(|error| match error {
+            state::Error::Damaged(why) => damaged(why),
+            state::Error::Newer(major, minor) => {
+                let newest = format!("{}.{}", state::NEWEST.0, state::NEWEST.1);
+                Failure::new(format!(
+                    "{path} is in the format of etcd {major}.{minor}, and only etcd 3.4 to {newest} can be \
+                     imported: downgrade etcd to {newest}, and take another snapshot"
+                ))
+            }
+        })?;
         let state::State { machine, applied, users, roles, is_key_guessable, mut warnings } = state;
         if let Some(log) = &self.log {
             wal::check(log, applied, &machine).map_err(|why| {

@@ -28,6 +28,29 @@ pub(super) struct State {
     pub(super) warnings: Vec<String>,
 }
 
+/// Why a database can't be imported.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Error {
+    Damaged(String),
+    /// Its storage version, which is after [`NEWEST`].
+    Newer(u32, u32),
+}
+
+impl From<String> for Error {
+    fn from(why: String) -> Self {
+        Self::Damaged(why)
+    }
+}
+
+impl From<&str> for Error {
+    fn from(why: &str) -> Self {
+        Self::Damaged(why.to_owned())
+    }
+}
+
+/// The newest storage version that is known. etcd records one since 3.6.
+pub(super) const NEWEST: (u32, u32) = (3, 6);
+
 /// A value in the bucket `lease`.
 #[derive(Message)]
 struct Lease {
@@ -38,19 +61,22 @@ struct Lease {
 }
 
 /// Reads the database in the first `len` bytes of `file`. Holds one page at a time besides the result.
-pub(super) fn read(file: impl Read + Seek, len: u64, token_key: TokenKey) -> Result<State, String> {
+pub(super) fn read(file: impl Read + Seek, len: u64, token_key: TokenKey) -> Result<State, Error> {
     let mut database = Database::open(file, len)?;
     let mut import = Import::default();
     let (mut applied, mut compacted, mut current) = (0, -1, 1);
+    let mut version = Vec::new();
     database.scan("meta", &mut |key, value| {
         match key {
             b"consistent_index" => applied = big_endian(value)?,
             // etcd resumes a scheduled compaction when it starts.
             b"scheduledCompactRev" | b"finishedCompactRev" => compacted = compacted.max(revision(value)?.0),
+            b"storageVersion" => version = value.to_vec(),
             _ => {}
         }
         Ok(())
     })?;
+    check_version(&version)?;
     database.scan("key", &mut |key, value| {
         let (key, is_tombstone) = match key.split_at_checked(REVISION) {
             Some((key, b"t")) => (key, true),
@@ -94,6 +120,20 @@ pub(super) fn read(file: impl Read + Seek, len: u64, token_key: TokenKey) -> Res
     })
 }
 
+/// Checks a storage version such as `3.6.0`. It is empty before 3.6, and during the upgrade to it.
+fn check_version(version: &[u8]) -> Result<(), Error> {
+    if version.is_empty() {
+        return Ok(());
+    }
+    let text = String::from_utf8_lossy(version);
+    let mut numbers = text.split('.').map(str::parse::<u32>);
+    match (numbers.next(), numbers.next()) {
+        (Some(Ok(major)), Some(Ok(minor))) if (major, minor) > NEWEST => Err(Error::Newer(major, minor)),
+        (Some(Ok(_)), Some(Ok(_))) => Ok(()),
+        _ => Err("its storage version is malformed".into()),
+    }
+}
+
 /// The size of an encoded revision.
 const REVISION: usize = 17;
 
@@ -113,4 +153,20 @@ pub(super) fn big_endian(bytes: &[u8]) -> Result<u64, String> {
 
 pub(super) fn decode<M: Message + Default>(bytes: &[u8]) -> Result<M, String> {
     M::decode(bytes).map_err(|error| format!("a record is malformed ({error})"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_newer_storage_version_is_refused() {
+        for known in ["", "3.5.0", "3.6.0"] {
+            assert_eq!(check_version(known.as_bytes()), Ok(()), "{known}");
+        }
+        assert_eq!(check_version(b"3.7.0"), Err(Error::Newer(3, 7)));
+        assert_eq!(check_version(b"3.10.0"), Err(Error::Newer(3, 10)));
+        assert_eq!(check_version(b"4.0.0"), Err(Error::Newer(4, 0)));
+        assert!(matches!(check_version(b"3.x"), Err(Error::Damaged(_))));
+    }
 }
