@@ -1,6 +1,7 @@
 //! Builds a state from another store's records, keeping their revisions.
 
 use bytes::Bytes;
+use prost::Message as _;
 
 use super::{
     Machine,
@@ -8,7 +9,7 @@ use super::{
     lease::MAX_TTL,
     store::{Stored, Version},
 };
-use crate::pb::{command::AuthState, mvccpb::KeyValue};
+use crate::pb::{command::AuthState, etcdserverpb::PutRequest, mvccpb::KeyValue};
 
 /// The highest revision accepted. It leaves room for later writes.
 const MAX_REVISION: i64 = 1 << 62;
@@ -87,5 +88,15 @@ impl Machine {
     /// Returns the number of keys, including deleted keys that still have history.
     pub(crate) fn key_count(&self) -> usize {
         self.store.len()
+    }
+
+    /// Returns each existing key, and the encoded size of a put of its current value and lease.
+    pub(crate) fn put_sizes(&self) -> impl Iterator<Item = (&[u8], usize)> {
+        self.store.iter().filter_map(|(key, _, versions)| {
+            let Stored { value, lease, .. } = versions.last()?.stored?;
+            let field = |len: usize| if len == 0 { 0 } else { 1 + prost::length_delimiter_len(len) + len };
+            let rest = PutRequest { lease, ..PutRequest::default() }.encoded_len();
+            Some((key, field(key.len()) + field(value.len()) + rest))
+        })
     }
 }

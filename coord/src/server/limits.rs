@@ -83,6 +83,9 @@ pub struct LimitsError {
 }
 
 impl Limits {
+    /// The maximum of `request_bytes`. A request forwarded to the leader is limited to 4 MiB.
+    pub(crate) const MOST_REQUEST_BYTES: usize = 3 << 20;
+
     /// Checks that every limit is in range.
     ///
     /// # Errors
@@ -96,8 +99,7 @@ impl Limits {
             ("watches", self.watches, 0, most),
             ("snapshots", self.snapshots, 0, most),
             ("answer-bytes", self.answer_bytes, LARGE_BYTES, u32::MAX as usize),
-            // A request forwarded to the leader is limited to 4 MiB.
-            ("request-bytes", self.request_bytes, 1 << 10, 3 << 20),
+            ("request-bytes", self.request_bytes, 1 << 10, Self::MOST_REQUEST_BYTES),
             ("request-seconds", self.request_seconds, 1, 3600),
             ("txn-ops", self.txn_ops, 1, 10_000),
         ] {

@@ -11,8 +11,9 @@ use super::{
 };
 use crate::{
     cli::escape::escape,
-    machine::{Import, Machine},
+    machine::{Import, MAX_REQUEST_BYTES, Machine},
     pb::mvccpb::KeyValue,
+    server::Limits,
 };
 
 /// The contents of a database.
@@ -110,6 +111,7 @@ pub(super) fn read(file: impl Read + Seek, len: u64, token_key: TokenKey) -> Res
             escape(first)
         ));
     }
+    warnings.extend(too_large(&machine));
     Ok(State {
         machine,
         applied,
@@ -118,6 +120,27 @@ pub(super) fn read(file: impl Read + Seek, len: u64, token_key: TokenKey) -> Res
         is_key_guessable,
         warnings,
     })
+}
+
+/// Returns a warning about the values that a client could not write again with the default limits.
+fn too_large(machine: &Machine) -> Option<String> {
+    let large: Vec<_> = machine.put_sizes().filter(|(_, size)| *size > MAX_REQUEST_BYTES).collect();
+    let (key, size) = large.iter().max_by_key(|(_, size)| *size)?;
+    let most = Limits::MOST_REQUEST_BYTES;
+    let over_most = large.iter().filter(|(_, size)| *size > most).count();
+    let mut warning = format!(
+        "{} key(s) are imported, but are too large to write again with the default request limit of \
+         {MAX_REQUEST_BYTES} bytes. The largest is \"{}\", whose put takes {size} bytes",
+        large.len(),
+        escape(key)
+    );
+    if over_most < large.len() {
+        warning += ". Raise --max-request-bytes (`quorate etcd`) or `request-bytes` under [limits]";
+    }
+    if over_most > 0 {
+        warning += &format!(". The limit can't be raised above {most} bytes, which {over_most} key(s) need");
+    }
+    Some(warning)
 }
 
 /// Checks a storage version such as `3.6.0`. It is empty before 3.6, and during the upgrade to it.
@@ -168,5 +191,37 @@ mod tests {
         assert_eq!(check_version(b"3.10.0"), Err(Error::Newer(3, 10)));
         assert_eq!(check_version(b"4.0.0"), Err(Error::Newer(4, 0)));
         assert!(matches!(check_version(b"3.x"), Err(Error::Damaged(_))));
+    }
+
+    /// Imports puts of values with these lengths, and returns the warning.
+    fn warning(puts: &[(&'static str, usize)]) -> Option<String> {
+        let mut import = Import::default();
+        for (revision, &(key, len)) in (2..).zip(puts) {
+            let kv = KeyValue {
+                key: key.into(),
+                value: vec![0_u8; len].into(),
+                create_revision: 2,
+                mod_revision: revision,
+                version: 1,
+                lease: 0,
+            };
+            import.put(revision, 0, &kv).unwrap();
+        }
+        too_large(&import.finish(1, -1).unwrap().0)
+    }
+
+    #[test]
+    fn current_values_over_the_request_limit_cause_a_warning() {
+        // The key and the framing take 7 bytes.
+        let fits = MAX_REQUEST_BYTES - 7;
+        assert_eq!(warning(&[("a", fits + 1), ("a", fits)]), None);
+
+        let one = warning(&[("a", fits + 1)]).unwrap();
+        assert!(one.starts_with("1 key(s)") && one.contains("\"a\", whose put takes 1572865 bytes"), "{one}");
+        assert!(one.contains("--max-request-bytes") && !one.contains("can't be raised"), "{one}");
+
+        let two = warning(&[("a", fits + 1), ("b\n", 3 << 20)]).unwrap();
+        assert!(two.starts_with("2 key(s)") && two.contains(r#"The largest is "b\n""#), "{two}");
+        assert!(two.ends_with("above 3145728 bytes, which 1 key(s) need"), "{two}");
     }
 }
