@@ -91,7 +91,7 @@ mod store;
 pub use archive::{ArchiveHeader, ArchiveReader, ArchiveWriter};
 pub use database::reader::RedbReader;
 pub use error::{Damage, Error, Fact, Lost, Misfit};
-pub use file::directory::Directory;
+pub use file::directory::{Directory, DirectoryLock};
 pub use inspect::{GroupInspection, Inspection, Inspector, SnapshotInspection};
 pub use offline::Forced;
 pub use options::{Identity, Options};

@@ -44,8 +44,8 @@ impl RedbStore {
     ///
     /// # Errors
     /// As [`RedbStore::create`]; [`Error::SameCluster`] if `identity` names the backup's own cluster, whose
-    /// nodes may still hold a different history; or if the backup is unreadable or damaged. No store is
-    /// created then.
+    /// nodes may still hold a different history; [`Error::InUse`] if a node [holds](RedbStore::lock_directory)
+    /// the directory; or if the backup is unreadable or damaged. No store is created then.
     pub fn restore(
         dir: impl AsRef<Path>,
         identity: Identity,
@@ -54,7 +54,9 @@ impl RedbStore {
         archive: &mut ArchiveReader,
     ) -> Result<Self, Error> {
         let dir = dir.as_ref();
-        let result = Self::restore_in(&open::create_directory(dir)?, identity, group, membership, archive);
+        let directory = open::create_directory(dir)?;
+        let _lock = Self::lock_directory(dir)?;
+        let result = Self::restore_in(&directory, identity, group, membership, archive);
         result.map_err(|error| open::with_dir(error, dir))
     }
 
@@ -108,7 +110,7 @@ impl RedbStore {
             store.begin_at(
                 group,
                 Base { id: snapshot.last, membership: snapshot.membership.clone() },
-                fingerprint,
+                archive.fingerprint.unwrap_or(fingerprint),
             )
         })
     }
@@ -151,6 +153,7 @@ impl RedbStore {
     ) -> Result<Vec<Forced>, Error> {
         let dir = dir.as_ref();
         let before = Self::identity_in(dir)?.ok_or_else(|| Error::Missing { dir: dir.to_owned() })?;
+        let _lock = Self::lock_directory(dir)?;
         let directory: Arc<dyn Directory> = Arc::new(FsDirectory::new(dir));
         Self::force_in(directory, before, new_cluster, record)
     }

@@ -19,6 +19,7 @@ use crate::{
 pub struct ArchiveReader {
     body: Body,
     info: SnapshotInfo,
+    pub(crate) fingerprint: Option<u64>,
 }
 
 impl ArchiveReader {
@@ -52,7 +53,15 @@ impl ArchiveReader {
 
     fn with_len(body: Body, len: Option<u64>) -> Result<Self, Error> {
         let info = body.whole(len)?;
-        Ok(Self { body, info })
+        Ok(Self { body, info, fingerprint: None })
+    }
+
+    /// Sets the [origin](quorate_core::Store::origin) of a store that is restored from this archive, in place of a
+    /// hash of its contents. Use it only if such stores never become members of the same cluster.
+    #[must_use]
+    pub const fn with_fingerprint(mut self, fingerprint: u64) -> Self {
+        self.fingerprint = Some(fingerprint);
+        self
     }
 
     /// Returns the archive's header.

@@ -11,6 +11,8 @@ use std::{
 
 use redb::{StorageBackend, backends::FileBackend};
 
+use crate::Error;
+
 /// The directory of one store.
 ///
 /// Tests implement this to inject faults and to control what survives a crash. A file grows when it is
@@ -191,8 +193,27 @@ impl Directory for FsDirectory {
     }
 }
 
+/// Keeps other nodes and offline commands out of a directory until it is dropped. See
+/// [`RedbStore::lock_directory`](crate::RedbStore::lock_directory).
+#[derive(Debug)]
+pub struct DirectoryLock {
+    _guard: LockGuard,
+}
+
+impl DirectoryLock {
+    pub(crate) fn acquire(dir: &Path) -> Result<Self, Error> {
+        let file = File::open(dir).map_err(|source| Error::Io { doing: "locking the directory", source })?;
+        match file.try_lock() {
+            Err(TryLockError::WouldBlock) => Err(Error::InUse),
+            // Some network file systems cannot lock a directory. The store's own lock still protects the store.
+            Ok(()) | Err(TryLockError::Error(_)) => Ok(Self { _guard: LockGuard(file) }),
+        }
+    }
+}
+
 /// Unlocks the file when dropped. Closing it is not enough: a child process that another thread is spawning
 /// shares the descriptor, and so the lock, until it calls `exec`.
+#[derive(Debug)]
 struct LockGuard(File);
 
 impl Drop for LockGuard {

@@ -182,6 +182,16 @@ impl RedbStore {
         open::identity_in(dir.as_ref())
     }
 
+    /// Locks the existing directory `dir` for a node, which may have no open store while it waits for its peers.
+    /// [`RedbStore::restore`] and [`RedbStore::force_single`] refuse a locked directory. The holder can create and open
+    /// stores in it.
+    ///
+    /// # Errors
+    /// [`Error::InUse`] if it is locked already, or an I/O error.
+    pub fn lock_directory(dir: impl AsRef<Path>) -> Result<crate::DirectoryLock, Error> {
+        crate::DirectoryLock::acquire(dir.as_ref())
+    }
+
     /// Moves the files of the store in `dir`, which may be damaged, to the directory `to`, so that a new store can
     /// be created in `dir`. Returns whether there were any. After a crash, call it again to move the rest.
     ///
