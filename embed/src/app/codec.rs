@@ -190,7 +190,7 @@ fn locate<T: DeserializeOwned>(bytes: &[u8], error: CodecError) -> CodecError {
     };
     let subject = subject(path.as_deref().unwrap_or_default().trim_start_matches('.'));
     CodecError::Decode(printable(format!(
-        "{subject} cannot be decoded again: {why}; check its serde attributes"
+        "{subject} cannot be decoded again: {why}; check its serde attributes: a skipped field needs `default`"
     )))
 }
 

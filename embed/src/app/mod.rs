@@ -163,14 +163,15 @@ pub(crate) use snapshot::has_arbitrary_hash;
 ///   `#[serde(rename)]`.
 /// - A new field of the state needs `#[serde(default)]`, and must be zero, `false`, `None` or empty until `migrate`
 ///   has run. To remove a field, empty it in `migrate`.
-/// - A command that uses a new variant or field needs [`required_version`](App::required_version). Without it, an
-///   older node stops at an unknown variant until it is upgraded, and diverges at an unknown field.
+/// - A command that uses a new variant or field needs [`required_version`](App::required_version). Without it, **all
+///   older nodes stop** at an unknown variant until they are upgraded, and diverge at an unknown field.
 /// - Keep the old behaviour and commands for as long as a log may hold entries from before the switch.
 ///
 /// **A forgotten version is caught.** A node records its state's hash about once a second, in snapshots and at
 /// [`shutdown`](crate::Node::shutdown). If a start computes another one, it fails with
-/// [`Stopped::StateChanged`](crate::Stopped::StateChanged), and the previous release still works. After a crash,
-/// the commands since the last hash are checked only against the other nodes.
+/// [`Stopped::StateChanged`](crate::Stopped::StateChanged), and the previous release still works. This covers the
+/// commands between the last snapshot and the last hash. A change that only other commands reveal is found when the
+/// nodes compare their states, about ten seconds later; the minority then stops, whichever release it runs.
 ///
 /// # Encoding
 ///
