@@ -32,7 +32,7 @@ pub enum Error {
     /// proposed. Retry once every member has been upgraded.
     #[error(
         "the command needs version {required} of the application, and the cluster is at version {current} until \
-         every member runs a newer one"
+         every member runs a release with a higher `App::VERSION`"
     )]
     #[non_exhaustive]
     NeedsVersion {
@@ -55,6 +55,12 @@ pub enum Error {
     Stopped(#[from] Stopped),
 }
 
+const JOIN_OTHER: &str = "It has accepted no write. Start it again, and it joins that cluster";
+
+const CHOOSE_CLUSTER: &str = "No data was changed. To keep the peer's cluster, start this node with an empty \
+    directory. To keep this node's, start the other cluster's nodes with empty directories. To keep both, remove the \
+    nodes of each from the other's peer lists and members";
+
 /// Why a node has stopped.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -67,6 +73,39 @@ pub enum Stopped {
         "node {0} has lost state: its data directory is an old copy. Start it again, and it rejoins under a new id"
     )]
     LostState(NodeId),
+    /// The data directory is a copy of a node that runs at another address.
+    #[error(
+        "this data directory is a copy of node {node}, which was found running at {original}. To add a node, start it \
+         with an empty directory. To run copies as a cluster of their own, list only the copies as peers"
+    )]
+    #[non_exhaustive]
+    Copy {
+        /// The id in the directory.
+        node: NodeId,
+        /// The address of the node that has this id.
+        original: String,
+    },
+    /// A peer belongs to another cluster, which goes on serving. The node has kept its data.
+    #[error(
+        "this node has stopped serving, because its peer {peer} belongs to another cluster. {}",
+        if *.can_join { JOIN_OTHER } else { CHOOSE_CLUSTER }
+    )]
+    #[non_exhaustive]
+    OtherCluster {
+        /// The peer's address.
+        peer: String,
+        /// Whether the node is alone and has accepted no write, so that its next start joins the other cluster.
+        can_join: bool,
+    },
+    /// A peer belongs to a cluster that was restored from another backup. The node has kept its data.
+    #[error(
+        "this node and its peer {peer} were not restored from the same backup with the same options. {CHOOSE_CLUSTER}"
+    )]
+    #[non_exhaustive]
+    OtherBackup {
+        /// The peer's address.
+        peer: String,
+    },
     /// The node's release is older than the cluster's [version](crate::App::VERSION).
     #[error(
         "the cluster has switched to version {cluster} of the application, and this release has version {release}. \
@@ -83,7 +122,9 @@ pub enum Stopped {
     #[error(
         "this release computes another state from {} than the one that was recorded, because `apply`, `migrate`, \
          `state_hash` or the state's type has changed or is not deterministic. The data is intact. Either run the \
-         previous release, or raise `App::VERSION` and let `App::migrate` turn the change on",
+         previous release, or raise `App::VERSION` and let `App::migrate` turn the change on. If a faulty release \
+         recorded that state, start this node with an empty directory, or once with `stop_on_divergence(false)` if it \
+         has no healthy peers",
         .index.map_or("the snapshot".to_owned(), |index| format!("the log up to index {index}"))
     )]
     #[non_exhaustive]
@@ -113,7 +154,7 @@ impl Stopped {
     /// Returns whether starting the node again makes it replace its former self.
     #[must_use]
     pub const fn is_lost_state(&self) -> bool {
-        matches!(self, Self::LostState(_))
+        matches!(self, Self::LostState(_) | Self::OtherCluster { can_join: true, .. })
     }
 }
 

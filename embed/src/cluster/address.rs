@@ -7,7 +7,7 @@ use quorate_transport_quic::PeerAddress;
 use crate::members::Record;
 
 /// Bounds the size of a status message and the number of concurrent probes.
-const MAX_PEERS: usize = 64;
+pub(super) const MAX_PEERS: usize = 64;
 
 /// A `host:port` in canonical form, with a scheme that is kept for the member list but never compared.
 #[derive(Clone, Debug)]

@@ -2,15 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use quorate_core::NodeId;
 use quorate_transport_quic::ClusterId;
 
 use super::{
-    Settings,
+    LOST_QUORUM, Settings,
     address::Address,
-    protocol::{Answer, Status},
+    moved,
+    protocol::{Answer, Status, statuses},
     state::State,
 };
-use crate::members::Record;
+use crate::{Stopped, members::Record};
 
 #[derive(PartialEq, Debug)]
 pub(super) enum Step {
@@ -22,12 +24,16 @@ pub(super) enum Step {
     Found(State),
     /// Ask these members of a cluster, in turn, for an id.
     Join(u64, Vec<Address>),
+    /// This directory must not enter its cluster.
+    Stop(Stopped),
 }
 
 pub(super) fn decide(settings: &Settings, state: &State, answers: &[Answer]) -> Step {
-    let statuses = answers.iter().filter_map(|(address, status)| Some((address, status.as_ref().ok()?)));
+    if let Some(copy) = moved::found_original(state, answers) {
+        return Step::Stop(copy);
+    }
     // A node that remembers its cluster never enters another.
-    let members: Vec<(&Address, &Status)> = statuses
+    let members: Vec<(&Address, &Status)> = statuses(answers)
         .filter(|(_, status)| status.id != 0 && [0, status.cluster].contains(&state.cluster))
         .collect();
     let clusters: BTreeSet<u64> = members.iter().map(|(_, status)| status.cluster).collect();
@@ -48,6 +54,9 @@ pub(super) fn decide(settings: &Settings, state: &State, answers: &[Answer]) -> 
             summary(answers)
         ));
     }
+    if !state.is_replacing && members.iter().any(|(_, status)| status.is_caller_removed) {
+        return Step::Stop(Stopped::Removed(NodeId(state.id)));
+    }
     if let Some(state) = as_founder(state, &members) {
         return Step::Found(state);
     }
@@ -55,7 +64,8 @@ pub(super) fn decide(settings: &Settings, state: &State, answers: &[Answer]) -> 
         members.iter().filter(|(_, status)| status.has_leader).map(|(address, _)| (*address).clone());
     match sponsors.collect::<Vec<_>>() {
         sponsors if sponsors.is_empty() => Step::Wait(format!(
-            "the cluster has no leader, and needs a quorum of its other members to admit this node ({})",
+            "the cluster has no leader, and needs a quorum of its other members to admit this node ({}). \
+             {LOST_QUORUM}",
             summary(answers)
         )),
         sponsors => Step::Join(cluster, sponsors),
@@ -119,7 +129,7 @@ fn form(settings: &Settings, state: &State, answers: &[Answer]) -> Step {
         // Only one node decides, so that the founders cannot disagree about who they are.
         Some(first) if Some(first) != own => Step::Wait(format!("{first} is about to form the cluster")),
         _ => {
-            let others = answers.iter().filter_map(|(_, status)| Some(status.as_ref().ok()?.token));
+            let others = statuses(answers).map(|(_, status)| status.token);
             Step::Form([state.token].into_iter().chain(others).collect())
         }
     }
@@ -146,8 +156,6 @@ fn describe(status: &Result<Status, String>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use quorate_runtime_tokio::NodeConfig;
-
     use super::*;
 
     const PEERS: [&str; 3] = ["a:1", "b:1", "c:1"];
@@ -158,16 +166,7 @@ mod tests {
 
     /// Decides for the node at `own`, whose token is 9 unless `state` says otherwise.
     fn step(own: &str, state: Option<State>, statuses: Vec<Option<Status>>) -> Step {
-        let settings = Settings {
-            advertise: Some(address(own)),
-            peers: PEERS.map(address).into(),
-            name: None,
-            client_urls: Vec::new(),
-            join_only: false,
-            max_learners: 1,
-            config: NodeConfig::default(),
-            version: 2,
-        };
+        let settings = Settings::for_test(own, &PEERS.join(","));
         let answer = |(peer, status): (&Address, Option<Status>)| {
             let status = status.map(|status| Status { address: peer.to_string(), ..status });
             (peer.clone(), status.ok_or("no response".to_owned()))
@@ -206,10 +205,19 @@ mod tests {
     #[test]
     fn a_node_joins_only_one_cluster_with_a_leader() {
         assert_eq!(step("a:1", None, vec![None, member(7, true)]), Step::Join(7, vec![address("c:1")]));
-        assert_waits(&step("a:1", None, vec![empty(2), member(7, false)]), "needs a quorum");
+        assert_waits(&step("a:1", None, vec![empty(2), member(7, false)]), "quorate recover");
         assert_waits(&step("a:1", None, vec![member(8, true), member(7, true)]), "different clusters");
         let lost = State { cluster: 7, id: 1, ..State::default() };
         assert_waits(&step("a:1", Some(lost), vec![member(8, true), None]), "no member of its cluster");
+    }
+
+    #[test]
+    fn a_removed_node_does_not_return_unless_it_asked_for_the_removal() {
+        let removed =
+            || vec![None, member(7, true).map(|status| Status { is_caller_removed: true, ..status })];
+        let lost = State { cluster: 7, id: 2, ..State::default() };
+        assert_eq!(step("a:1", Some(lost.clone()), removed()), Step::Stop(Stopped::Removed(NodeId(2))));
+        assert!(matches!(step("a:1", Some(State { is_replacing: true, ..lost }), removed()), Step::Join(..)));
     }
 
     #[test]

@@ -1,31 +1,26 @@
 //! Obtains an identity for a node without a usable store, by forming or joining a cluster.
 
-use std::time::Duration;
-
 use quorate_transport_quic::ClusterId;
-use tokio::time::{Instant, sleep};
-use tracing::{info, warn};
+use tokio::time::sleep;
+use tracing::info;
 
 use super::{
-    Reminder,
+    Waiting,
     address::Address,
     decide::{Step, decide, founder},
+    patrol,
     presence::{Phase, Presence},
-    protocol::{self, JOIN_TIMEOUT, Join, QUICK, Refusal, Request, Response},
+    protocol::{self, JOIN_TIMEOUT, Join, QUICK, Refusal, Request, Response, Status, Welcome},
     state::State,
 };
-use crate::{Error, Result, members::Record};
+use crate::{Error, Result, Stopped, members::Record};
 
-/// The pause between rounds of probes grows from the first value to the second.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
-
-/// Waiting is normal while the other nodes start. After this long it is logged as a warning.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The new contents of the node file, or the reason to try again.
+pub(super) type Attempt = Result<State, String>;
 
 /// Returns once the node file holds an identity and the plan for its store.
 pub(super) async fn enter(presence: &Presence) -> Result<()> {
-    let token = presence.random();
-    let address = presence.settings.advertise.as_ref().map(ToString::to_string).unwrap_or_default();
+    let (token, address) = (presence.random(), presence.settings.address());
     presence
         .commit(|state| {
             if state.is_empty() && (state.token == 0 || state.token_address != address) {
@@ -33,59 +28,54 @@ pub(super) async fn enter(presence: &Presence) -> Result<()> {
             }
         })
         .await?;
-    let (began, mut pause) = (Instant::now(), PAUSES.0);
-    let (mut early, mut late) = (Reminder::every(PATIENCE), Reminder::every(Duration::from_secs(30)));
+    if presence.environment.network.is_some() && presence.contacts().is_empty() {
+        // A cluster that has a member at this address calls within this time.
+        sleep(patrol::INTERVAL * 3 / 2).await;
+    }
+    let mut waiting = Waiting::begin();
     loop {
-        let why = match round(presence).await {
+        match round(presence).await? {
             Ok(planned) => return presence.commit(|state| *state = planned).await,
-            Err(Refusal { why, is_final: true }) => {
-                return Err(Error::Start(format!("this node cannot join: {why}")));
+            Err(why) => {
+                presence.set_phase(Phase::Searching);
+                waiting.because(&why).await;
             }
-            Err(Refusal { why, .. }) => why,
-        };
-        if began.elapsed() < PATIENCE && early.is_due(&why) {
-            info!("this node is waiting: {why}");
-        } else if began.elapsed() >= PATIENCE && late.is_due(&why) {
-            warn!("this node is waiting: {why}");
         }
-        presence.set_phase(Phase::Searching);
-        sleep(pause).await;
-        pause = (pause * 3 / 2).min(PAUSES.1);
     }
 }
 
-/// Probes the peers once and acts on their answers. Returns the new state, or the reason to wait.
-async fn round(presence: &Presence) -> Result<State, Refusal> {
-    let (round, state) = (presence.begin_round(), presence.state());
-    let answers = match &presence.environment.network {
-        Some(network) => protocol::probe_all(network, &presence.contacts()).await,
-        None => Vec::new(),
-    };
+/// Probes the peers once and acts on their answers.
+async fn round(presence: &Presence) -> Result<Attempt> {
+    let (round, state, contacts) = (presence.begin_round(), presence.state(), presence.contacts());
+    let mut answers = presence.probe(contacts.iter().cloned().chain(presence.callers())).await;
+    // A cluster without a leader must not keep a whole peer list from forming a new one.
+    let expects_this_node =
+        |it: &Status| it.id != 0 && it.knows_caller && (it.has_leader || contacts.is_empty());
+    answers.retain(|(address, status)| {
+        contacts.contains(address) || status.as_ref().map_or(true, expects_this_node)
+    });
     match decide(&presence.settings, &state, &answers) {
-        Step::Wait(why) => Err(why.into()),
-        _ if !presence.act(round) => Err("the cluster is being formed".into()),
+        Step::Wait(why) => Ok(Err(why)),
+        Step::Stop(why) => {
+            presence.commit(|state| state.is_copy |= matches!(why, Stopped::Copy { .. })).await?;
+            Err(why.into())
+        }
+        _ if !presence.act(round) => Ok(Err("the cluster is being formed".into())),
         Step::Found(planned) => {
             info!(cluster = %ClusterId(planned.cluster), node = planned.id, "the cluster was formed");
-            Ok(planned)
+            Ok(Ok(planned))
         }
-        Step::Form(tokens) => Ok(form(presence, tokens).await?),
+        Step::Form(tokens) => Ok(form(presence, tokens).await),
         Step::Join(cluster, sponsors) => {
-            let mut refusals = Vec::new();
-            for sponsor in sponsors {
-                match join(presence, &sponsor, cluster, state.id).await {
-                    Ok(planned) => return Ok(planned),
-                    Err(refusal) if refusal.is_final => return Err(refusal),
-                    Err(Refusal { why, .. }) => refusals.push(format!("{sponsor}: {why}")),
-                }
-            }
-            Err(format!("the cluster has not admitted it ({})", refusals.join("; ")).into())
+            presence.commit(|state| state.is_replacing = state.id != 0).await?;
+            join(presence, cluster, &sponsors, state.id).await
         }
     }
 }
 
 /// Asks every other founder a second time. If all confirm, there was an instant, between the two rounds, at
 /// which no listed peer knew of any cluster.
-async fn form(presence: &Presence, tokens: Vec<u64>) -> Result<State, String> {
+async fn form(presence: &Presence, tokens: Vec<u64>) -> Attempt {
     let settings = &presence.settings;
     if let Some(network) = &presence.environment.network {
         let confirmations = tokens.iter().skip(1).map(|token| Request::Confirm(*token));
@@ -105,12 +95,43 @@ async fn form(presence: &Presence, tokens: Vec<u64>) -> Result<State, String> {
     Ok(founder(cluster, tokens, 0, (1..).zip(&settings.peers).map(record).collect()))
 }
 
-async fn join(
+/// Asks each of `sponsors` in turn for an id in `cluster`.
+pub(super) async fn join(
+    presence: &Presence,
+    cluster: u64,
+    sponsors: &[Address],
+    former_id: u64,
+) -> Result<Attempt> {
+    let mut refusals = Vec::new();
+    for sponsor in sponsors {
+        match ask_to_join(presence, sponsor, cluster, former_id).await {
+            Ok(Welcome { id, voters: planned_voters, members, origin, avoided }) => {
+                info!(cluster = %ClusterId(cluster), node = id, "joining the cluster");
+                return Ok(Ok(State {
+                    cluster,
+                    id,
+                    members,
+                    planned_voters,
+                    origin,
+                    avoided,
+                    ..State::default()
+                }));
+            }
+            Err(Refusal { why, is_final: true }) => {
+                return Err(Error::Start(format!("this node cannot join: {why}")));
+            }
+            Err(Refusal { why, .. }) => refusals.push(format!("{sponsor}: {why}")),
+        }
+    }
+    Ok(Err(format!("the cluster has not admitted it ({})", refusals.join("; "))))
+}
+
+async fn ask_to_join(
     presence: &Presence,
     sponsor: &Address,
     cluster: u64,
     former_id: u64,
-) -> Result<State, Refusal> {
+) -> Result<Welcome, Refusal> {
     let network = presence.environment.network.as_deref().ok_or("this node has no peer port")?;
     let attempt = presence.random();
     presence.set_phase(Phase::Busy(attempt));
@@ -119,11 +140,7 @@ async fn join(
     let record = Some(Record { name, ..presence.settings.record(0) });
     let request = Request::Join(Join { cluster, attempt, record, former_id });
     match protocol::call(network, sponsor, request, JOIN_TIMEOUT + QUICK).await? {
-        Response::Welcome(welcome) if welcome.id != 0 && !welcome.voters.is_empty() => {
-            info!(cluster = %ClusterId(cluster), node = welcome.id, "joining the cluster");
-            let (id, members, planned_voters) = (welcome.id, welcome.members, welcome.voters);
-            Ok(State { cluster, id, members, planned_voters, ..State::default() })
-        }
+        Response::Welcome(welcome) if welcome.id != 0 && !welcome.voters.is_empty() => Ok(welcome),
         _ => Err("unexpected response".into()),
     }
 }

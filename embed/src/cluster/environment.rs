@@ -52,6 +52,10 @@ pub trait Disk: Debug + Send + Sync + 'static {
     fn identity(&self) -> BoxFuture<Result<Option<Identity>, storage::Error>>;
     /// Moves the files of any earlier store out of the way, and creates an empty store with group 0.
     fn create(&self, identity: Identity, membership: Membership) -> BoxFuture<Result<(), storage::Error>>;
+    /// Returns the paths to which the files of earlier stores were moved, if any are left.
+    fn former_data(&self) -> Option<String> {
+        None
+    }
     /// Opens the store.
     fn open(&self, identity: Identity) -> BoxFuture<Result<RedbStore, storage::Error>>;
     /// Returns the host that runs the store of node `id`, in place of one with threads and the system's clock.

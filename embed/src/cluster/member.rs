@@ -2,17 +2,20 @@
 
 use std::{any::Any, fmt, io, sync::Arc, time::Duration};
 
-use quorate_runtime_tokio::{self as runtime, StateMismatch};
+use quorate_core::{Membership, NodeId};
+use quorate_runtime_tokio::{self as runtime, StateMismatch, StopReason};
 use quorate_transport_quic::{ClusterId, Credentials, QuicTransport};
 use tokio::{
-    sync::{Mutex, watch},
+    sync::{Mutex, Notify, watch},
     task::JoinSet,
     time::timeout,
 };
 use tracing::warn;
 
 use super::{
-    Checkpoint, patrol,
+    Checkpoint,
+    address::Address,
+    patrol,
     presence::{Phase, Presence},
     sponsor::Admission,
     system,
@@ -20,7 +23,7 @@ use super::{
 use crate::{
     Error, Result, Stopped,
     members::{
-        Controllers, Options, PeerControl, Peers, Registry,
+        Controllers, Options, PeerControl, Peers, Record, Registry,
         control::{Client, view::Views},
     },
 };
@@ -35,6 +38,8 @@ pub struct Member<M: Registry> {
     cluster: u64,
     transport: Option<Arc<dyn PeerControl>>,
     presence: Arc<Presence>,
+    /// Whether the member list had this node's record before this start.
+    had_published: bool,
     views: Views,
     stopped: watch::Receiver<Option<Stopped>>,
     _supervisor: JoinSet<()>,
@@ -54,24 +59,31 @@ impl<M: Registry> Member<M> {
         let mut options =
             Options::new(state.cluster, known.clone(), transport.clone().map_or(Peers::None, Peers::Managed));
         options.max_learners = presence.settings.max_learners;
+        let had_published = state.member(state.id).is_some_and(|own| own.version > 0);
         options.cached = state.members;
-        let saver = presence.clone();
-        options.save = Some(Arc::new(move |members| {
-            let presence = saver.clone();
-            Box::pin(async move { presence.update(|state| state.remember(members)).await })
-        }));
+        keep_addresses(&mut options, &presence);
         let controllers = Controllers::start(&raft, options);
         let views = controllers.views.clone();
 
         if let Some((network, transport)) = presence.environment.network.clone().zip(transport.clone()) {
             let client = Client { node: raft.clone(), cluster: state.cluster };
-            let sponsor = Admission { client, network, transport, known, turn: Mutex::default() };
+            let sponsor =
+                Admission { client, network, transport, views: views.clone(), known, turn: Mutex::default() };
             presence.set_phase(Phase::Member(Some(Arc::new(sponsor))));
         }
         let (report, stopped) = watch::channel(None);
         let mut supervisor = JoinSet::new();
-        supervisor.spawn(supervise(presence.clone(), raft.clone(), controllers, report));
-        Self { raft, cluster: state.cluster, transport, presence, views, stopped, _supervisor: supervisor }
+        supervisor.spawn(supervise(presence.clone(), raft.clone(), transport.clone(), controllers, report));
+        Self {
+            raft,
+            cluster: state.cluster,
+            transport,
+            presence,
+            had_published,
+            views,
+            stopped,
+            _supervisor: supervisor,
+        }
     }
 
     /// Returns the Raft node.
@@ -136,26 +148,71 @@ impl<M: Registry> Member<M> {
         self.stopped.borrow().clone()
     }
 
-    /// Waits until the node has caught up with a quorum and is in the member list.
+    /// Waits until the node has caught up with a quorum, has published its name and URLs, and votes unless it was added
+    /// as a learner.
     ///
     /// # Errors
     /// If the node stops first.
     pub async fn until_ready(&self) -> Result<(), Stopped> {
         let (mut views, id) = (self.views.clone(), self.raft.id());
+        let is_nameless = self.presence.settings.record(id.0).name.is_empty();
+        let is_published = |own: &Record| own.version > 0 && (is_nameless || !own.name.is_empty());
         loop {
             let ready = views.wait_for(|view| {
                 view.as_ref().is_some_and(|view| {
-                    view.current && view.member(self.cluster, id.0).is_some_and(|own| own.version > 0)
+                    let has_joined = has_joined(&view.raft, id) && view.is_committed;
+                    view.current && has_joined && view.member(self.cluster, id.0).is_some_and(is_published)
                 })
             });
             match timeout(REMINDER, ready).await.map(|ready| ready.is_ok()) {
                 Ok(true) => return Ok(()),
                 // The views end when the node stops.
                 Ok(false) => return Err(self.stopped().await),
-                Err(_) => warn!(node = %id, "this node is waiting to catch up with a quorum of its cluster"),
+                Err(_) => {
+                    let why = self
+                        .presence
+                        .explain(&"this node is waiting to catch up with a quorum of its cluster");
+                    warn!(node = %id, "{why}");
+                }
             }
         }
     }
+
+    /// Like [`Member::until_ready`] for a new member. For one that has been ready before, it returns at once, also
+    /// without a quorum.
+    ///
+    /// # Errors
+    /// If the node stops first.
+    pub async fn until_joined(&self) -> Result<(), Stopped> {
+        let status = self.raft.status().await;
+        if self.had_published && status.is_ok_and(|it| has_joined(&it.raft.membership, self.raft.id())) {
+            return Ok(());
+        }
+        self.until_ready().await
+    }
+}
+
+/// Returns whether `id` is a member that is not waiting for its promotion.
+fn has_joined(membership: &Membership, id: NodeId) -> bool {
+    let is_being_promoted = !membership.outgoing().is_empty() && !membership.outgoing().contains(&id);
+    membership.contains(id) && !membership.joining().contains(&id) && !is_being_promoted
+}
+
+/// Makes the controllers store the members in the node file, and dial only those that this node may contact.
+fn keep_addresses(options: &mut Options, presence: &Arc<Presence>) {
+    let (saver, filter, saved) = (presence.clone(), presence.clone(), Arc::new(Notify::new()));
+    if presence.lock().has_moved {
+        // The members from before the move must be recorded before the list shows the move.
+        let saved = saved.clone();
+        options.publish_after = Some(Box::pin(async move { saved.notified().await }));
+    }
+    options.save = Some(Arc::new(move |members| {
+        let (presence, saved) = (saver.clone(), saved.clone());
+        Box::pin(async move { presence.remember(members).await.map(|()| saved.notify_one()) })
+    }));
+    options.may_dial = Some(Arc::new(move |id, url| {
+        Address::parse(url).is_ok_and(|address| filter.may_contact(id, &address))
+    }));
 }
 
 impl<M: Registry> fmt::Debug for Member<M> {
@@ -183,22 +240,21 @@ impl NodeFile {
 async fn supervise<M: Registry>(
     presence: Arc<Presence>,
     raft: runtime::Node<M>,
+    transport: Option<Arc<dyn PeerControl>>,
     controllers: Controllers,
     report: watch::Sender<Option<Stopped>>,
 ) {
     let reason = tokio::select! {
         biased;
-        stopped = raft.stopped() => match raft.state_mismatch() {
-            Some(StateMismatch::Lost { .. }) => Stopped::LostState(raft.id()),
+        stopped = raft.stopped() => match (raft.state_mismatch(), &stopped.why) {
+            (Some(StateMismatch::Lost { .. }), _) => Stopped::LostState(raft.id()),
+            (None, StopReason::Storage(why)) => {
+                Stopped::Runtime(runtime::Stopped { why: StopReason::Storage(presence.explain(why).into()) })
+            }
             _ => Stopped::Runtime(stopped),
         },
         _ = controllers.expelled() => Stopped::Removed(raft.id()),
-        reason = patrol::until_superseded(&presence, &raft, &controllers) => {
-            if let Err(error) = presence.update(|state| state.lost |= reason.is_lost_state()).await {
-                warn!(%error, "cannot write the node file");
-            }
-            reason
-        }
+        reason = patrol::run(&presence, &raft, transport.as_deref(), &controllers) => reason,
     };
     if !matches!(reason, Stopped::Runtime(_)) {
         warn!("{reason}");

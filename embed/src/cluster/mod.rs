@@ -9,8 +9,10 @@
 //! | `decide` | The rules by which a node without a store forms or joins a cluster. No I/O |
 //! | `enter` | Probes the peers and carries out those decisions |
 //! | `sponsor` | Admits a joining node, on any member |
-//! | `presence` | This node's durable state and phase, and its answers to peers |
-//! | `member`, `patrol` | The running node, and its checks on the listed peers |
+//! | `moved` | Keeps a directory at a new address, which may be a copy, from harming the original (decision 42) |
+//! | `rival` | Decides which of two clusters that have met goes on serving (decision 42) |
+//! | `presence`, `respond` | This node's durable state and phase, and its answers to peers |
+//! | `member`, `patrol` | The running node, and its checks on its peers |
 //! | `protocol`, `state`, `address` | Messages, the node file, and peer addresses |
 //! | `environment`, `system` | The network and disk as traits, and their real implementation |
 
@@ -20,9 +22,12 @@ mod enter;
 #[doc(hidden)]
 pub mod environment;
 mod member;
+mod moved;
 mod patrol;
 mod presence;
 mod protocol;
+mod respond;
+mod rival;
 mod sponsor;
 mod start;
 mod state;
@@ -31,7 +36,8 @@ pub(crate) mod system;
 use std::time::Duration;
 
 use quorate_runtime_tokio::NodeConfig;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
 
 use crate::members::Record;
 use address::Address;
@@ -41,6 +47,9 @@ pub(crate) use member::{NodeFile, REMINDER};
 pub(crate) use protocol::JOIN_TIMEOUT;
 pub(crate) use start::start;
 pub(crate) use state::Checkpoint;
+
+/// The advice for a node that waits for a quorum.
+const LOST_QUORUM: &str = "If a majority of the members is lost for good, see `quorate recover --help`";
 
 /// A node's validated settings.
 #[derive(Debug)]
@@ -69,9 +78,47 @@ impl Settings {
         }
     }
 
+    /// Returns the advertised `host:port`, or nothing if there is none.
+    fn address(&self) -> String {
+        self.advertise.as_ref().map(ToString::to_string).unwrap_or_default()
+    }
+
     /// Returns the listed peers other than this node.
     fn others(&self) -> impl Iterator<Item = &Address> {
         self.peers.iter().filter(|peer| Some(*peer) != self.advertise.as_ref())
+    }
+}
+
+/// Paces the retries of a starting node, and logs why it waits.
+#[derive(Debug)]
+struct Waiting {
+    began: Instant,
+    pause: Duration,
+    early: Reminder,
+    late: Reminder,
+}
+
+impl Waiting {
+    /// The pause between two attempts grows from the first value to the second.
+    const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
+
+    /// Waiting is normal while the other nodes start. After this long it is logged as a warning.
+    const PATIENCE: Duration = Duration::from_secs(5);
+
+    fn begin() -> Self {
+        let (early, late) = (Reminder::every(Self::PATIENCE), Reminder::every(Duration::from_secs(30)));
+        Self { began: Instant::now(), pause: Self::PAUSES.0, early, late }
+    }
+
+    async fn because(&mut self, why: &str) {
+        let is_early = self.began.elapsed() < Self::PATIENCE;
+        if is_early && self.early.is_due(why) {
+            info!("this node is waiting: {why}");
+        } else if !is_early && self.late.is_due(why) {
+            warn!("this node is waiting: {why}");
+        }
+        sleep(self.pause).await;
+        self.pause = (self.pause * 3 / 2).min(Self::PAUSES.1);
     }
 }
 
@@ -94,5 +141,21 @@ impl Reminder {
             self.last = Some((text.to_owned(), Instant::now()));
         }
         is_due
+    }
+}
+
+#[cfg(test)]
+impl Settings {
+    fn for_test(own: &str, peers: &str) -> Self {
+        Self {
+            advertise: Address::parse(own).ok(),
+            peers: Address::parse_list(&[peers.to_owned()]).unwrap(),
+            name: None,
+            client_urls: Vec::new(),
+            join_only: false,
+            max_learners: 1,
+            config: NodeConfig::default(),
+            version: 2,
+        }
     }
 }

@@ -1,94 +1,182 @@
-//! Compares a running member's peer list with its cluster, and looks for the cluster while it has no leader.
+//! Probes the peers that a running member is not connected to: to find its own cluster while it has no leader, and to
+//! learn whether it must stop.
 
 use std::{collections::BTreeMap, time::Duration};
 
+use quorate_core::NodeId;
 use quorate_runtime_tokio::Node;
 use quorate_transport_quic::ClusterId;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
 use super::{
-    Reminder,
+    LOST_QUORUM, Reminder,
     address::Address,
+    moved,
     presence::Presence,
-    protocol::{self, Answer},
+    protocol::{Answer, Standing, statuses},
+    rival,
+    state::State,
 };
 use crate::{
     Stopped,
-    members::{Controllers, Record, Registry, control::leader},
+    members::{
+        Controllers, Link, PeerControl, Record, Registry,
+        control::{leader, view::View},
+    },
 };
 
-const INTERVAL: Duration = Duration::from_secs(1);
+/// The time from the start of one round to the next.
+pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often a node with a leader probes listed addresses that no member has.
-const STRANGER_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a node is without a leader before it logs what to do.
+const LEADERLESS: Duration = Duration::from_secs(10);
 
 const REMINDER: Duration = Duration::from_secs(600);
 
-/// Runs until a peer reports that a later node has taken this node's place, which makes its store an old copy,
-/// or that it was removed.
-pub(super) async fn until_superseded<M: Registry>(
+/// Runs until the node must stop, and records the reason in the node file.
+pub(super) async fn run<M: Registry>(
     presence: &Presence,
     raft: &Node<M>,
+    transport: Option<&dyn PeerControl>,
     controllers: &Controllers,
 ) -> Stopped {
-    let settings = &presence.settings;
-    let (Some(network), Some(own)) = (&presence.environment.network, &settings.advertise) else {
+    let (Some(transport), Some(own)) = (transport, &presence.settings.advertise) else {
         return std::future::pending().await;
     };
-    let (cluster, id) = (presence.state().cluster, raft.id().0);
-    let (mut unlisted, mut foreign) = (Reminder::every(REMINDER), Reminder::every(REMINDER));
-    let mut next_strangers = Instant::now();
+    let (cluster, mut warnings) = (presence.state().cluster, Warnings::new());
     loop {
+        let next = Instant::now() + INTERVAL;
         let view = controllers.views.borrow().clone();
         let view = view.filter(|view| view.current && view.list.cluster == cluster && leader(raft).is_some());
-        let targets = if let Some(view) = view {
+        let mut targets = presence.contacts();
+        if let Some(view) = &view {
             controllers.hints.send_if_modified(|hints| !std::mem::take(hints).is_empty());
-            let members = &view.list.members;
-            let missing = missing_from(&settings.peers, members.iter().filter(|member| member.id != id));
-            if unlisted.is_due(&missing) && !missing.is_empty() {
+            measure(presence, raft, view).await;
+            let links = transport.links();
+            let is_up = |member: &&Record| links.contains(&(NodeId(member.id), Link::Up));
+            targets.retain(|peer| !view.list.members.iter().filter(is_up).any(|it| peer.belongs_to(it)));
+        }
+        let mut answers = presence.probe(targets.into_iter().chain(presence.callers())).await;
+        let (state, has_moved) = (presence.state(), presence.lock().has_moved);
+
+        if let Some(copy) = moved::found_original(&state, &answers).filter(|_| has_moved) {
+            return stop(presence, copy, |state| state.is_copy = true).await;
+        }
+        if let Some(view) = &view {
+            measure(presence, raft, view).await;
+            if let Some(defeat) = rival::find_defeat(presence, &answers) {
+                return stop(presence, defeat.reason, |state| state.rival = Some(defeat.rival)).await;
+            }
+        }
+        warnings.log(presence, view.as_deref(), &answers);
+
+        // A peer that knows this id at another address belongs to a copy of this cluster, or to its original.
+        answers.retain(|(_, status)| {
+            status.as_ref().is_ok_and(|status| {
+                let known = status.members.iter().find(|it| it.id == state.id && !it.peer_urls.is_empty());
+                status.cluster == cluster && (has_moved || known.is_none_or(|known| own.belongs_to(known)))
+            })
+        });
+        if let Some(reason) = superseded(raft.id(), own, &answers) {
+            return stop(presence, reason.clone(), |state| state.lost |= reason.is_lost_state()).await;
+        }
+        if leader(raft).is_none() {
+            let hints = hints(&state, &answers);
+            controllers.hints.send_if_modified(|known| std::mem::replace(known, hints) != *known);
+        }
+        sleep_until(next).await;
+    }
+}
+
+async fn stop(presence: &Presence, reason: Stopped, record: impl FnOnce(&mut State)) -> Stopped {
+    if let Err(error) = presence.update(record).await {
+        warn!(%error, "cannot write the node file");
+    }
+    reason
+}
+
+async fn measure<M: Registry>(presence: &Presence, raft: &Node<M>, view: &View) {
+    let (cluster, mut has_writes) = (view.list.cluster, presence.lock().measured.has_writes);
+    if !has_writes {
+        let Ok(read) = raft.read_stale(move |machine| machine.has_accepted_writes(cluster)).await else {
+            return;
+        };
+        has_writes = read;
+    }
+    let members = view.list.members.len() as u64;
+    presence.lock().measured = Standing { is_active: true, has_writes, members, ..Standing::default() };
+}
+
+/// Returns the reason to stop if a peer reports that a later node has taken this node's place, which makes its store
+/// an old copy, or that it was removed.
+fn superseded(id: NodeId, own: &Address, answers: &[Answer]) -> Option<Stopped> {
+    // Ids only increase, so a list with a later id and without this node's is from after its removal.
+    let lists = statuses(answers).map(|(_, status)| &status.members);
+    let lists = lists.filter(|members| members.iter().all(|member| member.id != id.0));
+    let later: Vec<&Record> = lists.flatten().filter(|member| member.id > id.0).collect();
+    if later.iter().any(|member| own.belongs_to(member)) {
+        return Some(Stopped::LostState(id));
+    }
+    // Too few of the voters that this node knows may be left to reject its connections.
+    (!later.is_empty()).then_some(Stopped::Removed(id))
+}
+
+/// Returns where each member answered, or else where the others last saw it. With these, nodes find each other
+/// even if all addresses have changed at once. A member that answers at its known address keeps it.
+fn hints(state: &State, answers: &[Answer]) -> BTreeMap<u64, String> {
+    let members = statuses(answers).filter(|(_, status)| status.id != 0);
+    let reported = members.clone().flat_map(|(_, status)| &status.members);
+    let reported = reported.filter_map(|member| Some((member.id, member.peer_urls.first()?.clone())));
+    let unmoved =
+        members.clone().filter(|(at, it)| state.member(it.id).is_some_and(|known| at.belongs_to(known)));
+    let answered = members.chain(unmoved).map(|(address, status)| (status.id, address.url().to_owned()));
+    reported.chain(answered).collect()
+}
+
+/// Logs the conditions that need an operator but do not stop this node.
+struct Warnings {
+    unlisted: Reminder,
+    foreign: Reminder,
+    leaderless: Reminder,
+    had_leader: Instant,
+}
+
+impl Warnings {
+    fn new() -> Self {
+        let [unlisted, foreign, leaderless] = [REMINDER, REMINDER, REMINDER / 10].map(Reminder::every);
+        Self { unlisted, foreign, leaderless, had_leader: Instant::now() }
+    }
+
+    /// `view` is `None` while the node has no leader.
+    fn log(&mut self, presence: &Presence, view: Option<&View>, answers: &[Answer]) {
+        let state = presence.state();
+        let missing = missing_from(&presence.settings.peers, state.others());
+        if view.is_some() {
+            self.had_leader = Instant::now();
+            if self.unlisted.is_due(&missing) && !missing.is_empty() {
                 warn!(
-                    "the peer list omits the members at {missing}. Add them: if this node loses its data, it can \
-                     only ask the peers that it lists, and may form a new cluster"
+                    "the peer list omits the members at {missing}. Add them: if this node loses its data or changes \
+                     its address, it can only ask the peers that it lists"
                 );
             }
-            let strangers =
-                settings.others().filter(|peer| !members.iter().any(|member| peer.belongs_to(member)));
-            let is_due = Instant::now() >= next_strangers;
-            if is_due {
-                next_strangers = Instant::now() + STRANGER_INTERVAL;
-            }
-            strangers.filter(|_| is_due).cloned().collect()
-        } else {
-            presence.contacts()
-        };
-        let answers = protocol::probe_all(network, &targets).await;
-
-        // Ids only increase, so a list with a later id and without this node's is from after its removal.
-        let lists = answers.iter().filter_map(|(_, status)| status.as_ref().ok());
-        let lists = lists.filter(|status| {
-            status.cluster == cluster && status.members.iter().all(|member| member.id != id)
-        });
-        let later: Vec<&Record> =
-            lists.flat_map(|status| &status.members).filter(|member| member.id > id).collect();
-        if later.iter().any(|member| own.belongs_to(member)) {
-            return Stopped::LostState(raft.id());
-        } else if !later.is_empty() {
-            // Too few of the voters that this node knows may be left to reject its connections.
-            return Stopped::Removed(raft.id());
+        } else if self.had_leader.elapsed() >= LEADERLESS && self.leaderless.is_due("") {
+            let moved = match presence.lock().has_moved {
+                true => " Its address has changed, so it contacts only the peers that it lists.",
+                false => "",
+            };
+            warn!("this node is waiting for a quorum of its cluster.{moved} {LOST_QUORUM}");
         }
-        let others = in_other_clusters(&answers, cluster);
-        if !others.is_empty() && foreign.is_due(&others) {
+        let others =
+            statuses(answers).filter(|(_, status)| status.id != 0 && status.cluster != state.cluster);
+        let others = others.map(|(at, it)| format!("{at} belongs to cluster {}", ClusterId(it.cluster)));
+        let others = others.collect::<Vec<_>>().join(" and ");
+        if !others.is_empty() && self.foreign.is_due(&others) {
             warn!(
-                "this node belongs to cluster {}, but {others}. Keep the data of one cluster, and start the other \
-                 nodes with empty directories",
-                ClusterId(cluster)
+                "this node belongs to cluster {}, but its peer {others}. Only one of the clusters will serve",
+                ClusterId(state.cluster)
             );
         }
-        if !answers.is_empty() && leader(raft).is_none() {
-            controllers.hints.send_replace(hints(&answers, cluster));
-        }
-        sleep(INTERVAL).await;
     }
 }
 
@@ -97,24 +185,4 @@ fn missing_from<'a>(peers: &[Address], members: impl Iterator<Item = &'a Record>
     let unlisted = members.filter(|member| !peers.iter().any(|peer| peer.belongs_to(member)));
     let addresses = unlisted.filter_map(|member| Some(Address::all_of(member).next()?.to_string()));
     addresses.collect::<Vec<_>>().join(", ")
-}
-
-fn in_other_clusters(answers: &[Answer], cluster: u64) -> String {
-    let others = answers.iter().filter_map(|(address, status)| {
-        let status = status.as_ref().ok().filter(|status| status.id != 0 && status.cluster != cluster)?;
-        Some(format!("its peer {address} belongs to cluster {}", ClusterId(status.cluster)))
-    });
-    others.collect::<Vec<_>>().join(" and ")
-}
-
-/// Returns where each member answered, or else where the others last saw it. With these, nodes find each other
-/// even if all addresses have changed at once.
-fn hints(answers: &[Answer], cluster: u64) -> BTreeMap<u64, String> {
-    let members = || {
-        let statuses = answers.iter().filter_map(|(address, status)| Some((address, status.as_ref().ok()?)));
-        statuses.filter(move |(_, status)| status.cluster == cluster && status.id != 0)
-    };
-    let reported = members().flat_map(|(_, status)| &status.members);
-    let reported = reported.filter_map(|member| Some((member.id, member.peer_urls.first()?.clone())));
-    reported.chain(members().map(|(address, status)| (status.id, address.url().to_owned()))).collect()
 }

@@ -1,24 +1,37 @@
-//! This node's durable state and current phase, and the answers that peers get from them.
+//! This node's durable state and current phase, and whom it knows.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
-use bytes::Bytes;
 use prost::Message as _;
 use quorate_runtime_tokio::BoxFuture;
+use tokio::time::Instant;
 use tracing::warn;
 
 use super::{
     Settings,
     address::Address,
     environment::Environment,
-    protocol::{Join, Refusal, Request, RequestFrame, Response, ResponseFrame, Status, Welcome},
+    moved,
+    protocol::{self, Answer, Caller, Join, Refusal, Request, ResponseFrame, Standing, Welcome},
+    respond::respond,
     state::{State, Unreadable},
 };
-use crate::{Error, Result};
+use crate::{Error, Result, members::Record};
+
+/// How long a [caller](Presence::callers) is remembered. It calls again every second.
+pub(super) const CALLER_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The part of a running member that admits other nodes.
 pub(super) trait Sponsor: Send + Sync {
     fn has_leader(&self) -> bool;
+    fn is_connected(&self, id: u64) -> bool;
+    /// Returns whether member `id` was removed, and no member has `address`.
+    fn was_removed(&self, id: u64, address: &Address) -> bool;
     fn admit(self: Arc<Self>, join: Join) -> BoxFuture<Result<Welcome, Refusal>>;
 }
 
@@ -40,12 +53,32 @@ pub(super) struct Presence {
     writing: tokio::sync::Mutex<()>,
 }
 
-struct Inner {
+pub(super) struct Inner {
     /// What the node file holds.
-    state: State,
-    phase: Phase,
+    pub(super) state: State,
+    pub(super) phase: Phase,
     /// How often this node has confirmed that it is empty.
-    confirmations: u64,
+    pub(super) confirmations: u64,
+    /// See [`moved::has_moved`]. It stays set until the node file has the new address.
+    pub(super) has_moved: bool,
+    /// The last measurement of this node's cluster.
+    pub(super) measured: Standing,
+    /// When each [caller](Presence::callers) last called.
+    pub(super) callers: BTreeMap<Address, Instant>,
+}
+
+impl Inner {
+    /// Returns what this node reports about its cluster, or `None` if it is not a member.
+    pub(super) fn standing(&self) -> Option<Standing> {
+        let Phase::Member(sponsor) = &self.phase else { return None };
+        Some(Standing {
+            is_active: self.measured.is_active && sponsor.as_ref().is_none_or(|it| it.has_leader()),
+            origin: self.state.origin,
+            is_serving: sponsor.is_some(),
+            has_yielded: self.state.rival.is_some(),
+            ..self.measured
+        })
+    }
 }
 
 /// Marks the start of a round of probes. See [`Presence::act`].
@@ -72,7 +105,14 @@ impl Presence {
                 )));
             }
         };
-        let inner = Mutex::new(Inner { state, phase: Phase::Busy(0), confirmations: 0 });
+        let inner = Mutex::new(Inner {
+            has_moved: moved::has_moved(&settings, &state),
+            state,
+            phase: Phase::Busy(0),
+            confirmations: 0,
+            measured: Standing::default(),
+            callers: BTreeMap::new(),
+        });
         let presence =
             Arc::new(Self { settings, environment, inner, writing: tokio::sync::Mutex::default() });
         if let Some(network) = &presence.environment.network {
@@ -81,7 +121,7 @@ impl Presence {
                 let presence = presence.upgrade();
                 Box::pin(async move {
                     let response = match presence {
-                        Some(presence) => presence.answer(request).await,
+                        Some(presence) => respond(&presence, request).await,
                         None => Err("it is shutting down".into()),
                     };
                     ResponseFrame::from(response).encode_to_vec().into()
@@ -96,7 +136,7 @@ impl Presence {
     }
 
     /// Changes the state. Peers see the change only once it is durable.
-    pub(super) async fn update(&self, change: impl FnOnce(&mut State)) -> std::io::Result<()> {
+    pub(super) async fn update(&self, change: impl FnOnce(&mut State)) -> io::Result<()> {
         let _writing = self.writing.lock().await;
         let mut state = self.state();
         change(&mut state);
@@ -113,6 +153,22 @@ impl Presence {
         self.update(change)
             .await
             .map_err(|error| Error::Start(format!("{dir}: cannot write the node file: {error}")))
+    }
+
+    /// Stores the current member list.
+    pub(super) async fn remember(&self, members: Vec<Record>) -> io::Result<()> {
+        let had_moved = self.lock().has_moved;
+        self.update(|state| moved::remember(&self.settings, state, had_moved, members)).await?;
+        let mut inner = self.lock();
+        inner.has_moved = had_moved && moved::has_moved(&self.settings, &inner.state);
+        Ok(())
+    }
+
+    /// Forgets what was known about an earlier identity. Call it once the node file agrees with the store.
+    pub(super) fn reset(&self) {
+        let mut inner = self.lock();
+        inner.has_moved = moved::has_moved(&self.settings, &inner.state);
+        inner.measured = Standing::default();
     }
 
     pub(super) fn set_phase(&self, phase: Phase) {
@@ -142,15 +198,57 @@ impl Presence {
         self.environment.random.next().max(1)
     }
 
-    /// Returns the addresses of the listed peers and the last known members, other than this node's.
-    pub(super) fn contacts(&self) -> Vec<Address> {
-        let state = self.state();
-        let members = state.members.iter().filter(|member| member.id != state.id).flat_map(Address::all_of);
-        let mut all: Vec<Address> = self.settings.peers.iter().cloned().chain(members).collect();
+    /// Returns whether this node may look for member `id` at `address`.
+    pub(super) fn may_contact(&self, id: u64, address: &Address) -> bool {
+        let inner = self.lock();
+        moved::may_contact(&self.settings, &inner.state, inner.has_moved, id, address)
+    }
+
+    /// Returns the listed peers, and the last known members that this node may contact.
+    pub(super) fn contacts(&self) -> BTreeSet<Address> {
+        let mut all: BTreeSet<Address> = self.settings.peers.iter().cloned().collect();
+        for member in self.state().others() {
+            all.extend(Address::all_of(member).filter(|address| self.may_contact(member.id, address)));
+        }
         all.retain(|address| Some(address) != self.settings.advertise.as_ref());
-        all.sort();
-        all.dedup();
         all
+    }
+
+    /// Returns the members of other clusters that have recently expected one of their own at this address.
+    pub(super) fn callers(&self) -> Vec<Address> {
+        let inner = self.lock();
+        let recent = inner.callers.iter().filter(|(_, at)| at.elapsed() < CALLER_LIFETIME);
+        recent.map(|(address, _)| address.clone()).collect()
+    }
+
+    /// Asks each address for its status, concurrently.
+    pub(super) async fn probe(&self, addresses: impl IntoIterator<Item = Address>) -> Vec<Answer> {
+        let Some(network) = &self.environment.network else { return Vec::new() };
+        let (State { cluster, id, .. }, contacts) = (self.state(), self.contacts());
+        let is_member = matches!(self.lock().phase, Phase::Member(_));
+        let request = |address: Address| {
+            let expects_member = is_member && contacts.contains(&address);
+            (
+                address,
+                Request::Probe(Caller { address: self.settings.address(), cluster, id, expects_member }),
+            )
+        };
+        let addresses: BTreeSet<Address> = addresses.into_iter().collect();
+        protocol::ask_all(network, addresses.into_iter().map(request).collect()).await
+    }
+
+    /// Appends advice to an error that a full disk may have caused.
+    pub(super) fn explain(&self, error: &dyn std::fmt::Display) -> String {
+        match self.environment.disk.former_data() {
+            Some(paths) => {
+                let error = error.to_string();
+                format!(
+                    "{}. If the disk is full, delete this node's former data, which it no longer uses: {paths}",
+                    error.trim_end_matches('.')
+                )
+            }
+            None => error.to_string(),
+        }
     }
 
     /// Releases the port and the directory.
@@ -162,50 +260,7 @@ impl Presence {
         self.environment.disk.close().await;
     }
 
-    async fn answer(&self, request: Bytes) -> Result<Response, Refusal> {
-        match RequestFrame::decode(request).ok().and_then(|frame| frame.request) {
-            Some(Request::Probe(())) => Ok(Response::Status(self.status(&self.lock()))),
-            Some(Request::Confirm(token)) => {
-                let mut inner = self.lock();
-                let status = self.status(&inner);
-                if token == 0 || status.token != token {
-                    return Err("it is no longer the empty node that answered".into());
-                }
-                inner.confirmations += 1;
-                Ok(Response::Status(status))
-            }
-            Some(Request::Join(join)) => {
-                let Phase::Member(Some(sponsor)) = self.lock().phase.clone() else {
-                    return Err("it is not running as a member yet".into());
-                };
-                sponsor.admit(join).await.map(Response::Welcome)
-            }
-            None => Err("it runs a release that does not know this request".into()),
-        }
-    }
-
-    fn status(&self, Inner { state, phase, .. }: &Inner) -> Status {
-        let settings = &self.settings;
-        let address = settings.advertise.as_ref().map(ToString::to_string).unwrap_or_default();
-        let status = Status { address, cluster: state.cluster, ..Status::default() };
-        match phase {
-            Phase::Searching if state.is_empty() => {
-                let peers = settings.peers.iter().filter(|_| !settings.join_only).map(ToString::to_string);
-                Status { token: state.token, peers: peers.collect(), ..status }
-            }
-            Phase::Searching => status,
-            Phase::Busy(attempt) => Status { attempt: *attempt, ..status },
-            Phase::Member(sponsor) => Status {
-                id: state.id,
-                founders: state.founders.clone(),
-                members: state.members.clone(),
-                has_leader: sponsor.as_ref().is_some_and(|sponsor| sponsor.has_leader()),
-                ..status
-            },
-        }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -24,12 +24,28 @@ pub(super) struct RequestFrame {
 pub(super) enum Request {
     /// Asks for the [`Status`].
     #[prost(message, tag = "1")]
-    Probe(()),
+    Probe(Caller),
     /// Asks the node to confirm that it is still empty and has this token. It answers with its status.
     #[prost(fixed64, tag = "2")]
     Confirm(u64),
     #[prost(message, tag = "3")]
     Join(Join),
+}
+
+/// The sender of a probe. All fields are empty if it does not identify itself.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Caller {
+    /// The advertised `host:port`.
+    #[prost(string, tag = "1")]
+    pub(super) address: String,
+    #[prost(fixed64, tag = "2")]
+    pub(super) cluster: u64,
+    /// The id in its node file, also if its store is unusable.
+    #[prost(uint64, tag = "3")]
+    pub(super) id: u64,
+    /// It is a member, and lists the probed address or has a member there.
+    #[prost(bool, tag = "4")]
+    pub(super) expects_member: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -100,6 +116,46 @@ pub(super) struct Status {
     pub(super) members: Vec<Record>,
     #[prost(bool, tag = "9")]
     pub(super) has_leader: bool,
+    /// `None` if the node is not a member, or its release does not report this.
+    #[prost(message, optional, tag = "10")]
+    pub(super) standing: Option<Standing>,
+    /// The caller's address is that of a listed peer or a member.
+    #[prost(bool, tag = "11")]
+    pub(super) knows_caller: bool,
+    /// Another address at which the caller's id answers, or empty.
+    #[prost(string, tag = "12")]
+    pub(super) holder: String,
+    /// The caller's id is not known at the caller's address, and is connected.
+    #[prost(bool, tag = "13")]
+    pub(super) is_caller_connected: bool,
+    /// The caller's id was removed, and no member has taken over its address.
+    #[prost(bool, tag = "14")]
+    pub(super) is_caller_removed: bool,
+    /// The id in the node file, also while the store is being opened or is unusable.
+    #[prost(uint64, tag = "15")]
+    pub(super) stored_id: u64,
+}
+
+/// What decides between two clusters that have met.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(super) struct Standing {
+    /// The cluster has a leader, and the other fields are current.
+    #[prost(bool, tag = "1")]
+    pub(super) is_active: bool,
+    /// See [`Registry::has_accepted_writes`](crate::members::Registry::has_accepted_writes).
+    #[prost(bool, tag = "2")]
+    pub(super) has_writes: bool,
+    /// See [`State::origin`](super::state::State::origin).
+    #[prost(fixed64, tag = "3")]
+    pub(super) origin: u64,
+    #[prost(uint64, tag = "4")]
+    pub(super) members: u64,
+    /// The node's start has returned.
+    #[prost(bool, tag = "5")]
+    pub(super) is_serving: bool,
+    /// The node has stopped serving because of another cluster.
+    #[prost(bool, tag = "6")]
+    pub(super) has_yielded: bool,
 }
 
 /// Asks a member for a new id.
@@ -127,6 +183,12 @@ pub(super) struct Welcome {
     pub(super) voters: Vec<u64>,
     #[prost(message, repeated, tag = "3")]
     pub(super) members: Vec<Record>,
+    /// See [`State::origin`](super::state::State::origin).
+    #[prost(fixed64, tag = "4")]
+    pub(super) origin: u64,
+    /// See [`State::avoided`](super::state::State::avoided).
+    #[prost(message, repeated, tag = "5")]
+    pub(super) avoided: Vec<Record>,
 }
 
 /// A peer's status, or the reason why it gave none.
@@ -176,7 +238,7 @@ pub(super) async fn ask_all(network: &Arc<dyn Network>, requests: Vec<(Address, 
     answers
 }
 
-/// Asks each address for its status.
-pub(super) async fn probe_all(network: &Arc<dyn Network>, addresses: &[Address]) -> Vec<Answer> {
-    ask_all(network, addresses.iter().map(|address| (address.clone(), Request::Probe(()))).collect()).await
+/// Returns the answers that hold a status.
+pub(super) fn statuses(answers: &[Answer]) -> impl Iterator<Item = (&Address, &Status)> + Clone {
+    answers.iter().filter_map(|(address, status)| Some((address, status.as_ref().ok()?)))
 }

@@ -11,17 +11,18 @@ use super::{
     address::Address,
     environment::Network,
     presence::Sponsor,
-    protocol::{self, JOIN_TIMEOUT, Join, Refusal, Request, Welcome},
+    protocol::{self, Caller, JOIN_TIMEOUT, Join, Refusal, Request, Welcome},
 };
 use crate::members::{
     Change, Kind, Link, PeerControl, Record, Registry,
-    control::{Client, leader, without_address},
+    control::{Client, leader, view::Views, without_address},
 };
 
 pub(super) struct Admission<M: Registry> {
     pub(super) client: Client<M>,
     pub(super) network: Arc<dyn Network>,
     pub(super) transport: Arc<dyn PeerControl>,
+    pub(super) views: Views,
     /// The members that this node knew when it started, and its own record.
     pub(super) known: Vec<Record>,
     /// Held while a node is being admitted.
@@ -31,6 +32,17 @@ pub(super) struct Admission<M: Registry> {
 impl<M: Registry> Sponsor for Admission<M> {
     fn has_leader(&self) -> bool {
         leader(&self.client.node).is_some()
+    }
+
+    fn is_connected(&self, id: u64) -> bool {
+        self.transport.links().contains(&(NodeId(id), Link::Up))
+    }
+
+    fn was_removed(&self, id: u64, address: &Address) -> bool {
+        self.views.borrow().as_ref().is_some_and(|view| {
+            let is_replaced = view.list.members.iter().any(|member| address.belongs_to(member));
+            view.current && view.was_removed(self.client.cluster, id) && !is_replaced
+        })
     }
 
     fn admit(self: Arc<Self>, join: Join) -> BoxFuture<Result<Welcome, Refusal>> {
@@ -61,7 +73,7 @@ impl<M: Registry> Admission<M> {
 
         // A member may be removed only if the caller is what now runs at its address. The list was read before
         // this check, so a delayed request cannot remove the member that the caller has since become.
-        let found = protocol::ask(&*self.network, &address, Request::Probe(())).await;
+        let found = protocol::ask(&*self.network, &address, Request::Probe(Caller::default())).await;
         let found =
             found.map_err(|why| format!("it cannot reach the advertised address {address}: {why}"))?;
         if join.attempt == 0 || found.attempt != join.attempt {
@@ -72,7 +84,7 @@ impl<M: Registry> Admission<M> {
         for holder in list.members.iter().filter(|member| address.belongs_to(member)) {
             let id = NodeId(holder.id);
             // A member that has just moved may not have published its new address yet.
-            if id == node.id() || self.transport.links().contains(&(id, Link::Up)) {
+            if id == node.id() || self.is_connected(id.0) {
                 return Err(format!("node {id} was last at {address}, and is still connected").into());
             }
             if raft.learners().contains(&id) && !raft.joining().contains(&id) {
@@ -102,6 +114,6 @@ impl<M: Registry> Admission<M> {
         }
         let raft = node.status().await?.raft.membership;
         let voters = raft.voters().iter().filter(|voter| **voter != id).map(|voter| voter.0).collect();
-        Ok(Welcome { id: id.0, voters, members })
+        Ok(Welcome { id: id.0, voters, members, ..Welcome::default() })
     }
 }

@@ -2,21 +2,24 @@
 
 use std::{error::Error as StdError, sync::Arc};
 
-use quorate_core::{Membership, NodeId};
+use quorate_core::{Membership, NodeId, Store as _};
 use quorate_runtime_tokio::{self as runtime, StartError, StateMismatch};
-use quorate_storage_redb::{self as storage, RedbStore};
+use quorate_storage_redb::{self as storage, Identity, RedbStore};
 use tracing::warn;
 
 use super::{
     Checkpoint, Member, Settings,
+    address::Address,
     enter::enter,
     environment::Environment,
+    moved,
     presence::{Phase, Presence},
+    rival,
     state::State,
 };
 use crate::{
     Error, Result,
-    members::{Registry, addresses},
+    members::{PeerControl, Registry, addresses},
 };
 
 /// What the data directory holds.
@@ -38,7 +41,10 @@ pub(crate) async fn start<M: Registry>(
     if started.is_err() {
         presence.close().await;
     }
-    started
+    started.map_err(|error| match error {
+        Error::Start(why) => Error::Start(presence.explain(&why)),
+        error => error,
+    })
 }
 
 async fn run<M: Registry>(
@@ -48,32 +54,30 @@ async fn run<M: Registry>(
 ) -> Result<Member<M>> {
     let (dir, mut replaced) = (presence.environment.disk.describe(), false);
     loop {
-        let lost = match open(presence).await? {
+        let found = open(presence).await?;
+        presence.reset();
+        moved::refuse_known_copy(&presence.settings, &presence.state())?;
+        let lost = match found {
             Found::Nothing => None,
             Found::Lost(why) => Some(why),
             Found::Store(store) => {
+                if let Some((_, origin)) = store.origin() {
+                    presence.commit(|state| state.origin = origin).await?;
+                }
                 presence.set_phase(Phase::Member(None));
-                let state = presence.state();
-                let id = NodeId(state.id);
-                let mut builder = runtime::Node::builder(id);
-                #[cfg(feature = "virtual-time")]
-                if let Some(host) = presence.environment.disk.host(id) {
-                    builder = builder.virtual_host(host);
-                }
-                builder = builder.with_config(presence.settings.config.clone());
-                let network = presence.environment.network.as_ref();
-                let transport = network.map(|network| network.transport(state.cluster, id));
-                if let Some(transport) = &transport {
-                    // Starting may already need a peer, to repair a snapshot.
-                    for member in state.members.iter().filter(|member| member.id != state.id) {
-                        addresses(&member.peer_urls)
-                            .map(|address| transport.set_peer(NodeId(member.id), address));
-                    }
-                    builder = builder.transport(transport.clone());
-                }
-                let machine = new(state.checkpoint)?;
+                moved::until_vacated(presence).await?;
+                let (builder, transport) = prepare(presence);
+                let machine = new(presence.state().checkpoint)?;
                 match tune(builder.store(*store)).start(machine).await {
-                    Ok(raft) => return Ok(Member::new(presence.clone(), raft, transport)),
+                    Ok(raft) => {
+                        let Some(planned) = rival::settle(presence, &raft).await.transpose() else {
+                            return Ok(Member::new(presence.clone(), raft, transport));
+                        };
+                        raft.shutdown().await;
+                        let planned = planned?;
+                        presence.commit(|state| *state = planned).await?;
+                        continue;
+                    }
                     Err(error) if means_lost_state(&error) => Some(error.to_string()),
                     Err(StartError::NoTransport { members }) => {
                         return Err(Error::Config(format!(
@@ -102,6 +106,28 @@ async fn run<M: Registry>(
     }
 }
 
+/// Returns the runtime's builder and the transport for the identity in the node file.
+fn prepare<M: Registry>(presence: &Presence) -> (runtime::Builder<M>, Option<Arc<dyn PeerControl>>) {
+    let state = presence.state();
+    let id = NodeId(state.id);
+    let mut builder = runtime::Node::builder(id);
+    #[cfg(feature = "virtual-time")]
+    if let Some(host) = presence.environment.disk.host(id) {
+        builder = builder.virtual_host(host);
+    }
+    builder = builder.with_config(presence.settings.config.clone());
+    let Some(network) = &presence.environment.network else { return (builder, None) };
+    let transport = network.transport(state.cluster, id);
+    // Starting may already need a peer, to repair a snapshot.
+    for member in state.others() {
+        let is_allowed =
+            |url: &&String| Address::parse(url).is_ok_and(|at| presence.may_contact(member.id, &at));
+        addresses(member.peer_urls.iter().filter(is_allowed))
+            .map(|address| transport.set_peer(NodeId(member.id), address));
+    }
+    (builder.transport(transport.clone()), Some(transport))
+}
+
 /// Opens the store, after creating it if the node file says so.
 async fn open(presence: &Presence) -> Result<Found> {
     let (disk, state) = (&presence.environment.disk, presence.state());
@@ -118,14 +144,16 @@ async fn open(presence: &Presence) -> Result<Found> {
         Err(error) => return failed(error),
     };
     let identity = state.identity();
+    let is_replaced =
+        |found: Identity| [state.cluster, state.abandoned].map(u128::from).contains(&found.cluster);
     match found {
-        _ if planned && found.is_none_or(|found| found.cluster == identity.cluster) => {
+        _ if planned && found.is_none_or(|found| found.cluster != 0 && is_replaced(found)) => {
             if found != Some(identity) {
                 let voters = Membership::of_voters(state.planned_voters.iter().copied().map(NodeId));
                 let created = disk.create(identity, voters).await;
                 created.map_err(|error| Error::Start(format!("{}: {error}", disk.describe())))?;
             }
-            presence.commit(|state| state.planned_voters.clear()).await?;
+            presence.commit(|state| (state.planned_voters, state.abandoned) = (Vec::new(), 0)).await?;
         }
         // The store was restored from a backup, or created by hand.
         Some(found) if found != identity => {

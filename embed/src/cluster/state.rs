@@ -40,6 +40,33 @@ pub(super) struct State {
     pub(super) token_address: String,
     #[prost(message, optional, tag = "9")]
     pub(super) checkpoint: Option<Checkpoint>,
+    /// The ids and addresses of the unlisted members at the time that this directory changed its address. If it is a
+    /// copy, the originals run there.
+    #[prost(message, repeated, tag = "10")]
+    pub(super) avoided: Vec<Record>,
+    /// This directory's id was found running at its former address.
+    #[prost(bool, tag = "11")]
+    pub(super) is_copy: bool,
+    /// The fingerprint of the backup that the cluster was restored from, or 0.
+    #[prost(fixed64, tag = "12")]
+    pub(super) origin: u64,
+    /// The peer in another cluster because of which this node stopped serving.
+    #[prost(message, optional, tag = "13")]
+    pub(super) rival: Option<Rival>,
+    /// The cluster whose store the planned one replaces, or 0 if that is `cluster`.
+    #[prost(fixed64, tag = "14")]
+    pub(super) abandoned: u64,
+    /// This node has asked for a new id, so it may itself have caused the removal of `id`.
+    #[prost(bool, tag = "15")]
+    pub(super) is_replacing: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(super) struct Rival {
+    #[prost(string, tag = "1")]
+    pub(super) address: String,
+    #[prost(fixed64, tag = "2")]
+    pub(super) cluster: u64,
 }
 
 /// The hash of the application's state after a committed entry. A replay of the log must reproduce it.
@@ -73,6 +100,16 @@ impl State {
             }
         }
         self.members = members;
+    }
+
+    /// Returns the last known record of member `id`.
+    pub(super) fn member(&self, id: u64) -> Option<&Record> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    /// Returns the last known members other than this node.
+    pub(super) fn others(&self) -> impl Iterator<Item = &Record> {
+        self.members.iter().filter(|member| member.id != self.id)
     }
 
     pub(super) fn identity(&self) -> Identity {
@@ -129,10 +166,18 @@ mod tests {
             lost: true,
             token_address: "a".into(),
             checkpoint: Some(Checkpoint { index: 7, term: 8, hash: 9 }),
+            avoided: vec![Record { id: 10, ..Record::default() }],
+            is_copy: true,
+            origin: 11,
+            rival: Some(Rival { address: "b".into(), cluster: 12 }),
+            abandoned: 13,
+            is_replacing: true,
         };
         let file = state.to_file();
         let body = b"\x09\x01\0\0\0\0\0\0\0\x11\x02\0\0\0\0\0\0\0\x18\x03\x22\x08\x04\0\0\0\0\0\0\0\
-            \x2a\x02\x08\x05\x32\x01\x06\x38\x01\x42\x01a\x4a\x0d\x08\x07\x10\x08\x19\x09\0\0\0\0\0\0\0";
+            \x2a\x02\x08\x05\x32\x01\x06\x38\x01\x42\x01a\x4a\x0d\x08\x07\x10\x08\x19\x09\0\0\0\0\0\0\0\
+            \x52\x02\x08\x0a\x58\x01\x61\x0b\0\0\0\0\0\0\0\x6a\x0c\x0a\x01b\x11\x0c\0\0\0\0\0\0\0\
+            \x71\x0d\0\0\0\0\0\0\0\x78\x01";
         assert_eq!((&file[..5], &file[9..]), (&b"QNOD\x01"[..], &body[..]));
         assert_eq!(State::from_file(&file), Ok(state));
         for at in 0..file.len() {

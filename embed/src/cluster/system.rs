@@ -1,7 +1,7 @@
 //! The real [`Environment`]: a QUIC port and a directory in the file system.
 
 use std::{
-    fs::{self, DirBuilder, File, TryLockError},
+    fs::{self, DirBuilder, File},
     hash::{BuildHasher as _, RandomState},
     io::{self, Write as _},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use quorate_core::{GroupId, Membership, NodeId};
 use quorate_runtime_tokio::BoxFuture;
-use quorate_storage_redb::{self as storage, Identity, RedbStore};
+use quorate_storage_redb::{self as storage, DirectoryLock, Identity, RedbStore};
 use quorate_transport_quic::{BindError, CallError, ClusterId, Credentials, PeerAddress, PeerPort, Secret};
 use tokio::{
     sync::Mutex,
@@ -30,6 +30,9 @@ use super::{
 use crate::{Error, Result, members::PeerControl};
 
 const NODE_FILE: &str = "quorate.node";
+
+/// The start of the name of a subdirectory that holds an earlier store. The id of the store's successor follows.
+const FORMER_DATA: &str = "before-node-";
 
 /// The store's page cache, in bytes. It is small because only lagging followers cause reads of the log, and
 /// those are sequential.
@@ -109,16 +112,11 @@ fn bind(
     }
 }
 
-/// Creates the directory if necessary, and locks it. The store has a lock of its own, but may not exist yet.
-fn lock(dir: &Path) -> io::Result<File> {
+/// Creates the directory if necessary, and locks it.
+fn lock(dir: &Path) -> io::Result<DirectoryLock> {
     // Only the owner may read the data.
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    let file = File::open(dir)?;
-    match file.try_lock() {
-        Err(TryLockError::WouldBlock) => Err(io::Error::other(storage::Error::InUse)),
-        // Some network file systems cannot lock a directory. The store's lock still protects the store.
-        Ok(()) | Err(TryLockError::Error(_)) => Ok(file),
-    }
+    RedbStore::lock_directory(dir).map_err(io::Error::other)
 }
 
 impl Network for PeerPort {
@@ -154,14 +152,14 @@ impl Network for PeerPort {
 struct Directory {
     path: Arc<Path>,
     /// The locked directory, or `None` once it is released. The mutex orders the jobs.
-    lock: Arc<Mutex<Option<File>>>,
+    lock: Arc<Mutex<Option<DirectoryLock>>>,
 }
 
 impl Directory {
     /// Runs a blocking job. It holds the directory until it ends, even if its caller is cancelled.
     fn run<T: Send + 'static>(
         &self,
-        job: impl FnOnce(&Path, &mut Option<File>) -> T + Send + 'static,
+        job: impl FnOnce(&Path, &mut Option<DirectoryLock>) -> T + Send + 'static,
     ) -> BoxFuture<T> {
         let (path, lock) = (self.path.clone(), self.lock.clone());
         Box::pin(async move {
@@ -190,13 +188,13 @@ impl Disk for Directory {
 
     fn write(&self, bytes: Vec<u8>) -> BoxFuture<io::Result<()>> {
         self.run(move |dir, held| {
-            let held = held.as_ref().ok_or_else(|| io::Error::other("the node has stopped"))?;
+            held.as_ref().ok_or_else(|| io::Error::other("the node has stopped"))?;
             let new = dir.join(format!("{NODE_FILE}.new"));
             let mut file = File::create(&new)?;
             file.write_all(&bytes)?;
             file.sync_all()?;
             fs::rename(new, dir.join(NODE_FILE))?;
-            held.sync_all()
+            File::open(dir)?.sync_all()
         })
     }
 
@@ -206,12 +204,19 @@ impl Disk for Directory {
 
     fn create(&self, identity: Identity, membership: Membership) -> BoxFuture<Result<(), storage::Error>> {
         self.run(move |dir, _| {
-            let aside = dir.join(format!("before-node-{}", identity.node));
+            let aside = dir.join(format!("{FORMER_DATA}{}", identity.node));
             if RedbStore::set_aside(dir, &aside)? {
                 warn!("moved the former data to {}; delete it once the cluster is healthy", aside.display());
             }
             RedbStore::create(dir, identity, &[(GroupId::default(), membership)])?.close()
         })
+    }
+
+    fn former_data(&self) -> Option<String> {
+        let entries = fs::read_dir(&self.path).ok()?.flatten();
+        let former = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(FORMER_DATA));
+        let paths: Vec<String> = former.map(|entry| entry.path().display().to_string()).collect();
+        (!paths.is_empty()).then(|| paths.join(", "))
     }
 
     fn open(&self, identity: Identity) -> BoxFuture<Result<RedbStore, storage::Error>> {
@@ -220,8 +225,7 @@ impl Disk for Directory {
     }
 
     fn close(&self) -> BoxFuture<()> {
-        // Unlock explicitly: a child process that is being spawned may briefly share the descriptor.
-        self.run(|_, held| drop(held.take().map(|file| file.unlock())))
+        self.run(|_, held| drop(held.take()))
     }
 }
 

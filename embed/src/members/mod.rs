@@ -47,6 +47,15 @@ pub trait Registry: StateMachine<Command = Bytes> {
         Ok(())
     }
 
+    /// Returns whether clients may have changed the state since `cluster` was formed or restored. A single node for
+    /// which this is `false` sets its data aside and joins if it meets another cluster. The default is `true`.
+    ///
+    /// It must be `true` once the machine has applied a client's write, or restored a snapshot whose list belongs to
+    /// `cluster`.
+    fn has_accepted_writes(&self, _cluster: u64) -> bool {
+        true
+    }
+
     /// Returns the list.
     fn member_list(&self) -> &MemberList;
 

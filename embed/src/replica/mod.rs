@@ -58,6 +58,10 @@ pub struct Replica<M> {
     /// The last entry that asked for a comparison.
     compare_at: Index,
     error: Option<String>,
+    /// Whether a client's command has been applied.
+    has_writes: bool,
+    /// The cluster of the member list in the last restored snapshot.
+    restored_from: Option<u64>,
 }
 
 /// The parts of an [`App`] that [`StateMachine`] does not offer.
@@ -126,6 +130,8 @@ impl<M: StateMachine> Replica<M> {
             last: None,
             compare_at: Index(0),
             error: None,
+            has_writes: false,
+            restored_from: None,
         };
         replica.publish(Index(1));
         Ok(replica)
@@ -225,6 +231,7 @@ impl<M: StateMachine> StateMachine for Replica<M> {
             self.publish(entry.id.index);
             ReplicaReply::Session(sessions::Reply::Applied(Bytes::new()))
         } else {
+            self.has_writes = self.has_writes || !is_session_upkeep(entry);
             ReplicaReply::Session(self.sessions.apply(entry))
         };
         self.applied_entry(entry.id);
@@ -285,6 +292,7 @@ impl<M: StateMachine> StateMachine for Replica<M> {
                 self.monitor.fail(reason.clone());
             }
         })?;
+        self.restored_from = Some(self.members.cluster);
         let before = self.last.take().map_or(Index(0), |last| last.index);
         self.publish(before.plus(1));
         Ok(())
@@ -311,6 +319,10 @@ impl<M: StateMachine> Registry for Replica<M> {
         Ok(())
     }
 
+    fn has_accepted_writes(&self, cluster: u64) -> bool {
+        self.has_writes || self.restored_from == Some(cluster)
+    }
+
     fn member_list(&self) -> &MemberList {
         &self.members
     }
@@ -327,6 +339,11 @@ impl<M: StateMachine> Registry for Replica<M> {
             }
         }
     }
+}
+
+fn is_session_upkeep(entry: &Entry) -> bool {
+    let command = sessions::Command::try_from(entry.payload.clone());
+    command.is_ok_and(|command| !matches!(command, sessions::Command::Apply { .. }))
 }
 
 fn tagged(tag: u8, message: &impl prost::Message) -> Bytes {

@@ -5,6 +5,7 @@ mod app;
 mod bank;
 mod cluster;
 mod divergence;
+mod identity;
 mod propose;
 mod released;
 mod shapes;

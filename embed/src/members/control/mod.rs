@@ -36,6 +36,9 @@ const RETRY: Duration = Duration::from_millis(500);
 /// apply the entries that contain them.
 pub type SaveMembers = Arc<dyn Fn(Vec<Record>) -> BoxFuture<io::Result<()>> + Send + Sync>;
 
+/// Returns whether the member with this id may be dialled at this URL.
+pub(crate) type MayDial = Arc<dyn Fn(u64, &str) -> bool + Send + Sync>;
+
 /// Configuration for [`Controllers`].
 #[non_exhaustive]
 pub struct Options {
@@ -53,6 +56,7 @@ pub struct Options {
     pub max_learners: usize,
     /// Delays the publication of this node's record until the future completes.
     pub publish_after: Option<BoxFuture<()>>,
+    pub(crate) may_dial: Option<MayDial>,
 }
 
 impl Options {
@@ -67,6 +71,7 @@ impl Options {
             save: None,
             max_learners: 1,
             publish_after: None,
+            may_dial: None,
         }
     }
 }
@@ -117,7 +122,8 @@ impl Controllers {
     /// Starts the tasks.
     #[must_use]
     pub fn start<M: Registry>(node: &Node<M>, options: Options) -> Self {
-        let Options { cluster, mut configured, peers, cached, save, max_learners, publish_after } = options;
+        let Options { cluster, mut configured, peers, cached, save, max_learners, publish_after, may_dial } =
+            options;
         let client = Client { node: node.clone(), cluster };
         let own = configured.iter().position(|member| member.id == node.id().0);
         let own = own.map(|at| Record { version: M::VERSION, ..configured.remove(at) });
@@ -140,7 +146,7 @@ impl Controllers {
         let policy = policy::Policy { max_learners, alone: matches!(peers, Peers::None) };
         tasks.spawn(reconcile::run(client.clone(), policy, configured.clone(), for_reconcile));
         if let Peers::Managed(transport) = peers {
-            let sync = peers::PeerSync::new(client, transport, configured, &cached, save);
+            let sync = peers::PeerSync::new(client, transport, configured, &cached, save, may_dial);
             tasks.spawn(sync.run(for_peers, hints.subscribe(), expel));
         }
         Self { _tasks: tasks, expelled, views, hints }

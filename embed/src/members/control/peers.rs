@@ -18,7 +18,7 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{
-    Client, Expelled, SaveMembers, leader,
+    Client, Expelled, MayDial, SaveMembers, leader,
     view::{View, Views},
 };
 use crate::members::{Record, Registry};
@@ -109,6 +109,7 @@ pub(super) struct PeerSync<M: Registry> {
     has_cache: bool,
     save: Option<SaveMembers>,
     saved: Vec<Record>,
+    may_dial: Option<MayDial>,
 }
 
 impl<M: Registry> PeerSync<M> {
@@ -118,11 +119,12 @@ impl<M: Registry> PeerSync<M> {
         configured: Vec<Record>,
         cached: &[Record],
         save: Option<SaveMembers>,
+        may_dial: Option<MayDial>,
     ) -> Self {
         let urls =
             configured.iter().chain(cached).map(|member| (member.id, member.peer_urls.clone())).collect();
         let (has_cache, addresses_set, saved) = (!cached.is_empty(), BTreeMap::new(), Vec::new());
-        Self { client, transport, configured, urls, addresses_set, has_cache, save, saved }
+        Self { client, transport, configured, urls, addresses_set, has_cache, save, saved, may_dial }
     }
 
     pub(super) async fn run(
@@ -199,7 +201,8 @@ impl<M: Registry> PeerSync<M> {
             let configured = self.configured.iter().filter(|known| known.id == *id);
             let all =
                 hints.get(id).into_iter().chain(urls).chain(configured.flat_map(|known| &known.peer_urls));
-            let Some(address) = addresses(all) else { continue };
+            let allowed = all.filter(|url| self.may_dial.as_ref().is_none_or(|may_dial| may_dial(*id, url)));
+            let Some(address) = addresses(allowed) else { continue };
             if self.addresses_set.get(id) != Some(&address)
                 && self.transport.set_peer(NodeId(*id), address.clone())
             {

@@ -77,7 +77,7 @@ mod tests {
         let client = Client { node: node.clone(), cluster: 7 };
         let view = async |current| {
             let list = node.read(|machine| machine.member_list().clone()).await.unwrap();
-            Arc::new(View { current, list, raft: raft.clone() })
+            Arc::new(View { current, list, raft: raft.clone(), is_committed: true })
         };
         let record = |name: &str| Record { id: 1, name: name.into(), version: 3, ..Record::default() };
         let members = RaftMembers { index: 1, next_id: 2, voters: vec![1], learners: vec![] };

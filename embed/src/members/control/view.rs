@@ -21,6 +21,8 @@ pub(crate) struct View {
     pub(crate) list: MemberList,
     /// Raft's membership: the latest in this node's log, committed or not.
     pub(crate) raft: Membership,
+    /// Whether `raft` is committed.
+    pub(crate) is_committed: bool,
 }
 
 /// The latest view, or `None` before the first sample. Each waiting task has a channel of its own, because tokio
@@ -38,7 +40,8 @@ pub(super) async fn observe<M: Registry>(node: Node<M>, channels: Vec<watch::Sen
             sleep(RETRY).await;
             continue;
         };
-        let view = Some(Arc::new(View { current, list, raft: status.raft.membership }));
+        let is_committed = status.raft.membership_index <= status.raft.commit;
+        let view = Some(Arc::new(View { current, list, raft: status.raft.membership, is_committed }));
         for channel in &channels {
             if *channel.borrow() != view {
                 channel.send_replace(view.clone());
@@ -77,7 +80,7 @@ impl View {
     }
 
     /// Returns whether `id` was removed. A future member either has an unused id or is being added.
-    pub(super) fn was_removed(&self, cluster: u64, id: u64) -> bool {
+    pub(crate) fn was_removed(&self, cluster: u64, id: u64) -> bool {
         let used = self.list.cluster == cluster && id < self.list.next_id;
         let awaited = self.list.pending.as_ref().is_some_and(|request| request.id == id);
         used && !awaited && self.member(cluster, id).is_none()

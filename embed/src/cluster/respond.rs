@@ -1,0 +1,126 @@
+//! Answers the requests of peers.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message as _;
+use tokio::time::{Instant, timeout};
+
+use super::{
+    Settings,
+    address::{Address, MAX_PEERS},
+    presence::{CALLER_LIFETIME, Inner, Phase, Presence},
+    protocol::{self, Caller, Refusal, Request, RequestFrame, Response, Status},
+};
+
+/// How long the holder of an id has to answer. The caller waits for [`protocol::QUICK`].
+const HOLDER_TIMEOUT: Duration = Duration::from_millis(1200);
+
+pub(super) async fn respond(presence: &Presence, request: Bytes) -> Result<Response, Refusal> {
+    match RequestFrame::decode(request).ok().and_then(|frame| frame.request) {
+        Some(Request::Probe(caller)) => Ok(Response::Status(answer_probe(presence, &caller).await)),
+        Some(Request::Confirm(token)) => {
+            let mut inner = presence.lock();
+            let status = status(&presence.settings, &inner);
+            if token == 0 || status.token != token {
+                return Err("it is no longer the empty node that answered".into());
+            }
+            inner.confirmations += 1;
+            Ok(Response::Status(status))
+        }
+        Some(Request::Join(join)) => {
+            let Phase::Member(Some(sponsor)) = presence.lock().phase.clone() else {
+                return Err("it is not running as a member yet".into());
+            };
+            if presence.lock().has_moved {
+                // It does not yet know all the addresses that the new member must avoid.
+                return Err("it has yet to publish its new address".into());
+            }
+            let (welcome, state) = (sponsor.admit(join).await?, presence.state());
+            Ok(Response::Welcome(protocol::Welcome {
+                origin: state.origin,
+                avoided: state.avoided,
+                ..welcome
+            }))
+        }
+        None => Err("it runs a release that does not know this request".into()),
+    }
+}
+
+async fn answer_probe(presence: &Presence, caller: &Caller) -> Status {
+    let mut status = status(&presence.settings, &presence.lock());
+    let Ok(address) = Address::parse(&caller.address) else { return status };
+    status.knows_caller = presence.contacts().contains(&address);
+    if caller.cluster != status.cluster {
+        if caller.expects_member {
+            note_caller(&mut presence.lock(), address);
+        }
+        return status;
+    }
+    if caller.id == 0 {
+        return status;
+    }
+    // A node without a usable store answers too, because it may need the caller for a quorum.
+    let state = presence.state();
+    let known = state.member(caller.id);
+    let is_new_here = known.is_none_or(|known| !address.belongs_to(known));
+    let former = known.filter(|_| is_new_here).and_then(|known| Address::all_of(known).next());
+    let phase = presence.lock().phase.clone();
+    if let Phase::Member(Some(sponsor)) = phase {
+        status.is_caller_removed = sponsor.was_removed(caller.id, &address);
+        status.is_caller_connected = is_new_here && sponsor.is_connected(caller.id);
+    }
+    if caller.id == state.id {
+        // An alias in the peer list can lead a node to itself.
+        if caller.address != status.address {
+            status.holder = status.address.clone();
+        }
+    } else if let Some(former) = former.filter(|former| presence.may_contact(caller.id, former))
+        && is_held_at(presence, &former, caller).await
+    {
+        status.holder = former.to_string();
+    }
+    status
+}
+
+fn note_caller(inner: &mut Inner, address: Address) {
+    inner.callers.retain(|_, at| at.elapsed() < CALLER_LIFETIME);
+    if inner.callers.len() < MAX_PEERS {
+        inner.callers.insert(address, Instant::now());
+    }
+}
+
+/// Returns whether a node other than the caller answers at `address` with the caller's id.
+async fn is_held_at(presence: &Presence, address: &Address, caller: &Caller) -> bool {
+    let Some(network) = presence.environment.network.as_deref() else { return false };
+    let probe = protocol::ask(network, address, Request::Probe(Caller::default()));
+    let Ok(Ok(found)) = timeout(HOLDER_TIMEOUT, probe).await else { return false };
+    (found.cluster, found.id.max(found.stored_id)) == (caller.cluster, caller.id)
+        && found.address != caller.address
+}
+
+fn status(settings: &Settings, inner: &Inner) -> Status {
+    let state = &inner.state;
+    let status = Status {
+        address: settings.address(),
+        cluster: state.cluster,
+        stored_id: state.id,
+        ..Status::default()
+    };
+    match &inner.phase {
+        Phase::Searching if state.is_empty() => {
+            let peers = settings.peers.iter().filter(|_| !settings.join_only).map(ToString::to_string);
+            Status { token: state.token, peers: peers.collect(), ..status }
+        }
+        Phase::Searching => status,
+        Phase::Busy(attempt) => Status { attempt: *attempt, ..status },
+        Phase::Member(sponsor) => Status {
+            id: state.id,
+            founders: state.founders.clone(),
+            members: state.members.clone(),
+            has_leader: sponsor.as_ref().is_some_and(|sponsor| sponsor.has_leader()),
+            standing: inner.standing(),
+            ..status
+        },
+    }
+}
