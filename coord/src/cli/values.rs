@@ -59,6 +59,15 @@ pub(crate) fn advertised_urls(text: &str) -> Result<List<String>, String> {
     not_empty(input::items(text).map(advertised).collect::<Result<_, _>>()?, "URL")
 }
 
+/// Parses host names, of which one may be `*`.
+pub(crate) fn hosts(text: &str) -> Result<List<String>, String> {
+    let host = |item: &str| match without_scheme(item).trim_end_matches('/').parse::<http::uri::Authority>() {
+        Ok(authority) if item == "*" || !item.contains(['*', '@']) => Ok(authority.host().to_owned()),
+        _ => Err(format!("{item:?} is not a host name; give each name in full, or * for any")),
+    };
+    crate::input::items(text).map(host).collect()
+}
+
 /// Parses a duration with units, such as `1m30s`, of up to 100 years.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(input::trim(text)) {

@@ -18,8 +18,10 @@ pub(crate) struct Facts {
     pub(crate) diverged: bool,
     /// Why there is no member list. `nodes` then has only those that answer at the given endpoints.
     pub(crate) unlisted: Option<String>,
-    /// Endpoints that are not the client URL of any member.
-    pub(crate) unknown_endpoints: Vec<String>,
+    /// The given endpoints that are not the client URL of any member, each with the error if it does not answer.
+    pub(crate) unknown_endpoints: Vec<(String, Option<String>)>,
+    /// The given endpoints at which another cluster answers, with its id.
+    pub(crate) foreign_endpoints: Vec<(String, u64)>,
     /// The latency of a linearizable read.
     pub(crate) read: Result<Duration, String>,
     /// The member id and name of each alarm.
@@ -34,8 +36,10 @@ pub(crate) struct Node {
     pub(crate) id: u64,
     pub(crate) name: String,
     pub(crate) learner: bool,
-    /// The advertised client URL, or else the given endpoint at which the member answers.
+    /// The endpoint at which the member answers, or else its advertised client URL.
     pub(crate) endpoint: Option<String>,
+    /// Another member that hears from this one.
+    pub(crate) witness: Option<u64>,
     pub(crate) peer_urls: Vec<String>,
     /// Two status samples, [`PAUSE`] apart.
     pub(crate) status: [Result<StatusResponse, String>; 2],

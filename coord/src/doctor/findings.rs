@@ -109,14 +109,19 @@ fn reachable(facts: &Facts, found: &mut Found) {
     let check = "reachable";
     for node in &facts.nodes {
         let why = node.status.iter().find_map(|status| status.as_ref().err());
-        match why {
-            None => {}
-            Some(_) if node.endpoint.is_none() => found.problem(
+        match (why, node.witness) {
+            (None, _) => {}
+            (Some(why), Some(witness)) => found.note(
+                check,
+                format!("{} was not checked: {why}. It is running, because member {witness} hears from it", describe(node)),
+                "To check it too, add an address at which it serves clients to --endpoints, or run this on its machine.",
+            ),
+            (Some(_), None) if node.endpoint.is_none() => found.problem(
                 check,
                 format!("{} has no client URL", describe(node)),
                 "It was never started, or its configuration has no client URL.",
             ),
-            Some(why) => found.problem(
+            (Some(why), None) => found.problem(
                 check,
                 format!("{} does not answer: {why}", describe(node)),
                 "Check that it is running, that its address is reachable from here, and that clients should use that address.",
@@ -124,7 +129,10 @@ fn reachable(facts: &Facts, found: &mut Found) {
         }
     }
     let voters = facts.nodes.iter().filter(|node| !node.learner);
-    let (all, here) = (voters.clone().count(), voters.filter(|node| node.status[1].is_ok()).count());
+    let answer = voters.clone().filter(|node| node.status[1].is_ok()).count();
+    let running = voters.clone().filter(|node| node.status[1].is_ok() || node.witness.is_some());
+    let (all, here) = (voters.count(), running.count());
+    let verb = if answer == here { "answer" } else { "are running" };
     let spare = here.saturating_sub(all / 2 + 1);
     if let Some(why) = &facts.unlisted {
         found.problem(
@@ -142,20 +150,27 @@ fn reachable(facts: &Facts, found: &mut Found) {
         found.ok(check, "the only member answers; no failure can be tolerated");
     } else if here == all {
         let who = if all == facts.nodes.len() { "members" } else { "voters" };
-        found.ok(check, format!("all {all} {who} answer; {spare} may fail"));
+        found.ok(check, format!("all {all} {who} {verb}; {spare} may fail"));
     } else if here > all / 2 {
         found.note(
             check,
-            format!("{here} of {all} voters answer, which is a quorum; {spare} more may fail"),
+            format!("{here} of {all} voters {verb}, which is a quorum; {spare} more may fail"),
             "",
         );
     }
-    for endpoint in &facts.unknown_endpoints {
-        found.note(
-            check,
-            format!("no member advertises the client URL {endpoint}"),
-            "Clients that discover members from the cluster will use other URLs. Is this a proxy or an alias?",
-        );
+    for (endpoint, failure) in &facts.unknown_endpoints {
+        match failure {
+            None => found.note(
+                check,
+                format!("no member advertises the client URL {endpoint}"),
+                "Clients that discover members from the cluster will use other URLs. Is this a proxy or an alias?",
+            ),
+            Some(why) => found.problem(
+                check,
+                format!("{endpoint} is no member's client URL, and does not answer: {why}"),
+                "If a node should run there, read its log. Otherwise remove it from the endpoints.",
+            ),
+        }
     }
     match &facts.read {
         Ok(took) => {
@@ -201,13 +216,11 @@ fn agreement(facts: &Facts, found: &mut Found) {
     let set = |field: fn(&StatusResponse) -> u64| {
         answering(facts).map(|(_, _, now)| field(now)).collect::<BTreeSet<_>>()
     };
-    let clusters = set(|now| now.header.map_or(0, |header| header.cluster_id));
-    if clusters.len() > 1 {
-        let shown: Vec<String> = clusters.iter().map(|id| format!("{id:016x}")).collect();
+    for (endpoint, cluster) in &facts.foreign_endpoints {
         found.problem(
             "cluster",
-            format!("the members belong to different clusters: {}", shown.join(", ")),
-            "Some were bootstrapped again or restored separately. Remove the members of the wrong cluster; their data can't be merged.",
+            format!("the endpoints belong to different clusters: {endpoint} is in cluster {cluster:016x}"),
+            "The clusters' data can't be merged. Keep one, and start the other's nodes with empty directories.",
         );
     }
     let (leaders, terms) = (set(|now| now.leader), set(|now| now.raft_term));
@@ -436,6 +449,7 @@ mod tests {
             peer_urls: vec![format!("quic://n{id}:2380")],
             status: [status(1000), status(1010)],
             hash: Some((5, 99)),
+            witness: None,
         };
         let scrape = |from: &str| Scrape {
             from: from.into(),
@@ -449,6 +463,7 @@ mod tests {
             diverged: false,
             unlisted: None,
             unknown_endpoints: vec![],
+            foreign_endpoints: vec![],
             read: Ok(Duration::from_millis(2)),
             alarms: Ok(vec![]),
             scrapes: ["n1:2381", "n2:2381"].map(scrape).into(),
@@ -487,12 +502,21 @@ mod tests {
             [(Problem, "reachable"); 2]
         );
         assert_eq!(
-            found(|facts| facts.unknown_endpoints.push("http://proxy:1".into())),
+            found(|facts| facts.unknown_endpoints.push(("http://proxy:1".into(), None))),
             [(Note, "reachable")]
         );
+        assert_eq!(
+            found(|facts| facts.unknown_endpoints.push(("http://n4:1".into(), Some("refused".into())))),
+            [(Problem, "reachable")]
+        );
+        let heard = |facts: &mut Facts| {
+            down(facts, 2);
+            facts.nodes[2].witness = Some(1);
+        };
+        assert_eq!(found(heard), [(Note, "reachable")]);
         assert_eq!(found(|facts| facts.read = Err("no leader".into())), [(Problem, "quorum")]);
         assert_eq!(
-            found(|facts| now(facts, 1).header.as_mut().unwrap().cluster_id = 8),
+            found(|facts| facts.foreign_endpoints.push(("http://n4:1".into(), 8))),
             [(Problem, "cluster")]
         );
         assert_eq!(found(|facts| (0..3).for_each(|n| now(facts, n).leader = 0)), [(Problem, "leader")]);

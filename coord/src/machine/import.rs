@@ -85,6 +85,12 @@ impl Import {
 }
 
 impl Machine {
+    /// Returns a digest that is equal for all imports of the same data, although each may have its own token key.
+    pub(crate) fn import_digest(&self) -> u64 {
+        let state = AuthState { token_key: None, ..self.auth.to_state() };
+        Self { auth: Auth::of_state(&state).unwrap_or_else(Auth::new), ..self.clone() }.digest()
+    }
+
     /// Returns the number of keys, including deleted keys that still have history.
     pub(crate) fn key_count(&self) -> usize {
         self.store.len()

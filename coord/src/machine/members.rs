@@ -74,7 +74,11 @@ impl Registry for Machine {
     const VERSION: u32 = NEWEST_VERSION;
 
     fn supported_version(&self) -> u32 {
-        self.release.0.min(NEWEST_VERSION)
+        self.local.release.min(NEWEST_VERSION)
+    }
+
+    fn has_accepted_writes(&self, cluster: u64) -> bool {
+        self.local.has_writes || self.local.restored_from == Some(cluster)
     }
 
     fn member_list(&self) -> &MemberList {

@@ -118,16 +118,23 @@ pub struct Machine {
     messaging: Messaging,
     /// Oldest first.
     recoveries: Vec<ForcedRecovery>,
-    release: Release,
+    local: Local,
 }
 
 impl Eq for Machine {}
 
-/// The newest command format that this replica's release supports. Not part of the replicated state.
+/// What is not part of the replicated state.
 #[derive(Clone, Copy, Debug)]
-struct Release(u32);
+struct Local {
+    /// The newest command format that this replica's release supports.
+    release: u32,
+    /// Whether a client's write has been applied.
+    has_writes: bool,
+    /// The cluster of the member list in the last restored snapshot.
+    restored_from: Option<u64>,
+}
 
-impl PartialEq for Release {
+impl PartialEq for Local {
     fn eq(&self, _: &Self) -> bool {
         true
     }
@@ -158,7 +165,7 @@ impl Machine {
             auth: Auth::new(),
             messaging: Messaging::default(),
             recoveries: Vec::new(),
-            release: Release(format),
+            local: Local { release: format, has_writes: false, restored_from: None },
         }
     }
 
@@ -392,6 +399,11 @@ impl Machine {
 
     /// `needs_reply` is whether a caller waits for the reply. It does not affect the resulting state.
     fn apply_for(&mut self, author: Option<&Author>, command: Command, needs_reply: bool) -> Reply {
+        // The server proposes these by itself.
+        self.local.has_writes |= !matches!(
+            command,
+            Command::Members(_) | Command::Tick(_) | Command::Compact(_) | Command::Alarm(_)
+        );
         let may = if self.auth_enabled() { self.may(author, &command) } else { Ok(()) };
         let result = may.and_then(|()| self.execute(command, needs_reply));
         Reply { revision: self.revision(), result }
@@ -399,6 +411,7 @@ impl Machine {
 
     fn apply_entry(&mut self, entry: &Entry, needs_reply: bool) -> Reply {
         if is_messaging(&entry.payload) && self.supports_messaging() {
+            self.local.has_writes = true;
             let result = self.apply_messaging(entry.payload.clone(), needs_reply);
             return Reply { revision: self.revision(), result };
         }
@@ -524,7 +537,7 @@ impl Machine {
 
     /// Fails if the cluster version is newer than this release supports, as can happen after a downgrade.
     fn check_release(&self) -> Result<(), StateError> {
-        let (version, Release(known)) = (self.version(), self.release);
+        let (version, known) = (self.version(), self.local.release);
         if version <= known {
             return Ok(());
         }
@@ -627,7 +640,8 @@ impl StateMachine for Machine {
     /// Restores with [`Machine::read_snapshot`]. If that fails, returns its error and leaves the state
     /// unchanged.
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
-        *self = Self { release: self.release, ..Self::read_snapshot(state)? };
+        *self = Self { local: self.local, ..Self::read_snapshot(state)? };
+        self.local.restored_from = Some(self.members.to_state().cluster);
         self.check_release()
     }
 }

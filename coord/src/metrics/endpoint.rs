@@ -13,6 +13,7 @@ use quorate_runtime_tokio::metrics::names::{COUNT_BUCKETS, SECONDS_BUCKETS};
 use tokio::{net::TcpListener, task::JoinHandle, time::sleep};
 
 use super::{describe, etcd::Aliases, listener, messaging, names};
+use crate::server::Hosts;
 
 /// How often histogram buffers are drained, which keeps them small.
 const UPKEEP: Duration = Duration::from_secs(1);
@@ -52,6 +53,12 @@ impl Page {
     /// Stops reporting the series of a node id that this process no longer uses.
     pub(crate) fn retire(&self, node: u64) {
         self.retired.lock().unwrap_or_else(PoisonError::into_inner).push(format!("node=\"{node}\""));
+    }
+
+    /// Reports the series of a node id again. Another cluster can assign the same id.
+    pub(crate) fn resume(&self, node: u64) {
+        let label = format!("node=\"{node}\"");
+        self.retired.lock().unwrap_or_else(PoisonError::into_inner).retain(|retired| *retired != label);
     }
 
     /// Installs the global metrics recorder. Must be called inside a tokio runtime.
@@ -103,11 +110,16 @@ impl Endpoint {
     /// # Errors
     /// Fails if the address cannot be bound, another recorder is installed, or there is no tokio runtime.
     pub fn open(address: SocketAddr) -> Result<Self, EndpointError> {
+        Self::open_for(address, Hosts::new(&[]))
+    }
+
+    /// Like [`Endpoint::open`], with the host names that browsers may use.
+    pub(crate) fn open_for(address: SocketAddr, hosts: Hosts) -> Result<Self, EndpointError> {
         let runtime = tokio::runtime::Handle::try_current().map_err(|_| EndpointError::NoRuntime)?;
         let listener =
             listen(address).map_err(|error| EndpointError::Listen { address, why: error.to_string() })?;
         let page = Page::install()?;
-        let server = runtime.spawn(listener::serve(listener, page.clone()));
+        let server = runtime.spawn(listener::serve(listener, page.clone(), hosts));
         Ok(Self { server, page })
     }
 

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use http::{HeaderValue, Request, Response, header::CONTENT_TYPE};
+use http::{HeaderValue, Request, Response, StatusCode, header::CONTENT_TYPE};
 use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -16,6 +16,7 @@ use tokio::{
 use tracing::{debug, warn};
 
 use super::Page;
+use crate::server::{FOREIGN_HOST, Hosts};
 
 /// The maximum number of concurrent connections. Others wait to be accepted.
 const CONNECTIONS: usize = 16;
@@ -30,16 +31,16 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Serves connections until the future is dropped.
-pub(super) async fn serve(listener: TcpListener, page: Page) {
+pub(super) async fn serve(listener: TcpListener, page: Page, hosts: Hosts) {
     let free = Arc::new(Semaphore::new(CONNECTIONS));
     let mut served = JoinSet::new();
     while let Ok(permit) = free.clone().acquire_owned().await {
         while served.try_join_next().is_some() {}
         match listener.accept().await {
             Ok((client, _)) => {
-                let page = page.clone();
+                let (page, hosts) = (page.clone(), hosts.clone());
                 served.spawn(async move {
-                    respond(client, page).await;
+                    respond(client, page, hosts).await;
                     drop(permit);
                 });
             }
@@ -52,9 +53,12 @@ pub(super) async fn serve(listener: TcpListener, page: Page) {
 }
 
 /// Serves one request and closes the connection, since scrapes are seconds apart.
-async fn respond(client: TcpStream, page: Page) {
+async fn respond(client: TcpStream, page: Page, hosts: Hosts) {
     let service = service_fn(async |request: Request<Incoming>| {
-        let text = if request.uri().path() == "/health" {
+        let is_foreign = hosts.refuses(request.uri(), request.headers());
+        let text = if is_foreign {
+            FOREIGN_HOST.to_owned()
+        } else if request.uri().path() == "/health" {
             "OK".to_owned()
         } else {
             let page = page.clone();
@@ -62,6 +66,7 @@ async fn respond(client: TcpStream, page: Page) {
             spawn_blocking(move || page.render()).await?
         };
         let mut response = Response::new(Full::<bytes::Bytes>::from(text));
+        *response.status_mut() = if is_foreign { StatusCode::FORBIDDEN } else { StatusCode::OK };
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4"));
         Ok::<_, JoinError>(response)
     });

@@ -3,7 +3,7 @@
 use std::{
     future::Future,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -11,6 +11,7 @@ use std::{
 
 use futures_util::FutureExt as _;
 use quorate_runtime_tokio::{Consistency, Leadership, Node};
+use quorate_transport_quic::QuicTransport;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch},
     task::spawn_blocking,
@@ -86,6 +87,9 @@ pub(super) struct Context {
     pub(super) messaging: Arc<Messaging>,
     /// The prefix of the keys that hold service instances.
     pub(super) service_prefix: Arc<str>,
+    pub(super) hosts: super::Hosts,
+    /// Weak, so that a request that outlives the server does not keep the peer port bound.
+    pub(super) transport: Weak<QuicTransport>,
 }
 
 impl Context {
@@ -93,7 +97,16 @@ impl Context {
         node: Node<Machine>,
         cluster: Cluster,
         limits: Limits,
-        Settings { token_lifetime, watch_progress, expiries, message_quota, service_prefix, .. }: Settings,
+        Settings {
+            token_lifetime,
+            watch_progress,
+            expiries,
+            message_quota,
+            service_prefix,
+            hosts,
+            transport,
+            ..
+        }: Settings,
         stopping: watch::Receiver<bool>,
     ) -> Self {
         let [requests, snapshots] =
@@ -116,6 +129,8 @@ impl Context {
             expiries,
             messaging: Arc::new(Messaging::new(message_quota, &limits)),
             service_prefix,
+            hosts,
+            transport: transport.as_ref().map(Arc::downgrade).unwrap_or_default(),
             stopping,
             current: Arc::default(),
         }

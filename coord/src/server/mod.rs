@@ -35,6 +35,7 @@
 //! `docs/etcd-compatibility.md` lists the differences from etcd.
 
 mod auth;
+pub(crate) mod contacts;
 mod context;
 pub(crate) mod discovery;
 pub(crate) mod expiry;
@@ -55,6 +56,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use metrics::gauge;
 use quorate_runtime_tokio::Node;
+use quorate_transport_quic::QuicTransport;
 use tokio::{net::TcpListener, sync, time::timeout};
 use tonic::{codec::CompressionEncoding, service::Routes};
 use tower_layer::Layer as _;
@@ -87,6 +89,7 @@ use self::{
     services::{clock, lease},
 };
 
+pub(crate) use self::http::hosts::{FOREIGN_HOST, Hosts};
 pub use auth::{ClientName, TOKEN_LIFETIME};
 pub(crate) use discovery::SERVICE_PREFIX;
 pub use limits::{Limits, LimitsError};
@@ -179,6 +182,9 @@ pub(crate) struct Settings {
     pub(crate) message_quota: u64,
     pub(crate) service_prefix: Arc<str>,
     pub(crate) protocols: Protocols,
+    pub(crate) hosts: Hosts,
+    /// The peer transport, which knows whom a follower is connected to.
+    pub(crate) transport: Option<Arc<QuicTransport>>,
 }
 
 impl Default for Settings {
@@ -191,6 +197,8 @@ impl Default for Settings {
             message_quota: MESSAGE_QUOTA_BYTES,
             service_prefix: SERVICE_PREFIX.into(),
             protocols: Protocols::default(),
+            hosts: Hosts::default(),
+            transport: None,
         }
     }
 }
@@ -221,7 +229,11 @@ pub async fn serve_with(
 ) -> Result<(), ServeError> {
     let Options { tls, metrics, limits } = options;
     let listeners = vec![Listener::Tcp(listener, tls)];
-    serve_with_settings(node, cluster, listeners, metrics, limits, Settings::default(), shutdown).await
+    let own = cluster.members.iter().filter(|member| member.id == node.id().0);
+    let urls: Vec<String> =
+        own.flat_map(|own| own.client_urls.iter().chain(&own.peer_urls)).cloned().collect();
+    let settings = Settings { hosts: Hosts::new(&urls), ..Settings::default() };
+    serve_with_settings(node, cluster, listeners, metrics, limits, settings, shutdown).await
 }
 
 pub(crate) async fn serve_with_settings(

@@ -265,7 +265,14 @@ async fn a_guessable_token_key_is_never_used() {
     etcd.stop("TERM");
     let cluster = Cluster::make(3);
     assert_fails(&restore(&etcd.data(), "--config", &cluster.nodes[0].config()), "no user has a password");
-    ok(restore(&etcd.data(), "--data", &cluster.nodes[0].data()));
+    // Single nodes each get a random key, and still recognize each other as imports of the same data.
+    let origins = [0, 1].map(|node| {
+        let data = cluster.nodes[node].data();
+        ok(restore(&etcd.data(), "--data", &data));
+        let identity = quorate_storage_redb::RedbStore::identity_in(&data).unwrap().unwrap();
+        quorate_core::Store::origin(&quorate_storage_redb::RedbStore::open(&data, identity).unwrap()).unwrap()
+    });
+    assert_eq!(origins[0], origins[1]);
 }
 
 /// Returns the size and modification time of every file in a member's directory.

@@ -13,6 +13,7 @@ mod escaping;
 mod etcd_data;
 mod etcd_flags;
 mod firewall;
+mod identity;
 mod input;
 mod lost_state;
 mod members;

@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeSet,
     fs,
-    os::unix::net::UnixDatagram,
     path::Path,
     process::Command,
     sync::{Arc, Mutex},
@@ -16,17 +15,17 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     common::{channel, free_ports, quorate, status, until},
-    server::{LIMIT, Server, command, get, output_of, secret, until_ok, voters},
+    server::{LIMIT, Manager, Server, command, get, output_of, secret, until_ok, voters},
 };
 
 /// The client ports of a cluster. Each peer port is one higher, and each metrics port two.
-fn ports<const N: usize>() -> [u16; N] {
+pub(crate) fn ports<const N: usize>() -> [u16; N] {
     let base = free_ports(N as u16);
     std::array::from_fn(|n| base + 10 * n as u16)
 }
 
 /// Starts the node whose client port is `port`, with its data in a directory named after it.
-fn node(dir: &Path, port: u16, all: &[u16], variables: &str, flags: &str) -> Server {
+pub(crate) fn node(dir: &Path, port: u16, all: &[u16], variables: &str, flags: &str) -> Server {
     let peers: Vec<String> = all.iter().map(|port| format!("127.0.0.1:{}", port + 1)).collect();
     let line = format!(
         "{variables} serve --data {port} --name n{port} --advertise 127.0.0.1:{} --peers {} --listen-peer 127.0.0.1:{0} \
@@ -37,13 +36,13 @@ fn node(dir: &Path, port: u16, all: &[u16], variables: &str, flags: &str) -> Ser
     Server::start(dir, &port.to_string(), &line)
 }
 
-async fn put(port: u16, key: &str) {
+pub(crate) async fn put(port: u16, key: &str) {
     let put = PutRequest { key: key.to_owned().into(), ..PutRequest::default() };
     until("a put succeeds", LIMIT, async || KvClient::new(channel(port)).put(put.clone()).await.is_ok())
         .await;
 }
 
-async fn keys(port: u16) -> BTreeSet<Bytes> {
+pub(crate) async fn keys(port: u16) -> BTreeSet<Bytes> {
     let (all, mut keys) =
         (RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() }, None);
     until("a read succeeds", LIMIT, async || {
@@ -133,23 +132,17 @@ async fn a_node_with_stale_data_replaces_itself_without_exiting() {
 #[tokio::test]
 async fn a_single_node_needs_only_a_directory() {
     let (dir, [port]) = (tempfile::tempdir().unwrap(), ports());
-    let manager = UnixDatagram::bind(dir.path().join("notify")).unwrap();
-    manager.set_read_timeout(Some(LIMIT)).unwrap();
-    let notification = || {
-        let mut text = [0; 64];
-        let length = manager.recv(&mut text).unwrap();
-        String::from_utf8_lossy(&text[..length]).into_owned()
-    };
+    let manager = Manager::new(dir.path());
     let line = format!(
         "NOTIFY_SOCKET=notify ETCD_CLIENT_CERT_AUTH=true serve --data d --listen-client 127.0.0.1:{port} --backup-dir b"
     );
     let mut server = Server::start(dir.path(), "node", &line);
-    assert_eq!(notification(), "READY=1");
+    assert_eq!(manager.next_state(), "READY=1");
     assert!(get(port, "/metrics").contains("quorate_build_info"));
     put(port, "a").await;
     server.logged("wrote a scheduled backup").await;
     server.stop().await;
-    assert_eq!(notification(), "STOPPING=1");
+    assert_eq!(manager.next_state(), "STOPPING=1");
     let log = server.log();
     assert!(
         log.contains("security settings: ETCD_CLIENT_CERT_AUTH") && !log.contains("not authenticated"),

@@ -4,6 +4,7 @@ use std::{
     fs::{self, File},
     io::{Read as _, Write as _},
     net::TcpStream,
+    os::unix::net::UnixDatagram,
     path::{Path, PathBuf},
     process::{Child, Command},
     time::Duration,
@@ -107,13 +108,41 @@ impl Drop for Server {
     }
 }
 
+/// Receives what a node with `NOTIFY_SOCKET=notify` tells its service manager.
+pub(crate) struct Manager(UnixDatagram);
+
+impl Manager {
+    pub(crate) fn new(dir: &Path) -> Self {
+        let socket = UnixDatagram::bind(dir.join("notify")).unwrap();
+        socket.set_read_timeout(Some(LIMIT)).unwrap();
+        Self(socket)
+    }
+
+    pub(crate) fn next(&self) -> String {
+        let mut text = [0; 64];
+        let length = self.0.recv(&mut text).unwrap();
+        String::from_utf8_lossy(&text[..length]).into_owned()
+    }
+
+    /// Skips extensions of the timeout.
+    pub(crate) fn next_state(&self) -> String {
+        std::iter::repeat_with(|| self.next()).find(|text| !text.starts_with("EXTEND_TIMEOUT")).unwrap()
+    }
+}
+
 /// Requests a page. Returns the whole response, or nothing if the port is closed.
 pub(crate) fn get(port: u16, path: &str) -> String {
-    let mut response = String::new();
+    request(port, &format!("GET {path}"), "Host: node", "")
+}
+
+/// Like [`get`], for any request.
+pub(crate) fn request(port: u16, line: &str, headers: &str, body: &str) -> String {
+    let (mut response, length) = (String::new(), body.len());
+    let request = format!(
+        "{line} HTTP/1.1\r\n{headers}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
+    );
     let _closed = TcpStream::connect(("127.0.0.1", port)).and_then(|mut stream| {
-        stream.write_all(
-            format!("GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").as_bytes(),
-        )?;
+        stream.write_all(request.as_bytes())?;
         stream.read_to_string(&mut response)
     });
     response

@@ -34,11 +34,12 @@ Creates the data directory of one node. SOURCE is a backup, a file saved by
 of a cleanly stopped etcd member. It is never modified. Keys, history, revisions,
 leases, users and roles carry over.
 
-With only --data, the result is the single voter of a new cluster. Start it with
-`quorate serve --data DIR`; empty nodes can then join it. To restore several nodes
-instead, run this once for each, with the same source, cluster id and
---bump-revision; then start them with `quorate serve`, without --bootstrap. Nodes
-restored from different sources or with different bumps refuse each other.
+With only --data, the result is the single voter of a new cluster. Start it with its
+usual command, and the other nodes with empty directories: they join it. So do nodes
+that were restored from the same source with the same flags and have accepted no
+write. With manual configuration, run this once for each node, with the same source,
+cluster id and --bump-revision; then start them without --bootstrap. Nodes restored
+from different sources or with different bumps refuse each other.
 
 If the old cluster accepted writes after the source was saved, and its clients will
 use the new one, use --bump-revision and --mark-compacted. Without them, revisions
@@ -51,8 +52,8 @@ may still be running with data that the backup lacks. Certificates are bound to 
 cluster id, so it also needs new certificates. Without --config and --cluster, an
 id is generated and printed for use on the other nodes.
 
-Nothing is written if the directory holds a store or the source is damaged. The
-state is loaded into memory, as it is when a node starts.
+Nothing is written if a node runs on the directory, it holds a store, or the source
+is damaged. The state is loaded into memory, as it is when a node starts.
 
 Examples:
   quorate restore etcd.db --data ./data    import an etcd snapshot
@@ -69,7 +70,7 @@ Examples:
 
 const NO_BUMP: &str = "warning: restored without --bump-revision and --mark-compacted: revisions issued \
     after the backup will be issued again, so fencing tokens can go backwards and watches can miss changes. \
-    If clients of the old cluster will use this one, restore every node into an empty directory with \
+    If clients of the old cluster will use this one, restore again into an empty directory with \
     `--bump-revision 1000000000 --mark-compacted` before starting it";
 
 /// `quorate restore`.
@@ -158,6 +159,10 @@ pub(crate) fn run(args: Args) -> Result {
     let cluster = if minted { Some(cluster_id::random()?) } else { cluster };
     let config = node.config(cluster)?;
     etcd::refuse_data_dir(&config.data)?;
+    if config.data.is_dir() {
+        // Fail before the source is loaded. The store takes the lock again when it is created.
+        RedbStore::lock_directory(&config.data).map_err(|error| at(&config, &error))?;
+    }
     let found = RedbStore::identity_in(&config.data).map_err(|error| at(&config, &error))?;
     if let Some(identity) = found {
         return Err(Failure::new(format!(
@@ -183,6 +188,10 @@ pub(crate) fn run(args: Args) -> Result {
     } else {
         temporary_archive(&config.data, &origin.header(&voters), &machine)?
     };
+    if matches!(origin, Origin::Etcd(_)) && config.members.len() == 1 {
+        // Nodes that import the same data must recognize that, so that all but one join the other.
+        state = state.with_fingerprint(machine.import_digest());
+    }
     let store = RedbStore::restore(&config.data, identity(&config), GroupId::default(), voters, &mut state);
     store.and_then(RedbStore::close).map_err(|error| at(&config, &error))?;
     if is_plain_copy {
@@ -297,8 +306,8 @@ fn done(
     if minted && others.is_empty() && config.tls.is_none() {
         text.push_str(&format!(
             "- it is the only voter; start it: quorate serve --data {}\n\
-             - for more nodes, start it first, with --advertise, --peers and the secret; then start the others\n  \
-             with empty directories, and they join it\n",
+             - for more nodes, start it with --advertise, --peers and the secret, and start the others\n  \
+             with empty directories: they join it\n",
             escape_path(&config.data)
         ));
         return text;

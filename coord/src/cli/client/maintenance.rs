@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use quorate_coord::{
-    client::Error,
+    client::{Endpoint, Error},
     pb::etcdserverpb::{
         AlarmMember, AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, MoveLeaderRequest,
         StatusRequest, alarm_request::AlarmAction,
@@ -141,8 +141,18 @@ impl DefragCommand {
     pub(crate) async fn run(self) -> Result {
         let Self { cluster, common } = self;
         let mut failed = 0;
-        for (endpoint, client) in nodes::each(&common, cluster).await? {
-            let error = client.run(DefragmentRequest {}).await.err();
+        let client = common.client()?;
+        let targets = match cluster {
+            true => {
+                nodes::statuses(&client, true).await?.into_iter().map(|(at, it)| (at, it.err())).collect()
+            }
+            false => client.endpoints().into_iter().map(|at| (at, None)).collect::<Vec<_>>(),
+        };
+        for (endpoint, absent) in targets {
+            let error = match absent {
+                None => client.only(&endpoint)?.run(DefragmentRequest {}).await.err(),
+                absent => absent,
+            };
             let is_unsure = matches!(error, Some(Error::OutcomeUnknown(_)));
             let error = error.map(|error| nodes::why(&endpoint, &error));
             failed += usize::from(error.is_some());
@@ -176,17 +186,26 @@ impl HashCommand {
     /// Prints and compares the nodes' hashes.
     pub(crate) async fn run(self) -> Result {
         let Self { rev, cluster, common } = self;
-        let nodes = nodes::each(&common, cluster).await?;
-        let revision = match rev {
-            Some(revision) => revision,
-            None => newest_of_all(&nodes).await?,
+        let client = common.client()?;
+        let failed = |endpoint: &Endpoint, error| {
+            Failure::new(format!("{endpoint}: {}", nodes::why(endpoint, &error)))
         };
+        let (mut endpoints, mut headers) = (Vec::new(), Vec::new());
+        for (endpoint, status) in nodes::statuses(&client, cluster).await? {
+            headers.push(status.map_err(|error| failed(&endpoint, error))?.header.unwrap_or_default());
+            endpoints.push(endpoint);
+        }
+        let revision = rev.or(headers.iter().map(|header| header.revision).min()).unwrap_or_default();
+        let answers = nodes::ask_all(&nodes::clients(&client, endpoints)?, &HashKvRequest { revision }).await;
         let mut rows = vec![["ENDPOINT", "HASH", "REVISION", "COMPACTED"].map(str::to_owned)];
         let mut hashes = Vec::new();
         let mut all = Vec::new();
-        for (endpoint, answer) in nodes::ask_all(&nodes, &HashKvRequest { revision }).await {
-            let answer = answer
-                .map_err(|error| Failure::new(format!("{endpoint}: {}", nodes::why(&endpoint, &error))))?;
+        for ((endpoint, answer), sender) in answers.into_iter().zip(headers) {
+            let answer = answer.map_err(|error| failed(&endpoint, error))?;
+            if cluster {
+                let checked = nodes::check_sender(answer.header, sender.cluster_id, sender.member_id);
+                checked.map_err(|error| failed(&endpoint, error))?;
+            }
             let (hash, compacted) = (answer.hash, answer.compact_revision);
             hashes.push((compacted, hash));
             rows.push([endpoint.to_string(), hash.to_string(), revision.to_string(), compacted.to_string()]);
@@ -208,19 +227,6 @@ impl HashCommand {
 /// Returns whether any two hashes with the same compaction revision differ. Others are not comparable.
 pub(super) fn differ(hashes: &[(i64, u32)]) -> bool {
     hashes.iter().any(|one| hashes.iter().any(|other| one.0 == other.0 && one.1 != other.1))
-}
-
-/// Returns the newest revision that all nodes have.
-pub(super) async fn newest_of_all(
-    nodes: &[(quorate_coord::client::Endpoint, quorate_coord::client::Client)],
-) -> Result<i64> {
-    let mut newest = i64::MAX;
-    for (endpoint, answer) in nodes::ask_all(nodes, &StatusRequest {}).await {
-        let answer =
-            answer.map_err(|error| Failure::new(format!("{endpoint}: {}", nodes::why(&endpoint, &error))))?;
-        newest = newest.min(answer.header.map_or(0, |header| header.revision));
-    }
-    Ok(newest)
 }
 
 #[cfg(test)]

@@ -2,23 +2,78 @@
 
 use quorate_coord::{
     client::{Call, Client, Endpoint, Error, Result as Asked},
-    pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse},
+    pb::etcdserverpb::{
+        Member, MemberListRequest, MemberListResponse, ResponseHeader, StatusRequest, StatusResponse,
+    },
 };
 
-use super::Common;
 use crate::cli::{Failure, Result, escape::escape, failure::Context as _};
 
-/// Returns a client for each endpoint, or for each cluster member if `cluster` is set.
-pub(crate) async fn each(common: &Common, cluster: bool) -> Result<Vec<(Endpoint, Client)>> {
-    let client = common.client()?;
-    let endpoints = if cluster {
-        let list = members(&client).await?;
-        let warn = |error: &Failure| eprintln!("warning: {}", escape(error.to_string()));
-        let known = list.members.iter().filter_map(|member| endpoint(member).inspect_err(warn).ok());
-        known.collect()
-    } else {
-        client.endpoints()
+/// The status at an endpoint.
+pub(crate) type Answer = (Endpoint, Asked<StatusResponse>);
+
+/// Returns the status at each given endpoint, or of each cluster member if `cluster` is set.
+pub(crate) async fn statuses(client: &Client, cluster: bool) -> Result<Vec<Answer>> {
+    if !cluster {
+        return Ok(ask_all(&clients(client, client.endpoints())?, &StatusRequest {}).await);
+    }
+    let list = members(client).await?;
+    let (located, _given) = locate(client, &list).await?;
+    let warn = |error: &Failure| eprintln!("warning: {}", escape(error.to_string()));
+    Ok(located.into_iter().filter_map(|answer| answer.inspect_err(warn).ok()).collect())
+}
+
+/// Asks the members' client URLs and the given endpoints for their status. Returns where each member of `list`
+/// answers, or else why it does not, and the answers at the given endpoints.
+///
+/// An answer counts only if it has the member's cluster and id. By default all members have the same URL, on loopback.
+pub(crate) async fn locate(
+    client: &Client,
+    list: &MemberListResponse,
+) -> Result<(Vec<Result<Answer>>, Vec<Answer>)> {
+    let mut all = client.endpoints();
+    let given = all.len();
+    for endpoint in list.members.iter().filter_map(|member| endpoint(member).ok()) {
+        if !all.contains(&endpoint) {
+            all.push(endpoint);
+        }
+    }
+    let mut answers = ask_all(&clients(client, all)?, &StatusRequest {}).await;
+    let cluster = list.header.map_or(0, |header| header.cluster_id);
+    let find = |member: &Member| {
+        let check = |(at, answer): &Answer| {
+            let checked =
+                answer.clone().and_then(|it| check_sender(it.header, cluster, member.id).map(|()| it));
+            (at.clone(), checked)
+        };
+        let own = endpoint(member).map(|own| answers.iter().find(|(at, _)| *at == own).map(check));
+        let own = own.and_then(|own| own.ok_or_else(|| Failure::new("the request was cancelled")));
+        if own.as_ref().is_ok_and(|(_, answer)| answer.is_ok()) {
+            return own;
+        }
+        answers.iter().map(check).find(|(_, answer)| answer.is_ok()).map_or(own, Ok)
     };
+    let located = list.members.iter().map(find).collect();
+    answers.truncate(given);
+    Ok((located, answers))
+}
+
+/// Checks that a response is from member `id` of `cluster`.
+pub(crate) fn check_sender(header: Option<ResponseHeader>, cluster: u64, id: u64) -> Asked<()> {
+    let ResponseHeader { cluster_id, member_id, .. } = header.unwrap_or_default();
+    let other = match (cluster_id == cluster, member_id == id) {
+        (true, true) => return Ok(()),
+        (true, false) => format!("member {member_id}"),
+        (false, _) => format!("a member of cluster {cluster_id:016x}"),
+    };
+    Err(Error::Unavailable(format!("{other} answers here in place of member {id}")))
+}
+
+/// Returns a client for each endpoint.
+pub(crate) fn clients(
+    client: &Client,
+    endpoints: impl IntoIterator<Item = Endpoint>,
+) -> Result<Vec<(Endpoint, Client)>> {
     endpoints.into_iter().map(|endpoint| Ok((endpoint.clone(), client.only(&endpoint)?))).collect()
 }
 

@@ -2,7 +2,7 @@
 
 use quorate_coord::{
     client::{Endpoint, Result as Asked},
-    pb::etcdserverpb::{StatusRequest, StatusResponse},
+    pb::etcdserverpb::StatusResponse,
 };
 use serde_json::{Value, json};
 
@@ -32,7 +32,7 @@ impl StatusCommand {
     /// Queries all nodes concurrently.
     pub(crate) async fn run(self) -> Result {
         let Self { cluster, common } = self;
-        let answers = nodes::ask_all(&nodes::each(&common, cluster).await?, &StatusRequest {}).await;
+        let answers = nodes::statuses(&common.client()?, cluster).await?;
         if common.json {
             output::print_json(
                 &answers.iter().map(|(endpoint, answer)| status_json(endpoint, answer)).collect(),

@@ -21,6 +21,7 @@ pub(super) fn apply(settings: &mut Settings, plan: &mut Plan) -> Result {
         clients.listen = listen;
     }
     clients.advertise = settings.parse("advertise-client-urls", values::advertised_urls)?.unwrap_or_default();
+    clients.allowed_hosts = settings.parse("host-whitelist", values::hosts)?.unwrap_or_default();
     clients.token_ttl = settings.number("auth-token-ttl")?;
     for name in ["experimental-watch-progress-notify-interval", "watch-progress-notify-interval"] {
         clients.watch_progress = settings.parse(name, values::duration)?.or(clients.watch_progress);

@@ -132,6 +132,8 @@ pub(super) static TABLE: &[Row] = &[
     security(honoured(&[("secret-file", Text)], "Not in etcd: a file to use instead of `QUORATE_SECRET`")),
     security(honoured(&[("tls-min-version", Text), ("cipher-suites", Text)],
         "Restrict TLS 1.2 for clients, which has only ECDHE with AES-GCM or ChaCha20; peers use TLS 1.3")),
+    security(honoured(&[("host-whitelist", Text)],
+        "Host names that browsers may use besides the member's own; other clients are not checked")),
     security(honoured(&[("auth-token-ttl", Integer)], "Seconds until an unused token expires")),
 
     ignored(&[("wal-dir", Text), ("max-wals", Text), ("max-snapshots", Text)],
@@ -211,7 +213,6 @@ pub(super) static TABLE: &[Row] = &[
         "The source address of a peer is never compared with its certificate")),
     security(refused(&[("tls-max-version", Text)], "TLS1.3", "Peers need TLS 1.3")),
     security(refused(&[("cors", Text)], "*", "Cross-origin requests are always refused")),
-    security(refused(&[("host-whitelist", Text)], "*", "The `Host` header is not checked: use TLS")),
     security(refused(&[("auth-token", Text)], "simple", "There are no JWTs: tokens are signed with a replicated key")),
     security(refused(&[("bcrypt-cost", Integer)], "10", "The cost is fixed")),
 ];

@@ -120,7 +120,7 @@ const SECURITY: &str = "cert-file=x key-file=x client-cert-auth=true client-cert
     client-crl-file=x client-cert-allowed-hostname=x trusted-ca-file=x auto-tls=true peer-cert-file=x \
     peer-key-file=x peer-client-cert-auth=true peer-trusted-ca-file=x peer-cert-allowed-cn=x \
     peer-cert-allowed-hostname=x peer-auto-tls=true peer-client-cert-file=x peer-client-key-file=x \
-    self-signed-cert-validity=2 peer-crl-file=x cipher-suites=TLS_X cors=http://x host-whitelist=x \
+    self-signed-cert-validity=2 peer-crl-file=x cipher-suites=TLS_X cors=http://x \
     tls-min-version=TLS1.3 tls-max-version=TLS1.2 auth-token=jwt bcrypt-cost=12 auth-token-ttl=1";
 
 #[test]

@@ -66,15 +66,7 @@ impl<'a> Automatic<'a> {
     /// Returns `None` if the process is asked to stop first.
     pub(super) async fn start(&self, plan: &Plan, stop: &mut Stop) -> Result<Option<Running>> {
         let client_urls = plan.clients.urls(self.peering.map(Peering::host));
-        let member = tokio::select! {
-            member = self.start_member(plan, &client_urls) => {
-                member.map_err(|error| Failure::new(error.to_string()))?
-            }
-            why = stop.wait() => {
-                info!(%why, "stopped while starting");
-                return Ok(None);
-            }
-        };
+        let Some(member) = self.join(plan, &client_urls, stop).await? else { return Ok(None) };
         let (node, transport) = (member.raft().clone(), member.transport());
         // Clients see this list only until the replicated one exists.
         let own = server::Member {
@@ -86,7 +78,37 @@ impl<'a> Automatic<'a> {
         let cluster =
             server::Cluster { id: member.cluster_id(), members: vec![own], quota_bytes: plan.quota() };
         let upkeep = Upkeep::for_member(&member, plan.quota(), plan.auto_compaction()?);
-        Ok(Some(Running { node, cluster, transport, upkeep, member: Some(member) }))
+        Ok(Some(Running { node, cluster, transport, upkeep, member: Some(member), _lock: None }))
+    }
+
+    /// Returns the node once it may serve clients, or `None` if the process is asked to stop first.
+    async fn join(
+        &self,
+        plan: &Plan,
+        urls: &[String],
+        stop: &mut Stop,
+    ) -> Result<Option<Arc<Member<Machine>>>> {
+        let why = loop {
+            let member = tokio::select! {
+                member = self.start_member(plan, urls) => member.map_err(|error| failure(plan, &error))?,
+                why = stop.wait() => break why,
+            };
+            let ended = tokio::select! {
+                joined = member.until_joined() => match joined {
+                    Ok(()) => return Ok(Some(member)),
+                    Err(stopped) => Err(stopped),
+                },
+                why = stop.wait() => Ok(why),
+            };
+            member.shutdown().await;
+            match ended {
+                Ok(why) => break why,
+                Err(stopped) if stopped.is_lost_state() => {}
+                Err(stopped) => return Err(failure(plan, &stopped.into())),
+            }
+        };
+        info!(%why, "stopped while starting");
+        Ok(None)
     }
 
     /// Starts over whenever the credentials change, because wrong ones may be what the node is waiting for.
@@ -135,10 +157,17 @@ impl<'a> Automatic<'a> {
 }
 
 /// Waits until the node stops by itself.
-pub(super) async fn ended(member: &Member<Machine>) -> End {
+pub(super) async fn ended(plan: &Plan, member: &Member<Machine>) -> End {
     match member.stopped().await {
         why if why.is_lost_state() => End::LostState,
-        why => End::Failed(Failure::new(why.to_string())),
+        why => End::Failed(failure(plan, &why.into())),
+    }
+}
+
+fn failure(plan: &Plan, error: &quorate::Error) -> Failure {
+    match error {
+        quorate::Error::Stopped(quorate::Stopped::Removed(_)) => plan.removed(error),
+        _ => Failure::new(error.to_string()),
     }
 }
 

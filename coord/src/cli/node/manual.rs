@@ -56,14 +56,19 @@ impl<'a> Manual<'a> {
         let opened = spawn_blocking({
             let config = config.clone();
             move || {
+                // Invalid flags must leave no directory behind.
+                if first_start.makes_store() {
+                    first_start.voters(&config)?;
+                }
+                let lock = store::lock(&config, first_start.makes_store())?;
                 if first_start.makes_store() {
                     store::make(&config, first_start)?;
                 }
-                store::open(&config)
+                store::open(&config).map(|store| (store, lock))
             }
         });
         // Opening can take seconds, during which the transport must keep answering peers.
-        let store = opened.await.context("can't open the store")??;
+        let (store, lock) = opened.await.context("can't open the store")??;
         let mut builder = plan.configure(Node::builder(id).store(store));
         if let Some(transport) = &self.transport {
             builder = builder.transport(transport.clone());
@@ -88,7 +93,7 @@ impl<'a> Manual<'a> {
             ..Options::new(cluster.clone(), network)
         };
         let upkeep = Upkeep::start(&node, options);
-        Ok(Some(Running { node, cluster, transport, upkeep, member: None }))
+        Ok(Some(Running { node, cluster, transport, upkeep, member: None, _lock: lock }))
     }
 }
 
@@ -103,7 +108,10 @@ pub(super) async fn ended(plan: &Plan, running: &Running) -> End {
             {
                 warn!(%error, "this store must not be used again, but the marker file can't be written");
             }
-            End::Failed(Failure::new(why.to_string()))
+            End::Failed(match why {
+                Expelled::Removed { .. } => plan.removed(&why),
+                _ => Failure::new(why.to_string()),
+            })
         }
     }
 }

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     cli::{Failure, Result, admin::schedule::BackupArgs, values},
     machine::Machine,
-    server::{Limits, TlsPolicy},
+    server::{Hosts, Limits, TlsPolicy},
     upkeep::{AutoCompaction, COMPARE_EVERY, MAX_LEARNERS},
 };
 
@@ -46,6 +46,8 @@ pub(crate) struct Plan {
     pub(crate) logs: Logs,
     /// Whether `quorate dev` started the process.
     pub(crate) supervised: bool,
+    /// The exit code of a node that was removed from its cluster.
+    pub(crate) removed_exit_code: u8,
     /// Warnings about the configuration, to log once logging has started.
     pub(crate) notices: Vec<String>,
 }
@@ -144,6 +146,8 @@ pub(crate) struct Clients {
     pub(crate) listen: Vec<ListenUrl>,
     /// The URLs in the member list. If empty, they are derived from the listeners.
     pub(crate) advertise: Vec<String>,
+    /// Further host names under which browsers may use the plaintext listeners.
+    pub(crate) allowed_hosts: Vec<String>,
     pub(crate) tls: Option<ClientTls>,
     pub(crate) tls_policy: TlsPolicy,
     pub(crate) limits: Limits,
@@ -180,6 +184,7 @@ impl Plan {
             clients: Clients {
                 listen: vec![ListenUrl { address: Address::Ip(config::default_client()), tls: false }],
                 advertise: Vec::new(),
+                allowed_hosts: Vec::new(),
                 tls: None,
                 tls_policy: TlsPolicy::default(),
                 limits: Limits::default(),
@@ -192,6 +197,7 @@ impl Plan {
             record: RecordArgs::default(),
             logs: Logs::default(),
             supervised: false,
+            removed_exit_code: 1,
             notices: Vec::new(),
         }
     }
@@ -252,6 +258,24 @@ impl Plan {
 
     pub(super) fn auto_compaction(&self) -> Result<Option<AutoCompaction>> {
         self.auto_compaction.as_ref().map_or(Ok(None), Compaction::parse)
+    }
+
+    /// Returns the failure of a node that was removed from its cluster.
+    pub(super) fn removed(&self, why: &dyn std::fmt::Display) -> Failure {
+        Failure::new(why.to_string()).with_code(self.removed_exit_code)
+    }
+
+    /// Returns the host names that this node advertises or is allowed to answer to.
+    pub(super) fn hosts(&self) -> Hosts {
+        let mut names = [&self.clients.advertise[..], &self.clients.allowed_hosts].concat();
+        match &self.mode {
+            Mode::Automatic(peering) => names.extend(peering.iter().map(|peering| peering.advertise.clone())),
+            Mode::Manual(config, _) => {
+                let own = config.members.iter().filter(|member| member.id == config.id);
+                names.extend(own.flat_map(|own| own.client.iter().chain([&own.peer])).cloned());
+            }
+        }
+        Hosts::new(&names)
     }
 
     /// Returns the state size quota, in bytes.

@@ -4,6 +4,7 @@ use std::{future::pending, sync::Arc, time::Duration};
 
 use quorate::cluster::Member;
 use quorate_runtime_tokio::Node;
+use quorate_storage_redb::DirectoryLock;
 use quorate_transport_quic::QuicTransport;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::{sync::oneshot, task::JoinSet};
@@ -42,13 +43,15 @@ pub(super) struct Running {
     pub(super) upkeep: Upkeep,
     /// The owner of the node in [`Mode::Automatic`].
     pub(super) member: Option<Arc<Member<Machine>>>,
+    /// The lock on the data directory in [`Mode::Manual`].
+    pub(super) _lock: Option<DirectoryLock>,
 }
 
 /// Why a node no longer serves clients.
 pub(super) enum End {
     /// The process was asked to stop.
     Stopped,
-    /// The node's data is stale. Starting it again replaces it with a new member.
+    /// The node's data is stale, or belongs to a cluster that has given way. Starting it again makes it a new member.
     LostState,
     Failed(Failure),
 }
@@ -94,11 +97,12 @@ async fn serve(plan: &Plan, stop: Stop) -> Result {
     let (expiries, monitor) = (Expiries::default(), Monitor::default());
     let mut tasks = JoinSet::new();
     tasks.spawn(renewals.serve(starter.reload(), tls.clone(), &expiries));
-    tasks.spawn(monitor.clone().serve(monitors, page.clone()));
+    tasks.spawn(monitor.clone().serve(monitors, page.clone(), plan.hosts()));
     let limits = connections(plan.clients.limits);
     let mut process = Process { plan, stop, dumps, tls, page, limits, expiries, monitor };
     while let Some(running) = starter.start(plan, &mut process.stop).await? {
         let id = running.node.id();
+        process.page.iter().for_each(|page| page.resume(id.0));
         let end = process.serve_clients(&running, reserved).await.unwrap_or_else(End::Failed);
         running.shutdown().await;
         info!(node = %id, "stopped");
@@ -119,7 +123,9 @@ fn reserve(plan: &Plan) -> Result<(Reserved, ReservedProtocols)> {
 /// Installs the metrics recorder if anything serves metrics.
 fn record_metrics(plan: &Plan) -> Result<(Option<Page>, Option<Endpoint>)> {
     let installed = match plan.metrics.address {
-        Some(address) => Endpoint::open(address).map(|endpoint| (Some(endpoint.page()), Some(endpoint))),
+        Some(address) => {
+            Endpoint::open_for(address, plan.hosts()).map(|endpoint| (Some(endpoint.page()), Some(endpoint)))
+        }
         None if plan.metrics.enabled || !plan.metrics.listen.is_empty() => {
             Page::install().map(|page| (Some(page), None))
         }
@@ -150,9 +156,15 @@ impl<'a> Starter<'a> {
     }
 
     async fn start(&self, plan: &Plan, stop: &mut Stop) -> Result<Option<Running>> {
-        match self {
-            Self::Manual(manual) => manual.start(plan, stop).await,
-            Self::Automatic(automatic) => automatic.start(plan, stop).await,
+        let start = async {
+            match self {
+                Self::Manual(manual) => manual.start(plan, stop).await,
+                Self::Automatic(automatic) => automatic.start(plan, stop).await,
+            }
+        };
+        tokio::select! {
+            started = start => started,
+            never = systemd::extend_timeout() => match never {},
         }
     }
 }
@@ -160,7 +172,7 @@ impl<'a> Starter<'a> {
 impl Running {
     async fn ended(&self, plan: &Plan) -> End {
         match &self.member {
-            Some(member) => automatic::ended(member).await,
+            Some(member) => automatic::ended(plan, member).await,
             None => manual::ended(plan, self).await,
         }
     }
@@ -206,7 +218,7 @@ impl Process<'_> {
             listeners,
             self.page.clone(),
             self.limits,
-            self.settings(protocols),
+            self.settings(protocols, running),
             async {
                 let _dropped = quitting.await;
             },
@@ -265,7 +277,7 @@ impl Process<'_> {
         systemd::notify("READY=1");
     }
 
-    fn settings(&self, protocols: server::Protocols) -> Settings {
+    fn settings(&self, protocols: server::Protocols, running: &Running) -> Settings {
         let ttl = self.plan.clients.token_ttl.filter(|seconds| *seconds > 0);
         let progress = self.plan.clients.watch_progress.filter(|interval| !interval.is_zero());
         Settings {
@@ -276,6 +288,8 @@ impl Process<'_> {
             message_quota: self.plan.protocols.message_quota(),
             service_prefix: self.plan.protocols.service_prefix().into(),
             protocols,
+            hosts: self.plan.hosts(),
+            transport: running.transport.clone(),
         }
     }
 }

@@ -149,6 +149,9 @@ pub(crate) struct Args {
     /// Client URLs of this node in the member list [default: those of the listeners]
     #[arg(long, value_name = "URLS", value_parser = values::advertised_urls)]
     advertise_client_urls: Vec<List<String>>,
+    /// Further host names under which browsers may use the listeners without TLS or authentication; * for any
+    #[arg(long, value_name = "A,B,C", value_parser = values::hosts)]
+    allowed_hosts: Vec<List<String>>,
     /// Listeners for /metrics, /health, /livez and /readyz only
     #[arg(long, value_name = "URLS", value_parser = ListenUrl::parse_list)]
     listen_metrics_urls: Vec<List<ListenUrl>>,
@@ -184,6 +187,9 @@ pub(crate) struct Args {
     /// Log format
     #[arg(long, value_enum, default_value = "text")]
     log_format: LogFormat,
+    /// Exit code of a node that was removed from the cluster, so that a supervisor can leave it stopped
+    #[arg(long, value_name = "CODE", default_value_t = 1)]
+    removed_exit_code: u8,
     /// Stop when stdin closes, and report events on stdout
     #[arg(long, hide = true)]
     supervised: bool,
@@ -219,6 +225,7 @@ impl Args {
             plan.clients.listen = self.listen_client_urls.concat();
         }
         plan.clients.advertise = self.advertise_client_urls.concat();
+        plan.clients.allowed_hosts = self.allowed_hosts.concat();
         plan.clients.token_ttl = self.auth_token_ttl.or(plan.clients.token_ttl);
         plan.clients.watch_progress = self.watch_progress_notify_interval;
         plan.metrics.address = self.metrics.or(plan.metrics.address);
@@ -229,6 +236,7 @@ impl Args {
         plan.logs.format = self.log_format;
         plan.logs.otlp = self.otlp;
         plan.supervised = self.supervised;
+        plan.removed_exit_code = self.removed_exit_code;
         plan.notices = warnings::unread_variables(is_manual);
         self.upkeep.apply(&mut plan);
         plan.validate()?;

@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_core::{GroupId, Membership, NodeId};
-use quorate_storage_redb::{self as storage, RedbStore};
+use quorate_storage_redb::{self as storage, DirectoryLock, RedbStore};
 
 use super::{config::NodeConfig, upkeep_args::FirstStart};
 use crate::cli::{Failure, Result, failure::Context as _};
@@ -20,14 +20,23 @@ const STORE_CACHE: usize = 4 << 20;
 /// # Errors
 /// If a store already exists, which is left unchanged, or the directory is not writable.
 pub(crate) fn bootstrap(config: &NodeConfig) -> Result {
+    let _lock = lock(config, true)?;
     make(config, FirstStart { bootstrap: true, join: false })
+}
+
+/// Locks the data directory, after creating it if `create` is set. Returns `None` if it does not exist.
+pub(super) fn lock(config: &NodeConfig, create: bool) -> Result<Option<DirectoryLock>> {
+    if create {
+        // Only the owner may read the data.
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(&config.data);
+        made.context(format_args!("can't create {}", config.data.display()))?;
+    }
+    let lock = config.data.is_dir().then(|| RedbStore::lock_directory(&config.data));
+    lock.transpose().context(config.data.display())
 }
 
 pub(super) fn make(config: &NodeConfig, first_start: FirstStart) -> Result {
     let voters = Membership::of_voters(first_start.voters(config)?.into_iter().map(NodeId));
-    // Only the owner may read the data.
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(&config.data);
-    made.context(format_args!("can't create {}", config.data.display()))?;
     let mark = config.data.join(NEW);
     let is_free = || matches!(RedbStore::identity_in(&config.data), Ok(None));
     if is_free() {

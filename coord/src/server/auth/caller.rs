@@ -110,6 +110,11 @@ impl Context {
         Caller::new(request.metadata().as_ref(), request.extensions().get())
     }
 
+    /// Returns whether this node's state has authentication enabled.
+    pub(in crate::server) async fn has_auth(&self) -> bool {
+        self.read_local(Machine::auth_enabled).await.unwrap_or(false)
+    }
+
     /// Returns whether authentication was enabled when a caller was last resolved.
     pub(in crate::server) fn auth_was_enabled(&self) -> bool {
         self.authenticator.enabled.load(Relaxed)

@@ -3,4 +3,5 @@
 mod commit_monitor;
 pub(super) mod console;
 pub(super) mod gateway;
+pub(super) mod hosts;
 pub(super) mod pages;

@@ -13,7 +13,7 @@ use tower_service::Service;
 use tracing::debug;
 
 use super::{
-    connection::{Connection, Incoming, Peer},
+    connection::{Connection, Incoming},
     http2::{self, Handlers},
 };
 use crate::executor::ConnectionExecutor;
@@ -101,11 +101,10 @@ async fn handle_connection(
         let about = (client.peer(), client.activity());
         return Ok(http2::serve(client, about, handlers, executor, stop).await?);
     }
-    let Peer { address, name } = client.peer();
+    let peer = client.peer();
     let service = service_fn(move |request: Request<Received>| {
         let mut request = request.map(Body::new);
-        request.extensions_mut().insert(address.clone());
-        request.extensions_mut().insert(name.clone());
+        peer.clone().describe(request.extensions_mut());
         handlers.services.clone().call(request)
     });
     let connection =

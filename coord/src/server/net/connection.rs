@@ -46,6 +46,20 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 pub(in crate::server) struct Peer {
     pub(in crate::server) address: TcpConnectInfo,
     pub(in crate::server) name: ClientName,
+    pub(in crate::server) encrypted: Encrypted,
+}
+
+/// Whether a connection uses TLS.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::server) struct Encrypted(pub(in crate::server) bool);
+
+impl Peer {
+    /// Adds the client's details to a request.
+    pub(super) fn describe(self, extensions: &mut http::Extensions) {
+        extensions.insert(self.address);
+        extensions.insert(self.name);
+        extensions.insert(self.encrypted);
+    }
 }
 
 /// An established client connection.
@@ -104,7 +118,11 @@ impl Connection {
             Io::Plain(socket) => socket,
             Io::Tls(tls) => tls.get_ref().0,
         };
-        Peer { address: addresses(socket), name: self.name.clone() }
+        Peer {
+            address: addresses(socket),
+            name: self.name.clone(),
+            encrypted: Encrypted(matches!(self.io, Io::Tls(_))),
+        }
     }
 
     /// Lets the client stay silent after it connects, as pooled Redis clients do.
@@ -381,7 +399,7 @@ mod tests {
             let client =
                 TlsConnector::from(Arc::new(config)).connect("localhost".try_into().unwrap(), client);
             let (client, served) = tokio::join!(client, incoming.next());
-            let Peer { address, name: found } = served.unwrap().peer();
+            let Peer { address, name: found, .. } = served.unwrap().peer();
             assert_eq!((found.0.as_deref(), address.remote_addr), (user, Some(own)));
             drop(client.unwrap());
         }

@@ -156,8 +156,7 @@ async fn call_services(
     mut respond: SendResponse<Bytes>,
 ) -> Result<(), h2::Error> {
     let mut request = request.map(|body| tonic::body::Body::new(RequestBody(body)));
-    request.extensions_mut().insert(peer.address);
-    request.extensions_mut().insert(peer.name);
+    peer.describe(request.extensions_mut());
     let answer =
         match unless_reset(pin!(services.call(request)), |context| respond.poll_reset(context)).await? {
             Ok(answer) => answer,
@@ -285,7 +284,14 @@ mod tests {
         let fast_path = Arc::new(KvFastPath::new(context, intake, observe));
         let handlers = Handlers { fast_path, services: Routes::default().prepare() };
         let address = TcpConnectInfo { local_addr: None, remote_addr: None };
-        let about = (Peer { address, name: ClientName::default() }, Arc::default());
+        let about = (
+            Peer {
+                address,
+                name: ClientName::default(),
+                encrypted: super::super::connection::Encrypted(false),
+            },
+            Arc::default(),
+        );
         let (near, far) = duplex(4 << 20);
         let (executor, run) = ConnectionExecutor::new();
         tokio::spawn(run);

@@ -23,7 +23,10 @@ use super::{
 };
 use crate::{
     metrics::Page,
-    server::http::pages::{Pages, render, text},
+    server::{
+        FOREIGN_HOST, Hosts,
+        http::pages::{Pages, render, text},
+    },
 };
 
 /// The maximum number of concurrent connections.
@@ -42,19 +45,27 @@ impl Monitor {
     }
 
     /// Accepts connections until the future is dropped.
-    pub(crate) async fn serve(self, listeners: Vec<Listener>, metrics: Option<Page>) {
+    pub(crate) async fn serve(self, listeners: Vec<Listener>, metrics: Option<Page>, hosts: Hosts) {
         let mut incoming = Incoming::new(listeners, CONNECTIONS).http1_only();
         while let Some(client) = incoming.next().await {
-            tokio::spawn(self.clone().respond(client, metrics.clone()));
+            tokio::spawn(self.clone().respond(client, metrics.clone(), hosts.clone()));
         }
     }
 
     /// Serves one request and closes the connection, since probes and scrapes are seconds apart.
-    async fn respond(self, client: Connection, metrics: Option<Page>) {
+    async fn respond(self, client: Connection, metrics: Option<Page>, hosts: Hosts) {
+        let is_plaintext = !client.peer().encrypted.0;
         let service = service_fn(|request: Request<Received>| {
             let (parts, _unread) = request.into_parts();
+            let is_foreign = is_plaintext && hosts.refuses(&parts.uri, &parts.headers);
             let answer = self.clone().answer(parts.method, parts.uri, metrics.clone());
-            async move { Ok::<_, Infallible>(answer.await) }
+            async move {
+                Ok::<_, Infallible>(if is_foreign {
+                    text(StatusCode::FORBIDDEN, FOREIGN_HOST)
+                } else {
+                    answer.await
+                })
+            }
         });
         let served = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(client), service);
         match timeout(REQUEST_TIMEOUT, served).await {

@@ -7,18 +7,19 @@ use std::{
     time::SystemTime,
 };
 
-use http::{Request, Response, header};
+use http::{Request, Response, StatusCode, header};
 use http_body_util::Either;
 use tonic::{body::Body, client::GrpcService};
 use tower_layer::Layer;
 use tower_service::Service;
 
+use super::connection::Encrypted;
 use crate::server::{
-    discovery,
+    FOREIGN_HOST, discovery,
     http::{
         console,
         gateway::{self, Gateway, GrpcBody},
-        pages::Pages,
+        pages::{Pages, text},
     },
 };
 
@@ -60,7 +61,10 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        if is_grpc(&request) {
+        // A web page can also send gRPC's content type.
+        let is_foreign = self.router.0.1.context.hosts.refuses(request.uri(), request.headers())
+            && request.extensions().get() != Some(&Encrypted(true));
+        if is_grpc(&request) && !is_foreign {
             let answer = self.services.call(request);
             return Box::pin(async { Ok(answer.await?.map(Either::Left)) });
         }
@@ -68,7 +72,9 @@ where
         Box::pin(async move {
             let (gateway, pages) = &*router;
             let path = request.uri().path();
-            let answer = if gateway::is_gateway_path(path) {
+            let answer = if is_foreign && !pages.context.has_auth().await {
+                text(StatusCode::FORBIDDEN, FOREIGN_HOST)
+            } else if gateway::is_gateway_path(path) {
                 gateway.answer(request, services).await
             } else if path == "/ui" || path.starts_with("/ui/") {
                 console::answer(pages, request).await

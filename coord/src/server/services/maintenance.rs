@@ -18,7 +18,7 @@ use crate::{
         maintenance_server::Maintenance,
     },
     server::{
-        ETCD_API_VERSION,
+        ETCD_API_VERSION, contacts,
         context::Context,
         status::{NO_LEADER, mismatch, of_read, stopped},
     },
@@ -52,7 +52,8 @@ impl Maintenance for Context {
         }
         let read = |machine: &Machine| (machine.revision(), machine.bytes(), machine.alarms().to_vec());
         let (revision, bytes, alarms) = self.read_local(read).await?;
-        let (raft, id) = (self.node.status().await.map_err(|_| stopped())?.raft, self.node.id());
+        let node = self.node.status().await.map_err(|_| stopped())?;
+        let (raft, id) = (&node.raft, self.node.id());
         // `etcdctl endpoint status` of etcd 3.6 divides by the size.
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX).max(1);
         let no_leader = raft.leader.is_none().then(|| NO_LEADER.to_owned());
@@ -70,6 +71,7 @@ impl Maintenance for Context {
             db_size_quota: i64::try_from(self.cluster.quota_bytes).unwrap_or(0),
         });
         self.expiries.write(response.metadata_mut());
+        contacts::write(&node, self.transport.upgrade().as_deref(), response.metadata_mut());
         Ok(response)
     }
 

@@ -118,6 +118,10 @@ impl Handler {
         let (head, body) = request.into_parts();
         // Read the body even if the headers are wrong, so that the connection stays usable.
         let body = self.receive(body).await?;
+        let is_foreign = !peer.encrypted.0 && self.context.hosts.refuses(&head.uri, &head.headers);
+        if is_foreign && !self.context.has_auth().await {
+            return Err(Code::AccessDenied.with(crate::server::FOREIGN_HOST));
+        }
         let action = find_action(&head)?;
         let running = self.running_bytes.try_acquire_many(body.len() as u32).map_err(|_full| too_many())?;
         let local;

@@ -3,10 +3,14 @@
 use std::time::Instant;
 
 use quorate_coord::{
-    client::{Client, Endpoint, Get},
-    pb::etcdserverpb::{AlarmRequest, HashKvRequest, Member, StatusRequest, StatusResponse},
+    client::{Call, Client, Endpoint, Get},
+    pb::etcdserverpb::{
+        AlarmRequest, HashKvRequest, Member, MemberListResponse, StatusRequest, StatusResponse,
+    },
+    server::contacts,
 };
 use tokio::time::sleep;
+use tonic::{Request, Response, Status, transport::Channel};
 
 use super::{certificates, metrics};
 use crate::{
@@ -17,41 +21,30 @@ use crate::{
     doctor::{Facts, Node, PAUSE},
 };
 
-/// Returns each member with its client endpoint, and the error if the member list is unavailable.
+/// Returns the member list, and the error if that had to be guessed.
 ///
-/// A node that has not reached a quorum since it started can neither list members nor publish its client URL.
-/// It still reports its status, so it is found if it is among the given endpoints.
-async fn members(
-    common: &Common,
-    client: &Client,
-) -> Result<(Vec<(Member, Option<Endpoint>)>, Option<String>)> {
-    let (members, failure) = match nodes::members(client).await {
-        Ok(list) => (list.members, None),
-        Err(failure) => (Vec::new(), Some(failure)),
+/// A node that has not reached a quorum since it started cannot list members. It still reports its status, so it is
+/// found if it is among the given endpoints.
+async fn members(client: &Client) -> Result<(MemberListResponse, Option<String>)> {
+    let failure = match nodes::members(client).await {
+        Ok(list) => return Ok((list, None)),
+        Err(failure) => failure,
     };
-    let locate = |member: Member| {
-        let endpoint = nodes::endpoint(&member).ok();
-        (member, endpoint)
-    };
-    let mut known: Vec<_> = members.into_iter().map(locate).collect();
-    if failure.is_none() && known.iter().all(|(_, endpoint)| endpoint.is_some()) {
-        return Ok((known, None));
-    }
-    for (at, status) in nodes::ask_all(&nodes::each(common, false).await?, &StatusRequest {}).await {
-        let Ok(StatusResponse { header: Some(header), leader, .. }) = status else { continue };
-        if let Some((_, endpoint)) = known.iter_mut().find(|(member, _)| member.id == header.member_id) {
-            endpoint.get_or_insert(at);
-        } else if failure.is_some() && leader == 0 {
-            known.push((Member { id: header.member_id, ..Member::default() }, Some(at)));
+    let mut list = MemberListResponse::default();
+    for (_, status) in nodes::statuses(client, false).await? {
+        let Ok(StatusResponse { header: Some(header), leader: 0, .. }) = status else { continue };
+        let is_same_cluster = list.header.get_or_insert(header).cluster_id == header.cluster_id;
+        if is_same_cluster && list.members.iter().all(|member| member.id != header.member_id) {
+            list.members.push(Member { id: header.member_id, ..Member::default() });
         }
     }
-    match failure {
-        Some(failure) if known.is_empty() => Err(failure.with_advice(
+    if list.members.is_empty() {
+        return Err(failure.with_advice(
             "A node keeps its client port closed while it forms or joins a cluster. If the nodes are running, read \
              their logs, and check that no firewall blocks UDP on the peer port",
-        )),
-        failure => Ok((known, failure.map(|failure| failure.to_string()))),
+        ));
     }
+    Ok((list, Some(failure.to_string())))
 }
 
 /// Collects the facts.
@@ -60,12 +53,19 @@ async fn members(
 /// If no node is reachable, or the member list is refused.
 pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts> {
     let client = common.client()?;
-    let (known, unlisted) = members(common, &client).await?;
-    let mut reached: Vec<(Endpoint, Client)> = Vec::new();
-    for endpoint in known.iter().filter_map(|(_, endpoint)| endpoint.as_ref()) {
-        reached.push((endpoint.clone(), client.only(endpoint)?));
+    let (list, unlisted) = members(&client).await?;
+    let cluster = list.header.map_or(0, |header| header.cluster_id);
+    let (located, given) = nodes::locate(&client, &list).await?;
+    let first: Vec<Option<nodes::Answer>> = located.into_iter().map(Result::ok).collect();
+    let mut places: Vec<Endpoint> = Vec::new();
+    for (endpoint, _) in first.iter().flatten() {
+        if !places.contains(endpoint) {
+            places.push(endpoint.clone());
+        }
     }
-    let first = nodes::ask_all(&reached, &StatusRequest {}).await;
+    let answered = first.iter().flatten().filter(|(_, answer)| answer.is_ok());
+    let answering = nodes::clients(&client, answered.map(|(endpoint, _)| endpoint.clone()))?;
+
     let asked = Instant::now();
     let read = async { client.run(Get::all().count_only()).await.map(|_| asked.elapsed()) };
     // Run both concurrently: without a quorum, each takes the full timeout.
@@ -74,47 +74,94 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
     let alarms = alarms.map(|answer| {
         answer.alarms.into_iter().map(|alarm| (alarm.member_id, maintenance::name(alarm))).collect()
     });
-    // Skip the nodes that did not answer.
-    let mut answering = reached.clone();
-    answering.retain(|(endpoint, _)| first.iter().any(|(at, answer)| at == endpoint && answer.is_ok()));
     sleep(PAUSE).await;
-    let second = nodes::ask_all(&answering, &StatusRequest {}).await;
-    let hashes = match maintenance::newest_of_all(&answering).await {
-        Ok(revision) => nodes::ask_all(&answering, &HashKvRequest { revision }).await,
-        Err(_) => Vec::new(),
-    };
-    let nodes = known.into_iter().map(|(member, endpoint)| {
-        let status = [&first, &second].map(|answers| {
-            let answer = answers.iter().find(|(at, _)| Some(at) == endpoint.as_ref());
-            let (at, answer) = answer.ok_or("not queried")?;
-            answer.clone().map_err(|error| nodes::why(at, &error))
+    let second = nodes::ask_all(&answering, &ContactsRequest).await;
+    let reports: Vec<&Report> = second.iter().filter_map(|(_, report)| report.as_ref().ok()).collect();
+    let revision = reports.iter().map(|report| report.status.header.unwrap_or_default().revision).min();
+    let hashes = nodes::ask_all(&answering, &HashKvRequest { revision: revision.unwrap_or_default() }).await;
+
+    let nodes = list.members.into_iter().zip(first).map(|(member, first)| {
+        let at = first.as_ref().map(|(at, _)| at.clone());
+        let explain = |error| at.as_ref().map(|at| nodes::why(at, &error)).unwrap_or_default();
+        let before = first.map_or_else(|| Err(NOT_QUERIED.to_owned()), |(_, answer)| answer.map_err(explain));
+        let is_here = |endpoint: &Endpoint| before.is_ok() && Some(endpoint) == at.as_ref();
+        let check = |header| nodes::check_sender(header, cluster, member.id);
+        let now = second.iter().find(|(endpoint, _)| is_here(endpoint)).map(|(_, report)| {
+            report.clone().and_then(|it| check(it.status.header).map(|()| it.status)).map_err(explain)
         });
-        let hash = hashes.iter().find(|(at, _)| Some(at) == endpoint.as_ref());
-        let hash = hash.and_then(|(_, answer)| answer.as_ref().ok());
+        let hash = hashes.iter().find(|(endpoint, _)| is_here(endpoint)).and_then(|(_, it)| it.as_ref().ok());
         Node {
             id: member.id,
-            name: member.name,
             learner: member.is_learner,
-            endpoint: endpoint.map(|endpoint| endpoint.to_string()),
+            endpoint: at.as_ref().map(ToString::to_string),
+            witness: witness(&reports, member.id),
+            hash: hash.filter(|it| check(it.header).is_ok()).map(|it| (it.compact_revision, it.hash)),
+            status: [before, now.unwrap_or_else(|| Err(NOT_QUERIED.to_owned()))],
+            name: member.name,
             peer_urls: member.peer_ur_ls,
-            status,
-            hash: hash.map(|answer| (answer.compact_revision, answer.hash)),
         }
     });
     let nodes: Vec<Node> = nodes.collect();
-    let is_member = |endpoint: &Endpoint| reached.iter().any(|(known, _)| known == endpoint);
-    let unknown_endpoints = client.endpoints().into_iter().filter(|endpoint| !is_member(endpoint));
-    let places: Vec<Endpoint> = reached.iter().map(|(endpoint, _)| endpoint.clone()).collect();
     let hashes: Vec<_> = nodes.iter().filter_map(|node| node.hash).collect();
-    Ok(Facts {
+    let mut facts = Facts {
         nodes,
         partial: false,
         diverged: maintenance::differ(&hashes),
         unlisted,
-        unknown_endpoints: unknown_endpoints.map(|endpoint| endpoint.to_string()).collect(),
+        unknown_endpoints: Vec::new(),
+        foreign_endpoints: Vec::new(),
         read,
         alarms,
         scrapes: metrics::ask(&places, wanted).await,
         certificates: certificates::collect(common, &places, &answering).await,
-    })
+    };
+    for (endpoint, answer) in given {
+        match answer.map(|status| status.header.unwrap_or_default().cluster_id) {
+            Ok(other) if other != cluster => facts.foreign_endpoints.push((endpoint.to_string(), other)),
+            _ if places.contains(&endpoint) => {}
+            answer => {
+                let why = answer.err().map(|error| nodes::why(&endpoint, &error));
+                facts.unknown_endpoints.push((endpoint.to_string(), why));
+            }
+        }
+    }
+    Ok(facts)
+}
+
+const NOT_QUERIED: &str = "not queried";
+
+/// Returns a member that hears from member `id`. If the leader has reported its contacts, only it counts.
+fn witness(reports: &[&Report], id: u64) -> Option<u64> {
+    let sender = |report: &Report| report.status.header.unwrap_or_default().member_id;
+    let leads = |report: &Report| report.contacts.is_some() && report.status.leader == sender(report);
+    let has_leader = reports.iter().any(|report| leads(report));
+    let mut relevant = reports.iter().filter(|report| !has_leader || leads(report));
+    relevant
+        .find(|report| report.contacts.iter().flatten().any(|peer| *peer == id))
+        .map(|report| sender(report))
+}
+
+/// A node's status, and the peers that it hears from.
+#[derive(Clone)]
+struct Report {
+    status: StatusResponse,
+    contacts: Option<Vec<u64>>,
+}
+
+/// A `Status` request that also returns the contacts in the response's metadata.
+#[derive(Clone)]
+struct ContactsRequest;
+
+impl Call for ContactsRequest {
+    type Answer = Report;
+
+    fn only_reads(&self) -> bool {
+        true
+    }
+
+    async fn send(channel: Channel, request: Request<Self>) -> Result<Response<Report>, Status> {
+        let response = StatusRequest::send(channel, request.map(|Self| StatusRequest {})).await?;
+        let contacts = contacts::read(response.metadata());
+        Ok(response.map(|status| Report { status, contacts }))
+    }
 }

@@ -50,6 +50,7 @@ async fn gather(pages: &Pages, request: &Parts) -> Result<Facts, Status> {
             peer_urls: member.peer_ur_ls,
             status: [before, now?],
             hash: None,
+            witness: None,
         })
     });
     let nodes: Vec<Node> = nodes.collect();
@@ -66,6 +67,7 @@ async fn gather(pages: &Pages, request: &Parts) -> Result<Facts, Status> {
         diverged: false,
         unlisted: None,
         unknown_endpoints: Vec::new(),
+        foreign_endpoints: Vec::new(),
         read,
         alarms: Ok(alarms.iter().map(|it| (it.member_id, it.alarm().as_str_name())).collect()),
         scrapes: node::metrics(pages).await.map(|text| Scrape::parse(this, &text)).into_iter().collect(),
