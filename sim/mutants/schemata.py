@@ -171,7 +171,8 @@ def flags(mutant: Mutant) -> list[str]:
 def features(mutants: Sequence[Mutant]) -> str:
     """Returns the simulator features that the mutants need."""
     used = {flag for mutant in mutants for flag in flags(mutant)}
-    needs = (("coord", "coord"), ("leases", "coord"), ("messaging", "coord"), ("--stack", "real"), ("formation", "embed"))
+    needs = [("coord", "coord"), ("leases", "coord"), ("messaging", "coord"), ("--stack", "real")]
+    needs += [("formation", "embed"), ("upgrade", "embed")]
     return ",".join(feature for flag, feature in needs if flag in used)
 
 

@@ -35,6 +35,11 @@ impl Ledger {
         self.known.get(&cluster).and_then(BTreeMap::last_key_value).map_or(0, |(last, _)| last + 1)
     }
 
+    /// Notes that `cluster` was restored from a backup that has at least these deposits.
+    pub(super) fn restored(&mut self, cluster: u64, deposits: &[u64]) {
+        self.known.insert(cluster, deposits.iter().copied().enumerate().collect());
+    }
+
     fn record(&mut self, cluster: u64, position: usize, deposit: u64) -> Result<(), String> {
         let known = self.known.entry(cluster).or_default();
         match known.insert(position, deposit) {
@@ -94,6 +99,9 @@ async fn deposit(world: &World, running: &Running) -> bool {
     };
     let had_switched = lock(&world.rollout).has_switched(running.key.cluster);
     let result = running.node.deposit(number).await;
+    if result.is_ok() {
+        lock(&world.history).written(running.key.cluster);
+    }
     if let Err(error @ Error::NeedsVersion { .. }) = &result {
         world.run.add_named(TOO_EARLY, 1);
         if had_switched {

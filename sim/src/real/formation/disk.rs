@@ -2,7 +2,7 @@
 
 use std::{
     fmt, io,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use quorate::cluster::environment::{self, Random};
@@ -11,7 +11,11 @@ use quorate_runtime_tokio::{BoxFuture, HostBuilder};
 use quorate_storage_memory::conformance::Disk;
 use quorate_storage_redb::{Directory, Error, Identity, Options, RedbStore};
 
-use super::{history::NodeKey, hosts::World, operator};
+use super::{
+    history::{History, NodeKey},
+    hosts::World,
+    operator,
+};
 use crate::{
     real::env::{Process, Server, lock, sleep},
     rng::Rng,
@@ -57,6 +61,11 @@ impl DataDir {
             sleep(after).await;
             result
         })
+    }
+
+    /// Returns the history, unless this is a copy in the lab.
+    fn history(&self) -> Option<MutexGuard<'_, History>> {
+        (self.server.slot < self.world.hosts.len()).then(|| lock(&self.world.history))
     }
 
     fn open_store(&self, identity: Identity) -> Result<RedbStore, Error> {
@@ -105,7 +114,7 @@ impl environment::Disk for DataDir {
             file.sync_data()?;
             mount.rename(&new, NODE_FILE)?;
             mount.sync()?;
-            if lock(&dir.world.history).observe(dir.server.slot, &bytes) {
+            if dir.history().is_some_and(|mut history| history.observe(dir.server.slot, &bytes)) {
                 operator::ambush(&dir.world, dir.server.slot);
             }
             Ok(())
@@ -139,8 +148,9 @@ impl environment::Disk for DataDir {
             };
             set_aside().map_err(|source| Error::Io { doing: "moving the former store aside", source })?;
             RedbStore::create_on(options(), mount, identity, &[(GroupId::default(), membership)])?.close()?;
-            lock(&dir.world.history).created(dir.server.slot, key(identity));
-            operator::ambush(&dir.world, dir.server.slot);
+            if dir.history().map(|history| history.created(dir.server.slot, key(identity))).is_some() {
+                operator::ambush(&dir.world, dir.server.slot);
+            }
             Ok(())
         })
     }
@@ -148,7 +158,9 @@ impl environment::Disk for DataDir {
     fn open(&self, identity: Identity) -> BoxFuture<Result<RedbStore, Error>> {
         self.run(move |dir| {
             let store = dir.open_store(identity)?;
-            lock(&dir.world.history).opened(key(identity));
+            if let Some(mut history) = dir.history() {
+                history.opened(key(identity));
+            }
             Ok(store)
         })
     }

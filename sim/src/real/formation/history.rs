@@ -5,9 +5,10 @@
 //!
 //! | check | rule |
 //! | --- | --- |
-//! | `formation` | When a cluster is formed, no host in its first founder's peer list remembers another. None of them enters an earlier cluster afterwards, unless a peer in its own list has remembered that one since |
+//! | `formation` | When a cluster is formed, no host in its first founder's peer list remembers another. None of them enters an earlier cluster afterwards, unless another host has remembered that one since |
 //! | `identity` | An id of a cluster is given to one directory, which creates no second store after using the first |
 //! | `removal` | Only lost nodes are removed or replaced |
+//! | `split` | A node leaves its cluster for another only if that has acknowledged no deposit, and not for another backup |
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,11 +18,14 @@ use std::{
 
 use prost::Message as _;
 
-use super::{FORMED, FORMED_AGAIN, INTERRUPTED, JOINED, REPLACED};
+use super::{FORMED, FORMED_AGAIN, INTERRUPTED, JOINED, MERGES, REPLACED, plan::Plan};
 use crate::{Count, real::env::Run};
 
 /// The length of the node file's magic number, version and checksum.
 const HEADER: usize = 9;
+
+/// The longest time from a peer's confirmation that it is empty to the formation, in µs.
+const CONFIRMATION: u64 = 3_000_000;
 
 /// A node id, with its cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -67,16 +71,27 @@ pub(super) struct Directory {
     lineage: u64,
     /// The directory is a restored copy, and has not been given a new id since.
     is_copy: bool,
+    /// The node whose store was restored here from a backup.
+    restored: Option<NodeKey>,
+    /// When it was given its id.
+    since: u64,
 }
 
 impl Directory {
     pub(super) fn node(&self) -> Option<NodeKey> {
-        (self.file.cluster != 0).then_some(NodeKey { cluster: self.file.cluster, id: self.file.id })
+        (self.file.cluster != 0)
+            .then_some(NodeKey { cluster: self.file.cluster, id: self.file.id })
+            .or(self.restored)
     }
 }
 
+#[derive(Default)]
 struct Cluster {
     formed: u64,
+    /// The number of the backup that it was restored from.
+    backup: Option<u64>,
+    /// It has acknowledged a deposit.
+    is_written: bool,
     /// The slots in its first founder's peer list.
     listed: Vec<usize>,
     /// The founders' tokens, in the order of their ids.
@@ -85,6 +100,8 @@ struct Cluster {
 
 pub(super) struct History {
     run: Arc<Run>,
+    /// Whether a peer can get an id elsewhere after it has confirmed that it is empty, because the lists differ.
+    lists_differ: bool,
     directories: Vec<Directory>,
     /// The slots in the peer list of each slot's last process.
     lists: Vec<Vec<usize>>,
@@ -104,9 +121,11 @@ pub(super) struct History {
 }
 
 impl History {
-    pub(super) fn new(run: &Arc<Run>, hosts: usize) -> Self {
+    pub(super) fn new(run: &Arc<Run>, plan: &Plan) -> Self {
+        let hosts = plan.starts.len();
         Self {
             run: run.clone(),
+            lists_differ: hosts > plan.founders || plan.troubles.iter().any(|trouble| trouble.splits()),
             directories: (0..hosts as u64)
                 .map(|lineage| Directory { lineage, ..Directory::default() })
                 .collect(),
@@ -130,6 +149,10 @@ impl History {
     /// Returns the node in `slot`, unless it is lost.
     pub(super) fn intact(&self, slot: usize) -> Option<NodeKey> {
         self.directories[slot].node().filter(|node| !self.lost.contains(node))
+    }
+
+    pub(super) fn has_had_several_clusters(&self) -> bool {
+        self.clusters.len() > 1
     }
 
     /// Returns whether every lost node of `cluster` has been removed.
@@ -203,6 +226,8 @@ impl History {
             if !self.opened.contains(&former) {
                 // A power loss has undone a write that was not synced.
                 self.lost.insert(former);
+            } else if let Some(node) = new.node().filter(|node| node.cluster != former.cluster) {
+                self.note_merge(former, node.cluster);
             } else if !self.lost.contains(&former) {
                 self.run.fail("removal", format!("slot {slot} abandons {former}, whose store is intact"));
             }
@@ -210,9 +235,22 @@ impl History {
         new.node().inspect(|node| self.note_id(slot, *node)).is_some()
     }
 
+    fn note_merge(&mut self, former: NodeKey, cluster: u64) {
+        let left = &self.clusters[&former.cluster];
+        let backups = left.backup.zip(self.clusters.get(&cluster).and_then(|joined| joined.backup));
+        if left.is_written {
+            self.run.fail("split", format!("{former} leaves its cluster, which has acknowledged a deposit"));
+        } else if backups.is_some_and(|(left, joined)| left != joined) {
+            self.run.fail("split", format!("{former} joins a cluster that was restored from another backup"));
+        }
+        self.lost.insert(former);
+        self.run.add_named(MERGES, 1);
+    }
+
     fn note_id(&mut self, slot: usize, node: NodeKey) {
         self.run.note(|| format!("slot {slot} becomes {node}"));
-        let Directory { file, lineage, is_copy } = self.directories[slot].clone();
+        self.directories[slot].since = self.run.now();
+        let Directory { file, lineage, is_copy, .. } = self.directories[slot].clone();
         if self.clusters.contains_key(&node.cluster) {
             self.check_entry(slot, node.cluster);
         } else {
@@ -249,7 +287,9 @@ impl History {
     fn note_formation(&mut self, slot: usize, cluster: u64, tokens: Vec<u64>) {
         let listed = self.lists[slot].clone();
         for peer in listed.iter().filter(|peer| **peer != slot) {
-            if let Some(other) = self.directories[*peer].node() {
+            let directory = &self.directories[*peer];
+            let is_recent = self.lists_differ && self.run.now() - directory.since < CONFIRMATION;
+            if let Some(other) = directory.node().filter(|_| !is_recent) {
                 let what =
                     format!("slot {slot} forms cluster {cluster:016x}, but its peer {peer} is {other}");
                 self.run.fail("formation", what);
@@ -260,7 +300,8 @@ impl History {
         self.voters.extend((1..=tokens.len() as u64).map(|id| NodeKey { cluster, id }));
         // A new cluster has no former selves to replace.
         self.bereft.clear();
-        self.clusters.insert(cluster, Cluster { formed: self.run.now(), listed, tokens });
+        self.clusters
+            .insert(cluster, Cluster { formed: self.run.now(), listed, tokens, ..Cluster::default() });
     }
 
     fn check_entry(&self, slot: usize, cluster: u64) {
@@ -271,7 +312,7 @@ impl History {
         for (later, Cluster { formed, listed, .. }) in &self.clusters {
             if *formed > self.clusters[&cluster].formed
                 && listed.contains(&slot)
-                && !self.lists[slot].iter().any(|peer| *peer != slot && has_remembered_since(*peer, *formed))
+                && !(0..self.lists.len()).any(|peer| peer != slot && has_remembered_since(peer, *formed))
             {
                 let what = format!(
                     "slot {slot} enters cluster {cluster:016x} after {later:016x} was formed with it"
@@ -307,6 +348,10 @@ impl History {
         self.opened.insert(node);
     }
 
+    pub(super) fn written(&mut self, cluster: u64) {
+        self.clusters.entry(cluster).or_default().is_written = true;
+    }
+
     pub(super) fn promoted(&mut self, node: NodeKey) {
         self.voters.insert(node);
     }
@@ -315,6 +360,7 @@ impl History {
     pub(super) fn lose_store(&mut self, slot: usize) {
         if self.directories[slot].file.planned_voters.is_empty() {
             self.lose(slot);
+            self.directories[slot].restored = None;
         }
     }
 
@@ -331,6 +377,17 @@ impl History {
         self.lose(slot);
         self.directories[slot] = Directory { lineage: self.lineages, ..Directory::default() };
         self.lineages += 1;
+    }
+
+    /// Notes that `slot` now holds nothing but the store of `node`, restored from backup number `backup`.
+    pub(super) fn restore_backup(&mut self, slot: usize, node: NodeKey, backup: u64) {
+        self.wipe(slot);
+        let (directory, now) = (&mut self.directories[slot], self.run.now());
+        (directory.restored, directory.since) = (Some(node), now);
+        self.owners.insert(node, directory.lineage);
+        self.voters.insert(node);
+        self.clusters
+            .insert(node.cluster, Cluster { formed: now, backup: Some(backup), ..Cluster::default() });
     }
 
     pub(super) fn restore(&mut self, slot: usize, copy: Directory) {

@@ -2,12 +2,12 @@
 
 use std::sync::{Arc, Mutex};
 
-use quorate::{Error, Stopped, cluster::environment::Environment};
+use quorate::{Builder, Error, Stopped, cluster::environment::Environment};
 use quorate_runtime_tokio::StopReason;
 use quorate_storage_memory::conformance::Disk;
 
 use super::{
-    OLD_COPIES, OUTDATED,
+    DEFEATS, OLD_COPIES, OUTDATED,
     bank::Ledger,
     disk::{DataDir, delete_store, node_file},
     history::{Directory, History, NodeKey},
@@ -17,6 +17,7 @@ use super::{
     port::{Port, Ports},
     releases::{AnyNode, Release},
     rollout::Rollout,
+    splits::{self, Archive},
 };
 use crate::{
     real::env::{Flag, Gate, Network, Process, Run, Server, Transports, lock, sleep},
@@ -34,8 +35,10 @@ pub(super) struct World {
     pub(super) rollout: Mutex<Rollout>,
     pub(super) ambushes: Mutex<Rng>,
     transports: Arc<Transports>,
-    /// The operator has put all hosts into the peer lists, because a node had no peer to ask.
-    lists_all: Flag,
+    /// The operator has put all hosts into the peer lists.
+    pub(super) lists_all: Flag,
+    /// The number of servers that have run copies.
+    pub(super) lab_servers: Mutex<usize>,
     retire: Flag,
 }
 
@@ -51,6 +54,8 @@ pub(super) struct HostState {
     pub(super) address: String,
     /// The release that the next process runs.
     pub(super) release: Release,
+    /// The slots that the next process lists, if not the same as the other hosts.
+    pub(super) own_list: Option<Vec<usize>>,
     /// The peer list of the last process.
     pub(super) peers: Vec<String>,
     /// What happens to the disk before the next start.
@@ -63,6 +68,7 @@ pub(super) enum Mishap {
     Wipe,
     LoseStore,
     OldCopy(Backup),
+    Restore(Arc<Archive>),
 }
 
 /// A copy of a data directory.
@@ -84,7 +90,7 @@ impl World {
     pub(super) fn start(run: &Arc<Run>, plan: Plan) -> Arc<Self> {
         let network = Network::new(run, plan.latency);
         let (ports, transports) =
-            (Ports::new(run, &network, plan.late_calls), Transports::new(run, &network));
+            (Ports::new(run, &network, plan.late_calls, plan.starts.len()), Transports::new(run, &network));
         transports.gate.get_or_init(|| ports.clone() as Arc<dyn Gate>);
         let host = |slot| Host {
             server: Server::new(run, slot, 0),
@@ -94,11 +100,12 @@ impl World {
         let world = Arc::new(Self {
             run: run.clone(),
             hosts: (0..plan.starts.len()).map(host).collect(),
-            history: Mutex::new(History::new(run, plan.starts.len())),
+            history: Mutex::new(History::new(run, &plan)),
             ledger: Mutex::default(),
             rollout: Mutex::default(),
             ambushes: Mutex::new(run.rng(Purpose::Faults)),
             lists_all: Flag::default(),
+            lab_servers: Mutex::default(),
             retire: Flag::default(),
             plan,
             network,
@@ -205,12 +212,15 @@ impl World {
                 lock(&self.history).restore(slot, backup.directory);
             }
             Mishap::OldCopy(_) => {}
+            Mishap::Restore(archive) => splits::install(self, slot, &archive),
         }
     }
 
     /// The main function of a process.
     async fn serve(self: &Arc<Self>, slot: usize, process: &Arc<Process>) {
-        let (host, listed) = (&self.hosts[slot], self.listed());
+        let host = &self.hosts[slot];
+        let own_list = lock(&host.state).own_list.clone();
+        let listed = own_list.unwrap_or_else(|| self.listed());
         let (peers, address) = (self.addresses(&listed), lock(&host.state).address.clone());
         self.run.note(|| format!("slot {slot} starts at {address} with {peers:?}"));
         lock(&host.state).peers.clone_from(&peers);
@@ -221,21 +231,7 @@ impl World {
             lock(&self.rollout).holdouts.remove(&key);
         }
 
-        let (ports, transports) = (self.ports.clone(), self.transports.clone());
-        let port = Port { ports, transports, slot, address: address.clone(), process: process.clone() };
-        let rng = Arc::new(Mutex::new(self.run.rng(Purpose::Disk)));
-        let dir = Arc::new(DataDir {
-            world: self.clone(),
-            server: host.server.clone(),
-            process: process.clone(),
-            rng,
-        });
-        let builder = quorate::builder("data")
-            .advertise(address)
-            .peers(peers)
-            .election_timeout(self.plan.election_timeout)
-            .config(|config| config.snapshots = self.plan.snapshots.clone())
-            .environment(Environment { network: Some(Arc::new(port)), disk: dir.clone(), random: dir });
+        let builder = self.builder(&host.server, process, address, peers);
         let node = match process.terminate.unless(AnyNode::start(builder, release, slot)).await {
             Some(Ok(node)) => node,
             Some(Err(error)) => return self.failed(slot, process, &error),
@@ -261,6 +257,27 @@ impl World {
         }
     }
 
+    /// Returns the settings with which `process` starts a node on `server`.
+    pub(super) fn builder(
+        self: &Arc<Self>,
+        server: &Arc<Server>,
+        process: &Arc<Process>,
+        address: String,
+        peers: Vec<String>,
+    ) -> Builder {
+        let (ports, transports, slot) = (self.ports.clone(), self.transports.clone(), server.slot);
+        let port = Port { ports, transports, slot, address: address.clone(), process: process.clone() };
+        let rng = Arc::new(Mutex::new(self.run.rng(Purpose::Disk)));
+        let dir =
+            Arc::new(DataDir { world: self.clone(), server: server.clone(), process: process.clone(), rng });
+        quorate::builder("data")
+            .advertise(address)
+            .peers(peers)
+            .election_timeout(self.plan.election_timeout)
+            .config(|config| config.snapshots = self.plan.snapshots.clone())
+            .environment(Environment { network: Some(Arc::new(port)), disk: dir.clone(), random: dir })
+    }
+
     /// Checks that an injected fault explains why a node has stopped.
     fn failed(&self, slot: usize, process: &Process, error: &Error) {
         if !process.is_alive() {
@@ -275,10 +292,15 @@ impl World {
                 self.run.fail("removal", format!("{what}; but its store is intact"));
             }
             Error::Stopped(Stopped::LostState(_)) => {}
+            Error::Stopped(Stopped::OtherCluster { .. } | Stopped::OtherBackup { .. })
+                if lock(&self.history).has_had_several_clusters() =>
+            {
+                self.run.add_named(DEFEATS, 1);
+            }
             // The error says to start with an empty directory.
             Error::Stopped(Stopped::Removed(_)) => lock(&self.hosts[slot].state).mishap = Some(Mishap::Wipe),
             // A node without peers has nobody to ask for a new id.
-            Error::Start(_) if is_lost && lock(&self.hosts[slot].state).peers.len() == 1 => {
+            Error::Start(_) if is_lost && lock(&self.hosts[slot].state).peers.len() <= 1 => {
                 self.lists_all.set();
             }
             Error::Stopped(Stopped::Outdated { .. }) => self.outdated(slot, &what),

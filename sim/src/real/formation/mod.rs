@@ -10,18 +10,22 @@
 //! | `releases`, `bank` | the application; its clients and their checks |
 //! | `rollout` | upgrades hosts and rolls them back, and checks the switch |
 //! | `operator` | loses data, moves hosts, and repairs only what the nodes cannot |
+//! | `lab` | runs copies of the hosts' directories at other addresses |
+//! | `splits` | omits peers and restores backups, and checks that one cluster remains |
 //! | `logs` | copies the nodes' log messages into the trace |
 
 mod bank;
 mod disk;
 mod history;
 mod hosts;
+mod lab;
 mod logs;
 mod operator;
 mod plan;
 mod port;
 mod releases;
 mod rollout;
+mod splits;
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,7 +34,7 @@ use tokio::time::timeout;
 use super::env::{Nemesis, Run, sleep};
 use crate::{Options, Report, Trace, Violation};
 use hosts::World;
-use plan::Plan;
+use plan::{Plan, Trouble};
 
 // The workload's own counters.
 const FORMED: &str = "clusters formed";
@@ -42,13 +46,18 @@ const OLD_COPIES: &str = "old copies restored";
 const MOVES: &str = "addresses changed";
 const LEFTOVERS: &str = "members removed by hand";
 const RESETS: &str = "runs without a surviving quorum";
+const COPIES: &str = "copies that ran as a cluster";
+const COPIES_REFUSED: &str = "copies refused";
+const RESTORES: &str = "backups restored";
+const MERGES: &str = "unwritten clusters abandoned";
+const DEFEATS: &str = "stops for another cluster";
 const SWITCHES: &str = "versions switched during faults";
 const ROLLBACKS: &str = "hosts rolled back";
 const OUTDATED: &str = "old releases refused";
 const TOO_EARLY: &str = "commands before their version";
 
 /// How long the recovery may take once the faults have stopped.
-const PATIENCE: Duration = Duration::from_secs(90);
+const PATIENCE: Duration = Duration::from_secs(120);
 
 pub(super) fn run(options: &Options, trace: Trace) -> (Result<Report, Violation>, Trace) {
     let (is_traced, mut logging) = (!matches!(trace, Trace::Off), None);
@@ -63,6 +72,11 @@ pub(super) fn run(options: &Options, trace: Trace) -> (Result<Report, Violation>
 async fn play(run: Arc<Run>, plan: Plan) {
     for name in [FORMED, FORMED_AGAIN, INTERRUPTED, JOINED, REPLACED, OLD_COPIES, MOVES, LEFTOVERS, RESETS] {
         run.add_named(name, 0);
+    }
+    if !plan.upgrades {
+        for name in [COPIES, COPIES_REFUSED, RESTORES, MERGES, DEFEATS] {
+            run.add_named(name, 0);
+        }
     }
     run.note(|| format!("{plan:?}"));
     let world = World::start(&run, plan);
@@ -92,7 +106,11 @@ async fn play(run: Arc<Run>, plan: Plan) {
         if world.plan.upgrades {
             rollout::upgrade_all(&world);
         }
+        splits::until_one_cluster(&world).await;
         operator::until_whole(&world).await;
+        if world.plan.troubles.contains(&Trouble::Copy) {
+            lab::run_beside_originals(&world).await;
+        }
         if world.plan.upgrades {
             rollout::until_switched(&world).await;
         }

@@ -8,7 +8,9 @@ use super::{
     LEFTOVERS, MOVES, RESETS,
     history::NodeKey,
     hosts::{Backup, Mishap, Running, World},
+    lab,
     plan::Trouble,
+    splits,
 };
 use crate::{
     Count,
@@ -17,7 +19,7 @@ use crate::{
 };
 
 /// How often the operator looks at the cluster, in µs.
-const POLL: u64 = 250_000;
+pub(super) const POLL: u64 = 250_000;
 
 /// How long the operator watches a cluster that may have lost its quorum before wiping every host, in µs.
 const GIVE_UP: u64 = 4_000_000;
@@ -59,13 +61,12 @@ async fn cause(world: Arc<World>, trouble: Trouble, slot: usize) {
                 }
             }
         }
-        Trouble::Move => {
-            // The letter decides which host comes first in the peer list.
-            let address = format!("{}{slot}-{}:7000", rng.pick(&['a', 'z']), run.now() / 1000);
-            lock(&host.state).address = address;
-            run.add_named(MOVES, 1);
-            end(&world, slot, &mut rng);
-        }
+        Trouble::Move => relocate(&world, slot, &mut rng),
+        Trouble::MoveAll => (0..world.hosts.len()).for_each(|slot| relocate(&world, slot, &mut rng)),
+        Trouble::Copy => lab::run_apart(&world).await,
+        Trouble::OmitPeers => splits::omit_peers(&world, slot, &mut rng),
+        Trouble::Regroup => splits::regroup(&world, &mut rng).await,
+        Trouble::Restore => splits::restore(&world, &mut rng).await,
         Trouble::LongCut => {
             let others = (0..world.hosts.len()).filter(|other| *other != slot && rng.chance(0.6));
             let links: Vec<_> = others.flat_map(|other| [(slot, other), (other, slot)]).collect();
@@ -77,6 +78,16 @@ async fn cause(world: Arc<World>, trouble: Trouble, slot: usize) {
             run.note(|| format!("healed: {links:?}"));
         }
     }
+}
+
+fn relocate(world: &World, slot: usize, rng: &mut Rng) {
+    // The letter decides which host comes first in the peer list.
+    let address = format!("{}{slot}-{}:7000", rng.pick(&['a', 'z']), world.run.now() / 1000);
+    lock(&world.hosts[slot].state).address = address;
+    // A host that has moved contacts only the peers that it lists.
+    world.lists_all.set();
+    world.run.add_named(MOVES, 1);
+    end(world, slot, rng);
 }
 
 /// Sometimes crashes or wipes a host soon after `slot` has taken a step of formation or replacement.
@@ -109,7 +120,7 @@ pub(super) fn end(world: &World, slot: usize, rng: &mut Rng) {
 }
 
 /// Ends the process in `slot`, and has its disk suffer `mishap` before the next start.
-fn lose(world: &World, slot: usize, mishap: Mishap, rng: &mut Rng) {
+pub(super) fn lose(world: &World, slot: usize, mishap: Mishap, rng: &mut Rng) {
     let is_pending = || world.hosts.iter().any(|host| lock(&host.state).mishap.is_some());
     if !world.plan.careful || !is_pending() && lock(&world.history).is_viable(Some(slot)) {
         lock(&world.hosts[slot].state).mishap = Some(mishap);

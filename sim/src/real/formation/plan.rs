@@ -58,6 +58,23 @@ pub(super) enum Trouble {
     Move,
     /// Cuts some of a host's links for longer than the nodes' timeouts.
     LongCut,
+    /// Restarts every host at a new address.
+    MoveAll,
+    /// Runs copies of some directories at other addresses.
+    Copy,
+    /// Starts a host without its peer list, and usually without its data.
+    OmitPeers,
+    /// Wipes some hosts and has them list only each other, and later one of the rest.
+    Regroup,
+    /// Wipes every host, and restores one of two backups on some.
+    Restore,
+}
+
+impl Trouble {
+    /// Returns whether this can lead to two clusters.
+    pub(super) const fn splits(self) -> bool {
+        matches!(self, Self::OmitPeers | Self::Regroup | Self::Restore)
+    }
 }
 
 impl Plan {
@@ -95,10 +112,26 @@ impl Plan {
         ] {
             troubles.extend(std::iter::repeat_n(trouble, rng.index(weights) * usize::from(allowed)));
         }
+        let upgrades = options.workload.as_deref() == Some("upgrade");
+        let rare = &mut Rng::new(options.seed, Purpose::Rare);
+        for (trouble, allowed) in [
+            (Trouble::MoveAll, disk && with(Without::Changes)),
+            (Trouble::Copy, disk),
+            (Trouble::OmitPeers, loses),
+            (Trouble::Regroup, loses && !careful),
+            (Trouble::Restore, loses && !careful),
+        ] {
+            let weight = if rare.chance(if careful { 0.2 } else { 0.35 }) { 2 } else { 0 };
+            troubles.extend(std::iter::repeat_n(trouble, weight * usize::from(allowed && !upgrades)));
+        }
+        if troubles.iter().any(|trouble| trouble.splits()) {
+            // An old copy of a single voter serves without asking anyone.
+            troubles.retain(|trouble| *trouble != Trouble::OldCopy);
+        }
         let (late_calls, ambush) = (rng.pick(&[0.0, 0.05, 0.3]), rng.pick(&[0.0, 0.05, 0.15, 0.3]));
         Self {
             duration,
-            upgrades: options.workload.as_deref() == Some("upgrade"),
+            upgrades,
             founders,
             starts,
             lists_grow: rng.chance(0.5),

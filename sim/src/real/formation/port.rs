@@ -28,6 +28,8 @@ pub(super) struct Ports {
     network: Arc<Network>,
     /// See [`Plan::late_calls`](super::plan::Plan::late_calls).
     late_calls: f64,
+    /// The slots from this one on run copies.
+    first_copy: usize,
     state: Mutex<State>,
     allow_list_changed: Arc<Notify>,
 }
@@ -78,11 +80,16 @@ impl Book {
 }
 
 impl Ports {
-    pub(super) fn new(run: &Arc<Run>, network: &Arc<Network>, late_calls: f64) -> Arc<Self> {
+    pub(super) fn new(
+        run: &Arc<Run>,
+        network: &Arc<Network>,
+        late_calls: f64,
+        first_copy: usize,
+    ) -> Arc<Self> {
         let (listeners, books, met) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let state = Mutex::new(State { listeners, books, met, rng: run.rng(Purpose::Network) });
         let (run, network) = (run.clone(), network.clone());
-        Arc::new(Self { run, network, late_calls, state, allow_list_changed: Arc::default() })
+        Arc::new(Self { run, network, late_calls, first_copy, state, allow_list_changed: Arc::default() })
     }
 
     /// Returns whether `witness` has completed a handshake with a run of `node` that began after `time`.
@@ -147,10 +154,16 @@ impl Gate for Ports {
 
     fn hold(&self, a: usize, b: usize) -> BoxFuture<()> {
         let (books, changed) = (self.books(a, b), self.allow_list_changed.clone());
+        if (a < self.first_copy) != (b < self.first_copy) {
+            let (one, other) = (lock(&books[0]).node, lock(&books[1]).node);
+            self.run.fail("copies", format!("a copy is connected to the original cluster: {one} to {other}"));
+        }
         let connected = [(0, 1), (1, 0)].map(|(local, remote)| {
             let (mut book, peer) = (lock(&books[local]), lock(&books[remote]));
             let id = NodeId(peer.node.id);
-            lock(&self.state).met.insert((book.node, peer.node), peer.started);
+            if a < self.first_copy {
+                lock(&self.state).met.insert((book.node, peer.node), peer.started);
+            }
             book.refused_by.remove(&id);
             *book.connections.entry(id).or_default() += 1;
             Connected(books[local].clone(), id)

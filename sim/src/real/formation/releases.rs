@@ -1,6 +1,7 @@
 //! Two releases of the application, and a node of either.
 
 use quorate::{App, Builder, Error, MemberInfo, Node, NodeId, Stopped};
+use quorate_core::{Frozen, Snapshot};
 use quorate_runtime_tokio::NodeStatus;
 use serde::{Deserialize, Serialize};
 
@@ -141,6 +142,10 @@ impl AnyNode {
 
     pub(super) async fn status(&self) -> Option<NodeStatus> {
         either!(self, node => node.raft().status().await.ok())
+    }
+
+    pub(super) async fn freeze(&self) -> Option<(Snapshot, Box<dyn Frozen>)> {
+        either!(self, node => node.raft().freeze().await.ok())
     }
 
     pub(super) async fn members(&self) -> Result<Vec<MemberInfo>, Error> {
