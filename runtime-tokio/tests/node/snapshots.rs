@@ -743,3 +743,45 @@ async fn a_transfer_exceeds_its_rate_only_if_allowed_and_while_proposals_stay_fa
         (transfer_seconds(1, 1).await, transfer_seconds(16, 1).await, transfer_seconds(16, 10).await);
     assert!(fixed >= 14 && fast <= 4 && slowed >= 14, "{fixed} s, {fast} s, {slowed} s");
 }
+
+/// Fails to write a snapshot, more slowly than [`SLOW_PAUSE`], and records when each attempt began and ended.
+#[derive(Clone, Default)]
+struct FailsSlowly(Arc<Mutex<Vec<[std::time::Instant; 2]>>>);
+
+const SLOW_PAUSE: Duration = Duration::from_millis(200);
+
+impl StateMachine for FailsSlowly {
+    type Command = Bytes;
+    type Reply = Place;
+
+    fn apply(&mut self, _: &Entry) -> Place {
+        Place(1)
+    }
+
+    fn freeze(&self) -> Option<Box<dyn Frozen>> {
+        Some(Box::new(self.clone()))
+    }
+}
+
+impl Frozen for FailsSlowly {
+    fn write(&self, _: &mut dyn Sink) -> Result<(), StateError> {
+        let began = std::time::Instant::now();
+        thread::sleep(SLOW_PAUSE * 2);
+        self.0.lock().unwrap().push([began, std::time::Instant::now()]);
+        Err("no snapshot today".into())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_pause_after_a_failed_snapshot_counts_from_its_failure() {
+    let (machine, policy) =
+        (FailsSlowly::default(), SnapshotPolicy { entries: 1, min_pause: SLOW_PAUSE, ..often() });
+    let node =
+        Node::builder(NodeId(1)).store(alone()).snapshots(policy).start(machine.clone()).await.unwrap();
+    // The start has tried a snapshot of its own.
+    machine.0.lock().unwrap().clear();
+    propose(&node, 0..2).await;
+    let attempts = until(|| Some(machine.0.lock().unwrap().clone()).filter(|all| all.len() > 1)).await;
+    let pause = attempts[1][0] - attempts[0][1];
+    assert!(pause >= SLOW_PAUSE / 2, "{pause:?}");
+}
