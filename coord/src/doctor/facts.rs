@@ -40,6 +40,8 @@ pub(crate) struct Node {
     pub(crate) endpoint: Option<String>,
     /// Another member that hears from this one.
     pub(crate) witness: Option<u64>,
+    /// A leader has reported that it does not hear from this member.
+    pub(crate) is_cut_off: bool,
     pub(crate) peer_urls: Vec<String>,
     /// Two status samples, [`PAUSE`] apart.
     pub(crate) status: [Result<StatusResponse, String>; 2],

@@ -110,6 +110,11 @@ fn reachable(facts: &Facts, found: &mut Found) {
     for node in &facts.nodes {
         let why = node.status.iter().find_map(|status| status.as_ref().err());
         match (why, node.witness) {
+            (None, _) if node.is_cut_off => found.problem(
+                check,
+                format!("{} answers here, but the leader does not hear from it", describe(node)),
+                "Check its peer address and its log. If this cluster is a copy, the original has answered: remove that member.",
+            ),
             (None, _) => {}
             (Some(why), Some(witness)) => found.note(
                 check,
@@ -129,8 +134,9 @@ fn reachable(facts: &Facts, found: &mut Found) {
         }
     }
     let voters = facts.nodes.iter().filter(|node| !node.learner);
-    let answer = voters.clone().filter(|node| node.status[1].is_ok()).count();
-    let running = voters.clone().filter(|node| node.status[1].is_ok() || node.witness.is_some());
+    let connected = voters.clone().filter(|node| !node.is_cut_off);
+    let answer = connected.clone().filter(|node| node.status[1].is_ok()).count();
+    let running = connected.filter(|node| node.status[1].is_ok() || node.witness.is_some());
     let (all, here) = (voters.count(), running.count());
     let verb = if answer == here { "answer" } else { "are running" };
     let spare = here.saturating_sub(all / 2 + 1);
@@ -450,6 +456,7 @@ mod tests {
             status: [status(1000), status(1010)],
             hash: Some((5, 99)),
             witness: None,
+            is_cut_off: false,
         };
         let scrape = |from: &str| Scrape {
             from: from.into(),
@@ -514,6 +521,10 @@ mod tests {
             facts.nodes[2].witness = Some(1);
         };
         assert_eq!(found(heard), [(Note, "reachable")]);
+        assert_eq!(
+            found(|facts| facts.nodes[2].is_cut_off = true),
+            [(Problem, "reachable"), (Note, "reachable")]
+        );
         assert_eq!(found(|facts| facts.read = Err("no leader".into())), [(Problem, "quorum")]);
         assert_eq!(
             found(|facts| facts.foreign_endpoints.push(("http://n4:1".into(), 8))),

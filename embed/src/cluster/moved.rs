@@ -104,8 +104,8 @@ fn doubt(state: &State, answers: &[Answer]) -> Option<String> {
     }
     let (silent, _) = answers.iter().find(|(address, status)| is_witness(address) && status.is_err())?;
     Some(format!(
-        "{silent} has yet to confirm that node {id} no longer runs at the former one. Start that peer, or remove it \
-         from the peer list"
+        "{silent} has yet to confirm that node {id} no longer runs at the former one. Start that peer, or correct \
+         the peer list"
     ))
 }
 

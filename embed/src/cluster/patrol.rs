@@ -155,9 +155,15 @@ impl Warnings {
         if view.is_some() {
             self.had_leader = Instant::now();
             if self.unlisted.is_due(&missing) && !missing.is_empty() {
+                let may_be_copy = presence.lock().has_moved || !state.avoided.is_empty();
+                let unless = if may_be_copy {
+                    ". If this cluster is a copy, remove those members instead"
+                } else {
+                    ""
+                };
                 warn!(
                     "the peer list omits the members at {missing}. Add them: if this node loses its data or changes \
-                     its address, it can only ask the peers that it lists"
+                     its address, it can only ask the peers that it lists{unless}"
                 );
             }
         } else if self.had_leader.elapsed() >= LEADERLESS && self.leaderless.is_due("") {
@@ -185,4 +191,27 @@ fn missing_from<'a>(peers: &[Address], members: impl Iterator<Item = &'a Record>
     let unlisted = members.filter(|member| !peers.iter().any(|peer| peer.belongs_to(member)));
     let addresses = unlisted.filter_map(|member| Some(Address::all_of(member).next()?.to_string()));
     addresses.collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::protocol::Status, *};
+
+    /// Too few of the voters that node 2 knows may be left to reject its connections.
+    #[test]
+    fn a_list_with_a_later_member_and_without_this_node_stops_it() {
+        let own = Address::parse("b:1").unwrap();
+        let reason = |members: &[(u64, &str)]| {
+            let record = |(id, url): &(u64, &str)| Record {
+                id: *id,
+                peer_urls: vec![url.to_string()],
+                ..Record::default()
+            };
+            let status = Status { members: members.iter().map(record).collect(), ..Status::default() };
+            superseded(NodeId(2), &own, &[(Address::parse("a:1").unwrap(), Ok(status))])
+        };
+        assert_eq!(reason(&[(1, "a:1"), (4, "d:1")]), Some(Stopped::Removed(NodeId(2))));
+        assert_eq!(reason(&[(1, "a:1"), (4, "b:1")]), Some(Stopped::LostState(NodeId(2))));
+        assert_eq!([reason(&[(1, "a:1")]), reason(&[(2, "b:1"), (4, "d:1")])], [None, None]);
+    }
 }

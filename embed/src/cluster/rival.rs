@@ -154,7 +154,10 @@ fn judge(
     let winners = statuses(answers).filter(is_rival).filter(|(_, status)| wins(status));
     let (address, status) = winners.max_by_key(|(_, it)| (rank(standing(it)), it.cluster, it.has_leader))?;
     let (theirs, peer) = (standing(status), address.to_string());
-    let reason = if is_unwritten && ![0, theirs.origin].contains(&own.origin) && theirs.origin != 0 {
+    // Once clients may have seen a restored state, joining the former cluster would silently undo the restore.
+    let has_served = state.member(state.id).is_some_and(|record| record.version > 0);
+    let is_other_backup = ![0, theirs.origin].contains(&own.origin) && (theirs.origin != 0 || has_served);
+    let reason = if is_unwritten && is_other_backup {
         Stopped::OtherBackup { peer: peer.clone() }
     } else {
         Stopped::OtherCluster { peer: peer.clone(), can_join: is_unwritten && own.members == 1 }

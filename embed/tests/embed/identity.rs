@@ -139,6 +139,18 @@ async fn a_restored_node_joins_only_a_cluster_from_the_same_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restore_that_has_served_is_not_undone_when_the_former_cluster_returns() {
+    let (site, _copies) = cluster_and_copies().await;
+    let backup = site.root.path().join("backup");
+    back_up(&backup, 50).await;
+    fs::remove_dir_all(site.dir(2)).unwrap();
+    restore(&site, 2, &backup).unwrap();
+    let restored = site.start(2).await;
+    let _former = tokio::join!(site.start(0), site.start(1));
+    assert!(matches!(within(restored.stopped()).await, Stopped::OtherBackup { .. }));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_directory_that_a_waiting_node_holds_cannot_be_restored() {
     let site = Site::new(2);
     let backup = site.root.path().join("backup");

@@ -68,13 +68,6 @@ fn upgrades_are_reproducible_and_reach_their_paths() {
     }
 }
 
-/// See `REGRESSIONS.md`.
-#[test]
-fn a_removed_node_stops_after_its_peers_were_replaced() {
-    let options = Options { workload: Some("formation".to_owned()), ..Options::new(2929) };
-    Stack::Real.run_traced(&options, Trace::Off).0.unwrap();
-}
-
 #[test]
 fn tracing_does_not_change_a_run() {
     let options = Options { nodes: Some(3), duration: Some(2_000_000), ..Options::new(1) };

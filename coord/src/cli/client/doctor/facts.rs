@@ -90,11 +90,15 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
             report.clone().and_then(|it| check(it.status.header).map(|()| it.status)).map_err(explain)
         });
         let hash = hashes.iter().find(|(endpoint, _)| is_here(endpoint)).and_then(|(_, it)| it.as_ref().ok());
+        let witness = reports.iter().find(|report| report.hears_from(member.id) == Some(true));
+        let is_cut_off =
+            reports.iter().any(|it| it.is_from_leader() && it.hears_from(member.id) == Some(false));
         Node {
             id: member.id,
             learner: member.is_learner,
             endpoint: at.as_ref().map(ToString::to_string),
-            witness: witness(&reports, member.id),
+            witness: witness.filter(|_| !is_cut_off).map(|report| report.sender()),
+            is_cut_off,
             hash: hash.filter(|it| check(it.header).is_ok()).map(|it| (it.compact_revision, it.hash)),
             status: [before, now.unwrap_or_else(|| Err(NOT_QUERIED.to_owned()))],
             name: member.name,
@@ -130,22 +134,26 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
 
 const NOT_QUERIED: &str = "not queried";
 
-/// Returns a member that hears from member `id`. If the leader has reported its contacts, only it counts.
-fn witness(reports: &[&Report], id: u64) -> Option<u64> {
-    let sender = |report: &Report| report.status.header.unwrap_or_default().member_id;
-    let leads = |report: &Report| report.contacts.is_some() && report.status.leader == sender(report);
-    let has_leader = reports.iter().any(|report| leads(report));
-    let mut relevant = reports.iter().filter(|report| !has_leader || leads(report));
-    relevant
-        .find(|report| report.contacts.iter().flatten().any(|peer| *peer == id))
-        .map(|report| sender(report))
-}
-
 /// A node's status, and the peers that it hears from.
 #[derive(Clone)]
 struct Report {
     status: StatusResponse,
     contacts: Option<Vec<u64>>,
+}
+
+impl Report {
+    fn sender(&self) -> u64 {
+        self.status.header.unwrap_or_default().member_id
+    }
+
+    fn is_from_leader(&self) -> bool {
+        self.status.leader == self.sender()
+    }
+
+    /// Returns `None` if the node does not report its contacts, or is member `id` itself.
+    fn hears_from(&self, id: u64) -> Option<bool> {
+        Some(self.contacts.as_ref().filter(|_| id != self.sender())?.contains(&id))
+    }
 }
 
 /// A `Status` request that also returns the contacts in the response's metadata.

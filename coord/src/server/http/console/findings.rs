@@ -51,6 +51,7 @@ async fn gather(pages: &Pages, request: &Parts) -> Result<Facts, Status> {
             status: [before, now?],
             hash: None,
             witness: None,
+            is_cut_off: false,
         })
     });
     let nodes: Vec<Node> = nodes.collect();
