@@ -72,9 +72,11 @@ def check(net: Network, quorate: Path) -> None:
 
     def pending(manager: socket.socket) -> bool:
         try:
-            return bool(manager.recv(100, socket.MSG_PEEK))
+            while manager.recv(100, socket.MSG_PEEK).startswith(b"EXTEND_TIMEOUT_USEC="):
+                manager.recv(100)
         except BlockingIOError:
             return False
+        return True
 
     def expect_notifications(state: bytes) -> None:
         net.wait_until(f"every node sends {state!r}", lambda: all(map(pending, managers)))

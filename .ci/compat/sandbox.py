@@ -174,11 +174,15 @@ def ip(enter: list[str], *commands: str) -> None:
     output(*enter, "ip", "-batch", "-", input="\n".join(commands))
 
 
+def interfaces() -> list[str]:
+    return [link["ifname"] for link in json.loads(output("ip", "-json", "link", "show", "up"))]
+
+
 @contextmanager
 def network() -> Iterator[Network]:
     """Prints the end of each process's log if the block fails."""
-    links = [link["ifname"] for link in json.loads(output("ip", "-json", "link", "show", "up"))]
-    expect("the interfaces of the isolated network", links, ["lo"])
+    # The kernel removes the interfaces of an earlier network's hosts some time after they have ended.
+    wait_until("the isolated network has only loopback", lambda: interfaces() == ["lo"])
     ip([], "link add br0 type bridge", f"address add {OWN_ADDRESS}/24 dev br0", "link set br0 up")
     with tempfile.TemporaryDirectory() as folder:
         net = Network(Path(folder))
