@@ -97,7 +97,8 @@ pub enum Stopped {
         /// Whether the node is alone and has accepted no write, so that its next start joins the other cluster.
         can_join: bool,
     },
-    /// This node was restored, and a peer belongs to a cluster that was not restored from the same backup. The node has kept its data.
+    /// This node was restored, and a peer belongs to a cluster that was not restored from the same backup. The node
+    /// has kept its data.
     #[error(
         "this node and its peer {peer} were not restored from the same backup with the same options. {CHOOSE_CLUSTER}"
     )]

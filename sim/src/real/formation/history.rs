@@ -3,12 +3,12 @@
 //! A host *remembers* a cluster while the node file on its disk names that cluster. A cluster is *formed* at the
 //! instant that the first disk remembers it. A node is *lost* once a fault has deleted or rolled back its store.
 //!
-//! | check | rule |
-//! | --- | --- |
-//! | `formation` | When a cluster is formed, no host in its first founder's peer list remembers another. None of them enters an earlier cluster afterwards, unless another host has remembered that one since |
-//! | `identity` | An id of a cluster is given to one directory, which creates no second store after using the first |
-//! | `removal` | Only lost nodes are removed or replaced |
-//! | `split` | A node leaves its cluster for another only if that has acknowledged no deposit, and not for another backup |
+//! - `formation`: When a cluster is formed, no host in its first founder's peer list remembers another. None of them
+//!   enters an earlier cluster afterwards, unless another host has remembered that one since.
+//! - `identity`: An id of a cluster is given to one directory, which creates no second store after using the first.
+//! - `removal`: Only lost nodes are removed or replaced.
+//! - `split`: A node leaves its cluster for another only if that has acknowledged no deposit, and not for another
+//!   backup.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
