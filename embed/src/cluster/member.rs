@@ -24,7 +24,10 @@ use crate::{
     Error, Result, Stopped,
     members::{
         Controllers, Options, PeerControl, Peers, Record, Registry,
-        control::{Client, view::Views},
+        control::{
+            Client,
+            view::{View, Views},
+        },
     },
 };
 
@@ -155,15 +158,10 @@ impl<M: Registry> Member<M> {
     /// If the node stops first.
     pub async fn until_ready(&self) -> Result<(), Stopped> {
         let (mut views, id) = (self.views.clone(), self.raft.id());
-        let is_nameless = self.presence.settings.record(id.0).name.is_empty();
-        let is_published = |own: &Record| own.version > 0 && (is_nameless || !own.name.is_empty());
+        let own = self.presence.settings.record(id.0);
         loop {
-            let ready = views.wait_for(|view| {
-                view.as_ref().is_some_and(|view| {
-                    let has_joined = has_joined(&view.raft, id) && view.is_committed;
-                    view.current && has_joined && view.member(self.cluster, id.0).is_some_and(is_published)
-                })
-            });
+            let ready =
+                views.wait_for(|view| view.as_ref().is_some_and(|it| is_ready(it, self.cluster, &own)));
             match timeout(REMINDER, ready).await.map(|ready| ready.is_ok()) {
                 Ok(true) => return Ok(()),
                 // The views end when the node stops.
@@ -190,6 +188,14 @@ impl<M: Registry> Member<M> {
         }
         self.until_ready().await
     }
+}
+
+/// Returns whether `view` shows that the node that is configured as `own` may serve.
+fn is_ready(view: &View, cluster: u64, own: &Record) -> bool {
+    let is_published =
+        |listed: &Record| listed.version > 0 && (own.name.is_empty() || !listed.name.is_empty());
+    let has_joined = view.is_committed && has_joined(&view.raft, NodeId(own.id));
+    view.current && has_joined && view.member(cluster, own.id).is_some_and(is_published)
 }
 
 /// Returns whether `id` is a member that is not waiting for its promotion.
@@ -263,4 +269,38 @@ async fn supervise<M: Registry>(
     report.send_replace(Some(reason));
     drop(controllers);
     raft.shutdown().await;
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::MembershipParts;
+
+    use super::*;
+    use crate::members::MemberList;
+
+    /// A promotion usually precedes the publication, so tests on a cluster do not reach these states.
+    #[test]
+    fn a_published_node_is_ready_only_once_its_promotion_is_complete() {
+        let own = Record { id: 2, name: "b".into(), version: 2, ..Record::default() };
+        let view = |[voters, outgoing, learners, joining]: [&[u64]; 4]| {
+            let [voters, outgoing, learners, joining] =
+                [voters, outgoing, learners, joining].map(|ids| ids.iter().copied().map(NodeId).collect());
+            let raft = MembershipParts { voters, outgoing, learners, joining, ..MembershipParts::default() };
+            let list = MemberList { cluster: 7, members: vec![own.clone()], ..MemberList::default() };
+            View { current: true, list, raft: raft.try_into().unwrap(), is_committed: true }
+        };
+        let voter = view([&[1, 2], &[], &[], &[]]);
+        let mut unnamed = voter.clone();
+        unnamed.list.members[0].name.clear();
+        for (state, view, expected) in [
+            ("joining", view([&[1], &[], &[2], &[2]]), false),
+            ("joint", view([&[1, 2], &[1], &[], &[]]), false),
+            ("uncommitted", View { is_committed: false, ..voter.clone() }, false),
+            ("unnamed", unnamed, false),
+            ("voter", voter, true),
+            ("learner", view([&[1], &[], &[2], &[]]), true),
+        ] {
+            assert_eq!(is_ready(&view, 7, &own), expected, "{state}");
+        }
+    }
 }

@@ -249,9 +249,6 @@ impl World {
             lock(&self.rollout).holdouts.insert(key);
         }
         lock(&host.state).running = Some(Running { node: node.clone(), key, slot, process: process.clone() });
-        if node.status().await.is_some_and(|status| status.raft.membership.joining().contains(&node.id())) {
-            self.run.fail("ready", format!("the start of {key} in slot {slot} returned before it votes"));
-        }
         process.terminate.unless(node.stopped()).await;
         node.shutdown().await;
         match node.stopped().await {
