@@ -197,9 +197,10 @@ impl Builder {
     /// Starts the node. `app` is the state at [version](App#upgrades) 1, before the first command. A new cluster
     /// stores its first leader's value and uses that from then on; a node with another one logs a warning.
     ///
-    /// Returns once the node has caught up with a quorum, votes, and has compared its state with its peers'.
-    /// Until then it waits, and logs the reason through `tracing`, so start the nodes of one process concurrently.
-    /// Cancelling the call is safe; the port and the directory are released a moment later.
+    /// Returns once the node has caught up with a quorum, votes unless it was added as a learner, and has compared its
+    /// state with any peers that report theirs. Until then it waits, and logs the reason through `tracing`, so start
+    /// the nodes of one process concurrently. Cancelling the call is safe; the port and the directory are released a
+    /// moment later.
     ///
     /// # Errors
     /// If a setting is invalid, the directory or the port cannot be used, the node was removed, its data is
