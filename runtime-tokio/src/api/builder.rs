@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use quorate_core::{Config, GroupId, Index, NodeId, Raft, Snapshot, StateMachine, Store};
 use tokio::{runtime::Handle, sync::oneshot};
 use tracing::{info, warn};
@@ -30,7 +31,7 @@ use crate::{
     },
     host::{self, GroupSlot, Host, HostBuilder, Open, Opening, SlotError},
     integrity::VoteGate,
-    request::{Shared, inbox::Limits},
+    request::{Shared, Stamp, inbox::Limits},
     snapshot::scrub::DEFAULT_SCRUB_INTERVAL,
     telemetry::metrics::MetricsLevel,
     transport::Transport,
@@ -58,6 +59,7 @@ pub struct Builder<S> {
     disk_stall_timeout: Option<Duration>,
     feed_bytes: usize,
     compare_state_every: Option<NonZeroU64>,
+    stamp: Option<Stamp>,
     /// The validation error from [`Builder::with_config`], reported at start.
     config_error: Option<NodeConfigError>,
     machine: PhantomData<fn(S)>,
@@ -98,6 +100,7 @@ impl<S: StateMachine> Builder<S> {
             disk_stall_timeout: None,
             feed_bytes: DEFAULT_FEED_BYTES,
             compare_state_every: None,
+            stamp: None,
             config_error: None,
             machine: PhantomData,
             #[cfg(feature = "record")]
@@ -213,6 +216,14 @@ impl<S: StateMachine> Builder<S> {
     /// Sets the timeout for a request, including all of its retries. Default 5 s.
     pub const fn request_timeout(mut self, timeout: Duration) -> Self {
         self.request_timeout = timeout;
+        self
+    }
+
+    /// Passes each command through `stamp` just before this node tries to append it to its own log, whether it was
+    /// proposed here or forwarded. Use it to write the leader's clock into a command. It must be quick, and should not
+    /// lengthen the command.
+    pub fn stamp_proposals(mut self, stamp: impl Fn(Bytes) -> Bytes + Send + Sync + 'static) -> Self {
+        self.stamp = Some(Box::new(stamp));
         self
     }
 
@@ -409,6 +420,9 @@ impl<S: StateMachine> Builder<S> {
         let queues = host.shared.queues().ok_or(StartError::HostClosed)?;
         let (requests, feeds) = (self.request_timeout, self.feed_bytes);
         let shared = Shared::new(group, self.limits(), host.shared.clone(), requests, feeds);
+        if let Some(stamp) = self.stamp {
+            shared.stamp.get_or_init(|| stamp);
+        }
 
         // From here on the store thread may have the group open. The guard closes it, even if this future is
         // dropped.

@@ -28,4 +28,4 @@ mod snapshots;
 mod state;
 
 pub(crate) use propose::Retry;
-pub(crate) use state::Shared;
+pub(crate) use state::{Shared, Stamp};

@@ -131,6 +131,10 @@ impl<S: StateMachine> Shared<S> {
         let (sender, outcome) = oneshot::channel();
         let mut answer = Responder::new(sender, request.replicate());
         answer.arrival = arrival;
+        let command = match self.stamp.get() {
+            Some(stamp) => stamp(command),
+            None => command,
+        };
         self.inbox.propose(command, answer)?;
         let refusal = match timeout_at(deadline, outcome).await {
             Ok(Ok(Ok(reply))) => return Ok(reply),

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use quorate_core::{GroupId, Index, Message, NodeId, RoleKind, StateMachine, Term};
 use tokio::sync::{Notify, watch};
 
@@ -27,6 +28,9 @@ use crate::{
         status::{Counters, Leadership, Progress, count},
     },
 };
+
+/// See [`Builder::stamp_proposals`](crate::Builder::stamp_proposals).
+pub(crate) type Stamp = Box<dyn Fn(Bytes) -> Bytes + Send + Sync>;
 
 /// The state that a group's handles, driver, workers and transport share.
 pub(crate) struct Shared<S: StateMachine> {
@@ -49,6 +53,8 @@ pub(crate) struct Shared<S: StateMachine> {
     pub(crate) admission: Arc<Admission>,
     /// Present if state comparison is enabled. Set before the group receives traffic.
     pub(crate) detector: OnceLock<Arc<DivergenceDetector>>,
+    /// Set before the group receives traffic, if at all.
+    pub(crate) stamp: OnceLock<Stamp>,
     /// What `detector` has found.
     pub(crate) findings: Findings,
     /// Recently applied entries, for feeds.
@@ -97,6 +103,7 @@ impl<S: StateMachine> Shared<S> {
             on_stop: Notify::new(),
             admission: Admission::new(request_timeout),
             detector: OnceLock::new(),
+            stamp: OnceLock::new(),
             findings: Findings::default(),
             // The apply worker sets the start index once it has restored the state.
             recent: Arc::new(Recent::new(Index(0), feed_bytes, NodeLog::new(shared.clone()))),
