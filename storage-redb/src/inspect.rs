@@ -61,10 +61,16 @@ impl Inspection {
     /// Returns whether no problem was found.
     #[must_use]
     pub fn is_sound(&self) -> bool {
-        let group = |group: &GroupInspection| {
-            group.problem.is_none() && group.snapshots.iter().all(|snapshot| snapshot.problem.is_none())
-        };
-        self.problems.is_empty() && self.groups.iter().all(group)
+        self.problem().is_none()
+    }
+
+    /// Returns the first problem that was found, if any.
+    #[must_use]
+    pub fn problem(&self) -> Option<&str> {
+        let snapshots = self.groups.iter().flat_map(|group| &group.snapshots);
+        let in_groups = self.groups.iter().filter_map(|group| group.problem.as_ref());
+        let in_snapshots = snapshots.filter_map(|snapshot| snapshot.problem.as_ref());
+        self.problems.iter().chain(in_groups).chain(in_snapshots).next().map(String::as_str)
     }
 }
 

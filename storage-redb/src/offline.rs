@@ -92,15 +92,12 @@ impl RedbStore {
             let mut writer = store.snapshots().take(group, &snapshot)?;
             let mut chunk = vec![0; 64 << 10];
             let mut at = 0;
-            let position = [snapshot.last.term.0, snapshot.last.index.0].map(u64::to_le_bytes);
-            let mut fingerprint = fnv(FNV_BASIS, position.as_flattened());
             loop {
                 let read = archive.read_at(at, &mut chunk)?;
                 if read == 0 {
                     break;
                 }
                 writer.write(chunk.get(..read).unwrap_or_default())?;
-                fingerprint = fnv(fingerprint, chunk.get(..read).unwrap_or_default());
                 at = at.saturating_add(read as u64);
             }
             let (expected, found) = (archive.info().checksum, writer.publish()?.checksum);
@@ -110,7 +107,7 @@ impl RedbStore {
             store.begin_at(
                 group,
                 Base { id: snapshot.last, membership: snapshot.membership.clone() },
-                archive.fingerprint.unwrap_or(fingerprint),
+                archive.fingerprint()?,
             )
         })
     }
@@ -240,14 +237,6 @@ impl RedbStore {
         store.close()?;
         Ok(done)
     }
-}
-
-const FNV_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
-
-/// Continues an FNV-1a hash. The archive's CRC cannot identify a backup: states that end in their own CRC all
-/// have the same one.
-fn fnv(hash: u64, bytes: &[u8]) -> u64 {
-    bytes.iter().fold(hash, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
 }
 
 /// Returns a membership of `node` alone, in which used ids stay used.

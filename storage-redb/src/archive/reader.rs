@@ -19,7 +19,7 @@ use crate::{
 pub struct ArchiveReader {
     body: Body,
     info: SnapshotInfo,
-    pub(crate) fingerprint: Option<u64>,
+    fingerprint: Option<u64>,
 }
 
 impl ArchiveReader {
@@ -64,6 +64,24 @@ impl ArchiveReader {
         self
     }
 
+    /// Returns the [origin](quorate_core::Store::origin) of a store that is restored from this archive. The first call
+    /// reads all of it.
+    ///
+    /// # Errors
+    /// If any part is damaged or unreadable.
+    pub fn fingerprint(&mut self) -> Result<u64, Error> {
+        if let Some(fingerprint) = self.fingerprint {
+            return Ok(fingerprint);
+        }
+        let last = self.header().snapshot.last;
+        let position = [last.term.0, last.index.0].map(u64::to_le_bytes);
+        let mut fingerprint = fnv(FNV_BASIS, position.as_flattened());
+        for place in 0..self.info.bytes.div_ceil(BLOCK as u64) {
+            fingerprint = fnv(fingerprint, self.body.block(place, self.info.bytes)?);
+        }
+        Ok(*self.fingerprint.insert(fingerprint))
+    }
+
     /// Returns the archive's header.
     #[must_use]
     pub const fn header(&self) -> &ArchiveHeader {
@@ -96,6 +114,14 @@ impl ArchiveReader {
     pub(crate) fn checksum_mismatch(&self) -> Error {
         FormatError::Damaged("the checksum of all its bytes does not match").of(&self.body.name)
     }
+}
+
+const FNV_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+
+/// Continues an FNV-1a hash. The archive's CRC cannot identify a backup: states that end in their own CRC all
+/// have the same one.
+fn fnv(hash: u64, bytes: &[u8]) -> u64 {
+    bytes.iter().fold(hash, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
 }
 
 impl SnapshotReader for ArchiveReader {
