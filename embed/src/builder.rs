@@ -6,16 +6,28 @@ use quorate_core::StateMachine;
 use quorate_runtime_tokio::{self as runtime, NodeConfig};
 
 use crate::{
-    App, Credentials, Error, Machine, Node, Plain, Replica, Replicate, Result,
-    cluster::{self, Checkpoint, Member, Settings, address::Address, environment::Environment, system},
+    Credentials, Error, Health, Machine, Node, Plain, Replica, Replicate, Result,
+    app::outlet::{Observer, Outlet},
+    backup::Schedule,
+    cluster::{
+        self, Checkpoint, Member, Settings,
+        address::Address,
+        environment::{Clock, Environment, Network},
+        system,
+    },
     guard::Policy,
     members::Registry,
+    node::Options,
     replica::{AppHooks, MAX_APP_VERSION, Monitor},
+    service::{Service, envelope, events::Publisher},
     submit::{Limits, entry_overhead},
 };
 
 /// The highest [`Builder::max_command_bytes`]. With its overhead, such a command fits into the largest log entry.
 const MAX_COMMAND_BYTES: usize = 31 << 20;
+
+/// The highest [`Builder::event_buffer`].
+const MAX_EVENT_BUFFER: usize = 1 << 24;
 
 /// A longer [`Builder::propose_timeout`] is cut to this, so that no deadline overflows.
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -28,7 +40,7 @@ const COMPARE_EVERY: u64 = 10_000;
 ///
 /// # Errors
 /// As [`Builder::start`].
-pub async fn open<A: App>(dir: impl Into<PathBuf>, app: A) -> Result<Node<A>> {
+pub async fn open<A: Service>(dir: impl Into<PathBuf>, app: A) -> Result<Node<A>> {
     builder(dir).start(app).await
 }
 
@@ -49,7 +61,12 @@ pub fn builder(dir: impl Into<PathBuf>) -> Builder {
         stop_on_divergence: true,
         verify_snapshots: true,
         config: NodeConfig { state_hash_every: Some(COMPARE_EVERY), ..NodeConfig::default() },
+        event_buffer: 8192,
+        backups: None,
+        restore: None,
+        health: Health::new(),
         environment: None,
+        rig: None,
     }
 }
 
@@ -72,7 +89,13 @@ pub struct Builder {
     stop_on_divergence: bool,
     verify_snapshots: bool,
     config: NodeConfig,
+    event_buffer: usize,
+    backups: Option<Schedule>,
+    restore: Option<PathBuf>,
+    health: Health,
     environment: Option<Environment>,
+    /// Replaces the network and the clock, in a test cluster.
+    pub(crate) rig: Option<(Arc<dyn Network>, Arc<dyn Clock>)>,
 }
 
 impl Builder {
@@ -171,7 +194,7 @@ impl Builder {
         self
     }
 
-    /// Sets whether each snapshot of an [`App`] is decoded and compared with the state before it replaces the log.
+    /// Sets whether each snapshot of a [`Service`] is decoded and compared with the state before it replaces the log.
     /// That briefly takes memory for the encoded state and for another copy. With `false`, snapshots hold no hash, and
     /// a wrong serde attribute **can lose data**. Default `true`.
     pub const fn verify_snapshots(mut self, verify: bool) -> Self {
@@ -179,9 +202,50 @@ impl Builder {
         self
     }
 
-    /// Changes the runtime's settings, such as the snapshot policy. The defaults are the runtime's, except that
-    /// `state_hash_every` is 10,000. With `None`, replicas never compare their states, and hash them only for
-    /// snapshots and at shutdown.
+    /// Sets by how many events a [subscriber](Node::subscribe) may fall behind before it gets a gap. All subscribers
+    /// share one buffer. The number is rounded up to a power of two, and can be up to 16,777,216. Default 8,192.
+    pub const fn event_buffer(mut self, events: usize) -> Self {
+        self.event_buffer = events;
+        self
+    }
+
+    /// Writes a [backup](Node::backup) to `dir` every `interval`, from 1 s to 366 days, and keeps this node's newest
+    /// `keep`. The schedule continues across restarts. The start fails if `dir` cannot be created.
+    ///
+    /// The files are named `quorate-CLUSTER-NODE-TIME.backup`. The oldest is deleted only after a new one has been
+    /// verified, and no other file ever is, so nodes can share the directory. A failure is logged, shown in the
+    /// [status](crate::Status::problem), and retried within a minute.
+    pub fn backups(mut self, dir: impl Into<PathBuf>, interval: Duration, keep: usize) -> Self {
+        self.backups = Some(Schedule { dir: dir.into(), interval, keep });
+        self
+    }
+
+    /// Starts from the [backup](Node::backup) in `file`, as a new cluster with a new id. First stop the old cluster's
+    /// nodes and empty their directories. Set this on one node, and the others join it; or on all, with the same file.
+    ///
+    /// | The node has | It does |
+    /// | --- | --- |
+    /// | no data, and all listed peers are empty | restores the backup, as the only voter |
+    /// | no data, and a peer's cluster was restored from this backup | joins that cluster |
+    /// | data of a cluster that was restored from this backup | restarts |
+    /// | other data, or a peer with other data | fails with [`Error::Backup`], and replaces nothing |
+    /// | no data, and a peer that does not answer | waits, and logs why |
+    ///
+    /// Remove the setting once the cluster runs, because every start reads the file.
+    pub fn restore(mut self, file: impl Into<PathBuf>) -> Self {
+        self.restore = Some(file.into());
+        self
+    }
+
+    /// Returns a handle that reports the node's readiness and status, also while [`start`](Builder::start) waits.
+    #[must_use]
+    pub fn health(&self) -> Health {
+        self.health.clone()
+    }
+
+    /// **Advanced.** Changes the runtime's settings, such as the snapshot policy. The defaults are the runtime's,
+    /// except that `state_hash_every` is 10,000. With `None`, replicas never compare their states, and hash them only
+    /// for snapshots and at shutdown.
     pub fn config(mut self, change: impl FnOnce(&mut NodeConfig)) -> Self {
         change(&mut self.config);
         self
@@ -194,8 +258,8 @@ impl Builder {
         self
     }
 
-    /// Starts the node. `app` is the state at [version](App#upgrades) 1, before the first command. A new cluster
-    /// stores its first leader's value and uses that from then on; a node with another one logs a warning.
+    /// Starts the node. `app` is the state at [version](crate::App#upgrades) 1, before the first command. A new
+    /// cluster stores its first leader's value and uses that from then on; a node with another one logs a warning.
     ///
     /// Returns once the node has caught up with a quorum, votes unless it was added as a learner, and has compared its
     /// state with any peers that report theirs. Until then it waits, and logs the reason through `tracing`, so start
@@ -206,22 +270,37 @@ impl Builder {
     /// If a setting is invalid, the directory or the port cannot be used, the node was removed, its data is
     /// damaged and it has no peers, or its snapshot is damaged and no peer provides one within 30 s. Also if its
     /// release is older than the cluster's version, or computes another state.
-    pub async fn start<A: App>(self, app: A) -> Result<Node<A>> {
+    pub async fn start<A: Service>(self, app: A) -> Result<Node<A>> {
+        self.start_observed(app, None).await
+    }
+
+    /// Like [`Builder::start`], for the simulator.
+    #[doc(hidden)]
+    pub async fn start_observed<A: Service>(
+        self,
+        app: A,
+        observer: Option<Arc<dyn Observer<A>>>,
+    ) -> Result<Node<A>> {
         const {
             assert!(
                 A::VERSION >= 1 && A::VERSION <= MAX_APP_VERSION,
-                "`App::VERSION` must be from 1 to 16,777,216"
+                "`VERSION` must be from 1 to 16,777,216"
             );
         }
         let mut machine = Machine::new(app);
         machine.snapshots.verify = self.verify_snapshots;
         machine.snapshots.store_hash = true;
         machine.snapshots.enforce_hash = self.stop_on_divergence;
-        self.start_node(move || (machine.clone(), Some(AppHooks::new()))).await
+        let new = move |monitor: &Arc<Monitor>, events: &Publisher<A::Event>| {
+            let outlet =
+                Outlet { events: events.clone(), monitor: monitor.clone(), observer: observer.clone() };
+            (machine.clone().connected_to(outlet), Some(AppHooks::new()))
+        };
+        self.start_tracked(new).await
     }
 
-    /// Like [`Builder::start`], for a hand-written state machine. `new` returns an empty one, and is called again
-    /// if the node has to replace its data. The machine must keep its state in memory, because
+    /// **Advanced.** Like [`Builder::start`], for a hand-written state machine. `new` returns an empty one, and is
+    /// called again if the node has to replace its data. The machine must keep its state in memory, because
     /// [sessions](quorate_core::sessions) require that.
     ///
     /// It has no versions and no recorded initial state. To roll out another `state_hash`, turn off
@@ -230,13 +309,14 @@ impl Builder {
     /// # Errors
     /// As [`Builder::start`].
     pub async fn start_machine<M: StateMachine>(self, mut new: impl FnMut() -> M) -> Result<Node<Plain<M>>> {
-        self.start_node(move || (new(), None)).await
+        self.start_tracked(move |_, _| (new(), None)).await
     }
 
-    /// Starts a state machine that holds the [member list](crate::members) itself, without sessions. `tune`
-    /// adjusts the runtime's builder.
+    /// **Advanced.** Starts a state machine that holds the [member list](crate::members) itself, without sessions.
+    /// `tune` adjusts the runtime's builder.
     ///
-    /// Returns as soon as the node has a store and runs, without waiting for a quorum.
+    /// Returns as soon as the node has a store and runs, without waiting for a quorum. It supports neither
+    /// [`backups`](Builder::backups) nor [`health`](Builder::health).
     ///
     /// # Errors
     /// As [`Builder::start`].
@@ -245,32 +325,68 @@ impl Builder {
         mut new: impl FnMut() -> M,
         tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M>,
     ) -> Result<Member<M>> {
+        if self.backups.is_some() {
+            return Err(Error::Config("`start_member` does not support scheduled backups".into()));
+        }
         self.launch(M::VERSION, |_| Ok(new()), tune).await
+    }
+
+    async fn start_tracked<S: Replicate>(
+        mut self,
+        new: impl FnMut(&Arc<Monitor>, &Publisher<S::Event>) -> (S::Machine, Option<AppHooks<S::Machine>>),
+    ) -> Result<Node<S>> {
+        self.health = self.health.for_start();
+        self.health().track(self.start_node(new)).await
     }
 
     async fn start_node<S: Replicate>(
         mut self,
-        mut new: impl FnMut() -> (S::Machine, Option<AppHooks<S::Machine>>),
+        mut new: impl FnMut(&Arc<Monitor>, &Publisher<S::Event>) -> (S::Machine, Option<AppHooks<S::Machine>>),
     ) -> Result<Node<S>> {
-        let limits = self.limits().map_err(Error::Config)?;
-        let stops = self.stop_on_divergence;
-        let mut new = move |monitor: &Arc<Monitor>| {
-            let (machine, app) = new();
+        let limits = self.limits(S::TAKES_ENVELOPES).map_err(Error::Config)?;
+        let event_buffer = self.event_buffer;
+        if !(1..=MAX_EVENT_BUFFER).contains(&event_buffer) {
+            return Err(Error::Config(format!(
+                "event_buffer is {event_buffer}, but must be from 1 to 16,777,216"
+            )));
+        }
+        if let Some(backups) = &self.backups {
+            backups.validate()?;
+            backups.create_dir()?;
+        }
+        let mut new = move |monitor: &Arc<Monitor>, events: &Publisher<S::Event>| {
+            let (machine, app) = new(monitor, events);
             Replica::new(machine, app, monitor.clone()).map_err(|error| Error::Config(error.to_string()))
         };
-        let (version, initial_hash) = new(&Arc::default())
+        let (version, initial_hash) = new(&Arc::default(), &Publisher::new(1))
             .map(|replica| (replica.supported_version(), replica.machine().state_hash()))?;
         if initial_hash.is_none() {
             self.config.state_hash_every = None;
         }
+        let stops = self.stop_on_divergence;
         let compares = self.config.state_hash_every.is_some();
         let policy = Policy { tick: self.config.election_timeout, compares, stops };
+        let options =
+            Options { policy, limits, initial_hash, backups: self.backups.clone(), health: self.health() };
         loop {
             let monitor = Arc::<Monitor>::default();
-            let new = |checkpoint| Ok(new(&monitor)?.expecting(checkpoint, stops));
-            let launched = self.clone().launch(version, new, |builder| builder).await;
-            let member = launched.map_err(|error| monitor.fault().cloned().map_or(error, Error::Stopped))?;
-            match Node::start(member, monitor, policy, limits, initial_hash).await {
+            // Only a service with a context has events.
+            let events = Publisher::new(if S::TAKES_ENVELOPES { event_buffer } else { 1 });
+            let new = |checkpoint| Ok(new(&monitor, &events)?.expecting(checkpoint, stops));
+            let tune = |builder: runtime::Builder<_>| {
+                let monitor = monitor.clone();
+                // The commands of a hand-written state machine may look like envelopes.
+                match S::TAKES_BATCHES {
+                    true => builder.stamp_proposals(move |proposal| monitor.stopwatch.stamp(proposal)),
+                    false => builder,
+                }
+            };
+            let member =
+                self.clone().launch(version, new, tune).await.map_err(|error| match monitor.fault() {
+                    Some(fault) if !matches!(error, Error::Backup(_)) => fault.clone().into(),
+                    _ => error,
+                })?;
+            match Node::start(member, monitor, events.downgrade(), &options).await {
                 Err(stopped) if stopped.is_lost_state() => {}
                 started => return Ok(started?),
             }
@@ -278,7 +394,7 @@ impl Builder {
     }
 
     /// Returns the limits of commands, and makes room for the largest in the log.
-    fn limits(&mut self) -> Result<Limits, String> {
+    fn limits(&mut self, has_envelope: bool) -> Result<Limits, String> {
         if self.propose_timeout.is_zero() {
             return Err("propose_timeout must not be zero".into());
         }
@@ -287,9 +403,11 @@ impl Builder {
             if !(1..=MAX_COMMAND_BYTES).contains(&bytes) {
                 return Err(format!("max_command_bytes is {bytes}, but must be from 1 to 31 MiB"));
             }
-            *log_bytes = (bytes + entry_overhead()).max(*log_bytes);
+            // A fenced command always has an envelope.
+            *log_bytes = (bytes + entry_overhead() + envelope::BYTES).max(*log_bytes);
         }
-        let entry_bytes = log_bytes.saturating_sub(entry_overhead());
+        let entry_bytes =
+            log_bytes.saturating_sub(entry_overhead() + if has_envelope { envelope::BYTES } else { 0 });
         let command_bytes = self.max_command_bytes.unwrap_or(entry_bytes);
         Ok(Limits { timeout: self.propose_timeout.min(YEAR), command_bytes, entry_bytes })
     }
@@ -301,9 +419,14 @@ impl Builder {
         tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M>,
     ) -> Result<Member<M>> {
         let settings = self.settings(version).map_err(Error::Config)?;
-        let environment = match self.environment {
-            Some(environment) => environment,
-            None => {
+        let environment = match (self.environment, self.rig) {
+            (Some(environment), _) => environment,
+            (None, Some((network, clock))) => Environment {
+                network: Some(network),
+                clock,
+                ..system::environment(self.dir, None, None, None).await?
+            },
+            (None, None) => {
                 let credentials = self.credentials.transpose().map_err(Error::Config)?;
                 system::environment(self.dir, settings.advertise.as_ref(), self.listen, credentials.as_ref())
                     .await?
@@ -323,6 +446,12 @@ impl Builder {
         if self.join_only && peers.iter().all(|peer| Some(peer) == advertise.as_ref()) {
             return Err("a node that may only join a cluster needs the address of at least one member".into());
         }
+        if self.join_only && self.restore.is_some() {
+            return Err(
+                "a node that may only join a cluster cannot restore a backup; remove one of the settings"
+                    .into(),
+            );
+        }
         Ok(Settings {
             advertise,
             peers,
@@ -332,6 +461,8 @@ impl Builder {
             max_learners: self.max_learners,
             config: self.config.clone(),
             version,
+            restore: self.restore.clone(),
+            health: self.health(),
         })
     }
 }

@@ -32,7 +32,7 @@ pub enum Error {
     /// proposed. Retry once every member has been upgraded.
     #[error(
         "the command needs version {required} of the application, and the cluster is at version {current} until \
-         every member runs a release with a higher `App::VERSION`"
+         every member runs a release with a higher `VERSION`"
     )]
     #[non_exhaustive]
     NeedsVersion {
@@ -47,6 +47,12 @@ pub enum Error {
     /// The command was applied, but its reply could not be encoded and decoded again as the same value.
     #[error("the command was applied, but its reply cannot be decoded: {0}")]
     Reply(String),
+    /// The command had no effect: it came from a [task](crate::Node::while_leader) whose leadership has ended.
+    #[error("the command was not applied, because the leadership that proposed it has ended")]
+    Deposed,
+    /// A [backup](crate::backup) could not be written or restored, or a recovery was refused.
+    #[error("{0}")]
+    Backup(String),
     /// A membership change was rejected.
     #[error(transparent)]
     Membership(#[from] MembershipError),
@@ -110,7 +116,7 @@ pub enum Stopped {
     /// The node's release is older than the cluster's [version](crate::App::VERSION).
     #[error(
         "the cluster has switched to version {cluster} of the application, and this release has version {release}. \
-         Run a release with `App::VERSION` {cluster} or later"
+         Run a release with `VERSION` {cluster} or later"
     )]
     #[non_exhaustive]
     Outdated {
@@ -123,7 +129,7 @@ pub enum Stopped {
     #[error(
         "this release computes another state from {} than the one that was recorded, because `apply`, `migrate`, \
          `state_hash` or the state's type has changed or is not deterministic. The data is intact. Either run the \
-         previous release, or raise `App::VERSION` and let `App::migrate` turn the change on. If a faulty release \
+         previous release, or raise `VERSION` and let `migrate` turn the change on. If a faulty release \
          recorded that state, start this node with an empty directory, or once with `stop_on_divergence(false)` if it \
          has no healthy peers",
         .index.map_or("the snapshot".to_owned(), |index| format!("the log up to index {index}"))

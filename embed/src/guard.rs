@@ -2,20 +2,28 @@
 //!
 //! [`Guard::prepare`] runs before a start returns, and [`Guard::watch`] from then on.
 
-use std::{future::pending, mem, pin::pin, sync::Arc, time::Duration};
+use std::{
+    future::pending,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
-use quorate_core::{Index, RoleKind, StateMachine};
+use quorate_core::{Index, RoleKind, StateMachine, Term};
 use quorate_runtime_tokio::{self as runtime, Agreement};
 use tokio::{
-    sync::oneshot,
+    sync::{oneshot, watch},
     time::{Instant, sleep, timeout},
 };
 use tracing::{debug, error, warn};
 
 use crate::{
-    Replica, Stopped,
-    cluster::{Checkpoint, JOIN_TIMEOUT, NodeFile, REMINDER},
+    Replica, Stopped, backup,
+    cluster::{Checkpoint, JOIN_TIMEOUT, NodeFile, REMINDER, Survey},
     members::Registry as _,
     replica::{Control, Due, InitialPiece, Monitor},
     submit::Submitter,
@@ -39,12 +47,18 @@ const PAUSE_PER_HASH: u32 = 100;
 /// Replicas are compared at least once in this many ticks.
 const TICKS_PER_COMPARISON: u32 = 10;
 
+/// The parts of a node that its handles and its background tasks share.
 pub(crate) struct Guard<M: StateMachine> {
     pub(crate) raft: runtime::Node<Replica<M>>,
     pub(crate) submitter: Submitter<M>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) file: NodeFile,
+    pub(crate) survey: Survey,
     pub(crate) policy: Policy,
+    pub(crate) stopped: watch::Receiver<Option<Stopped>>,
+    pub(crate) backups: watch::Receiver<backup::Progress>,
+    /// Equal states were found to have different hashes.
+    pub(crate) is_hash_arbitrary: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -72,6 +86,9 @@ impl<M: StateMachine> Guard<M> {
         while self.raft.read_stale(has_published(self.raft.id().0)).await != Ok(true) {
             sleep(POLL).await;
         }
+        if self.submitter.sealer().uses_context {
+            self.submitter.sealer().survey_clocks().await;
+        }
         loop {
             match self.raft.read_stale(Replica::due).await {
                 Ok(None) => break,
@@ -85,7 +102,7 @@ impl<M: StateMachine> Guard<M> {
             warn!(
                 node = %self.raft.id(),
                 "this node's initial state is ignored, because the cluster was formed with another one; use a \
-                 command or `App::migrate` to change the state"
+                 command or `migrate` to change the state"
             );
         }
         if self.policy.compares && self.policy.stops {
@@ -97,14 +114,34 @@ impl<M: StateMachine> Guard<M> {
         }
     }
 
-    /// Records and compares hashes, and switches versions, until the node stops.
+    /// Records and compares hashes, switches versions and drives the clock, until the node stops.
     pub(crate) async fn watch(self: Arc<Self>) {
+        let sealer = self.submitter.sealer();
         tokio::select! {
             biased;
             _ = self.raft.stopped() => {}
             () = self.stop_if_outvoted(), if self.policy.stops => {}
-            () = self.tick_forever() => {}
+            () = self.check_forever() => {}
+            () = self.drive_timers() => {}
+            () = sealer.keep_surveying(self.policy.tick), if sealer.uses_context => {}
         }
+    }
+
+    /// Returns the current term if this node leads.
+    pub(crate) fn term_as_leader(&self) -> Option<Term> {
+        let leadership = *self.raft.leadership().borrow();
+        (leadership.role == RoleKind::Leader).then_some(leadership.term)
+    }
+
+    /// Returns why the node has stopped, if it has.
+    pub(crate) fn stop_reason(&self) -> Option<Stopped> {
+        self.monitor.fault().cloned().or_else(|| self.stopped.borrow().clone())
+    }
+
+    /// Returns the index at which a majority had another state, unless one has shared this node's since.
+    pub(crate) fn outvoted_at(&self, agreement: &Agreement) -> Option<Index> {
+        let is_proof = self.monitor.comparable_since().is_some_and(|since| agreement.outvoted >= since);
+        (is_proof && agreement.outvoted >= agreement.confirmed).then_some(agreement.outvoted)
     }
 
     /// Records the hash of the current state, so that the next start can verify its replay up to here.
@@ -130,10 +167,7 @@ impl<M: StateMachine> Guard<M> {
 
     /// On the leader, replicates its state, to which no command has been applied. Gives up at the first failure.
     async fn propose_initial_state(&self) -> Option<()> {
-        let leadership = *self.raft.leadership().borrow();
-        if leadership.role != RoleKind::Leader {
-            return None;
-        }
+        let term = self.term_as_leader()?;
         let state = self.read_slowly(Replica::export).await?.unwrap_or_else(|error| {
             warn!(%error, "the initial state cannot be replicated, so every node must be started with the same one");
             Bytes::new()
@@ -141,12 +175,8 @@ impl<M: StateMachine> Guard<M> {
         let size = self.submitter.limits().entry_bytes.saturating_sub(PIECE_OVERHEAD).clamp(1, PIECE_BYTES);
         for offset in (0..state.len().max(1)).step_by(size) {
             let bytes = state.slice(offset..state.len().min(offset + size));
-            let piece = InitialPiece {
-                term: leadership.term.0,
-                offset: offset as u64,
-                bytes,
-                total: state.len() as u64,
-            };
+            let piece =
+                InitialPiece { term: term.0, offset: offset as u64, bytes, total: state.len() as u64 };
             self.raft.propose(Control::Initial(piece)).await.ok()?;
         }
         Some(())
@@ -191,10 +221,7 @@ impl<M: StateMachine> Guard<M> {
 
     /// Stops the node once a majority has another state. Never returns.
     async fn stop_if_outvoted(&self) {
-        let is_outvoted = |agreement: &Agreement| {
-            let is_proof = self.monitor.comparable_since().is_some_and(|since| agreement.outvoted >= since);
-            is_proof && agreement.outvoted >= agreement.confirmed
-        };
+        let is_outvoted = |agreement: &Agreement| self.outvoted_at(agreement).is_some();
         let outvoted = self.raft.agreement().wait_for(is_outvoted).await.map(|found| found.outvoted);
         if let Ok(index) = outvoted
             && !self.has_arbitrary_hash().await
@@ -210,8 +237,13 @@ impl<M: StateMachine> Guard<M> {
         pending::<()>().await;
     }
 
-    async fn has_arbitrary_hash(&self) -> bool {
-        self.read_slowly(Replica::has_arbitrary_hash).await == Some(true)
+    pub(crate) async fn has_arbitrary_hash(&self) -> bool {
+        if !self.is_hash_arbitrary.load(Relaxed)
+            && self.read_slowly(Replica::has_arbitrary_hash).await == Some(true)
+        {
+            self.is_hash_arbitrary.store(true, Relaxed);
+        }
+        self.is_hash_arbitrary.load(Relaxed)
     }
 
     /// Runs a read of the whole state. Once it has begun, it may take longer than the runtime's timeout.
@@ -221,13 +253,16 @@ impl<M: StateMachine> Guard<M> {
         result.await.ok()
     }
 
-    async fn tick_forever(&self) {
-        let mut applied = Index(0);
+    async fn check_forever(&self) {
+        let mut work = 0;
         let mut due_since = None;
         for tick in (1..=TICKS_PER_COMPARISON).cycle() {
             sleep(self.pause()).await;
             let progress = *self.raft.progress().borrow();
-            let is_busy = mem::replace(&mut applied, progress.applied) != progress.applied;
+            // A cluster that only waits for a timer is at rest.
+            let work_now = progress.applied.0.saturating_sub(self.monitor.stopwatch.idle_ticks());
+            let is_busy = work_now > work;
+            work = work.max(work_now);
             let is_leader = progress.leadership.role == RoleKind::Leader;
             if is_busy || due_since.is_some() {
                 due_since = self.propose_overdue(due_since, is_leader).await;
@@ -259,7 +294,7 @@ impl<M: StateMachine> Guard<M> {
         Some(since)
     }
 
-    fn agreement(&self) -> Agreement {
+    pub(crate) fn agreement(&self) -> Agreement {
         *self.raft.agreement().borrow()
     }
 

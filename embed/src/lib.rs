@@ -1,17 +1,22 @@
 //! A durable, secure Raft cluster for your own state machine.
 //!
-//! Implement [`App`] for a serde type, and start it with [`open`] (one node) or [`builder()`] (a cluster).
+//! Implement [`Service`](service::Service) for a serde type, and start it with [`open`] (one node) or [`builder()`] (a
+//! cluster).
 //!
 //! ```
+//! use quorate::service::{Context, Service};
+//!
 //! #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
 //! struct Counter(u64);
 //!
-//! impl quorate::App for Counter {
+//! impl Service for Counter {
 //!     type Command = u64;
 //!     type Reply = u64;
+//!     type Event = u64;
 //!
-//!     fn apply(&mut self, amount: u64) -> u64 {
+//!     fn apply(&mut self, amount: u64, cx: &mut Context<Self>) -> u64 {
 //!         self.0 = self.0.saturating_add(amount);
+//!         cx.emit(self.0);
 //!         self.0
 //!     }
 //! }
@@ -20,12 +25,24 @@
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let dir = tempfile::tempdir()?;
 //! let node = quorate::open(dir.path(), Counter::default()).await?;
+//! let mut totals = node.subscribe();
 //! assert_eq!(node.propose(5).await?, 5);
 //! assert_eq!(node.read(|counter| counter.0).await?, 5);
+//! assert_eq!(totals.next().await, Some(Ok(5)));
 //! node.shutdown().await;
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! | To | See |
+//! | --- | --- |
+//! | Read the time, draw random numbers, set durable timers, emit events | [`Context`](service::Context) |
+//! | Do without those, and learn the rules for every state | [`App`] |
+//! | Follow the events, from a consistent read | [`Node::subscribe_from`] |
+//! | Run a task on the leader alone | [`Node::while_leader`] |
+//! | Answer health checks | [`Builder::health`] |
+//! | Back up, restore, or recover from a lost quorum | [`backup`] |
+//! | Test on three nodes, without ports | [`testing`] |
 //!
 //! # Clusters
 //!
@@ -47,13 +64,13 @@
 //! Before you change `apply` or the state's type, read about [upgrades](App#upgrades). A node does not serve a state
 //! that differs from what it computed before, or from a majority's.
 //!
-//! # Testing
+//! # Simulation
 //!
-//! `quorate-sim` runs the same type under crashes, partitions and disk faults, and finds nondeterminism and
-//! incomplete snapshots. Replace `run` with `fuzz(bytes)` in a fuzz target.
+//! `quorate-sim` runs your service, clients and tasks under crashes, partitions and disk faults, in virtual time and
+//! from a seed. It checks your invariants after every command, and finds nondeterminism and forgotten versions.
 //!
 //! ```
-//! # #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
+//! # #[derive(Default, Clone, Debug, serde::Serialize, serde::Deserialize)]
 //! # struct Counter(u64);
 //! # impl quorate::App for Counter {
 //! #     type Command = u64;
@@ -61,9 +78,14 @@
 //! #     fn apply(&mut self, amount: u64) -> u64 { self.0 += amount; self.0 }
 //! # }
 //! quorate_sim::Simulation::builder()
-//!     .state_machine(|| quorate::Machine::new(Counter::default()))
-//!     .commands(|rng| quorate::encode(&rng.below(100)).unwrap())
-//! #   .seeds(0..2)
+//!     .app(Counter::default)
+//!     .invariant("the total is even", |counter| counter.0 % 2 == 0)
+//!     .client(|node, mut rng| async move {
+//!         let total = node.propose(2 * rng.below(100)).await?;
+//!         assert!(node.read(|counter| counter.0).await? >= total);
+//!         Ok(())
+//!     })
+//! #   .seeds(0..1)
 //!     .run()
 //!     .unwrap();
 //! ```
@@ -71,12 +93,19 @@
 //! # Limits
 //!
 //! The state is held in memory. The peer port is UDP. A cluster of two cannot replace a node, because the other
-//! one is no quorum. For several Raft groups in one process, a state machine with its own storage, or your own
-//! transport or store, use `quorate-runtime-tokio`.
-#![cfg_attr(not(feature = "node"), allow(rustdoc::broken_intra_doc_links))]
+//! one is no quorum.
+//!
+//! # Advanced
+//!
+//! An application needs none of the items that are marked as advanced. [`members`], [`cluster`] and [`Replica`] are the
+//! layers beneath [`Node`], for a server with a hand-written state machine. For several Raft groups in one process, a
+//! state machine with its own storage, or your own transport or store, use [`runtime`].
+#![cfg_attr(not(feature = "testing"), allow(rustdoc::broken_intra_doc_links))]
 
 #[cfg(feature = "node")]
 mod app;
+#[cfg(feature = "node")]
+pub mod backup;
 #[cfg(feature = "node")]
 mod builder;
 #[cfg(feature = "node")]
@@ -85,22 +114,38 @@ pub mod cluster;
 mod error;
 #[cfg(feature = "node")]
 mod guard;
+#[cfg(feature = "node")]
+mod health;
+#[cfg(feature = "node")]
+mod leader;
 pub mod members;
 #[cfg(feature = "node")]
 mod node;
 #[cfg(feature = "node")]
 mod replica;
 #[cfg(feature = "node")]
+mod replicate;
+// `Service` is not exported at the root: after `use quorate::*`, its methods would be ambiguous with those of `App`.
+#[cfg(feature = "node")]
+pub mod service;
+#[cfg(feature = "virtual-time")]
+#[doc(hidden)]
+pub mod simulation;
+#[cfg(feature = "node")]
 mod submit;
+#[cfg(feature = "testing")]
+pub mod testing;
 
 #[cfg(feature = "node")]
 pub use {
     app::{App, CodecError, Machine, decode, encode},
     builder::{Builder, builder, open},
     error::{Error, Result, Stopped},
-    node::{MemberInfo, Node, Plain, Replicate},
+    health::{Health, Role, Status},
+    node::{MemberInfo, Node},
     quorate_core::{self as core, NodeId},
     quorate_runtime_tokio as runtime,
     quorate_transport_quic::{Credentials, Secret},
     replica::{Replica, ReplicaReply},
+    replicate::{Plain, Replicate},
 };

@@ -1,126 +1,59 @@
 //! [`Node`]: the application's handle to a running cluster member.
 
-use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
+use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_core::{NodeId, StateMachine};
+use quorate_core::{NodeId, Term};
 use quorate_runtime_tokio as runtime;
 use tokio::{
+    sync::watch,
     task::JoinSet,
     time::{Instant, timeout, timeout_at},
 };
 
 use crate::{
-    App, Credentials, Error, Machine, Replica, Result, Stopped,
-    app::{Formats, encode_command},
+    Credentials, Error, Health, Replica, Replicate, Result, Status, Stopped,
+    backup::{self, Schedule},
     cluster::{Member, address::Address},
     guard::{Guard, Policy},
+    health::Probe,
     members::{
         Kind, Registry as _,
         control::{Client, UpdateError},
     },
     replica::{Monitor, Release},
+    service::{Events, Service, events::Topic, sealer::Sealer},
     submit::{Limits, Submitter},
 };
 
 /// How long a membership call waits before it reports an unknown outcome.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What a [`Node`] can replicate: any [`App`], or a [`Plain`] state machine. This trait is sealed.
-pub trait Replicate: sealed::Sealed + 'static {
-    /// What [`Node::propose`] takes.
-    type Command;
-    /// What [`Node::propose`] returns.
-    type Reply;
-    /// What [`Node::read`] sees.
-    type State;
-    /// The state machine that runs it.
-    type Machine: StateMachine;
-
-    #[doc(hidden)]
-    const TAKES_BATCHES: bool;
-    #[doc(hidden)]
-    fn required_version(command: &Self::Command) -> u32;
-    #[doc(hidden)]
-    fn encode(command: Self::Command, formats: Formats) -> Result<Bytes>;
-    #[doc(hidden)]
-    fn decode(reply: Bytes) -> Result<Self::Reply>;
-    #[doc(hidden)]
-    fn state(machine: &Self::Machine) -> &Self::State;
-}
-
-/// Marks the [`Node`] of a hand-written [`StateMachine`]. See
-/// [`Builder::start_machine`](crate::Builder::start_machine).
-#[derive(Debug)]
-pub struct Plain<M>(PhantomData<fn(M)>);
-
-mod sealed {
-    pub trait Sealed {}
-    impl<A: crate::App> Sealed for A {}
-    impl<M> Sealed for super::Plain<M> {}
-}
-
-impl<A: App> Replicate for A {
-    type Command = <A as App>::Command;
-    type Reply = <A as App>::Reply;
-    type State = A;
-    type Machine = Machine<A>;
-    const TAKES_BATCHES: bool = true;
-
-    fn required_version(command: &<A as App>::Command) -> u32 {
-        <A as App>::required_version(command)
-    }
-
-    fn encode(command: <A as App>::Command, formats: Formats) -> Result<Bytes> {
-        encode_command(&command, formats).map_err(Error::Encode)
-    }
-
-    fn decode(reply: Bytes) -> Result<<A as App>::Reply> {
-        crate::decode(&reply).map_err(|error| Error::Reply(error.to_string()))
-    }
-
-    fn state(machine: &Machine<A>) -> &A {
-        machine.app()
-    }
-}
-
-impl<M: StateMachine> Replicate for Plain<M> {
-    type Command = M::Command;
-    type Reply = M::Reply;
-    type State = M;
-    type Machine = M;
-    // It may rely on each command having its own log index.
-    const TAKES_BATCHES: bool = false;
-
-    fn required_version(_: &M::Command) -> u32 {
-        1
-    }
-
-    fn encode(command: M::Command, _: Formats) -> Result<Bytes> {
-        Ok(command.into())
-    }
-
-    fn decode(reply: Bytes) -> Result<M::Reply> {
-        M::Reply::try_from(reply).map_err(|error| Error::Reply(error.to_string()))
-    }
-
-    fn state(machine: &M) -> &M {
-        machine
-    }
-}
-
 /// A running member of a cluster. Every call works on every node, leader or not.
 ///
 /// The handle is cheap to clone. The node stops when the last clone is dropped; call [`Node::shutdown`] to hand
 /// over leadership first and to wait until the data directory is free.
 pub struct Node<S: Replicate> {
-    inner: Arc<Inner<S::Machine>>,
+    inner: Arc<Inner<S>>,
+    /// The only term in which this handle's commands may be applied.
+    fence: Option<Term>,
 }
 
-struct Inner<M: StateMachine> {
-    member: Member<Replica<M>>,
-    guard: Arc<Guard<M>>,
-    _watch: JoinSet<()>,
+struct Inner<S: Replicate> {
+    member: Member<Replica<S::Machine>>,
+    guard: Arc<Guard<S::Machine>>,
+    events: Topic<S::Event>,
+    _tasks: JoinSet<()>,
+}
+
+/// The settings that a node needs once its member runs.
+pub(crate) struct Options {
+    pub(crate) policy: Policy,
+    pub(crate) limits: Limits,
+    /// The hash of the state with which this node was started.
+    pub(crate) initial_hash: Option<u64>,
+    pub(crate) backups: Option<Schedule>,
+    pub(crate) health: Health,
 }
 
 /// One entry of [`Node::members`].
@@ -135,7 +68,7 @@ pub struct MemberInfo {
     pub address: Option<String>,
     /// `false` for a learner.
     pub is_voter: bool,
-    /// The [`App::VERSION`] of the release that the member last started with, or `None` until it has started.
+    /// The [`VERSION`](Service::VERSION) that the member last started with, or `None` until it has started.
     pub version: Option<u32>,
 }
 
@@ -144,15 +77,29 @@ impl<S: Replicate> Node<S> {
     pub(crate) async fn start(
         member: Member<Replica<S::Machine>>,
         monitor: Arc<Monitor>,
-        policy: Policy,
-        limits: Limits,
-        initial_hash: Option<u64>,
+        events: Topic<S::Event>,
+        options: &Options,
     ) -> Result<Self, Stopped> {
-        let (raft, file) = (member.raft().clone(), member.node_file());
-        let submitter = Submitter::new(raft.clone(), S::TAKES_BATCHES, limits);
-        let guard = Arc::new(Guard { raft, submitter, monitor, file, policy });
+        let Options { policy, limits, initial_hash, ref health, .. } = *options;
+        let raft = member.raft().clone();
+        let sealer = Sealer::new(member.survey(), monitor.clone(), S::TAKES_ENVELOPES);
+        let (report, backups) = watch::channel(backup::Progress::default());
+        let guard = Arc::new(Guard {
+            submitter: Submitter::new(raft.clone(), S::TAKES_BATCHES, limits, sealer),
+            raft: raft.clone(),
+            monitor,
+            file: member.node_file(),
+            survey: member.survey(),
+            policy,
+            stopped: member.stop_reason(),
+            backups,
+            is_hash_arbitrary: false.into(),
+        });
+        health.attach(Arc::<Guard<S::Machine>>::downgrade(&guard));
         let ready = async {
+            health.waiting("it has yet to catch up with a quorum of its cluster");
             member.until_ready().await?;
+            health.waiting("it has yet to agree with a quorum on its version and state");
             tokio::select! {
                 biased;
                 stopped = member.stopped() => Err(stopped),
@@ -163,14 +110,33 @@ impl<S: Replicate> Node<S> {
             member.shutdown().await;
             return Err(guard.monitor.fault().cloned().unwrap_or(stopped));
         }
-        let mut watch = JoinSet::new();
-        watch.spawn(guard.clone().watch());
-        Ok(Self { inner: Arc::new(Inner { member, guard, _watch: watch }) })
+        let mut tasks = JoinSet::new();
+        tasks.spawn(guard.clone().watch());
+        if let Some(schedule) = options.backups.clone() {
+            let cluster = member.cluster_id();
+            tasks.spawn(async move {
+                tokio::select! {
+                    biased;
+                    _ = raft.stopped() => {}
+                    () = schedule.run(&raft, cluster, report) => {}
+                }
+            });
+        }
+        Ok(Self { inner: Arc::new(Inner { member, guard, events, _tasks: tasks }), fence: None })
+    }
+
+    pub(crate) fn guard(&self) -> &Guard<S::Machine> {
+        &self.inner.guard
+    }
+
+    /// Returns a handle whose commands are applied only in entries of `term`.
+    pub(crate) fn fenced(&self, term: Term) -> Self {
+        Self { inner: self.inner.clone(), fence: Some(term) }
     }
 
     /// Replicates `command` to a majority's disks, applies it exactly once, and returns the reply. Retries
     /// across leader changes and lost messages until the [timeout](crate::Builder::propose_timeout). Concurrent
-    /// commands are applied in any order, and those of an [`App`] may share a log entry.
+    /// commands are applied in any order, and those of a [`Service`] may share a log entry.
     ///
     /// If the call is cancelled while the command waits for a leader, the command is dropped. If it has been sent,
     /// it may still be applied.
@@ -184,10 +150,10 @@ impl<S: Replicate> Node<S> {
         let required = S::required_version(&command);
         let command = S::encode(command, monitor.formats())?;
         submitter.check_size(&command)?;
-        let result = if required <= self.version() {
+        let result = if required <= self.version() && self.fence.is_none() {
             submitter.submit(command, deadline).await
         } else {
-            Box::pin(self.submit_if_switched(command, required, deadline)).await
+            Box::pin(self.submit_checked(command, required, deadline)).await
         };
         match result {
             Ok(reply) => S::decode(reply),
@@ -230,7 +196,7 @@ impl<S: Replicate> Node<S> {
         self.raft().id()
     }
 
-    /// Returns the [version](App#upgrades) of this node's state. It never decreases.
+    /// Returns the [version](crate::App#upgrades) of this node's state. It never decreases.
     #[must_use]
     pub fn version(&self) -> u32 {
         self.inner.guard.monitor.version()
@@ -240,6 +206,33 @@ impl<S: Replicate> Node<S> {
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.raft().leadership().borrow().leader
+    }
+
+    /// Returns whether this node can serve: it completes a [read](Node::read) within an election timeout, and no
+    /// majority has another state. For a check that also works during the start, see [`Health`].
+    pub async fn is_ready(&self) -> bool {
+        self.inner.guard.clone().is_ready().await
+    }
+
+    /// Returns this node's role, leader, lag, version and divergence. Needs no quorum. A follower asks the leader for
+    /// its commit index, and waits up to half an election timeout for that.
+    pub async fn status(&self) -> Status {
+        self.inner.guard.clone().status().await
+    }
+
+    /// Writes a backup to `file`, with every command that any node acknowledged before this call, and all pending
+    /// timers. The node goes on serving meanwhile. See [`Builder::restore`](crate::Builder::restore).
+    ///
+    /// The backup is written to `FILE.partial`, synced, verified and then renamed. Only its owner can read it, and it
+    /// is not encrypted.
+    ///
+    /// # Errors
+    /// [`Error::Backup`] if `file` exists or cannot be written, and otherwise as [`Node::read`].
+    pub async fn backup(&self, file: impl Into<PathBuf>) -> Result<()> {
+        match backup::save(self.raft(), self.inner.member.cluster_id(), file.into()).await {
+            Ok(()) => Ok(()),
+            Err(error) => Err(self.explain(error).await),
+        }
     }
 
     /// Returns the current members, sorted by id.
@@ -273,9 +266,7 @@ impl<S: Replicate> Node<S> {
     pub async fn remove_member(&self, id: NodeId) -> Result<()> {
         match self.change(Kind::Remove, id.0, Vec::new()).await {
             // A node may stop before it applies its own removal.
-            Err(_) if id == self.id() && self.inner.member.stop_reason() == Some(Stopped::Removed(id)) => {
-                Ok(())
-            }
+            Err(_) if id == self.id() && self.guard().stop_reason() == Some(Stopped::Removed(id)) => Ok(()),
             result => result.map(drop),
         }
     }
@@ -316,8 +307,8 @@ impl<S: Replicate> Node<S> {
         self.inner.member.set_credentials(credentials)
     }
 
-    /// Returns the underlying Raft node, for status, snapshots and leadership transfer. Do not
-    /// let a clone of it outlive this handle, whose tasks manage the membership.
+    /// **Advanced.** Returns the underlying Raft node, for snapshots and leadership transfer. Do not let a clone of it
+    /// outlive this handle, whose tasks manage the membership.
     #[must_use]
     pub fn raft(&self) -> &runtime::Node<Replica<S::Machine>> {
         self.inner.member.raft()
@@ -331,22 +322,31 @@ impl<S: Replicate> Node<S> {
 
     /// Stops the node gracefully. On return, the data directory and the port can be used again.
     pub async fn shutdown(&self) {
+        self.inner.guard.tick_before_shutdown().await;
         self.inner.guard.checkpoint().await;
         self.inner.member.shutdown().await;
     }
 
-    /// Checks the version with a linearizable read, because this node may not have applied the switch yet.
-    async fn submit_if_switched(&self, command: Bytes, required: u32, deadline: Instant) -> Result<Bytes> {
-        let read = timeout_at(deadline, self.read(|_| ())).await;
-        read.unwrap_or_else(|_| {
-            Err(Error::Unavailable("the cluster's version could not be read in time".into()))
-        })?;
+    /// Submits a command that is fenced, or needs a version that this node has not reached.
+    async fn submit_checked(&self, command: Bytes, required: u32, deadline: Instant) -> Result<Bytes> {
+        if self.version() < required {
+            // This node may not have applied the switch yet.
+            let read = timeout_at(deadline, self.read(|_| ())).await;
+            read.unwrap_or_else(|_| {
+                Err(Error::Unavailable("the cluster's version could not be read in time".into()))
+            })?;
+        }
         let current = self.version();
         if current < required {
             return Err(Error::NeedsVersion { required, current });
         }
-        // In the queue, it would wait behind calls with later deadlines.
-        self.inner.guard.submitter.submit_alone(command, deadline).await
+        let submitter = &self.guard().submitter;
+        match self.fence {
+            // In the queue, it would wait behind calls with later deadlines.
+            None => submitter.submit_alone(command, deadline).await,
+            Some(term) if self.guard().term_as_leader() != Some(term) => Err(Error::Deposed),
+            Some(term) => submitter.submit_fenced(command, term, deadline).await,
+        }
     }
 
     async fn change(&self, kind: Kind, id: u64, urls: Vec<String>) -> Result<NodeId> {
@@ -371,9 +371,32 @@ impl<S: Replicate> Node<S> {
     }
 }
 
+impl<S: Service> Node<S> {
+    /// Subscribes to the [events](crate::service::Context::emit) of the commands that this node applies from now on.
+    /// All nodes emit the same events in the same order, each when it applies the command.
+    ///
+    /// A subscriber never holds up the node. If it misses events, it gets a [`Gap`](crate::service::Gap).
+    pub fn subscribe(&self) -> Events<S::Event> {
+        Events::of(&self.inner.events)
+    }
+
+    /// Like [`Node::read`], and subscribes at the same point: the events are exactly those of the commands that `read`
+    /// has not seen. Use it to keep a view of the state, and call it again after a gap.
+    ///
+    /// # Errors
+    /// As [`Node::read`].
+    pub async fn subscribe_from<R: Send + 'static>(
+        &self,
+        read: impl FnOnce(&S) -> R + Send + 'static,
+    ) -> Result<(R, Events<S::Event>)> {
+        let topic = self.inner.events.clone();
+        self.read(move |state| (read(state), Events::of(&topic))).await
+    }
+}
+
 impl<S: Replicate> Clone for Node<S> {
     fn clone(&self) -> Self {
-        Self { inner: self.inner.clone() }
+        Self { inner: self.inner.clone(), fence: self.fence }
     }
 }
 

@@ -9,7 +9,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_core::{
-    ENTRY_HEADER, Entry, StateMachine,
+    ENTRY_HEADER, Entry, StateMachine, Term,
     sessions::{SessionId, Sessions},
 };
 use quorate_runtime_tokio::{
@@ -22,7 +22,11 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use crate::{Error, Replica, ReplicaReply, Result, Stopped, app::batch};
+use crate::{
+    Error, Replica, ReplicaReply, Result, Stopped,
+    app::batch,
+    service::{envelope::DEPOSED, sealer::Sealer},
+};
 
 /// How many batches may be in flight.
 const LANES: usize = 8;
@@ -75,10 +79,15 @@ impl Call {
 }
 
 impl<M: StateMachine> Submitter<M> {
-    pub(crate) fn new(raft: runtime::Node<Replica<M>>, takes_batches: bool, limits: Limits) -> Self {
+    pub(crate) fn new(
+        raft: runtime::Node<Replica<M>>,
+        takes_batches: bool,
+        limits: Limits,
+        sealer: Sealer,
+    ) -> Self {
         // These sessions never expire by time, so they need no clock. Each call has its own deadline.
         let session = sessions::Client::new(Proposer(raft.clone())).clock(|| 0).timeout(Duration::MAX);
-        let courier = Arc::new(Courier { raft, session, limits });
+        let courier = Arc::new(Courier { raft, session, limits, sealer });
         let batch_size = batch::capacity(limits.entry_bytes, MAX_COMMAND_BYTES).min(MAX_COMMANDS);
         let mut lanes = JoinSet::new();
         let queue = (takes_batches && batch_size > 0).then(|| {
@@ -94,6 +103,10 @@ impl<M: StateMachine> Submitter<M> {
 
     pub(crate) fn limits(&self) -> Limits {
         self.courier.limits
+    }
+
+    pub(crate) fn sealer(&self) -> &Sealer {
+        &self.courier.sealer
     }
 
     pub(crate) fn check_size(&self, command: &Bytes) -> Result<()> {
@@ -119,9 +132,31 @@ impl<M: StateMachine> Submitter<M> {
 
     /// Submits a command as an entry of its own.
     pub(crate) async fn submit_alone(&self, command: Bytes, deadline: Instant) -> Result<Bytes> {
+        self.submit_entry(command, deadline, Sealer::seal).await
+    }
+
+    /// Like [`Submitter::submit_alone`], for a command that may only be applied in an entry of `term`.
+    pub(crate) async fn submit_fenced(&self, command: Bytes, term: Term, deadline: Instant) -> Result<Bytes> {
+        let reply =
+            self.submit_entry(command, deadline, |sealer, command| sealer.enclose(&command, term)).await?;
+        if reply == DEPOSED { Err(Error::Deposed) } else { Ok(reply) }
+    }
+
+    /// Submits an entry that only advances the clock.
+    pub(crate) async fn submit_tick(&self, deadline: Instant) -> Result<Bytes> {
+        self.submit_entry(Bytes::new(), deadline, |sealer, nothing| sealer.enclose(&nothing, Term(0))).await
+    }
+
+    async fn submit_entry(
+        &self,
+        command: Bytes,
+        deadline: Instant,
+        seal: impl Fn(&Sealer, Bytes) -> Bytes,
+    ) -> Result<Bytes> {
         let (caller, replied) = oneshot::channel();
         let mut calls = vec![Call { command, deadline, caller: Some(caller) }];
-        if let Some(result) = self.courier.deliver(&mut calls, |calls| calls[0].command.clone()).await {
+        let entry = |calls: &[Call]| seal(self.sealer(), calls[0].command.clone());
+        if let Some(result) = self.courier.deliver(&mut calls, entry).await {
             return result;
         }
         drop(calls);
@@ -140,8 +175,10 @@ async fn lane<M: StateMachine>(
     waiting: Arc<Mutex<mpsc::Receiver<Call>>>,
     size: usize,
 ) {
-    let join =
-        |calls: &[Call]| batch::join(calls.iter().map(|call| &call.command)).expect("the commands are small");
+    let join = |calls: &[Call]| {
+        let batch = batch::join(calls.iter().map(|call| &call.command)).expect("the commands are small");
+        courier.sealer.seal(batch)
+    };
     let mut calls = Vec::new();
     while take(&mut *waiting.lock().await, &mut calls, size).await {
         if let Some(reply) = courier.deliver(&mut calls, join).await {
@@ -177,6 +214,7 @@ struct Courier<M: StateMachine> {
     raft: runtime::Node<Replica<M>>,
     session: sessions::Client<Opaque, Proposer<M>>,
     limits: Limits,
+    sealer: Sealer,
 }
 
 impl<M: StateMachine> Courier<M> {

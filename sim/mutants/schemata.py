@@ -172,7 +172,7 @@ def features(mutants: Sequence[Mutant]) -> str:
     """Returns the simulator features that the mutants need."""
     used = {flag for mutant in mutants for flag in flags(mutant)}
     needs = [("coord", "coord"), ("leases", "coord"), ("messaging", "coord"), ("--stack", "real")]
-    needs += [("formation", "embed"), ("upgrade", "embed")]
+    needs += [("formation", "embed"), ("upgrade", "embed"), ("timers", "embed")]
     return ",".join(feature for flag, feature in needs if flag in used)
 
 

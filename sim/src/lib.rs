@@ -40,6 +40,8 @@ pub use engine::plan::{Profile, Without};
 pub use engine::runner::{Summary, run_seeds};
 pub use engine::simulation::{Builder, Simulation};
 pub use engine::stack::{Stack, Unsupported};
+#[cfg(feature = "embed")]
+pub use real::AppBuilder;
 pub use report::picture::{MOST_EVENTS, run_pictured, run_pictured_within};
 pub use report::stats::{Count, Counts};
 pub use report::trace::Trace;

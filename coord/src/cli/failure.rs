@@ -82,6 +82,12 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
+impl From<quorate::Error> for Failure {
+    fn from(error: quorate::Error) -> Self {
+        Self::new(error.to_string())
+    }
+}
+
 /// Appends advice for errors that have a known remedy.
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {

@@ -494,3 +494,28 @@ async fn inspect_finds_damage_and_recover_refuses_it() {
     fs::write(&file, &good).unwrap();
     assert!(ok(run(&["inspect"], &[&data])).contains("checksums: OK"));
 }
+
+#[tokio::test]
+async fn inspect_verifies_the_data_of_an_application_and_restore_refuses_it() {
+    #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    struct Nothing;
+
+    impl quorate::App for Nothing {
+        type Command = ();
+        type Reply = ();
+
+        fn apply(&mut self, (): ()) {}
+    }
+
+    let root = tempfile::tempdir().unwrap();
+    let [data, file, new] = ["data", "file", "new"].map(|name| root.path().join(name));
+    let node = quorate::open(&data, Nothing).await.unwrap();
+    node.raft().snapshot().await.unwrap();
+    node.backup(&file).await.unwrap();
+    node.shutdown().await;
+    for path in [&data, &file] {
+        let output = run(&["inspect"], &[path]);
+        assert!(output.status.success(), "{output:?}");
+    }
+    assert!(failed(&run(&["restore", "--data"], &[&new, &file])).contains("a backup of an application"));
+}

@@ -165,6 +165,11 @@ pub(super) fn write_reply<T: Serialize + DeserializeOwned>(reply: &T, out: &mut 
         Err(error) => error.to_string(),
     };
     out.truncate(start);
+    write_failure(&why, out);
+}
+
+/// Appends what takes the place of a reply.
+pub(super) fn write_failure(why: &str, out: &mut Vec<u8>) {
     out.push(FAILURE);
     out.extend_from_slice(why.as_bytes());
 }

@@ -9,7 +9,7 @@ use serde::{Serialize, Serializer, ser};
 use super::walk::{Error, MAX_DEPTH, is_ordered};
 
 /// Returns the hash of `value`, or `None` if it is too deep or its serialization fails.
-pub(super) fn of<T: Serialize>(value: &T) -> Option<u64> {
+pub(crate) fn of<T: Serialize>(value: &T) -> Option<u64> {
     value.serialize(Hasher { depth: 0 }).ok().map(|digest| digest.hash)
 }
 

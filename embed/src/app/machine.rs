@@ -1,12 +1,20 @@
-//! The [`StateMachine`] that runs an [`App`].
+//! The [`StateMachine`] that runs a [`Service`].
+
+use std::{mem, ops::RangeInclusive};
 
 use bytes::Bytes;
-use quorate_core::{Entry, Frozen, Source, StateError, StateMachine};
+use quorate_core::{Entry, Frozen, LogId, Source, StateError, StateMachine};
 
 use super::{
-    App, CodecError, batch,
-    codec::{self, Formats},
+    CodecError, batch,
+    codec::Formats,
+    outlet::{Outlet, Socket},
+    run::Run,
     snapshot::{self, FrozenApp, SnapshotOptions},
+};
+use crate::service::{
+    Context, Gap, Service, Timeline,
+    envelope::{DEPOSED, Envelope},
 };
 
 /// The bytes that are reserved for each reply.
@@ -15,7 +23,7 @@ const REPLY_CAPACITY: usize = 32;
 /// Decoding a larger command takes too long to do inline.
 const BRIEF_BYTES: usize = 1024;
 
-/// Runs an [`App`] as a [`StateMachine`], for use with the lower-level crates and the simulator.
+/// **Advanced.** Runs an [`App`](crate::App) as a [`StateMachine`], for use with the lower-level crates.
 ///
 /// Create its commands with [`encode`](crate::encode) and read its replies with [`decode`](crate::decode).
 ///
@@ -23,19 +31,30 @@ const BRIEF_BYTES: usize = 1024;
 /// returns the reason from [`apply_error`](StateMachine::apply_error) and [`flush`](StateMachine::flush). Its
 /// replies are then empty, which `decode` rejects.
 ///
-/// It never calls [`App::migrate`], because versions need the member list of a [`Node`](crate::Node).
+/// Versions, time and events need a [`Node`](crate::Node). Without one it never migrates, the clock of a [`Service`]
+/// stands still, and its timers do not fire.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Machine<A> {
     app: A,
+    timeline: Timeline,
+    pub(crate) version: u32,
     /// Why the replica must stop.
     error: Option<String>,
     pub(crate) snapshots: SnapshotOptions,
+    socket: Socket,
 }
 
 impl<A> Machine<A> {
     /// Creates a state machine with `app` as its initial state.
     pub const fn new(app: A) -> Self {
-        Self { app, error: None, snapshots: SnapshotOptions::STANDALONE }
+        Self {
+            app,
+            timeline: Timeline::NEW,
+            version: 1,
+            error: None,
+            snapshots: SnapshotOptions::STANDALONE,
+            socket: Socket::EMPTY,
+        }
     }
 
     /// Returns the current state.
@@ -44,64 +63,89 @@ impl<A> Machine<A> {
     }
 }
 
-impl<A: App> Machine<A> {
-    /// Applies one command of `entry`, unless the machine has stopped or stops now.
-    fn run(&mut self, entry: &Entry, command: &[u8]) -> Option<A::Reply> {
-        if self.error.is_some() {
-            return None;
-        }
-        match codec::decode(command) {
-            Ok(command) => Some(self.app.apply(command)),
-            Err(error) => {
-                self.error = Some(format!(
-                    "cannot decode the command at index {}: {error}; upgrade this node to a release of the \
-                     application that understands the command, then restart it",
-                    entry.id.index
-                ));
-                None
-            }
-        }
+impl<S: Service> Machine<S> {
+    pub(crate) fn connected_to(self, outlet: Outlet<S>) -> Self {
+        Self { socket: Socket::new(outlet), ..self }
     }
 
-    /// Applies one command, and appends its reply to `out`.
-    fn reply(&mut self, entry: &Entry, command: &[u8], out: &mut Vec<u8>) {
-        if let Some(reply) = self.run(entry, command) {
-            codec::write_reply(&reply, out);
-        }
+    /// Migrates to each of `versions`, in the log entry `entry`.
+    pub(crate) fn migrate(
+        &mut self,
+        entry: LogId,
+        envelope: Option<Envelope>,
+        versions: RangeInclusive<u32>,
+    ) {
+        self.run(entry, envelope, |run| versions.for_each(|version| run.migrate(version)));
     }
 
-    pub(crate) fn migrate(&mut self, version: u32) {
-        self.app.migrate(version);
-    }
-
-    /// Returns bytes from which [`StateMachine::restore`] recreates the state.
+    /// Returns bytes from which [`StateMachine::restore`] recreates the initial state.
     pub(crate) fn export(&self) -> Result<Bytes, CodecError> {
         snapshot::read_back(&self.app, Formats::All).map(|(bytes, _)| bytes)
     }
+
+    /// Applies an entry. Its reply is complete only if `is_heard`.
+    fn execute(&mut self, entry: &Entry, is_heard: bool) -> Bytes {
+        let (envelope, contents) = Envelope::open(&entry.payload);
+        if envelope.is_some_and(|envelope| !envelope.admits(entry.id.term)) {
+            return Bytes::from_static(DEPOSED);
+        }
+        let is_tick = envelope.is_some() && contents.is_empty();
+        self.run(entry.id, envelope, |run| {
+            if is_tick { Bytes::new() } else { run_commands(run, contents, is_heard) }
+        })
+    }
+
+    /// Advances the clock, fires the timers that are due, and calls `steps`.
+    fn run<T>(
+        &mut self,
+        entry: LogId,
+        envelope: Option<Envelope>,
+        steps: impl FnOnce(&mut Run<'_, S>) -> T,
+    ) -> T {
+        let timeline = mem::replace(&mut self.timeline, Timeline::NEW);
+        let seed = envelope.map_or(0, |envelope| envelope.seed);
+        let cx = Context::new(timeline, entry, seed, self.version);
+        let outlet = self.socket.outlet();
+        let mut run = Run { entry, steps: 0, state: &mut self.app, cx, error: &mut self.error, outlet };
+        if let Some(envelope) = envelope {
+            run.cx.timeline.advance(entry, envelope);
+            run.fire_timers();
+        }
+        let result = steps(&mut run);
+        self.version = run.cx.version;
+        self.timeline = run.cx.timeline;
+        if let Some(outlet) = outlet {
+            outlet.monitor.stopwatch.follow(&self.timeline, run.steps == 0);
+        }
+        result
+    }
 }
 
-impl<A: App> StateMachine for Machine<A> {
+/// Applies a command or a batch.
+fn run_commands<S: Service>(run: &mut Run<'_, S>, contents: &[u8], is_heard: bool) -> Bytes {
+    let Some(commands) = batch::split(contents) else {
+        let mut reply = Vec::with_capacity(REPLY_CAPACITY);
+        run.command(contents, is_heard.then_some(&mut reply));
+        return reply.into();
+    };
+    let mut replies = batch::Builder::with_capacity(REPLY_CAPACITY * commands.len());
+    for command in commands {
+        replies.push(|out| run.command(command, is_heard.then_some(out)));
+    }
+    // The proposers get an error for a reply that is too large to send.
+    replies.finish().unwrap_or_default()
+}
+
+impl<S: Service> StateMachine for Machine<S> {
     type Command = Bytes;
     type Reply = Bytes;
 
     fn apply(&mut self, entry: &Entry) -> Bytes {
-        let Some(commands) = batch::split(&entry.payload) else {
-            let mut reply = Vec::with_capacity(REPLY_CAPACITY);
-            self.reply(entry, &entry.payload, &mut reply);
-            return reply.into();
-        };
-        let mut replies = batch::Builder::with_capacity(REPLY_CAPACITY * commands.len());
-        for command in commands {
-            replies.push(|out| self.reply(entry, command, out));
-        }
-        // The proposers get an error for a reply that is too large to send.
-        replies.finish().unwrap_or_default()
+        self.execute(entry, true)
     }
 
     fn apply_unheard(&mut self, entry: &Entry) {
-        for command in batch::split(&entry.payload).unwrap_or_else(|| vec![&entry.payload]) {
-            self.run(entry, command);
-        }
+        self.execute(entry, false);
     }
 
     fn apply_error(&self) -> Option<StateError> {
@@ -109,7 +153,9 @@ impl<A: App> StateMachine for Machine<A> {
     }
 
     fn is_brief(&self, command: &Entry) -> bool {
-        command.payload.len() <= BRIEF_BYTES && self.app.is_brief()
+        let (envelope, contents) = Envelope::open(&command.payload);
+        let fires_timers = || envelope.is_some_and(|envelope| self.timeline.would_fire(command.id, envelope));
+        contents.len() <= BRIEF_BYTES && self.app.is_brief() && !fires_timers()
     }
 
     fn flush(&mut self) -> Result<(), StateError> {
@@ -117,16 +163,29 @@ impl<A: App> StateMachine for Machine<A> {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        if self.error.is_some() { None } else { self.app.state_hash() }
+        if self.error.is_some() {
+            return None;
+        }
+        Some(self.app.state_hash()? ^ self.timeline.hash())
     }
 
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
-        let frozen = || Box::new(FrozenApp { app: self.app.clone(), options: self.snapshots }) as _;
-        self.error.is_none().then(frozen)
+        if self.error.is_some() {
+            return None;
+        }
+        Some(Box::new(FrozenApp {
+            app: self.app.clone(),
+            timeline: self.timeline.clone(),
+            options: self.snapshots,
+        }))
     }
 
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
-        self.app = snapshot::restore(state, self.snapshots)?;
+        (self.app, self.timeline) = snapshot::restore(state, self.snapshots)?;
+        if let Some(outlet) = self.socket.outlet::<S>() {
+            outlet.monitor.stopwatch.follow(&self.timeline, false);
+            let _no_subscribers = outlet.events.send(Err(Gap::Snapshot));
+        }
         Ok(())
     }
 }

@@ -3,8 +3,10 @@
 pub(crate) mod batch;
 mod codec;
 mod fingerprint;
-mod hash;
+pub(crate) mod hash;
 mod machine;
+pub(crate) mod outlet;
+mod run;
 mod snapshot;
 mod tagged;
 mod walk;
@@ -16,9 +18,11 @@ pub(crate) use codec::{Formats, encode_command};
 pub use machine::Machine;
 pub(crate) use snapshot::has_arbitrary_hash;
 
-/// A replicated state and the commands that change it.
+/// A replicated state and the commands that change it: a [`Service`](crate::service::Service) that needs no time,
+/// timers or events.
 ///
-/// The encoding of commands and replies, snapshots and divergence checks all come from serde.
+/// The rules on this page apply to both. The encoding of commands and replies, snapshots and divergence checks all come
+/// from serde.
 ///
 /// ```
 /// use std::collections::BTreeMap;
@@ -52,9 +56,11 @@ pub(crate) use snapshot::has_arbitrary_hash;
 /// # Determinism
 ///
 /// Every replica applies the same commands and must reach the same state and replies. [`apply`](App::apply)
-/// must not depend on a clock, randomness, files, the environment or the iteration order of a `HashMap`: put
-/// such inputs in the command. Everything that `apply` reads must be serialized, because `#[serde(skip)]` fields
-/// are reset whenever the state is decoded.
+/// must not depend on a clock, randomness, files, the environment or the iteration order of a `HashMap`: take
+/// such inputs from the command, or from a service's [`Context`](crate::service::Context).
+///
+/// Everything that `apply` reads must be serialized, because `#[serde(skip)]` fields are reset whenever the state is
+/// decoded.
 ///
 /// Replicas compare [hashes](App::state_hash) of their states at every start and about every 10 s. A node that
 /// differs from an agreeing majority stops with [`Stopped::Diverged`](crate::Stopped::Diverged). It can give wrong

@@ -1,5 +1,5 @@
-//! Writes and reads the snapshot of an [`App`]: its [encoding](super::codec), optionally preceded by [`HASHED`] and
-//! its state hash as 8 little-endian bytes.
+//! Writes and reads the snapshot of a [`Service`]: its [`Timeline`], optionally [`HASHED`] and its state hash as 8
+//! little-endian bytes, and its [encoding](super::codec).
 
 use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Write};
 
@@ -8,11 +8,14 @@ use quorate_core::{Frozen, Sink, Source, StateError};
 use tracing::error;
 
 use super::{
-    App, CodecError,
+    CodecError,
     codec::{self, Decoded, Formats},
     fingerprint::Fingerprint,
 };
-use crate::Stopped;
+use crate::{
+    Stopped,
+    service::{Service, Timeline},
+};
 
 /// No format version has this value.
 const HASHED: u8 = 0xfb;
@@ -44,18 +47,23 @@ impl SnapshotOptions {
 
 pub(super) struct FrozenApp<A> {
     pub(super) app: A,
+    pub(super) timeline: Timeline,
     pub(super) options: SnapshotOptions,
 }
 
-impl<A: App> Frozen for FrozenApp<A> {
+impl<A: Service> Frozen for FrozenApp<A> {
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
         let SnapshotOptions { formats, verify, store_hash, .. } = self.options;
         if !verify {
-            return self.stream(out);
+            return stream(out, |out| {
+                self.timeline.write(out)?;
+                Ok(codec::write(&self.app, formats, out)?)
+            });
         }
         let (bytes, hash) = read_back(&self.app, formats).map_err(|error| {
             format!("the log is kept, because the state would not survive a restart: {error}")
         })?;
+        stream(out, |out| Ok(self.timeline.write(out)?))?;
         if let Some(hash) = hash.filter(|_| store_hash && formats == Formats::All) {
             out.put(&[&[HASHED][..], &hash.to_le_bytes()].concat())?;
         }
@@ -63,22 +71,23 @@ impl<A: App> Frozen for FrozenApp<A> {
     }
 }
 
-impl<A: App> FrozenApp<A> {
-    /// Writes the state without holding its encoding in memory.
-    fn stream(&self, out: &mut dyn Sink) -> Result<(), StateError> {
-        let mut stream = Stream { inner: out, error: None };
-        let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, &mut stream);
-        let written = codec::write(&self.app, self.options.formats, &mut buffered);
-        let flushed = buffered.flush();
-        drop(buffered);
-        stream.finish()?;
-        written?;
-        Ok(flushed?)
-    }
+/// Lets `write` fill `out` without holding all the bytes in memory.
+fn stream(
+    out: &mut dyn Sink,
+    write: impl FnOnce(&mut BufWriter<&mut Stream<&mut dyn Sink>>) -> Result<(), StateError>,
+) -> Result<(), StateError> {
+    let mut stream = Stream { inner: out, error: None };
+    let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, &mut stream);
+    let written = write(&mut buffered);
+    let flushed = buffered.flush();
+    drop(buffered);
+    stream.finish()?;
+    written?;
+    Ok(flushed?)
 }
 
 /// Encodes `app`, and checks that the bytes decode as an equal state. Returns them and the state's hash.
-pub(super) fn read_back<A: App>(app: &A, formats: Formats) -> Result<(Bytes, Option<u64>), CodecError> {
+pub(super) fn read_back<A: Service>(app: &A, formats: Formats) -> Result<(Bytes, Option<u64>), CodecError> {
     let mut bytes = Vec::new();
     let Decoded { copy, is_reordered } =
         codec::round_trip(app, formats, &mut bytes, |bytes| codec::read(bytes))?;
@@ -99,19 +108,19 @@ pub(super) fn read_back<A: App>(app: &A, formats: Formats) -> Result<(Bytes, Opt
 }
 
 /// Returns whether equal copies of `app` have different hashes, and logs an error if so.
-pub(crate) fn has_arbitrary_hash<A: App>(app: &A) -> bool {
+pub(crate) fn has_arbitrary_hash<A: Service>(app: &A) -> bool {
     let is_arbitrary = codec::encode(app).is_ok_and(|bytes| varies(&bytes, A::state_hash));
     if is_arbitrary {
         error!(
             "equal states have different hashes, so a changed state cannot be detected. If a hash map or hash set \
-             is converted to a `Vec` for serialization, sort it; or else override `App::state_hash`"
+             is converted to a `Vec` for serialization, sort it; or else override `state_hash`"
         );
     }
     is_arbitrary
 }
 
 /// Returns whether `measure` differs between decodings of `bytes`, as the order of a `HashMap` does.
-fn varies<A: App, T: PartialEq>(bytes: &[u8], measure: impl Fn(&A) -> T) -> bool {
+fn varies<A: Service, T: PartialEq>(bytes: &[u8], measure: impl Fn(&A) -> T) -> bool {
     let copies = (COPIES_BYTES / bytes.len().max(1)).clamp(COPIES.0, COPIES.1);
     let mut measures = (0..copies).map(|_| codec::decode(bytes).ok().map(|copy| measure(&copy)));
     measures.next().is_some_and(|first| measures.any(|other| other != first))
@@ -121,12 +130,17 @@ fn varies<A: App, T: PartialEq>(bytes: &[u8], measure: impl Fn(&A) -> T) -> bool
 ///
 /// # Errors
 /// [`Stopped::StateChanged`] if the state has another hash than the stored one.
-pub(super) fn restore<A: App>(source: &mut dyn Source, options: SnapshotOptions) -> Result<A, StateError> {
+pub(super) fn restore<A: Service>(
+    source: &mut dyn Source,
+    options: SnapshotOptions,
+) -> Result<(A, Timeline), StateError> {
     let mut stream = Stream { inner: source, error: None };
     let mut input = BufReader::with_capacity(BUFFER_BYTES, &mut stream);
+    let timeline = Timeline::read(&mut input);
     let stored = read_hash(&mut input);
     let app = codec::read::<A>(input);
     stream.finish()?;
+    let timeline = timeline.map_err(|error| format!("cannot decode the snapshot's timers: {error}"))?;
     let app = app.map_err(|error| {
         format!(
             "cannot decode the snapshot: {error}; run a release of the application that understands it \
@@ -141,7 +155,7 @@ pub(super) fn restore<A: App>(source: &mut dyn Source, options: SnapshotOptions)
         }
         error!("{changed}");
     }
-    Ok(app)
+    Ok((app, timeline))
 }
 
 fn read_hash(input: &mut BufReader<impl Read>) -> io::Result<Option<u64>> {

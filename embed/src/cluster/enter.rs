@@ -32,7 +32,7 @@ pub(super) async fn enter(presence: &Presence) -> Result<()> {
         // A cluster that has a member at this address calls within this time.
         sleep(patrol::INTERVAL * 3 / 2).await;
     }
-    let mut waiting = Waiting::begin();
+    let mut waiting = Waiting::begin(&presence.settings);
     loop {
         match round(presence).await? {
             Ok(planned) => return presence.commit(|state| *state = planned).await,

@@ -1,11 +1,11 @@
-//! The network and disk of a node, as traits that the simulator implements. Not a stable interface.
+//! The network, disk and clock of a node, as traits that the simulator implements. Not a stable interface.
 
-use std::{fmt::Debug, io, sync::Arc};
+use std::{fmt::Debug, io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_core::{Membership, NodeId};
 use quorate_runtime_tokio::BoxFuture;
-use quorate_storage_redb::{self as storage, Identity, RedbStore};
+use quorate_storage_redb::{self as storage, ArchiveReader, Identity, RedbStore};
 use quorate_transport_quic::{Credentials, PeerAddress};
 
 use crate::members::PeerControl;
@@ -22,6 +22,8 @@ pub struct Environment {
     pub disk: Arc<dyn Disk>,
     /// The source of tokens and cluster ids.
     pub random: Arc<dyn Random>,
+    /// The machine's clock.
+    pub clock: Arc<dyn Clock>,
 }
 
 /// A peer port.
@@ -52,17 +54,14 @@ pub trait Disk: Debug + Send + Sync + 'static {
     fn identity(&self) -> BoxFuture<Result<Option<Identity>, storage::Error>>;
     /// Moves the files of any earlier store out of the way, and creates an empty store with group 0.
     fn create(&self, identity: Identity, membership: Membership) -> BoxFuture<Result<(), storage::Error>>;
+    /// Creates a store whose only voter is this node, with the state in `archive`.
+    fn restore(&self, identity: Identity, archive: ArchiveReader) -> BoxFuture<Result<(), storage::Error>>;
     /// Returns the paths to which the files of earlier stores were moved, if any are left.
     fn former_data(&self) -> Option<String> {
         None
     }
     /// Opens the store.
     fn open(&self, identity: Identity) -> BoxFuture<Result<RedbStore, storage::Error>>;
-    /// Returns the host that runs the store of node `id`, in place of one with threads and the system's clock.
-    #[cfg(feature = "virtual-time")]
-    fn host(&self, _id: NodeId) -> Option<quorate_runtime_tokio::HostBuilder> {
-        None
-    }
     /// Releases the directory, after any call that is still running.
     fn close(&self) -> BoxFuture<()>;
 }
@@ -71,4 +70,15 @@ pub trait Disk: Debug + Send + Sync + 'static {
 pub trait Random: Debug + Send + Sync + 'static {
     /// Returns a number that no other call on any node is likely to return.
     fn next(&self) -> u64;
+}
+
+/// A machine's time.
+pub trait Clock: Debug + Send + Sync + 'static {
+    /// Returns the wall-clock time since the Unix epoch, which may be wrong.
+    fn wall(&self) -> Duration;
+    /// Returns the host that runs the store of node `id`, in place of one with threads and the system's clock.
+    #[cfg(feature = "virtual-time")]
+    fn host(&self, _id: NodeId) -> Option<quorate_runtime_tokio::HostBuilder> {
+        None
+    }
 }

@@ -13,7 +13,7 @@ use tokio::{
 use tracing::warn;
 
 use super::{
-    Checkpoint,
+    Checkpoint, Survey,
     address::Address,
     patrol,
     presence::{Phase, Presence},
@@ -34,8 +34,8 @@ use crate::{
 /// How often a node that waits for a quorum says so.
 pub(crate) const REMINDER: Duration = Duration::from_secs(10);
 
-/// A running member of a cluster, from [`Builder::start_member`](crate::Builder::start_member). Keep it for as long
-/// as the [Raft node](Member::raft) is in use: dropping it stops the tasks that manage the membership.
+/// **Advanced.** A running member of a cluster, from [`Builder::start_member`](crate::Builder::start_member). Keep
+/// it for as long as the [Raft node](Member::raft) is in use: dropping it stops the tasks that manage the membership.
 pub struct Member<M: Registry> {
     raft: runtime::Node<M>,
     cluster: u64,
@@ -147,8 +147,13 @@ impl<M: Registry> Member<M> {
         NodeFile(self.presence.clone())
     }
 
-    pub(crate) fn stop_reason(&self) -> Option<Stopped> {
-        self.stopped.borrow().clone()
+    pub(crate) fn survey(&self) -> Survey {
+        Survey(self.presence.clone())
+    }
+
+    /// Returns a channel that holds the reason once the node has stopped.
+    pub(crate) fn stop_reason(&self) -> watch::Receiver<Option<Stopped>> {
+        self.stopped.clone()
     }
 
     /// Waits until the node has caught up with a quorum, has published its name and URLs, and votes unless it was added

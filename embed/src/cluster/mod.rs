@@ -1,4 +1,4 @@
-//! Forming a cluster, joining one, and replacing a node that has lost its state (decision 37).
+//! **Advanced.** Forming a cluster, joining one, and replacing a node that has lost its state (decision 37).
 //!
 //! Applications use [`Node`](crate::Node). [`Member`] is the layer below it, for a state machine that holds the
 //! [member list](crate::members) itself.
@@ -8,11 +8,13 @@
 //! | `start` | Opens the store, or obtains an identity and creates one, and starts Raft |
 //! | `decide` | The rules by which a node without a store forms or joins a cluster. No I/O |
 //! | `enter` | Probes the peers and carries out those decisions |
+//! | `restore` | Creates the store from a backup instead |
 //! | `sponsor` | Admits a joining node, on any member |
 //! | `moved` | Keeps a directory at a new address, which may be a copy, from harming the original (decision 42) |
 //! | `rival` | Decides which of two clusters that have met goes on serving (decision 42) |
 //! | `presence`, `respond` | This node's durable state and phase, and its answers to peers |
 //! | `member`, `patrol` | The running node, and its checks on its peers |
+//! | `survey` | Asks the other members for their clocks and commit indexes |
 //! | `protocol`, `state`, `address` | Messages, the node file, and peer addresses |
 //! | `environment`, `system` | The network and disk as traits, and their real implementation |
 
@@ -27,19 +29,21 @@ mod patrol;
 mod presence;
 mod protocol;
 mod respond;
+mod restore;
 mod rival;
 mod sponsor;
 mod start;
 mod state;
+mod survey;
 pub(crate) mod system;
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use quorate_runtime_tokio::NodeConfig;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use crate::members::Record;
+use crate::{Health, members::Record};
 use address::Address;
 
 pub use member::Member;
@@ -47,9 +51,11 @@ pub(crate) use member::{NodeFile, REMINDER};
 pub(crate) use protocol::JOIN_TIMEOUT;
 pub(crate) use start::start;
 pub(crate) use state::Checkpoint;
+pub(crate) use survey::Survey;
 
 /// The advice for a node that waits for a quorum.
-const LOST_QUORUM: &str = "If a majority of the members is lost for good, see `quorate recover --help`";
+const LOST_QUORUM: &str = "If a majority of the members is lost for good, see `quorate recover --help`, or \
+    `quorate::backup::Recovery` in your own program";
 
 /// A node's validated settings.
 #[derive(Debug)]
@@ -64,6 +70,9 @@ pub(crate) struct Settings {
     pub(crate) config: NodeConfig,
     /// The [`Record::version`] of this node's release.
     pub(crate) version: u32,
+    /// The backup that the node's data must come from.
+    pub(crate) restore: Option<PathBuf>,
+    pub(crate) health: Health,
 }
 
 impl Settings {
@@ -89,9 +98,10 @@ impl Settings {
     }
 }
 
-/// Paces the retries of a starting node, and logs why it waits.
+/// Paces the retries of a starting node, and reports why it waits.
 #[derive(Debug)]
 struct Waiting {
+    health: Health,
     began: Instant,
     pause: Duration,
     early: Reminder,
@@ -105,12 +115,13 @@ impl Waiting {
     /// Waiting is normal while the other nodes start. After this long it is logged as a warning.
     const PATIENCE: Duration = Duration::from_secs(5);
 
-    fn begin() -> Self {
+    fn begin(settings: &Settings) -> Self {
         let (early, late) = (Reminder::every(Self::PATIENCE), Reminder::every(Duration::from_secs(30)));
-        Self { began: Instant::now(), pause: Self::PAUSES.0, early, late }
+        Self { health: settings.health.clone(), began: Instant::now(), pause: Self::PAUSES.0, early, late }
     }
 
     async fn because(&mut self, why: &str) {
+        self.health.waiting(why);
         let is_early = self.began.elapsed() < Self::PATIENCE;
         if is_early && self.early.is_due(why) {
             info!("this node is waiting: {why}");
@@ -156,6 +167,8 @@ impl Settings {
             max_learners: 1,
             config: NodeConfig::default(),
             version: 2,
+            restore: None,
+            health: Health::new(),
         }
     }
 }

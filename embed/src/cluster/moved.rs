@@ -76,7 +76,7 @@ pub(super) fn refuse_known_copy(settings: &Settings, state: &State) -> Result<()
 
 /// Returns once a node that has moved may use its id.
 pub(super) async fn until_vacated(presence: &Presence) -> Result<()> {
-    let mut waiting = Waiting::begin();
+    let mut waiting = Waiting::begin(&presence.settings);
     // A store that has just been restored is a single node, which probes its peers anyway.
     let is_restored = presence.state().origin != 0 && presence.state().members.is_empty();
     while presence.lock().has_moved && !is_restored {

@@ -29,6 +29,7 @@ pub(super) const CALLER_LIFETIME: Duration = Duration::from_secs(5);
 /// The part of a running member that admits other nodes.
 pub(super) trait Sponsor: Send + Sync {
     fn has_leader(&self) -> bool;
+    fn commit(&self) -> u64;
     fn is_connected(&self, id: u64) -> bool;
     /// Returns whether member `id` was removed, and no member has `address`.
     fn was_removed(&self, id: u64, address: &Address) -> bool;
@@ -196,6 +197,11 @@ impl Presence {
     /// Returns a random number other than 0.
     pub(super) fn random(&self) -> u64 {
         self.environment.random.next().max(1)
+    }
+
+    /// Returns this machine's time in µs since the Unix epoch.
+    pub(super) fn wall_time(&self) -> u64 {
+        u64::try_from(self.environment.clock.wall().as_micros()).unwrap_or(u64::MAX)
     }
 
     /// Returns whether this node may look for member `id` at `address`.

@@ -134,6 +134,12 @@ pub(super) struct Status {
     /// The id in the node file, also while the store is being opened or is unusable.
     #[prost(uint64, tag = "15")]
     pub(super) stored_id: u64,
+    /// Its wall clock in µs since the Unix epoch, or 0 if its release does not report this.
+    #[prost(uint64, tag = "16")]
+    pub(super) wall_time: u64,
+    /// Its commit index, or 0 if Raft is not running or its release does not report this.
+    #[prost(uint64, tag = "17")]
+    pub(super) commit: u64,
 }
 
 /// What decides between two clusters that have met.

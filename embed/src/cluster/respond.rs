@@ -49,6 +49,7 @@ pub(super) async fn respond(presence: &Presence, request: Bytes) -> Result<Respo
 
 async fn answer_probe(presence: &Presence, caller: &Caller) -> Status {
     let mut status = status(&presence.settings, &presence.lock());
+    status.wall_time = presence.wall_time();
     let Ok(address) = Address::parse(&caller.address) else { return status };
     status.knows_caller = presence.contacts().contains(&address);
     if caller.cluster != status.cluster {
@@ -120,6 +121,7 @@ fn status(settings: &Settings, inner: &Inner) -> Status {
             members: state.members.clone(),
             has_leader: sponsor.as_ref().is_some_and(|sponsor| sponsor.has_leader()),
             standing: inner.standing(),
+            commit: sponsor.as_ref().map_or(0, |sponsor| sponsor.commit()),
             ..status
         },
     }

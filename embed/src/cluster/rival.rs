@@ -36,7 +36,7 @@ pub(super) fn find_defeat(presence: &Presence, answers: &[Answer]) -> Option<Def
 /// Runs before a start returns, so that no client can write meanwhile. Returns `None` once the node may serve, or
 /// its new state once another cluster has admitted it.
 pub(super) async fn settle<M: Registry>(presence: &Presence, raft: &Node<M>) -> Result<Option<State>> {
-    let (mut waiting, cluster) = (Waiting::begin(), presence.state().cluster);
+    let (mut waiting, cluster) = (Waiting::begin(&presence.settings), presence.state().cluster);
     // A node that needs a quorum to know its cluster's standing leaves the comparison to the patrol.
     let members = raft.status().await.ok().map(|status| status.raft.membership);
     let members = members.filter(|it| it.voters() == [raft.id()] && it.outgoing().is_empty());

@@ -34,6 +34,10 @@ impl<M: Registry> Sponsor for Admission<M> {
         leader(&self.client.node).is_some()
     }
 
+    fn commit(&self) -> u64 {
+        self.client.node.progress().borrow().commit.0
+    }
+
     fn is_connected(&self, id: u64) -> bool {
         self.transport.links().contains(&(NodeId(id), Link::Up))
     }

@@ -14,11 +14,12 @@ use super::{
     environment::Environment,
     moved,
     presence::{Phase, Presence},
-    rival,
+    restore, rival,
     state::State,
 };
 use crate::{
     Error, Result,
+    backup::Verified,
     members::{PeerControl, Registry, addresses},
 };
 
@@ -53,17 +54,31 @@ async fn run<M: Registry>(
     mut tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M>,
 ) -> Result<Member<M>> {
     let (dir, mut replaced) = (presence.environment.disk.describe(), false);
+    let mut backup = match presence.settings.restore.clone() {
+        Some(path) => Some(Verified::open(path).await?),
+        None => None,
+    };
     loop {
         let found = open(presence).await?;
+        let (is_empty, origin) = match &found {
+            Found::Store(store) => (false, store.origin()),
+            Found::Lost(_) => (false, None),
+            Found::Nothing => (true, None),
+        };
+        if let Some((_, origin)) = origin {
+            presence.commit(|state| state.origin = origin).await?;
+        }
+        match backup.take() {
+            Some(backup) if !is_empty => restore::check_origin(presence, &backup)?,
+            Some(backup) if restore::create(presence, &backup, new(None)?).await? => continue,
+            Some(_) | None => {}
+        }
         presence.reset();
         moved::refuse_known_copy(&presence.settings, &presence.state())?;
         let lost = match found {
             Found::Nothing => None,
             Found::Lost(why) => Some(why),
             Found::Store(store) => {
-                if let Some((_, origin)) = store.origin() {
-                    presence.commit(|state| state.origin = origin).await?;
-                }
                 presence.set_phase(Phase::Member(None));
                 moved::until_vacated(presence).await?;
                 let (builder, transport) = prepare(presence);
@@ -112,7 +127,7 @@ fn prepare<M: Registry>(presence: &Presence) -> (runtime::Builder<M>, Option<Arc
     let id = NodeId(state.id);
     let mut builder = runtime::Node::builder(id);
     #[cfg(feature = "virtual-time")]
-    if let Some(host) = presence.environment.disk.host(id) {
+    if let Some(host) = presence.environment.clock.host(id) {
         builder = builder.virtual_host(host);
     }
     builder = builder.with_config(presence.settings.config.clone());

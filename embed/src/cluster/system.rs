@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use quorate_core::{GroupId, Membership, NodeId};
 use quorate_runtime_tokio::BoxFuture;
-use quorate_storage_redb::{self as storage, DirectoryLock, Identity, RedbStore};
+use quorate_storage_redb::{self as storage, ArchiveReader, DirectoryLock, Identity, RedbStore};
 use quorate_transport_quic::{BindError, CallError, ClusterId, Credentials, PeerAddress, PeerPort, Secret};
 use tokio::{
     sync::Mutex,
@@ -25,7 +25,7 @@ use tracing::warn;
 
 use super::{
     address::Address,
-    environment::{Disk, Environment, Handler, Network, Random},
+    environment::{Clock, Disk, Environment, Handler, Network, Random},
 };
 use crate::{Error, Result, members::PeerControl};
 
@@ -85,7 +85,12 @@ pub(crate) async fn environment(
     };
     let lock = lock(&dir).map_err(|error| Error::Start(format!("{}: {error}", dir.display())))?;
     let disk = Directory { path: dir.into(), lock: Arc::new(Mutex::new(Some(lock))) };
-    Ok(Environment { network, disk: Arc::new(disk), random: Arc::new(SystemRandom) })
+    Ok(Environment {
+        network,
+        disk: Arc::new(disk),
+        random: Arc::new(SystemRandom),
+        clock: Arc::new(SystemClock),
+    })
 }
 
 fn bind(
@@ -212,6 +217,21 @@ impl Disk for Directory {
         })
     }
 
+    fn restore(
+        &self,
+        identity: Identity,
+        mut archive: ArchiveReader,
+    ) -> BoxFuture<Result<(), storage::Error>> {
+        self.run(move |dir, held| {
+            // Restoring locks the directory itself.
+            drop(held.take());
+            let alone = Membership::of_voters([identity.node]);
+            RedbStore::restore(dir, identity, GroupId::default(), alone, &mut archive)?.close()?;
+            *held = Some(RedbStore::lock_directory(dir)?);
+            Ok(())
+        })
+    }
+
     fn former_data(&self) -> Option<String> {
         let entries = fs::read_dir(&self.path).ok()?.flatten();
         let former = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(FORMER_DATA));
@@ -230,11 +250,20 @@ impl Disk for Directory {
 }
 
 #[derive(Debug)]
-struct SystemRandom;
+pub(crate) struct SystemRandom;
 
 impl Random for SystemRandom {
     fn next(&self) -> u64 {
         // The standard library seeds `RandomState` from the operating system. These numbers are not secrets.
         RandomState::new().hash_one(SystemTime::now())
+    }
+}
+
+#[derive(Debug)]
+struct SystemClock;
+
+impl Clock for SystemClock {
+    fn wall(&self) -> Duration {
+        SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
     }
 }

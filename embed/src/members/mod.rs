@@ -1,4 +1,4 @@
-//! The replicated member list, and the controllers that keep Raft and the transport in step with it.
+//! **Advanced.** The replicated member list, and the controllers that keep Raft and the transport in step with it.
 //!
 //! Applications do not need this module: [`Node`](crate::Node) uses it for them. It is for a server whose state
 //! machine holds the [`MemberList`] itself and implements [`Registry`], as `quorate-coord` does.

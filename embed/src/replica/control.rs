@@ -1,15 +1,16 @@
-//! The entries that record the initial state, switch to a new version, and request a comparison.
+//! The entries that record the initial state, switch to a new version, request a comparison, and record a recovery.
 //!
 //! Each is [`CONTROL`] followed by a protobuf message. The first release of this crate ignores such an entry. It must
 //! not ignore a [`Control::Migrate`], so that one is sent as a session command, at which it stops. One follows the
 //! initial state, even if the version is 1.
 
 use bytes::Bytes;
-use quorate_core::{Entry, Index, StateMachine, sessions::Command};
+use quorate_core::{Entry, LogId, StateMachine, sessions::Command};
+use quorate_transport_quic::ClusterId;
 use tracing::info;
 
 use super::{Release, Replica};
-use crate::{CodecError, Stopped};
+use crate::{CodecError, Stopped, service::envelope::Envelope};
 
 /// No session command, and no command of an `App`, starts with this byte.
 const CONTROL: u8 = 0xfd;
@@ -24,6 +25,9 @@ pub(crate) enum Control {
     /// Switches to this version of the application, if all members still support it.
     #[prost(uint32, tag = "3")]
     Migrate(u32),
+    /// A node was [forced](crate::backup::Recovery) out of the cluster with this id.
+    #[prost(fixed64, tag = "4")]
+    Recovered(u64),
 }
 
 /// A piece of the initial state. A piece at offset 0 discards those before it.
@@ -43,7 +47,7 @@ pub(crate) struct InitialPiece {
 
 #[derive(prost::Message)]
 struct Frame {
-    #[prost(oneof = "Control", tags = "1, 2, 3")]
+    #[prost(oneof = "Control", tags = "1, 2, 3, 4")]
     control: Option<Control>,
 }
 
@@ -82,23 +86,30 @@ impl<M: StateMachine> Replica<M> {
         self.app.as_ref().map_or(Ok(Bytes::new()), |app| (app.export)(self.machine()))
     }
 
-    /// Returns the message in `entry`, if that is a control entry.
-    pub(super) fn control_in(&self, entry: &Entry) -> Option<Bytes> {
-        let payload = match Command::try_from(entry.payload.clone()) {
+    /// Returns the envelope and the message in `entry`, if that is a control entry.
+    pub(super) fn control_in(&self, entry: &Entry) -> Option<(Option<Envelope>, Bytes)> {
+        let (envelope, payload) = match Command::try_from(entry.payload.clone()) {
             // The commands of a hand-written state machine can start with any byte.
-            Ok(Command::Apply { command, .. }) if self.app.is_some() => command,
-            _ => entry.payload.clone(),
+            Ok(Command::Apply { command, .. }) if self.app.is_some() => {
+                let (envelope, contents) = Envelope::open(&command);
+                (envelope, command.slice_ref(contents))
+            }
+            _ => (None, entry.payload.clone()),
         };
-        (payload.first() == Some(&CONTROL)).then(|| payload.slice(1..))
+        (payload.first() == Some(&CONTROL)).then(|| (envelope, payload.slice(1..)))
     }
 
-    pub(super) fn apply_control(&mut self, entry: &Entry, message: Bytes) {
+    pub(super) fn apply_control(&mut self, entry: &Entry, envelope: Option<Envelope>, message: Bytes) {
         let index = entry.id.index;
         match <Frame as prost::Message>::decode(message).ok().and_then(|frame| frame.control) {
             Some(Control::Compare(())) => self.compare_at = index,
             Some(Control::Initial(piece)) if piece.term == entry.id.term.0 => self.add_piece(&piece),
             Some(Control::Migrate(to)) if self.next_version().is_some_and(|next| next >= to) => {
-                self.migrate(index, to);
+                self.migrate(entry.id, envelope, to);
+            }
+            Some(Control::Recovered(former)) => {
+                info!(%index, former = %ClusterId(former), "the cluster was recovered from a single node");
+                self.has_writes = true;
             }
             Some(Control::Initial(_) | Control::Migrate(_)) => {}
             None => {
@@ -135,14 +146,14 @@ impl<M: StateMachine> Replica<M> {
         self.recorded = Some(Recorded { version: 0, initial_hash: self.machine().state_hash() });
     }
 
-    fn migrate(&mut self, index: Index, to: u32) {
+    fn migrate(&mut self, entry: LogId, envelope: Option<Envelope>, to: u32) {
+        let index = entry.index;
         let Some(app) = self.app.as_ref().filter(|_| to >= self.version()) else { return };
         if to > app.version {
             return self.monitor.fail(Stopped::Outdated { cluster: to, release: app.version });
         }
-        for version in self.version() + 1..=to {
-            (app.migrate)(self.sessions.machine_mut(), version);
-        }
+        let versions = self.version() + 1..=to;
+        (app.migrate)(self.sessions.machine_mut(), entry, envelope, versions);
         info!(%index, "the application's state is at version {to}");
         self.recorded = Some(Recorded { version: to, initial_hash: self.initial_hash() });
         self.compare_at = index;

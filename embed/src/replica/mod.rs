@@ -6,9 +6,9 @@
 mod control;
 mod monitor;
 mod release;
-mod snapshot;
+pub(crate) mod snapshot;
 
-use std::sync::Arc;
+use std::{ops::RangeInclusive, sync::Arc};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -20,10 +20,11 @@ use tokio::time::Instant;
 use tracing::error;
 
 use crate::{
-    App, CodecError, Machine, Stopped,
+    CodecError, Machine, Stopped,
     app::{Formats, has_arbitrary_hash},
     cluster::Checkpoint,
     members::{MemberList, MembershipError, Receipt, Registry, Update},
+    service::{Service, envelope::Envelope},
 };
 use control::Recorded;
 
@@ -37,7 +38,7 @@ const MEMBERS: u8 = 0xff;
 /// Part of the format: replicas that started with different limits would diverge.
 const LIMITS: Limits = Limits { sessions: 4096, outstanding: 4096, reply_bytes: 16 << 20, idle: None };
 
-/// The state machine that a [`Node`](crate::Node) runs: `M`, with client sessions and the member list.
+/// **Advanced.** The state machine that a [`Node`](crate::Node) runs: `M`, with client sessions and the member list.
 #[derive(Debug)]
 pub struct Replica<M> {
     members: MemberList,
@@ -64,24 +65,28 @@ pub struct Replica<M> {
     restored_from: Option<u64>,
 }
 
-/// The parts of an [`App`] that [`StateMachine`] does not offer.
+/// The parts of a [`Service`] that [`StateMachine`] does not offer.
 #[derive(Debug)]
 pub(crate) struct AppHooks<M> {
     pub(crate) version: u32,
-    migrate: fn(&mut M, u32),
+    migrate: fn(&mut M, LogId, Option<Envelope>, RangeInclusive<u32>),
     export: fn(&M) -> Result<Bytes, CodecError>,
     has_arbitrary_hash: fn(&M) -> bool,
-    set_formats: fn(&mut M, Formats),
+    /// Tells the machine the formats that it may write, and the state's version.
+    configure: fn(&mut M, Formats, u32),
 }
 
-impl<A: App> AppHooks<Machine<A>> {
+impl<A: Service> AppHooks<Machine<A>> {
     pub(crate) const fn new() -> Self {
         Self {
             version: A::VERSION,
             migrate: Machine::migrate,
             export: Machine::export,
             has_arbitrary_hash: |machine| has_arbitrary_hash(machine.app()),
-            set_formats: |machine, formats| machine.snapshots.formats = formats,
+            configure: |machine, formats, version| {
+                machine.snapshots.formats = formats;
+                machine.version = version;
+            },
         }
     }
 }
@@ -93,7 +98,7 @@ struct Expected {
     enforce: bool,
 }
 
-/// The reply of a [`Replica`].
+/// **Advanced.** The reply of a [`Replica`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum ReplicaReply {
@@ -181,7 +186,7 @@ impl<M: StateMachine> Replica<M> {
     fn publish(&mut self, index: Index) {
         self.monitor.publish(index, self.version(), self.all_run_this_protocol());
         if let Some(app) = &self.app {
-            (app.set_formats)(self.sessions.machine_mut(), self.monitor.formats());
+            (app.configure)(self.sessions.machine_mut(), self.monitor.formats(), self.monitor.version());
         }
     }
 
@@ -208,6 +213,17 @@ impl<M: StateMachine> Replica<M> {
         self.monitor.set_replaying(false);
     }
 
+    /// Returns whether a session entry may hold a client's command, unlike a registration or a tick.
+    fn is_write(&self, entry: &Entry) -> bool {
+        match sessions::Command::try_from(entry.payload.clone()) {
+            Ok(sessions::Command::Apply { command, .. }) => {
+                self.app.is_none() || !matches!(Envelope::open(&command), (Some(_), []))
+            }
+            Ok(_) => false,
+            Err(_) => true,
+        }
+    }
+
     fn update(&mut self, entry: &Entry, update: &[u8]) -> Result<Receipt, MembershipError> {
         let update = Update::decode(update).map_err(|error| MembershipError::Invalid(error.to_string()))?;
         if update.term != 0 && update.term != entry.id.term.0 {
@@ -226,12 +242,12 @@ impl<M: StateMachine> StateMachine for Replica<M> {
             let result = self.update(entry, update);
             self.publish(entry.id.index);
             ReplicaReply::Members(result)
-        } else if let Some(message) = self.control_in(entry) {
-            self.apply_control(entry, message);
+        } else if let Some((envelope, message)) = self.control_in(entry) {
+            self.apply_control(entry, envelope, message);
             self.publish(entry.id.index);
             ReplicaReply::Session(sessions::Reply::Applied(Bytes::new()))
         } else {
-            self.has_writes = self.has_writes || !is_session_upkeep(entry);
+            self.has_writes = self.has_writes || self.is_write(entry);
             ReplicaReply::Session(self.sessions.apply(entry))
         };
         self.applied_entry(entry.id);
@@ -339,11 +355,6 @@ impl<M: StateMachine> Registry for Replica<M> {
             }
         }
     }
-}
-
-fn is_session_upkeep(entry: &Entry) -> bool {
-    let command = sessions::Command::try_from(entry.payload.clone());
-    command.is_ok_and(|command| !matches!(command, sessions::Command::Apply { .. }))
 }
 
 fn tagged(tag: u8, message: &impl prost::Message) -> Bytes {

@@ -13,7 +13,7 @@ use std::{
 
 use quorate_core::Index;
 
-use crate::{Stopped, app::Formats, cluster::Checkpoint};
+use crate::{Stopped, app::Formats, cluster::Checkpoint, service::ticker::Stopwatch};
 
 #[derive(Debug, Default)]
 pub(crate) struct Monitor {
@@ -25,6 +25,7 @@ pub(crate) struct Monitor {
     replaying: AtomicBool,
     hashed: Mutex<Hashed>,
     fault: OnceLock<Stopped>,
+    pub(crate) stopwatch: Stopwatch,
 }
 
 /// The latest hash of the application's state.

@@ -10,7 +10,8 @@ use quorate_core::{Frozen, Sink, Source, StateError, StateMachine};
 use super::{Replica, control::Recorded};
 use crate::{Stopped, members::MemberList};
 
-const MAGIC: &[u8; 4] = b"QREP";
+/// The first bytes of the snapshots and backups of a [`Node`](crate::Node).
+pub const MAGIC: &[u8; 4] = b"QREP";
 
 /// Bounds the allocation for a message of a damaged snapshot.
 const MAX_MESSAGE_BYTES: u32 = 16 << 20;

@@ -1,60 +1,21 @@
 //! Runs the two banks in `examples` as real processes.
 
-use std::{env, fs, path::PathBuf, process::Stdio};
+use std::fs;
 
-use tokio::{
-    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
-    process::{Child, ChildStdout, Command},
+use crate::{
+    process::Process,
+    support::{SECRET, Site, address, secret, until, within},
 };
-
-use crate::support::{SECRET, Site, address, secret, until, within};
-
-struct Process {
-    child: Child,
-    output: Lines<BufReader<ChildStdout>>,
-    log: PathBuf,
-}
 
 impl Process {
     fn start(site: &Site, node: usize, secret: &str) -> Self {
-        Self::run("bank", &[], site, node, secret)
+        Self::spawn(Self::command("bank", site, node, secret), site, node)
     }
 
     fn release(release: &str, site: &Site, node: usize) -> Self {
-        Self::run("upgrade", &[release], site, node, &SECRET)
-    }
-
-    /// Starts node `node`, which lists the first three addresses as its peers.
-    fn run(example: &str, args: &[&str], site: &Site, node: usize, secret: &str) -> Self {
-        let program = env::current_exe().unwrap().parent().unwrap().with_file_name("examples").join(example);
-        let log = site.dir(node).with_extension("log");
-        let mut child = Command::new(program)
-            .args(args)
-            .env("DATA", site.dir(node))
-            .env("ADDRESS", &site.addresses[node])
-            .env("PEERS", site.addresses[..3].join(","))
-            .env("QUORATE_SECRET", secret)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(fs::File::create(&log).unwrap())
-            .kill_on_drop(true)
-            .spawn()
-            .expect("the example is missing: run `cargo build --examples`");
-        let output = BufReader::new(child.stdout.take().unwrap()).lines();
-        Self { child, output, log }
-    }
-
-    async fn send(&mut self, line: &str) {
-        self.child.stdin.as_mut().unwrap().write_all(format!("{line}\n").as_bytes()).await.unwrap();
-    }
-
-    async fn receive(&mut self) -> String {
-        within(self.output.next_line()).await.unwrap().unwrap_or_else(|| panic!("exited: {}", self.log()))
-    }
-
-    async fn ask(&mut self, line: &str) -> String {
-        self.send(line).await;
-        self.receive().await
+        let mut command = Self::command("upgrade", site, node, &SECRET);
+        command.arg(release);
+        Self::spawn(command, site, node)
     }
 
     /// Deposits 1, and checks that the balance grows by exactly that.
@@ -75,14 +36,6 @@ impl Process {
         })
         .await;
     }
-
-    fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap()
-    }
-
-    async fn until_logged(&self, text: &str) {
-        until(async || self.log().contains(text)).await;
-    }
 }
 
 #[tokio::test]
@@ -100,7 +53,7 @@ async fn no_deposit_is_lost_or_doubled() {
             total += 1;
             assert_eq!(nodes[survivor].receive().await, total.to_string());
             if deposit == 5 {
-                nodes[victim].child.kill().await.unwrap();
+                nodes[victim].kill().await;
             }
         }
         nodes[victim] = Process::start(&site, victim, &SECRET);
@@ -109,7 +62,7 @@ async fn no_deposit_is_lost_or_doubled() {
 
     // A wiped node waits for a quorum of the others, and then replaces itself.
     for node in &mut nodes[..2] {
-        node.child.kill().await.unwrap();
+        node.kill().await;
     }
     fs::remove_dir_all(site.dir(0)).unwrap();
     nodes[0] = Process::start(&site, 0, &SECRET);
@@ -122,7 +75,7 @@ async fn no_deposit_is_lost_or_doubled() {
     let wrong = secret();
     let mut refused = Process::start(&site, 3, &wrong);
     refused.until_logged("secret").await;
-    refused.child.kill().await.unwrap();
+    refused.kill().await;
     assert!(!refused.log().contains(&wrong));
     nodes.push(Process::start(&site, 3, &SECRET));
     nodes[3].deposit(&mut total).await;
@@ -130,7 +83,7 @@ async fn no_deposit_is_lost_or_doubled() {
     nodes[0].until_logged(&format!("the peer list omits the members at {}", site.addresses[3])).await;
 
     // A node restarts at another address.
-    nodes[1].child.kill().await.unwrap();
+    nodes[1].kill().await;
     site.addresses[1] = address();
     nodes[1] = Process::start(&site, 1, &SECRET);
     nodes[1].until_voters(&site.addresses).await;
@@ -154,7 +107,7 @@ impl Rollout {
     async fn replace(&mut self, node: usize, release: &str) {
         const DEPOSITS: usize = 30;
         let client = (node + 1) % 3;
-        self.nodes[node].child.kill().await.unwrap();
+        self.nodes[node].kill().await;
         self.nodes[client].send(&["ada 10"; DEPOSITS].join("\n")).await;
         self.nodes[node] = Process::release(release, &self.site, node);
         let (answered, mut deposits) = (std::cell::Cell::new(false), DEPOSITS);
@@ -215,7 +168,7 @@ async fn two_releases_upgrade_and_roll_back_under_load() {
     rollout.assert_version(2).await;
     assert!(rollout.has_fee);
 
-    rollout.nodes[1].child.kill().await.unwrap();
+    rollout.nodes[1].kill().await;
     let mut old = Process::release("1", &rollout.site, 1);
     assert!(!within(old.child.wait()).await.unwrap().success());
     assert!(old.log().contains("switched to version 2"), "{}", old.log());

@@ -150,6 +150,8 @@ async fn a_node_can_be_set_to_only_warn() {
         until(async || nodes[2].raft().agreement().borrow().outvoted >= index).await;
         assert_eq!(nodes[2].read(|tally| tally.0.get()).await.unwrap(), total);
     }
+    assert!(nodes[2].status().await.is_diverged && !nodes[2].is_ready().await);
+    until(async || !nodes[0].status().await.is_diverged && nodes[0].is_ready().await).await;
 }
 
 #[tokio::test]

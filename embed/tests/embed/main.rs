@@ -1,13 +1,21 @@
 //! Integration tests of the `quorate` crate.
-#![cfg(feature = "node")]
+#![cfg(feature = "testing")]
 
 mod app;
+mod backup;
 mod bank;
 mod cluster;
+mod context;
+mod diary;
 mod divergence;
+mod events;
+mod health;
 mod identity;
+mod leader;
+mod process;
 mod propose;
 mod released;
+mod seats;
 mod shapes;
 mod single;
 mod support;

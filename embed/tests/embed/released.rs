@@ -58,3 +58,16 @@ async fn check(name: &str) {
         node.shutdown().await;
     }
 }
+
+/// With a second trait in scope, these calls would be ambiguous.
+#[test]
+fn a_glob_import_and_generic_code_still_compile() {
+    use quorate::*;
+
+    async fn _generic<A: App>(node: &Node<A>, command: <A as App>::Command) -> Result<A::Reply> {
+        node.propose(command).await
+    }
+
+    let mut counter = crate::support::Counter(1);
+    assert_eq!((counter.apply(2), counter.is_brief()), (3, false));
+}

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use quorate::{App, Builder, Node, Secret};
+use quorate::{App, Builder, Node, Secret, service::Service};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tempfile::TempDir;
 use tokio::{task::JoinSet, time::sleep};
@@ -44,18 +44,18 @@ impl<T: Clone + Serialize + DeserializeOwned + Send + 'static> App for Cell<T> {
 }
 
 /// Starts a node without peers.
-pub(crate) async fn open<A: App>(dir: impl AsRef<Path>, app: A) -> quorate::Result<Node<A>> {
+pub(crate) async fn open<A: Service>(dir: impl AsRef<Path>, app: A) -> quorate::Result<Node<A>> {
     within(quorate::open(dir.as_ref(), app)).await
 }
 
-pub(crate) async fn stop_all<A: App>(nodes: &[Node<A>]) {
+pub(crate) async fn stop_all<A: Service>(nodes: &[Node<A>]) {
     for node in nodes {
         node.shutdown().await;
     }
 }
 
 /// Returns the position of the leader, once the first node knows one.
-pub(crate) async fn leader<A: App>(nodes: &[Node<A>]) -> usize {
+pub(crate) async fn leader<A: Service>(nodes: &[Node<A>]) -> usize {
     let id = within(nodes[0].raft().until_led()).await.unwrap();
     nodes.iter().position(|node| node.id() == id).unwrap()
 }
@@ -166,7 +166,7 @@ impl Site {
     }
 
     /// Starts all nodes concurrently. `app` gets the position of each.
-    pub(crate) async fn start_each<A: App>(
+    pub(crate) async fn start_each<A: Service>(
         &self,
         configure: impl Fn(Builder) -> Builder,
         app: impl Fn(usize) -> A,

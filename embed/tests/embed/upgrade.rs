@@ -71,10 +71,7 @@ async fn deposit<A: App<Command = Command, Reply = u64>>(node: &Node<A>) -> u64 
 #[track_caller]
 fn assert_changed(error: &Error) {
     assert!(matches!(error, Error::Stopped(Stopped::StateChanged { .. })), "{error}");
-    assert!(
-        error.to_string().contains("Either run the previous release, or raise `App::VERSION`"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("Either run the previous release, or raise `VERSION`"), "{error}");
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use quorate::{
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use crate::support::{Cell, Log, Site, open, stop_all, within};
+use crate::support::{Cell, Log, Site, open, stop_all, until, within};
 
 /// Cannot be decoded if it has no tags.
 #[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
@@ -187,6 +187,12 @@ async fn a_set_that_is_serialized_as_a_list_keeps_working() {
         assert_eq!(nodes[0].propose(next.clone()).await.unwrap(), std::mem::replace(&mut state, next));
         if with_snapshot {
             nodes[0].raft().snapshot().await.unwrap();
+        } else if size > 0 {
+            until(async || {
+                nodes[0].raft().agreement().borrow().disputed == nodes[0].raft().progress().borrow().last
+            })
+            .await;
+            assert!(!nodes[0].status().await.is_diverged);
         }
         stop_all(&nodes).await;
     }

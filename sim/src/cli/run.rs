@@ -15,6 +15,9 @@ use quorate_sim::{
 
 use super::{clock, code, progress_bar, silence_panics, write_page, write_schedule};
 
+/// The workloads that run nodes of the `quorate` crate.
+const EMBED_WORKLOADS: &[&str] = &["formation", "upgrade", "timers"];
+
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Range of seeds to run, excluding B. With --for, only A is used
@@ -36,7 +39,7 @@ pub(crate) struct Args {
     #[arg(long, value_enum, value_delimiter = ',')]
     without: Vec<Without>,
     /// Workload to run on the nodes [default: drawn from the seed]
-    #[arg(long, value_parser = clap::builder::PossibleValuesParser::new([Service::NAMES, &["formation", "upgrade"]].concat()))]
+    #[arg(long, value_parser = clap::builder::PossibleValuesParser::new([Service::NAMES, EMBED_WORKLOADS].concat()))]
     workload: Option<String>,
     /// Initial number of nodes, 1 to 9 [default: drawn from the seed]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]

@@ -17,8 +17,11 @@ pub struct Failure {
 
 /// What reproduces a failure.
 enum Origin {
-    Seed(Box<Options>, Custom),
+    Seed(Box<Options>, Box<Custom>),
     Drawn(Box<Schedule>),
+    /// A service was fuzzed, with these steps.
+    #[cfg_attr(not(feature = "embed"), expect(dead_code))]
+    Steps(Vec<String>),
     /// The builder was incomplete, so nothing ran.
     Refused,
 }
@@ -26,12 +29,17 @@ enum Origin {
 impl Failure {
     pub(crate) fn seeded(violation: Violation, options: Options, custom: Custom) -> Box<Self> {
         let options = Box::new(Options { seed: violation.seed, ..options });
-        Box::new(Self { violation, origin: Origin::Seed(options, custom) })
+        Box::new(Self { violation, origin: Origin::Seed(options, Box::new(custom)) })
     }
 
     pub(crate) fn drawn(schedule: Box<Schedule>) -> Box<Self> {
         let violation = schedule.violation().expect("only a failed run is saved").clone();
         Box::new(Self { violation, origin: Origin::Drawn(schedule) })
+    }
+
+    #[cfg(feature = "embed")]
+    pub(crate) fn fuzzed(violation: Violation, steps: Vec<String>) -> Box<Self> {
+        Box::new(Self { violation, origin: Origin::Steps(steps) })
     }
 
     pub(crate) fn refused(why: &str) -> Box<Self> {
@@ -59,6 +67,7 @@ impl Failure {
                 run_observed(options, custom, Trace::Lines(Vec::new()), Vec::new()).1
             }
             Origin::Drawn(schedule) => schedule.trace(),
+            Origin::Steps(steps) => Trace::Lines(steps.clone()),
             Origin::Refused => Trace::Off,
         };
         match trace {
@@ -69,15 +78,15 @@ impl Failure {
 
     /// Returns a schedule that can be saved, replayed and shrunk.
     ///
-    /// Returns `None` if nothing ran, on the [real stack](crate::Stack::Real), or if rerunning the seed does not
-    /// fail, which means that the state machine or the workload is not deterministic.
+    /// Returns `None` if nothing ran, on the [real stack](crate::Stack::Real), for a service, or if rerunning the seed
+    /// does not fail, which means that the state machine or the workload is not deterministic.
     #[must_use]
     pub fn schedule(&self) -> Option<Schedule> {
         match &self.origin {
             Origin::Seed(_, custom) if custom.stack != crate::Stack::Model => None,
             Origin::Seed(options, custom) => Schedule::record_with(options, custom),
             Origin::Drawn(schedule) => Some(Schedule::clone(schedule)),
-            Origin::Refused => None,
+            Origin::Steps(_) | Origin::Refused => None,
         }
     }
 
@@ -87,7 +96,9 @@ impl Failure {
         match &self.origin {
             Origin::Seed(options, custom) => run_pictured_with(options, custom, MOST_EVENTS).1,
             Origin::Drawn(schedule) => schedule.replay_pictured().1,
-            Origin::Refused => observed(MOST_EVENTS, "quorate", |_| ((), Some(self.violation.clone()))).1,
+            Origin::Steps(_) | Origin::Refused => {
+                observed(MOST_EVENTS, "quorate", |_| ((), Some(self.violation.clone()))).1
+            }
         }
     }
 
@@ -114,6 +125,7 @@ impl fmt::Display for Failure {
             Origin::Drawn(schedule) => {
                 write!(f, "{invariant} violated after {} operations: {what}", schedule.len())
             }
+            Origin::Steps(steps) => write!(f, "{invariant} violated after {} steps: {what}", steps.len()),
             Origin::Refused => f.write_str(what),
         }
     }

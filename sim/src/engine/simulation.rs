@@ -17,7 +17,8 @@ use crate::{
 
 const NO_WORKLOAD: &str = "the state machine has no workload: call `commands` or `workload` on the builder";
 
-/// Simulates clusters that run your state machine and your commands under faults.
+/// Simulates clusters that run your state machine and your commands under faults. For a service of the `quorate` crate,
+/// start with `Builder::app`.
 ///
 /// The simulator adds crashes, disk and network faults, and snapshots. It checks Raft's invariants, and
 /// compares every replica with a reference that is never snapshotted. See [`Builder::state_machine`].
@@ -78,7 +79,7 @@ impl Simulation {
     pub fn builder() -> Builder {
         Builder {
             options: Options::new(0),
-            seeds: 0..100,
+            seeds: None,
             jobs: std::thread::available_parallelism().map_or(1, usize::from),
             machines: None,
             user: None,
@@ -93,7 +94,8 @@ impl Simulation {
 #[must_use = "nothing runs before `run` is called"]
 pub struct Builder<M = ()> {
     options: Options,
-    seeds: Range<u64>,
+    /// `None` for the default.
+    seeds: Option<Range<u64>>,
     jobs: usize,
     /// Factories of a [`Replicated`] state machine, without and with sessions.
     machines: Option<(Machines, Machines)>,
@@ -115,6 +117,24 @@ impl<M> fmt::Debug for Builder<M> {
             .field("options", &self.options)
             .field("seeds", &self.seeds)
             .finish_non_exhaustive()
+    }
+}
+
+#[cfg(feature = "embed")]
+impl Builder {
+    /// Simulates a [`Service`](quorate::service::Service) or [`App`](quorate::App) of the `quorate` crate, in its own
+    /// types. `new` returns the initial state. See [`AppBuilder`](crate::AppBuilder).
+    pub fn app<S>(self, new: impl Fn() -> S + Send + Sync + 'static) -> crate::AppBuilder<S>
+    where
+        S: quorate::service::Service<Command: fmt::Debug, Reply: fmt::Debug, Event: fmt::Debug> + fmt::Debug,
+    {
+        let is_mixed = self.has_machine()
+            || self.workload.is_some()
+            || self.custom.checker.is_some()
+            || self.options.config.is_some();
+        let mistake = is_mixed
+            .then_some("`app` cannot follow `machine`, `commands`, `workload`, `checker` or `config`");
+        crate::AppBuilder::new(new, self.options, self.seeds, self.jobs, mistake)
     }
 }
 
@@ -247,7 +267,7 @@ impl<M> Builder<M> {
 
     /// Sets the range of seeds to run.
     pub fn seeds(mut self, seeds: Range<u64>) -> Self {
-        self.seeds = seeds;
+        self.seeds = Some(seeds);
         self
     }
 
@@ -272,7 +292,8 @@ impl<M> Builder<M> {
         }
         self.custom.stack.check(&self.options).map_err(|why| Failure::refused(&why.to_string()))?;
         let (options, custom) = (self.options.clone(), self.custom());
-        let summary = run_seeds_with(self.seeds.clone(), &options, &custom, self.jobs, || true, |_| {});
+        let summary =
+            run_seeds_with(self.seeds.unwrap_or(0..100), &options, &custom, self.jobs, || true, |_| {});
         match summary.violation.clone() {
             None => Ok(summary),
             Some(violation) => Err(Failure::seeded(violation, options, custom)),

@@ -29,13 +29,13 @@ impl Stack {
     /// # Errors
     /// Names the first option that it does not support.
     pub fn check(self, options: &Options) -> Result<(), Unsupported> {
-        let formation = matches!(options.workload.as_deref(), Some("formation" | "upgrade"));
+        let formation = matches!(options.workload.as_deref(), Some("formation" | "upgrade" | "timers"));
         let why = if self == Self::Model && formation {
-            "is the only one with the formation and upgrade workloads; add --stack real"
+            "is the only one with the formation, upgrade and timers workloads; add --stack real"
         } else if self == Self::Model {
             return Ok(());
         } else if formation && !cfg!(feature = "embed") {
-            "has no formation or upgrade workload in this build; enable the feature `embed` of quorate-sim"
+            "has no formation, upgrade or timers workload in this build; enable the feature `embed` of quorate-sim"
         } else if !cfg!(feature = "real") {
             "is not in this build; enable the feature `real` of quorate-sim"
         } else if matches!(options.profile, Profile::Drift | Profile::Lies | Profile::Stale) {

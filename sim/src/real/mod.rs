@@ -13,13 +13,21 @@ mod env;
 mod formation;
 mod scenario;
 
+#[cfg(feature = "embed")]
+pub use formation::service::AppBuilder;
+#[cfg(feature = "embed")]
+pub(crate) use formation::service::Application;
+
 use crate::{Options, Report, Trace, Violation, workload::custom::Custom};
 
 /// Runs a seed. The caller has [checked](crate::Stack::check) the options.
 pub(crate) fn run(options: &Options, custom: &Custom, trace: Trace) -> (Result<Report, Violation>, Trace) {
     #[cfg(feature = "embed")]
-    if matches!(options.workload.as_deref(), Some("formation" | "upgrade")) {
-        return formation::run(options, trace);
+    match (&custom.application, options.workload.as_deref()) {
+        (Some(application), _) => return formation::service::run(options, trace, |_| application.clone()),
+        (None, Some("timers")) => return formation::service::run(options, trace, formation::service::alarms),
+        (None, Some("formation" | "upgrade")) => return formation::run(options, trace),
+        (None, _) => {}
     }
     env::Run::simulate(options.seed, trace, |run| scenario::play(run, options.clone(), custom.clone()))
 }

@@ -15,6 +15,9 @@ pub(crate) struct Custom {
     pub(crate) sessions: Option<bool>,
     pub(crate) checker: Option<Checkers>,
     pub(crate) stack: crate::Stack,
+    /// A service of the `quorate` crate, which takes the place of all the above.
+    #[cfg(feature = "embed")]
+    pub(crate) application: Option<crate::real::Application>,
     /// The log starts at index 1 and no fault aims at a race, whatever the seed.
     pub(crate) basic: bool,
 }

@@ -1,5 +1,7 @@
 //! Integration tests of the simulator.
 
+#[cfg(feature = "embed")]
+mod app;
 mod coord;
 mod drawn;
 #[cfg(feature = "real")]

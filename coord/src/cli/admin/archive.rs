@@ -1,19 +1,20 @@
-//! Writes and verifies a backup file, and formats its contents.
+//! Verifies a backup file, and formats its contents.
 
 use std::{
     fs::File,
-    io::{self, Read as _, Seek as _, Write},
+    io::{self, Read as _, Seek as _},
     os::unix::fs::FileExt as _,
     path::Path,
 };
 
+use quorate::backup::SNAPSHOT_MAGIC;
 use quorate_coord::{
     machine::{Machine, SnapshotHead},
     pb::command::ForcedRecovery,
 };
-use quorate_core::{Frozen, LogId, Membership, NodeId, Sink, SnapshotInfo, StateError};
+use quorate_core::{LogId, Membership, NodeId, SnapshotInfo, SnapshotReader as _};
 use quorate_runtime_tokio::SnapshotSource;
-use quorate_storage_redb::{ArchiveHeader, ArchiveReader, ArchiveWriter};
+use quorate_storage_redb::{ArchiveHeader, ArchiveReader};
 use ring::digest;
 use serde_json::{Value, json};
 
@@ -45,6 +46,12 @@ impl Backup {
     pub(crate) fn check(path: &Path) -> Result<Self> {
         let mut reader = open(path)?;
         let info = reader.verify().map_err(|error| Failure::new(format!("{error}. {OTHER}")))?;
+        if is_application(&mut reader) {
+            return Err(Failure::new(format!(
+                "{} is a backup of an application, not of a quorate server. Restore it with that application",
+                path.display()
+            )));
+        }
         let header = reader.header().clone();
         let (head, recoveries) = SnapshotHead::read_with_recoveries(&mut SnapshotSource::new(reader))
             .map_err(|error| Failure::new(format!("{}: {error}", path.display())))?;
@@ -135,20 +142,10 @@ pub(super) fn ends_with_sha(mut file: &File, len: u64) -> io::Result<bool> {
     Ok(sha.finish().as_ref() == stored)
 }
 
-/// Writes `state` as an archive, without syncing it.
-pub(super) fn write(out: impl Write, header: &ArchiveHeader, state: &dyn Frozen) -> Result<(), StateError> {
-    struct ArchiveSink<W>(ArchiveWriter<W>);
-
-    impl<W: Write> Sink for ArchiveSink<W> {
-        fn put(&mut self, bytes: &[u8]) -> Result<(), StateError> {
-            Ok(self.0.write(bytes)?)
-        }
-    }
-
-    let mut sink = ArchiveSink(ArchiveWriter::new(out, header)?);
-    state.write(&mut sink)?;
-    sink.0.finish()?;
-    Ok(())
+/// Returns whether the archive holds the state of a program that embeds the `quorate` crate, and not the server's.
+pub(crate) fn is_application(reader: &mut ArchiveReader) -> bool {
+    let mut start = [0; SNAPSHOT_MAGIC.len()];
+    reader.read_at(0, &mut start).is_ok() && start == *SNAPSHOT_MAGIC
 }
 
 /// Loads the backup's state into memory.

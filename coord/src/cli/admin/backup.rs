@@ -1,19 +1,16 @@
 //! `quorate backup`: saves the state of a running cluster to a file.
 
 use std::{
-    fs,
     path::{Path, PathBuf},
     time::Duration,
 };
 
+use quorate::backup::{self, Partial};
 use quorate_coord::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use ring::digest;
 use tonic::Streaming;
 
-use super::{
-    archive::{Backup, SHA},
-    partial::Partial,
-};
+use super::archive::{Backup, SHA};
 use crate::cli::{
     Failure, Result,
     client::{self, Common},
@@ -70,13 +67,11 @@ pub(crate) async fn run(args: Args) -> Result {
 }
 
 fn refuse_existing(file: &Path, force: bool) -> Result {
-    if !force && fs::symlink_metadata(file).is_ok() {
-        let file = file.display();
-        return Err(Failure::new(format!(
-            "{file} already exists: choose another file, or overwrite it with --force"
-        )));
+    if force {
+        return Ok(());
     }
-    Ok(())
+    backup::refuse_existing(file)
+        .map_err(|error| Failure::new(format!("{error}, or overwrite it with --force")))
 }
 
 async fn receive(mut stream: Streaming<SnapshotResponse>, partial: &Partial) -> Result {
@@ -103,5 +98,5 @@ async fn receive(mut stream: Streaming<SnapshotResponse>, partial: &Partial) -> 
     if sha.finish().as_ref() != held {
         return Err(cut("its SHA-256 does not match the one the node sent"));
     }
-    partial.sync()
+    Ok(partial.sync()?)
 }

@@ -1,13 +1,15 @@
 //! `quorate inspect`: shows and verifies a data directory, a backup or etcd's data, without modifying it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use quorate_coord::{
     machine::{Command, SNAPSHOT_FORMAT},
     pb::{command::ForcedRecovery, messaging::ExecuteRequest},
 };
 use quorate_core::{EntryKind, Index, Load, LoadId, Loaded, LogId, LogReader as _, Membership, Run};
-use quorate_storage_redb::{Error, GroupInspection, Inspection, Inspector, RedbStore, SnapshotInspection};
+use quorate_storage_redb::{
+    ArchiveReader, Error, GroupInspection, Inspection, Inspector, RedbStore, SnapshotInspection,
+};
 use serde_json::{Value, json};
 
 use super::{
@@ -62,6 +64,10 @@ pub(crate) fn run(args: &Args) -> Result {
         return client::print((text + &summary.text()).as_bytes());
     }
     if path.is_file() {
+        let mut reader = archive::open(path)?;
+        if archive::is_application(&mut reader) {
+            return print_application_backup(path, reader, *json);
+        }
         let backup = Backup::check(path)?;
         // Queues and streams are at the end of a snapshot, and only in the later formats.
         let messaging = if backup.head.format > SNAPSHOT_FORMAT {
@@ -88,7 +94,8 @@ pub(crate) fn run(args: &Args) -> Result {
     })?;
     let found = inspector.inspection();
     let groups: Vec<Group<'_>> = found.groups.iter().map(|group| Group::inspect(&inspector, group)).collect();
-    let problem = problem(found).or_else(|| groups.iter().find_map(|group| group.problem.clone()));
+    let problem =
+        found.problem().map(str::to_owned).or_else(|| groups.iter().find_map(|group| group.problem.clone()));
     if *json {
         client::print_json(&store_json(found, &groups, problem.as_deref()))?;
     } else {
@@ -97,13 +104,26 @@ pub(crate) fn run(args: &Args) -> Result {
     problem.map_or(Ok(()), |problem| Err(Failure::new(problem)))
 }
 
-/// Returns the first problem found, if any.
-pub(crate) fn problem(found: &Inspection) -> Option<String> {
-    let groups = || found.groups.iter();
-    let snapshots = groups().flat_map(|group| &group.snapshots);
-    let in_groups = groups().filter_map(|group| group.problem.as_ref());
-    let in_snapshots = snapshots.filter_map(|snapshot| snapshot.problem.as_ref());
-    found.problems.iter().chain(in_groups).chain(in_snapshots).next().cloned()
+/// Verifies and describes a backup whose state only its application can decode.
+fn print_application_backup(path: &Path, mut reader: ArchiveReader, json: bool) -> Result {
+    let info = reader.verify().map_err(|error| Failure::new(error.to_string()))?;
+    let cluster = cluster_id::show_wide(reader.header().identity.cluster);
+    if json {
+        return client::print_json(&json!({
+            "kind": "application backup",
+            "file": path.display().to_string(),
+            "cluster": cluster,
+            "at": log_id_json(info.snapshot.last),
+            "state_bytes": info.bytes,
+        }));
+    }
+    let text = format!(
+        "{}: a backup of an application\nlog id     {}\ncluster    {cluster}\nstate      {}\nchecksums  OK\n",
+        escape_path(path),
+        log_id(info.snapshot.last),
+        bytes_text(info.bytes),
+    );
+    client::print(text.as_bytes())
 }
 
 /// A Raft group and its key-value state.
@@ -138,7 +158,10 @@ impl<'a> Group<'a> {
         let sound = |snapshot: &&SnapshotInspection| snapshot.published && snapshot.problem.is_none();
         let Some(newest) = self.store.snapshots.iter().rev().find(sound) else { return Ok(()) };
         let reader = inspector.snapshot(self.store.group, newest.last).map_err(|error| error.to_string())?;
-        let Some(reader) = reader else { return Ok(()) };
+        let Some(mut reader) = reader else { return Ok(()) };
+        if archive::is_application(&mut reader) {
+            return Ok(());
+        }
         let machine = archive::machine(reader).map_err(|error| format!("{}: {error}", newest.file))?;
         self.recoveries = machine.recoveries().iter().map(|recovery| (None, recovery.clone())).collect();
         self.messaging = Summary::of(&machine);

@@ -6,7 +6,6 @@ pub(super) mod ca;
 pub(super) mod etcd;
 pub(super) mod inspect;
 mod messaging;
-mod partial;
 mod progress;
 pub(super) mod recover;
 pub(super) mod restore;

@@ -5,9 +5,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use quorate::{Error, backup::Recovery};
 use quorate_coord::{machine::Command, pb::command::ForcedRecovery};
 use quorate_core::NodeId;
-use quorate_storage_redb::{Forced, GroupInspection, Inspection, RedbStore};
+use quorate_storage_redb::Forced;
 use serde_json::json;
 
 use super::archive;
@@ -40,6 +41,10 @@ Examples:
   quorate recover --force-single node-3/store      asks for confirmation
   quorate recover --force-single --yes --json node-3/store | jq -r .cluster";
 
+const REVISIONS: &str = "WARNING: revisions of lost writes will be issued again, so fencing tokens can go \
+    backwards. To prevent that, back this node up before clients reach it, and restore with --bump-revision and \
+    --mark-compacted.";
+
 /// `quorate recover`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -61,86 +66,33 @@ pub(crate) struct Args {
 /// Prints the warnings, asks for confirmation, and recovers the node.
 pub(crate) fn run(args: &Args) -> Result {
     let Args { dir, force_single: _, yes, json } = args;
-    let at = |error: &dyn std::fmt::Display| Failure::new(format!("{}: {error}", dir.display()));
-    let found = Inspection::of(dir).map_err(|error| at(&error))?;
-    if let Some(problem) = super::inspect::problem(&found) {
-        return Err(Failure::new(format!(
-            "{problem}: nothing was changed. Use another surviving node, or restore a backup"
-        )));
-    }
-    let before = found.identity;
-    let group = found.groups.first().ok_or_else(|| at(&"the store has no Raft group"))?;
-    let old = u64::try_from(before.cluster);
-    let old = old.map_err(|_| at(&"the store's cluster id was not created by this program"))?;
-    if group.membership().members() == [before.node] {
-        return Err(Failure::new(format!(
-            "{}: node {} is already the only member of its cluster: just start it",
-            dir.display(),
-            before.node
-        )));
-    }
-    warn(dir, before.node, old, group, found.formerly)?;
+    let recovery = Recovery::inspect(dir)?;
+    write(&format!("{}: {recovery}\n{REVISIONS}\n", escape_path(dir)))?;
     if !yes {
         confirm()?;
     }
-    let new = cluster_id::random()?;
-    let record = |forced: &Forced| Command::Recovered(record(forced, old, new)).encode().to_vec();
-    let done = RedbStore::force_single(dir, new.into(), record).map_err(|error| {
-        if RedbStore::identity_in(dir).is_ok_and(|now| now == Some(before)) {
-            return at(&error);
-        }
-        Failure::unknown(format!(
-            "{}: {error}; the recovery may be incomplete: run the command again",
-            dir.display()
-        ))
+    let forced = recovery.force_single_with(|forced| Command::Recovered(record(forced)).encode().to_vec());
+    let forced = forced.map_err(|error| match error {
+        Error::Unknown(why) => Failure::unknown(why),
+        error => error.into(),
     })?;
-    let forced = done.first().ok_or_else(|| at(&"the store had no Raft group"))?;
-    print_result(dir, forced, new, *json)
+    print_result(dir, &forced, *json)
 }
 
-fn record(forced: &Forced, old_cluster: u64, new_cluster: u64) -> ForcedRecovery {
-    let Forced { after, membership_before, last_before, .. } = forced;
+fn record(forced: &Forced) -> ForcedRecovery {
+    let Forced { before, after, membership_before, last_before, .. } = forced;
     let ids = |ids: &[NodeId]| ids.iter().map(|id| id.0).collect();
     ForcedRecovery {
         node: after.node.0,
-        old_cluster,
-        new_cluster,
+        // `Recovery` takes and makes only ids of 64 bits.
+        old_cluster: before.cluster as u64,
+        new_cluster: after.cluster as u64,
         voters: ids(membership_before.voters()),
         voters_outgoing: ids(membership_before.outgoing()),
         learners: ids(membership_before.learners()),
         last_term: last_before.term.0,
         last_index: last_before.index.0,
     }
-}
-
-fn warn(dir: &Path, node: NodeId, old: u64, group: &GroupInspection, formerly: Option<u128>) -> Result {
-    let membership = group.membership();
-    let others: Vec<NodeId> = membership.members().into_iter().filter(|id| *id != node).collect();
-    let mut text = format!(
-        "{}: node {node} of cluster {}, {}\nIts log ends with {}.\n",
-        escape_path(dir),
-        cluster_id::show(old),
-        archive::members(membership),
-        archive::log_id(group.last),
-    );
-    if let Some(formerly) = formerly {
-        let formerly = cluster_id::show_wide(formerly);
-        text.push_str(&format!(
-            "It previously belonged to cluster {formerly}: a recovery was already started or completed.\n"
-        ));
-    }
-    if !membership.is_voter(node) {
-        text.push_str("It is not a voter: a voter's log may be newer.\n");
-    }
-    let others = archive::ids(&others);
-    text.push_str(&format!(
-        "WARNING: later writes acknowledged by node {others} are lost; unacknowledged writes may be committed.\n\
-         WARNING: revisions of lost writes will be issued again, so fencing tokens can go backwards. To \
-         prevent that, back this node up before clients reach it, and restore with --bump-revision and \
-         --mark-compacted.\n\
-         WARNING: node {others} must be destroyed: stop it permanently and delete its data. This can't be undone.\n"
-    ));
-    write(&text)
 }
 
 fn confirm() -> Result {
@@ -165,9 +117,9 @@ fn write(text: &str) -> Result {
     written.map_err(|error| Failure::new(format!("nothing was changed: can't print the warning: {error}")))
 }
 
-fn print_result(dir: &Path, forced: &Forced, new: u64, json: bool) -> Result {
+fn print_result(dir: &Path, forced: &Forced, json: bool) -> Result {
     let Forced { before, after, membership_before, last_before, membership_at, record_at, .. } = forced;
-    let cluster = cluster_id::show(new);
+    let cluster = cluster_id::show_wide(after.cluster);
     let others: Vec<NodeId> =
         membership_before.members().into_iter().filter(|id| *id != after.node).collect();
     if json {

@@ -7,6 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use quorate::backup::write_archive;
 use quorate_coord::machine::Machine;
 use quorate_core::{GroupId, Index, LogId, Membership, NodeId, Snapshot, StateError, Term};
 use quorate_storage_redb::{self as storage, ArchiveHeader, ArchiveReader, Identity, RedbStore};
@@ -234,7 +235,7 @@ fn temporary_archive(dir: &Path, header: &ArchiveHeader, machine: &Machine) -> R
     let file =
         File::options().write(true).create_new(true).mode(0o600).open(&path).context(path.display())?;
     let write = || -> Result<ArchiveReader, StateError> {
-        archive::write(Progress::new("writing the store", machine.bytes(), file), header, machine)?;
+        write_archive(Progress::new("writing the store", machine.bytes(), file), header, machine)?;
         Ok(ArchiveReader::open(&path)?)
     };
     let reader = write().context(path.display());

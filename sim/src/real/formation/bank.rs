@@ -10,6 +10,7 @@ use quorate::Error;
 use super::{
     TOO_EARLY,
     hosts::{Running, World},
+    releases,
 };
 use crate::{
     Count,
@@ -98,7 +99,7 @@ async fn deposit(world: &World, running: &Running) -> bool {
         (ledger.deposits, ledger.len(running.key.cluster))
     };
     let had_switched = lock(&world.rollout).has_switched(running.key.cluster);
-    let result = running.node.deposit(number).await;
+    let result = releases::deposit(&running.node, number).await;
     if result.is_ok() {
         lock(&world.history).written(running.key.cluster);
     }
@@ -141,7 +142,7 @@ async fn audit(world: &World, running: &Running) -> bool {
     let cluster = running.key.cluster;
     let least = lock(&world.ledger).len(cluster);
     let had_switched = lock(&world.rollout).has_switched(cluster);
-    let Ok(state) = running.node.read().await else { return false };
+    let Ok(state) = releases::read(&running.node).await else { return false };
     world.run.count(Count::Reads);
     if let Err(what) = lock(&world.rollout).check(cluster, &state, had_switched) {
         world.run.fail("version", format!("{}: {what}", running.key));

@@ -3,25 +3,37 @@
 use std::{
     fmt, io,
     sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
 };
 
-use quorate::cluster::environment::{self, Random};
+use quorate::cluster::environment::{self, Clock, Random};
 use quorate_core::{GroupId, Membership, NodeId};
 use quorate_runtime_tokio::{BoxFuture, HostBuilder};
 use quorate_storage_memory::conformance::Disk;
-use quorate_storage_redb::{Directory, Error, Identity, Options, RedbStore};
+use quorate_storage_redb::{ArchiveReader, Directory, Error, Identity, Options, RedbStore};
 
 use super::{
     history::{History, NodeKey},
     hosts::World,
     operator,
+    plan::WrongClock,
 };
 use crate::{
-    real::env::{Process, Server, lock, sleep},
+    real::env::{Process, Run, Server, lock, sleep},
     rng::Rng,
 };
 
 const NODE_FILE: &str = "quorate.node";
+
+/// The wall-clock time at which every run begins, since the Unix epoch: the start of 2030.
+pub(super) const START: Duration = Duration::from_secs(1_893_456_000);
+
+const CLOCK_ERROR: Duration = Duration::from_secs(86_400);
+
+/// Returns what a correct wall clock shows, since the Unix epoch.
+pub(super) fn true_time(run: &Run) -> Duration {
+    START + Duration::from_micros(run.now())
+}
 
 /// Returns the node file on `disk`, or no bytes if there is none.
 pub(super) fn node_file(disk: &Disk) -> Vec<u8> {
@@ -37,7 +49,7 @@ pub(super) fn delete_store(disk: &Disk) -> io::Result<()> {
     disk.list()?.iter().filter(|name| *name != NODE_FILE).try_for_each(|name| disk.remove(name))
 }
 
-/// The directory as one process sees it, and that process's random numbers.
+/// The directory as one process sees it, and that process's random numbers and clock.
 #[derive(Clone)]
 pub(super) struct DataDir {
     pub(super) world: Arc<World>,
@@ -90,6 +102,21 @@ impl fmt::Debug for DataDir {
 impl Random for DataDir {
     fn next(&self) -> u64 {
         lock(&self.rng).next()
+    }
+}
+
+impl Clock for DataDir {
+    fn wall(&self) -> Duration {
+        let time = true_time(&self.world.run);
+        match self.world.plan.wrong_clock {
+            Some(WrongClock { slot, is_fast: true }) if slot == self.server.slot => time + CLOCK_ERROR,
+            Some(WrongClock { slot, is_fast: false }) if slot == self.server.slot => time - CLOCK_ERROR,
+            Some(_) | None => time,
+        }
+    }
+
+    fn host(&self, id: NodeId) -> Option<HostBuilder> {
+        Some(self.server.host(id))
     }
 }
 
@@ -155,6 +182,13 @@ impl environment::Disk for DataDir {
         })
     }
 
+    fn restore(&self, identity: Identity, mut archive: ArchiveReader) -> BoxFuture<Result<(), Error>> {
+        self.run(move |dir| {
+            let alone = Membership::of_voters([identity.node]);
+            RedbStore::restore_on(dir.mount(), identity, GroupId::default(), alone, &mut archive)?.close()
+        })
+    }
+
     fn open(&self, identity: Identity) -> BoxFuture<Result<RedbStore, Error>> {
         self.run(move |dir| {
             let store = dir.open_store(identity)?;
@@ -163,10 +197,6 @@ impl environment::Disk for DataDir {
             }
             Ok(store)
         })
-    }
-
-    fn host(&self, id: NodeId) -> Option<HostBuilder> {
-        Some(self.server.host(id))
     }
 
     fn close(&self) -> BoxFuture<()> {

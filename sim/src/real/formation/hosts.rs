@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use quorate::{Builder, Error, Stopped, cluster::environment::Environment};
-use quorate_runtime_tokio::StopReason;
+use quorate_runtime_tokio::{BoxFuture, StopReason};
 use quorate_storage_memory::conformance::Disk;
 
 use super::{
@@ -12,17 +12,22 @@ use super::{
     disk::{DataDir, delete_store, node_file},
     history::{Directory, History, NodeKey},
     logs::SLOT,
+    node::AnyNode,
     operator,
     plan::Plan,
     port::{Port, Ports},
-    releases::{AnyNode, Release},
+    releases::Release,
     rollout::Rollout,
     splits::{self, Archive},
 };
 use crate::{
-    real::env::{Flag, Gate, Network, Process, Run, Server, Transports, lock, sleep},
+    real::env::{Flag, Gate, Nemesis, Network, Process, Run, Server, Transports, lock, sleep},
     rng::{Purpose, Rng},
 };
+
+/// Starts a release of the application in a process, on the host in a slot.
+pub(super) type Launch =
+    Box<dyn Fn(Builder, Release, usize, Arc<Process>) -> BoxFuture<Result<AnyNode, Error>> + Send + Sync>;
 
 pub(super) struct World {
     pub(super) run: Arc<Run>,
@@ -35,6 +40,7 @@ pub(super) struct World {
     pub(super) rollout: Mutex<Rollout>,
     pub(super) ambushes: Mutex<Rng>,
     transports: Arc<Transports>,
+    launch: Launch,
     /// The operator has put all hosts into the peer lists.
     pub(super) lists_all: Flag,
     /// The number of servers that have run copies.
@@ -83,11 +89,12 @@ pub(super) struct Running {
     pub(super) node: AnyNode,
     pub(super) key: NodeKey,
     pub(super) slot: usize,
+    pub(super) release: Release,
     pub(super) process: Arc<Process>,
 }
 
 impl World {
-    pub(super) fn start(run: &Arc<Run>, plan: Plan) -> Arc<Self> {
+    pub(super) fn start(run: &Arc<Run>, plan: Plan, launch: Launch) -> Arc<Self> {
         let network = Network::new(run, plan.latency);
         let (ports, transports) =
             (Ports::new(run, &network, plan.late_calls, plan.starts.len()), Transports::new(run, &network));
@@ -111,11 +118,30 @@ impl World {
             network,
             ports,
             transports,
+            launch,
         });
         for slot in 0..world.hosts.len() {
             run.spawn(SLOT.scope(slot, world.clone().supervise(slot)));
         }
         world
+    }
+
+    /// Starts the faults of the network, the processes and the disks, and the operator's troubles.
+    pub(super) fn start_faults(self: &Arc<Self>) {
+        let world = self.clone();
+        let nemesis = Nemesis {
+            run: self.run.clone(),
+            network: self.network.clone(),
+            servers: self.hosts.iter().map(|host| host.server.clone()).collect(),
+            faults: self.plan.faults.clone(),
+            interval: self.plan.fault_interval,
+            leader: Box::new(move || {
+                let mut running = world.running().into_iter();
+                running.find(|it| it.node.leader() == Some(it.node.id())).map(|it| it.slot)
+            }),
+        };
+        nemesis.start();
+        self.run.spawn(operator::make_trouble(self.clone()));
     }
 
     pub(super) fn running(&self) -> Vec<Running> {
@@ -232,11 +258,12 @@ impl World {
         }
 
         let builder = self.builder(&host.server, process, address, peers);
-        let node = match process.terminate.unless(AnyNode::start(builder, release, slot)).await {
-            Some(Ok(node)) => node,
-            Some(Err(error)) => return self.failed(slot, process, &error),
-            None => return,
-        };
+        let node =
+            match process.terminate.unless((self.launch)(builder, release, slot, process.clone())).await {
+                Some(Ok(node)) => node,
+                Some(Err(error)) => return self.failed(slot, process, &error),
+                None => return,
+            };
 
         let key = lock(&self.history).directory(slot).node().filter(|key| key.id == node.id().0);
         let Some(key) = key else {
@@ -248,7 +275,8 @@ impl World {
         if release == Release::First {
             lock(&self.rollout).holdouts.insert(key);
         }
-        lock(&host.state).running = Some(Running { node: node.clone(), key, slot, process: process.clone() });
+        lock(&host.state).running =
+            Some(Running { node: node.clone(), key, slot, release, process: process.clone() });
         process.terminate.unless(node.stopped()).await;
         node.shutdown().await;
         match node.stopped().await {
@@ -274,8 +302,14 @@ impl World {
             .advertise(address)
             .peers(peers)
             .election_timeout(self.plan.election_timeout)
+            .event_buffer(self.plan.event_buffer)
             .config(|config| config.snapshots = self.plan.snapshots.clone())
-            .environment(Environment { network: Some(Arc::new(port)), disk: dir.clone(), random: dir })
+            .environment(Environment {
+                network: Some(Arc::new(port)),
+                disk: dir.clone(),
+                random: dir.clone(),
+                clock: dir,
+            })
     }
 
     /// Checks that an injected fault explains why a node has stopped.

@@ -10,7 +10,7 @@ use super::{
     COPIES, COPIES_REFUSED,
     hosts::World,
     logs::SLOT,
-    releases::{AnyNode, Release},
+    releases::{self, Release},
 };
 use crate::{
     real::env::{Server, lock, sleep},
@@ -61,7 +61,8 @@ async fn run(world: &Arc<World>, originals: &[String]) {
         let (world, server, peers, process) = (world.clone(), server.clone(), peers.clone(), server.boot());
         world.run.clone().spawn(SLOT.scope(server.slot, async move {
             let builder = world.builder(&server, &process, address(&server), peers);
-            match process.ended.unless(Box::pin(AnyNode::start(builder, Release::First, server.slot))).await {
+            match process.ended.unless(Box::pin(releases::start(builder, Release::First, server.slot))).await
+            {
                 Some(Ok(_node)) => {
                     world.run.add_named(COPIES, 1);
                     process.ended.wait().await;

@@ -6,12 +6,14 @@
 //! | `plan` | draws the run's settings |
 //! | `hosts` | starts a node on each server, and restarts it whenever it stops |
 //! | `disk`, `port` | a node's data directory and peer port |
+//! | `node` | a node of any application |
 //! | `history` | follows what the disks hold, and checks clusters, ids and removals |
 //! | `releases`, `bank` | the application; its clients and their checks |
 //! | `rollout` | upgrades hosts and rolls them back, and checks the switch |
 //! | `operator` | loses data, moves hosts, and repairs only what the nodes cannot |
 //! | `lab` | runs copies of the hosts' directories at other addresses |
 //! | `splits` | omits peers and restores backups, and checks that one cluster remains |
+//! | `service` | runs a user's service, or the `timers` workload, on the same hosts |
 //! | `logs` | copies the nodes' log messages into the trace |
 
 mod bank;
@@ -20,18 +22,20 @@ mod history;
 mod hosts;
 mod lab;
 mod logs;
+mod node;
 mod operator;
 mod plan;
 mod port;
 mod releases;
 mod rollout;
+pub(crate) mod service;
 mod splits;
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::timeout;
 
-use super::env::{Nemesis, Run, sleep};
+use super::env::{Run, sleep};
 use crate::{Options, Report, Trace, Violation};
 use hosts::World;
 use plan::{Plan, Trouble};
@@ -60,10 +64,19 @@ const TOO_EARLY: &str = "commands before their version";
 const PATIENCE: Duration = Duration::from_secs(120);
 
 pub(super) fn run(options: &Options, trace: Trace) -> (Result<Report, Violation>, Trace) {
+    simulate(options.seed, trace, |run| play(run, Plan::draw(options)))
+}
+
+/// Like [`Run::simulate`], with the nodes' logs in the trace.
+fn simulate<F: Future<Output = ()> + Send + 'static>(
+    seed: u64,
+    trace: Trace,
+    scenario: impl FnOnce(Arc<Run>) -> F,
+) -> (Result<Report, Violation>, Trace) {
     let (is_traced, mut logging) = (!matches!(trace, Trace::Off), None);
-    let result = Run::simulate(options.seed, trace, |run| {
+    let result = Run::simulate(seed, trace, |run| {
         logging = is_traced.then(|| logs::capture(&run));
-        play(run, Plan::draw(options))
+        scenario(run)
     });
     drop(logging);
     result
@@ -79,21 +92,9 @@ async fn play(run: Arc<Run>, plan: Plan) {
         }
     }
     run.note(|| format!("{plan:?}"));
-    let world = World::start(&run, plan);
-    let leaders = world.clone();
-    let nemesis = Nemesis {
-        run: run.clone(),
-        network: world.network.clone(),
-        servers: world.hosts.iter().map(|host| host.server.clone()).collect(),
-        faults: world.plan.faults.clone(),
-        interval: world.plan.fault_interval,
-        leader: Box::new(move || {
-            let mut running = leaders.running().into_iter();
-            running.find(|it| it.node.leader() == Some(it.node.id())).map(|it| it.slot)
-        }),
-    };
-    nemesis.start();
-    run.spawn(operator::make_trouble(world.clone()));
+    let launch = |builder, release, slot, _| Box::pin(releases::start(builder, release, slot)) as _;
+    let world = World::start(&run, plan, Box::new(launch));
+    world.start_faults();
     if world.plan.upgrades {
         run.spawn(rollout::roll(world.clone()));
     }
@@ -112,7 +113,7 @@ async fn play(run: Arc<Run>, plan: Plan) {
             lab::run_beside_originals(&world).await;
         }
         if world.plan.upgrades {
-            rollout::until_switched(&world).await;
+            rollout::until_switched(&world, 2).await;
         }
         for client in clients {
             drop(client.await);

@@ -12,6 +12,7 @@ use crate::{
 
 /// The default length of the fault phase, in µs.
 const DURATION: u64 = 20_000_000;
+const SERVICE_DURATION: u64 = 15_000_000;
 
 /// Times are in µs.
 #[derive(Debug)]
@@ -42,6 +43,15 @@ pub(super) struct Plan {
     pub(super) careful: bool,
     pub(super) election_timeout: Duration,
     pub(super) snapshots: SnapshotPolicy,
+    pub(super) event_buffer: usize,
+    pub(super) wrong_clock: Option<WrongClock>,
+}
+
+/// A host whose wall clock is off by a day.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WrongClock {
+    pub(super) slot: usize,
+    pub(super) is_fast: bool,
 }
 
 /// A fault that the environment's own schedule lacks.
@@ -154,6 +164,34 @@ impl Plan {
                 keep_entries: rng.pick(&[0, 5]),
                 ..SnapshotPolicy::default()
             },
+            event_buffer: 1,
+            wrong_clock: None,
+        }
+    }
+
+    /// Draws the settings for testing an application: one cluster, which never loses a quorum's data.
+    pub(super) fn for_service(options: &Options, upgrades: bool) -> Self {
+        let founders = options.nodes.unwrap_or(3).clamp(1, 9);
+        let mut plan = Self::draw(&Options { nodes: Some(founders), ..options.clone() });
+        let rng = &mut Rng::new(options.seed, Purpose::Clients);
+        plan.troubles.retain(|trouble| matches!(trouble, Trouble::Wipe | Trouble::LongCut));
+        // Most mistakes in an application need a failover to show.
+        let allowed = Fault::allowed(options.profile, &options.without);
+        plan.faults.extend([Fault::Partition; 4].into_iter().filter(|fault| allowed.contains(fault)));
+        let has_wrong_clock = founders >= 3 && options.profile != Profile::Calm && rng.chance(0.5);
+        Self {
+            duration: options.duration.unwrap_or(SERVICE_DURATION),
+            upgrades,
+            starts: vec![0; founders],
+            disk_delay: 4_000,
+            late_calls: 0.0,
+            ambush: 0.0,
+            trouble_interval: 8_000_000,
+            careful: true,
+            event_buffer: rng.pick(&[2, 16, 8192]),
+            wrong_clock: has_wrong_clock
+                .then(|| WrongClock { slot: rng.index(founders), is_fast: rng.chance(0.7) }),
+            ..plan
         }
     }
 }

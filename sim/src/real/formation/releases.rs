@@ -1,9 +1,9 @@
-//! Two releases of the application, and a node of either.
+//! The two releases of the bank.
 
-use quorate::{App, Builder, Error, MemberInfo, Node, NodeId, Stopped};
-use quorate_core::{Frozen, Snapshot};
-use quorate_runtime_tokio::NodeStatus;
+use quorate::{App, Builder, Error};
 use serde::{Deserialize, Serialize};
+
+use super::node::AnyNode;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) enum Release {
@@ -84,83 +84,27 @@ impl From<First> for Second {
     }
 }
 
-#[derive(Clone)]
-pub(super) enum AnyNode {
-    First(Node<First>),
-    Second(Node<Second>),
+/// Starts a node with an initial state that no other slot has.
+pub(super) async fn start(builder: Builder, release: Release, slot: usize) -> Result<AnyNode, Error> {
+    let initial = First { founder: slot, deposits: Vec::new() };
+    match release {
+        Release::First => builder.start(initial).await.map(AnyNode::new),
+        Release::Second => builder.start(Second::from(initial)).await.map(AnyNode::new),
+    }
 }
 
-/// Evaluates `$body` with the node of either release.
-macro_rules! either {
-    ($any:expr, $node:ident => $body:expr) => {
-        match $any {
-            AnyNode::First($node) => $body,
-            AnyNode::Second($node) => $body,
-        }
-    };
+/// Makes a deposit. The second release makes every third one as a transfer.
+pub(super) async fn deposit(node: &AnyNode, number: u64) -> Result<usize, Error> {
+    if node.is::<First>() {
+        return node.typed::<First>().propose(FirstCommand::Deposit(number)).await;
+    }
+    let command = if number.is_multiple_of(3) { SecondCommand::Transfer } else { SecondCommand::Deposit };
+    node.typed::<Second>().propose(command(number)).await
 }
 
-impl AnyNode {
-    /// Starts a node with an initial state that no other slot has.
-    pub(super) async fn start(builder: Builder, release: Release, slot: usize) -> Result<Self, Error> {
-        let initial = First { founder: slot, deposits: Vec::new() };
-        match release {
-            Release::First => builder.start(initial).await.map(Self::First),
-            Release::Second => builder.start(Second::from(initial)).await.map(Self::Second),
-        }
+pub(super) async fn read(node: &AnyNode) -> Result<Second, Error> {
+    if node.is::<First>() {
+        return node.typed::<First>().read(First::clone).await.map(Second::from);
     }
-
-    /// Makes a deposit. The second release makes every third one as a transfer.
-    pub(super) async fn deposit(&self, number: u64) -> Result<usize, Error> {
-        match self {
-            Self::First(node) => node.propose(FirstCommand::Deposit(number)).await,
-            Self::Second(node) if number.is_multiple_of(3) => {
-                node.propose(SecondCommand::Transfer(number)).await
-            }
-            Self::Second(node) => node.propose(SecondCommand::Deposit(number)).await,
-        }
-    }
-
-    pub(super) async fn read(&self) -> Result<Second, Error> {
-        match self {
-            Self::First(node) => node.read(First::clone).await.map(Second::from),
-            Self::Second(node) => node.read(Second::clone).await,
-        }
-    }
-
-    pub(super) fn id(&self) -> NodeId {
-        either!(self, node => node.id())
-    }
-
-    pub(super) fn leader(&self) -> Option<NodeId> {
-        either!(self, node => node.leader())
-    }
-
-    pub(super) fn version(&self) -> u32 {
-        either!(self, node => node.version())
-    }
-
-    pub(super) async fn status(&self) -> Option<NodeStatus> {
-        either!(self, node => node.raft().status().await.ok())
-    }
-
-    pub(super) async fn freeze(&self) -> Option<(Snapshot, Box<dyn Frozen>)> {
-        either!(self, node => node.raft().freeze().await.ok())
-    }
-
-    pub(super) async fn members(&self) -> Result<Vec<MemberInfo>, Error> {
-        either!(self, node => node.members().await)
-    }
-
-    pub(super) async fn remove_member(&self, id: NodeId) -> Result<(), Error> {
-        either!(self, node => node.remove_member(id).await)
-    }
-
-    pub(super) async fn stopped(&self) -> Stopped {
-        either!(self, node => node.stopped().await)
-    }
-
-    pub(super) async fn shutdown(&self) {
-        either!(self, node => node.shutdown().await);
-    }
+    node.typed::<Second>().read(Second::clone).await
 }

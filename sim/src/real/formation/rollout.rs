@@ -81,8 +81,10 @@ pub(super) fn upgrade_all(world: &World) {
     (0..world.hosts.len()).for_each(|slot| install(world, slot, Release::Second, &mut rng));
 }
 
-pub(super) async fn until_switched(world: &World) {
-    while world.running().iter().filter(|running| running.node.version() == 2).count() < world.hosts.len() {
+pub(super) async fn until_switched(world: &World, version: u32) {
+    while world.running().iter().filter(|running| running.node.version() == version).count()
+        < world.hosts.len()
+    {
         sleep(POLL).await;
     }
 }

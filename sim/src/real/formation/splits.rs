@@ -12,6 +12,7 @@ use super::{
     hosts::{Mishap, Running, World},
     lab::some_hosts,
     operator::{POLL, end, lose},
+    releases,
 };
 use crate::{
     real::env::{lock, sleep},
@@ -77,7 +78,7 @@ pub(super) async fn restore(world: &World, rng: &mut Rng) {
 }
 
 async fn back_up(Running { node, key, .. }: &Running) -> Option<Archive> {
-    let deposits = node.read().await.ok()?.deposits;
+    let deposits = releases::read(node).await.ok()?.deposits;
     let (snapshot, frozen) = node.freeze().await?;
     let number = key.cluster ^ snapshot.last.index.0;
     let mut state = Vec::new();

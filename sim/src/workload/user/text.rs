@@ -69,12 +69,17 @@ pub(crate) fn replies(expected: &[u8], found: &[u8]) -> String {
 
 /// Formats the lines in which two `Debug` outputs differ.
 pub(crate) fn diff(expected: &str, found: &str) -> String {
+    labelled_diff(("reference", expected), ("replica", found))
+}
+
+/// Like [`diff`], with a label for each side.
+pub(crate) fn labelled_diff((first, expected): (&str, &str), (second, found): (&str, &str)) -> String {
     let (old, new): (Vec<&str>, Vec<&str>) = (expected.lines().collect(), found.lines().collect());
     if old == new {
         return "\n  the states are not equal, but their Debug output is".to_owned();
     }
     let head = old.iter().zip(&new).take_while(|(a, b)| a == b).count();
-    let context = head.checked_sub(1).map(|line| old[line]);
+    let context = context(&old[..head]);
     let (old, new) = (&old[head..], &new[head..]);
     let tail = old.iter().rev().zip(new.iter().rev()).take_while(|(a, b)| a == b).count();
     let (old, new) = (&old[..old.len() - tail], &new[..new.len() - tail]);
@@ -83,8 +88,8 @@ pub(crate) fn diff(expected: &str, found: &str) -> String {
     if sides.iter().all(|(_, lines)| lines.is_empty()) {
         sides = [('-', old.to_vec()), ('+', new.to_vec())];
     }
-    let mut out = "\n  state (- reference, + replica):".to_owned();
-    if let Some(line) = context {
+    let mut out = format!("\n  state (- {first}, + {second}):");
+    for line in context {
         let _infallible = write!(out, "\n    {}", printable(line));
     }
     for (sign, lines) in sides {
@@ -96,6 +101,19 @@ pub(crate) fn diff(expected: &str, found: &str) -> String {
         }
     }
     out
+}
+
+/// Returns the last of `lines`, preceded by those that open the structures around it.
+fn context<'a>(lines: &[&'a str]) -> Vec<&'a str> {
+    let indentation = |line: &str| line.len() - line.trim_start().len();
+    let mut context: Vec<&str> = Vec::new();
+    for line in lines.iter().rev() {
+        if context.last().is_none_or(|inner| indentation(line) < indentation(inner)) {
+            context.push(line);
+        }
+    }
+    context.reverse();
+    context
 }
 
 /// Returns the `lines` that have no counterpart in `other`.
@@ -141,6 +159,7 @@ mod tests {
         assert_eq!(lines("a\nb", "b\na"), "- a|- b|+ b|+ a");
         assert_eq!(lines("a", "a\na"), "a|+ a");
         assert!(diff("", &"a\n".repeat(20)).ends_with("+ (8 more lines)"));
+        assert_eq!(lines("A\n b\n c\n  1\n  2", "A\n b\n c\n  1\n  3"), "A|c|1|- 2|+ 3");
         assert!(diff("a", "a").contains("their Debug output is"));
     }
 }

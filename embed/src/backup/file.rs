@@ -1,0 +1,131 @@
+//! Writes and reads one backup file.
+
+use std::{
+    fmt::Display,
+    io::Write,
+    panic::resume_unwind,
+    path::{Path, PathBuf},
+};
+
+use quorate_core::{Frozen, Sink, StateError, StateMachine};
+use quorate_runtime_tokio::{self as runtime, FreezeError, SnapshotSource};
+use quorate_storage_redb::{ArchiveHeader, ArchiveReader, ArchiveWriter, Identity};
+use tokio::task::spawn_blocking;
+
+use super::partial::{Partial, failed, refuse_existing};
+use crate::{Error, Result};
+
+/// Saves the state of the cluster with the id `cluster` as `file`, which must not exist.
+pub(crate) async fn save<M: StateMachine>(
+    raft: &runtime::Node<M>,
+    cluster: u64,
+    file: PathBuf,
+) -> Result<()> {
+    refuse_existing(&file)?;
+    let (header, state) = freeze(raft, cluster).await?;
+    blocking(move || {
+        let partial = write_verified(&file, &header, &*state)?;
+        refuse_existing(&file)?;
+        partial.publish(&file)
+    })
+    .await
+}
+
+/// Returns a state with every write that any node has acknowledged.
+pub(super) async fn freeze<M: StateMachine>(
+    raft: &runtime::Node<M>,
+    cluster: u64,
+) -> Result<(ArchiveHeader, Box<dyn Frozen>)> {
+    let (snapshot, state) = raft.freeze().await.map_err(|error| match error {
+        FreezeError::Read(error) => error.into(),
+        FreezeError::Unsupported => Error::Refused(error.to_string()),
+    })?;
+    let identity = Identity { cluster: cluster.into(), node: raft.id() };
+    Ok((ArchiveHeader { identity, group: raft.group(), snapshot }, state))
+}
+
+/// Writes a backup under a temporary name next to `file`, syncs it, and reads it back.
+pub(super) fn write_verified(file: &Path, header: &ArchiveHeader, state: &dyn Frozen) -> Result<Partial> {
+    let partial = Partial::create(file)?;
+    write_archive(partial.file(), header, state)
+        .map_err(|error| failed("can't write", partial.path(), error))?;
+    partial.sync()?;
+    let verified = ArchiveReader::open(partial.path()).and_then(|mut reader| reader.verify());
+    verified.map_err(|error| failed("can't verify", partial.path(), error))?;
+    Ok(partial)
+}
+
+/// Writes `state` as an archive, without syncing it.
+///
+/// # Errors
+/// If the state cannot be serialized, or `out` fails.
+pub fn write_archive(out: impl Write, header: &ArchiveHeader, state: &dyn Frozen) -> Result<(), StateError> {
+    struct ArchiveSink<W>(ArchiveWriter<W>);
+
+    impl<W: Write> Sink for ArchiveSink<W> {
+        fn put(&mut self, bytes: &[u8]) -> Result<(), StateError> {
+            Ok(self.0.write(bytes)?)
+        }
+    }
+
+    let mut sink = ArchiveSink(ArchiveWriter::new(out, header)?);
+    state.write(&mut sink)?;
+    sink.0.finish()?;
+    Ok(())
+}
+
+/// A backup whose checksums have been verified.
+pub(crate) struct Verified {
+    pub(crate) path: PathBuf,
+    /// The [origin](quorate_core::Store::origin) of the clusters that are restored from it.
+    pub(crate) fingerprint: u64,
+}
+
+impl Verified {
+    pub(crate) async fn open(path: PathBuf) -> Result<Self> {
+        blocking(move || {
+            let fingerprint = ArchiveReader::open(&path).and_then(|mut reader| {
+                reader.verify()?;
+                reader.fingerprint()
+            });
+            let advice =
+                "Check the path, or use another backup. If this node was restored before, remove `restore`";
+            let fingerprint = fingerprint.map_err(|error| refusal(&path, &error, advice))?;
+            Ok(Self { path, fingerprint })
+        })
+        .await
+    }
+
+    /// Checks that `machine` can load the state, and returns the archive.
+    pub(crate) async fn check_with(&self, mut machine: impl StateMachine) -> Result<ArchiveReader> {
+        let path = self.path.clone();
+        blocking(move || {
+            let advice = "Restore it with the application that wrote it, in the same or a later release";
+            let open = || ArchiveReader::open(&path).map_err(|error| refusal(&path, &error, "Try again"));
+            let loaded = machine.restore(&mut SnapshotSource::new(open()?));
+            loaded.map_err(|error| refusal(&path, &error, advice))?;
+            open()
+        })
+        .await
+    }
+
+    /// Returns the error for a restore that was refused before it changed anything.
+    pub(crate) fn refusal(&self, why: &dyn Display, advice: &str) -> Error {
+        refusal(&self.path, why, advice)
+    }
+}
+
+fn refusal(path: &Path, why: &dyn Display, advice: &str) -> Error {
+    let why = why.to_string();
+    Error::Backup(format!("{} was not restored: {}. {advice}", path.display(), why.trim_end_matches('.')))
+}
+
+/// Runs `job` on a thread that may block.
+pub(super) async fn blocking<T: Send + 'static>(
+    job: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    spawn_blocking(job).await.unwrap_or_else(|error| match error.try_into_panic() {
+        Ok(panic) => resume_unwind(panic),
+        Err(_) => Err(Error::Backup("the runtime is shutting down".into())),
+    })
+}

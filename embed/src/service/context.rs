@@ -1,0 +1,140 @@
+//! [`Context`]: what a command can do besides changing the state.
+
+use std::{
+    fmt,
+    time::{Duration, SystemTime},
+};
+
+use quorate_core::{Index, LogId};
+
+use super::{Timeline, TimerId};
+use crate::{Replicate, app::Formats};
+
+/// The time, random numbers, timers and events of a [`Service`](super::Service). Every replica gets the same values.
+///
+/// To call `apply` in a unit test, pass `&mut Context::default()`. Its time is the Unix epoch, and its timers never
+/// fire.
+pub struct Context<S: Replicate> {
+    pub(crate) timeline: Timeline,
+    pub(crate) version: u32,
+    /// The events that have not been published yet.
+    pub(crate) events: Vec<S::Event>,
+    /// Why a command could not be scheduled.
+    pub(crate) failure: Option<String>,
+    index: Index,
+    /// The state of a SplitMix64 generator.
+    random: u64,
+}
+
+impl<S: Replicate> Context<S> {
+    pub(crate) const fn new(timeline: Timeline, entry: LogId, seed: u64, version: u32) -> Self {
+        let random = seed ^ mix(entry.index.0);
+        Self { timeline, version, events: Vec::new(), failure: None, index: entry.index, random }
+    }
+
+    /// Returns the time at which the leader accepted the command. It never goes back.
+    ///
+    /// It advances with the leader's monotonic clock, and catches up with the wall clock as far as two nodes agree. One
+    /// wrong wall clock therefore does not move it, unless the node has no peers.
+    #[must_use]
+    pub fn now(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + self.timeline.now()
+    }
+
+    /// Returns 64 random bits. They can be predicted from earlier ones, so **do not use them for secrets**.
+    pub const fn random(&mut self) -> u64 {
+        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        mix(self.random)
+    }
+
+    /// Returns the index of the command's log entry. It never decreases, but several commands can share one.
+    #[must_use]
+    pub const fn index(&self) -> u64 {
+        self.index.0
+    }
+
+    /// Returns the [version](crate::App#upgrades) of the state.
+    #[must_use]
+    pub const fn version(&self) -> u32 {
+        self.version
+    }
+
+    /// Sends `event` to this replica's [subscribers](crate::Node::subscribe), once the command has returned.
+    pub fn emit(&mut self, event: S::Event) {
+        self.events.push(event);
+    }
+
+    /// Applies `command` exactly once after `delay`, and discards its reply. The timer survives failovers, restarts,
+    /// snapshots and backups.
+    ///
+    /// It **never fires early**: at least `delay` has passed since the current command was proposed, as measured by the
+    /// leaders' monotonic clocks. It is late by the time of a commit or two. Time also does not count if a new leader
+    /// was not running then, as when the whole cluster was down. Such a crash loses up to 10 s more, so a cluster
+    /// that crashes more often than that can postpone a timer indefinitely.
+    ///
+    /// Timers fire in the order of their due times, before the commands that follow. If more than 1,000 are due at
+    /// once, commands run in between. Pending timers are held in memory, and cost one log entry in 10 s while the
+    /// cluster is idle.
+    ///
+    /// If `command` cannot be [encoded](crate::App#encoding), the timer never fires. The error is logged, and the
+    /// proposer of the current command gets it as [`Error::Reply`](crate::Error::Reply).
+    pub fn schedule(&mut self, delay: Duration, command: S::Command) -> TimerId {
+        let id = self.timeline.reserve(self.index, delay);
+        match S::encode(command, Formats::All) {
+            Ok(command) => self.timeline.set(id, &command),
+            Err(error) => self.failure = Some(format!("a scheduled command was dropped: {error}")),
+        }
+        id
+    }
+
+    /// Cancels a timer. Returns `false` if it has already fired or been cancelled.
+    pub fn cancel(&mut self, timer: TimerId) -> bool {
+        self.timeline.cancel(timer).is_some()
+    }
+}
+
+impl<S: Replicate> Default for Context<S> {
+    /// Returns a context at the release's own version.
+    fn default() -> Self {
+        Self::new(Timeline::NEW, LogId::ZERO, 0, S::RELEASE)
+    }
+}
+
+impl<S: Replicate> fmt::Debug for Context<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Context")
+            .field("now", &self.now())
+            .field("index", &self.index())
+            .field("version", &self.version)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The output function of SplitMix64. Part of the format: a replay must draw the same numbers.
+pub(super) const fn mix(value: u64) -> u64 {
+    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    value ^ (value >> 31)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    struct Nothing;
+
+    impl crate::App for Nothing {
+        type Command = ();
+        type Reply = ();
+
+        fn apply(&mut self, (): ()) {}
+    }
+
+    /// The first outputs of SplitMix64 for the seed 0.
+    #[test]
+    fn the_random_numbers_are_stable() {
+        let mut cx = Context::<Nothing>::default();
+        assert_eq!([cx.random(), cx.random()], [0xe220_a839_7b1d_cdaf, 0x6e78_9e6a_a1b9_65f4]);
+    }
+}

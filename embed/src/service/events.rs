@@ -1,0 +1,81 @@
+//! [`Events`]: a subscription to what a replica emits.
+
+use std::{
+    fmt,
+    future::poll_fn,
+    pin::Pin,
+    task::{self, Poll, ready},
+};
+
+use futures_core::Stream;
+use quorate_runtime_tokio::BoxFuture;
+use tokio::sync::broadcast::{self, Receiver, error::RecvError};
+
+/// The replica's end of the channel. It is the only strong one, so the subscriptions end with the replica.
+pub(crate) type Publisher<E> = broadcast::Sender<Result<E, Gap>>;
+
+/// The node's end of the channel, from which it subscribes.
+pub(crate) type Topic<E> = broadcast::WeakSender<Result<E, Gap>>;
+
+type Received<E> = (Option<Result<E, Gap>>, Receiver<Result<E, Gap>>);
+
+/// The events of one replica in the order of the log, from [`Node::subscribe`](crate::Node::subscribe). Also a
+/// [`Stream`]. It ends once the node has stopped.
+#[must_use = "a subscription does nothing unless it is read"]
+pub struct Events<E> {
+    /// `None` after the end.
+    receiving: Option<BoxFuture<Received<E>>>,
+}
+
+/// Some events were missed. The subscription continues with later ones.
+///
+/// To get a complete view again, call [`Node::subscribe_from`](crate::Node::subscribe_from).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Gap {
+    /// The subscriber fell behind by more than [`Builder::event_buffer`](crate::Builder::event_buffer).
+    #[error("events were missed, because the subscriber was too slow; read the state again")]
+    Lagged,
+    /// The node fell behind its cluster, and received a snapshot in place of the commands.
+    #[error("events may have been missed, because the node has restored a snapshot; read the state again")]
+    Snapshot,
+}
+
+impl<E: Clone + Send + 'static> Events<E> {
+    pub(crate) fn of(topic: &Topic<E>) -> Self {
+        Self { receiving: topic.upgrade().map(|publisher| receive(publisher.subscribe())) }
+    }
+
+    /// Waits for the next event or gap. Returns `None` once the node has stopped. Cancelling the call loses nothing.
+    pub async fn next(&mut self) -> Option<Result<E, Gap>> {
+        poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
+    }
+}
+
+fn receive<E: Clone + Send + 'static>(mut receiver: Receiver<Result<E, Gap>>) -> BoxFuture<Received<E>> {
+    Box::pin(async move {
+        let item = match receiver.recv().await {
+            Ok(item) => Some(item),
+            Err(RecvError::Lagged(_)) => Some(Err(Gap::Lagged)),
+            Err(RecvError::Closed) => None,
+        };
+        (item, receiver)
+    })
+}
+
+impl<E: Clone + Send + 'static> Stream for Events<E> {
+    type Item = Result<E, Gap>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Option<Self::Item>> {
+        let Some(receiving) = &mut self.receiving else { return Poll::Ready(None) };
+        let (item, receiver) = ready!(receiving.as_mut().poll(cx));
+        self.receiving = item.is_some().then(|| receive(receiver));
+        Poll::Ready(item)
+    }
+}
+
+impl<E> fmt::Debug for Events<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Events").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,53 @@
+//! What `quorate-sim` needs to watch and drive a service. Not a stable interface.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_core::Entry;
+use serde::{Serialize, de::DeserializeOwned};
+
+pub use crate::app::outlet::{Cause, Effect, Observer};
+use crate::{
+    CodecError, Machine,
+    app::{Formats, outlet::Outlet},
+    service::{
+        Service,
+        envelope::{Envelope, Stamp},
+        events::Publisher,
+    },
+};
+
+/// Returns a machine at `version` that belongs to no node, and reports to `observer`.
+pub fn machine<S: Service>(state: S, version: u32, observer: Arc<dyn Observer<S>>) -> Machine<S> {
+    let outlet = Outlet { events: Publisher::new(1), monitor: Arc::default(), observer: Some(observer) };
+    let mut machine = Machine::new(state).connected_to(outlet);
+    machine.version = version;
+    machine
+}
+
+/// Returns the entry that a leader appends at `time`, in µs since the Unix epoch. An empty command makes it a tick.
+#[must_use]
+pub fn stamped(command: &[u8], time: u64, seed: u64) -> Bytes {
+    Envelope { fence: 0, wall: time, seed, stamp: Stamp { reading: time, ..Stamp::default() } }.seal(command)
+}
+
+/// Migrates a machine that belongs to no node to `version`, in the log entry `entry`.
+pub fn migrate<S: Service>(machine: &mut Machine<S>, entry: &Entry, version: u32) {
+    machine.migrate(entry.id, Envelope::open(&entry.payload).0, machine.version + 1..=version);
+}
+
+/// Checks that `state` would survive a snapshot.
+///
+/// # Errors
+/// If it would be decoded as another state, or not at all.
+pub fn check_snapshot<S: Service>(state: &S) -> Result<(), CodecError> {
+    Machine::new(state.clone()).export().map(drop)
+}
+
+/// Encodes a command as [`Node::propose`](crate::Node::propose) does.
+///
+/// # Errors
+/// If it would be decoded as another command, or not at all.
+pub fn encode_command<T: Serialize + DeserializeOwned>(command: &T) -> Result<Bytes, CodecError> {
+    crate::app::encode_command(command, Formats::All)
+}

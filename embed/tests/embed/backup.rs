@@ -1,0 +1,204 @@
+//! Backups, restores and recovery.
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicU32, Ordering::Relaxed},
+    time::Duration,
+};
+
+use quorate::{Builder, Error, Node, backup::Recovery, testing::Cluster};
+
+use crate::{
+    diary::{Diary, later, note, numbers},
+    support::{Counter, Site, open, stop_all, until, within},
+};
+
+async fn start(builder: Builder) -> quorate::Result<Node<Diary>> {
+    within(builder.start(Diary::default())).await
+}
+
+async fn refusal(builder: Builder) -> String {
+    match start(builder).await {
+        Err(Error::Backup(why)) => why,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Writes a backup with one note, and with a timer for note 0 that is due after a second.
+async fn backup_of(root: &Path, number: u32) -> PathBuf {
+    let node = open(root.join(format!("source-{number}")), Diary::default()).await.unwrap();
+    note(&node, number).await;
+    later(&node, 1, 0).await;
+    let file = root.join(format!("{number}.backup"));
+    node.backup(&file).await.unwrap();
+    node.shutdown().await;
+    file
+}
+
+#[tokio::test]
+async fn a_backup_is_private_and_replaces_no_file() {
+    let root = tempfile::tempdir().unwrap();
+    let file = backup_of(root.path(), 1).await;
+    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+    let before = fs::read(&file).unwrap();
+    let node = open(root.path().join("other"), Diary::default()).await.unwrap();
+    for (path, expected) in [(file.clone(), "already exists"), (root.path().join("no/such"), "can't write")] {
+        assert!(
+            matches!(node.backup(path).await, Err(Error::Backup(why)) if why.contains(expected)),
+            "{expected}"
+        );
+    }
+    assert_eq!(fs::read(&file).unwrap(), before);
+}
+
+#[tokio::test]
+async fn all_nodes_restore_one_cluster_and_restart_with_the_same_setting() {
+    let site = Site::new(3);
+    let file = backup_of(site.root.path(), 7).await;
+    let start_all = || site.start_each(|builder| builder.restore(&file), |_| Diary::default());
+    let nodes = start_all().await;
+    until(async || numbers(&nodes[0]).await == [7, 0]).await;
+    note(&nodes[1], 8).await;
+    assert_eq!(nodes[2].members().await.unwrap().len(), 3);
+    stop_all(&nodes).await;
+
+    let nodes = start_all().await;
+    assert_eq!(numbers(&nodes[2]).await, [7, 0, 8]);
+    nodes[0].shutdown().await;
+    fs::remove_dir_all(site.dir(0)).unwrap();
+    let other = backup_of(site.root.path(), 9).await;
+    assert!(refusal(site.builder(0).restore(other)).await.contains("which has other data"));
+    assert_eq!(numbers(&start(site.builder(0).restore(&file)).await.unwrap()).await, [7, 0, 8]);
+}
+
+#[tokio::test]
+async fn a_restore_that_would_lose_data_or_cannot_work_changes_nothing() {
+    let root = tempfile::tempdir().unwrap();
+    let path = |name: &str| root.path().join(name);
+    let file = backup_of(root.path(), 1).await;
+    let into = |dir: &str, file: &Path| quorate::builder(path(dir)).restore(file);
+    assert!(refusal(into("source-1", &file)).await.contains("already holds other data"));
+    assert_eq!(numbers(&start(quorate::builder(path("source-1"))).await.unwrap()).await[0], 1);
+
+    let mut bytes = fs::read(&file).unwrap();
+    fs::write(path("short"), &bytes[..bytes.len() - 1]).unwrap();
+    let in_state = bytes.len() - 40;
+    bytes[in_state] ^= 1;
+    fs::write(path("flipped"), bytes).unwrap();
+    let foreign = open(path("counter"), Counter::default()).await.unwrap();
+    foreign.backup(path("foreign")).await.unwrap();
+    for (name, advice) in [
+        ("missing", "use another backup"),
+        ("short", "use another backup"),
+        ("flipped", "use another backup"),
+        ("foreign", "the application that wrote it"),
+    ] {
+        let why = refusal(into("new", &path(name))).await;
+        assert!(why.contains(name) && why.contains(advice), "{why}");
+    }
+    assert_eq!(numbers(&start(into("new", &file)).await.unwrap()).await[0], 1);
+}
+
+#[tokio::test]
+async fn scheduled_backups_are_rotated_and_a_failure_is_in_the_status() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path().join("backups");
+    let builder = |interval, keep| quorate::builder(root.path().join("data")).backups(&dir, interval, keep);
+    let second = Duration::from_secs(1);
+    for invalid in [builder(second / 2, 2), builder(second, 0), builder(second, 2).event_buffer(0)] {
+        assert!(matches!(start(invalid).await, Err(Error::Config(_))));
+    }
+    fs::write(&dir, "").unwrap();
+    assert!(refusal(builder(second, 2)).await.contains("can't create the backup directory"));
+    fs::remove_file(&dir).unwrap();
+
+    let node = start(builder(second, 2)).await.unwrap();
+    let files = || {
+        let all = fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path());
+        let mut files: Vec<_> = all.filter(|file| file.extension().unwrap() == "backup").collect();
+        files.sort();
+        files
+    };
+    until(async || !files().is_empty()).await;
+    let first = files().remove(0);
+    note(&node, 1).await;
+    until(async || !first.exists() && files().len() == 2).await;
+
+    let moved = root.path().join("moved");
+    fs::rename(&dir, &moved).unwrap();
+    until(async || node.status().await.problem.is_some_and(|why| why.contains("backup failed"))).await;
+    fs::rename(&moved, &dir).unwrap();
+    until(async || node.status().await.problem.is_none()).await;
+    node.shutdown().await;
+    let restored =
+        start(quorate::builder(root.path().join("new")).restore(files().pop().unwrap())).await.unwrap();
+    assert_eq!(numbers(&restored).await, [1]);
+}
+
+#[tokio::test]
+async fn a_survivor_is_recovered_and_the_others_join_it() {
+    let site = Site::new(3);
+    let nodes = site.start_each(|builder| builder, |_| Diary::default()).await;
+    note(&nodes[0], 1).await;
+    numbers(&nodes[0]).await;
+    assert!(matches!(Recovery::inspect(site.dir(0)), Err(Error::Backup(_))), "the node is running");
+    stop_all(&nodes).await;
+    for lost in 1..3 {
+        fs::remove_dir_all(site.dir(lost)).unwrap();
+    }
+
+    let recovery = Recovery::inspect(site.dir(0)).unwrap();
+    assert!(recovery.to_string().contains("must be destroyed") && recovery.last_entry().index.0 > 3);
+    let stale = Recovery::inspect(site.dir(0)).unwrap();
+    recovery.force_single().unwrap();
+    assert!(stale.force_single().unwrap_err().to_string().contains("has changed"));
+    assert!(Recovery::inspect(site.dir(0)).unwrap_err().to_string().contains("already the only member"));
+    let nodes = site.start_each(|builder| builder, |_| Diary::default()).await;
+    note(&nodes[1], 2).await;
+    assert_eq!(numbers(&nodes[2]).await, [1, 2]);
+    assert_eq!(nodes[0].members().await.unwrap().len(), 3);
+}
+
+#[tokio::test]
+async fn a_restore_waits_for_a_peer_that_may_have_newer_data() {
+    let site = Site::new(3);
+    let file = backup_of(site.root.path(), 1).await;
+    stop_all(&site.start_each(|builder| builder, |_| Diary::default()).await).await;
+    fs::remove_dir_all(site.dir(0)).unwrap();
+    let builder = site.builder(0).peers(&site.addresses[..2]).restore(file);
+    let health = builder.health();
+    let until_waiting = async |why: &str| {
+        let expected = format!("known to be empty, and {} {why}", site.addresses[1]);
+        until(async || health.status().await.problem.is_some_and(|why| why.contains(&expected))).await;
+    };
+    let _waiting = tokio::spawn(start(builder));
+    until_waiting("does not answer").await;
+    fs::remove_file(site.dir(1).join("quorate.store")).unwrap();
+    let _damaged = tokio::spawn(start(site.builder(1)));
+    until_waiting("has data").await;
+}
+
+#[tokio::test]
+async fn restored_nodes_that_have_only_fired_timers_still_join_each_other() {
+    let root = tempfile::tempdir().unwrap();
+    let file = backup_of(root.path(), 1).await;
+    tokio::time::pause();
+    let starts = AtomicU32::new(0);
+    // The first start of each node forms a cluster, and the second restores without peers.
+    let start = move |builder: Builder, _| {
+        let is_restoring = (2..4).contains(&starts.fetch_add(1, Relaxed));
+        if is_restoring { builder.peers([""; 0]).restore(&file) } else { builder }.start(Diary::default())
+    };
+    let mut cluster = Cluster::start_with(2, start).await.unwrap();
+    for position in 0..2 {
+        cluster.stop(position).await;
+        fs::remove_dir_all(cluster.dir(position)).unwrap();
+    }
+    cluster.restart(0..2).await.unwrap();
+    until(async || numbers(cluster.node(0)).await == [1, 0] && numbers(cluster.node(1)).await == [1, 0])
+        .await;
+    cluster.restart(0..2).await.unwrap();
+    assert_eq!(cluster.node(0).members().await.unwrap().len(), 2);
+}

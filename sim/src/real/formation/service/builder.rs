@@ -1,0 +1,319 @@
+//! [`AppBuilder`]: configures the simulation of a service.
+
+use std::{
+    fmt::{self, Debug},
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
+
+use quorate::{Node, service::Service};
+
+use super::{
+    Application,
+    fuzz::fuzz,
+    journal::COMMANDS,
+    program::{AnyProgram, Condition, Program, Routine, while_leader},
+};
+use crate::{
+    Counts, Failure, Options, Profile, Stack, Summary, Without,
+    engine::runner::run_seeds_with,
+    workload::{Random, custom::Custom},
+};
+
+const DEFAULT_SEEDS: Range<u64> = 0..20;
+
+/// Simulates a service of the `quorate` crate, with your own async code on real [`Node`]s. Get it from
+/// [`Builder::app`](crate::Builder::app).
+///
+/// ```
+/// # use serde::{Deserialize, Serialize};
+/// #[derive(Clone, Default, Debug, Serialize, Deserialize)]
+/// struct Stock {
+///     items: i64,
+/// }
+///
+/// impl quorate::App for Stock {
+///     type Command = i64;
+///     type Reply = ();
+///
+///     fn apply(&mut self, change: i64) {
+///         self.items += change;
+///     }
+/// }
+///
+/// let failure = quorate_sim::Simulation::builder()
+///     .app(Stock::default)
+///     .invariant("the stock is never negative", |stock| stock.items >= 0)
+///     .client(|node, _rng| async move {
+///         // The bug: another client can take the last item after this read.
+///         let items = node.read(|stock| stock.items).await?;
+///         node.propose(if items > 0 { -1 } else { 1 }).await
+///     })
+///     .run()
+///     .unwrap_err();
+/// assert!(failure.to_string().contains("the stock is never negative"), "{failure}");
+/// ```
+///
+/// Each seed forms a cluster of the code that ships, on simulated disks and connections in virtual time. For 15 s it
+/// injects partitions, crashes, slow and failing disks, lost data directories and a wrong wall clock, with frequent
+/// snapshots and small [event buffers](quorate::Builder::event_buffer). Then the cluster must recover.
+///
+/// | Failure | Cause |
+/// | --- | --- |
+/// | `invariant`, `eventually` | One of your conditions does not hold |
+/// | `client` | A client or task panicked, or returned an error that no fault explains |
+/// | `determinism` | One command leads to different states, timers, replies or events on two replicas |
+/// | `version` | Two releases have different states or timers before the switch |
+/// | `encoding` | The state or a scheduled command would not survive serialization |
+/// | `panic` | `apply`, `migrate` or an invariant panicked |
+///
+/// A seed repeats exactly if your code takes time from `tokio::time` and random numbers from its generator, does no
+/// I/O, and uses `biased;` in every `select!`. Seeds run in parallel, so closures must not share mutable state. A panic
+/// in a task that your code spawns is noticed only if it awaits the task. Virtual time passes only while all tasks wait,
+/// so a loop that polls must sleep. States are compared by their `state_hash`.
+#[derive(Clone)]
+#[must_use = "nothing runs before `run` or `fuzz` is called"]
+pub struct AppBuilder<S: Service> {
+    program: Program<S>,
+    /// The release before [`AppBuilder::upgrade_to`].
+    previous: Option<Arc<dyn AnyProgram>>,
+    /// Its conditions, which apply unless this release has its own.
+    inherited_invariants: Vec<Condition<S>>,
+    inherited_outcomes: Vec<Condition<S>>,
+    options: Options,
+    seeds: Range<u64>,
+    jobs: usize,
+    mistake: Option<&'static str>,
+}
+
+impl<S: Service<Command: Debug, Reply: Debug, Event: Debug> + Debug> AppBuilder<S> {
+    pub(crate) fn new(
+        new: impl Fn() -> S + Send + Sync + 'static,
+        options: Options,
+        seeds: Option<Range<u64>>,
+        jobs: usize,
+        mistake: Option<&'static str>,
+    ) -> Self {
+        let seeds = seeds.unwrap_or(DEFAULT_SEEDS);
+        Self {
+            program: Program::new(new),
+            previous: None,
+            inherited_invariants: Vec::new(),
+            inherited_outcomes: Vec::new(),
+            options,
+            seeds,
+            jobs,
+            mistake,
+        }
+    }
+
+    /// Adds a condition that must hold on every replica after every command, timer and migration.
+    pub fn invariant(
+        mut self,
+        name: impl Into<String>,
+        holds: impl Fn(&S) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.program.invariants.push((name.into(), Arc::new(holds)));
+        self
+    }
+
+    /// Adds a condition that must come to hold within two minutes after the faults and the clients have stopped.
+    pub fn eventually(
+        mut self,
+        name: impl Into<String>,
+        holds: impl Fn(&S) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.program.outcomes.push((name.into(), Arc::new(holds)));
+        self
+    }
+
+    /// Adds a kind of client. Three clients run at a time, each on a random node, and are replaced when they return or
+    /// their node crashes. Check replies with `assert!`, and pass errors on with `?`.
+    pub fn client<F>(mut self, client: impl Fn(Node<S>, Random) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = quorate::Result<()>> + Send + 'static,
+    {
+        self.program.clients.push(routine(client));
+        self
+    }
+
+    /// Adds a task that runs on every node from each of its starts, such as a subscriber. If it returns an error that a
+    /// fault explains, it starts again.
+    pub fn task<F>(mut self, task: impl Fn(Node<S>, Random) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = quorate::Result<()>> + Send + 'static,
+    {
+        self.program.tasks.push(routine(task));
+        self
+    }
+
+    /// Adds a task that every node runs [while it leads](Node::while_leader), with a fenced handle.
+    pub fn leader_task<F>(self, task: impl Fn(Node<S>, Random) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = quorate::Result<()>> + Send + 'static,
+    {
+        let task = routine(task);
+        self.task(move |node, rng| while_leader(node, task.clone(), rng))
+    }
+
+    /// Adds a client that proposes one command from `next`. [`fuzz`](AppBuilder::fuzz) takes its commands from here.
+    pub fn commands(mut self, next: impl Fn(&mut Random) -> S::Command + Send + Sync + 'static) -> Self
+    where
+        S::Command: Send,
+        S::Reply: Send,
+    {
+        let next = Arc::new(next);
+        self.program.commands.push(next.clone());
+        self.client(move |node, mut rng| {
+            let command = next(&mut rng);
+            async move { node.propose(command).await.map(drop) }
+        })
+    }
+
+    /// Adds a second release. After a third of the faults, nodes are upgraded to it and rolled back at random, and in
+    /// the end all run it. Until the cluster switches, both releases must compute the same states.
+    ///
+    /// The clients and tasks that were added so far run only on nodes of the first release, so add those of the second
+    /// after this call. The earlier conditions also apply to each of its states that can be decoded as the first
+    /// release's type, unless you add new conditions of the same kind.
+    pub fn upgrade_to<T>(self, new: impl Fn() -> T + Send + Sync + 'static) -> AppBuilder<T>
+    where
+        T: Service<Command: Debug, Reply: Debug, Event: Debug> + Debug,
+    {
+        let Self { program, previous, options, seeds, jobs, mistake, .. } = self;
+        let is_downgrade = T::VERSION < S::VERSION;
+        let mistake = mistake
+            .or(previous.map(|_| "`upgrade_to` was called twice: simulate each upgrade on its own"))
+            .or(is_downgrade.then_some("the release of `upgrade_to` has a lower `VERSION` than the first"));
+        AppBuilder {
+            program: Program::new(new),
+            inherited_invariants: program.invariants.iter().map(inherit).collect(),
+            inherited_outcomes: program.outcomes.iter().map(inherit).collect(),
+            previous: Some(Arc::new(program)),
+            options,
+            seeds,
+            jobs,
+            mistake,
+        }
+    }
+
+    /// Sets the range of seeds to run. The default, `0..20`, suits an unoptimized build. With `--release`, run
+    /// hundreds.
+    pub fn seeds(mut self, seeds: Range<u64>) -> Self {
+        self.seeds = seeds;
+        self
+    }
+
+    /// Sets the length of each run's fault phase, in virtual time. The default is 15 s.
+    pub fn duration(mut self, duration: Duration) -> Self {
+        self.options.duration = Some(duration.as_micros() as u64);
+        self
+    }
+
+    /// Sets the number of nodes, clamped to 1 to 9. The default is 3.
+    pub fn nodes(mut self, nodes: usize) -> Self {
+        self.options.nodes = Some(nodes.clamp(1, 9));
+        self
+    }
+
+    /// Sets the fault profile.
+    pub fn profile(mut self, profile: Profile) -> Self {
+        self.options.profile = profile;
+        self
+    }
+
+    /// Disables the given kinds of faults.
+    pub fn without(mut self, kinds: impl IntoIterator<Item = Without>) -> Self {
+        self.options.without.extend(kinds);
+        self
+    }
+
+    /// Sets the number of threads. The default is one per core.
+    pub fn jobs(mut self, jobs: usize) -> Self {
+        self.jobs = jobs.max(1);
+        self
+    }
+
+    /// Runs the seeds until one fails.
+    ///
+    /// # Errors
+    /// Returns the failure, whose [trace](Failure::trace) has every fault, command and log message, or `setup` if there
+    /// is nothing to run.
+    pub fn run(self) -> Result<Summary, Box<Failure>> {
+        let application = self.application()?;
+        if !application.first.has_clients_or_tasks() {
+            return Err(Failure::refused(
+                "the service has no workload: call `client` or `commands` after `app`",
+            ));
+        }
+        if self.seeds.is_empty() {
+            return Err(Failure::refused("the range of seeds is empty"));
+        }
+        Stack::Real.check(&self.options).map_err(|why| Failure::refused(&why.to_string()))?;
+        let custom = Custom { stack: Stack::Real, application: Some(application), ..Custom::default() };
+        let summary = run_seeds_with(self.seeds, &self.options, &custom, self.jobs, || true, |_| {});
+        match summary.violation.clone() {
+            None if !summary.counts.iter().any(|(name, count)| name == COMMANDS && count > 0) => Err(
+                Failure::refused("no command was applied in any run: check the errors that the clients get"),
+            ),
+            None => Ok(summary),
+            Some(violation) => Err(Failure::seeded(violation, self.options, custom)),
+        }
+    }
+
+    /// Applies [commands](AppBuilder::commands) that arbitrary `bytes` choose to two replicas, and checks the
+    /// invariants after each. The bytes also let time pass, restart a replica from a snapshot, and upgrade. There is no
+    /// cluster, so clients and tasks do not run. Call it from a fuzz target or a property test.
+    ///
+    /// # Errors
+    /// Returns the failure, whose [trace](Failure::trace) has every step, or `setup` if there are no commands.
+    pub fn fuzz(&self, bytes: &[u8]) -> Result<Counts, Box<Failure>> {
+        let application = self.application()?;
+        if !application.first.has_commands() {
+            return Err(Failure::refused("clients cannot be fuzzed: call `commands` after `app`"));
+        }
+        fuzz(&application, bytes)
+    }
+
+    pub(super) fn application(&self) -> Result<Application, Box<Failure>> {
+        if let Some(mistake) = self.mistake {
+            return Err(Failure::refused(mistake));
+        }
+        let mut last = self.program.clone();
+        if last.invariants.is_empty() {
+            last.invariants.clone_from(&self.inherited_invariants);
+        }
+        if last.outcomes.is_empty() {
+            last.outcomes.clone_from(&self.inherited_outcomes);
+        }
+        let last: Arc<dyn AnyProgram> = Arc::new(last);
+        Ok(match self.previous.clone() {
+            Some(first) => Application { first, second: Some(last) },
+            None => Application { first: last, second: None },
+        })
+    }
+}
+
+/// Turns a condition on the first release's state into one on the second's.
+fn inherit<S: Service, T: Service>((name, holds): &Condition<S>) -> Condition<T> {
+    let holds = holds.clone();
+    let as_first = |state: &T| quorate::decode::<S>(&quorate::encode(state).ok()?).ok();
+    (name.clone(), Arc::new(move |state| as_first(state).is_none_or(|state| holds(&state))))
+}
+
+fn routine<S: Service, F>(routine: impl Fn(Node<S>, Random) -> F + Send + Sync + 'static) -> Routine<S>
+where
+    F: Future<Output = quorate::Result<()>> + Send + 'static,
+{
+    Arc::new(move |node, rng| Box::pin(routine(node, rng)))
+}
+
+impl<S: Service> Debug for AppBuilder<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AppBuilder")
+            .field("options", &self.options)
+            .field("seeds", &self.seeds)
+            .finish_non_exhaustive()
+    }
+}

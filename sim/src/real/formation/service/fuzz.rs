@@ -1,0 +1,183 @@
+//! Drives two replicas of a service from arbitrary bytes. Raft only orders the commands, so no cluster is needed.
+//!
+//! The first replica is the reference. The second is the one that restarts from snapshots, and is upgraded first.
+
+use std::sync::Arc;
+
+use quorate::{Machine, service::Service, simulation};
+use quorate_core::{Entry, EntryKind, Index, LogId, StateError, StateMachine, Term};
+
+use super::{
+    super::{disk::START, releases::Release},
+    Application,
+    journal::{Journal, Witness},
+};
+use crate::{
+    Count, Counts, Failure, Violation,
+    check::violation::{Broken, Verdict, catching},
+    workload::{Random, user::text},
+};
+
+/// A machine of any service.
+pub(super) trait Replica {
+    /// Applies `entry`, as a migration if a version is given.
+    fn execute(&mut self, entry: &Entry, migration: Option<u32>) -> Verdict;
+    fn save(&self) -> Result<Vec<u8>, StateError>;
+    fn load(&mut self, snapshot: &[u8]) -> Result<(), StateError>;
+}
+
+impl<S: Service> Replica for Machine<S> {
+    fn execute(&mut self, entry: &Entry, migration: Option<u32>) -> Verdict {
+        if let Some(version) = migration {
+            simulation::migrate(self, entry, version);
+        } else if let Err(error @ quorate::CodecError::Encode(_)) =
+            quorate::decode::<S::Reply>(&self.apply(entry))
+        {
+            return Err(Broken("encoding", format!("a reply would not reach its caller: {error}")));
+        }
+        self.apply_error().map_or(Ok(()), |error| Err(Broken("encoding", text::error(&*error))))
+    }
+
+    fn save(&self) -> Result<Vec<u8>, StateError> {
+        let mut bytes = Vec::new();
+        self.freeze().ok_or("the replica has stopped")?.write(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    fn load(&mut self, mut snapshot: &[u8]) -> Result<(), StateError> {
+        self.restore(&mut snapshot)
+    }
+}
+
+pub(super) fn fuzz(application: &Application, bytes: &[u8]) -> Result<Counts, Box<Failure>> {
+    let journal = Journal::new(None);
+    let mut counts = Counts::default();
+    let verdict = catching(|| {
+        let mut pair = Pair::new(application, journal.clone())?;
+        for choice in bytes.chunks(4) {
+            pair.perform(choice)?;
+        }
+        counts[Count::Acknowledged] = pair.commands;
+        Ok(())
+    });
+    let Err(Broken(invariant, what)) = verdict else { return Ok(counts) };
+    let violation = journal.explain(Violation { invariant, seed: 0, at: 0, what });
+    Err(Failure::fuzzed(violation, journal.lines()))
+}
+
+struct Pair<'a> {
+    application: &'a Application,
+    journal: Arc<Journal>,
+    replicas: Vec<(Release, Box<dyn Replica>)>,
+    /// The snapshot of the initial state.
+    initial: Vec<u8>,
+    /// Every entry, with the version to which it migrates, if any.
+    log: Vec<(Entry, Option<u32>)>,
+    version: u32,
+    /// In µs since the Unix epoch.
+    time: u64,
+    commands: u64,
+}
+
+impl<'a> Pair<'a> {
+    fn new(application: &'a Application, journal: Arc<Journal>) -> Result<Self, Broken> {
+        let time = START.as_micros() as u64;
+        let (replicas, initial, log) = (Vec::new(), Vec::new(), Vec::new());
+        let mut pair = Self { application, journal, replicas, initial, log, version: 1, time, commands: 0 };
+        let reference = pair.create(0, Release::First, 1);
+        pair.initial = reference.save().map_err(|error| unusable(&error))?;
+        let second = pair.restored(1, Release::First, 1, &pair.initial)?;
+        pair.replicas = vec![(Release::First, reference), (Release::First, second)];
+        pair.migrate(Release::First)?;
+        Ok(pair)
+    }
+
+    /// Performs what up to four bytes choose: the first the kind, and the others the details.
+    fn perform(&mut self, choice: &[u8]) -> Verdict {
+        let details = choice.iter().skip(1).fold(0, |details, byte| details << 8 | u64::from(*byte));
+        match choice[0] % 16 {
+            0..=11 => self.propose(details),
+            // From 1 ms to 50 days.
+            12 | 13 => {
+                self.time = self.time.saturating_add(1000 << (details % 33));
+                self.append(&[], details, None)
+            }
+            14 => self.restart(1, self.replicas[1].0),
+            _ => self.upgrade(),
+        }
+    }
+
+    fn propose(&mut self, details: u64) -> Verdict {
+        let upgraded = self.application.program(self.replicas[0].0);
+        let program = if upgraded.has_commands() { upgraded } else { &self.application.first };
+        let Some(command) = program.command(self.version, &mut Random::new(details))? else { return Ok(()) };
+        self.commands += 1;
+        self.append(&command, details, None)
+    }
+
+    /// Upgrades the second replica, which replays the log. The next time, upgrades the reference and switches.
+    fn upgrade(&mut self) -> Verdict {
+        if self.application.second.is_none() || self.replicas[0].0 == Release::Second {
+            return Ok(());
+        }
+        if self.replicas[1].0 == Release::Second {
+            self.restart(0, Release::Second)?;
+            return self.migrate(Release::Second);
+        }
+        let mut replica = self.restored(1, Release::Second, 1, &self.initial)?;
+        for (entry, migration) in &self.log {
+            checked(&self.journal, replica.execute(entry, *migration))?;
+        }
+        self.replicas[1] = (Release::Second, replica);
+        Ok(())
+    }
+
+    fn migrate(&mut self, release: Release) -> Verdict {
+        self.version = self.application.program(release).version();
+        self.append(&[], 0, Some(self.version))
+    }
+
+    /// Replaces a replica by one of `release` that starts from its snapshot.
+    fn restart(&mut self, position: usize, release: Release) -> Verdict {
+        let snapshot = self.replicas[position].1.save().map_err(|error| unusable(&error))?;
+        self.replicas[position] = (release, self.restored(position, release, self.version, &snapshot)?);
+        Ok(())
+    }
+
+    fn append(&mut self, command: &[u8], seed: u64, migration: Option<u32>) -> Verdict {
+        let id = LogId::new(Term(1), Index(self.log.len() as u64 + 1));
+        let entry =
+            Entry { id, kind: EntryKind::Command, payload: simulation::stamped(command, self.time, seed) };
+        for (_, replica) in &mut self.replicas {
+            checked(&self.journal, replica.execute(&entry, migration))?;
+        }
+        self.log.push((entry, migration));
+        Ok(())
+    }
+
+    fn create(&self, position: usize, release: Release, version: u32) -> Box<dyn Replica> {
+        let witness = Witness { node: position + 1, release };
+        self.application.program(release).clone().replica(version, witness, self.journal.clone())
+    }
+
+    fn restored(
+        &self,
+        position: usize,
+        release: Release,
+        version: u32,
+        snapshot: &[u8],
+    ) -> Result<Box<dyn Replica>, Broken> {
+        let mut replica = self.create(position, release, version);
+        replica.load(snapshot).map_err(|error| unusable(&error))?;
+        Ok(replica)
+    }
+}
+
+/// Prefers what the journal has found, which names the step.
+fn checked(journal: &Journal, verdict: Verdict) -> Verdict {
+    journal.failure().map_or(verdict, Err)
+}
+
+fn unusable(error: &StateError) -> Broken {
+    Broken("encoding", text::error(&**error))
+}
