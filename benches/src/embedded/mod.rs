@@ -3,6 +3,7 @@
 //! measures the lower bounds on a proposal's latency: a datagram round trip between processes, and a redb
 //! commit while two other processes also commit.
 
+mod context;
 mod floor;
 mod machine;
 mod node;
@@ -44,6 +45,9 @@ struct Args {
     /// Compare the `quorate` crate with the runtime: throughput and idle memory
     #[arg(long, conflicts_with = "json")]
     overhead: bool,
+    /// Compare a service that uses its context with a plain `App`, and a million pending timers with a thousand
+    #[arg(long, conflicts_with_all = ["json", "overhead"])]
+    context: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -67,6 +71,8 @@ struct Place {
 enum Api {
     Runtime,
     App,
+    Baseline,
+    Service,
 }
 
 /// What it is to do. Each is answered with a line.
@@ -80,6 +86,8 @@ enum Step {
     RoundTrip { to: SocketAddr },
     /// Answered with [`Load`].
     Load { what: What, clients: u32, seconds: f64 },
+    /// Schedules timers, in a service.
+    Fill { timers: u32 },
     /// Answered with [`Used`].
     Used,
 }
@@ -143,6 +151,9 @@ pub fn main() -> Result<()> {
     let dir = args.dir.as_deref().unwrap_or(temporary.path());
     if args.overhead {
         return overhead::run(&args, dir);
+    }
+    if args.context {
+        return context::run(&args, dir);
     }
     let report = run(&args, dir)?;
     if args.json {

@@ -6,22 +6,30 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use hdrhistogram::Histogram;
+use quorate::service::Service;
 use quorate_core::{GroupId, Membership, NodeId, RoleKind};
 use quorate_runtime_tokio::{self as runtime, Consistency, NodeStatus};
 use quorate_storage_redb::{Identity, RedbStore};
 use quorate_transport_quic::{Options, QuicTransport, pki};
 use tokio::task::JoinSet;
 
-use super::{Api, CLUSTER, Load, Place, Step, Used, What, floor, machine::Count};
+use super::{
+    Api, CLUSTER, Load, Place, Step, Used, What,
+    context::{Baseline, Command, Watchdog},
+    floor,
+    machine::Count,
+};
 use crate::part;
 
 #[derive(Clone)]
 enum Node {
     Runtime(runtime::Node<Count>),
     App(quorate::Node<Count>),
+    Baseline(quorate::Node<Baseline>),
+    Service(quorate::Node<Watchdog>),
 }
 
 impl Node {
@@ -29,6 +37,8 @@ impl Node {
         match self {
             Self::Runtime(node) => drop(node.propose(command).await?),
             Self::App(node) => node.propose(command).await?,
+            Self::Baseline(node) => node.propose(Command::Feed(command)).await?,
+            Self::Service(node) => node.propose(Command::Feed(command)).await?,
         }
         Ok(())
     }
@@ -39,6 +49,7 @@ impl Node {
             Self::App(node) => {
                 node.raft().read_with(consistency, |replica| replica.machine().app().0).await?
             }
+            Self::Baseline(_) | Self::Service(_) => bail!("only commands are measured with --context"),
         })
     }
 
@@ -46,6 +57,8 @@ impl Node {
         Ok(match self {
             Self::Runtime(node) => node.status().await?,
             Self::App(node) => node.raft().status().await?,
+            Self::Baseline(node) => node.raft().status().await?,
+            Self::Service(node) => node.raft().status().await?,
         })
     }
 
@@ -53,6 +66,8 @@ impl Node {
         match self {
             Self::Runtime(node) => node.shutdown().await,
             Self::App(node) => node.shutdown().await,
+            Self::Baseline(node) => node.shutdown().await,
+            Self::Service(node) => node.shutdown().await,
         }
     }
 }
@@ -65,7 +80,9 @@ pub(super) fn run(place: &Place) -> Result<()> {
 async fn serve(place: &Place) -> Result<()> {
     let node = match place.api {
         Api::Runtime => Node::Runtime(start_runtime(place).await?),
-        Api::App => Node::App(start_app(place).await?),
+        Api::App => Node::App(start_app(place, Count(0)).await?),
+        Api::Baseline => Node::Baseline(start_app(place, Baseline::default()).await?),
+        Api::Service => Node::Service(start_app(place, Watchdog::default()).await?),
     };
     for line in std::io::stdin().lock().lines() {
         let answer = match serde_json::from_str(&line?)? {
@@ -82,6 +99,13 @@ async fn serve(place: &Place) -> Result<()> {
                 let length = Duration::from_secs_f64(seconds);
                 serde_json::to_string(&load(&node, what, clients, length).await?)?
             }
+            Step::Fill { timers } => {
+                let Node::Service(service) = &node else { bail!("only a service has timers") };
+                for _ in 0..timers / 1000 {
+                    service.propose(Command::Fill(1000)).await?;
+                }
+                serde_json::to_string(&())?
+            }
             Step::Used => {
                 serde_json::to_string(&Used { cpu_seconds: part::cpu()?, rss_mib: part::resident_mib()? })?
             }
@@ -92,7 +116,7 @@ async fn serve(place: &Place) -> Result<()> {
     Ok(())
 }
 
-async fn start_app(place: &Place) -> Result<quorate::Node<Count>> {
+async fn start_app<S: Service>(place: &Place, state: S) -> Result<quorate::Node<S>> {
     let (_, own) =
         place.peers.iter().find(|(peer, _)| *peer == place.id).context("the node is not listed")?;
     let builder = quorate::builder(place.dir.join("store"))
@@ -100,7 +124,7 @@ async fn start_app(place: &Place) -> Result<quorate::Node<Count>> {
         .peers(place.peers.iter().map(|(_, address)| address.to_string()))
         .secret(&place.secret)
         .config(|config| config.lease_reads = true);
-    Ok(builder.start(Count(0)).await?)
+    Ok(builder.start(state).await?)
 }
 
 async fn start_runtime(place: &Place) -> Result<runtime::Node<Count>> {

@@ -5,33 +5,60 @@ use std::path::Path;
 use anyhow::Result;
 
 use super::{Api, Args, Load, Step, Used, What, all, middle, one, start_cluster};
+use crate::part::Part;
 
-/// The load is split into this many rounds, so that a disturbance affects both clusters alike.
+/// The load is split into this many rounds, so that a disturbance affects all clusters alike.
 const ROUNDS: u32 = 9;
 
+/// A cluster, and its commands per second in each round.
+pub(super) struct Contender {
+    name: &'static str,
+    pub(super) parts: Vec<Part>,
+    pub(super) leader: usize,
+    rates: Vec<f64>,
+}
+
+impl Contender {
+    pub(super) fn start(name: &'static str, api: Api, dir: &Path) -> Result<Self> {
+        let (parts, leader) = start_cluster(&dir.join(name), api)?;
+        Ok(Self { name, parts, leader, rates: Vec::new() })
+    }
+}
+
 pub(super) fn run(args: &Args, dir: &Path) -> Result<()> {
-    let apis = [("quorate-runtime-tokio", Api::Runtime), ("quorate", Api::App)];
-    let mut clusters = Vec::new();
-    for (name, api) in apis {
-        let (mut parts, leader) = start_cluster(&dir.join(name), api)?;
-        let idle = all::<Used>(&mut parts, Step::Used)?.iter().map(|used| used.rss_mib).fold(0.0, f64::max);
-        clusters.push((parts, leader, idle, Vec::new()));
+    let runtime = Contender::start("quorate-runtime-tokio", Api::Runtime, dir)?;
+    race(args, vec![runtime, Contender::start("quorate", Api::App, dir)?])
+}
+
+/// Loads the clusters in turn, and compares each with the one before it.
+pub(super) fn race(args: &Args, mut contenders: Vec<Contender>) -> Result<()> {
+    let mut idle = Vec::new();
+    for Contender { parts, .. } in &mut contenders {
+        idle.push(all::<Used>(parts, Step::Used)?.iter().map(|used| used.rss_mib).fold(0.0, f64::max));
     }
     let (what, seconds) = (What::Command { size: args.size }, args.seconds as f64 / f64::from(ROUNDS));
     for _ in 0..ROUNDS {
-        for (parts, leader, _, rates) in &mut clusters {
+        for Contender { parts, leader, rates, .. } in &mut contenders {
             let load: Load = one(parts, *leader, Step::Load { what, clients: args.clients, seconds })?;
             anyhow::ensure!(load.failed == 0, "{} proposals failed", load.failed);
             rates.push(load.per_second);
         }
     }
     println!("{} proposers, commands of {} bytes, medians of {ROUNDS} rounds:", args.clients, args.size);
-    for ((name, _), (_, _, idle, rates)) in apis.iter().zip(&clusters) {
+    for (Contender { name, rates, .. }, idle) in contenders.iter().zip(idle) {
         println!("  {name}: {:.0}/s; {idle:.1} MiB when idle", middle(rates.clone()));
     }
-    let mut ratios: Vec<f64> = clusters[1].3.iter().zip(&clusters[0].3).map(|(app, raw)| app / raw).collect();
-    ratios.sort_by(f64::total_cmp);
-    let (least, most) = (ratios[0], ratios[ratios.len() - 1]);
-    println!("  ratio: {:.2} ({least:.2} to {most:.2})", middle(ratios));
+    for (base, other) in contenders.iter().zip(&contenders[1..]) {
+        let mut ratios: Vec<f64> =
+            other.rates.iter().zip(&base.rates).map(|(other, base)| other / base).collect();
+        ratios.sort_by(f64::total_cmp);
+        let (least, most) = (ratios[0], ratios[ratios.len() - 1]);
+        println!(
+            "  ratio of {} to {}: {:.2} ({least:.2} to {most:.2})",
+            other.name,
+            base.name,
+            middle(ratios)
+        );
+    }
     Ok(())
 }
