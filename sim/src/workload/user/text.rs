@@ -159,7 +159,7 @@ mod tests {
         assert_eq!(lines("a\nb", "b\na"), "- a|- b|+ b|+ a");
         assert_eq!(lines("a", "a\na"), "a|+ a");
         assert!(diff("", &"a\n".repeat(20)).ends_with("+ (8 more lines)"));
-        assert_eq!(lines("A\n b\n c\n  1\n  2", "A\n b\n c\n  1\n  3"), "A|c|1|- 2|+ 3");
+        assert_eq!(lines("A\n b\n c\n  1\n  2", "A\n b\n c\n  1\n  3"), "A|c|1|-   2|+   3");
         assert!(diff("a", "a").contains("their Debug output is"));
     }
 }
