@@ -176,8 +176,8 @@ async fn lane<M: StateMachine>(
     size: usize,
 ) {
     let join = |calls: &[Call]| {
-        let batch = batch::join(calls.iter().map(|call| &call.command)).expect("the commands are small");
-        courier.sealer.seal(batch)
+        let envelope = courier.sealer.seal(Bytes::new());
+        batch::join(&envelope, calls.iter().map(|call| &call.command)).expect("the commands are small")
     };
     let mut calls = Vec::new();
     while take(&mut *waiting.lock().await, &mut calls, size).await {

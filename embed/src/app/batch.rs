@@ -6,9 +6,9 @@ use bytes::{Buf as _, Bytes};
 /// No format version has this value.
 const MARKER: u8 = 0xfe;
 
-/// Joins `parts`. Returns `None` if one has 4 GiB or more.
-pub(crate) fn join<'a>(parts: impl Iterator<Item = &'a Bytes> + Clone) -> Option<Bytes> {
-    let mut batch = Builder::with_capacity(parts.clone().map(|part| 4 + part.len()).sum());
+/// Returns `prefix` and a batch of `parts`, or `None` if a part has 4 GiB or more.
+pub(crate) fn join<'a>(prefix: &[u8], parts: impl Iterator<Item = &'a Bytes> + Clone) -> Option<Bytes> {
+    let mut batch = Builder::after(prefix, parts.clone().map(|part| 4 + part.len()).sum());
     for part in parts {
         batch.push(|out| out.extend_from_slice(part));
     }
@@ -23,7 +23,12 @@ pub(super) struct Builder {
 
 impl Builder {
     pub(super) fn with_capacity(bytes: usize) -> Self {
-        let mut bytes = Vec::with_capacity(1 + bytes);
+        Self::after(&[], bytes)
+    }
+
+    fn after(prefix: &[u8], capacity: usize) -> Self {
+        let mut bytes = Vec::with_capacity(prefix.len() + 1 + capacity);
+        bytes.extend_from_slice(prefix);
         bytes.push(MARKER);
         Self { bytes, overflowed: false }
     }
@@ -66,7 +71,7 @@ mod tests {
 
     #[test]
     fn the_encoding_is_stable_and_a_truncated_part_is_refused() {
-        let batch = join([Bytes::from("ab"), Bytes::new()].iter()).unwrap();
+        let batch = join(&[], [Bytes::from("ab"), Bytes::new()].iter()).unwrap();
         assert_eq!(batch, &b"\xfe\x02\0\0\0ab\0\0\0\0"[..]);
         assert_eq!(split(&batch), Some(vec![&b"ab"[..], b""]));
         assert_eq!((split(&batch[..6]), split(&batch[..9]), split(b"\x01ab")), (None, None, None));

@@ -113,6 +113,15 @@ pub(crate) fn encode_command<T: Serialize + DeserializeOwned>(
     Ok(bytes.into())
 }
 
+/// Like [`encode_command`], for a command that no node of the first release will read. Replaces what `out` holds.
+pub(crate) fn write_command<T: Serialize + DeserializeOwned>(
+    command: &T,
+    out: &mut Vec<u8>,
+) -> Result<(), CodecError> {
+    out.clear();
+    round_trip(command, Formats::All, out, decode).map(drop)
+}
+
 /// Appends the encoding of `value` to `out`, and checks that `decode` gives an equal value. That must be the function
 /// that decodes it later, because a `Deserialize` that borrows works with [`decode`] and fails with [`read`].
 pub(super) fn round_trip<T: Serialize + DeserializeOwned>(

@@ -43,9 +43,14 @@ struct Digest {
 
 /// Adds `word` to `state`, using the SplitMix64 finalizer.
 pub(super) const fn mix(state: u64, word: u64) -> u64 {
-    let mut x = state.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ word;
-    x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    scramble(state.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ word)
+}
+
+/// The output function of SplitMix64.
+#[inline]
+pub(crate) const fn scramble(x: u64) -> u64 {
+    let x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     x ^ (x >> 31)
 }
 

@@ -14,7 +14,7 @@ mod walk;
 use serde::{Serialize, de::DeserializeOwned};
 
 pub use codec::{CodecError, decode, encode};
-pub(crate) use codec::{Formats, encode_command};
+pub(crate) use codec::{Formats, encode_command, write_command};
 pub use machine::Machine;
 pub(crate) use snapshot::has_arbitrary_hash;
 

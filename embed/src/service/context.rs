@@ -6,9 +6,13 @@ use std::{
 };
 
 use quorate_core::{Index, LogId};
+use serde::{Serialize, de::DeserializeOwned};
 
 use super::{Timeline, TimerId};
-use crate::{Replicate, app::Formats};
+use crate::{
+    Replicate,
+    app::{hash::scramble, write_command},
+};
 
 /// The time, random numbers, timers and events of a [`Service`](super::Service). Every replica gets the same values.
 ///
@@ -24,12 +28,22 @@ pub struct Context<S: Replicate> {
     index: Index,
     /// The state of a SplitMix64 generator.
     random: u64,
+    /// Reused for encoding scheduled commands.
+    buffer: Vec<u8>,
 }
 
 impl<S: Replicate> Context<S> {
     pub(crate) const fn new(timeline: Timeline, entry: LogId, seed: u64, version: u32) -> Self {
-        let random = seed ^ mix(entry.index.0);
-        Self { timeline, version, events: Vec::new(), failure: None, index: entry.index, random }
+        let random = seed ^ scramble(entry.index.0);
+        Self {
+            timeline,
+            version,
+            events: Vec::new(),
+            failure: None,
+            index: entry.index,
+            random,
+            buffer: Vec::new(),
+        }
     }
 
     /// Returns the time at which the leader accepted the command. It never goes back.
@@ -44,7 +58,7 @@ impl<S: Replicate> Context<S> {
     /// Returns 64 random bits. They can be predicted from earlier ones, so **do not use them for secrets**.
     pub const fn random(&mut self) -> u64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mix(self.random)
+        scramble(self.random)
     }
 
     /// Returns the index of the command's log entry. It never decreases, but several commands can share one.
@@ -76,12 +90,17 @@ impl<S: Replicate> Context<S> {
     /// once, commands run in between. Pending timers are held in memory, and cost one log entry in 10 s while the
     /// cluster is idle.
     ///
-    /// If `command` cannot be [encoded](crate::App#encoding), the timer never fires. The error is logged, and the
-    /// proposer of the current command gets it as [`Error::Reply`](crate::Error::Reply).
-    pub fn schedule(&mut self, delay: Duration, command: S::Command) -> TimerId {
+    /// If `command` cannot be [encoded](crate::App#encoding), the timer never fires, and the proposer of the current
+    /// command gets [`Error::Reply`](crate::Error::Reply). A timer or a migration has no proposer, so every replica
+    /// then stops until it runs a corrected release.
+    #[expect(clippy::needless_pass_by_value, reason = "as in `Node::propose`")]
+    pub fn schedule(&mut self, delay: Duration, command: S::Command) -> TimerId
+    where
+        S::Command: Serialize + DeserializeOwned,
+    {
         let id = self.timeline.reserve(self.index, delay);
-        match S::encode(command, Formats::All) {
-            Ok(command) => self.timeline.set(id, &command),
+        match write_command(&command, &mut self.buffer) {
+            Ok(()) => self.timeline.set(id, &self.buffer),
             Err(error) => self.failure = Some(format!("a scheduled command was dropped: {error}")),
         }
         id
@@ -108,13 +127,6 @@ impl<S: Replicate> fmt::Debug for Context<S> {
             .field("version", &self.version)
             .finish_non_exhaustive()
     }
-}
-
-/// The output function of SplitMix64. Part of the format: a replay must draw the same numbers.
-pub(super) const fn mix(value: u64) -> u64 {
-    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    value ^ (value >> 31)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use super::context::mix;
+use crate::app::hash::scramble;
 
 /// Identifies a timer, from [`Context::schedule`](super::Context::schedule). Keep it in the state to
 /// [cancel](super::Context::cancel) the timer later. Ids are never reused, and sort in the order of firing.
@@ -18,7 +18,7 @@ pub struct TimerId {
 
 impl TimerId {
     const fn hash(self) -> u64 {
-        mix(self.due ^ mix(self.number))
+        scramble(self.due ^ scramble(self.number))
     }
 }
 
