@@ -33,7 +33,7 @@ impl<S: Service> Run<'_, S> {
             if let Some(command) = self.decode(&command, "scheduled command") {
                 self.before(Cause::Timer(&command));
                 let reply = self.state.apply(command, &mut self.cx);
-                self.after(Some(&reply));
+                self.after_unheard(Some(&reply));
             }
         }
     }
@@ -51,10 +51,13 @@ impl<S: Service> Run<'_, S> {
     }
 
     pub(super) fn migrate(&mut self, version: u32) {
+        if self.error.is_some() {
+            return;
+        }
         self.cx.version = version;
         self.before(Cause::Migration(version));
         self.state.migrate(version, &mut self.cx);
-        self.after(None);
+        self.after_unheard(None);
     }
 
     fn decode(&mut self, command: &[u8], kind: &str) -> Option<S::Command> {
@@ -76,6 +79,16 @@ impl<S: Service> Run<'_, S> {
             observer.before(self.entry, self.steps, cause);
         }
         self.steps += 1;
+    }
+
+    /// Like [`Run::after`], for a step that has no proposer to report a failure to.
+    fn after_unheard(&mut self, reply: Option<&S::Reply>) {
+        if let Some(failure) = self.after(reply) {
+            *self.error = Some(format!(
+                "in a timer or migration at index {}, {failure}; correct the application, then restart this node",
+                self.entry.index
+            ));
+        }
     }
 
     /// Publishes the step's events. Returns why it could not schedule a command, if so.

@@ -133,15 +133,19 @@ async fn a_backlog_of_timers_fires_in_order_and_in_bounded_entries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_command_that_cannot_be_scheduled_is_reported_and_stops_nothing() {
+async fn a_command_that_cannot_be_scheduled_is_reported_to_its_proposer_or_else_stops_the_nodes() {
     let cluster = Cluster::start(Diary::default).await.unwrap();
-    let error = cluster.node(0).propose(Command::ScheduleUnencodable).await.unwrap_err();
+    let error = cluster.node(0).propose(Command::ScheduleUnencodable(0)).await.unwrap_err();
     assert!(
         matches!(&error, Error::Reply(why) if why.contains("a scheduled command was dropped")),
         "{error}"
     );
     note(cluster.node(1), 1).await;
     assert_eq!(numbers(cluster.node(2)).await, [1]);
+
+    cluster.node(0).propose(Command::ScheduleUnencodable(1)).await.unwrap();
+    let stopped = timeout(60 * SECOND, cluster.node(cluster.leader().await).stopped()).await.unwrap();
+    assert!(stopped.to_string().contains("in a timer or migration at index"), "{stopped}");
 }
 
 /// The second release of [`Counter`], which starts a timer when it is migrated.

@@ -29,7 +29,8 @@ pub(crate) enum Command {
     Later(Duration, std::ops::Range<u32>),
     /// Returns the timer if it was pending.
     Cancel(TimerId),
-    ScheduleUnencodable,
+    /// Schedules a command that cannot be encoded, after this many timers.
+    ScheduleUnencodable(u32),
     #[serde(skip)]
     Unencodable,
 }
@@ -50,7 +51,10 @@ impl Service for Diary {
                 numbers.map(|number| cx.schedule(delay, Command::Note(number))).max()
             }
             Command::Cancel(timer) => cx.cancel(timer).then_some(timer),
-            Command::ScheduleUnencodable => Some(cx.schedule(Duration::ZERO, Command::Unencodable)),
+            Command::ScheduleUnencodable(timers) => {
+                let next = timers.checked_sub(1).map_or(Command::Unencodable, Command::ScheduleUnencodable);
+                Some(cx.schedule(Duration::from_secs(1), next))
+            }
             Command::Unencodable => unreachable!(),
         }
     }
