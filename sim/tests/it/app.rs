@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate::service::{Context, Service};
-use quorate_sim::{AppBuilder, Count, Failure, Options, Simulation, Stack, workload::Random};
+use quorate_sim::{AppBuilder, Count, Failure, Simulation, workload::Random};
 use serde::{Deserialize, Serialize};
 
 /// Releases 1 and 2 have that version. Release 2 doubles its amounts after the switch, and with `hasty` before it.
@@ -151,17 +151,5 @@ fn a_simulation_that_would_check_nothing_is_refused() {
         (idle.seeds(0..1).run().map(drop), "no command was applied"),
     ] {
         assert_reports(&result.unwrap_err(), "setup", &[expected]);
-    }
-}
-
-#[test]
-fn the_timers_workload_is_reproducible_and_reaches_its_paths() {
-    let options = Options { workload: Some("timers".to_owned()), ..Options::new(0) };
-    let run = |jobs| Stack::Real.run_seeds(0..5, &options, jobs, || true, |_| {});
-    let (first, second) = (run(1), run(2));
-    assert_eq!(first.violation, None);
-    assert_eq!((first.digest, &first.counts), (second.digest, &second.counts));
-    for name in ["gaps of slow subscribers", "gaps at snapshots", "fenced commands refused"] {
-        assert!(first.counts.iter().any(|(found, count)| found == name && count > 0), "no {name}");
     }
 }

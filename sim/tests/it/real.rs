@@ -43,29 +43,35 @@ fn the_coordination_store_runs_on_it() {
     assert!(summary.counts[Count::Reads] > 0 && summary.counts[Count::SnapshotsTaken] > 0, "{summary:?}");
 }
 
-#[test]
-fn formation_is_reproducible_and_reaches_its_paths() {
-    let options = Options { workload: Some("formation".to_owned()), ..short(0) };
+/// Checks that the first seeds of a workload pass, repeat exactly on two threads, and raise each of `counts`.
+fn check_workload(name: &str, options: Options, seeds: u64, counts: [&str; 3]) {
+    let options = Options { workload: Some(name.to_owned()), ..options };
     assert!(Stack::Model.check(&options).unwrap_err().to_string().contains("--stack real"));
-    let run = |jobs| Stack::Real.run_seeds(0..4, &options, jobs, || true, |_| {});
+    let run = |jobs| Stack::Real.run_seeds(0..seeds, &options, jobs, || true, |_| {});
     let (first, second) = (run(1), run(2));
     assert_eq!(first.violation, None);
     assert_eq!((first.digest, &first.counts), (second.digest, &second.counts));
-    for name in ["clusters formed", "self-replacements", Count::Acknowledged.name()] {
+    for name in counts {
         assert!(first.counts.iter().any(|(found, count)| found == name && count > 0), "no {name}");
     }
 }
 
 #[test]
+fn formation_is_reproducible_and_reaches_its_paths() {
+    let counts = ["clusters formed", "self-replacements", Count::Acknowledged.name()];
+    check_workload("formation", short(0), 4, counts);
+}
+
+#[test]
 fn upgrades_are_reproducible_and_reach_their_paths() {
-    let options = Options { workload: Some("upgrade".to_owned()), ..Options::new(0) };
-    let run = |jobs| Stack::Real.run_seeds(0..4, &options, jobs, || true, |_| {});
-    let (first, second) = (run(1), run(2));
-    assert_eq!(first.violation, None);
-    assert_eq!((first.digest, &first.counts), (second.digest, &second.counts));
-    for name in ["versions switched during faults", "old releases refused", "commands before their version"] {
-        assert!(first.counts.iter().any(|(found, count)| found == name && count > 0), "no {name}");
-    }
+    let counts = ["versions switched during faults", "old releases refused", "commands before their version"];
+    check_workload("upgrade", Options::new(0), 4, counts);
+}
+
+#[test]
+fn timers_are_reproducible_and_reach_their_paths() {
+    let counts = ["gaps of slow subscribers", "gaps at snapshots", "fenced commands refused"];
+    check_workload("timers", Options::new(0), 5, counts);
 }
 
 #[test]
