@@ -348,6 +348,8 @@ async fn one_node_of_three_goes_on_alone_and_those_lost_are_not_let_in() {
     // Nobody is there to ask.
     let message = failed(&run(&["recover", "--force-single"], &[&third]));
     assert!(message.contains("confirm with --yes"), "{message}");
+    let refused = quorate::backup::Recovery::inspect(&third).unwrap().force_single().unwrap_err();
+    assert!(refused.to_string().contains("run `quorate recover`"), "{refused}");
     assert_eq!(json(run(&["inspect", "--json"], &[&third])), before, "nothing was changed");
     let output = run(&["recover", "--force-single", "--yes", "--json"], &[&third]);
     let warning = String::from_utf8(output.stderr.clone()).unwrap();
@@ -495,18 +497,37 @@ async fn inspect_finds_damage_and_recover_refuses_it() {
     assert!(ok(run(&["inspect"], &[&data])).contains("checksums: OK"));
 }
 
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+struct Nothing;
+
+impl quorate::App for Nothing {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, (): ()) {}
+}
+
+#[tokio::test(start_paused = true)]
+async fn recover_recognizes_the_data_of_an_application_by_its_log_or_its_snapshot() {
+    let mut cluster = quorate::testing::Cluster::start(|| Nothing).await.unwrap();
+    cluster.node(1).raft().snapshot().await.unwrap();
+    for position in 0..3 {
+        cluster.stop(position).await;
+    }
+    for position in 0..2 {
+        let output = run(&["recover", "--force-single", "--yes"], &[&cluster.dir(position)]);
+        assert!(!String::from_utf8_lossy(&output.stderr).contains("--bump-revision"), "{output:?}");
+        assert!(ok(output).ends_with("the other nodes with empty directories.\n"));
+    }
+    for position in 1..3 {
+        fs::remove_dir_all(cluster.dir(position)).unwrap();
+    }
+    cluster.restart(0..3).await.unwrap();
+    cluster.node(2).propose(()).await.unwrap();
+}
+
 #[tokio::test]
 async fn inspect_verifies_the_data_of_an_application_and_restore_refuses_it() {
-    #[derive(Clone, serde::Serialize, serde::Deserialize)]
-    struct Nothing;
-
-    impl quorate::App for Nothing {
-        type Command = ();
-        type Reply = ();
-
-        fn apply(&mut self, (): ()) {}
-    }
-
     let root = tempfile::tempdir().unwrap();
     let [data, file, new] = ["data", "file", "new"].map(|name| root.path().join(name));
     let node = quorate::open(&data, Nothing).await.unwrap();

@@ -7,13 +7,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_core::{Frozen, Sink, StateError, StateMachine};
+use quorate_core::{Frozen, Sink, SnapshotReader as _, StateError, StateMachine};
 use quorate_runtime_tokio::{self as runtime, FreezeError, SnapshotSource};
 use quorate_storage_redb::{ArchiveHeader, ArchiveReader, ArchiveWriter, Identity};
 use tokio::task::spawn_blocking;
 
 use super::partial::{Partial, failed, refuse_existing};
-use crate::{Error, Result};
+use crate::{Error, Result, replica::snapshot::MAGIC};
 
 /// Saves the state of the cluster with the id `cluster` as `file`, which must not exist.
 pub(crate) async fn save<M: StateMachine>(
@@ -72,6 +72,12 @@ pub fn write_archive(out: impl Write, header: &ArchiveHeader, state: &dyn Frozen
     state.write(&mut sink)?;
     sink.0.finish()?;
     Ok(())
+}
+
+/// Returns whether a backup or snapshot holds the state of a [`Node`](crate::Node), and not the server's.
+pub fn is_application(reader: &mut ArchiveReader) -> bool {
+    let mut start = [0; MAGIC.len()];
+    reader.read_at(0, &mut start).is_ok() && start == *MAGIC
 }
 
 /// A backup whose checksums have been verified.

@@ -19,8 +19,7 @@ pub use recovery::Recovery;
 // The server's commands are built from these. Not a stable interface.
 #[doc(hidden)]
 pub use {
-    crate::replica::snapshot::MAGIC as SNAPSHOT_MAGIC,
-    file::write_archive,
+    file::{is_application, write_archive},
     partial::{Partial, refuse_existing},
     schedule::{Progress, Schedule},
 };

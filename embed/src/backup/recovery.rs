@@ -2,14 +2,16 @@
 
 use std::{fmt, path::PathBuf};
 
-use quorate_core::{LogId, Membership, NodeId};
-use quorate_storage_redb::{Forced, Identity, Inspection, RedbStore};
+use bytes::Bytes;
+use quorate_core::{EntryKind, Load, LoadId, Loaded, LogId, LogReader as _, Membership, NodeId, Run};
+use quorate_storage_redb::{self as storage, Forced, GroupInspection, Identity, Inspector, RedbStore};
 use quorate_transport_quic::ClusterId;
 
+use super::file::is_application;
 use crate::{
     Error, Result,
     cluster::{environment::Random as _, system::SystemRandom},
-    replica::Control,
+    replica::{Control, is_own_entry},
 };
 
 /// Makes a stopped node the only voter of a new cluster, after a majority of the members is **lost for good**. If they
@@ -22,8 +24,8 @@ use crate::{
 /// - It cannot be undone, so copy the directory first.
 ///
 /// Afterwards start the node as usual, and then the others with empty directories. Recovery is not a setting of the
-/// [`Builder`](crate::Builder), because it must never run twice by accident. For a directory of the `quorate`
-/// server, use `quorate recover` instead.
+/// [`Builder`](crate::Builder), because it must never run twice by accident. The command `quorate recover` does the
+/// same, also for a directory of the `quorate` server.
 ///
 /// ```no_run
 /// let recovery = quorate::backup::Recovery::inspect("data")?;
@@ -40,6 +42,7 @@ pub struct Recovery {
     formerly: Option<u128>,
     membership: Membership,
     last: LogId,
+    is_application: bool,
 }
 
 impl Recovery {
@@ -50,7 +53,8 @@ impl Recovery {
     pub fn inspect(dir: impl Into<PathBuf>) -> Result<Self> {
         let dir = dir.into();
         let at = |why: &dyn fmt::Display| Error::Backup(format!("{}: {why}", dir.display()));
-        let found = Inspection::of(&dir).map_err(|error| at(&error))?;
+        let inspector = Inspector::open(&dir).map_err(|error| at(&error))?;
+        let found = inspector.inspection();
         if let Some(problem) = found.problem() {
             return Err(Error::Backup(format!(
                 "{problem}: nothing was changed. Use another surviving node, or restore a backup"
@@ -66,7 +70,23 @@ impl Recovery {
                 "node {node} is already the only member of its cluster: just start it"
             )));
         }
-        Ok(Self { dir, node, cluster, formerly: found.formerly, membership, last: group.last })
+        let is_application = holds_application(&inspector, group).map_err(|error| at(&error))?;
+        Ok(Self {
+            dir,
+            node,
+            cluster,
+            formerly: found.formerly,
+            membership,
+            last: group.last,
+            is_application,
+        })
+    }
+
+    /// Returns whether the data is that of a [`Node`](crate::Node), and not the server's.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_application(&self) -> bool {
+        self.is_application
     }
 
     /// Returns the end of the node's log. The survivor with the highest one has the most writes.
@@ -79,14 +99,23 @@ impl Recovery {
     /// recovery. Blocks meanwhile.
     ///
     /// # Errors
-    /// [`Error::Unknown`] if the recovery may be incomplete: repeat it. After any other error, nothing was changed.
+    /// [`Error::Unknown`] if the recovery may be incomplete: repeat it. After any other error, such as for a directory
+    /// of the server, nothing was changed.
     pub fn force_single(self) -> Result<()> {
-        self.force_single_with(|_| Vec::from(bytes::Bytes::from(Control::Recovered(self.cluster)))).map(drop)
+        if !self.is_application {
+            return Err(Error::Backup(format!(
+                "{} holds no data of an application. For a server's directory, run `quorate recover`",
+                self.dir.display()
+            )));
+        }
+        self.force_single_with(|_| Vec::new()).map(drop)
     }
 
-    /// Like [`Recovery::force_single`], for a state machine with its own record.
+    /// Like [`Recovery::force_single`], for any data. `record` returns the log entry, unless it is an application's.
     #[doc(hidden)]
-    pub fn force_single_with(&self, record: impl FnMut(&Forced) -> Vec<u8>) -> Result<Forced> {
+    pub fn force_single_with(&self, mut record: impl FnMut(&Forced) -> Vec<u8>) -> Result<Forced> {
+        let own = Bytes::from(Control::Recovered(self.cluster));
+        let record = |forced: &Forced| if self.is_application { own.to_vec() } else { record(forced) };
         let dir = self.dir.display();
         let before = Identity { cluster: self.cluster.into(), node: self.node };
         let is_unchanged = || RedbStore::identity_in(&self.dir).is_ok_and(|now| now == Some(before));
@@ -104,10 +133,24 @@ impl Recovery {
     }
 }
 
+/// Looks at a snapshot, or else at the start of the log, where every node has announced itself.
+fn holds_application(inspector: &Inspector, group: &GroupInspection) -> Result<bool, storage::Error> {
+    if let Some(snapshot) = group.snapshots.iter().find(|snapshot| snapshot.published) {
+        let reader = inspector.snapshot(group.group, snapshot.last)?;
+        return Ok(reader.is_some_and(|mut reader| is_application(&mut reader)));
+    }
+    let Some(log) = inspector.reader().filter(|_| group.entries > 0) else { return Ok(false) };
+    let (first, last) = (group.base.index.next(), group.last.index);
+    let load = Load { id: LoadId::default(), first, last, max_bytes: 16 << 20 };
+    let Loaded::Entries(runs) = log.load(group.group, &load)? else { return Ok(false) };
+    let mut entries = runs.iter().flat_map(Run::entries);
+    Ok(entries.any(|entry| entry.kind == EntryKind::Command && is_own_entry(&entry.payload)))
+}
+
 /// Describes the node, and warns of what the recovery loses, in several lines.
 impl fmt::Display for Recovery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { dir: _, node, cluster, formerly, membership, last } = self;
+        let Self { node, cluster, formerly, membership, last, .. } = self;
         let list = |ids: &[NodeId]| ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         write!(f, "node {node} of cluster {}", ClusterId(*cluster))?;
         for (role, ids) in [

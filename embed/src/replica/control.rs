@@ -13,7 +13,7 @@ use super::{Release, Replica};
 use crate::{CodecError, Stopped, service::envelope::Envelope};
 
 /// No session command, and no command of an `App`, starts with this byte.
-const CONTROL: u8 = 0xfd;
+pub(super) const CONTROL: u8 = 0xfd;
 
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub(crate) enum Control {

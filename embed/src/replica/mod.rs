@@ -35,6 +35,11 @@ pub(crate) use release::{MAX_APP_VERSION, PROTOCOL, Release};
 /// No session command or reply starts with this byte.
 const MEMBERS: u8 = 0xff;
 
+/// Returns whether `payload` is a member update or a control entry. No command of the server starts like those.
+pub(crate) const fn is_own_entry(payload: &[u8]) -> bool {
+    matches!(payload, [MEMBERS | control::CONTROL, ..])
+}
+
 /// Part of the format: replicas that started with different limits would diverge.
 const LIMITS: Limits = Limits { sessions: 4096, outstanding: 4096, reply_bytes: 16 << 20, idle: None };
 

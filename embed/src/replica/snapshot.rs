@@ -11,7 +11,7 @@ use super::{Replica, control::Recorded};
 use crate::{Stopped, members::MemberList};
 
 /// The first bytes of the snapshots and backups of a [`Node`](crate::Node).
-pub const MAGIC: &[u8; 4] = b"QREP";
+pub(crate) const MAGIC: &[u8; 4] = b"QREP";
 
 /// Bounds the allocation for a message of a damaged snapshot.
 const MAX_MESSAGE_BYTES: u32 = 16 << 20;

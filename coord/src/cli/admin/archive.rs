@@ -7,12 +7,12 @@ use std::{
     path::Path,
 };
 
-use quorate::backup::SNAPSHOT_MAGIC;
+use quorate::backup::is_application;
 use quorate_coord::{
     machine::{Machine, SnapshotHead},
     pb::command::ForcedRecovery,
 };
-use quorate_core::{LogId, Membership, NodeId, SnapshotInfo, SnapshotReader as _};
+use quorate_core::{LogId, Membership, NodeId, SnapshotInfo};
 use quorate_runtime_tokio::SnapshotSource;
 use quorate_storage_redb::{ArchiveHeader, ArchiveReader};
 use ring::digest;
@@ -140,12 +140,6 @@ pub(super) fn ends_with_sha(mut file: &File, len: u64) -> io::Result<bool> {
     let mut stored = [0; SHA];
     file.read_exact_at(&mut stored, body)?;
     Ok(sha.finish().as_ref() == stored)
-}
-
-/// Returns whether the archive holds the state of a program that embeds the `quorate` crate, and not the server's.
-pub(crate) fn is_application(reader: &mut ArchiveReader) -> bool {
-    let mut start = [0; SNAPSHOT_MAGIC.len()];
-    reader.read_at(0, &mut start).is_ok() && start == *SNAPSHOT_MAGIC
 }
 
 /// Loads the backup's state into memory.

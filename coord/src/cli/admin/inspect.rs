@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use quorate::backup::is_application;
 use quorate_coord::{
     machine::{Command, SNAPSHOT_FORMAT},
     pb::{command::ForcedRecovery, messaging::ExecuteRequest},
@@ -65,7 +66,7 @@ pub(crate) fn run(args: &Args) -> Result {
     }
     if path.is_file() {
         let mut reader = archive::open(path)?;
-        if archive::is_application(&mut reader) {
+        if is_application(&mut reader) {
             return print_application_backup(path, reader, *json);
         }
         let backup = Backup::check(path)?;
@@ -159,7 +160,7 @@ impl<'a> Group<'a> {
         let Some(newest) = self.store.snapshots.iter().rev().find(sound) else { return Ok(()) };
         let reader = inspector.snapshot(self.store.group, newest.last).map_err(|error| error.to_string())?;
         let Some(mut reader) = reader else { return Ok(()) };
-        if archive::is_application(&mut reader) {
+        if is_application(&mut reader) {
             return Ok(());
         }
         let machine = archive::machine(reader).map_err(|error| format!("{}: {error}", newest.file))?;

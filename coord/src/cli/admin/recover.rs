@@ -67,7 +67,10 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result {
     let Args { dir, force_single: _, yes, json } = args;
     let recovery = Recovery::inspect(dir)?;
-    write(&format!("{}: {recovery}\n{REVISIONS}\n", escape_path(dir)))?;
+    write(&format!("{}: {recovery}\n", escape_path(dir)))?;
+    if !recovery.is_application() {
+        write(&format!("{REVISIONS}\n"))?;
+    }
     if !yes {
         confirm()?;
     }
@@ -76,7 +79,7 @@ pub(crate) fn run(args: &Args) -> Result {
         Error::Unknown(why) => Failure::unknown(why),
         error => error.into(),
     })?;
-    print_result(dir, &forced, *json)
+    print_result(dir, &forced, *json, recovery.is_application())
 }
 
 fn record(forced: &Forced) -> ForcedRecovery {
@@ -117,7 +120,7 @@ fn write(text: &str) -> Result {
     written.map_err(|error| Failure::new(format!("nothing was changed: can't print the warning: {error}")))
 }
 
-fn print_result(dir: &Path, forced: &Forced, json: bool) -> Result {
+fn print_result(dir: &Path, forced: &Forced, json: bool, is_application: bool) -> Result {
     let Forced { before, after, membership_before, last_before, membership_at, record_at, .. } = forced;
     let cluster = cluster_id::show_wide(after.cluster);
     let others: Vec<NodeId> =
@@ -136,10 +139,16 @@ fn print_result(dir: &Path, forced: &Forced, json: bool) -> Result {
         }));
     }
     let node = after.node;
+    let next = format!(
+        "node {node} is the only member of the new cluster {cluster}\n\n\
+         Next, start it with its usual command, and then the other nodes with empty directories.\n"
+    );
+    if is_application {
+        return client::print(next.as_bytes());
+    }
     client::print(
         format!(
-            "node {node} is the only member of the new cluster {cluster}\n\n\
-             Next, start it with its usual command, and then the other nodes with empty directories.\n\n\
+            "{next}\n\
              If it runs with --id or --config, instead:\n\
              - in its configuration: set cluster = \"{cluster}\" and keep only node {node} in [[members]]; remove [tls], which a \
              node without peers doesn't need, or issue certificates for the new cluster\n\
