@@ -1,4 +1,4 @@
-"""etcd's messages (`pb`) and gRPC stubs (`stubs`), compiled from coord/proto on import."""
+"""etcd's messages (`pb`) and gRPC stubs (`stubs`), compiled from coord/api/proto on import."""
 
 import sys
 from pathlib import Path

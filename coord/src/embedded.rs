@@ -21,6 +21,7 @@ use std::{ops::Deref, time::Duration};
 
 use quorate::cluster::Member;
 pub use quorate::{Builder, Error, Stopped, builder};
+use quorate_coord_server::{self as server, Cluster, Limits, Listener, QUOTA_BYTES, Settings};
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinHandle,
@@ -29,7 +30,6 @@ use tokio::{
 use crate::{
     client::{self, Client},
     machine::Machine,
-    server::{self, Cluster, Limits, Listener, QUOTA_BYTES, Settings},
     upkeep::{AutoCompaction, Upkeep},
 };
 

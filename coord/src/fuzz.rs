@@ -1,15 +1,16 @@
 //! Fuzzing entry points for client requests and user input (feature `fuzz`).
 
 use prost::Message as _;
+use quorate_coord_server::{self as server, text_file};
 
-use crate::{cli, pb::etcdserverpb::TxnRequest, server};
+use crate::{cli, pb::etcdserverpb::TxnRequest};
 
 /// Parses the input as a transaction for `quorate txn`.
 ///
 /// # Panics
 /// If a parse error is not one non-empty line, or the transaction does not survive a protobuf round trip.
 pub fn txn(bytes: &[u8]) {
-    let Ok(text) = crate::input::file::decode(bytes) else { return };
+    let Ok(text) = text_file::decode(bytes) else { return };
     match cli::transaction(&text) {
         Ok(txn) => assert_eq!(TxnRequest::decode(&*txn.encode_to_vec()), Ok(txn)),
         Err(why) => assert!(!why.is_empty() && !why.contains('\n'), "{why:?}"),

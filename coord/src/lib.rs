@@ -8,41 +8,30 @@
 //! - `server`: the gRPC services on top of a running node.
 //! - `upkeep`: background controllers for membership, alarms and automatic compaction.
 //! - `metrics`: process metrics and the Prometheus endpoint.
+//!
+//! Each part is a crate of its own. A program that needs only the client builds faster with `quorate-coord-client`.
 
-// Lets `cli` refer to the library by its crate name, as external code does.
-#[cfg(feature = "server")]
-extern crate self as quorate_coord;
-
-/// The `quorate` binary, whose only API is its command line. It is in the library because a separate binary
-/// crate compiles the library code it uses a second time, which doubles the build time and adds several MiB.
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod cli;
-#[cfg(feature = "client")]
-pub mod client;
-#[cfg(feature = "server")]
-mod doctor;
 #[cfg(feature = "server")]
 pub mod embedded;
-#[cfg(feature = "client")]
-mod executor;
 #[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
-#[cfg(feature = "client")]
-mod input;
-pub mod machine;
-#[cfg(feature = "server")]
-pub mod metrics;
-pub mod pb;
-
 #[cfg(feature = "server")]
 pub mod server;
 
-#[cfg(feature = "client")]
-mod tls_advice;
+#[doc(inline)]
+pub use quorate_coord_api::pb;
 #[cfg(feature = "server")]
-pub mod upkeep;
+#[doc(hidden)]
+pub use quorate_coord_cli as cli;
+#[cfg(feature = "client")]
+#[doc(inline)]
+pub use quorate_coord_client as client;
+#[doc(inline)]
+pub use quorate_coord_machine as machine;
+#[cfg(feature = "server")]
+#[doc(inline)]
+pub use quorate_coord_server::{metrics, upkeep};
 
 /// Compiles the code in the user docs as doctests. They are here because this crate depends on all the
 /// others.

@@ -1,0 +1,329 @@
+//! `quorate restore`: creates a node of a new cluster from a backup or from etcd's data.
+
+use std::{
+    fs::{self, DirBuilder, File},
+    io::{self, Write as _},
+    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
+    path::{Path, PathBuf},
+};
+
+use quorate::backup::write_archive;
+use quorate_coord_machine::Machine;
+use quorate_core::{GroupId, Index, LogId, Membership, NodeId, Snapshot, StateError, Term};
+use quorate_storage_redb::{self as storage, ArchiveHeader, ArchiveReader, Identity, RedbStore};
+use serde_json::{Value, json};
+
+use super::{
+    archive::{self, Backup},
+    etcd::{self, TokenKey},
+    progress::Progress,
+};
+use crate::{
+    Failure, Result, client,
+    escape::escape_path,
+    failure::Context as _,
+    node::{
+        config::{self, NodeConfig, cluster_id},
+        node_args::NodeArgs,
+        store::identity,
+    },
+};
+
+const EXAMPLES: &str = "\
+Creates the data directory of one node. SOURCE is a backup, a file saved by
+`etcdctl snapshot save` from quorate or from etcd 3.4 to 3.6, or the data directory
+of a cleanly stopped etcd member. It is never modified. Keys, history, revisions,
+leases, users and roles carry over.
+
+With only --data, the result is the single voter of a new cluster. Start it with its
+usual command, and the other nodes with empty directories: they join it. So do nodes
+that were restored from the same source with the same flags and have accepted no
+write. With manual configuration, run this once for each node, with the same source,
+cluster id and --bump-revision; then start them without --bootstrap. Nodes restored
+from different sources or with different bumps refuse each other.
+
+If the old cluster accepted writes after the source was saved, and its clients will
+use the new one, use --bump-revision and --mark-compacted. Without them, revisions
+are issued again: fencing tokens go backwards and etcd clients' watches miss
+changes. The bump must exceed the number of lost writes; 1000000000 covers a week at
+1,600 writes per second. Keys keep their revisions, but their history is dropped.
+
+The new cluster needs an id that was never used, because nodes of the old cluster
+may still be running with data that the backup lacks. Certificates are bound to a
+cluster id, so it also needs new certificates. Without --config and --cluster, an
+id is generated and printed for use on the other nodes.
+
+Nothing is written if a node runs on the directory, it holds a store, or the source
+is damaged. The state is loaded into memory, as it is when a node starts.
+
+Examples:
+  quorate restore etcd.db --data ./data    import an etcd snapshot
+  quorate restore /var/lib/etcd --data /var/lib/quorate
+                                           import a stopped etcd member
+  quorate restore coord.backup --config node-1/node.toml \\
+      --bump-revision 1000000000 --mark-compacted
+  quorate restore coord.backup --data ./alone
+                                           a one-node copy, with history
+  quorate restore coord.backup --id 1 --data ./n1 --cluster 00c0ffee00c0ffee \\
+      --listen-peer 10.0.0.1:2380 --peer 2=10.0.0.2:2380 --peer 3=10.0.0.3:2380 \\
+      --ca ca.pem --cert n1.pem --key n1.key \\
+      --bump-revision 1000000000 --mark-compacted";
+
+const NO_BUMP: &str = "warning: restored without --bump-revision and --mark-compacted: revisions issued \
+    after the backup will be issued again, so fencing tokens can go backwards and watches can miss changes. \
+    If clients of the old cluster will use this one, restore again into an empty directory with \
+    `--bump-revision 1000000000 --mark-compacted` before starting it";
+
+/// `quorate restore`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = EXAMPLES,
+    mut_arg("id", |id| id.default_value("1")),
+    mut_arg("peer", |peer| peer.requires("id"))
+)]
+pub(crate) struct Args {
+    /// A backup, an etcd snapshot, or a stopped etcd member's data directory
+    #[arg(value_name = "SOURCE")]
+    backup: PathBuf,
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Id of the new cluster (16 hexadecimal digits, never used before); generated if omitted
+    #[arg(long, value_name = "HEX", value_parser = config::cluster_id::parse)]
+    cluster: Option<u64>,
+    /// Add N to the backup's revision, so that clients never see it decrease
+    #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
+    bump_revision: u64,
+    /// Compact at the bumped revision, so that old watches fail; required with --bump-revision
+    #[arg(long)]
+    mark_compacted: bool,
+    /// Print JSON, one object per line
+    #[arg(long)]
+    json: bool,
+}
+
+/// Where a state came from.
+enum Origin {
+    Backup(Box<Backup>),
+    Etcd(etcd::Summary),
+}
+
+impl Origin {
+    /// Verifies the source and loads its state.
+    fn load(path: &Path, config: &NodeConfig) -> Result<(Machine, Self)> {
+        if let Some(source) = etcd::Source::find(path) {
+            let token_key = if config.members.len() == 1 { TokenKey::Random } else { TokenKey::Derived };
+            return source.load(token_key).map(|(machine, summary)| (machine, Self::Etcd(summary)));
+        }
+        let backup = Backup::check(path)?;
+        let machine = archive::machine(archive::open(path)?).context(path.display())?;
+        Ok((machine, Self::Backup(Box::new(backup))))
+    }
+
+    /// Returns the header for an archive of the state.
+    fn header(&self, voters: &Membership) -> ArchiveHeader {
+        match self {
+            Self::Backup(backup) => backup.header.clone(),
+            // No cluster has id 0. Any log position will do, as long as every node gets the same.
+            Self::Etcd(_) => ArchiveHeader {
+                identity: Identity { cluster: 0, node: NodeId(1) },
+                group: GroupId::default(),
+                snapshot: Snapshot { last: LogId::new(Term(1), Index(2)), membership: voters.clone() },
+            },
+        }
+    }
+
+    fn text(&self) -> String {
+        match self {
+            Self::Backup(backup) => backup.text(),
+            Self::Etcd(summary) => summary.text(),
+        }
+    }
+
+    fn json(&self, path: &Path) -> Value {
+        match self {
+            Self::Backup(backup) => backup.json(path),
+            Self::Etcd(summary) => summary.json(path),
+        }
+    }
+}
+
+/// Validates the arguments and the source, then creates the store.
+pub(crate) fn run(args: Args) -> Result {
+    let Args { backup: file, node, cluster, bump_revision, mark_compacted, json } = args;
+    match (bump_revision, mark_compacted) {
+        (0, true) => return Err(Failure::usage("--mark-compacted requires a --bump-revision above 0")),
+        (1.., false) => return Err(Failure::usage("--bump-revision requires --mark-compacted")),
+        _ => {}
+    }
+    let from_file = node.config.clone();
+    let minted = from_file.is_none() && cluster.is_none();
+    let cluster = if minted { Some(cluster_id::random()?) } else { cluster };
+    let config = node.config(cluster)?;
+    etcd::refuse_data_dir(&config.data)?;
+    if config.data.is_dir() {
+        // Fail before the source is loaded. The store takes the lock again when it is created.
+        RedbStore::lock_directory(&config.data).map_err(|error| at(&config, &error))?;
+    }
+    let found = RedbStore::identity_in(&config.data).map_err(|error| at(&config, &error))?;
+    if let Some(identity) = found {
+        return Err(Failure::new(format!(
+            "{} already holds a store, of {identity}: nothing was changed. Restore into another directory",
+            config.data.display()
+        )));
+    }
+    let (mut machine, origin) = Origin::load(&file, &config)?;
+    if let Origin::Backup(backup) = &origin {
+        check_cluster(&config, from_file.as_deref(), &machine, backup)?;
+    }
+    let revision = machine.revision();
+    if mark_compacted && machine.bump_revision(bump_revision).is_none() {
+        return Err(Failure::new(format!(
+            "--bump-revision {bump_revision} would raise revision {revision} above 2^62: nothing was changed. \
+             Use a smaller bump"
+        )));
+    }
+    let voters = Membership::of_voters(config.members.iter().map(|member| NodeId(member.id)));
+    let is_plain_copy = matches!(origin, Origin::Backup(_)) && !mark_compacted;
+    let mut state = if is_plain_copy {
+        archive::open(&file)?
+    } else {
+        temporary_archive(&config.data, &origin.header(&voters), &machine)?
+    };
+    if matches!(origin, Origin::Etcd(_)) && config.members.len() == 1 {
+        // Nodes that import the same data must recognize that, so that all but one join the other.
+        state = state.with_fingerprint(machine.import_digest());
+    }
+    let store = RedbStore::restore(&config.data, identity(&config), GroupId::default(), voters, &mut state);
+    store.and_then(RedbStore::close).map_err(|error| at(&config, &error))?;
+    if is_plain_copy {
+        let _closed = writeln!(io::stderr(), "{NO_BUMP}");
+    }
+    if machine.bytes() > config.quota() {
+        let _closed = writeln!(
+            io::stderr(),
+            "warning: the state takes {}, so the node will refuse writes unless it is started with a larger \
+             --quota-backend-bytes",
+            archive::bytes_text(machine.bytes())
+        );
+    }
+    if json {
+        return client::print_json(&json!({
+            "cluster": cluster_id::show(config.cluster),
+            "node": config.id.to_string(),
+            "data": config.data.display().to_string(),
+            "revision": machine.revision(),
+            "compacted": machine.compacted(),
+            "backup": origin.json(&file),
+        }));
+    }
+    client::print(
+        done(&config, from_file.as_deref(), minted, &origin, machine.revision(), bump_revision).as_bytes(),
+    )
+}
+
+/// Writes `machine` to an archive in `dir` and opens it. The file is unlinked before this returns.
+fn temporary_archive(dir: &Path, header: &ArchiveHeader, machine: &Machine) -> Result<ArchiveReader> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).context(dir.display())?;
+    // The store syncs only the directories it creates itself. Not every ancestor is readable or can be
+    // synced.
+    for parent in dir.canonicalize().context(dir.display())?.ancestors().skip(1) {
+        let _best_effort = File::open(parent).and_then(|parent| parent.sync_all());
+    }
+    let path = dir.join("restore.tmp");
+    // An interrupted restore may have left one.
+    let _absent = fs::remove_file(&path);
+    let file =
+        File::options().write(true).create_new(true).mode(0o600).open(&path).context(path.display())?;
+    let write = || -> Result<ArchiveReader, StateError> {
+        write_archive(Progress::new("writing the store", machine.bytes(), file), header, machine)?;
+        Ok(ArchiveReader::open(&path)?)
+    };
+    let reader = write().context(path.display());
+    fs::remove_file(&path).context(path.display())?;
+    reader
+}
+
+fn at(config: &NodeConfig, error: &storage::Error) -> Failure {
+    Failure::new(format!("{}: {error}", config.data.display()))
+}
+
+/// Refuses a cluster id that the backup shows was used before.
+fn check_cluster(
+    config: &NodeConfig,
+    from_file: Option<&Path>,
+    machine: &Machine,
+    backup: &Backup,
+) -> Result {
+    let recoveries = machine.recoveries().iter();
+    let before = recoveries.flat_map(|recovery| [recovery.old_cluster, recovery.new_cluster]);
+    let own = backup.header.identity.cluster == u128::from(config.cluster);
+    if !own && before.into_iter().all(|cluster| cluster != config.cluster) {
+        return Ok(());
+    }
+    let whose = if own { "the id of the backup's cluster" } else { "an earlier id of that cluster" };
+    let place = from_file.map_or("use another --cluster".to_owned(), |path| {
+        format!("set another `cluster` in {} and on the other nodes", path.display())
+    });
+    Err(Failure::new(format!(
+        "{} is {whose}: its nodes may still be running with data that the backup lacks, so the new cluster needs a new id: \
+         {place}, and issue certificates for it",
+        cluster_id::show(config.cluster)
+    )))
+}
+
+fn done(
+    config: &NodeConfig,
+    from_file: Option<&Path>,
+    minted: bool,
+    origin: &Origin,
+    revision: i64,
+    bump: u64,
+) -> String {
+    let (bumped, flags) = match bump {
+        0 => (String::new(), String::new()),
+        bump => (
+            format!("bumped to  revision {revision}, marked compacted\n"),
+            format!(" --bump-revision {bump} --mark-compacted"),
+        ),
+    };
+    let cluster = cluster_id::show(config.cluster);
+    let mut text = format!(
+        "node {} of cluster {cluster} is restored in {}\n{}{bumped}\nNext:\n",
+        config.id,
+        escape_path(&config.data),
+        origin.text(),
+    );
+    let others: Vec<u64> =
+        config.members.iter().map(|member| member.id).filter(|id| *id != config.id).collect();
+    if !others.is_empty() {
+        let flags = if minted { format!(" --cluster {cluster}{flags}") } else { flags };
+        let with = if flags.is_empty() { "" } else { ", with" };
+        text.push_str(&format!(
+            "- restore the same source for node {} too{with}{flags}\n",
+            archive::ids(&others)
+        ));
+        text.push_str(&format!("- each node needs a certificate for cluster {cluster}\n"));
+    }
+    if minted && others.is_empty() && config.tls.is_none() {
+        text.push_str(&format!(
+            "- it is the only voter; start it: quorate serve --data {}\n\
+             - for more nodes, start it with --advertise, --peers and the secret, and start the others\n  \
+             with empty directories: they join it\n",
+            escape_path(&config.data)
+        ));
+        return text;
+    }
+    let start = from_file.map_or_else(
+        || {
+            let more = if others.is_empty() { "" } else { " …, with the same flags" };
+            format!(
+                "quorate serve --id {} --cluster {cluster} --data {}{more}",
+                config.id,
+                escape_path(&config.data)
+            )
+        },
+        |path| format!("quorate serve --config {}", escape_path(path)),
+    );
+    text.push_str(&format!("- start it, without --bootstrap: {start}\n"));
+    text
+}

@@ -1,0 +1,96 @@
+//! Exit codes and signal handling for child commands.
+
+use std::{ffi::OsStr, io, os::unix::process::ExitStatusExt as _, process::ExitStatus};
+
+use rustix::process::{
+    Pid, Signal, kill_process, kill_process_group, test_kill_process, test_kill_process_group,
+};
+use tokio::{
+    process::Child,
+    signal::unix::{self, SignalKind},
+};
+
+use crate::{Failure, Result, failure::Context as _};
+
+/// Passes on the child's exit code, or 128 plus the signal number, as shells do.
+pub(super) fn ended(status: ExitStatus) -> Result {
+    let code = status.code().or_else(|| Some(128 + status.signal()?)).unwrap_or(1);
+    if code == 0 { Ok(()) } else { Err(Failure::silent(u8::try_from(code).unwrap_or(1))) }
+}
+
+/// The failure for a command that can't be started, with the shell's exit code (126 or 127).
+pub(super) fn not_run(program: &OsStr, error: &io::Error) -> Failure {
+    let code = if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 };
+    Failure::new(format!("can't run {}: {error}", program.display())).with_code(code)
+}
+
+/// The recipient of signals: a process group, or a single process if it shares the terminal.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Target {
+    pid: Pid,
+    group: bool,
+}
+
+impl Target {
+    /// Targets `pid`, or its process group if `group` is set. Returns `None` for an invalid pid.
+    pub(super) fn new(pid: u32, group: bool) -> Option<Self> {
+        Some(Self { pid: Pid::from_raw(i32::try_from(pid).ok()?)?, group })
+    }
+
+    /// Targets a child that was just spawned.
+    pub(super) fn of(child: &Child, group: bool) -> Option<Self> {
+        Self::new(child.id()?, group)
+    }
+
+    /// Returns the process id.
+    pub(super) fn pid(self) -> i32 {
+        self.pid.as_raw_pid()
+    }
+
+    /// Returns whether the target is a process group.
+    pub(super) const fn group(self) -> bool {
+        self.group
+    }
+
+    /// Returns whether any process of the target is still running.
+    pub(super) fn is_there(self) -> bool {
+        if self.group { test_kill_process_group(self.pid) } else { test_kill_process(self.pid) }.is_ok()
+    }
+
+    /// Sends a signal. The target may already have exited.
+    pub(super) fn send(self, signal: Signal) {
+        let _ended =
+            if self.group { kill_process_group(self.pid, signal) } else { kill_process(self.pid, signal) };
+    }
+}
+
+/// The termination signals: SIGINT, SIGTERM and SIGHUP.
+pub(super) struct Signals([(Signal, unix::Signal); 3]);
+
+impl Signals {
+    /// Installs the handlers. From now on these signals do not end this process.
+    pub(super) fn take() -> Result<Self> {
+        let take =
+            |signal, kind| -> Result<_> { Ok((signal, unix::signal(kind).context("can't handle signals")?)) };
+        Ok(Self([
+            take(Signal::INT, SignalKind::interrupt())?,
+            take(Signal::TERM, SignalKind::terminate())?,
+            take(Signal::HUP, SignalKind::hangup())?,
+        ]))
+    }
+
+    /// Waits for the next signal.
+    pub(super) async fn next(&mut self) -> Signal {
+        let [(int, next_int), (term, next_term), (hup, next_hup)] = &mut self.0;
+        tokio::select! {
+            _ = next_int.recv() => *int,
+            _ = next_term.recv() => *term,
+            _ = next_hup.recv() => *hup,
+        }
+    }
+}
+
+/// The failure for termination by `signal`, with the shell's exit code.
+pub(super) fn by(signal: Signal) -> Failure {
+    Failure::silent(u8::try_from(128 + signal.as_raw()).unwrap_or(1))
+}

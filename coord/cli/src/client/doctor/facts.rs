@@ -1,0 +1,173 @@
+//! Collects facts about a cluster, without evaluating them.
+
+use std::time::Instant;
+
+use quorate_coord_api::pb::etcdserverpb::{
+    AlarmRequest, HashKvRequest, Member, MemberListResponse, StatusRequest, StatusResponse,
+};
+use quorate_coord_client::{Call, Client, Endpoint, Get};
+use quorate_coord_server::{
+    contacts,
+    doctor::{Facts, Node, PAUSE},
+};
+use tokio::time::sleep;
+use tonic::{Request, Response, Status, transport::Channel};
+
+use super::{certificates, metrics};
+use crate::{
+    Result,
+    client::{Common, maintenance, nodes},
+};
+
+/// Returns the member list, and the error if that had to be guessed.
+///
+/// A node that has not reached a quorum since it started cannot list members. It still reports its status, so it is
+/// found if it is among the given endpoints.
+async fn members(client: &Client) -> Result<(MemberListResponse, Option<String>)> {
+    let failure = match nodes::members(client).await {
+        Ok(list) => return Ok((list, None)),
+        Err(failure) => failure,
+    };
+    let mut list = MemberListResponse::default();
+    for (_, status) in nodes::statuses(client, false).await? {
+        let Ok(StatusResponse { header: Some(header), leader: 0, .. }) = status else { continue };
+        let is_same_cluster = list.header.get_or_insert(header).cluster_id == header.cluster_id;
+        if is_same_cluster && list.members.iter().all(|member| member.id != header.member_id) {
+            list.members.push(Member { id: header.member_id, ..Member::default() });
+        }
+    }
+    if list.members.is_empty() {
+        return Err(failure.with_advice(
+            "A node keeps its client port closed while it forms or joins a cluster. If the nodes are running, read \
+             their logs, and check that no firewall blocks UDP on the peer port",
+        ));
+    }
+    Ok((list, Some(failure.to_string())))
+}
+
+/// Collects the facts.
+///
+/// # Errors
+/// If no node is reachable, or the member list is refused.
+pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts> {
+    let client = common.client()?;
+    let (list, unlisted) = members(&client).await?;
+    let cluster = list.header.map_or(0, |header| header.cluster_id);
+    let (located, given) = nodes::locate(&client, &list).await?;
+    let first: Vec<Option<nodes::Answer>> = located.into_iter().map(Result::ok).collect();
+    let mut places: Vec<Endpoint> = Vec::new();
+    for (endpoint, _) in first.iter().flatten() {
+        if !places.contains(endpoint) {
+            places.push(endpoint.clone());
+        }
+    }
+    let answered = first.iter().flatten().filter(|(_, answer)| answer.is_ok());
+    let answering = nodes::clients(&client, answered.map(|(endpoint, _)| endpoint.clone()))?;
+
+    let asked = Instant::now();
+    let read = async { client.run(Get::all().count_only()).await.map(|_| asked.elapsed()) };
+    // Run both concurrently: without a quorum, each takes the full timeout.
+    let (read, alarms) = tokio::join!(read, client.run(AlarmRequest::default()));
+    let (read, alarms) = (read.map_err(|error| error.to_string()), alarms.map_err(|error| error.to_string()));
+    let alarms = alarms.map(|answer| {
+        answer.alarms.into_iter().map(|alarm| (alarm.member_id, maintenance::name(alarm))).collect()
+    });
+    sleep(PAUSE).await;
+    let second = nodes::ask_all(&answering, &ContactsRequest).await;
+    let reports: Vec<&Report> = second.iter().filter_map(|(_, report)| report.as_ref().ok()).collect();
+    let revision = reports.iter().map(|report| report.status.header.unwrap_or_default().revision).min();
+    let hashes = nodes::ask_all(&answering, &HashKvRequest { revision: revision.unwrap_or_default() }).await;
+
+    let nodes = list.members.into_iter().zip(first).map(|(member, first)| {
+        let at = first.as_ref().map(|(at, _)| at.clone());
+        let explain = |error| at.as_ref().map(|at| nodes::why(at, &error)).unwrap_or_default();
+        let before = first.map_or_else(|| Err(NOT_QUERIED.to_owned()), |(_, answer)| answer.map_err(explain));
+        let is_here = |endpoint: &Endpoint| before.is_ok() && Some(endpoint) == at.as_ref();
+        let check = |header| nodes::check_sender(header, cluster, member.id);
+        let now = second.iter().find(|(endpoint, _)| is_here(endpoint)).map(|(_, report)| {
+            report.clone().and_then(|it| check(it.status.header).map(|()| it.status)).map_err(explain)
+        });
+        let hash = hashes.iter().find(|(endpoint, _)| is_here(endpoint)).and_then(|(_, it)| it.as_ref().ok());
+        let witness = reports.iter().find(|report| report.hears_from(member.id) == Some(true));
+        let is_cut_off =
+            reports.iter().any(|it| it.is_from_leader() && it.hears_from(member.id) == Some(false));
+        Node {
+            id: member.id,
+            learner: member.is_learner,
+            endpoint: at.as_ref().map(ToString::to_string),
+            witness: witness.filter(|_| !is_cut_off).map(|report| report.sender()),
+            is_cut_off,
+            hash: hash.filter(|it| check(it.header).is_ok()).map(|it| (it.compact_revision, it.hash)),
+            status: [before, now.unwrap_or_else(|| Err(NOT_QUERIED.to_owned()))],
+            name: member.name,
+            peer_urls: member.peer_ur_ls,
+        }
+    });
+    let nodes: Vec<Node> = nodes.collect();
+    let hashes: Vec<_> = nodes.iter().filter_map(|node| node.hash).collect();
+    let mut facts = Facts {
+        nodes,
+        partial: false,
+        diverged: maintenance::differ(&hashes),
+        unlisted,
+        unknown_endpoints: Vec::new(),
+        foreign_endpoints: Vec::new(),
+        read,
+        alarms,
+        scrapes: metrics::ask(&places, wanted).await,
+        certificates: certificates::collect(common, &places, &answering).await,
+    };
+    for (endpoint, answer) in given {
+        match answer.map(|status| status.header.unwrap_or_default().cluster_id) {
+            Ok(other) if other != cluster => facts.foreign_endpoints.push((endpoint.to_string(), other)),
+            _ if places.contains(&endpoint) => {}
+            answer => {
+                let why = answer.err().map(|error| nodes::why(&endpoint, &error));
+                facts.unknown_endpoints.push((endpoint.to_string(), why));
+            }
+        }
+    }
+    Ok(facts)
+}
+
+const NOT_QUERIED: &str = "not queried";
+
+/// A node's status, and the peers that it hears from.
+#[derive(Clone)]
+struct Report {
+    status: StatusResponse,
+    contacts: Option<Vec<u64>>,
+}
+
+impl Report {
+    fn sender(&self) -> u64 {
+        self.status.header.unwrap_or_default().member_id
+    }
+
+    fn is_from_leader(&self) -> bool {
+        self.status.leader == self.sender()
+    }
+
+    /// Returns `None` if the node does not report its contacts, or is member `id` itself.
+    fn hears_from(&self, id: u64) -> Option<bool> {
+        Some(self.contacts.as_ref().filter(|_| id != self.sender())?.contains(&id))
+    }
+}
+
+/// A `Status` request that also returns the contacts in the response's metadata.
+#[derive(Clone)]
+struct ContactsRequest;
+
+impl Call for ContactsRequest {
+    type Answer = Report;
+
+    fn only_reads(&self) -> bool {
+        true
+    }
+
+    async fn send(channel: Channel, request: Request<Self>) -> Result<Response<Report>, Status> {
+        let response = StatusRequest::send(channel, request.map(|Self| StatusRequest {})).await?;
+        let contacts = contacts::read(response.metadata());
+        Ok(response.map(|status| Report { status, contacts }))
+    }
+}

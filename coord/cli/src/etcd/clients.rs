@@ -1,0 +1,99 @@
+//! Translates etcd's settings for the client and metrics listeners.
+
+use std::path::PathBuf;
+
+use quorate_coord_api::support::input;
+use quorate_coord_server::TlsPolicy;
+
+use super::settings::Settings;
+use crate::{
+    Result,
+    node::{config::ClientTls, listen::ListenUrl, plan::Plan},
+    values,
+};
+
+/// Sets the plan's listeners, their TLS and their limits.
+pub(super) fn apply(settings: &mut Settings, plan: &mut Plan) -> Result {
+    plan.metrics.listen = settings.parse("listen-metrics-urls", ListenUrl::parse_list)?.unwrap_or_default();
+    let clients = &mut plan.clients;
+    if let Some(listen) = settings.parse("listen-client-urls", ListenUrl::parse_list)? {
+        clients.listen = listen;
+    }
+    clients.advertise = settings.parse("advertise-client-urls", values::advertised_urls)?.unwrap_or_default();
+    clients.allowed_hosts = settings.parse("host-whitelist", values::hosts)?.unwrap_or_default();
+    clients.token_ttl = settings.number("auth-token-ttl")?;
+    for name in ["experimental-watch-progress-notify-interval", "watch-progress-notify-interval"] {
+        clients.watch_progress = settings.parse(name, values::duration)?.or(clients.watch_progress);
+    }
+    clients.limits.txn_ops = settings.number("max-txn-ops")?.unwrap_or(clients.limits.txn_ops);
+    clients.limits.check().map_err(|error| settings.error("max-txn-ops", &error.to_string()))?;
+    clients.limits.request_bytes =
+        settings.number("max-request-bytes")?.unwrap_or(clients.limits.request_bytes);
+    clients.limits.check().map_err(|error| settings.error("max-request-bytes", &error.to_string()))?;
+
+    clients.tls = certificates(settings)?;
+    clients.tls_policy = policy(settings)?;
+    let why = "it would have no effect, because --listen-client-urls has no https:// or unixs:// URL";
+    if !clients.listen.iter().any(|url| url.tls) {
+        if settings.is_true("client-cert-auth") {
+            return Err(settings.error("client-cert-auth", why));
+        }
+        if settings.is_set("trusted-ca-file") {
+            return Err(settings.error("trusted-ca-file", why));
+        }
+    }
+    if clients.tls.is_none() {
+        let policy = ["cipher-suites", "tls-min-version", "tls-max-version"];
+        let given: Vec<_> = policy.into_iter().filter(|name| settings.is_set(name)).collect();
+        let notice = |name| format!("--{name} applies only to clients with TLS, and no listener has it");
+        settings.notices.extend(given.into_iter().map(notice));
+    }
+    if settings.is_set("trusted-ca-file") {
+        let plain = clients.listen.iter().filter(|url| !url.tls);
+        settings
+            .notices
+            .extend(plain.map(|url| format!("{url} has no TLS, so its clients need no certificate")));
+    }
+    Ok(())
+}
+
+fn certificates(settings: &Settings) -> Result<Option<ClientTls>> {
+    let [cert, key, ca] =
+        ["cert-file", "key-file", "trusted-ca-file"].map(|name| settings.text(name).map(PathBuf::from));
+    if settings.is_true("client-cert-auth") && ca.is_none() {
+        return Err(
+            settings.error("client-cert-auth", "it needs --trusted-ca-file; the system's CAs are not used")
+        );
+    }
+    match (cert, key, ca) {
+        (Some(cert), Some(key), ca) => Ok(Some(ClientTls { cert, key, ca })),
+        (None, None, None) => Ok(None),
+        (Some(_), None, _) => Err(settings.error("cert-file", "it needs --key-file")),
+        (None, Some(_), _) => Err(settings.error("key-file", "it needs --cert-file")),
+        (None, None, Some(_)) => {
+            Err(settings.error("trusted-ca-file", "it needs --cert-file and --key-file"))
+        }
+    }
+}
+
+fn policy(settings: &Settings) -> Result<TlsPolicy> {
+    let suites = settings.parse("cipher-suites", |text| input::items(text).map(suite).collect())?;
+    let only_tls13 = settings.parse("tls-min-version", |version| match version {
+        "TLS1.2" => Ok(false),
+        "TLS1.3" => Ok(true),
+        _ => Err(format!("expected TLS1.2 or TLS1.3, not {version:?}")),
+    })?;
+    Ok(TlsPolicy {
+        anonymous: !settings.is_true("client-cert-auth"),
+        tls12_suites: if only_tls13 == Some(true) { Some(Vec::new()) } else { suites },
+    })
+}
+
+/// Returns a cipher suite's IANA name. Go also accepts the ChaCha20 suites without their hash.
+fn suite(name: &str) -> Result<String, String> {
+    match name {
+        _ if !name.starts_with("TLS_") => Err(format!("{name:?} is not the IANA name of a cipher suite")),
+        _ if name.ends_with("POLY1305") => Ok(format!("{name}_SHA256")),
+        _ => Ok(name.to_owned()),
+    }
+}

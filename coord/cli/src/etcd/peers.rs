@@ -1,0 +1,140 @@
+//! Translates etcd's peer and clustering settings.
+
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+};
+
+use quorate_coord_api::support::input;
+use quorate_storage_redb::RedbStore;
+
+use super::settings::{Settings, Variables};
+use crate::{
+    Failure, Result,
+    node::{
+        config::{self, Tls},
+        listen::{Address, ListenUrl},
+        plan::{Peering, SECRET_VARIABLE, Trust},
+    },
+    values,
+};
+
+const ADVERTISE: &str = "initial-advertise-peer-urls";
+const LISTEN: &str = "listen-peer-urls";
+const CLUSTER: &str = "initial-cluster";
+const STATE: &str = "initial-cluster-state";
+
+/// Returns how the member named `name` reaches its peers, or `None` if it runs alone without a peer port.
+pub(super) fn peering(
+    settings: &mut Settings,
+    name: &str,
+    data: &Path,
+    variables: &Variables,
+) -> Result<Option<Peering>> {
+    let join_only = settings.parse(STATE, |state| match state {
+        "new" => Ok(false),
+        "existing" => Ok(true),
+        _ => Err(format!("expected new or existing, not {state:?}")),
+    })?;
+    let advertised = settings.parse(ADVERTISE, values::peer_urls)?;
+    let members = settings.parse(CLUSTER, members)?.unwrap_or_else(|| {
+        [(name.to_owned(), advertised.clone().unwrap_or_else(|| vec!["http://localhost:2380".to_owned()]))]
+            .into()
+    });
+    let own = members.get(name).ok_or_else(|| {
+        settings.error(CLUSTER, &format!("it has no member named {name:?}, which is this member's --name"))
+    })?;
+    if advertised.is_some_and(|advertised| !advertised.iter().any(|url| is_same(url, &own[0]))) {
+        let why = format!("it lacks {}, which --{CLUSTER} lists for {name:?}: spell both alike", own[0]);
+        return Err(settings.error(ADVERTISE, &why));
+    }
+    // etcd ignores the state at a restart, and a member that lists only itself has nobody to join.
+    let restarts_alone = members.len() == 1 && matches!(RedbStore::identity_in(data), Ok(Some(_)));
+    let join_only = join_only == Some(true) && !restarts_alone;
+    let listeners = settings.parse(LISTEN, listeners)?.unwrap_or_else(|| vec![config::default_peer()]);
+
+    let Some(trust) = trust(settings, variables)? else {
+        let remedy = format!(
+            "set {SECRET_VARIABLE} on every member to the same value from `quorate secret`, or give \
+             --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"
+        );
+        if members.len() > 1 || join_only {
+            return Err(Failure::new(format!(
+                "peers are always authenticated and encrypted, also with http:// peer URLs: {remedy}"
+            )));
+        }
+        if [ADVERTISE, LISTEN, CLUSTER].iter().any(|flag| settings.is_set(flag)) {
+            settings
+                .notices
+                .push(format!("this member runs alone, without a peer port; to add members, {remedy}"));
+        }
+        return Ok(None);
+    };
+    if matches!(trust, Trust::Certificates(_)) {
+        settings.notices.push(
+            "any certificate of --peer-trusted-ca-file for both server and client use is accepted as a peer's, from \
+             any address: do not issue such certificates to clients"
+                .to_owned(),
+        );
+    }
+    let advertise = own[0].clone();
+    let listen = listeners.iter().find(|address| is_same(&address.to_string(), &advertise));
+    let listen = *listen
+        .or_else(|| listeners.iter().find(|address| !address.ip().is_loopback()))
+        .unwrap_or(&listeners[0]);
+    if listeners.len() > 1 || own.len() > 1 {
+        settings
+            .notices
+            .push(format!("a member has one peer address: using {advertise}, and listening on {listen}"));
+    }
+    let peers = members.into_values().filter_map(|addresses| addresses.into_iter().next()).collect();
+    Ok(Some(Peering { advertise, listen: Some(listen), peers, trust, join_only }))
+}
+
+/// Parses `NAME=URL,…` into each member's URLs, of which there is at least one.
+fn members(text: &str) -> Result<BTreeMap<String, Vec<String>>, String> {
+    let mut members: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for item in text.split(',').map(input::trim).filter(|item| !item.is_empty()) {
+        let (name, url) = item.split_once('=').ok_or_else(|| format!("{item:?} is not NAME=URL"))?;
+        let url = values::peer_url(url)?;
+        if members.values().flatten().any(|other| is_same(other, &url)) {
+            return Err(format!("{url} is listed twice"));
+        }
+        members.entry(input::trim(name).to_owned()).or_default().push(url);
+    }
+    Ok(members)
+}
+
+fn is_same(one: &str, other: &str) -> bool {
+    values::without_scheme(one).eq_ignore_ascii_case(values::without_scheme(other))
+}
+
+/// Parses a list of at least one URL.
+fn listeners(text: &str) -> Result<Vec<SocketAddr>, String> {
+    let address = |url: ListenUrl| match url.address {
+        Address::Ip(address) => Ok(address),
+        Address::Unix(_) => Err("peers use UDP, so they cannot use a Unix socket".to_owned()),
+    };
+    ListenUrl::parse_list(text)?.into_iter().map(address).collect()
+}
+
+fn trust(settings: &Settings, variables: &Variables) -> Result<Option<Trust>> {
+    let names = ["peer-cert-file", "peer-key-file", "peer-trusted-ca-file"];
+    let certificates = match names.map(|name| settings.text(name).map(PathBuf::from)) {
+        [Some(cert), Some(key), Some(ca)] => Some(Tls { ca, cert, key }),
+        [None, None, None] => None,
+        _ => {
+            let missing = names.into_iter().find(|name| !settings.is_set(name)).unwrap_or_default();
+            let why = "it is missing: peers verify each other, which takes a certificate, its key and a CA";
+            return Err(settings.error(missing, why));
+        }
+    };
+    let file = settings.text("secret-file").map(PathBuf::from);
+    let trust = Trust::choose(certificates, file, variables.contains_key(SECRET_VARIABLE))?;
+    if trust.is_none() && settings.is_true("peer-client-cert-auth") {
+        let why = "it needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file";
+        return Err(settings.error("peer-client-cert-auth", why));
+    }
+    Ok(trust)
+}

@@ -1,0 +1,91 @@
+//! Log output of a node.
+
+use std::{fmt::Debug, io};
+
+use clap::ValueEnum;
+use quorate_coord_api::support::input;
+use tracing::field::{Field, Visit};
+use tracing_subscriber::{
+    EnvFilter, Layer as _, Registry,
+    field::{RecordFields, VisitOutput as _},
+    fmt::{
+        self, FormatFields,
+        format::{DefaultVisitor, Writer},
+    },
+    layer::SubscriberExt as _,
+    util::SubscriberInitExt as _,
+};
+
+use super::otel::Otel;
+use crate::{Failure, Result, escape::escape};
+
+/// The format of log lines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
+pub(crate) enum LogFormat {
+    /// Human-readable text
+    #[default]
+    Text,
+    /// One JSON object per line
+    Json,
+}
+
+/// Where a node's logs and traces go.
+#[derive(Debug)]
+pub(crate) struct Logs {
+    pub(crate) format: LogFormat,
+    /// The filter to use if `RUST_LOG` is not set.
+    pub(crate) filter: &'static str,
+    /// The URL of an OpenTelemetry collector.
+    pub(crate) otlp: Option<String>,
+}
+
+impl Default for Logs {
+    fn default() -> Self {
+        Self { format: LogFormat::default(), filter: "info", otlp: None }
+    }
+}
+
+/// Starts logging to stderr. Spans also go to `otel`, regardless of the filter.
+///
+/// # Errors
+/// If `RUST_LOG` is invalid.
+pub(super) fn start(logs: &Logs, otel: Option<&Otel>) -> Result {
+    let wanted = std::env::var("RUST_LOG").unwrap_or_default();
+    let directives: Vec<&str> = wanted.split(',').map(input::trim).collect();
+    let filter =
+        EnvFilter::try_new(if directives == [""] { logs.filter.to_owned() } else { directives.join(",") })
+            .map_err(|error| Failure::new(format!("RUST_LOG=\"{wanted}\": {error}")))?;
+    // A closed stderr must not stop the node, so write errors are not reported.
+    let layer = fmt::layer::<Registry>().with_writer(io::stderr).log_internal_errors(false);
+    let lines = match logs.format {
+        LogFormat::Text => {
+            let ansi = io::IsTerminal::is_terminal(&io::stderr());
+            layer.fmt_fields(EscapedFields).with_target(false).with_ansi(ansi).boxed()
+        }
+        LogFormat::Json => layer.json().flatten_event(true).boxed(),
+    };
+    // The filter applies only to log lines, not to exported spans.
+    let mut layers = vec![lines.with_filter(filter).boxed()];
+    layers.extend(otel.map(Otel::layer));
+    tracing_subscriber::registry().with(layers).init();
+    Ok(())
+}
+
+/// The default text format with every value escaped, because values can come from clients and peers.
+struct EscapedFields;
+
+impl<'w> FormatFields<'w> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, writer: Writer<'w>, fields: R) -> std::fmt::Result {
+        let mut visitor = EscapingVisitor(DefaultVisitor::new(writer, true));
+        fields.record(&mut visitor);
+        visitor.0.finish()
+    }
+}
+
+struct EscapingVisitor<'w>(DefaultVisitor<'w>);
+
+impl Visit for EscapingVisitor<'_> {
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        self.0.record_debug(field, &format_args!("{}", escape(format!("{value:?}"))));
+    }
+}

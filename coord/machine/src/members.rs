@@ -1,0 +1,180 @@
+//! The replicated member list. The `quorate` crate has its logic; this module presents it in this crate's
+//! protobuf types, whose encoding is the same.
+//!
+//! The cluster version is the newest command format that all members support. Every replica rejects a command
+//! in a newer format, even one that could apply it, so replicas of different releases never diverge.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate::members::{self, MemberList, MembershipError, Receipt, Registry, Update};
+use quorate_coord_api::pb::command::{CommandError, MembersChange, MembersReply, MembersState};
+use quorate_core::{Index, Membership};
+
+use super::{Command, KvError, Machine, Reply, Response};
+
+/// The initial cluster version. Every release supports command formats up to this one.
+pub const FIRST_VERSION: u32 = members::FIRST_VERSION;
+
+/// The newest cluster version that this release supports. Version 3 adds queues and streams, whose commands are
+/// not variants of [`Command`], and ends leases in steps.
+pub const NEWEST_VERSION: u32 = 3;
+
+#[derive(Clone, PartialEq, Debug)]
+pub(super) struct Members {
+    list: MemberList,
+    /// A copy of `list`, which [`Machine::members`] lends out.
+    state: MembersState,
+}
+
+impl Members {
+    pub(super) const fn new() -> Self {
+        let state = MembersState {
+            cluster: 0,
+            format: 0,
+            index: 0,
+            next_id: 0,
+            members: Vec::new(),
+            wishes: 0,
+            wish: None,
+            ended: Vec::new(),
+        };
+        Self { list: MemberList::new(), state }
+    }
+
+    /// Returns the cluster version.
+    pub(super) const fn version(&self) -> u32 {
+        self.list.version()
+    }
+
+    /// Updates the list to match a committed Raft membership.
+    pub(super) fn follow(&mut self, index: Index, membership: &Membership) {
+        self.list.follow(index, membership);
+        self.state = convert(&self.list);
+    }
+
+    pub(super) fn change(&mut self, change: &MembersChange) -> Result<MembersReply, KvError> {
+        let receipt = self.list.apply(&convert(change))?;
+        self.state = convert(&self.list);
+        Ok(convert(&receipt))
+    }
+
+    pub(super) const fn to_state(&self) -> &MembersState {
+        &self.state
+    }
+
+    /// Restores from a snapshot. Returns `None` if the state is invalid.
+    pub(super) fn of_state(state: &MembersState) -> Option<Self> {
+        let list: MemberList = convert(state);
+        list.is_valid().then(|| Self { list, state: state.clone() })
+    }
+}
+
+impl Registry for Machine {
+    const VERSION: u32 = NEWEST_VERSION;
+
+    fn supported_version(&self) -> u32 {
+        self.local.release.min(NEWEST_VERSION)
+    }
+
+    fn has_accepted_writes(&self, cluster: u64) -> bool {
+        self.local.has_writes || self.local.restored_from == Some(cluster)
+    }
+
+    fn member_list(&self) -> &MemberList {
+        &self.members.list
+    }
+
+    fn command(update: &Update) -> Bytes {
+        Command::Members(convert(update)).encode()
+    }
+
+    fn result(reply: Reply) -> Result<Receipt, MembershipError> {
+        match reply.result {
+            Ok(Response::Members(reply)) => Ok(convert(&reply)),
+            Ok(_) => Err(MembershipError::Invalid("unexpected response to a member update".into())),
+            Err(error) => {
+                let CommandError { code, detail, .. } = error.to_wire();
+                Err(MembershipError::from_code(code, detail))
+            }
+        }
+    }
+}
+
+impl From<MembershipError> for KvError {
+    fn from(error: MembershipError) -> Self {
+        let (code, detail) = error.code();
+        Self::from_wire(CommandError { code, detail: detail.into(), auth: 0 })
+    }
+}
+
+/// Converts between two types with the same protobuf encoding.
+fn convert<To: prost::Message + Default>(from: &impl prost::Message) -> To {
+    To::decode(&*from.encode_to_vec()).expect("the two messages have the same fields")
+}
+
+/// Returns the `host:port` parts of `urls`, without their schemes.
+#[doc(alias = "addresses")]
+#[must_use]
+pub fn places(urls: &[String]) -> BTreeSet<&str> {
+    members::host_ports(urls)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_coord_api::pb::command::{
+        MemberRecord, MembershipWish, RaftMembers, WishEnded, members_change::Change,
+    };
+
+    use super::*;
+
+    #[test]
+    fn conversions_lose_no_field() {
+        let urls = |url: &str| vec![url.to_owned()];
+        let record =
+            MemberRecord { id: 1, name: "n".into(), peer_urls: urls("p"), client_urls: urls("c"), format: 2 };
+        let wish = MembershipWish { number: 3, kind: 4, id: 5, peer_urls: urls("w") };
+        let ended = WishEnded { number: 6, code: 7, detail: "d".into() };
+        let state = MembersState {
+            cluster: 8,
+            format: 9,
+            index: 10,
+            next_id: 11,
+            members: vec![record.clone()],
+            wishes: 12,
+            wish: Some(wish.clone()),
+            ended: vec![ended.clone()],
+        };
+        assert_eq!(convert::<MembersState>(&convert::<MemberList>(&state)), state);
+        let raft = RaftMembers { index: 1, voters: vec![2], learners: vec![3], next_id: 4 };
+        let records =
+            [Change::Record, Change::Hearsay, Change::Moved, Change::First].map(|of| of(record.clone()));
+        for change in
+            records.into_iter().chain([Change::Raft(raft), Change::Wish(wish), Change::Refused(ended)])
+        {
+            let change = MembersChange { cluster: 1, term: 2, change: Some(change) };
+            assert_eq!(convert::<MembersChange>(&convert::<Update>(&change)), change);
+        }
+    }
+
+    #[test]
+    fn errors_keep_their_meaning() {
+        for (error, expected) in [
+            (MembershipError::NotFound, KvError::MemberNotFound),
+            (MembershipError::AlreadyClaimed, KvError::MemberExists),
+            (MembershipError::AddressInUse, KvError::PeerUrlExists),
+            (MembershipError::NoAddress, KvError::BadMemberUrls),
+            (MembershipError::NotLearner, KvError::NotLearner),
+            (MembershipError::LearnerNotReady, KvError::LearnerNotReady),
+            (MembershipError::TooManyLearners, KvError::TooManyLearners),
+            (MembershipError::LastVoter, KvError::NotEnoughStarted),
+            (MembershipError::NoQuorum, KvError::Unhealthy),
+            (MembershipError::Busy, KvError::MembersBusy),
+            (MembershipError::Refused("why".into()), KvError::MembersRefused("why".into())),
+            (MembershipError::Invalid("why".into()), KvError::BadCommand("why".into())),
+        ] {
+            assert_eq!(KvError::from(error.clone()), expected);
+            assert_eq!(Machine::result(Reply { revision: 1, result: Err(expected) }), Err(error));
+        }
+    }
+}

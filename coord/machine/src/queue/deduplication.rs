@@ -1,0 +1,74 @@
+//! The deduplication ids that a FIFO queue has recently seen.
+
+use std::sync::Arc;
+
+use quorate_coord_api::pb::messaging::DeduplicationRecord;
+
+use super::timer::has_passed;
+use crate::tree::Tree;
+
+/// How long an id is remembered at least, as in SQS.
+const WINDOW_SECONDS: u32 = 300;
+
+/// What an id counts against the quota besides its length.
+pub(super) const ID_BYTES: u64 = 112;
+
+#[derive(Clone, Default, PartialEq, Debug)]
+pub(super) struct Deduplication {
+    sequences: Tree<Arc<str>, u64>,
+    /// By sequence number, and therefore by age.
+    seen: Tree<u64, Seen>,
+    bytes: u64,
+}
+
+#[derive(Clone, PartialEq, Debug)]
+struct Seen {
+    id: Arc<str>,
+    enqueued: u64,
+    sent_ms: u64,
+}
+
+impl Deduplication {
+    pub(super) const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns the sequence number and timestamp of the message that was sent with this id.
+    pub(super) fn get(&self, id: &str) -> Option<(u64, u64)> {
+        let sequence = self.sequences.get(id)?;
+        Some((*sequence, self.seen.get(sequence)?.sent_ms))
+    }
+
+    /// Remembers an id. Returns `None` if it or its message is already known.
+    pub(super) fn insert(&mut self, record: DeduplicationRecord) -> Option<()> {
+        let DeduplicationRecord { id, sequence, enqueued, sent_ms } = record;
+        if self.sequences.get(&*id).is_some() || self.seen.get(&sequence).is_some() {
+            return None;
+        }
+        self.bytes += ID_BYTES + id.len() as u64;
+        let id: Arc<str> = id.into();
+        self.sequences.insert(id.clone(), sequence);
+        self.seen.insert(sequence, Seen { id, enqueued, sent_ms });
+        Some(())
+    }
+
+    pub(super) fn has_expired(&self, clock: u64) -> bool {
+        self.seen.first().is_some_and(|(_, seen)| has_passed(seen.enqueued, WINDOW_SECONDS, clock))
+    }
+
+    pub(super) fn forget_oldest(&mut self) {
+        if let Some((_, Seen { id, .. })) = self.seen.pop_first() {
+            self.bytes -= ID_BYTES + id.len() as u64;
+            self.sequences.remove(&id);
+        }
+    }
+
+    pub(super) fn records(&self) -> impl Iterator<Item = DeduplicationRecord> {
+        self.seen.iter().map(|(sequence, Seen { id, enqueued, sent_ms })| DeduplicationRecord {
+            id: id.to_string(),
+            sequence: *sequence,
+            enqueued: *enqueued,
+            sent_ms: *sent_ms,
+        })
+    }
+}

@@ -1,0 +1,259 @@
+//! Task queues with the semantics of SQS. This module manages the queues, and `delivery` their messages.
+
+mod backlog;
+mod check;
+mod deduplication;
+mod delivery;
+mod snapshot;
+mod timer;
+
+use std::{
+    ops::Bound::{Excluded, Included},
+    sync::Arc,
+};
+
+use prost::Message as _;
+use quorate_coord_api::pb::messaging::{
+    Failure, ListQueues, QueueChange, QueueInfo, QueueOperation, QueueResult, QueueSettings, StoredMessage,
+    failure::Code, queue_operation::Action,
+};
+
+use super::{
+    auth::Access,
+    messaging::{Kind, Scope},
+    tree::Tree,
+};
+use backlog::Backlog;
+use deduplication::Deduplication;
+
+/// Every tick looks at every queue.
+const MAX_QUEUES: usize = 10_000;
+
+const MAX_LISTED: u32 = 1000;
+
+/// What a queue counts against the quota besides its definition and messages.
+const QUEUE_BYTES: u64 = 512;
+
+/// All queues. Cloning takes constant time.
+#[derive(Clone, Default, PartialEq, Debug)]
+pub(super) struct Queues {
+    queues: Tree<Arc<str>, Arc<Queue>>,
+    /// Shared by all queues, so that no receipt is valid in another queue, even a later one of the same name.
+    last_sequence: u64,
+    bytes: u64,
+}
+
+#[derive(Clone, PartialEq, Debug)]
+struct Queue {
+    /// Everything but the counts.
+    definition: QueueInfo,
+    definition_bytes: u64,
+    backlog: Backlog,
+    deduplication: Deduplication,
+}
+
+impl Queue {
+    const fn bytes(&self) -> u64 {
+        self.definition_bytes + self.backlog.bytes() + self.deduplication.bytes()
+    }
+
+    fn settings(&self) -> &QueueSettings {
+        self.definition.settings.as_ref().expect("`check::changed` sets all settings")
+    }
+
+    /// Describes the queue without its labels, which can be large.
+    fn summarize(&self) -> QueueInfo {
+        let QueueInfo { name, settings, created_ms, modified_ms, .. } = &self.definition;
+        let [ready, in_flight, delayed] = self.backlog.counts();
+        QueueInfo {
+            name: name.clone(),
+            settings: settings.clone(),
+            tags: Vec::new(),
+            annotations: Vec::new(),
+            created_ms: *created_ms,
+            modified_ms: *modified_ms,
+            oldest_sent_ms: self.backlog.oldest().map_or(0, |it| it.load::<StoredMessage>().sent_ms),
+            ready,
+            in_flight,
+            delayed,
+            bytes: self.bytes(),
+        }
+    }
+}
+
+impl Queues {
+    /// Returns what the queues count against the message quota.
+    pub(super) const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(super) const fn last_sequence(&self) -> u64 {
+        self.last_sequence
+    }
+
+    pub(super) fn describe_all(&self) -> impl Iterator<Item = QueueInfo> {
+        self.queues.iter().map(|(_, queue)| queue.summarize())
+    }
+
+    pub(super) fn available(&self, name: &str) -> Option<u64> {
+        self.queues.get(name).map(|queue| queue.backlog.available() as u64)
+    }
+
+    /// Authorizes an operation, and answers it if that needs no change.
+    pub(super) fn query(
+        &self,
+        operation: &QueueOperation,
+        scope: &Scope<'_>,
+    ) -> Result<Option<QueueResult>, Failure> {
+        let name = &*operation.queue;
+        let action = operation.action.as_ref().ok_or_else(|| Code::Invalid.with("the action is missing"))?;
+        let needs: &[Access] = match action {
+            Action::List(list) => return self.list(name, list, scope).map(Some),
+            Action::Describe(_) => &[Access::Read],
+            Action::Receive(_) | Action::Redrive(_) => &[Access::Read, Access::Write],
+            _ => &[Access::Write],
+        };
+        check::name(name)?;
+        needs.iter().try_for_each(|access| scope.authorize(*access, Kind::Queue, name.as_bytes()))?;
+        Ok(match action {
+            Action::Describe(_) => {
+                let queue = self.get(name)?;
+                scope.spend(queue.definition_bytes)?;
+                let (tags, annotations) =
+                    (queue.definition.tags.clone(), queue.definition.annotations.clone());
+                let queues = vec![QueueInfo { tags, annotations, ..queue.summarize() }];
+                Some(QueueResult { queues, ..QueueResult::default() })
+            }
+            Action::Create(_) | Action::Update(_) => {
+                scope.spend(self.get(name).map_or(0, |queue| queue.definition_bytes))?;
+                None
+            }
+            Action::Receive(receive) => {
+                let queue = self.get(name)?;
+                queue.receive_limits(*receive)?;
+                (queue.backlog.available() == 0).then(QueueResult::default)
+            }
+            _ => None,
+        })
+    }
+
+    /// Runs an operation. If it fails, nothing has changed.
+    pub(super) fn apply(
+        &mut self,
+        operation: &QueueOperation,
+        scope: &Scope<'_>,
+    ) -> Result<QueueResult, Failure> {
+        if let Some(result) = self.query(operation, scope)? {
+            return Ok(result);
+        }
+        let (name, mut result) = (&*operation.queue, QueueResult::default());
+        match &operation.action {
+            Some(Action::Create(change)) => self.create(name, change, scope)?,
+            Some(Action::Update(change)) => self.update(name, change, scope)?,
+            Some(Action::Remove(_)) => {
+                self.bytes -= self.get(name)?.bytes();
+                self.queues.remove(name);
+            }
+            Some(Action::Purge(_)) => {
+                self.edit(name, |queue| queue.backlog = Backlog::new(check::is_fifo(name)))?;
+            }
+            Some(Action::Send(send)) => result.messages.push(self.send(name, send, scope)?),
+            Some(Action::Receive(receive)) => result.messages = self.receive(name, *receive, scope)?,
+            Some(Action::Acknowledge(acknowledge)) => self.acknowledge(name, &acknowledge.receipt)?,
+            Some(Action::ChangeVisibility(change)) => self.change_visibility(name, change, scope.clock)?,
+            Some(Action::Redrive(redrive)) => result.moved = self.redrive(name, redrive, scope)?,
+            Some(Action::Describe(_) | Action::List(_)) | None => {}
+        }
+        Ok(result)
+    }
+
+    fn list(&self, prefix: &str, list: &ListQueues, scope: &Scope<'_>) -> Result<QueueResult, Failure> {
+        let limit = if list.limit == 0 { MAX_LISTED } else { list.limit };
+        let limit = check::within("limit", limit, &(1..=MAX_LISTED))?;
+        let from = if *list.after < *prefix { Included(prefix) } else { Excluded(&*list.after) };
+        let mut queues = Vec::new();
+        for (name, queue) in self.queues.ascending(from).take_while(|(name, _)| name.starts_with(prefix)) {
+            scope.spend(QUEUE_BYTES)?;
+            let is_wanted = ["", queue.settings().dead_letter_queue()].contains(&&*list.dead_letter_queue);
+            if is_wanted && scope.authorize(Access::Read, Kind::Queue, name.as_bytes()).is_ok() {
+                queues.push(queue.summarize());
+            }
+            if queues.len() == limit as usize {
+                break;
+            }
+        }
+        Ok(QueueResult { queues, ..QueueResult::default() })
+    }
+
+    fn create(&mut self, name: &str, change: &QueueChange, scope: &Scope<'_>) -> Result<(), Failure> {
+        if let Ok(Queue { definition, .. }) = self.get(name) {
+            let wanted = check::changed(definition, change)?;
+            if (&wanted.settings, &wanted.annotations) == (&definition.settings, &definition.annotations) {
+                return Ok(());
+            }
+            return Err(Code::Exists.with(format!("the queue {name} exists with other settings")));
+        }
+        if self.queues.len() >= MAX_QUEUES {
+            return Err(Code::Limit.with(format!("a cluster can have {MAX_QUEUES} queues: delete one")));
+        }
+        let blank = QueueInfo { name: name.into(), created_ms: scope.time_ms, ..QueueInfo::default() };
+        let definition = self.define(&blank, change, scope)?;
+        scope.reserve(cost(&definition))?;
+        self.insert(definition);
+        Ok(())
+    }
+
+    fn update(&mut self, name: &str, change: &QueueChange, scope: &Scope<'_>) -> Result<(), Failure> {
+        let old = &self.get(name)?.definition;
+        let definition = self.define(old, change, scope)?;
+        // Settings have a bounded size and may help to drain a backlog, so only labels need free quota.
+        if !change.tags.is_empty() || !change.annotations.is_empty() {
+            scope.reserve(cost(&definition).saturating_sub(cost(old)))?;
+        }
+        self.edit(name, |queue| (queue.definition_bytes, queue.definition) = (cost(&definition), definition))
+    }
+
+    fn define(&self, old: &QueueInfo, change: &QueueChange, scope: &Scope<'_>) -> Result<QueueInfo, Failure> {
+        let target = change.settings.as_ref().map_or("", QueueSettings::dead_letter_queue);
+        if !target.is_empty() {
+            self.check_target(&old.name, target, scope).map_err(|failure| match failure.code() {
+                Code::PermissionDenied => failure,
+                _ => Code::InvalidSetting.with(format!("invalid dead-letter queue: {}", failure.message)),
+            })?;
+        }
+        Ok(QueueInfo { modified_ms: scope.time_ms, ..check::changed(old, change)? })
+    }
+
+    fn insert(&mut self, definition: QueueInfo) {
+        let (name, definition_bytes) = (Arc::from(&*definition.name), cost(&definition));
+        let (backlog, deduplication) = (Backlog::new(check::is_fifo(&name)), Deduplication::default());
+        self.bytes += definition_bytes;
+        self.queues.insert(name, Arc::new(Queue { definition, definition_bytes, backlog, deduplication }));
+    }
+
+    fn get(&self, name: &str) -> Result<&Queue, Failure> {
+        self.queues.get(name).map(|queue| &**queue).ok_or_else(|| not_found(name))
+    }
+
+    /// Changes a queue and keeps the total size up to date.
+    fn edit<T>(&mut self, name: &str, change: impl FnOnce(&mut Queue) -> T) -> Result<T, Failure> {
+        let queue = Arc::make_mut(self.queues.get_mut(name).ok_or_else(|| not_found(name))?);
+        self.bytes -= queue.bytes();
+        let result = change(queue);
+        self.bytes += queue.bytes();
+        Ok(result)
+    }
+
+    const fn next_sequence(&mut self) -> u64 {
+        self.last_sequence += 1;
+        self.last_sequence
+    }
+}
+
+fn cost(definition: &QueueInfo) -> u64 {
+    QUEUE_BYTES + definition.encoded_len() as u64
+}
+
+fn not_found(name: &str) -> Failure {
+    Code::NotFound.with(format!("the queue {name} does not exist"))
+}

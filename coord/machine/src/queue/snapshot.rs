@@ -1,0 +1,69 @@
+//! Converts queues to and from snapshot records.
+
+use std::{iter::once, ops::Bound::Unbounded};
+
+use quorate_coord_api::pb::messaging::{
+    MessageRecord, QueueChange, QueueInfo, QueueRecord, StoredMessage, queue_record::Record,
+};
+
+use super::{
+    Queues,
+    backlog::{Delivery, Message},
+    check,
+};
+use crate::messaging::Payload;
+
+impl Queues {
+    pub(crate) fn records(&self) -> impl Iterator<Item = QueueRecord> {
+        let queues = self.queues.iter().flat_map(|(_, queue)| {
+            let messages = queue.backlog.iter().map(|(sequence, payload, delivery)| MessageRecord {
+                sequence,
+                stored: payload.encoded(),
+                receives: delivery.receives,
+                first_received_ms: delivery.first_received_ms,
+                timer: delivery.timer.map(Into::into),
+            });
+            let ids = queue.deduplication.records().map(Record::Deduplication);
+            once(Record::Queue(queue.definition.clone())).chain(messages.map(Record::Message)).chain(ids)
+        });
+        let all = once(Record::LastSequence(self.last_sequence)).chain(queues);
+        all.map(|record| QueueRecord { record: Some(record) })
+    }
+
+    /// Adds the next record of a snapshot. Returns `None` if it is invalid.
+    pub(crate) fn restore(&mut self, record: QueueRecord) -> Option<()> {
+        let current = self.queues.descending::<str>(Unbounded).next().map(|(name, _)| name.clone());
+        let is_used = |sequence| (1..=self.last_sequence).contains(&sequence);
+        match record.record? {
+            Record::LastSequence(sequence @ ..=0x7fff_ffff_ffff_ffff) if current.is_none() => {
+                self.last_sequence = sequence;
+            }
+            Record::Queue(queue) if current.as_deref() < Some(&*queue.name) && is_valid(&queue) => {
+                self.insert(queue);
+            }
+            Record::Message(record) if is_used(record.sequence) => {
+                let MessageRecord { sequence, stored, receives, first_received_ms, timer } = record;
+                let payload = Payload::restore::<StoredMessage>(&stored)?;
+                let delivery = Delivery { receives, first_received_ms, timer: timer.map(Into::into) };
+                let inserted = self.edit(&current?, |queue| {
+                    let is_new = queue.backlog.get(sequence).is_none();
+                    is_new.then(|| queue.backlog.insert(sequence, Message { payload, delivery }))
+                });
+                inserted.ok()??;
+            }
+            Record::Deduplication(record) if is_used(record.sequence) => {
+                self.edit(&current?, |queue| queue.deduplication.insert(record)).ok()??;
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+}
+
+/// Returns whether creating a queue could have produced this definition.
+fn is_valid(queue: &QueueInfo) -> bool {
+    let QueueInfo { settings, tags, annotations, .. } = queue.clone();
+    let blank = QueueInfo { settings: None, tags: Vec::new(), annotations: Vec::new(), ..queue.clone() };
+    let created = check::changed(&blank, &QueueChange { settings, tags, annotations });
+    check::name(&queue.name).is_ok() && created.as_ref() == Ok(queue)
+}

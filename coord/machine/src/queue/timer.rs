@@ -1,0 +1,62 @@
+//! Timeouts on the replicated clock that never end early.
+
+use quorate_coord_api::pb::messaging::TimerRecord;
+
+/// The clock lags real time by what has passed since the last tick. Like a lease's TTL, a timer therefore
+/// starts at the second tick after it was set, which is the first one that was certainly measured later.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Timer {
+    /// `seconds` is at least 1.
+    Starting {
+        set_at: u64,
+        seconds: u32,
+    },
+    Running {
+        deadline: u64,
+    },
+}
+
+impl Timer {
+    /// Sorts after every starting timer, and before every other running one.
+    pub(super) const FIRST_RUNNING: Self = Self::Running { deadline: 0 };
+
+    /// Returns `None` for a timeout of 0.
+    pub(super) fn set(clock: u64, seconds: u32) -> Option<Self> {
+        (seconds > 0).then_some(Self::Starting { set_at: clock, seconds })
+    }
+
+    /// Returns whether a tick from `from` to `to` starts or ends the timer.
+    pub(super) const fn is_due(self, from: u64, to: u64) -> bool {
+        match self {
+            Self::Starting { set_at, .. } => set_at < from,
+            Self::Running { deadline } => deadline <= to,
+        }
+    }
+
+    /// Returns what a due timer becomes at `clock`, or `None` if it ends.
+    pub(super) fn advance(self, clock: u64) -> Option<Self> {
+        let Self::Starting { seconds, .. } = self else { return None };
+        Some(Self::Running { deadline: clock.saturating_add(u64::from(seconds) * 1000) })
+    }
+}
+
+impl From<Timer> for TimerRecord {
+    fn from(timer: Timer) -> Self {
+        match timer {
+            Timer::Starting { set_at, seconds } => Self { clock: set_at, seconds },
+            Timer::Running { deadline } => Self { clock: deadline, seconds: 0 },
+        }
+    }
+}
+
+impl From<TimerRecord> for Timer {
+    fn from(TimerRecord { clock, seconds }: TimerRecord) -> Self {
+        Self::set(clock, seconds).unwrap_or(Self::Running { deadline: clock })
+    }
+}
+
+/// Returns whether `seconds` have certainly passed since the clock showed `since`. Each of the next two ticks
+/// may have counted earlier time.
+pub(super) fn has_passed(since: u64, seconds: u32, clock: u64) -> bool {
+    clock.saturating_sub(since) >= u64::from(seconds) * 1000 + 2 * crate::Ticker::MOST_MS
+}

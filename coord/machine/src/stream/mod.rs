@@ -1,0 +1,310 @@
+//! Event streams with the semantics of Redis Streams.
+//!
+//! An operation is first planned against the unchanged state, which is the only step that can fail. A
+//! [`Plan`] holds the result and the change, if there is one.
+
+mod budget;
+mod delivery;
+mod entries;
+mod group;
+mod idempotency;
+mod info;
+mod snapshot;
+
+use std::sync::Arc;
+
+use quorate_coord_api::pb::messaging::{
+    EntryId, Failure, StreamBatch, StreamOperation, StreamResult, failure::Code, stream_operation::Action,
+};
+
+use super::{
+    auth::Access,
+    messaging::{Kind, Payload, Scope},
+    tree::Tree,
+};
+use group::Group;
+use idempotency::Keys;
+
+const MAX_STREAMS: usize = 100_000;
+
+/// The limit on names of all kinds, and on idempotency keys.
+const MAX_NAME_BYTES: usize = 1024;
+
+/// What a stream counts against the quota besides its name and contents.
+const STREAM_BYTES: u64 = 512;
+
+/// Consumers and pending entries may exceed the quota until they are as large as the rest of the streams, or
+/// as this.
+const MIN_DELIVERY_BYTES: u64 = 16 << 20;
+
+/// An entry's id, with the milliseconds in the upper half.
+type Id = u128;
+
+/// A copy of a name, which does not keep the log entry that it came from in memory.
+type Name = Arc<[u8]>;
+
+/// All streams. Cloning takes constant time.
+#[derive(Clone, Default, PartialEq, Debug)]
+pub(super) struct Streams {
+    streams: Tree<Name, Arc<Stream>>,
+    /// The order of creation, which gives scans a stable numeric cursor.
+    by_serial: Tree<u64, Name>,
+    /// Shared by all streams, so that a recreated stream repeats no signal.
+    last_signal: u64,
+    bytes: u64,
+    /// The part of `bytes` that consumers and pending entries take.
+    delivery_bytes: u64,
+}
+
+#[derive(Clone, Default, PartialEq, Debug)]
+struct Stream {
+    serial: u64,
+    signal: u64,
+    entries: Tree<Id, Payload>,
+    entry_bytes: u64,
+    last_id: Id,
+    max_deleted_id: Id,
+    entries_added: u64,
+    groups: Tree<Name, Group>,
+    /// The size of the groups without `delivery_bytes`.
+    group_bytes: u64,
+    delivery_bytes: u64,
+    keys: Keys,
+}
+
+impl Stream {
+    const fn bytes(&self, name: &[u8]) -> u64 {
+        let contents = self.entry_bytes + self.group_bytes + self.delivery_bytes + self.keys.bytes();
+        STREAM_BYTES + name.len() as u64 + contents
+    }
+}
+
+struct Plan {
+    result: StreamResult,
+    change: Option<Change>,
+}
+
+enum Change {
+    /// Edits the stream, after creating it if necessary.
+    Edit(Box<dyn FnOnce(&mut Stream)>),
+    Remove,
+}
+
+impl Plan {
+    const fn answer(result: StreamResult) -> Self {
+        Self { result, change: None }
+    }
+
+    fn edit(result: StreamResult, edit: impl FnOnce(&mut Stream) + 'static) -> Self {
+        Self { result, change: Some(Change::Edit(Box::new(edit))) }
+    }
+
+    /// Drops the change unless it is `needed`.
+    fn only_if(self, needed: bool) -> Self {
+        if needed { self } else { Self::answer(self.result) }
+    }
+}
+
+impl Streams {
+    /// Returns what the streams count against the message quota.
+    pub(super) const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns a number that changes whenever a blocked read of the stream may have a result.
+    pub(super) fn signal(&self, stream: &[u8]) -> Option<u64> {
+        self.streams.get(stream).map(|stream| stream.signal)
+    }
+
+    /// Authorizes an operation, and answers it if that needs no change.
+    pub(super) fn query(
+        &self,
+        operation: &StreamOperation,
+        scope: &Scope<'_>,
+    ) -> Result<Option<StreamResult>, Failure> {
+        let Some(Action::Batch(batch)) = &operation.action else {
+            let Plan { result, change } = self.plan(operation, scope)?;
+            return Ok(change.is_none().then_some(result));
+        };
+        let parts: Result<Option<_>, _> = each_part(batch, |part| self.query(part, scope)).collect();
+        Ok(parts?.map(|parts| StreamResult { parts, ..StreamResult::default() }))
+    }
+
+    /// Runs an operation. If it fails, nothing has changed.
+    pub(super) fn apply(
+        &mut self,
+        operation: &StreamOperation,
+        scope: &Scope<'_>,
+    ) -> Result<StreamResult, Failure> {
+        if let Some(Action::Batch(batch)) = &operation.action {
+            let before = (batch.parts.len() > 1).then(|| self.clone());
+            let parts: Result<_, _> = each_part(batch, |part| self.apply(part, scope)).collect();
+            if let (Err(_), Some(before)) = (&parts, before) {
+                *self = before;
+            }
+            return Ok(StreamResult { parts: parts?, ..StreamResult::default() });
+        }
+        let (name, Plan { result, change }) = (&*operation.stream, self.plan(operation, scope)?);
+        match change {
+            Some(Change::Edit(edit)) => {
+                if self.streams.get(name).is_none() {
+                    let serial = self.next_signal();
+                    self.insert(name, Stream { serial, signal: serial, ..Stream::default() });
+                }
+                let wakes = matches!(
+                    operation.action,
+                    Some(Action::Append(_) | Action::MoveGroup(_) | Action::RemoveGroup(_))
+                );
+                let signal = wakes.then(|| self.next_signal());
+                self.edit(name, |stream| {
+                    stream.signal = signal.unwrap_or(stream.signal);
+                    edit(stream);
+                });
+            }
+            Some(Change::Remove) => self.remove(name),
+            None => {}
+        }
+        Ok(result)
+    }
+
+    fn plan(&self, operation: &StreamOperation, scope: &Scope<'_>) -> Result<Plan, Failure> {
+        let name = &*operation.stream;
+        let action = operation.action.as_ref().ok_or_else(|| Code::Invalid.with("the action is missing"))?;
+        check_name("a stream's name", name)?;
+        needs(action).iter().try_for_each(|access| scope.authorize(*access, Kind::Stream, name))?;
+
+        let (existing, empty) = (self.streams.get(name).map(|stream| &**stream), Stream::default());
+        let (found, or_empty) = (existing.is_some(), existing.unwrap_or(&empty));
+        let stream = || {
+            let name = name.escape_ascii();
+            existing.ok_or_else(|| Code::NotFound.with(format!("the stream {name} does not exist")))
+        };
+        // The cost of creating the stream, if that is necessary.
+        let creation = || match existing {
+            Some(_) => Ok(0),
+            None if self.streams.len() < MAX_STREAMS => Ok(empty.bytes(name)),
+            None => Err(Code::Limit.with(format!("a cluster can have {MAX_STREAMS} streams: delete one"))),
+        };
+        let allowed = MIN_DELIVERY_BYTES.max(self.bytes - self.delivery_bytes);
+        let overdraft = allowed.saturating_sub(self.delivery_bytes);
+        Ok(match action {
+            Action::Append(it) if it.only_if_exists && !found => Plan::answer(StreamResult::default()),
+            Action::Append(it) => or_empty.append(it, creation()?, scope)?,
+            Action::Range(it) => Plan::answer(StreamResult { found, ..or_empty.range(it, scope) }),
+            Action::Read(it) => Plan::answer(or_empty.read(it, scope)),
+            Action::Length(_) => Plan::answer(StreamResult { found, ..counted(or_empty.entries.len()) }),
+            Action::Trim(it) => or_empty.trim(it, scope)?,
+            Action::Delete(it) => or_empty.delete(&it.ids),
+            Action::SetLastId(it) => stream()?.set_last_id(it)?,
+            Action::Configure(it) => stream()?.keys.configure(*it)?,
+            Action::Remove(_) => {
+                Plan { result: counted(found.into()), change: found.then_some(Change::Remove) }
+            }
+
+            Action::CreateGroup(it) if it.create_stream => or_empty.create_group(it, creation()?, scope)?,
+            Action::CreateGroup(it) => stream()?.create_group(it, 0, scope)?,
+            Action::MoveGroup(it) => stream()?.move_group(it)?,
+            Action::RemoveGroup(group) => or_empty.remove_group(group, found),
+            Action::CreateConsumer(it) => stream()?.create_consumer(it, overdraft, scope)?,
+            Action::RemoveConsumer(it) => stream()?.remove_consumer(it, scope)?,
+            Action::ReadGroup(it) => stream()?.read_group(it, overdraft, scope)?,
+            Action::Claim(it) => stream()?.claim(it, overdraft, scope)?,
+            Action::ClaimIdle(it) => stream()?.claim_idle(it, overdraft, scope)?,
+            Action::Acknowledge(it) => stream()?.acknowledge(it)?,
+
+            Action::Describe(_) => Plan::answer(stream()?.describe(name, scope)?),
+            Action::Inspect(it) => Plan::answer(stream()?.inspect(name, *it, scope)?),
+            Action::DescribeGroup(group) => Plan::answer(stream()?.group(group)?.describe(scope)?),
+            Action::ListPending(it) => Plan::answer(stream()?.group(&it.group)?.list_pending(it, scope)),
+            Action::List(it) => Plan::answer(self.list(name, it, scope)?),
+            Action::Scan(it) => Plan::answer(self.scan(*it, scope)?),
+            Action::Batch(_) => return Err(Code::Invalid.with("batches cannot be nested")),
+        })
+    }
+
+    fn insert(&mut self, name: &[u8], stream: Stream) {
+        let name = Name::from(name);
+        self.bytes += stream.bytes(&name);
+        self.by_serial.insert(stream.serial, name.clone());
+        self.streams.insert(name, Arc::new(stream));
+    }
+
+    fn remove(&mut self, name: &[u8]) {
+        if let Some(stream) = self.streams.remove(name) {
+            self.bytes -= stream.bytes(name);
+            self.delivery_bytes -= stream.delivery_bytes;
+            self.by_serial.remove(&stream.serial);
+        }
+    }
+
+    /// Changes a stream, if it exists, and keeps the total sizes up to date.
+    fn edit<T>(&mut self, name: &[u8], change: impl FnOnce(&mut Stream) -> T) -> Option<T> {
+        let stream = Arc::make_mut(self.streams.get_mut(name)?);
+        self.bytes -= stream.bytes(name);
+        self.delivery_bytes -= stream.delivery_bytes;
+        let result = change(stream);
+        self.bytes += stream.bytes(name);
+        self.delivery_bytes += stream.delivery_bytes;
+        Some(result)
+    }
+
+    const fn next_signal(&mut self) -> u64 {
+        self.last_signal += 1;
+        self.last_signal
+    }
+}
+
+/// Returns the permissions that an action needs on its stream. Lists check each stream that they return.
+const fn needs(action: &Action) -> &'static [Access] {
+    match action {
+        Action::List(_) | Action::Scan(_) => &[],
+        Action::Range(_)
+        | Action::Read(_)
+        | Action::Length(_)
+        | Action::Describe(_)
+        | Action::Inspect(_)
+        | Action::DescribeGroup(_)
+        | Action::ListPending(_) => &[Access::Read],
+        Action::ReadGroup(_) | Action::Claim(_) | Action::ClaimIdle(_) => &[Access::Read, Access::Write],
+        _ => &[Access::Write],
+    }
+}
+
+/// Runs the parts of a batch as the iterator advances.
+fn each_part<T>(
+    batch: &StreamBatch,
+    mut run: impl FnMut(&StreamOperation) -> Result<T, Failure>,
+) -> impl Iterator<Item = Result<T, Failure>> {
+    use Action::{Length, Range, Read, ReadGroup, Remove};
+    batch.parts.iter().enumerate().map(move |(index, part)| {
+        let result = match part.action {
+            Some(Range(_) | Read(_) | ReadGroup(_) | Length(_) | Remove(_)) => run(part),
+            _ => Err(Code::Invalid.with("a batch can only read and delete streams")),
+        };
+        result.map_err(|failure| failure.code().with(format!("part {index}: {}", failure.message)))
+    })
+}
+
+fn check_name(what: &str, name: &[u8]) -> Result<(), Failure> {
+    if name.len() <= MAX_NAME_BYTES {
+        return Ok(());
+    }
+    Err(Code::Invalid.with(format!("{what} has {} bytes, but the limit is {MAX_NAME_BYTES}", name.len())))
+}
+
+fn counted(count: usize) -> StreamResult {
+    StreamResult { count: count as u64, ..StreamResult::default() }
+}
+
+/// Converts a limit in which 0 means none.
+fn at_most(limit: u64) -> usize {
+    usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
+}
+
+const fn pack(EntryId { ms, sequence }: EntryId) -> Id {
+    ((ms as Id) << 64) | sequence as Id
+}
+
+const fn unpack(id: Id) -> EntryId {
+    EntryId { ms: (id >> 64) as u64, sequence: id as u64 }
+}

@@ -1,0 +1,354 @@
+//! The state that all services share.
+
+use std::{
+    future::Future,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use futures_util::FutureExt as _;
+use quorate_coord_api::pb::{command::Author, etcdserverpb::ResponseHeader};
+use quorate_coord_machine::{KvError, Machine};
+use quorate_runtime_tokio::{Consistency, Leadership, Node};
+use quorate_transport_quic::QuicTransport;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch},
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+use tonic::{Status, metadata::MetadataMap};
+
+use super::{
+    Cluster, Limits, Settings,
+    auth::caller::{Authenticator, Caller},
+    expiry::Expiries,
+    messaging::Messaging,
+    middleware::{require_leader, response_budget::ResponseBudget},
+    services::{keep_alive::Renewals, watch::Watches},
+    status,
+};
+
+/// How long without a leader indicates a partition. An election finishes sooner.
+const LEADERLESS: Duration = Duration::from_secs(3);
+
+/// The delay between attempts at the first linearizable read.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A read that visits more keys than this runs on a view. A shorter one delays apply by about 0.1 ms.
+const LONG_READ_KEYS: usize = 1_024;
+
+/// How many long reads run at once.
+const VIEWS: usize = 2;
+
+/// How a read of the state machine is served.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReadOptions {
+    /// Read local state. Otherwise the read is linearizable.
+    pub(super) stale: bool,
+    /// The read is short enough to run on the driver task. See [`Node::glance`].
+    pub(super) inline: bool,
+}
+
+impl From<bool> for ReadOptions {
+    fn from(stale: bool) -> Self {
+        Self { stale, inline: false }
+    }
+}
+
+/// A node and its server's shared state. Every gRPC service is implemented for this type.
+#[derive(Clone, Debug)]
+pub(super) struct Context {
+    pub(super) node: Node<Machine>,
+    pub(super) cluster: Arc<Cluster>,
+    /// Permits for in-flight KV requests and lease grants.
+    requests: Arc<Semaphore>,
+    /// Permits for snapshots being sent to clients.
+    pub(super) snapshots: Arc<Semaphore>,
+    /// Allows one full scan of the state at a time.
+    scans: Arc<Semaphore>,
+    /// Permits for long reads, each of which holds a view of the state and a blocking thread.
+    views: Arc<Semaphore>,
+    pub(super) response_budget: ResponseBudget,
+    pub(super) limits: Limits,
+    pub(super) watches: Watches,
+    pub(super) watch_progress: Duration,
+    pub(super) renewals: Renewals,
+    /// Becomes true when shutdown begins.
+    stopping: watch::Receiver<bool>,
+    /// Whether this node has completed a linearizable read since it started.
+    current: Arc<AtomicBool>,
+    pub(super) authenticator: Arc<Authenticator>,
+    pub(super) expiries: Expiries,
+    pub(super) messaging: Arc<Messaging>,
+    /// The prefix of the keys that hold service instances.
+    pub(super) service_prefix: Arc<str>,
+    pub(super) hosts: super::Hosts,
+    /// Weak, so that a request that outlives the server does not keep the peer port bound.
+    pub(super) transport: Weak<QuicTransport>,
+}
+
+impl Context {
+    pub(super) fn new(
+        node: Node<Machine>,
+        cluster: Cluster,
+        limits: Limits,
+        Settings {
+            token_lifetime,
+            watch_progress,
+            expiries,
+            message_quota,
+            service_prefix,
+            hosts,
+            transport,
+            ..
+        }: Settings,
+        stopping: watch::Receiver<bool>,
+    ) -> Self {
+        let [requests, snapshots] =
+            [limits.requests, limits.snapshots].map(|most| Arc::new(Semaphore::new(most)));
+        let (watches, renewals) = (Watches::start(node.clone(), &limits), Renewals::start(node.clone()));
+        let (cluster, authenticator) = (Arc::new(cluster), Arc::new(Authenticator::new(token_lifetime)));
+        Self {
+            node,
+            cluster,
+            requests,
+            snapshots,
+            scans: Arc::new(Semaphore::new(1)),
+            views: Arc::new(Semaphore::new(VIEWS)),
+            response_budget: ResponseBudget::new(limits.answer_bytes),
+            limits,
+            watches,
+            watch_progress,
+            renewals,
+            authenticator,
+            expiries,
+            messaging: Arc::new(Messaging::new(message_quota, &limits)),
+            service_prefix,
+            hosts,
+            transport: transport.as_ref().map(Arc::downgrade).unwrap_or_default(),
+            stopping,
+            current: Arc::default(),
+        }
+    }
+
+    /// Resolves to the status with which the server ends a stream: the server is stopping, or the stream
+    /// requires a leader and there has been none for [`LEADERLESS`].
+    pub(super) fn stream_end(&self, metadata: &MetadataMap) -> impl Future<Output = Status> + Send + use<> {
+        self.ended(require_leader::is_set(metadata.as_ref()))
+    }
+
+    /// Like [`Context::stream_end`], for a wait that requires a leader.
+    pub(super) fn interrupted(&self) -> impl Future<Output = Status> + Send + use<> {
+        self.ended(true)
+    }
+
+    /// Resolves when shutdown begins.
+    #[cfg_attr(not(any(feature = "queue", feature = "stream", feature = "dns")), allow(dead_code))]
+    pub(super) fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.ended(false).map(drop)
+    }
+
+    fn ended(&self, required: bool) -> impl Future<Output = Status> + Send + use<> {
+        let (mut stopping, mut leadership) = (self.stopping.clone(), self.node.leadership());
+        async move {
+            tokio::select! {
+                // A dropped sender also means that the server has stopped.
+                _ = stopping.wait_for(|stopping| *stopping) => status::stopped(),
+                () = leaderless(&mut leadership), if required => status::no_leader(),
+            }
+        }
+    }
+
+    /// Admits one request. It counts against [`Limits::requests`] until the permit is dropped.
+    pub(super) fn admit(&self) -> Result<SemaphorePermit<'_>, Status> {
+        self.requests.try_acquire().map_err(|_full| status::too_many())
+    }
+
+    /// Reads the state machine. `options` may be a `bool` that says whether a stale read is acceptable.
+    ///
+    /// A node can start with very old or empty state, in which authentication is off and long-lived keys are
+    /// missing. Reads are therefore linearizable until one has succeeded. The server issues that first read
+    /// as soon as there is a leader.
+    pub(super) async fn read<R: Send + 'static>(
+        &self,
+        options: impl Into<ReadOptions>,
+        read: impl FnOnce(&Machine) -> Result<R, KvError> + Send + 'static,
+    ) -> Result<R, Status> {
+        let ReadOptions { stale, inline } = options.into();
+        let stale = stale && self.is_current();
+        let consistency = if stale { Consistency::Stale } else { Consistency::Linearizable };
+        let answer = if inline {
+            self.node.glance(consistency, read).await
+        } else {
+            self.node.read_with(consistency, read).await
+        };
+        let answer = answer.map_err(|error| status::of_read(&error))?;
+        if !stale && !self.is_current() {
+            self.current.store(true, Relaxed);
+        }
+        answer.map_err(|error| status::of_request(&error))
+    }
+
+    /// Reads local state, however old it is. For requests about the node itself.
+    pub(super) async fn read_local<R: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Machine) -> R + Send + 'static,
+    ) -> Result<R, Status> {
+        self.node.read_stale(read).await.map_err(|error| status::of_read(&error))
+    }
+
+    /// Runs a full scan on a clone of the local state. Scans can take seconds, so they run on a blocking
+    /// thread, one at a time.
+    pub(super) async fn scan<R: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Machine) -> Result<R, KvError> + Send + 'static,
+    ) -> Result<R, Status> {
+        let permit = self.scans.clone().acquire_owned().await.map_err(|_never_closed| status::stopped())?;
+        let machine = self.read(true, |machine| Ok(machine.clone())).await?;
+        on_view(machine, permit, read).await
+    }
+
+    /// Like [`Context::read_as`], for a request of any size. If `cost` says that it visits many keys, it runs
+    /// on a clone of the state, so that writes do not wait for it.
+    pub(super) async fn read_keys<Q: Send + 'static, R: Send + 'static>(
+        &self,
+        caller: &Caller,
+        options: impl Into<ReadOptions>,
+        request: Box<Q>,
+        cost: fn(&Machine, &Q) -> usize,
+        read: impl FnOnce(&Machine, &Author, Box<Q>) -> Result<R, KvError> + Send + 'static,
+    ) -> Result<R, Status> {
+        let if_short = move |machine: &Machine, author: &Author| {
+            if cost(machine, &request) > LONG_READ_KEYS {
+                return Ok(Err(Box::new(move |view: &Machine, author: &Author| read(view, author, request))));
+            }
+            read(machine, author, request).map(Ok)
+        };
+        match self.read_as(caller, options, if_short).await? {
+            Ok(answer) => Ok(answer),
+            // Boxed to keep the future of a short read small.
+            Err(long) => Box::pin(self.read_view(caller, long)).await,
+        }
+    }
+
+    /// Runs `read` on a clone of the local state, which is at least as new as what any earlier read saw.
+    async fn read_view<R: Send + 'static>(
+        &self,
+        caller: &Caller,
+        read: impl FnOnce(&Machine, &Author) -> Result<R, KvError> + Send + 'static,
+    ) -> Result<R, Status> {
+        // The permit comes first, so that waiting reads do not keep old states in memory.
+        let permit = self.views.clone().acquire_owned().await.map_err(|_never_closed| status::stopped())?;
+        let clone = |machine: &Machine, author: &Author| Ok((machine.clone(), author.clone()));
+        let (view, author) = self.read_as(caller, ReadOptions { stale: true, inline: true }, clone).await?;
+        on_view(view, permit, move |view| read(view, &author)).await
+    }
+
+    pub(super) fn is_current(&self) -> bool {
+        self.current.load(Relaxed)
+    }
+
+    /// Waits until a linearizable read has succeeded or the node has stopped.
+    pub(super) async fn until_current(&self) {
+        while !self.is_current() && self.read(false, |_machine| Ok(())).await.is_err() {
+            tokio::select! {
+                _why = self.node.stopped() => return,
+                () = sleep(RETRY_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// Builds a response header. `revision` is 0 for responses that do not involve the store.
+    pub(super) fn header(&self, revision: i64) -> ResponseHeader {
+        ResponseHeader {
+            cluster_id: self.cluster.id,
+            member_id: self.node.id().0,
+            revision,
+            raft_term: self.node.leadership().borrow().term.0,
+        }
+    }
+
+    /// Completes a header from the state machine, which sets only the revision.
+    pub(super) fn fill(&self, header: Option<ResponseHeader>) -> Option<ResponseHeader> {
+        Some(self.header(header.map_or(0, |header| header.revision)))
+    }
+}
+
+/// Runs `read` on a blocking thread. The view is dropped there too, since that frees whatever writes have
+/// replaced meanwhile.
+async fn on_view<R: Send + 'static>(
+    view: Machine,
+    permit: OwnedSemaphorePermit,
+    read: impl FnOnce(&Machine) -> Result<R, KvError> + Send + 'static,
+) -> Result<R, Status> {
+    let task = spawn_blocking(move || {
+        let found = read(&view);
+        drop((view, permit));
+        found
+    });
+    task.await.map_err(|_panicked| status::stopped())?.map_err(|error| status::of_request(&error))
+}
+
+/// Waits until there has been no leader for [`LEADERLESS`].
+async fn leaderless(leadership: &mut watch::Receiver<Leadership>) {
+    loop {
+        let lost = leadership.wait_for(|now| now.leader.is_none()).await.map(drop);
+        let found = timeout(LEADERLESS, leadership.wait_for(|now| now.leader.is_some())).await.map(drop);
+        if lost.is_err() || found.is_err() {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+impl Context {
+    /// Returns the context of a single-node cluster, and the sender that signals shutdown.
+    pub(super) async fn alone() -> (Self, watch::Sender<bool>) {
+        use quorate_core::{Membership, NodeId};
+        use quorate_runtime_tokio::MemoryStore;
+
+        let store = MemoryStore::new(Membership::of_voters([NodeId(1)]));
+        let node = Node::builder(NodeId(1)).store(store).start(Machine::new()).await.unwrap();
+        let (stops, stopping) = watch::channel(false);
+        let cluster = Cluster { id: 1, members: vec![], quota_bytes: u64::MAX };
+        (Self::new(node, cluster, Limits::default(), Settings::default(), stopping), stops)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use quorate_coord_api::pb::etcdserverpb::PutRequest;
+    use tokio::sync::oneshot;
+    use tonic::Request;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_write_completes_during_a_long_read_which_does_not_see_it() {
+        let (ctx, _stops) = Context::alone().await;
+        ctx.until_current().await;
+        let caller = ctx.caller(&Request::new(()));
+        let ((started, has_started), (finish, may_finish)) = (oneshot::channel(), mpsc::channel::<()>());
+        let read = move |machine: &Machine, _: &Author, _: Box<()>| {
+            started.send(()).unwrap();
+            let _closed = may_finish.recv();
+            Ok(machine.revision())
+        };
+        let write = async {
+            has_started.await.unwrap();
+            let put = ctx.put_for(&caller, PutRequest { key: "a".into(), ..PutRequest::default() });
+            let written = timeout(Duration::from_secs(60), put).await;
+            drop(finish);
+            written.unwrap().unwrap().into_inner().header.unwrap().revision
+        };
+        let read = ctx.read_keys(&caller, false, Box::new(()), |_, ()| LONG_READ_KEYS + 1, read);
+        let (read, written) = tokio::join!(read, write);
+        assert_eq!((read.unwrap(), written), (1, 2));
+        ctx.node.shutdown().await;
+    }
+}

@@ -1,0 +1,113 @@
+//! An authoritative DNS server for the registered instances. It never recurses.
+//!
+//! `follow` keeps an `index` of the local state, `zone` answers queries from it, and `reply` encodes them.
+
+mod follow;
+#[cfg(any(test, feature = "fuzz"))]
+mod fuzz;
+mod index;
+mod reply;
+mod zone;
+
+use std::{io, sync::Arc, time::Duration};
+
+use futures_util::StreamExt as _;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::UdpSocket,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+use tracing::debug;
+
+use crate::{
+    Listener,
+    context::Context,
+    net::connection::{Connection, Incoming},
+};
+#[cfg(feature = "fuzz")]
+pub use fuzz::fuzz;
+use reply::Transport;
+pub use zone::Domain;
+use zone::Zone;
+
+/// The limit on TCP connections. Further ones are closed at once.
+const MAX_CONNECTIONS: usize = 128;
+
+/// The time a TCP client has to send a query and take its answer, counted from the previous answer.
+const IDLE: Duration = Duration::from_secs(10);
+
+/// The size limit of a query, which is far more than a question and its EDNS options need.
+const MAX_QUERY: usize = 4096;
+
+/// The delay after a failure to receive a datagram.
+const BACKOFF: Duration = Duration::from_millis(10);
+
+/// The sockets and settings of the DNS listener.
+#[derive(Debug)]
+pub struct Dns {
+    pub udp: UdpSocket,
+    pub tcp: Vec<Listener>,
+    pub domain: Domain,
+    /// The age of the local state beyond which queries fail.
+    pub max_stale: Duration,
+}
+
+impl Dns {
+    /// Answers queries until shutdown begins.
+    pub(crate) async fn serve(self, context: Context) {
+        let zone = Arc::new(Zone::new(self.domain, self.max_stale));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(follow::run(context.clone(), zone.clone()));
+        tasks.spawn(serve_udp(self.udp, zone.clone()));
+        tasks.spawn(serve_tcp(Incoming::new(self.tcp, MAX_CONNECTIONS), zone));
+        context.stopping().await;
+        // A node that replaces itself binds the port again, so wait until the sockets are closed.
+        tasks.shutdown().await;
+    }
+}
+
+async fn serve_udp(socket: UdpSocket, zone: Arc<Zone>) {
+    let (mut query, mut answer) = (vec![0; MAX_QUERY], Vec::new());
+    loop {
+        match socket.recv_from(&mut query).await {
+            Ok((length, client)) => {
+                if zone.answer(&query[..length], Transport::Udp, &mut answer)
+                    && let Err(error) = socket.send_to(&answer, client).await
+                {
+                    debug!(%error, %client, "failed to send a DNS answer");
+                }
+            }
+            Err(error) => {
+                debug!(%error, "failed to receive a DNS query");
+                sleep(BACKOFF).await;
+            }
+        }
+    }
+}
+
+async fn serve_tcp(mut incoming: Incoming, zone: Arc<Zone>) {
+    let mut connections = JoinSet::new();
+    while let Some(mut client) = incoming.next().await {
+        while connections.try_join_next().is_some() {}
+        let zone = zone.clone();
+        connections.spawn(async move {
+            while let Ok(Ok(())) = timeout(IDLE, exchange(&mut client, &zone)).await {}
+        });
+    }
+}
+
+/// Answers one query. Over TCP, each message follows its length.
+async fn exchange(client: &mut Connection, zone: &Zone) -> io::Result<()> {
+    let length = usize::from(client.read_u16().await?);
+    if length > MAX_QUERY {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    let (mut query, mut answer) = (vec![0; length], Vec::new());
+    client.read_exact(&mut query).await?;
+    if !zone.answer(&query, Transport::Tcp, &mut answer) {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
+    client.write_all(&[&length.to_be_bytes()[..], &answer].concat()).await
+}

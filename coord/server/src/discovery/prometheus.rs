@@ -1,0 +1,133 @@
+//! Prometheus's HTTP service discovery: one target group for each instance that the caller may read.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
+use quorate_coord_api::{
+    Get,
+    pb::command::Author,
+    support::discovery::{Instance, check_name},
+};
+use quorate_coord_machine::Machine;
+use serde_json::{Value, json};
+use tonic::{Code, Status, body::Body};
+
+use super::{basic_auth, record_malformed};
+use crate::{context::Context, http::pages::text, middleware::response_budget::ResponsePermit};
+
+/// The path of Prometheus's HTTP service discovery.
+pub(crate) const PROMETHEUS_PATH: &str = "/discovery/prometheus";
+
+/// How long a large response waits for its share of the response budget.
+const BUDGET_WAIT: Duration = Duration::from_secs(2);
+
+/// A response body that counts against the response budget until it has been sent.
+struct Budgeted {
+    text: String,
+    _permit: Option<ResponsePermit>,
+}
+
+impl AsRef<[u8]> for Budgeted {
+    fn as_ref(&self) -> &[u8] {
+        self.text.as_bytes()
+    }
+}
+
+/// The query parameters.
+#[derive(Default)]
+struct Filter {
+    service: Option<String>,
+    tag: Option<String>,
+}
+
+impl Filter {
+    /// No valid name needs percent-decoding.
+    fn parse(query: &str) -> Result<Self, String> {
+        let mut filter = Self::default();
+        for part in query.split('&').filter(|part| !part.is_empty()) {
+            let (name, value) = part.split_once('=').unwrap_or((part, ""));
+            let (slot, what) = match name {
+                "service" => (&mut filter.service, "service name"),
+                "tag" => (&mut filter.tag, "tag"),
+                _ => return Err(format!("unknown parameter {name:?}: expected service or tag")),
+            };
+            check_name(what, value)?;
+            if slot.replace(value.to_owned()).is_some() {
+                return Err(format!("the parameter {name:?} is given twice"));
+            }
+        }
+        Ok(filter)
+    }
+}
+
+/// Serves [`PROMETHEUS_PATH`].
+pub(crate) async fn prometheus(context: &Context, request: Request<Body>) -> Response<Body> {
+    let (request, _unread) = request.into_parts();
+    if request.method != Method::GET {
+        return with(header::ALLOW, "GET", text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"));
+    }
+    let filter = match Filter::parse(request.uri.query().unwrap_or_default()) {
+        Ok(filter) => filter,
+        Err(why) => return text(StatusCode::BAD_REQUEST, why + "\n"),
+    };
+    let status = match targets(context, &request, filter).await {
+        Ok(groups) => return with(header::CONTENT_TYPE, "application/json", text(StatusCode::OK, groups)),
+        Err(status) => status,
+    };
+    let message = format!("{}\n", status.message());
+    match status.code() {
+        // etcd's codes for missing or wrong credentials, and for an invalid token.
+        Code::InvalidArgument | Code::Unauthenticated => {
+            with(header::WWW_AUTHENTICATE, "Basic realm=\"quorate\"", text(StatusCode::UNAUTHORIZED, message))
+        }
+        _ => text(StatusCode::SERVICE_UNAVAILABLE, message),
+    }
+}
+
+fn with(name: header::HeaderName, value: &'static str, mut response: Response<Body>) -> Response<Body> {
+    response.headers_mut().insert(name, HeaderValue::from_static(value));
+    response
+}
+
+/// The read is linearizable. If it fails, Prometheus keeps the targets that it has.
+async fn targets(context: &Context, request: &Parts, filter: Filter) -> Result<Bytes, Status> {
+    let _permit = context.admit()?;
+    let caller = basic_auth::caller(context, &request.headers, request.extensions.get()).await?;
+    let user = |machine: &Machine, author: &Author| machine.is_user(author).map(|()| author.clone());
+    let author = context.read_as(&caller, false, user).await?;
+    let (prefix, is_complete) = (context.service_prefix.clone(), filter.service.is_none());
+    let keys = filter.service.map_or_else(|| prefix.to_string(), |service| format!("{prefix}{service}/"));
+    let scan = move |machine: &Machine| {
+        let (mut groups, mut malformed) = (Vec::new(), 0);
+        for kv in machine.range(&Get::prefix(keys))?.kvs {
+            let Ok(instance) = Instance::decode(&prefix, &kv.key, &kv.value) else {
+                malformed += 1;
+                continue;
+            };
+            let is_wanted = filter.tag.as_ref().is_none_or(|tag| instance.has_tag(tag));
+            if is_wanted && machine.may_read(&author, &kv.key, &[]).is_ok() {
+                groups.push(group(&instance).to_string());
+            }
+        }
+        Ok((format!("[{}]\n", groups.join(",")), malformed))
+    };
+    let (groups, malformed) = context.scan(scan).await?;
+    if is_complete {
+        record_malformed(context, malformed);
+    }
+    let permit = context.response_budget.hold(groups.len(), BUDGET_WAIT).await?;
+    Ok(Bytes::from_owner(Budgeted { text: groups, _permit: permit }))
+}
+
+fn group(instance: &Instance) -> Value {
+    json!({
+        "targets": [instance.address()],
+        "labels": {
+            "__meta_quorate_service": instance.service,
+            "__meta_quorate_id": instance.id,
+            // The outer commas let a regular expression match a tag in any position.
+            "__meta_quorate_tags": format!(",{},", instance.tags.join(",")),
+        },
+    })
+}

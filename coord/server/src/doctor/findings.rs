@@ -1,0 +1,582 @@
+//! Turns the collected facts into findings. Performs no I/O.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use indicatif::HumanBytes;
+use quorate_coord_api::pb::etcdserverpb::StatusResponse;
+use serde_json::{Value, json};
+
+use super::{Facts, Node};
+use crate::expiry;
+
+/// The severity of a finding.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Level {
+    Ok,
+    /// Worth knowing, or could not be determined.
+    Note,
+    Problem,
+}
+
+/// The result of one check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    pub level: Level,
+    /// The name of the check, for JSON output.
+    pub check: &'static str,
+    pub what: String,
+    /// The suggested remedy.
+    pub advice: &'static str,
+}
+
+impl Finding {
+    pub fn json(&self) -> Value {
+        let level = match self.level {
+            Level::Ok => "ok",
+            Level::Note => "note",
+            Level::Problem => "problem",
+        };
+        let advice = Some(self.advice).filter(|advice| !advice.is_empty());
+        json!({ "level": level, "check": self.check, "what": self.what, "advice": advice })
+    }
+}
+
+/// Commit latency above which clients notice, in seconds.
+const SLOW_COMMIT: f64 = 0.025;
+
+/// Commit latency above which leaders may be deposed, in seconds.
+const STALLED_COMMIT: f64 = 0.1;
+
+/// Tolerated clock skew, in seconds.
+const CLOCK: f64 = 2.0;
+
+/// A certificate that expires within `SOON` is a note, and within `VERY_SOON` a problem.
+const SOON: Duration = Duration::from_secs(30 * 86_400);
+const VERY_SOON: Duration = Duration::from_secs(7 * 86_400);
+
+/// How many entries a node may lag behind the first sample's commit index.
+const BEHIND: u64 = 100;
+
+/// Runs all checks.
+pub fn of(facts: &Facts) -> Vec<Finding> {
+    let mut found = Found::default();
+    reachable(facts, &mut found);
+    peers(facts, &mut found);
+    agreement(facts, &mut found);
+    lag(facts, &mut found);
+    contents(facts, &mut found);
+    space(facts, &mut found);
+    snapshots(facts, &mut found);
+    disks_and_clocks(facts, &mut found);
+    certificates(facts, &mut found);
+    found.0
+}
+
+#[derive(Default)]
+struct Found(Vec<Finding>);
+
+impl Found {
+    fn ok(&mut self, check: &'static str, what: impl Into<String>) {
+        self.0.push(Finding { level: Level::Ok, check, what: what.into(), advice: "" });
+    }
+
+    fn note(&mut self, check: &'static str, what: impl Into<String>, advice: &'static str) {
+        self.0.push(Finding { level: Level::Note, check, what: what.into(), advice });
+    }
+
+    fn problem(&mut self, check: &'static str, what: impl Into<String>, advice: &'static str) {
+        self.0.push(Finding { level: Level::Problem, check, what: what.into(), advice });
+    }
+}
+
+fn describe(node: &Node) -> String {
+    let name = if node.name.is_empty() { String::new() } else { format!(" ({})", node.name) };
+    let at = node.endpoint.as_ref().map_or_else(String::new, |endpoint| format!(" at {endpoint}"));
+    format!("member {}{name}{at}", node.id)
+}
+
+/// Returns the nodes that answered twice, with both samples.
+fn answering(facts: &Facts) -> impl Iterator<Item = (&Node, &StatusResponse, &StatusResponse)> {
+    facts.nodes.iter().filter_map(|node| match &node.status {
+        [Ok(before), Ok(now)] => Some((node, before, now)),
+        _ => None,
+    })
+}
+
+fn reachable(facts: &Facts, found: &mut Found) {
+    let check = "reachable";
+    for node in &facts.nodes {
+        let why = node.status.iter().find_map(|status| status.as_ref().err());
+        match (why, node.witness) {
+            (None, _) if node.is_cut_off => found.problem(
+                check,
+                format!("{} answers here, but the leader does not hear from it", describe(node)),
+                "Check its peer address and its log. If this cluster is a copy, the original has answered: remove that member.",
+            ),
+            (None, _) => {}
+            (Some(why), Some(witness)) => found.note(
+                check,
+                format!("{} was not checked: {why}. It is running, because member {witness} hears from it", describe(node)),
+                "To check it too, add an address at which it serves clients to --endpoints, or run this on its machine.",
+            ),
+            (Some(_), None) if node.endpoint.is_none() => found.problem(
+                check,
+                format!("{} has no client URL", describe(node)),
+                "It was never started, or its configuration has no client URL.",
+            ),
+            (Some(why), None) => found.problem(
+                check,
+                format!("{} does not answer: {why}", describe(node)),
+                "Check that it is running, that its address is reachable from here, and that clients should use that address.",
+            ),
+        }
+    }
+    let voters = facts.nodes.iter().filter(|node| !node.learner);
+    let connected = voters.clone().filter(|node| !node.is_cut_off);
+    let answer = connected.clone().filter(|node| node.status[1].is_ok()).count();
+    let running = connected.filter(|node| node.status[1].is_ok() || node.witness.is_some());
+    let (all, here) = (voters.count(), running.count());
+    let verb = if answer == here { "answer" } else { "are running" };
+    let spare = here.saturating_sub(all / 2 + 1);
+    if let Some(why) = &facts.unlisted {
+        found.problem(
+            check,
+            format!("can't list the members: {why}"),
+            "Give every member's client address in --endpoints. If a majority is running, check that their peer ports are open for UDP.",
+        );
+    } else if facts.partial {
+        found.note(
+            check,
+            "this node cannot query all other members, so they were not checked",
+            "Open the leader's console, or run `quorate doctor`.",
+        );
+    } else if here == all && facts.nodes.len() == 1 {
+        found.ok(check, "the only member answers; no failure can be tolerated");
+    } else if here == all {
+        let who = if all == facts.nodes.len() { "members" } else { "voters" };
+        found.ok(check, format!("all {all} {who} {verb}; {spare} may fail"));
+    } else if here > all / 2 {
+        found.note(
+            check,
+            format!("{here} of {all} voters {verb}, which is a quorum; {spare} more may fail"),
+            "",
+        );
+    }
+    for (endpoint, failure) in &facts.unknown_endpoints {
+        match failure {
+            None => found.note(
+                check,
+                format!("no member advertises the client URL {endpoint}"),
+                "Clients that discover members from the cluster will use other URLs. Is this a proxy or an alias?",
+            ),
+            Some(why) => found.problem(
+                check,
+                format!("{endpoint} is no member's client URL, and does not answer: {why}"),
+                "If a node should run there, read its log. Otherwise remove it from the endpoints.",
+            ),
+        }
+    }
+    match &facts.read {
+        Ok(took) => {
+            found.ok("quorum", format!("a linearizable read took {:.1} ms", took.as_secs_f64() * 1000.0));
+        }
+        Err(why) => found.problem(
+            "quorum",
+            format!("a linearizable read failed: {why}"),
+            "Writes fail too. A majority of voters must be running and able to reach each other.",
+        ),
+    }
+}
+
+/// Detects a firewall that passes TCP and blocks UDP: members answer clients, but not each other.
+fn peers(facts: &Facts, found: &mut Found) {
+    let connections = || facts.scrapes.iter().flat_map(|scrape| &scrape.connections);
+    let urls = || facts.nodes.iter().flat_map(|node| &node.peer_urls);
+    // etcd's peers use TCP, and it lists its members without a leader.
+    let uses_udp = facts.unlisted.is_some()
+        || connections().next().is_some()
+        || urls().any(|url| url.starts_with("quic://"));
+    let voters = facts.nodes.iter().filter(|node| !node.learner).count();
+    // Without a running majority, having no leader says nothing about the network.
+    let could_have_leader = answering(facts).filter(|(node, ..)| !node.learner).count() > voters / 2;
+    if facts.partial || !uses_udp || !could_have_leader || facts.nodes.len() < 2 {
+        return;
+    }
+    for (node, before, now) in answering(facts) {
+        if before.leader != 0 || now.leader != 0 || connections().any(|it| *it == (node.id, true)) {
+            continue;
+        }
+        let ports: Vec<_> = urls().map(|url| url.split_once("://").map_or(url.as_str(), |it| it.1)).collect();
+        let at = if ports.is_empty() { String::new() } else { format!(" at {}", ports.join(", ")) };
+        found.problem(
+            "peers",
+            format!("{} answers over TCP, but is cut off from its peers, which use UDP{at}", describe(node)),
+            "A firewall probably blocks UDP. Open each member's peer port for UDP (2380 by default), in both directions. If it is open, check the nodes' logs for a wrong address, secret or certificate.",
+        );
+    }
+}
+
+fn agreement(facts: &Facts, found: &mut Found) {
+    let set = |field: fn(&StatusResponse) -> u64| {
+        answering(facts).map(|(_, _, now)| field(now)).collect::<BTreeSet<_>>()
+    };
+    for (endpoint, cluster) in &facts.foreign_endpoints {
+        found.problem(
+            "cluster",
+            format!("the endpoints belong to different clusters: {endpoint} is in cluster {cluster:016x}"),
+            "The clusters' data can't be merged. Keep one, and start the other's nodes with empty directories.",
+        );
+    }
+    let (leaders, terms) = (set(|now| now.leader), set(|now| now.raft_term));
+    match (leaders.first(), leaders.len(), terms.len()) {
+        (None, ..) => {}
+        (Some(0), 1, _) => found.problem(
+            "leader",
+            "there is no leader",
+            "A majority of voters must be running and able to reach each other at their peer addresses.",
+        ),
+        (Some(leader), 1, 1) => {
+            let term = terms.first().copied().unwrap_or(0);
+            found.ok("leader", format!("member {leader} leads in term {term}, and all responding members agree"));
+            if answering(facts).any(|(_, before, now)| before.raft_term != now.raft_term) {
+                found.note(
+                    "leader",
+                    "the leader has just changed",
+                    "If this keeps happening, a disk, a machine or the network is stalling.",
+                );
+            }
+        }
+        _ => found.problem(
+            "leader",
+            format!("the members disagree on the leader: {}", views(facts)),
+            "Run this again: an election takes about a second. If it persists, some members can't reach the others.",
+        ),
+    }
+    let versions: BTreeSet<_> = answering(facts).map(|(_, _, now)| now.version.as_str()).collect();
+    if versions.len() > 1 {
+        let versions: Vec<_> = versions.into_iter().collect();
+        found.note(
+            "version",
+            format!("the members run different versions: {}", versions.join(", ")),
+            "Finish the upgrade.",
+        );
+    }
+    for (node, _, now) in answering(facts) {
+        for error in &now.errors {
+            // Other checks report these.
+            if !error.contains("NOSPACE") && !error.contains("CORRUPT") && !error.contains("no leader") {
+                found.problem("status", format!("{} reports: {error}", describe(node)), "");
+            }
+        }
+    }
+}
+
+fn views(facts: &Facts) -> String {
+    let view = |(node, _, now): (&Node, &StatusResponse, &StatusResponse)| match now.leader {
+        0 => format!("{} knows no leader in term {}", node.id, now.raft_term),
+        leader => format!("{} reports leader {leader} in term {}", node.id, now.raft_term),
+    };
+    answering(facts).map(view).collect::<Vec<_>>().join(", ")
+}
+
+/// A node lags if, by the second sample, it has not applied what was committed at the first.
+fn lag(facts: &Facts, found: &mut Found) {
+    let committed = answering(facts).map(|(_, before, _)| before.raft_index).max().unwrap_or(0);
+    let mut fine = true;
+    for (node, _, now) in answering(facts) {
+        let behind = committed.saturating_sub(now.raft_applied_index);
+        if behind > BEHIND {
+            fine = false;
+            found.problem(
+                "lag",
+                format!("{} is {behind} entries and more than a second behind", describe(node)),
+                "This is normal while it catches up after a restart. Otherwise its disk, CPU or network is too slow.",
+            );
+        }
+    }
+    if fine && answering(facts).next().is_some() {
+        found.ok("lag", "no responding member is more than a second behind");
+    }
+}
+
+fn contents(facts: &Facts, found: &mut Found) {
+    let hashes: Vec<_> = facts.nodes.iter().filter_map(|node| node.hash).collect();
+    if facts.diverged {
+        found.problem(
+            "hash",
+            "the members' data differs",
+            "`quorate hash --cluster` shows which member differs. Take a backup from the others, and replace that member.",
+        );
+    } else if hashes.len() > 1 && hashes.iter().all(|hash| hash.0 == hashes[0].0) {
+        found.ok("hash", format!("{} members have identical data", hashes.len()));
+    } else if hashes.len() > 1 {
+        found.note(
+            "hash",
+            "the members' data can't be compared while a compaction is in progress",
+            "Run this again.",
+        );
+    }
+}
+
+fn space(facts: &Facts, found: &mut Found) {
+    match &facts.alarms {
+        Ok(alarms) => {
+            for (member, alarm) in alarms {
+                found.problem("alarm", format!("alarm {alarm} of member {member}"), match *alarm {
+                    "NOSPACE" => "Free space with `quorate compact` and `quorate defrag --cluster`, then run `quorate alarm disarm`.",
+                    "CORRUPT" => "`quorate hash --cluster` shows which member differs. Replace it, then run `quorate alarm disarm`.",
+                    _ => "Clear it with `quorate alarm disarm`.",
+                });
+            }
+            if alarms.is_empty() {
+                found.ok("alarm", "there are no alarms");
+            }
+        }
+        Err(why) => found.note("alarm", format!("can't list alarms: {why}"), ""),
+    }
+    for (node, _, now) in answering(facts) {
+        let (used, quota) = (now.db_size, now.db_size_quota);
+        if quota > 0 && used > quota / 5 * 4 {
+            let [used, quota] = [used, quota].map(|bytes| HumanBytes(bytes.unsigned_abs()));
+            found.problem(
+                "room",
+                format!("{} uses {used} of its {quota} quota", describe(node)),
+                "Writes fail at the quota. Discard history with `quorate compact`, then run `quorate defrag --cluster`.",
+            );
+        }
+    }
+}
+
+fn snapshots(facts: &Facts, found: &mut Found) {
+    for node in &facts.scrapes {
+        if node.damaged {
+            found.problem(
+                "snapshot",
+                format!("{} has a damaged snapshot that is not replaced yet", node.from),
+                "Keep the node running and check its log. A repair needs free disk space or, at startup, a peer.",
+            );
+        }
+        if node.repairs > 0.0 {
+            found.note(
+                "snapshot",
+                format!("{} has repaired {} damaged snapshot(s) since it started", node.from, node.repairs),
+                "No data was lost. Check the node's disk, and replace it if this happens again.",
+            );
+        }
+    }
+}
+
+fn disks_and_clocks(facts: &Facts, found: &mut Found) {
+    let commits: Vec<_> =
+        facts.scrapes.iter().filter_map(|scrape| Some((&scrape.from, scrape.commit?))).collect();
+    for (from, commit) in &commits {
+        let what = format!("p99 commit latency is about {:.0} ms on the disk of {from}", commit * 1000.0);
+        if *commit > STALLED_COMMIT {
+            found.problem(
+                "disk",
+                what,
+                "Every write waits for the disk, and a stalled leader is deposed. Give the node a dedicated disk.",
+            );
+        } else if *commit > SLOW_COMMIT {
+            found.note("disk", what, "Every write waits for the disk. A dedicated disk makes writes faster.");
+        }
+    }
+    if commits.is_empty() {
+        found.note("disk", "disk latency is unknown", "Give the nodes' metrics endpoints with --metrics.");
+    } else if commits.iter().all(|(_, commit)| *commit <= SLOW_COMMIT) {
+        found.ok("disk", "disk commit latency is normal");
+    }
+    let clocks: Vec<_> =
+        facts.scrapes.iter().filter_map(|scrape| Some((&scrape.from, scrape.ahead?))).collect();
+    for (from, ahead) in &clocks {
+        if ahead.abs() > CLOCK {
+            let (by, way) = (ahead.abs(), if *ahead > 0.0 { "ahead of" } else { "behind" });
+            found.note(
+                "clock",
+                format!("the clock of {from} is {by:.0} s {way} the local clock"),
+                "The cluster does not depend on clocks agreeing, but certificates and log timestamps do. Is NTP running?",
+            );
+        }
+    }
+    if !clocks.is_empty() && clocks.iter().all(|(_, ahead)| ahead.abs() <= CLOCK) {
+        found.ok("clock", "clocks agree");
+    }
+}
+
+fn certificates(facts: &Facts, found: &mut Found) {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let mut first_to_expire = None;
+    for certificate in &facts.certificates {
+        let left = certificate.ends.saturating_sub_unsigned(now);
+        let what = format!("the {} {}", certificate.name, expiry::describe(left));
+        let advice = "Renew it, or remove it from its CA file if it is unused. Nodes reload changed files without a restart.";
+        if left <= 0 || left.unsigned_abs() < VERY_SOON.as_secs() {
+            found.problem("certificate", what, advice);
+        } else if left.unsigned_abs() < SOON.as_secs() {
+            found.note("certificate", what, advice);
+        }
+        first_to_expire = Some(first_to_expire.map_or(left, |first| left.min(first)));
+    }
+    if let Some(left) = first_to_expire.filter(|left| *left > 0 && left.unsigned_abs() >= SOON.as_secs()) {
+        found.ok("certificate", format!("all certificates are valid; the first {}", expiry::describe(left)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_coord_api::pb::etcdserverpb::ResponseHeader;
+
+    use super::{
+        super::{Certificate, Scrape},
+        *,
+    };
+
+    fn status(index: u64) -> Result<StatusResponse, String> {
+        let header = ResponseHeader { cluster_id: 7, ..ResponseHeader::default() };
+        Ok(StatusResponse {
+            header: Some(header),
+            version: "3.5.21".into(),
+            leader: 1,
+            raft_term: 4,
+            raft_index: index,
+            raft_applied_index: index,
+            ..StatusResponse::default()
+        })
+    }
+
+    fn healthy() -> Facts {
+        let node = |id: u64| Node {
+            id,
+            name: format!("n{id}"),
+            learner: false,
+            endpoint: Some(format!("http://n{id}:2379")),
+            peer_urls: vec![format!("quic://n{id}:2380")],
+            status: [status(1000), status(1010)],
+            hash: Some((5, 99)),
+            witness: None,
+            is_cut_off: false,
+        };
+        let scrape = |from: &str| Scrape {
+            from: from.into(),
+            commit: Some(0.002),
+            ahead: Some(0.3),
+            ..Scrape::default()
+        };
+        Facts {
+            nodes: (1..=3).map(node).collect(),
+            partial: false,
+            diverged: false,
+            unlisted: None,
+            unknown_endpoints: vec![],
+            foreign_endpoints: vec![],
+            read: Ok(Duration::from_millis(2)),
+            alarms: Ok(vec![]),
+            scrapes: ["n1:2381", "n2:2381"].map(scrape).into(),
+            certificates: vec![Certificate { name: "n1".into(), ends: i64::MAX / 2 }],
+        }
+    }
+
+    /// Applies `change` to a healthy cluster and returns the findings that are not `Ok`.
+    fn found(change: impl FnOnce(&mut Facts)) -> Vec<(Level, &'static str)> {
+        let mut facts = healthy();
+        change(&mut facts);
+        let all = of(&facts).into_iter().filter(|finding| finding.level != Level::Ok);
+        all.map(|finding| (finding.level, finding.check)).collect()
+    }
+
+    fn now(facts: &mut Facts, node: usize) -> &mut StatusResponse {
+        facts.nodes[node].status[1].as_mut().unwrap()
+    }
+
+    #[test]
+    fn a_healthy_cluster_has_nothing_but_good_findings() {
+        assert_eq!(found(|_| ()), []);
+        assert!(of(&healthy()).len() >= 8);
+    }
+
+    #[test]
+    fn each_kind_of_problem_is_detected() {
+        use Level::{Note, Problem};
+        let down = |facts: &mut Facts, node: usize| {
+            facts.nodes[node].status = [Err("refused".into()), Err("not queried".into())];
+            facts.nodes[node].hash = None;
+        };
+        assert_eq!(found(|facts| down(facts, 2)), [(Problem, "reachable"), (Note, "reachable")]);
+        assert_eq!(
+            found(|facts| [1, 2].into_iter().for_each(|node| down(facts, node))),
+            [(Problem, "reachable"); 2]
+        );
+        assert_eq!(
+            found(|facts| facts.unknown_endpoints.push(("http://proxy:1".into(), None))),
+            [(Note, "reachable")]
+        );
+        assert_eq!(
+            found(|facts| facts.unknown_endpoints.push(("http://n4:1".into(), Some("refused".into())))),
+            [(Problem, "reachable")]
+        );
+        let heard = |facts: &mut Facts| {
+            down(facts, 2);
+            facts.nodes[2].witness = Some(1);
+        };
+        assert_eq!(found(heard), [(Note, "reachable")]);
+        assert_eq!(
+            found(|facts| facts.nodes[2].is_cut_off = true),
+            [(Problem, "reachable"), (Note, "reachable")]
+        );
+        assert_eq!(found(|facts| facts.read = Err("no leader".into())), [(Problem, "quorum")]);
+        assert_eq!(
+            found(|facts| facts.foreign_endpoints.push(("http://n4:1".into(), 8))),
+            [(Problem, "cluster")]
+        );
+        assert_eq!(found(|facts| (0..3).for_each(|n| now(facts, n).leader = 0)), [(Problem, "leader")]);
+        assert_eq!(found(|facts| now(facts, 1).leader = 2), [(Problem, "leader")]);
+        assert_eq!(found(|facts| now(facts, 1).raft_term = 5), [(Problem, "leader")]);
+        assert_eq!(found(|facts| (0..3).for_each(|n| now(facts, n).raft_term = 5)), [(Note, "leader")]);
+        assert_eq!(found(|facts| now(facts, 1).version = "3.4.23".into()), [(Note, "version")]);
+        assert_eq!(found(|facts| now(facts, 1).raft_applied_index = 800), [(Problem, "lag")]);
+        assert_eq!(found(|facts| now(facts, 1).raft_applied_index = 1000), []);
+        assert_eq!(found(|facts| facts.diverged = true), [(Problem, "hash")]);
+        assert_eq!(found(|facts| facts.partial = true), [(Note, "reachable")]);
+        assert_eq!(found(|facts| facts.nodes[1].hash = Some((6, 98))), [(Note, "hash")]);
+        assert_eq!(found(|facts| facts.alarms = Ok(vec![(1, "NOSPACE")])), [(Problem, "alarm")]);
+        assert_eq!(
+            found(|facts| (now(facts, 0).db_size, now(facts, 0).db_size_quota) = (90, 100)),
+            [(Problem, "room")]
+        );
+        assert_eq!(found(|facts| facts.scrapes[0].commit = Some(0.05)), [(Note, "disk")]);
+        assert_eq!(found(|facts| facts.scrapes[0].commit = Some(0.5)), [(Problem, "disk")]);
+        assert_eq!(found(|facts| facts.scrapes[0].repairs = 1.0), [(Note, "snapshot")]);
+        assert_eq!(found(|facts| facts.scrapes[0].damaged = true), [(Problem, "snapshot")]);
+        assert_eq!(found(|facts| facts.scrapes.clear()), [(Note, "disk")]);
+        assert_eq!(found(|facts| facts.scrapes[0].ahead = Some(-9.0)), [(Note, "clock")]);
+        let today = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()).unwrap();
+        for (days, level) in [(-1, Problem), (3, Problem), (20, Note)] {
+            let ends = |facts: &mut Facts| facts.certificates[0].ends = today + days * 86_400;
+            assert_eq!(found(ends), [(level, "certificate")]);
+        }
+    }
+
+    #[test]
+    fn blocked_udp_is_told_from_other_causes_of_a_missing_leader() {
+        let suspected = |leaderless: &[usize], change: fn(&mut Facts)| {
+            let all = found(|facts| {
+                for node in leaderless {
+                    facts.nodes[*node].status.iter_mut().flatten().for_each(|status| status.leader = 0);
+                }
+                change(facts);
+            });
+            all.into_iter().filter(|finding| *finding == (Level::Problem, "peers")).count()
+        };
+        assert_eq!(suspected(&[0, 1, 2], |_| ()), 3);
+        assert_eq!(suspected(&[2], |_| ()), 1);
+        assert_eq!(suspected(&[2], |facts| facts.scrapes[0].connections = vec![(3, false), (3, true)]), 0);
+        let down = |facts: &mut Facts| (1..3).for_each(|n| facts.nodes[n].status[1] = Err("refused".into()));
+        assert_eq!(suspected(&[0], down), 0);
+        let etcd =
+            |facts: &mut Facts| (0..3).for_each(|n| facts.nodes[n].peer_urls = vec!["http://a:1".into()]);
+        assert_eq!(suspected(&[0, 1, 2], etcd), 0);
+    }
+}

@@ -1,0 +1,9 @@
+//! The health checks that `quorate doctor` and the console share. Each collects the facts in its own way.
+
+mod facts;
+mod findings;
+mod scrape;
+
+pub use facts::{Certificate, Facts, Node, PAUSE};
+pub use findings::{Finding, Level, of as evaluate};
+pub use scrape::{Scrape, buckets};

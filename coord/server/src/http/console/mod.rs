@@ -1,0 +1,94 @@
+//! The web console at `/ui`.
+//!
+//! The console is a client of the JSON gateway, so it has the permissions of the user who logs in. `/ui/api/`
+//! adds the read-only data that the gateway lacks. Nothing here keeps state or runs between requests.
+
+mod assets;
+mod findings;
+mod leases;
+mod members;
+mod node;
+
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
+use serde_json::Value;
+use tonic::{Status, body::Body, metadata::MetadataMap};
+
+use super::{
+    gateway::error_response,
+    pages::{Pages, text},
+};
+use crate::status::no_leader;
+
+/// Allows only the console's own files and requests, and no conversion of strings to markup or code.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+    require-trusted-types-for 'script'; trusted-types 'none'";
+
+/// Serves `/ui` and every path below it.
+pub(crate) async fn answer(pages: &Pages, request: Request<Body>) -> Response<Body> {
+    let (request, _unread) = request.into_parts();
+    let mut response = route(pages, &request).await;
+    for (name, value) in [
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "no-referrer"),
+        // Cached modules from before an upgrade must not be mixed with new ones.
+        (header::CACHE_CONTROL, "no-store"),
+        (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
+    ] {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+async fn route(pages: &Pages, request: &Parts) -> Response<Body> {
+    if request.method != Method::GET {
+        let mut refused = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+        refused.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
+        return refused;
+    }
+    let path = request.uri.path();
+    if let Some(name) = path.strip_prefix("/ui/api/") {
+        // Boxed so that the router's future, which every gateway request allocates, stays small.
+        return match Box::pin(api(pages, name, request)).await {
+            Ok(value) => ok("application/json", value.to_string()),
+            Err(status) => error_response(&status),
+        };
+    }
+    match assets::find(path) {
+        Some((content_type, content)) => ok(content_type, content),
+        None => text(StatusCode::NOT_FOUND, "404 page not found\n"),
+    }
+}
+
+/// Serves `/ui/api/NAME`. Like `Status` and `MemberList`, every endpoint requires a user.
+async fn api(pages: &Pages, name: &str, request: &Parts) -> Result<Value, Status> {
+    let context = &pages.context;
+    // A node that has not reached a quorum since it started does not know the users.
+    if !context.is_current() {
+        return Err(no_leader());
+    }
+    let _admitted = context.admit()?;
+    context.require_user(&rpc(request, ())).await?;
+    match name {
+        "status" => node::status(context, request).await,
+        "traffic" => Ok(node::traffic(pages).await),
+        "members" => members::list(context, request).await,
+        "leases" => leases::leases(context, request).await,
+        "locks" => leases::locks(context, request).await,
+        "findings" => findings::list(pages, request).await,
+        _ => Err(Status::not_found("quorate: the console has no such endpoint")),
+    }
+}
+
+/// Builds a request to a local service, with the credentials of the HTTP request.
+fn rpc<T>(request: &Parts, message: T) -> tonic::Request<T> {
+    let metadata = MetadataMap::from_headers(request.headers.clone());
+    tonic::Request::from_parts(metadata, request.extensions.clone(), message)
+}
+
+fn ok(content_type: &'static str, content: impl Into<bytes::Bytes>) -> Response<Body> {
+    let mut response = text(StatusCode::OK, content);
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}

@@ -1,0 +1,283 @@
+//! The server of quorate's coordination service: etcd's API, queues, streams, discovery and the console.
+//!
+//! This crate has **no stable interface** of its own. Use it through the modules `server`, `upkeep` and `metrics` of
+//! `quorate-coord`.
+
+mod auth;
+pub mod contacts;
+mod context;
+pub mod discovery;
+pub mod doctor;
+pub mod expiry;
+mod http;
+mod limits;
+mod messaging;
+pub mod metrics;
+mod middleware;
+mod net;
+mod protocols;
+#[cfg(feature = "stream")]
+pub mod resp;
+mod services;
+#[cfg(feature = "queue")]
+pub mod sqs;
+mod status;
+pub mod text_file;
+pub mod upkeep;
+
+use std::{future::Future, sync::Arc, time::Duration};
+
+use ::metrics::gauge;
+use quorate_coord_api::pb::{
+    DESCRIPTORS,
+    etcdserverpb::{
+        auth_server::AuthServer, cluster_server::ClusterServer, kv_server::KvServer,
+        lease_server::LeaseServer, maintenance_server::MaintenanceServer, watch_server::WatchServer,
+    },
+    messaging::messaging_server::MessagingServer,
+    v3electionpb::election_server::ElectionServer,
+    v3lockpb::lock_server::LockServer,
+};
+use quorate_coord_machine::{MAX_REQUEST_BYTES, Machine};
+use quorate_runtime_tokio::Node;
+use quorate_transport_quic::QuicTransport;
+use tokio::{net::TcpListener, sync, time::timeout};
+use tonic::{codec::CompressionEncoding, service::Routes};
+use tower_layer::Layer as _;
+
+#[cfg(feature = "fuzz")]
+pub use self::http::gateway::fuzz as fuzz_gateway;
+pub(crate) use self::http::hosts::FOREIGN_HOST;
+pub use self::http::hosts::Hosts;
+use self::{
+    context::Context,
+    expiry::Expiries,
+    http::{gateway::Gateway, pages::Pages},
+    middleware::{
+        intake::Intake, observe::ObserveLayer, on_demand::LazyService, require_leader::RequireLeader,
+    },
+    net::{accept, connection::Incoming, http2::Handlers, kv_fast_path::KvFastPath, router::RouterLayer},
+    services::{clock, lease},
+};
+use crate::metrics::{Page, names};
+pub use auth::{ClientName, TOKEN_LIFETIME};
+pub use discovery::SERVICE_PREFIX;
+pub use limits::{Limits, LimitsError};
+pub use messaging::MESSAGE_QUOTA_BYTES;
+pub use net::tls::{Tls, TlsError, TlsFiles};
+pub use net::{listener::Listener, monitor::Monitor, tls::TlsPolicy};
+pub use protocols::Protocols;
+
+/// The etcd release whose API the server implements, as reported by `Status`.
+///
+/// Clients use it to decide which features to use. It is unrelated to quorate's own version.
+pub const ETCD_API_VERSION: &str = "3.5.21";
+
+/// The reported cluster version. In etcd, this is the oldest member's version without its patch number.
+const ETCD_CLUSTER_VERSION: &str = "3.5.0";
+
+/// The size limit of a watch response fragment, and the default size limit of an incoming message.
+///
+/// As in etcd, it is the request limit plus 512 KiB for the envelope. [`Limits::request_bytes`] changes the
+/// limit for incoming messages.
+pub const MAX_MESSAGE_BYTES: usize = MAX_REQUEST_BYTES + (512 << 10);
+
+/// The maximum number of concurrent HTTP/2 streams on a connection. Further requests wait at the client.
+///
+/// It is high because some clients open a stream per watch, and their other requests must not wait behind
+/// those. It is below the node-wide [`Limits`], so that one busy connection waits instead of causing others
+/// to be refused.
+pub const MAX_STREAMS: u32 = 1_000;
+
+/// The default for [`Cluster::quota_bytes`]: 2 GiB, as in etcd.
+pub const QUOTA_BYTES: u64 = 2 << 30;
+
+/// The default for [`Settings::watch_progress`], as in etcd.
+pub const WATCH_PROGRESS: Duration = Duration::from_secs(600);
+
+/// A node's static configuration of its cluster.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Cluster {
+    /// The cluster's id.
+    pub id: u64,
+    /// The initial members. The replicated member list takes precedence once it exists.
+    pub members: Vec<Member>,
+    /// The state size in bytes above which the NOSPACE alarm is raised. [`u64::MAX`] disables the quota.
+    pub quota_bytes: u64,
+}
+
+/// A member of a [`Cluster`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Member {
+    /// Its node id.
+    pub id: u64,
+    /// A human-readable name.
+    pub name: String,
+    /// The URLs at which peers reach the member.
+    pub peer_urls: Vec<String>,
+    /// The URLs at which clients reach the member.
+    pub client_urls: Vec<String>,
+}
+
+/// An error that prevents the server from starting.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    /// The built-in protobuf descriptors are invalid, which is a bug.
+    #[error("cannot decode the built-in protobuf descriptors: {0}")]
+    Definitions(#[from] prost::DecodeError),
+    /// A limit is out of range.
+    #[error("limits: {0}")]
+    Limits(#[from] LimitsError),
+}
+
+/// Server options. The default has no TLS.
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    /// The server certificate and client verification, if TLS is enabled.
+    pub tls: Option<Tls>,
+    /// The source of `/metrics`. Without it, that page does not exist.
+    pub metrics: Option<Page>,
+    /// Limits on the resources that clients may use.
+    pub limits: Limits,
+}
+
+/// Settings of the `quorate` program. [`Options`] is exhaustive, so they cannot be added to it.
+#[derive(Debug)]
+pub struct Settings {
+    pub token_lifetime: Duration,
+    /// The interval of progress notifications for idle watches that request them.
+    pub watch_progress: Duration,
+    pub expiries: Expiries,
+    pub monitor: Monitor,
+    pub message_quota: u64,
+    pub service_prefix: Arc<str>,
+    pub protocols: Protocols,
+    pub hosts: Hosts,
+    /// The peer transport, which knows whom a follower is connected to.
+    pub transport: Option<Arc<QuicTransport>>,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            token_lifetime: TOKEN_LIFETIME,
+            watch_progress: WATCH_PROGRESS,
+            expiries: Expiries::default(),
+            monitor: Monitor::default(),
+            message_quota: MESSAGE_QUOTA_BYTES,
+            service_prefix: SERVICE_PREFIX.into(),
+            protocols: Protocols::default(),
+            hosts: Hosts::default(),
+            transport: None,
+        }
+    }
+}
+
+/// Like [`serve_with`], with default options and therefore without TLS.
+///
+/// # Errors
+/// Fails if the server cannot be set up.
+pub async fn serve(
+    node: Node<Machine>,
+    cluster: Cluster,
+    listener: TcpListener,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), ServeError> {
+    serve_with(node, cluster, listener, Options::default(), shutdown).await
+}
+
+/// Serves clients on `listener` until `shutdown` resolves, then waits up to 2 s for in-flight requests.
+///
+/// # Errors
+/// Fails if a limit is out of range or the server cannot be set up.
+pub async fn serve_with(
+    node: Node<Machine>,
+    cluster: Cluster,
+    listener: TcpListener,
+    options: Options,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), ServeError> {
+    let Options { tls, metrics, limits } = options;
+    let listeners = vec![Listener::Tcp(listener, tls)];
+    let own = cluster.members.iter().filter(|member| member.id == node.id().0);
+    let urls: Vec<String> =
+        own.flat_map(|own| own.client_urls.iter().chain(&own.peer_urls)).cloned().collect();
+    let settings = Settings { hosts: Hosts::new(&urls), ..Settings::default() };
+    serve_with_settings(node, cluster, listeners, metrics, limits, settings, shutdown).await
+}
+
+pub async fn serve_with_settings(
+    node: Node<Machine>,
+    cluster: Cluster,
+    listeners: Vec<Listener>,
+    metrics: Option<Page>,
+    limits: Limits,
+    mut settings: Settings,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), ServeError> {
+    limits.check()?;
+    gauge!(names::QUOTA_BYTES.name, "node" => node.id().0.to_string()).set(cluster.quota_bytes as f64);
+    gauge!(names::MESSAGE_QUOTA_BYTES.name, "node" => node.id().0.to_string())
+        .set(settings.message_quota as f64);
+    let (stopping, stops) = sync::watch::channel(false);
+    let clock = tokio::spawn(clock::run(node.clone()));
+    let (monitor, protocols) = (settings.monitor.clone(), std::mem::take(&mut settings.protocols));
+    let context = Context::new(node, cluster, limits, settings, stops);
+    let waiters = tokio::spawn(context.messaging.waiters.clone().run(context.node.clone()));
+    let protocols = protocols.serve(&context);
+    let begins = tokio::spawn({
+        let context = context.clone();
+        async move { context.until_current().await }
+    });
+    let reflection =
+        || tonic_reflection::server::Builder::configure().register_encoded_file_descriptor_set(DESCRIPTORS);
+    let (health, health_server) = tonic_health::server::health_reporter();
+    health.set_serving::<KvServer<Context>>().await;
+    let definitions = [
+        DESCRIPTORS,
+        tonic_health::pb::FILE_DESCRIPTOR_SET,
+        tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+        tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
+    ];
+    let observe = ObserveLayer::new(&definitions, limits.streams)?;
+    let intake = Intake::new(&limits);
+    let pages = Pages::new(context.clone(), metrics);
+    monitor.set(Some(pages.clone()));
+    let router = RouterLayer::new(Gateway::new(&intake), pages);
+    let max = limits.message_bytes();
+    // tonic applies the size limit to a message both as it is sent and while it is decompressed.
+    macro_rules! configured {
+        ($service:expr, $max:expr) => {
+            $service.accept_compressed(CompressionEncoding::Gzip).max_decoding_message_size($max)
+        };
+    }
+    let routes = Routes::new(configured!(KvServer::new(context.clone()), max))
+        .add_service(configured!(WatchServer::new(context.clone()), max))
+        .add_service(configured!(LeaseServer::new(context.clone()), lease::MAX_MESSAGE_BYTES))
+        .add_service(configured!(LockServer::new(context.clone()), max))
+        .add_service(configured!(ElectionServer::new(context.clone()), max))
+        .add_service(configured!(AuthServer::new(context.clone()), max))
+        .add_service(configured!(ClusterServer::new(context.clone()), max))
+        .add_service(configured!(MaintenanceServer::new(context.clone()), max))
+        .add_service(configured!(MessagingServer::new(context.clone()), max))
+        .add_service(configured!(health_server, max))
+        .add_service(LazyService::new(move || reflection().build_v1().map(|v1| configured!(v1, max))))
+        .add_service(LazyService::new(move || {
+            reflection().build_v1alpha().map(|alpha| configured!(alpha, max))
+        }))
+        .prepare();
+    let fast_path = Arc::new(KvFastPath::new(context.clone(), intake.clone(), observe.clone()));
+    let services = router.layer(observe.layer(intake.layer(RequireLeader::new(context.node, routes))));
+    let handlers = Handlers { fast_path, services };
+    let shutdown = async {
+        shutdown.await;
+        monitor.set(None);
+        stopping.send_replace(true);
+    };
+    accept::serve(Incoming::new(listeners, limits.connections), handlers, shutdown).await;
+    let _aborted = timeout(accept::GRACE, protocols.join_all()).await;
+    waiters.abort();
+    clock.abort();
+    begins.abort();
+    Ok(())
+}

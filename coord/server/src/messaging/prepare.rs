@@ -1,0 +1,104 @@
+//! Validates and classifies a messaging request, and fills in what the state machine cannot compute.
+
+use std::fmt::Write as _;
+
+use bytes::Bytes;
+use prost::Message as _;
+use quorate_coord_api::pb::{
+    command::Secret,
+    messaging::{
+        ExecuteRequest, Operation, QueueOperation, StreamOperation, access_key_operation, operation::Target,
+        queue_operation::Action as Queue, stream_operation::Action as Stream,
+    },
+};
+use quorate_coord_machine::{KvError, is_read_only};
+use ring::{
+    digest::{SHA256, digest},
+    rand::{SecureRandom as _, SystemRandom},
+};
+use tonic::Status;
+
+use super::waiters::Source;
+use crate::{Limits, status::of_request};
+
+/// The limit on the operations on queues and streams in one request.
+pub(crate) const MAX_OPERATIONS: usize = 4096;
+
+/// The state machine refuses longer names, so they are not worth a copy.
+const MAX_NAME_BYTES: usize = 1024;
+
+pub(super) fn prepare(request: &mut ExecuteRequest, limits: &Limits) -> Result<(), Status> {
+    if request.operations.len() > MAX_OPERATIONS {
+        return Err(of_request(&KvError::TooManyOps));
+    }
+    if let Some(keys) = &request.keys {
+        limits.of_requests().check_txn(keys).map_err(|error| of_request(&error))?;
+    }
+    for operation in &mut request.operations {
+        match &mut operation.target {
+            Some(Target::Queue(QueueOperation { queue, action: Some(Queue::Send(send)) })) => {
+                let content = send.content.as_ref().filter(|it| it.deduplication_id.is_empty());
+                let content = content.filter(|_| queue.ends_with(".fifo"));
+                send.body_digest =
+                    content.map(|it| hex(digest(&SHA256, &it.body).as_ref())).unwrap_or_default();
+            }
+            Some(Target::AccessKey(key)) if key.action() == access_key_operation::Action::Create => {
+                key.id = format!("QK{}", random_hex::<9>()?.to_uppercase());
+                key.secret = Some(Secret { bytes: random_hex::<20>()?.into() });
+            }
+            _ => {}
+        }
+    }
+    if request.encoded_len() > limits.request_bytes {
+        return Err(of_request(&KvError::TooLarge));
+    }
+    Ok(())
+}
+
+/// Formats bytes as lowercase hexadecimal.
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
+        let _infallible = write!(text, "{byte:02x}");
+        text
+    })
+}
+
+fn random_hex<const BYTES: usize>() -> Result<String, Status> {
+    let mut bytes = [0; BYTES];
+    let failed = |_| Status::internal("quorate: the system random number generator failed");
+    SystemRandom::new().fill(&mut bytes).map_err(failed)?;
+    Ok(hex(&bytes))
+}
+
+/// Returns whether the request writes in any state, so that trying to answer it locally is pointless.
+pub(super) fn always_writes(request: &ExecuteRequest) -> bool {
+    let writes = |operation: &Operation| match &operation.target {
+        Some(Target::Queue(it)) => matches!(it.action, Some(Queue::Send(_) | Queue::Acknowledge(_))),
+        Some(Target::Stream(it)) => matches!(it.action, Some(Stream::Append(_) | Stream::Acknowledge(_))),
+        _ => false,
+    };
+    request.keys.is_none() && request.operations.iter().any(writes)
+}
+
+/// Returns what the request could wait for. Nothing, unless it only receives or reads new entries.
+pub(super) fn sources(request: &ExecuteRequest) -> Vec<Source> {
+    let source = |operation: &Operation| match operation.target.as_ref()? {
+        Target::Queue(QueueOperation { queue, action: Some(Queue::Receive(_)) })
+            if queue.len() <= MAX_NAME_BYTES =>
+        {
+            Some(Source::Queue(Bytes::copy_from_slice(queue.as_bytes())))
+        }
+        Target::Stream(StreamOperation { stream, action: Some(action) }) => {
+            let waits = match action {
+                Stream::ReadGroup(read) => read.pending_after.is_none() && read.group.len() <= MAX_NAME_BYTES,
+                action => matches!(action, Stream::Read(_)),
+            };
+            (waits && stream.len() <= MAX_NAME_BYTES).then(|| Source::Stream(Bytes::copy_from_slice(stream)))
+        }
+        _ => None,
+    };
+    if request.keys.as_ref().is_some_and(|keys| !is_read_only(keys)) {
+        return Vec::new();
+    }
+    request.operations.iter().map(source).collect::<Option<_>>().unwrap_or_default()
+}

@@ -1,0 +1,160 @@
+//! Wakes long polls and blocked reads when a queue or stream changes in the local state.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_coord_machine::Machine;
+use quorate_runtime_tokio::Node;
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
+
+/// The pause after a failed read of the state.
+const RETRY: Duration = Duration::from_millis(50);
+
+/// A queue or stream that a request waits for.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(super) enum Source {
+    Queue(Bytes),
+    Stream(Bytes),
+}
+
+impl Source {
+    /// Returns a value that changes whenever a waiting request may have a result.
+    pub(super) fn signal(&self, machine: &Machine) -> Option<u64> {
+        match self {
+            Self::Queue(name) => machine.available_messages(name),
+            Self::Stream(name) => machine.stream_signal(name),
+        }
+    }
+}
+
+/// The waiting requests of one node.
+#[derive(Debug, Default)]
+pub(crate) struct Waiters {
+    waiting: Mutex<Waiting>,
+    added: Notify,
+    consumers: Mutex<HashMap<(Source, Bytes), Weak<Consumers>>>,
+}
+
+#[derive(Debug, Default)]
+struct Waiting {
+    /// By source and waiter: the signal that the waiter saw.
+    entries: BTreeMap<(Source, u64), (Option<u64>, Arc<Notify>)>,
+    last_id: u64,
+}
+
+/// Coordinates a node's requests on one queue or consumer group, so that one new message causes one proposal.
+#[derive(Debug, Default)]
+pub(super) struct Consumers {
+    /// Held by the request that watches for messages. The others wait behind it, in order.
+    pub(super) turn: tokio::sync::Mutex<()>,
+    /// The number of messages that proposals in flight ask for.
+    reserved: Mutex<u64>,
+    pub(super) released: Notify,
+}
+
+impl Consumers {
+    /// Reserves `count` messages until the guard is dropped, unless all `available` ones are reserved.
+    pub(super) fn reserve(&self, count: u64, available: u64) -> Option<impl Sized + Send> {
+        let mut reserved = lock(&self.reserved);
+        (*reserved < available).then(|| {
+            *reserved += count;
+            OnDrop(move || {
+                *lock(&self.reserved) -= count;
+                self.released.notify_waiters();
+            })
+        })
+    }
+}
+
+impl Waiters {
+    /// Returns the consumers of a queue or of a stream's group, which exist while a request uses them.
+    pub(super) fn consumers(&self, source: &Source, group: &[u8]) -> Arc<Consumers> {
+        let (key, mut all) = ((source.clone(), Bytes::copy_from_slice(group)), lock(&self.consumers));
+        if let Some(consumers) = all.get(&key).and_then(Weak::upgrade) {
+            return consumers;
+        }
+        if all.len() == all.capacity() {
+            all.retain(|_, consumers| consumers.strong_count() > 0);
+        }
+        let consumers = Arc::default();
+        all.insert(key, Arc::downgrade(&consumers));
+        consumers
+    }
+
+    /// Waits until the signal of a source differs from the one given.
+    pub(super) async fn changed(&self, seen: &[(Source, Option<u64>)]) {
+        let wake = Arc::new(Notify::new());
+        let id = {
+            let mut waiting = lock(&self.waiting);
+            waiting.last_id += 1;
+            let id = waiting.last_id;
+            let entries = seen.iter().map(|(source, signal)| ((source.clone(), id), (*signal, wake.clone())));
+            waiting.entries.extend(entries);
+            id
+        };
+        let _registered = OnDrop(|| {
+            let mut waiting = lock(&self.waiting);
+            for (source, _) in seen {
+                waiting.entries.remove(&(source.clone(), id));
+            }
+        });
+        self.added.notify_one();
+        wake.notified().await;
+    }
+
+    /// Compares the signals whenever entries have been applied. Returns when the node stops.
+    pub(crate) async fn run(self: Arc<Self>, node: Node<Machine>) {
+        let mut progress = node.progress();
+        loop {
+            let any = !lock(&self.waiting).entries.is_empty();
+            tokio::select! {
+                () = self.added.notified() => {}
+                changed = progress.changed(), if any => if changed.is_err() { return },
+            }
+            progress.mark_unchanged();
+            let waiters = self.clone();
+            match node.read_stale(move |machine| waiters.wake(machine)).await {
+                // With very many waiters, leave most of the apply thread's time to commands.
+                Ok(took) if took > Duration::from_micros(250) => sleep(took * 4).await,
+                Ok(_) => {}
+                Err(_) if progress.has_changed().is_err() => return,
+                Err(_) => {
+                    sleep(RETRY).await;
+                    self.added.notify_one();
+                }
+            }
+        }
+    }
+
+    /// Wakes the waiters whose signal has changed, and returns how long that took.
+    fn wake(&self, machine: &Machine) -> Duration {
+        let (start, waiting) = (Instant::now(), lock(&self.waiting));
+        let mut current = None;
+        for ((source, _), (seen, wake)) in &waiting.entries {
+            current.take_if(|(previous, _)| *previous != source);
+            if current.get_or_insert_with(|| (source, source.signal(machine))).1 != *seen {
+                wake.notify_one();
+            }
+        }
+        start.elapsed()
+    }
+}
+
+struct OnDrop<F: FnMut()>(F);
+
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        (self.0)();
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,118 @@
+//! Accepts client connections and serves each one, with all its requests, in a single task.
+
+use std::{future::Future, pin::pin, time::Duration};
+
+use bytes::Bytes;
+use http::{Request, Response};
+use hyper::{body::Incoming as Received, rt::Executor as _, server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use quorate_coord_api::support::executor::ConnectionExecutor;
+use tokio::{sync::watch, time::timeout};
+use tokio_stream::StreamExt as _;
+use tonic::body::Body;
+use tower_service::Service;
+use tracing::debug;
+
+use super::{
+    connection::{Connection, Incoming},
+    http2::{self, Handlers},
+};
+
+/// How long in-flight requests may continue after shutdown begins.
+pub(crate) const GRACE: Duration = Duration::from_secs(2);
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The service stack that handles requests. It is called without `poll_ready`.
+pub(crate) trait Services:
+    Service<
+        Request<Body>,
+        Response = Response<Self::ResponseBody>,
+        Error: Into<BoxError> + Send + Sync,
+        Future: Send + 'static,
+    > + Clone
+    + Send
+    + 'static
+{
+    type ResponseBody: http_body::Body<Data = Bytes, Error: Into<BoxError> + Send + Sync> + Send + 'static;
+}
+
+impl<S, B> Services for S
+where
+    S: Service<Request<Body>, Response = Response<B>> + Clone + Send + 'static,
+    S::Error: Into<BoxError> + Send + Sync,
+    S::Future: Send + 'static,
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<BoxError> + Send + Sync,
+{
+    type ResponseBody = B;
+}
+
+/// Serves clients until `shutdown` resolves, then waits up to [`GRACE`] for in-flight requests.
+pub(crate) async fn serve(
+    mut incoming: Incoming,
+    handlers: Handlers<impl Services>,
+    shutdown: impl Future<Output = ()>,
+) {
+    let (stopping, stops) = watch::channel(false);
+    let mut shutdown = pin!(shutdown);
+    loop {
+        tokio::select! {
+            () = &mut shutdown => break,
+            Some(client) = incoming.next() => spawn_connection(client, handlers.clone(), stops.clone()),
+        }
+    }
+    // Stop accepting connections.
+    drop((incoming, stops));
+    stopping.send_replace(true);
+    // Each connection holds a receiver until it closes.
+    if timeout(GRACE, stopping.closed()).await.is_err() {
+        debug!("shutdown grace period expired with requests still in flight");
+    }
+}
+
+fn spawn_connection(client: Connection, handlers: Handlers<impl Services>, stops: watch::Receiver<bool>) {
+    let (executor, run) = ConnectionExecutor::new();
+    executor.clone().execute(async move {
+        if let Err(error) = handle_connection(client, handlers, &executor, stops).await {
+            debug!(%error, "client connection failed");
+        }
+    });
+    tokio::spawn(run);
+}
+
+/// Serves HTTP/1.1 or HTTP/2, depending on the client's first bytes.
+async fn handle_connection(
+    mut client: Connection,
+    handlers: Handlers<impl Services>,
+    executor: &ConnectionExecutor,
+    mut stops: watch::Receiver<bool>,
+) -> Result<(), BoxError> {
+    let stop = async {
+        // A dropped sender also means that the server has stopped.
+        let _gone = stops.wait_for(|stopping| *stopping).await;
+    };
+    let mut stop = pin!(stop);
+    let is_http2 = tokio::select! {
+        is = client.is_http2() => is?,
+        () = &mut stop => return Ok(()),
+    };
+    if is_http2 {
+        let about = (client.peer(), client.activity());
+        return Ok(http2::serve(client, about, handlers, executor, stop).await?);
+    }
+    let peer = client.peer();
+    let service = service_fn(move |request: Request<Received>| {
+        let mut request = request.map(Body::new);
+        peer.clone().describe(request.extensions_mut());
+        handlers.services.clone().call(request)
+    });
+    let connection =
+        http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(client), service);
+    let mut connection = pin!(connection);
+    tokio::select! {
+        ended = &mut connection => return Ok(ended?),
+        () = &mut stop => connection.as_mut().graceful_shutdown(),
+    }
+    Ok(connection.await?)
+}

@@ -1,0 +1,407 @@
+//! Client connections, with or without TLS, and the stream that yields them.
+
+use std::{
+    future::Future as _,
+    io::{self, IoSlice},
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use futures_util::stream::{SelectAll, select_all};
+use metrics::{Counter, counter};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf},
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task::JoinSet,
+    time::{Sleep, sleep, timeout},
+};
+use tokio_rustls::TlsAcceptor;
+use tokio_stream::Stream;
+use tonic::transport::server::TcpConnectInfo;
+use tracing::{debug, warn};
+
+use super::{
+    handshake::{self, Warnings},
+    listener::{Accepted, Listener, Socket, addresses},
+};
+use crate::{auth::ClientName, metrics::names};
+
+/// The time limit for the TLS handshake, and again for receiving as many bytes as [`PREFACE`] has.
+const HANDSHAKE: Duration = Duration::from_secs(10);
+
+/// The HTTP/2 connection preface. An HTTP/1 request has its own time limit once it has started.
+const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// The delay before accepting again after an error, such as running out of file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// A client's address and name, which are added to every request as extensions.
+#[derive(Clone)]
+pub(crate) struct Peer {
+    pub(crate) address: TcpConnectInfo,
+    pub(crate) name: ClientName,
+    pub(crate) encrypted: Encrypted,
+}
+
+/// Whether a connection uses TLS.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Encrypted(pub(crate) bool);
+
+impl Peer {
+    /// Adds the client's details to a request.
+    pub(super) fn describe(self, extensions: &mut http::Extensions) {
+        extensions.insert(self.address);
+        extensions.insert(self.name);
+        extensions.insert(self.encrypted);
+    }
+}
+
+/// An established client connection.
+pub(crate) struct Connection {
+    io: Io,
+    name: ClientName,
+    /// Until the preface has arrived: the number of missing bytes, and their deadline.
+    preface: Option<(usize, Pin<Box<Sleep>>)>,
+    /// Bytes consumed by protocol detection, which the next read returns again.
+    replay: Bytes,
+    /// Set whenever data arrives.
+    activity: Arc<AtomicBool>,
+    received: Counter,
+    sent: Counter,
+    /// Counts against the connection limit.
+    _permit: OwnedSemaphorePermit,
+}
+
+enum Io {
+    Plain(Socket),
+    Tls(Box<tokio_rustls::server::TlsStream<Socket>>),
+}
+
+impl Connection {
+    fn new(io: Io, name: ClientName, permit: OwnedSemaphorePermit) -> Self {
+        let preface = Some((PREFACE.len(), Box::pin(sleep(HANDSHAKE))));
+        let (received, sent) =
+            (counter!(names::CLIENT_RECEIVED_BYTES.name), counter!(names::CLIENT_SENT_BYTES.name));
+        Self {
+            io,
+            name,
+            preface,
+            replay: Bytes::new(),
+            activity: Arc::default(),
+            received,
+            sent,
+            _permit: permit,
+        }
+    }
+
+    async fn encrypt(
+        socket: Socket,
+        tls: TlsAcceptor,
+        names_users: bool,
+        warnings: Arc<Warnings>,
+        permit: OwnedSemaphorePermit,
+    ) -> io::Result<Self> {
+        let tls = timeout(HANDSHAKE, handshake::accept(socket, tls, &warnings)).await??;
+        let certificates = tls.get_ref().1.peer_certificates().filter(|_| names_users);
+        let name = ClientName::of(certificates.unwrap_or_default());
+        Ok(Self::new(Io::Tls(Box::new(tls)), name, permit))
+    }
+
+    pub(crate) fn peer(&self) -> Peer {
+        let socket = match &self.io {
+            Io::Plain(socket) => socket,
+            Io::Tls(tls) => tls.get_ref().0,
+        };
+        Peer {
+            address: addresses(socket),
+            name: self.name.clone(),
+            encrypted: Encrypted(matches!(self.io, Io::Tls(_))),
+        }
+    }
+
+    /// Lets the client stay silent after it connects, as pooled Redis clients do.
+    #[cfg(feature = "stream")]
+    pub(crate) fn expect_no_preface(&mut self) {
+        self.preface = None;
+    }
+
+    /// Returns whether the client starts with the HTTP/2 preface.
+    pub(crate) async fn is_http2(&mut self) -> io::Result<bool> {
+        let mut begun = BytesMut::with_capacity(PREFACE.len());
+        while begun.len() < PREFACE.len() && PREFACE.starts_with(&begun) {
+            let missing = PREFACE.len() - begun.len();
+            if self.read_buf(&mut (&mut begun).limit(missing)).await? == 0 {
+                break;
+            }
+        }
+        self.replay = begun.freeze();
+        Ok(self.replay == PREFACE[..])
+    }
+
+    /// Returns the flag that is set whenever data arrives. The caller clears it.
+    pub(crate) fn activity(&self) -> Arc<AtomicBool> {
+        self.activity.clone()
+    }
+
+    fn io(self: Pin<&mut Self>) -> Pin<&mut dyn ReadWrite> {
+        match &mut self.get_mut().io {
+            Io::Plain(socket) => Pin::new(socket),
+            Io::Tls(tls) => Pin::new(&mut **tls),
+        }
+    }
+}
+
+trait ReadWrite: AsyncRead + AsyncWrite + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Unpin> ReadWrite for T {}
+
+impl AsyncRead for Connection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if !self.replay.is_empty() {
+            let len = self.replay.len().min(into.remaining());
+            into.put_slice(&self.replay.split_to(len));
+            return Poll::Ready(Ok(()));
+        }
+        let before = into.filled().len();
+        let read = self.as_mut().io().poll_read(cx, into);
+        if into.filled().len() > before {
+            self.activity.store(true, Relaxed);
+            self.received.increment((into.filled().len() - before) as u64);
+        }
+        if let Some((missing, late)) = &mut self.preface {
+            match missing.checked_sub(into.filled().len() - before) {
+                None | Some(0) => self.preface = None,
+                Some(_) if late.as_mut().poll(cx).is_ready() => {
+                    return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+                }
+                Some(left) => *missing = left,
+            }
+        }
+        read
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let written = ready!(self.as_mut().io().poll_write(cx, bytes))?;
+        self.sent.increment(written as u64);
+        Poll::Ready(Ok(written))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let io = self.as_mut().io();
+        let written = ready!(match slices {
+            // Typical for small responses. `send` goes straight to the socket; `writev` goes through the file
+            // system layer.
+            [one] => io.poll_write(cx, one),
+            _ => io.poll_write_vectored(cx, slices),
+        })?;
+        self.sent.increment(written as u64);
+        Poll::Ready(Ok(written))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        match &self.io {
+            Io::Plain(socket) => socket.is_write_vectored(),
+            Io::Tls(tls) => tls.is_write_vectored(),
+        }
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.io().poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.io().poll_shutdown(cx)
+    }
+}
+
+/// The connections of all listeners, under one limit. A slow TLS handshake does not delay other clients.
+pub(crate) struct Incoming {
+    listeners: SelectAll<Accepted>,
+    /// Whether TLS handshakes offer HTTP/2.
+    http2: bool,
+    /// Permits for further connections.
+    free: Arc<Semaphore>,
+    /// Whether the connection limit has been logged since a connection was last accepted.
+    warned: bool,
+    handshakes: JoinSet<io::Result<Connection>>,
+    warnings: Arc<Warnings>,
+    pause: Option<Pin<Box<Sleep>>>,
+}
+
+impl Incoming {
+    pub(crate) fn new(listeners: Vec<Listener>, most: usize) -> Self {
+        Self {
+            listeners: select_all(listeners.into_iter().map(Listener::accept)),
+            http2: true,
+            free: Arc::new(Semaphore::new(most)),
+            warned: false,
+            handshakes: JoinSet::new(),
+            warnings: Arc::default(),
+            pause: None,
+        }
+    }
+
+    /// Stops offering HTTP/2 in TLS handshakes.
+    pub(crate) fn http1_only(self) -> Self {
+        Self { http2: false, ..self }
+    }
+}
+
+impl Stream for Incoming {
+    type Item = Connection;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Connection>> {
+        loop {
+            match self.handshakes.poll_join_next(cx) {
+                Poll::Ready(Some(Ok(Ok(client)))) => return Poll::Ready(Some(client)),
+                Poll::Ready(Some(Ok(Err(error)))) => {
+                    debug!(%error, "client TLS handshake failed");
+                    continue;
+                }
+                Poll::Ready(Some(Err(error))) => {
+                    warn!(%error, "TLS handshake task failed");
+                    continue;
+                }
+                Poll::Ready(None) | Poll::Pending => {}
+            }
+            if let Some(pause) = &mut self.pause {
+                ready!(pause.as_mut().poll(cx));
+                self.pause = None;
+            }
+            match ready!(Pin::new(&mut self.listeners).poll_next(cx)) {
+                Some(Ok((socket, tls))) => {
+                    let Ok(permit) = self.free.clone().try_acquire_owned() else {
+                        if !std::mem::replace(&mut self.warned, true) {
+                            warn!("client connection limit reached; closing new connections");
+                        }
+                        continue;
+                    };
+                    self.warned = false;
+                    match tls {
+                        None => {
+                            let client = Connection::new(Io::Plain(socket), ClientName::default(), permit);
+                            return Poll::Ready(Some(client));
+                        }
+                        Some(tls) => {
+                            let (acceptor, warnings) = (tls.acceptor(self.http2), self.warnings.clone());
+                            let client =
+                                Connection::encrypt(socket, acceptor, tls.names_users(), warnings, permit);
+                            self.handshakes.spawn(client);
+                        }
+                    }
+                }
+                // The client disconnected before it was accepted.
+                Some(Err(error)) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+                Some(Err(error)) => {
+                    warn!(%error, "failed to accept a client connection");
+                    self.pause = Some(Box::pin(sleep(ACCEPT_BACKOFF)));
+                }
+                None => return Poll::Ready(None),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+    use rustls::{ClientConfig, RootCertStore, crypto::ring, pki_types::PrivateKeyDer};
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::{TcpListener, TcpStream},
+    };
+    use tokio_rustls::TlsConnector;
+    use tokio_stream::StreamExt as _;
+
+    use super::*;
+    use crate::{Tls, TlsFiles, TlsPolicy};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_sends_no_preface_times_out() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut incoming = Incoming::new(vec![Listener::Tcp(listener, None)], 10);
+        for (said, times_out) in
+            [(&b""[..], true), (b"PRI * HTTP/2.0", true), (&[b'x'; PREFACE.len()], false)]
+        {
+            let mut client = TcpStream::connect(address).await.unwrap();
+            client.write_all(said).await.unwrap();
+            let mut served = incoming.next().await.unwrap();
+            let all = async {
+                let mut buffer = Vec::new();
+                served.read_to_end(&mut buffer).await.map(|_| buffer)
+            };
+            let read = timeout(HANDSHAKE * 3, all).await;
+            if times_out {
+                assert_eq!(read.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
+            } else {
+                assert!(read.is_err(), "it may be silent now: {read:?}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_client_is_who_its_certificate_names() {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        let issue = |name: Option<&str>| {
+            let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
+            params.distinguished_name.remove(DnType::CommonName);
+            if let Some(name) = name {
+                params.distinguished_name.push(DnType::CommonName, name);
+            }
+            let key = KeyPair::generate().unwrap();
+            (params.signed_by(&key, &authority).unwrap(), key)
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let [cert, key, ca] = ["cert.pem", "key.pem", "ca.pem"].map(|name| dir.path().join(name));
+        let own = issue(None);
+        fs::write(&cert, own.0.pem()).unwrap();
+        fs::write(&key, own.1.serialize_pem()).unwrap();
+        fs::write(&ca, authority.pem()).unwrap();
+        let files = TlsFiles { cert, key, client_ca: Some(ca) };
+
+        let mut roots = RootCertStore::empty();
+        roots.add(authority.der().clone()).unwrap();
+        for (name, anonymous, user) in
+            [(Some("ann"), false, Some("ann")), (None, false, None), (Some("ann"), true, None)]
+        {
+            let tls = Tls::load_with(&files, TlsPolicy { anonymous, tls12_suites: None }).unwrap();
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap();
+            let mut incoming = Incoming::new(vec![Listener::Tcp(listener, Some(tls))], 10);
+            let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+            let config = config.with_safe_default_protocol_versions().unwrap();
+            let (shown, key) = issue(name);
+            let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
+            let config = config.with_root_certificates(roots.clone());
+            let config = config.with_client_auth_cert(vec![shown.der().clone()], key).unwrap();
+            let client = TcpStream::connect(address).await.unwrap();
+            let own = client.local_addr().unwrap();
+            let client =
+                TlsConnector::from(Arc::new(config)).connect("localhost".try_into().unwrap(), client);
+            let (client, served) = tokio::join!(client, incoming.next());
+            let Peer { address, name: found, .. } = served.unwrap().peer();
+            assert_eq!((found.0.as_deref(), address.remote_addr), (user, Some(own)));
+            drop(client.unwrap());
+        }
+    }
+}

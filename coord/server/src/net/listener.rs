@@ -1,0 +1,58 @@
+//! Listening sockets: TCP or Unix, each with or without TLS.
+
+use std::{io, time::Duration};
+
+use futures_util::{StreamExt as _, stream::BoxStream};
+use tokio::{
+    net::{TcpListener, TcpStream, UnixListener, UnixStream},
+    sync::mpsc,
+};
+use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
+use tokio_util::either::Either;
+use tonic::transport::server::{Connected as _, TcpConnectInfo, TcpIncoming};
+
+use super::tls::Tls;
+
+/// The idle time before TCP keepalive probes start, so that dead connections do not accumulate.
+const KEEPALIVE: Duration = Duration::from_secs(60);
+
+/// An accepted connection.
+pub(super) type Socket = Either<TcpStream, UnixStream>;
+
+/// The connections of one listener, each with the listener's TLS configuration.
+pub(super) type Accepted = BoxStream<'static, io::Result<(Socket, Option<Tls>)>>;
+
+/// A listening socket and its TLS configuration, if any.
+#[derive(Debug)]
+pub enum Listener {
+    Tcp(TcpListener, Option<Tls>),
+    Unix(UnixListener, Option<Tls>),
+    /// Receives the server's ends of socket pairs, which no other process can reach.
+    InProcess(mpsc::Receiver<UnixStream>),
+}
+
+impl Listener {
+    pub(super) fn accept(self) -> Accepted {
+        match self {
+            Self::Tcp(listener, tls) => TcpIncoming::from(listener)
+                .with_nodelay(Some(true))
+                .with_keepalive(Some(KEEPALIVE))
+                .map(move |stream| Ok((Either::Left(stream?), tls.clone())))
+                .boxed(),
+            Self::Unix(listener, tls) => UnixListenerStream::new(listener)
+                .map(move |stream| Ok((Either::Right(stream?), tls.clone())))
+                .boxed(),
+            Self::InProcess(streams) => {
+                ReceiverStream::new(streams).map(|stream| Ok((Either::Right(stream), None))).boxed()
+            }
+        }
+    }
+}
+
+/// Returns the addresses of a connection. A Unix socket has none.
+pub(super) fn addresses(socket: &Socket) -> TcpConnectInfo {
+    match socket {
+        Either::Left(tcp) => tcp.connect_info(),
+        Either::Right(_) => TcpConnectInfo { local_addr: None, remote_addr: None },
+    }
+}

@@ -1,0 +1,33 @@
+//! The listeners for protocols other than etcd's.
+
+use tokio::task::JoinSet;
+
+use super::{Listener, context::Context, discovery};
+
+/// Each listener is off unless it is given.
+#[derive(Debug, Default)]
+#[cfg_attr(not(all(feature = "queue", feature = "stream")), allow(dead_code))]
+pub struct Protocols {
+    pub sqs: Vec<Listener>,
+    pub resp: Vec<Listener>,
+    pub dns: Option<discovery::Dns>,
+}
+
+impl Protocols {
+    /// Serves each protocol in a task that ends soon after shutdown begins.
+    pub(super) fn serve(self, context: &Context) -> JoinSet<()> {
+        let mut tasks = JoinSet::new();
+        #[cfg(feature = "queue")]
+        if !self.sqs.is_empty() {
+            tasks.spawn(super::sqs::serve(context.clone(), self.sqs));
+        }
+        #[cfg(feature = "stream")]
+        if !self.resp.is_empty() {
+            tasks.spawn(super::resp::serve(context.clone(), self.resp));
+        }
+        if let Some(dns) = self.dns {
+            tasks.spawn(dns.serve(context.clone()));
+        }
+        tasks
+    }
+}

@@ -1,9 +1,0 @@
-//! The health checks that `quorate doctor` and the console share. Each collects the facts in its own way.
-
-mod facts;
-mod findings;
-mod scrape;
-
-pub(crate) use facts::{Certificate, Facts, Node, PAUSE};
-pub(crate) use findings::{Finding, Level, of as evaluate};
-pub(crate) use scrape::{Scrape, buckets};
