@@ -5,6 +5,7 @@
 product_crates() {
     echo quorate
     printf 'quorate-%s\n' core storage-memory storage-redb runtime-tokio transport-quic sim coord
+    printf 'quorate-coord-%s\n' api machine client server cli
 }
 
 # target_dir NAME: creates a directory under cargo's target directory and prints its absolute path.

@@ -6,7 +6,7 @@ from typing import Any
 
 import grpc
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "coord" / "proto"))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "coord" / "api" / "proto"))
 
 pb: Any
 stubs: Any

@@ -23,7 +23,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let out = PathBuf::from(env::var("OUT_DIR")?);
         std::fs::write(out.join("descriptors.bin"), prost::Message::encode_to_vec(&descriptors))?;
     }
-    // Without either only messages are generated, which need nothing but prost.
+    // Without either, only messages are generated. Services also need the crates `tonic` and `tonic_prost`.
     tonic_prost_build::configure()
         .build_client(client)
         .build_server(server)

@@ -19,9 +19,9 @@
 
 use std::{ops::Deref, time::Duration};
 
-use quorate::cluster::Member;
+use quorate::cluster::{Member, restarting};
 pub use quorate::{Builder, Error, Stopped, builder};
-use quorate_coord_server::{self as server, Cluster, Limits, Listener, QUOTA_BYTES, Settings};
+use quorate_coord_server::{self as server, Cluster, Limits, Listener, QUOTA_BYTES, Serving};
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinHandle,
@@ -52,14 +52,13 @@ pub struct Embedded {
 /// # Errors
 /// As [`Builder::start`].
 pub async fn start(builder: Builder) -> Result<Embedded, Error> {
-    let member = loop {
+    let member = restarting(|| async {
         let member = builder.clone().start_member(Machine::new, |runtime| runtime).await?;
-        let Err(stopped) = member.until_ready().await else { break member };
+        let Err(stopped) = member.until_ready().await else { return Ok(member) };
         member.shutdown().await;
-        if !stopped.is_lost_state() {
-            return Err(stopped.into());
-        }
-    };
+        Err(stopped.into())
+    });
+    let member = member.await?;
     let (connect, connections) = mpsc::channel(1);
     let client = client::Options::new()
         .connect_in_process(connect)
@@ -72,8 +71,7 @@ pub async fn start(builder: Builder) -> Result<Embedded, Error> {
         let stop = async {
             let _dropped = stop.await;
         };
-        let served =
-            server::serve_with_settings(node, cluster, listeners, None, limits, Settings::default(), stop);
+        let served = server::serve_on(node, cluster, listeners, None, limits, Serving::default(), stop);
         if let Err(error) = served.await {
             tracing::error!(%error, "cannot serve the in-process client");
         }

@@ -37,15 +37,15 @@ pub fn etcd(bytes: &[u8]) -> bool {
 
 /// Parses the input as an SQS request.
 pub fn sqs(bytes: &[u8]) {
-    server::sqs::fuzz(bytes);
+    server::fuzz_sqs(bytes);
 }
 
 /// Parses the input as Redis commands.
 pub fn resp(bytes: &[u8]) {
-    server::resp::fuzz(bytes);
+    server::fuzz_resp(bytes);
 }
 
 /// Answers the input as a DNS query.
 pub fn dns(bytes: &[u8]) {
-    server::discovery::fuzz(bytes);
+    server::fuzz_dns(bytes);
 }

@@ -1,6 +1,11 @@
 //! [`Builder`]: a node's settings, and the calls that start it.
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    path::PathBuf,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use quorate_core::StateMachine;
 use quorate_runtime_tokio::{self as runtime, NodeConfig};
@@ -331,6 +336,19 @@ impl Builder {
         self.launch(M::VERSION, |_| Ok(new()), tune).await
     }
 
+    /// Like [`Builder::start_member`], with an identity that the operator has assigned. The addresses and credentials
+    /// of this builder are not used.
+    #[doc(hidden)]
+    pub async fn start_manual_member<M: Registry>(
+        self,
+        manual: cluster::Manual,
+        machine: M,
+        tune: impl FnOnce(runtime::Builder<M>) -> runtime::Builder<M>,
+    ) -> Result<Member<M>> {
+        let settings = self.settings(M::VERSION).map_err(Error::Config)?;
+        cluster::manual::start(manual, self.dir, settings, machine, tune).await
+    }
+
     async fn start_tracked<S: Replicate>(
         mut self,
         new: impl FnMut(&Arc<Monitor>, &Publisher<S::Event>) -> (S::Machine, Option<AppHooks<S::Machine>>),
@@ -368,11 +386,15 @@ impl Builder {
         let policy = Policy { tick: self.config.election_timeout, compares, stops };
         let options =
             Options { policy, limits, initial_hash, backups: self.backups.clone(), health: self.health() };
-        loop {
+        let new = Mutex::new(new);
+        cluster::restarting(|| async {
             let monitor = Arc::<Monitor>::default();
             // Only a service with a context has events.
             let events = Publisher::new(if S::TAKES_ENVELOPES { event_buffer } else { 1 });
-            let new = |checkpoint| Ok(new(&monitor, &events)?.expecting(checkpoint, stops));
+            let new = |checkpoint| {
+                let mut new = new.lock().unwrap_or_else(PoisonError::into_inner);
+                Ok(new(&monitor, &events)?.expecting(checkpoint, stops))
+            };
             let tune = |builder: runtime::Builder<_>| {
                 let monitor = monitor.clone();
                 // The commands of a hand-written state machine may look like envelopes.
@@ -386,11 +408,9 @@ impl Builder {
                     Some(fault) if !matches!(error, Error::Backup(_)) => fault.clone().into(),
                     _ => error,
                 })?;
-            match Node::start(member, monitor, events.downgrade(), &options).await {
-                Err(stopped) if stopped.is_lost_state() => {}
-                started => return Ok(started?),
-            }
-        }
+            Ok(Node::start(member, monitor, events.downgrade(), &options).await?)
+        })
+        .await
     }
 
     /// Returns the limits of commands, and makes room for the largest in the log.

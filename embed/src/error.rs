@@ -79,6 +79,18 @@ pub enum Stopped {
         "node {0} has lost state: its data directory is an old copy. Start it again, and it rejoins under a new id"
     )]
     LostState(NodeId),
+    /// The members do not know the id with which the node was configured.
+    #[error(
+        "node {0} is not a member of the cluster, and its peers reject it: add it first (`quorate member add`) and \
+         start it with the assigned id. A removed id cannot be reused"
+    )]
+    NotAMember(NodeId),
+    /// The node was configured with an id that has run before, and its store is new.
+    #[error(
+        "node {0} has run before with different data, so it has lost its votes and acknowledged entries. Remove it \
+         (`quorate member remove {0}`) and add it again under a new id"
+    )]
+    IdReused(NodeId),
     /// The data directory is a copy of a node that runs at another address.
     #[error(
         "this data directory is a copy of node {node}, which was found running at {original}. To add a node, start it \

@@ -88,6 +88,12 @@ impl From<quorate::Error> for Failure {
     }
 }
 
+impl From<quorate_coord_server::node::Error> for Failure {
+    fn from(error: quorate_coord_server::node::Error) -> Self {
+        Self { what: error.message, code: error.exit_code }
+    }
+}
+
 /// Appends advice for errors that have a known remedy.
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {

@@ -8,13 +8,15 @@ mod escape;
 mod etcd;
 mod failure;
 mod help;
-mod node;
+mod secret;
+mod serve;
 mod usage;
 mod values;
 
 use std::{io, pin::Pin, process::ExitCode};
 
 use clap::{Parser, Subcommand};
+use quorate_coord_server::node::Settings;
 use tokio::runtime::{Builder, Runtime};
 
 #[cfg(feature = "fuzz")]
@@ -24,7 +26,6 @@ use admin::{backup, ca, inspect, recover, restore};
 pub use client::transaction;
 use failure::Context as _;
 pub(crate) use failure::{Failure, Result};
-use node::{plan::Plan, secret, serve};
 
 const ABOUT: &str = "An etcd-compatible coordination service, replicated with Raft";
 
@@ -148,8 +149,8 @@ pub fn main() -> ExitCode {
         },
     };
     let result = match command {
-        Command::Serve(args) => args.plan().and_then(run_node),
-        Command::Etcd(args) => args.plan().and_then(|plan| plan.map_or(Ok(()), run_node)),
+        Command::Serve(args) => args.settings().and_then(run_node),
+        Command::Etcd(args) => args.settings().and_then(|settings| settings.map_or(Ok(()), run_node)),
         command => run_on(None, Box::pin(command.run())),
     };
     match result {
@@ -158,9 +159,9 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Runs a node on the number of threads that its plan asks for.
-fn run_node(plan: Plan) -> Result {
-    run_on(plan.threads, Box::pin(node::run(plan)))
+/// Runs a node on the number of threads that it asks for.
+fn run_node(settings: Settings) -> Result {
+    run_on(settings.threads, Box::pin(serve::run(settings)))
 }
 
 /// Runs a command. The future is boxed because otherwise the whole program is compiled three times, once for
@@ -252,7 +253,7 @@ mod tests {
             let Command::Serve(args) = Cli::parse_from(node.iter().chain(more)).command else {
                 unreachable!()
             };
-            args.plan().map(|plan| plan.threads)
+            args.settings().map(|settings| settings.threads)
         };
         assert_eq!(prepared(&[]).unwrap(), None);
         assert!(prepared(&["--threads", "0"]).unwrap_err().to_string().contains("from 1 to 1024, not 0"));

@@ -22,7 +22,7 @@ use tokio::{
 use tonic::{Status, metadata::MetadataMap};
 
 use super::{
-    Cluster, Limits, Settings,
+    Cluster, Limits, Serving,
     auth::caller::{Authenticator, Caller},
     expiry::Expiries,
     messaging::Messaging,
@@ -95,7 +95,7 @@ impl Context {
         node: Node<Machine>,
         cluster: Cluster,
         limits: Limits,
-        Settings {
+        Serving {
             token_lifetime,
             watch_progress,
             expiries,
@@ -104,7 +104,7 @@ impl Context {
             hosts,
             transport,
             ..
-        }: Settings,
+        }: Serving,
         stopping: watch::Receiver<bool>,
     ) -> Self {
         let [requests, snapshots] =
@@ -314,7 +314,7 @@ impl Context {
         let node = Node::builder(NodeId(1)).store(store).start(Machine::new()).await.unwrap();
         let (stops, stopping) = watch::channel(false);
         let cluster = Cluster { id: 1, members: vec![], quota_bytes: u64::MAX };
-        (Self::new(node, cluster, Limits::default(), Settings::default(), stopping), stops)
+        (Self::new(node, cluster, Limits::default(), Serving::default(), stopping), stops)
     }
 }
 

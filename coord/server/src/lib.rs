@@ -6,8 +6,10 @@
 mod auth;
 pub mod contacts;
 mod context;
-pub mod discovery;
+mod discovery;
+#[doc(hidden)]
 pub mod doctor;
+#[doc(hidden)]
 pub mod expiry;
 mod http;
 mod limits;
@@ -15,12 +17,13 @@ mod messaging;
 pub mod metrics;
 mod middleware;
 mod net;
+pub mod node;
 mod protocols;
 #[cfg(feature = "stream")]
-pub mod resp;
+mod resp;
 mod services;
 #[cfg(feature = "queue")]
-pub mod sqs;
+mod sqs;
 mod status;
 pub mod text_file;
 pub mod upkeep;
@@ -45,10 +48,7 @@ use tokio::{net::TcpListener, sync, time::timeout};
 use tonic::{codec::CompressionEncoding, service::Routes};
 use tower_layer::Layer as _;
 
-#[cfg(feature = "fuzz")]
-pub use self::http::gateway::fuzz as fuzz_gateway;
-pub(crate) use self::http::hosts::FOREIGN_HOST;
-pub use self::http::hosts::Hosts;
+use self::http::hosts::{FOREIGN_HOST, Hosts};
 use self::{
     context::Context,
     expiry::Expiries,
@@ -59,14 +59,20 @@ use self::{
     net::{accept, connection::Incoming, http2::Handlers, kv_fast_path::KvFastPath, router::RouterLayer},
     services::{clock, lease},
 };
+#[cfg(feature = "fuzz")]
+pub use self::{
+    discovery::fuzz as fuzz_dns, http::gateway::fuzz as fuzz_gateway, resp::fuzz as fuzz_resp,
+    sqs::fuzz as fuzz_sqs,
+};
 use crate::metrics::{Page, names};
 pub use auth::{ClientName, TOKEN_LIFETIME};
-pub use discovery::SERVICE_PREFIX;
+use discovery::SERVICE_PREFIX;
 pub use limits::{Limits, LimitsError};
-pub use messaging::MESSAGE_QUOTA_BYTES;
+use messaging::MESSAGE_QUOTA_BYTES;
+use net::monitor::Monitor;
 pub use net::tls::{Tls, TlsError, TlsFiles};
-pub use net::{listener::Listener, monitor::Monitor, tls::TlsPolicy};
-pub use protocols::Protocols;
+pub use net::{listener::Listener, tls::TlsPolicy};
+use protocols::Protocols;
 
 /// The etcd release whose API the server implements, as reported by `Status`.
 ///
@@ -92,8 +98,8 @@ pub const MAX_STREAMS: u32 = 1_000;
 /// The default for [`Cluster::quota_bytes`]: 2 GiB, as in etcd.
 pub const QUOTA_BYTES: u64 = 2 << 30;
 
-/// The default for [`Settings::watch_progress`], as in etcd.
-pub const WATCH_PROGRESS: Duration = Duration::from_secs(600);
+/// The default for [`Serving::watch_progress`], as in etcd.
+const WATCH_PROGRESS: Duration = Duration::from_secs(600);
 
 /// A node's static configuration of its cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -141,23 +147,23 @@ pub struct Options {
     pub limits: Limits,
 }
 
-/// Settings of the `quorate` program. [`Options`] is exhaustive, so they cannot be added to it.
+/// How the `quorate` program serves. [`Options`] is exhaustive, so this cannot be added to it.
 #[derive(Debug)]
-pub struct Settings {
-    pub token_lifetime: Duration,
+pub struct Serving {
+    token_lifetime: Duration,
     /// The interval of progress notifications for idle watches that request them.
-    pub watch_progress: Duration,
-    pub expiries: Expiries,
-    pub monitor: Monitor,
-    pub message_quota: u64,
-    pub service_prefix: Arc<str>,
-    pub protocols: Protocols,
-    pub hosts: Hosts,
+    watch_progress: Duration,
+    expiries: Expiries,
+    monitor: Monitor,
+    message_quota: u64,
+    service_prefix: Arc<str>,
+    protocols: Protocols,
+    hosts: Hosts,
     /// The peer transport, which knows whom a follower is connected to.
-    pub transport: Option<Arc<QuicTransport>>,
+    transport: Option<Arc<QuicTransport>>,
 }
 
-impl Default for Settings {
+impl Default for Serving {
     fn default() -> Self {
         Self {
             token_lifetime: TOKEN_LIFETIME,
@@ -202,17 +208,18 @@ pub async fn serve_with(
     let own = cluster.members.iter().filter(|member| member.id == node.id().0);
     let urls: Vec<String> =
         own.flat_map(|own| own.client_urls.iter().chain(&own.peer_urls)).cloned().collect();
-    let settings = Settings { hosts: Hosts::new(&urls), ..Settings::default() };
-    serve_with_settings(node, cluster, listeners, metrics, limits, settings, shutdown).await
+    let settings = Serving { hosts: Hosts::new(&urls), ..Serving::default() };
+    serve_on(node, cluster, listeners, metrics, limits, settings, shutdown).await
 }
 
-pub async fn serve_with_settings(
+#[doc(hidden)]
+pub async fn serve_on(
     node: Node<Machine>,
     cluster: Cluster,
     listeners: Vec<Listener>,
     metrics: Option<Page>,
     limits: Limits,
-    mut settings: Settings,
+    mut settings: Serving,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
     limits.check()?;

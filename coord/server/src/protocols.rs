@@ -7,10 +7,10 @@ use super::{Listener, context::Context, discovery};
 /// Each listener is off unless it is given.
 #[derive(Debug, Default)]
 #[cfg_attr(not(all(feature = "queue", feature = "stream")), allow(dead_code))]
-pub struct Protocols {
-    pub sqs: Vec<Listener>,
-    pub resp: Vec<Listener>,
-    pub dns: Option<discovery::Dns>,
+pub(crate) struct Protocols {
+    pub(crate) sqs: Vec<Listener>,
+    pub(crate) resp: Vec<Listener>,
+    pub(crate) dns: Option<discovery::Dns>,
 }
 
 impl Protocols {

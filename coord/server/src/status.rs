@@ -1,5 +1,7 @@
 //! Maps errors to gRPC statuses. etcd's clients match on both the code and the exact message.
 
+use std::{error::Error as _, sync::Arc};
+
 use quorate_coord_machine::{AuthError, KvError};
 use quorate_runtime_tokio::{ProposeError, ReadError};
 use tonic::{Code, Status};
@@ -11,6 +13,28 @@ const TIMED_OUT: &str = "etcdserver: request timed out";
 const TOO_MANY: &str = "etcdserver: too many requests";
 const STOPPED: &str = "etcdserver: server stopped";
 const UNHEALTHY: &str = "etcdserver: unhealthy cluster";
+
+/// What the other protocols must know about a status, and its code does not tell.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{self:?}")]
+pub(super) enum Cause {
+    NoLeader,
+    /// The request may have taken effect.
+    TimedOut,
+    Overloaded,
+    Refused(KvError),
+}
+
+impl Cause {
+    pub(super) fn of(status: &Status) -> Option<Self> {
+        status.source()?.downcast_ref().cloned()
+    }
+
+    fn mark(self, mut status: Status) -> Status {
+        status.set_source(Arc::new(self));
+        status
+    }
+}
 
 /// The status of a request that the store refused.
 pub(super) fn of_request(error: &KvError) -> Status {
@@ -42,12 +66,12 @@ pub(super) fn of_request(error: &KvError) -> Status {
         KvError::Auth(error) => of_auth(*error),
         KvError::BadCommand(_) => Code::Internal,
     };
-    Status::new(code, error.to_string())
+    Cause::Refused(error.clone()).mark(Status::new(code, error.to_string()))
 }
 
 /// The request needs a leader and there is none.
 pub(super) fn no_leader() -> Status {
-    Status::unavailable(NO_LEADER)
+    Cause::NoLeader.mark(Status::unavailable(NO_LEADER))
 }
 
 /// The node has stopped serving.
@@ -79,12 +103,12 @@ const fn of_auth(error: AuthError) -> Code {
 
 /// The request was refused because of overload, and had no effect.
 pub(super) fn too_many() -> Status {
-    Status::resource_exhausted(TOO_MANY)
+    Cause::Overloaded.mark(Status::resource_exhausted(TOO_MANY))
 }
 
 /// The outcome of the request is unknown.
 pub(super) fn timed_out() -> Status {
-    Status::unavailable(TIMED_OUT)
+    Cause::TimedOut.mark(Status::unavailable(TIMED_OUT))
 }
 
 /// A transaction was applied but its response is too large. The client must not conclude that it failed.
@@ -102,7 +126,7 @@ pub(super) fn of_proposal(error: &ProposeError) -> Status {
             warn!(why, "a proposal was refused");
             Status::unavailable(UNHEALTHY)
         }
-        ProposeError::Unknown { .. } => Status::unavailable(TIMED_OUT),
+        ProposeError::Unknown { .. } => timed_out(),
         // The command was applied, so the client must not conclude that it failed.
         ProposeError::Reply { why } => {
             error!(why, "failed to decode a reply");
@@ -116,7 +140,7 @@ pub(super) fn of_proposal(error: &ProposeError) -> Status {
 pub(super) fn of_read(error: &ReadError) -> Status {
     match error {
         ReadError::NoLeader { .. } => no_leader(),
-        ReadError::Behind { .. } => Status::unavailable(TIMED_OUT),
+        ReadError::Behind { .. } => timed_out(),
         ReadError::Overloaded { .. } => too_many(),
         ReadError::Refused { why } => {
             warn!(why, "a read was refused");

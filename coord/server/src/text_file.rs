@@ -1,4 +1,5 @@
 //! Decodes text files and parses TOML.
+#![allow(clippy::missing_errors_doc, reason = "each error is a message for the user")]
 
 use std::{fs, io, path::Path};
 
@@ -38,24 +39,31 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
 
 /// Parses TOML. The error has the form "line 2: cause (at `setting = value`)".
 pub fn from_toml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    toml::from_str(text).map_err(|error| {
-        let start = error.span().map_or(0, |span| span.start).min(text.len());
-        let line = line_at(text.as_bytes(), start);
-        let message = error.message().replace('\n', " ");
-        // An error about a missing or unknown setting points at the start of a line, not at a value.
-        let before = text.get(..start).and_then(|before| before.rsplit('\n').next());
-        let is_about_value = before.is_some_and(|before| before.contains('='));
-        match text.lines().nth(line - 1).unwrap_or_default().trim_ascii() {
-            found if start == 0 && message.starts_with("missing field") && !found.starts_with('[') => {
-                format!("top level: {message}")
-            }
-            "" => format!("line {line}: {message}"),
-            found => match empty_setting(found).filter(|_| is_about_value) {
-                Some(name) => format!("line {line}: `{name}` is empty: give it a value"),
-                None => format!("line {line}: {message} (at `{found}`){}", lookalike_hint(found)),
-            },
-        }
-    })
+    toml::from_str(text)
+        .map_err(|error| describe(text, error.span().map_or(0, |span| span.start), error.message()))
+}
+
+/// Describes a problem at the byte `start` of a TOML text.
+pub(crate) fn describe(text: &str, start: usize, message: &str) -> String {
+    let (line, found) = line_of(text, start);
+    let message = message.replace('\n', " ");
+    // An error about a missing or unknown setting points at the start of a line, not at a value.
+    let before = text.get(..start).and_then(|before| before.rsplit('\n').next());
+    let is_about_value = before.is_some_and(|before| before.contains('='));
+    if start == 0 && message.starts_with("missing field") && !found.starts_with('[') {
+        return format!("top level: {message}");
+    }
+    match empty_setting(found).filter(|_| is_about_value) {
+        Some(name) => format!("line {line}: `{name}` is empty: give it a value"),
+        None if found.is_empty() => format!("line {line}: {message}"),
+        None => format!("line {line}: {message} (at `{found}`){}", lookalike_hint(found)),
+    }
+}
+
+/// Returns the number and the trimmed text of the line that contains the byte at `offset`.
+pub(crate) fn line_of(text: &str, offset: usize) -> (usize, &str) {
+    let number = line_at(text.as_bytes(), offset.min(text.len()));
+    (number, text.lines().nth(number - 1).unwrap_or_default().trim_ascii())
 }
 
 /// Returns the name that a line of TOML sets, if the value is missing or a blank string.

@@ -1,6 +1,6 @@
 //! [`Member`]: a running Raft node, with the tasks that keep it part of its cluster.
 
-use std::{any::Any, fmt, io, sync::Arc, time::Duration};
+use std::{any::Any, fmt, io, path::Path, sync::Arc, time::Duration};
 
 use quorate_core::{Membership, NodeId};
 use quorate_runtime_tokio::{self as runtime, StateMismatch, StopReason};
@@ -15,7 +15,7 @@ use tracing::warn;
 use super::{
     Checkpoint, Survey,
     address::Address,
-    patrol,
+    manual, patrol,
     presence::{Phase, Presence},
     sponsor::Admission,
     system,
@@ -50,7 +50,7 @@ pub struct Member<M: Registry> {
 
 impl<M: Registry> Member<M> {
     pub(super) fn new(
-        presence: Arc<Presence>,
+        presence: &Arc<Presence>,
         raft: runtime::Node<M>,
         transport: Option<Arc<dyn PeerControl>>,
     ) -> Self {
@@ -64,25 +64,48 @@ impl<M: Registry> Member<M> {
         options.max_learners = presence.settings.max_learners;
         let had_published = state.member(state.id).is_some_and(|own| own.version > 0);
         options.cached = state.members;
-        keep_addresses(&mut options, &presence);
-        let controllers = Controllers::start(&raft, options);
-        let views = controllers.views.clone();
+        keep_addresses(&mut options, presence);
+        let member = Self { had_published, ..Self::supervised(presence.clone(), raft, options, None) };
 
-        if let Some((network, transport)) = presence.environment.network.clone().zip(transport.clone()) {
-            let client = Client { node: raft.clone(), cluster: state.cluster };
-            let sponsor =
-                Admission { client, network, transport, views: views.clone(), known, turn: Mutex::default() };
+        if let Some((network, transport)) = presence.environment.network.clone().zip(transport) {
+            let client = Client { node: member.raft.clone(), cluster: state.cluster };
+            let views = member.views.clone();
+            let sponsor = Admission { client, network, transport, views, known, turn: Mutex::default() };
             presence.set_phase(Phase::Member(Some(Arc::new(sponsor))));
         }
+        member
+    }
+
+    /// Starts the controllers and the supervisor. `manual` is the directory of a [manual](super::manual) member.
+    pub(super) fn supervised(
+        presence: Arc<Presence>,
+        raft: runtime::Node<M>,
+        options: Options,
+        manual: Option<Arc<Path>>,
+    ) -> Self {
+        let cluster = options.cluster;
+        let transport = match &options.peers {
+            Peers::Managed(transport) => Some(transport.clone()),
+            Peers::None | Peers::External => None,
+        };
+        let controllers = Controllers::start(&raft, options);
+        let views = controllers.views.clone();
         let (report, stopped) = watch::channel(None);
         let mut supervisor = JoinSet::new();
-        supervisor.spawn(supervise(presence.clone(), raft.clone(), transport.clone(), controllers, report));
+        supervisor.spawn(supervise(
+            presence.clone(),
+            raft.clone(),
+            transport.clone(),
+            controllers,
+            manual,
+            report,
+        ));
         Self {
             raft,
-            cluster: state.cluster,
+            cluster,
             transport,
             presence,
-            had_published,
+            had_published: false,
             views,
             stopped,
             _supervisor: supervisor,
@@ -253,21 +276,25 @@ async fn supervise<M: Registry>(
     raft: runtime::Node<M>,
     transport: Option<Arc<dyn PeerControl>>,
     controllers: Controllers,
+    manual: Option<Arc<Path>>,
     report: watch::Sender<Option<Stopped>>,
 ) {
     let reason = tokio::select! {
         biased;
         stopped = raft.stopped() => match (raft.state_mismatch(), &stopped.why) {
-            (Some(StateMismatch::Lost { .. }), _) => Stopped::LostState(raft.id()),
+            (Some(StateMismatch::Lost { .. }), _) if manual.is_none() => Stopped::LostState(raft.id()),
             (None, StopReason::Storage(why)) => {
                 Stopped::Runtime(runtime::Stopped { why: StopReason::Storage(presence.explain(why).into()) })
             }
             _ => Stopped::Runtime(stopped),
         },
-        _ = controllers.expelled() => Stopped::Removed(raft.id()),
+        expelled = controllers.expelled() => match &manual {
+            Some(dir) => manual::stop_reason(dir, raft.id(), expelled),
+            None => Stopped::Removed(raft.id()),
+        },
         reason = patrol::run(&presence, &raft, transport.as_deref(), &controllers) => reason,
     };
-    if !matches!(reason, Stopped::Runtime(_)) {
+    if manual.is_none() && !matches!(reason, Stopped::Runtime(_)) {
         warn!("{reason}");
     }
     presence.set_phase(Phase::Busy(0));

@@ -9,6 +9,7 @@
 //! | `decide` | The rules by which a node without a store forms or joins a cluster. No I/O |
 //! | `enter` | Probes the peers and carries out those decisions |
 //! | `restore` | Creates the store from a backup instead |
+//! | `manual` | Starts a member whose id the operator assigns instead |
 //! | `sponsor` | Admits a joining node, on any member |
 //! | `moved` | Keeps a directory at a new address, which may be a copy, from harming the original (decision 42) |
 //! | `rival` | Decides which of two clusters that have met goes on serving (decision 42) |
@@ -23,6 +24,7 @@ mod decide;
 mod enter;
 #[doc(hidden)]
 pub mod environment;
+pub(crate) mod manual;
 mod member;
 mod moved;
 mod patrol;
@@ -43,9 +45,11 @@ use quorate_runtime_tokio::NodeConfig;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use crate::{Health, members::Record};
+use crate::{Error, Health, Result, members::Record};
 use address::Address;
 
+#[doc(hidden)]
+pub use manual::{FirstStart, Manual};
 pub use member::Member;
 pub(crate) use member::{NodeFile, REMINDER};
 pub(crate) use protocol::JOIN_TIMEOUT;
@@ -56,6 +60,20 @@ pub(crate) use survey::Survey;
 /// The advice for a node that waits for a quorum.
 const LOST_QUORUM: &str = "If a majority of the members is lost for good, see `quorate recover --help`, or \
     `quorate::backup::Recovery` in your own program";
+
+/// Repeats `attempt` for as long as it fails because its node [has lost its state](crate::Stopped::is_lost_state). An
+/// attempt starts a [`Member`], and must shut it down before it returns an error.
+///
+/// # Errors
+/// Any other error of `attempt`.
+pub async fn restarting<T, F: Future<Output = Result<T>>>(mut attempt: impl FnMut() -> F) -> Result<T> {
+    loop {
+        match attempt().await {
+            Err(Error::Stopped(stopped)) if stopped.is_lost_state() => {}
+            result => return result,
+        }
+    }
+}
 
 /// A node's validated settings.
 #[derive(Debug)]

@@ -1,6 +1,6 @@
 //! Starts a member: opens its store, or obtains an identity and creates one.
 
-use std::{error::Error as StdError, sync::Arc};
+use std::sync::Arc;
 
 use quorate_core::{Membership, NodeId, Store as _};
 use quorate_runtime_tokio::{self as runtime, StartError, StateMismatch};
@@ -27,8 +27,46 @@ use crate::{
 enum Found {
     Store(Box<RedbStore>),
     Nothing,
-    /// The node had a store, which is unusable for this reason.
-    Lost(String),
+    Lost(Loss),
+}
+
+/// Why the store that a node had is unusable.
+struct Loss {
+    cause: String,
+    /// The cause, with advice for replacing the node by hand.
+    message: String,
+}
+
+impl Loss {
+    fn new(cause: &str, advice: &str) -> Self {
+        Self { cause: cause.to_owned(), message: format!("{cause}. {advice}") }
+    }
+
+    /// Returns `None` unless the store can never be used again.
+    fn in_store(error: &storage::Error) -> Option<Self> {
+        let cause = match error {
+            storage::Error::Damaged(damage) => format!("{} is damaged: {}", damage.file, damage.what),
+            storage::Error::Lost(lost) => format!("{} has lost acknowledged data", lost.file),
+            _ => return None,
+        };
+        Some(Self { cause, message: error.to_string() })
+    }
+
+    /// Like [`Loss::in_store`]. Any other mismatch needs an operator: this node may have the only intact copy.
+    fn at_start(error: &StartError) -> Option<Self> {
+        let cause = match error {
+            StartError::Store(error) => match error.downcast_ref() {
+                Some(StateMismatch::Lost { node, witness, .. }) => {
+                    format!("node {node} has lost state that node {witness} saw it have")
+                }
+                _ => Self::in_store(error.downcast_ref()?)?.cause,
+            },
+            StartError::NoSnapshot { at } => format!("the snapshot at {at} is missing"),
+            StartError::Core(error) => format!("the stored state is invalid: {error}"),
+            _ => return None,
+        };
+        Some(Self { cause, message: error.to_string() })
+    }
 }
 
 pub(crate) async fn start<M: Registry>(
@@ -86,31 +124,30 @@ async fn run<M: Registry>(
                 match tune(builder.store(*store)).start(machine).await {
                     Ok(raft) => {
                         let Some(planned) = rival::settle(presence, &raft).await.transpose() else {
-                            return Ok(Member::new(presence.clone(), raft, transport));
+                            return Ok(Member::new(presence, raft, transport));
                         };
                         raft.shutdown().await;
                         let planned = planned?;
                         presence.commit(|state| *state = planned).await?;
                         continue;
                     }
-                    Err(error) if means_lost_state(&error) => Some(error.to_string()),
                     Err(StartError::NoTransport { members }) => {
                         return Err(Error::Config(format!(
                             "{dir} belongs to a cluster of {members} nodes: set this node's advertised address \
                              and the cluster's secret"
                         )));
                     }
-                    Err(error) => return Err(Error::Start(format!("{dir}: {error}"))),
+                    Err(error) => {
+                        Some(Loss::at_start(&error).ok_or_else(|| Error::Start(format!("{dir}: {error}")))?)
+                    }
                 }
             }
         };
-        if let Some(why) = lost {
+        if let Some(Loss { cause, message }) = lost {
             // A disk that loses a new store at once would otherwise make the node replace itself forever.
             if replaced || presence.environment.network.is_none() || presence.contacts().is_empty() {
-                return Err(Error::Start(format!("{dir}: {why}")));
+                return Err(Error::Start(format!("{dir}: {message}")));
             }
-            // The rest of the text is advice for replacing a node by hand.
-            let cause = why.split(". ").next().unwrap_or_default();
             warn!(dir, "{cause}. This node keeps its files, and will rejoin under a new id");
             presence.set_phase(Phase::Busy(0));
             // A damaged store without a node file has no known cluster, but the node is not empty either.
@@ -147,15 +184,14 @@ fn prepare<M: Registry>(presence: &Presence) -> (runtime::Builder<M>, Option<Arc
 async fn open(presence: &Presence) -> Result<Found> {
     let (disk, state) = (&presence.environment.disk, presence.state());
     let failed = |error: storage::Error| {
-        if is_damage(&error) {
-            return Ok(Found::Lost(error.to_string()));
-        }
-        Err(Error::Start(format!("{}: {error}", disk.describe())))
+        Loss::in_store(&error)
+            .map(Found::Lost)
+            .ok_or_else(|| Error::Start(format!("{}: {error}", disk.describe())))
     };
     let planned = !state.planned_voters.is_empty();
     let found = match disk.identity().await {
         Ok(found) => found,
-        Err(error) if planned && is_damage(&error) => None,
+        Err(error) if planned && Loss::in_store(&error).is_some() => None,
         Err(error) => return failed(error),
     };
     let identity = state.identity();
@@ -179,35 +215,15 @@ async fn open(presence: &Presence) -> Result<Found> {
             presence.commit(|state| *state = State { cluster, id: found.node.0, ..State::default() }).await?;
         }
         Some(_) if state.lost => {
-            return Ok(Found::Lost("the store is an old copy of a node that was replaced".into()));
+            let cause = "the store is an old copy of a node that was replaced";
+            return Ok(Found::Lost(Loss::new(cause, "Start with an empty directory")));
         }
         Some(_) => {}
         None if state.is_empty() => return Ok(Found::Nothing),
         None => {
-            return Ok(Found::Lost(
-                "the node has run before, but its store is gone. Restore the store, or start with an empty \
-                 directory"
-                    .into(),
-            ));
+            let cause = "the node has run before, but its store is gone";
+            return Ok(Found::Lost(Loss::new(cause, "Restore the store, or start with an empty directory")));
         }
     }
     disk.open(presence.state().identity()).await.map(|store| Found::Store(Box::new(store))).or_else(failed)
-}
-
-const fn is_damage(error: &storage::Error) -> bool {
-    matches!(error, storage::Error::Damaged(_) | storage::Error::Lost(_))
-}
-
-/// Returns whether the store can never be used again. Any other mismatch needs an operator: it can mean that
-/// this node has the only intact copy.
-fn means_lost_state(error: &StartError) -> bool {
-    let is_lost = |error: &(dyn StdError + 'static)| {
-        matches!(error.downcast_ref(), Some(StateMismatch::Lost { .. }))
-            || error.downcast_ref().is_some_and(is_damage)
-    };
-    match error {
-        StartError::Store(error) => is_lost(&**error),
-        StartError::NoSnapshot { .. } | StartError::Core(_) => true,
-        _ => false,
-    }
 }

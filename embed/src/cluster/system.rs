@@ -36,7 +36,7 @@ const FORMER_DATA: &str = "before-node-";
 
 /// The store's page cache, in bytes. It is small because only lagging followers cause reads of the log, and
 /// those are sequential.
-const STORE_CACHE: usize = 4 << 20;
+pub(super) const STORE_CACHE: usize = 4 << 20;
 
 /// How long to wait for a port that is in use. After a shutdown, a child process that is being spawned may still
 /// share the old socket.

@@ -19,7 +19,7 @@ use quorate_core::StateMachine;
 
 #[cfg(feature = "node")]
 pub use control::{
-    Controllers, Expelled, Link, Options, PeerControl, Peers, SaveMembers, addresses, outcome,
+    Controllers, Expelled, Link, NewStore, Options, PeerControl, Peers, SaveMembers, addresses, outcome,
 };
 pub use error::MembershipError;
 pub use list::{FIRST_VERSION, host_ports};

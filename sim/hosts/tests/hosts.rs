@@ -178,7 +178,7 @@ fn is_fresh(program: &Path) -> bool {
         ["core", "storage-memory", "storage-redb", "transport-quic", "runtime-tokio", "embed", "coord"]
             .map(|package| packages.join(package).join("src"))
             .into();
-    from.push(packages.join("coord/api/proto"));
+    from.extend(["api", "machine", "client", "server", "cli"].map(|part| packages.join("coord").join(part)));
     let age = |path: &Path| fs::metadata(path).and_then(|metadata| metadata.modified());
     let Ok(built) = age(program) else { return false };
     while let Some(path) = from.pop() {

@@ -10,6 +10,7 @@ use std::{
 use quorate::backup::is_application;
 use quorate_coord_api::pb::command::ForcedRecovery;
 use quorate_coord_machine::{Machine, SnapshotHead};
+use quorate_coord_server::node::cluster_id;
 use quorate_core::{LogId, Membership, NodeId, SnapshotInfo};
 use quorate_runtime_tokio::SnapshotSource;
 use quorate_storage_redb::{ArchiveHeader, ArchiveReader};
@@ -17,7 +18,7 @@ use ring::digest;
 use serde_json::{Value, json};
 
 use super::progress::Progress;
-use crate::{Failure, Result, client::size, failure::Context as _, node::config::cluster_id};
+use crate::{Failure, Result, client::size, failure::Context as _};
 
 /// Length of a SHA-256 digest, in bytes.
 pub(super) const SHA: usize = 32;

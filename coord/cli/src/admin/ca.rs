@@ -6,17 +6,26 @@ use std::{
 };
 
 use clap::Subcommand;
+use quorate_coord_server::{
+    node::{
+        Settings, cluster_id,
+        settings::{Member, Sources},
+        values,
+    },
+    text_file,
+};
 use quorate_core::NodeId;
 use quorate_transport_quic::{
     ClusterId,
     pki::{Ca, Identity, PkiError, read_pem},
 };
+use toml::{Table, Value, toml};
 
+use super::write_file;
 use crate::{
     Failure, Result, client,
     escape::{escape, escape_path},
-    node::config::{self, ClientTls, Member, NodeConfig, Tls, cluster_id},
-    values,
+    failure::Context as _,
 };
 
 const NEW: &str = "\
@@ -126,16 +135,17 @@ fn make(New { dir, cluster }: &New) -> Result {
 impl Issue {
     fn run(self) -> Result {
         let Self { ca, dir, id, cluster, like, peer, client } = self;
-        let config = match (&like, peer) {
-            (Some(like), Some(peer)) => Some(configure(like, id, &peer, client)?),
+        let model = like.as_deref().map(read_model).transpose()?;
+        let config = match (&like, &model, peer) {
+            (Some(like), Some(model), Some(peer)) => Some(configure(like, model, id, &peer, client)?),
             _ => None,
         };
-        let cluster = config.as_ref().map(|config| config.cluster).or(cluster);
+        let cluster = model.as_ref().map_or(cluster, |model| model.cluster);
         let cluster = cluster.ok_or_else(|| Failure::new("either --cluster or --like is required"))?;
         check_free(&dir, id, config.is_some())?;
         let authority = Ca::load(&ca, ClusterId(cluster)).map_err(|error| failed(&error))?;
-        if let Some(like) = &like {
-            check_trusted(&authority, &ca, like)?;
+        if let Some((like, model)) = like.as_ref().zip(model.as_ref()) {
+            check_trusted(&authority, &ca, like, model)?;
         }
         let issued = authority.issue(NodeId(id)).map_err(|error| failed(&error))?;
         issued.save(&dir).map_err(|error| failed(&error))?;
@@ -144,14 +154,16 @@ impl Issue {
             "wrote a certificate for node {id} of cluster {} to {shown}\n",
             cluster_id::show(cluster)
         );
-        if let Some(mut config) = config {
+        if let Some(config) = config {
             let head = "# Written by `quorate ca issue`. Omitted settings have their default values.\n";
-            config::write(&dir.join("node.toml"), head, &config)?;
+            write_file(&dir.join("node.toml"), &format!("{head}{config}"))?;
             text.push_str(&format!(
                 "wrote its configuration. After adding the member, run on its machine: quorate serve --config {} --join\n",
                 escape_path(&dir.join("node.toml"))
             ));
-            let files = config.client_tls.iter_mut().flat_map(ClientTls::files);
+            let files =
+                config.get("client-tls").and_then(Value::as_table).into_iter().flat_map(Table::values);
+            let files = files.filter_map(Value::as_str).map(Path::new);
             // Files already in the directory are copied along with it.
             let outside = |part: Component<'_>| matches!(part, Component::RootDir | Component::ParentDir);
             let missing = files.filter(|file| file.components().any(outside) || !dir.join(file).exists());
@@ -183,9 +195,9 @@ fn check_free(dir: &Path, id: u64, configures: bool) -> Result {
 }
 
 /// Fails if the node configured by `like` does not trust `authority`. Passes if its CA file can't be read.
-fn check_trusted(authority: &Ca, place: &Path, like: &Path) -> Result {
-    let Some(Tls { ca, .. }) = NodeConfig::read(like)?.tls else { return Ok(()) };
-    match read_pem(&ca) {
+fn check_trusted(authority: &Ca, place: &Path, like: &Path, model: &Settings) -> Result {
+    let Some(ca) = &model.ca else { return Ok(()) };
+    match read_pem(ca) {
         Ok(trusted) if !trusted.contains(authority.certificate().trim()) => Err(Failure::new(format!(
             "the CA in {} is not trusted by {} (see {}): the other nodes would reject the new node",
             place.display(),
@@ -200,45 +212,68 @@ fn failed(error: &PkiError) -> Failure {
     Failure::new(error.to_string())
 }
 
-/// Builds the configuration of node `id` from the file `like`, which is another member's.
+/// Reads the file of `--like`.
+fn read_model(like: &Path) -> Result<Settings> {
+    let model = Sources::from_file(like)?.settings()?;
+    if model.id.is_none() {
+        let advice = "to add a node to such a cluster, just start it with its address and the peers";
+        return Err(Failure::new(format!("{} has no `id`: {advice}", like.display())));
+    }
+    model.validate().context(like.display())?;
+    Ok(model)
+}
+
+/// Builds the configuration of node `id` from the file `like`, which is another member's and holds `model`.
 fn configure(
     like: &Path,
+    model: &Settings,
     id: u64,
     peer: &str,
     client: Option<quorate_coord_client::Endpoint>,
-) -> Result<NodeConfig> {
-    let folder = like.parent().unwrap_or(Path::new("."));
-    let mut like = NodeConfig::read(like)?;
-    // Paths inside the other node's directory become relative to the new node's directory.
-    for file in like.client_tls.iter_mut().flat_map(ClientTls::files) {
-        if let Ok(own) = file.strip_prefix(folder) {
-            *file = own.to_owned();
-        }
-    }
-    if like.id == id {
+) -> Result<Table> {
+    if model.id == Some(id) {
         return Err(Failure::new(format!(
             "--like names the configuration of node {id} itself: use another node's"
         )));
     }
-    let url = client.map(|client| client.decided(like.client_tls.is_some()).to_string());
-    let mut members = like.members;
+    let mut config: Table = text_file::read(like).context(like.display())?.parse().context(like.display())?;
+    let is_address =
+        |key: &str| key.starts_with("listen-") || key.starts_with("advertise-") || key == "metrics";
+    config.retain(|key, _| !is_address(key) && key != "name");
+    // Paths inside the other node's directory become relative to the new node's directory.
+    let folder = like.parent().unwrap_or(Path::new("."));
+    let files = config.get_mut("client-tls").and_then(Value::as_table_mut).into_iter().flatten();
+    for (_, file) in files {
+        if let Some(own) = file
+            .as_str()
+            .and_then(|file| folder.join(file).strip_prefix(folder).ok()?.to_str().map(Value::from))
+        {
+            *file = own;
+        }
+    }
+    let url = client.map(|client| client.decided(model.client_tls_cert.is_some()).to_string());
+    if let Some(url) = &url {
+        config.insert("listen-client".into(), listen(url)?.to_string().into());
+    }
+    let mut members = model.launch.members.clone();
     members.retain(|member| member.id != id);
-    members.push(Member { id, peer: peer.to_owned(), client: url.clone() });
+    members.push(Member { id, peer: peer.to_owned(), client: url });
     members.sort_by_key(|member| member.id);
-    let config = NodeConfig {
-        id,
-        data: "store".into(),
-        listen_client: url.as_deref().map_or(Ok(config::default_client()), listen)?,
-        listen_peer: listen(peer)?,
-        metrics: None,
-        listen_sqs: None,
-        listen_resp: None,
-        listen_dns: None,
-        tls: Some(Tls { ca: "ca.pem".into(), cert: "node.pem".into(), key: "node.key".into() }),
-        members,
-        ..like
+    let number = |id: u64| i64::try_from(id).context(format_args!("node {id} cannot be written in TOML"));
+    let entry = |Member { id, peer, client }| {
+        let mut entry = toml! { id = (number(id)?) peer = peer };
+        entry.extend(client.map(|url| ("client".to_owned(), url.into())));
+        Ok(entry)
     };
-    config.validate()?;
+    let members = members.into_iter().map(entry).collect::<Result<Vec<Table>>>()?;
+    let (id, listen_peer) = (number(id)?, listen(peer)?.to_string());
+    config.extend(toml! {
+        id = id
+        data = "store"
+        listen-peer = listen_peer
+        members = members
+        tls = { ca = "ca.pem", cert = "node.pem", key = "node.key" }
+    });
     Ok(config)
 }
 

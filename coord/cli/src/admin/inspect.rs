@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use quorate::backup::is_application;
 use quorate_coord_api::pb::{command::ForcedRecovery, messaging::ExecuteRequest};
 use quorate_coord_machine::{Command, SNAPSHOT_FORMAT};
+use quorate_coord_server::node::cluster_id;
 use quorate_core::{EntryKind, Index, Load, LoadId, Loaded, LogId, LogReader as _, Membership, Run};
 use quorate_storage_redb::{
     ArchiveReader, Error, GroupInspection, Inspection, Inspector, RedbStore, SnapshotInspection,
@@ -20,7 +21,6 @@ use crate::{
     Failure, Result, client,
     escape::{escape, escape_path},
     failure::Context as _,
-    node::config::cluster_id,
 };
 
 const EXAMPLES: &str = "\

@@ -8,12 +8,13 @@ use std::{
 use quorate::{Error, backup::Recovery};
 use quorate_coord_api::pb::command::ForcedRecovery;
 use quorate_coord_machine::Command;
+use quorate_coord_server::node::cluster_id;
 use quorate_core::NodeId;
 use quorate_storage_redb::Forced;
 use serde_json::json;
 
 use super::archive;
-use crate::{Failure, Result, client, escape::escape_path, node::config::cluster_id};
+use crate::{Failure, Result, client, escape::escape_path};
 
 const EXAMPLES: &str = "\
 Turns one surviving node into a single-node cluster with a new cluster id. Use it

@@ -9,6 +9,7 @@ use std::{
 
 use quorate::backup::write_archive;
 use quorate_coord_machine::Machine;
+use quorate_coord_server::node::{Settings, cluster_id, settings::Setting};
 use quorate_core::{GroupId, Index, LogId, Membership, NodeId, Snapshot, StateError, Term};
 use quorate_storage_redb::{self as storage, ArchiveHeader, ArchiveReader, Identity, RedbStore};
 use serde_json::{Value, json};
@@ -18,16 +19,7 @@ use super::{
     etcd::{self, TokenKey},
     progress::Progress,
 };
-use crate::{
-    Failure, Result, client,
-    escape::escape_path,
-    failure::Context as _,
-    node::{
-        config::{self, NodeConfig, cluster_id},
-        node_args::NodeArgs,
-        store::identity,
-    },
-};
+use crate::{Failure, Result, client, escape::escape_path, failure::Context as _, serve::SettingFlags};
 
 const EXAMPLES: &str = "\
 Creates the data directory of one node. SOURCE is a backup, a file saved by
@@ -35,7 +27,7 @@ Creates the data directory of one node. SOURCE is a backup, a file saved by
 of a cleanly stopped etcd member. It is never modified. Keys, history, revisions,
 leases, users and roles carry over.
 
-With only --data, the result is the single voter of a new cluster. Start it with its
+Without --id, the result is the single voter of a new cluster. Start it with its
 usual command, and the other nodes with empty directories: they join it. So do nodes
 that were restored from the same source with the same flags and have accepted no
 write. With manual configuration, run this once for each node, with the same source,
@@ -50,8 +42,8 @@ changes. The bump must exceed the number of lost writes; 1000000000 covers a wee
 
 The new cluster needs an id that was never used, because nodes of the old cluster
 may still be running with data that the backup lacks. Certificates are bound to a
-cluster id, so it also needs new certificates. Without --config and --cluster, an
-id is generated and printed for use on the other nodes.
+cluster id, so it also needs new certificates. Without --cluster, an id is generated
+and printed for use on the other nodes. Settings are read as by `quorate serve`.
 
 Nothing is written if a node runs on the directory, it holds a store, or the source
 is damaged. The state is loaded into memory, as it is when a node starts.
@@ -76,20 +68,11 @@ const NO_BUMP: &str = "warning: restored without --bump-revision and --mark-comp
 
 /// `quorate restore`.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = EXAMPLES,
-    mut_arg("id", |id| id.default_value("1")),
-    mut_arg("peer", |peer| peer.requires("id"))
-)]
+#[command(after_help = EXAMPLES, mut_args(hide_unused))]
 pub(crate) struct Args {
     /// A backup, an etcd snapshot, or a stopped etcd member's data directory
     #[arg(value_name = "SOURCE")]
     backup: PathBuf,
-    #[command(flatten)]
-    node: NodeArgs,
-    /// Id of the new cluster (16 hexadecimal digits, never used before); generated if omitted
-    #[arg(long, value_name = "HEX", value_parser = config::cluster_id::parse)]
-    cluster: Option<u64>,
     /// Add N to the backup's revision, so that clients never see it decrease
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     bump_revision: u64,
@@ -99,6 +82,63 @@ pub(crate) struct Args {
     /// Print JSON, one object per line
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    node: SettingFlags,
+}
+
+/// All of `serve`'s flags are accepted, but only these have an effect.
+fn hide_unused(flag: clap::Arg) -> clap::Arg {
+    let is_setting = Setting::ALL.iter().any(|setting| flag.get_id() == setting.field);
+    let is_used = ["data", "id", "cluster", "peer"].iter().any(|field| flag.get_id() == field);
+    flag.hide(is_setting && !is_used)
+}
+
+/// The node to create.
+struct Target {
+    id: u64,
+    cluster: u64,
+    /// Whether the cluster id was generated.
+    minted: bool,
+    /// Whether the node will be started with its id.
+    is_manual: bool,
+    file: Option<PathBuf>,
+    settings: Settings,
+}
+
+impl Target {
+    /// A node that is started without an id becomes the only voter, as node 1.
+    fn new(flags: SettingFlags) -> Result<Self> {
+        let mut sources = flags.sources()?;
+        let (has_id, minted) = (sources.has("id"), !sources.has("cluster"));
+        let is_automatic = !has_id && sources.has("advertise");
+        if !has_id {
+            if sources.has("peer") || sources.has_members() {
+                return Err(Failure::usage(
+                    "other members need --id; without one, they join the restored node",
+                ));
+            }
+            ["advertise", "peers", "secret_file"].into_iter().for_each(|field| sources.remove(field));
+            sources.add_flag("id", "1");
+        }
+        // Each node would generate another one, which its file then lacks.
+        if minted && !(has_id && flags.config.is_some()) {
+            sources.add_flag("cluster", cluster_id::show(cluster_id::random()?));
+        }
+        let settings = sources.settings()?;
+        settings.validate()?;
+        let (id, cluster) = settings.id.zip(settings.cluster).expect("an id needs a cluster");
+        let is_manual =
+            !is_automatic && (!minted || settings.launch.members.len() > 1 || settings.ca.is_some());
+        Ok(Self { id, cluster, minted, is_manual, file: flags.config, settings })
+    }
+
+    fn data(&self) -> &Path {
+        &self.settings.data
+    }
+
+    fn members(&self) -> impl ExactSizeIterator<Item = u64> {
+        self.settings.launch.members.iter().map(|member| member.id)
+    }
 }
 
 /// Where a state came from.
@@ -109,9 +149,9 @@ enum Origin {
 
 impl Origin {
     /// Verifies the source and loads its state.
-    fn load(path: &Path, config: &NodeConfig) -> Result<(Machine, Self)> {
+    fn load(path: &Path, target: &Target) -> Result<(Machine, Self)> {
         if let Some(source) = etcd::Source::find(path) {
-            let token_key = if config.members.len() == 1 { TokenKey::Random } else { TokenKey::Derived };
+            let token_key = if target.members().len() == 1 { TokenKey::Random } else { TokenKey::Derived };
             return source.load(token_key).map(|(machine, summary)| (machine, Self::Etcd(summary)));
         }
         let backup = Backup::check(path)?;
@@ -149,31 +189,28 @@ impl Origin {
 
 /// Validates the arguments and the source, then creates the store.
 pub(crate) fn run(args: Args) -> Result {
-    let Args { backup: file, node, cluster, bump_revision, mark_compacted, json } = args;
+    let Args { backup: file, node, bump_revision, mark_compacted, json } = args;
     match (bump_revision, mark_compacted) {
         (0, true) => return Err(Failure::usage("--mark-compacted requires a --bump-revision above 0")),
         (1.., false) => return Err(Failure::usage("--bump-revision requires --mark-compacted")),
         _ => {}
     }
-    let from_file = node.config.clone();
-    let minted = from_file.is_none() && cluster.is_none();
-    let cluster = if minted { Some(cluster_id::random()?) } else { cluster };
-    let config = node.config(cluster)?;
-    etcd::refuse_data_dir(&config.data)?;
-    if config.data.is_dir() {
+    let target = Target::new(node)?;
+    etcd::refuse_data_dir(target.data())?;
+    if target.data().is_dir() {
         // Fail before the source is loaded. The store takes the lock again when it is created.
-        RedbStore::lock_directory(&config.data).map_err(|error| at(&config, &error))?;
+        RedbStore::lock_directory(target.data()).map_err(|error| at(&target, &error))?;
     }
-    let found = RedbStore::identity_in(&config.data).map_err(|error| at(&config, &error))?;
+    let found = RedbStore::identity_in(target.data()).map_err(|error| at(&target, &error))?;
     if let Some(identity) = found {
         return Err(Failure::new(format!(
             "{} already holds a store, of {identity}: nothing was changed. Restore into another directory",
-            config.data.display()
+            target.data().display()
         )));
     }
-    let (mut machine, origin) = Origin::load(&file, &config)?;
+    let (mut machine, origin) = Origin::load(&file, &target)?;
     if let Origin::Backup(backup) = &origin {
-        check_cluster(&config, from_file.as_deref(), &machine, backup)?;
+        check_cluster(&target, &machine, backup)?;
     }
     let revision = machine.revision();
     if mark_compacted && machine.bump_revision(bump_revision).is_none() {
@@ -182,23 +219,24 @@ pub(crate) fn run(args: Args) -> Result {
              Use a smaller bump"
         )));
     }
-    let voters = Membership::of_voters(config.members.iter().map(|member| NodeId(member.id)));
+    let voters = Membership::of_voters(target.members().map(NodeId));
     let is_plain_copy = matches!(origin, Origin::Backup(_)) && !mark_compacted;
     let mut state = if is_plain_copy {
         archive::open(&file)?
     } else {
-        temporary_archive(&config.data, &origin.header(&voters), &machine)?
+        temporary_archive(target.data(), &origin.header(&voters), &machine)?
     };
-    if matches!(origin, Origin::Etcd(_)) && config.members.len() == 1 {
+    if matches!(origin, Origin::Etcd(_)) && target.members().len() == 1 {
         // Nodes that import the same data must recognize that, so that all but one join the other.
         state = state.with_fingerprint(machine.import_digest());
     }
-    let store = RedbStore::restore(&config.data, identity(&config), GroupId::default(), voters, &mut state);
-    store.and_then(RedbStore::close).map_err(|error| at(&config, &error))?;
+    let identity = Identity { cluster: target.cluster.into(), node: NodeId(target.id) };
+    let store = RedbStore::restore(target.data(), identity, GroupId::default(), voters, &mut state);
+    store.and_then(RedbStore::close).map_err(|error| at(&target, &error))?;
     if is_plain_copy {
         let _closed = writeln!(io::stderr(), "{NO_BUMP}");
     }
-    if machine.bytes() > config.quota() {
+    if machine.bytes() > target.settings.quota() {
         let _closed = writeln!(
             io::stderr(),
             "warning: the state takes {}, so the node will refuse writes unless it is started with a larger \
@@ -208,17 +246,15 @@ pub(crate) fn run(args: Args) -> Result {
     }
     if json {
         return client::print_json(&json!({
-            "cluster": cluster_id::show(config.cluster),
-            "node": config.id.to_string(),
-            "data": config.data.display().to_string(),
+            "cluster": cluster_id::show(target.cluster),
+            "node": target.id.to_string(),
+            "data": target.data().display().to_string(),
             "revision": machine.revision(),
             "compacted": machine.compacted(),
             "backup": origin.json(&file),
         }));
     }
-    client::print(
-        done(&config, from_file.as_deref(), minted, &origin, machine.revision(), bump_revision).as_bytes(),
-    )
+    client::print(done(&target, &origin, machine.revision(), bump_revision).as_bytes())
 }
 
 /// Writes `machine` to an archive in `dir` and opens it. The file is unlinked before this returns.
@@ -243,42 +279,30 @@ fn temporary_archive(dir: &Path, header: &ArchiveHeader, machine: &Machine) -> R
     reader
 }
 
-fn at(config: &NodeConfig, error: &storage::Error) -> Failure {
-    Failure::new(format!("{}: {error}", config.data.display()))
+fn at(target: &Target, error: &storage::Error) -> Failure {
+    Failure::new(format!("{}: {error}", target.data().display()))
 }
 
 /// Refuses a cluster id that the backup shows was used before.
-fn check_cluster(
-    config: &NodeConfig,
-    from_file: Option<&Path>,
-    machine: &Machine,
-    backup: &Backup,
-) -> Result {
+fn check_cluster(target: &Target, machine: &Machine, backup: &Backup) -> Result {
     let recoveries = machine.recoveries().iter();
     let before = recoveries.flat_map(|recovery| [recovery.old_cluster, recovery.new_cluster]);
-    let own = backup.header.identity.cluster == u128::from(config.cluster);
-    if !own && before.into_iter().all(|cluster| cluster != config.cluster) {
+    let own = backup.header.identity.cluster == u128::from(target.cluster);
+    if !own && before.into_iter().all(|cluster| cluster != target.cluster) {
         return Ok(());
     }
     let whose = if own { "the id of the backup's cluster" } else { "an earlier id of that cluster" };
-    let place = from_file.map_or("use another --cluster".to_owned(), |path| {
+    let place = target.file.as_deref().map_or("use another --cluster".to_owned(), |path| {
         format!("set another `cluster` in {} and on the other nodes", path.display())
     });
     Err(Failure::new(format!(
         "{} is {whose}: its nodes may still be running with data that the backup lacks, so the new cluster needs a new id: \
          {place}, and issue certificates for it",
-        cluster_id::show(config.cluster)
+        cluster_id::show(target.cluster)
     )))
 }
 
-fn done(
-    config: &NodeConfig,
-    from_file: Option<&Path>,
-    minted: bool,
-    origin: &Origin,
-    revision: i64,
-    bump: u64,
-) -> String {
+fn done(target: &Target, origin: &Origin, revision: i64, bump: u64) -> String {
     let (bumped, flags) = match bump {
         0 => (String::new(), String::new()),
         bump => (
@@ -286,17 +310,16 @@ fn done(
             format!(" --bump-revision {bump} --mark-compacted"),
         ),
     };
-    let cluster = cluster_id::show(config.cluster);
+    let cluster = cluster_id::show(target.cluster);
     let mut text = format!(
         "node {} of cluster {cluster} is restored in {}\n{}{bumped}\nNext:\n",
-        config.id,
-        escape_path(&config.data),
+        target.id,
+        escape_path(target.data()),
         origin.text(),
     );
-    let others: Vec<u64> =
-        config.members.iter().map(|member| member.id).filter(|id| *id != config.id).collect();
+    let others: Vec<u64> = target.members().filter(|id| *id != target.id).collect();
     if !others.is_empty() {
-        let flags = if minted { format!(" --cluster {cluster}{flags}") } else { flags };
+        let flags = if target.minted { format!(" --cluster {cluster}{flags}") } else { flags };
         let with = if flags.is_empty() { "" } else { ", with" };
         text.push_str(&format!(
             "- restore the same source for node {} too{with}{flags}\n",
@@ -304,22 +327,23 @@ fn done(
         ));
         text.push_str(&format!("- each node needs a certificate for cluster {cluster}\n"));
     }
-    if minted && others.is_empty() && config.tls.is_none() {
+    if !target.is_manual {
+        let (flag, path) = target.file.as_deref().map_or(("data", target.data()), |file| ("config", file));
         text.push_str(&format!(
-            "- it is the only voter; start it: quorate serve --data {}\n\
+            "- it is the only voter; start it: quorate serve --{flag} {}\n\
              - for more nodes, start it with --advertise, --peers and the secret, and start the others\n  \
              with empty directories: they join it\n",
-            escape_path(&config.data)
+            escape_path(path)
         ));
         return text;
     }
-    let start = from_file.map_or_else(
+    let start = target.file.as_deref().map_or_else(
         || {
             let more = if others.is_empty() { "" } else { " …, with the same flags" };
             format!(
                 "quorate serve --id {} --cluster {cluster} --data {}{more}",
-                config.id,
-                escape_path(&config.data)
+                target.id,
+                escape_path(target.data())
             )
         },
         |path| format!("quorate serve --config {}", escape_path(path)),

@@ -3,41 +3,31 @@
 //! ```text
 //! cluster.toml         the cluster's settings; written last, so it marks a complete directory
 //! lock                 held by the running `quorate dev`; contains its pid
-//! ca/                  the certificate authority, with its key
+//! secret               what the nodes authenticate each other with
 //! node-N/node.toml     for `quorate serve --config`; rewritten at each start
-//! node-N/*.pem, *.key  the node's certificate
 //! node-N/store/        its data
 //! node-N/log, log.1    its logs
 //! node-N/flight        its flight recording, with `--record`
 //! ```
+//!
+//! A directory of format 1 has `ca/` and a certificate in each node's directory in place of the secret.
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
     io::{self, Read as _, Write as _},
-    net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
-    num::NonZero,
+    net::{TcpListener, UdpSocket},
+    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
-    thread::available_parallelism,
     time::{Duration, Instant},
 };
 
-use quorate_coord_server::{Limits, upkeep::MAX_LEARNERS};
+use quorate::Secret;
+use quorate_coord_server::text_file;
 use quorate_core::NodeId;
-use quorate_storage_redb::RedbStore;
-use quorate_transport_quic::{ClusterId, pki::Ca};
-use serde::{Deserialize, Deserializer, Serialize};
+use quorate_storage_redb::{Identity, RedbStore};
 
-use crate::{
-    Failure, Result,
-    failure::Context as _,
-    node::{
-        config::{self, MAX_THREADS, Member, NodeConfig, Tls, cluster_id},
-        store,
-    },
-};
-
-/// The format of `cluster.toml` that this version reads and writes.
-const FORMAT: u32 = 1;
+use super::config::{Addresses, ClusterFile};
+use crate::{Failure, Result, admin::write_file, failure::Context as _};
 
 const DEFAULT_NODES: u32 = 3;
 const DEFAULT_PORT: u16 = 2379;
@@ -50,38 +40,21 @@ const LINGER: Duration = Duration::from_secs(5);
 pub(crate) struct Layout {
     /// The path.
     pub(crate) dir: PathBuf,
-    /// Its nodes, in order of their ids.
+    /// Its nodes, in order of their numbers.
     pub(crate) nodes: Vec<DevNode>,
     /// Whether this run created the cluster.
     pub(crate) fresh: bool,
-    /// The cluster's id.
-    pub(crate) cluster: u64,
     _lock: File,
 }
 
 /// The directory and addresses of one node.
 #[derive(Debug, Clone)]
 pub(crate) struct DevNode {
-    /// The node id.
-    pub(crate) id: u64,
+    /// The number in its name, from 1. Its id differs once it has replaced itself.
+    pub(crate) number: u64,
     /// The node's directory.
     pub(crate) dir: PathBuf,
-    /// The client address.
-    pub(crate) client: SocketAddr,
-    /// The metrics address.
-    pub(crate) metrics: Option<SocketAddr>,
-}
-
-/// `cluster.toml`.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "kebab-case")]
-struct ClusterFile {
-    #[serde(deserialize_with = "format")]
-    format: u32,
-    #[serde(with = "cluster_id")]
-    cluster: u64,
-    nodes: u32,
-    base_port: u16,
+    pub(crate) addresses: Addresses,
 }
 
 impl Layout {
@@ -98,21 +71,16 @@ impl Layout {
         }
         let lock = lock(dir)?;
         // Read only under the lock, because another process may have been creating the cluster.
-        let found = match quorate_coord_server::text_file::read(&path) {
-            Ok(text) => Some(config::from_toml::<ClusterFile>(&text, &path)?),
+        let found: Option<ClusterFile> = match text_file::read(&path) {
+            Ok(text) => Some(
+                text_file::from_toml(&text)
+                    .map_err(|why| Failure::new(format!("{}, {why}", path.display())))?,
+            ),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(Failure::new(format!("can't read {}: {error}", path.display()))),
         };
         let fresh = found.is_none();
-        let mut file = match found {
-            Some(file) => file,
-            None => ClusterFile {
-                format: FORMAT,
-                cluster: cluster_id::random()?,
-                nodes: nodes.unwrap_or(DEFAULT_NODES),
-                base_port: DEFAULT_PORT,
-            },
-        };
+        let mut file = found.unwrap_or(ClusterFile::new(nodes.unwrap_or(DEFAULT_NODES), DEFAULT_PORT));
         if let Some(nodes) = nodes.filter(|nodes| *nodes != file.nodes) {
             return Err(Failure::new(format!(
                 "{} holds a cluster of {} nodes, not {nodes}: omit --nodes, or choose another directory with --data",
@@ -122,17 +90,27 @@ impl Layout {
         }
         let moved = base_port.is_some_and(|port| port != file.base_port);
         file.base_port = base_port.unwrap_or(file.base_port);
-        let configs = file.configs()?;
-        check_ports(&configs, if fresh { Duration::ZERO } else { LINGER })?;
-        let written = if fresh { make(dir, &file, &configs) } else { resume(dir, &file, &configs, moved) };
-        written?;
-        let nodes = configs.iter().map(|config| DevNode {
-            id: config.id,
-            dir: node_dir(dir, config.id),
-            client: config.listen_client,
-            metrics: config.metrics,
-        });
-        Ok(Self { dir: dir.to_owned(), nodes: nodes.collect(), fresh, cluster: file.cluster, _lock: lock })
+        let addresses = file.addresses()?;
+        check_ports(&addresses, if fresh { Duration::ZERO } else { LINGER })?;
+        let node = |(number, addresses): (u64, &Addresses)| DevNode {
+            number,
+            dir: dir.join(format!("node-{number}")),
+            addresses: *addresses,
+        };
+        let nodes: Vec<DevNode> = (1..).zip(&addresses).map(node).collect();
+        match file.cluster {
+            Some(cluster) => nodes.iter().try_for_each(|node| node.check_identity(cluster))?,
+            None if fresh => write_secret(&dir.join("secret"))?,
+            None => {}
+        }
+        for node in &nodes {
+            fs::create_dir_all(&node.dir).map_err(|error| unwritable(dir, &error))?;
+            write_file(&node.config(), &file.node_config(node.number as usize, &addresses))?;
+        }
+        if fresh || moved {
+            file.write(dir)?;
+        }
+        Ok(Self { dir: dir.to_owned(), nodes, fresh, _lock: lock })
     }
 }
 
@@ -141,127 +119,36 @@ impl DevNode {
     pub(crate) fn config(&self) -> PathBuf {
         self.dir.join("node.toml")
     }
-}
 
-impl ClusterFile {
-    /// Returns each node's configuration, with paths relative to the node's directory.
-    fn configs(&self) -> Result<Vec<NodeConfig>> {
-        let local = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let port = |id: u32| {
-            u16::try_from(u32::from(self.base_port) + 10 * (id - 1)).ok().filter(|port| *port < u16::MAX - 1)
+    /// Checks that a node of format 1, which cannot replace itself, has its certificate and its own store.
+    fn check_identity(&self, cluster: u64) -> Result {
+        let mut files = ["ca.pem", "node.pem", "node.key"].into_iter().map(|name| self.dir.join(name));
+        if let Some(missing) = files.find(|file| !file.exists()) {
+            return Err(Failure::new(format!("{} is missing: {ADVICE}", missing.display())));
+        }
+        let store = self.dir.join("store");
+        let expected = Identity { cluster: cluster.into(), node: NodeId(self.number) };
+        let problem = match RedbStore::identity_in(&store).context(store.display())? {
+            Some(found) if found == expected => return Ok(()),
+            Some(found) => format!("is the store of {found}, not of {expected}"),
+            None => "holds no store any more".to_owned(),
         };
-        let mut members = Vec::new();
-        for id in 1..=self.nodes {
-            let port = port(id).ok_or_else(|| {
-                Failure::new(format!(
-                    "there is no port for node {id}: choose a lower --base-port than {}",
-                    self.base_port
-                ))
-            })?;
-            members.push((
-                port,
-                Member {
-                    id: id.into(),
-                    peer: local(port + 1).to_string(),
-                    client: Some(format!("http://{}", local(port))),
-                },
-            ));
-        }
-        let cores = available_parallelism().map_or(1, NonZero::get);
-        let all: Vec<Member> = members.iter().map(|(_, member)| member.clone()).collect();
-        let config = |(port, member): (u16, Member)| NodeConfig {
-            format: config::FORMAT,
-            id: member.id,
-            cluster: self.cluster,
-            data: "store".into(),
-            listen_client: local(port),
-            listen_peer: local(port + 1),
-            metrics: Some(local(port + 2)),
-            listen_sqs: None,
-            listen_resp: None,
-            quota_message_bytes: None,
-            listen_dns: None,
-            dns_domain: None,
-            dns_max_stale: None,
-            service_prefix: None,
-            threads: Some(share(cores, self.nodes)),
-            tls: Some(Tls { ca: "ca.pem".into(), cert: "node.pem".into(), key: "node.key".into() }),
-            client_tls: None,
-            quota_backend_bytes: 0,
-            auth_token_ttl: None,
-            limits: Limits::default(),
-            max_learners: MAX_LEARNERS,
-            auto_compaction: None,
-            snapshots: config::Snapshots::default(),
-            members: all.clone(),
-        };
-        Ok(members.into_iter().map(config).collect())
-    }
-
-    fn write(&self, dir: &Path) -> Result {
-        let head = "# A `quorate dev` cluster. The directory is unusable without this file.\n";
-        config::write(&dir.join("cluster.toml"), head, self)
+        Err(Failure::new(format!("{} {problem}: {ADVICE}", store.display())))
     }
 }
 
-/// Divides the cores among the nodes. If each node had a thread per core, they would spend most of their time
-/// waking threads that wait for each other.
-fn share(cores: usize, nodes: u32) -> u16 {
-    (cores / nodes.max(1) as usize).clamp(1, MAX_THREADS.into()) as u16
-}
-
-/// First start: creates all files, `cluster.toml` last.
-fn make(dir: &Path, file: &ClusterFile, configs: &[NodeConfig]) -> Result {
-    let pki = |error: quorate_transport_quic::pki::PkiError| Failure::new(error.to_string());
-    let ca = Ca::generate(ClusterId(file.cluster)).map_err(pki)?;
-    ca.save(&dir.join("ca")).map_err(pki)?;
-    for config in configs {
-        let node = node_dir(dir, config.id);
-        ca.issue(NodeId(config.id)).and_then(|issued| issued.save(&node)).map_err(pki)?;
-        write_config(&node, config)?;
-        let config = NodeConfig { data: node.join(&config.data), ..config.clone() };
-        store::bootstrap(&config)?;
-    }
-    file.write(dir)
-}
-
-/// Later starts: checks that all files exist and belong to this cluster. The ports may have changed.
-fn resume(dir: &Path, file: &ClusterFile, configs: &[NodeConfig], moved: bool) -> Result {
-    let expected = quorate_storage_redb::Identity { cluster: file.cluster.into(), node: NodeId(0) };
-    for config in configs {
-        let node = node_dir(dir, config.id);
-        for name in ["ca.pem", "node.pem", "node.key"] {
-            if !node.join(name).exists() {
-                return Err(Failure::new(format!("{} is missing: {ADVICE}", node.join(name).display())));
-            }
-        }
-        let store = node.join(&config.data);
-        let found = RedbStore::identity_in(&store)
-            .map_err(|error| Failure::new(format!("{}: {error}", store.display())))?
-            .ok_or_else(|| Failure::new(format!("{} holds no store any more: {ADVICE}", store.display())))?;
-        let expected = quorate_storage_redb::Identity { node: NodeId(config.id), ..expected };
-        if found != expected {
-            return Err(Failure::new(format!(
-                "{} is the store of {found}, not of {expected}: {ADVICE}",
-                store.display()
-            )));
-        }
-        write_config(&node, config)?;
-    }
-    if moved { file.write(dir) } else { Ok(()) }
+fn write_secret(path: &Path) -> Result {
+    let secret = Secret::generate().context("can't generate a secret")?;
+    let write = || {
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+        writeln!(file, "{}", secret.expose())?;
+        file.sync_all()
+    };
+    write().context(format_args!("can't write {}", path.display()))
 }
 
 const ADVICE: &str =
     "put the original files back, or keep this directory and start a separate cluster with another --data";
-
-fn node_dir(dir: &Path, id: u64) -> PathBuf {
-    dir.join(format!("node-{id}"))
-}
-
-fn write_config(node: &Path, config: &NodeConfig) -> Result {
-    let head = "# `quorate dev` overwrites this file at each start. To change settings, edit a copy.\n";
-    config::write(&node.join("node.toml"), head, config)
-}
 
 /// Fails unless `dir` is empty. A lone lock file, left by a start that failed early, is ignored.
 fn is_empty(dir: &Path) -> Result {
@@ -272,7 +159,7 @@ fn is_empty(dir: &Path) -> Result {
         let name = name.to_string_lossy();
         match &*name {
             "lock" => {}
-            "ca" => ours = true,
+            "ca" | "secret" => ours = true,
             name if name.starts_with("node-") => ours = true,
             _ => {
                 return Err(Failure::new(format!(
@@ -321,23 +208,16 @@ fn unwritable(dir: &Path, error: &io::Error) -> Failure {
 }
 
 /// Waits up to `patience` for all ports to be free.
-fn check_ports(configs: &[NodeConfig], patience: Duration) -> Result {
+fn check_ports(nodes: &[Addresses], patience: Duration) -> Result {
     let deadline = Instant::now() + patience;
-    for config in configs {
-        let (client, peer) = (config.listen_client, config.listen_peer);
+    for (number, Addresses { client, peer, metrics }) in (1..).zip(nodes) {
         loop {
-            let metrics = config.metrics.map(TcpListener::bind).transpose();
-            let taken = match (TcpListener::bind(client), UdpSocket::bind(peer), metrics) {
+            let taken = match (TcpListener::bind(client), UdpSocket::bind(peer), TcpListener::bind(metrics)) {
                 (Ok(_), Ok(_), Ok(_)) => break,
-                (Err(error), _, _) => {
-                    format!("TCP port {} (node {}, clients): {error}", client.port(), config.id)
-                }
-                (_, Err(error), _) => {
-                    format!("UDP port {} (node {}, peers): {error}", peer.port(), config.id)
-                }
+                (Err(error), _, _) => format!("TCP port {} (node {number}, clients): {error}", client.port()),
+                (_, Err(error), _) => format!("UDP port {} (node {number}, peers): {error}", peer.port()),
                 (_, _, Err(error)) => {
-                    let port = config.metrics.map_or(0, |address| address.port());
-                    format!("TCP port {port} (node {}, metrics): {error}", config.id)
+                    format!("TCP port {} (node {number}, metrics): {error}", metrics.port())
                 }
             };
             if Instant::now() >= deadline {
@@ -351,30 +231,30 @@ fn check_ports(configs: &[NodeConfig], patience: Duration) -> Result {
     Ok(())
 }
 
-fn format<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
-    match u32::deserialize(deserializer)? {
-        FORMAT => Ok(FORMAT),
-        other => {
-            let message =
-                format_args!("unknown format {other}; this version of quorate supports {FORMAT}").to_string();
-            Err(serde::de::Error::custom(message))
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use quorate_coord_server::node::{Settings, settings::Sources};
+    use quorate_core::{GroupId, Membership};
+
     use super::*;
 
     /// Returns a base port whose ports for three nodes are all free.
     fn free() -> u16 {
         loop {
             let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-            let file = ClusterFile { format: 1, cluster: 1, nodes: 3, base_port: port };
-            if file.configs().is_ok_and(|configs| check_ports(&configs, Duration::ZERO).is_ok()) {
+            if ClusterFile::new(3, port)
+                .addresses()
+                .is_ok_and(|all| check_ports(&all, Duration::ZERO).is_ok())
+            {
                 return port;
             }
         }
+    }
+
+    fn settings(node: &DevNode) -> Settings {
+        let settings = Sources::from_file(&node.config()).unwrap().settings().unwrap();
+        settings.validate().unwrap();
+        settings
     }
 
     fn refused(dir: &Path, nodes: Option<u32>, port: Option<u16>) -> String {
@@ -390,24 +270,19 @@ mod tests {
         let port = free();
         let made = Layout::open(dir, None, Some(port)).unwrap();
         assert!(made.fresh && made.nodes.len() == 3);
-        let config = NodeConfig::read(&made.nodes[1].config()).unwrap();
-        assert_eq!((config.id, config.cluster), (2, made.cluster));
-        assert_eq!((config.listen_client.port(), config.listen_peer.port()), (port + 10, port + 11));
-        assert!(config.listen_client.ip().is_loopback() && config.listen_peer.ip().is_loopback());
-        let cluster = made.cluster;
+        let second = settings(&made.nodes[1]);
+        assert_eq!((second.id, second.peers.len()), (None, 3));
+        assert_eq!(second.listen_client.to_string(), format!("127.0.0.1:{}", port + 10));
+        assert_eq!(second.advertise, Some(format!("quic://127.0.0.1:{}", port + 11)));
+        let secret = fs::read(second.secret_file.unwrap()).unwrap();
         drop(made);
 
         let port = free();
         let found = Layout::open(dir, Some(3), Some(port)).unwrap();
-        assert!(!found.fresh && found.cluster == cluster && found.nodes[0].client.port() == port);
+        assert!(!found.fresh && found.nodes[0].addresses.client.port() == port);
+        assert_eq!(fs::read(dir.join("secret")).unwrap(), secret);
         drop(found);
-        assert_eq!(Layout::open(dir, None, None).unwrap().nodes[2].client.port(), port + 20);
-    }
-
-    #[test]
-    fn nodes_share_the_cores_and_each_has_one_at_least() {
-        let shared = [(1, 3), (2, 3), (8, 3), (8, 1)].map(|(cores, nodes)| share(cores, nodes));
-        assert_eq!(shared, [1, 1, 2, 8]);
+        assert_eq!(Layout::open(dir, None, None).unwrap().nodes[2].addresses.client.port(), port + 20);
     }
 
     #[test]
@@ -421,15 +296,28 @@ mod tests {
         assert!(refused(dir, Some(3), None).contains("a cluster of 1 nodes, not 3: omit --nodes"));
         let file = dir.join("cluster.toml");
         let text = fs::read_to_string(&file).unwrap();
-        fs::write(&file, text.replace("format = 1", "format = 2")).unwrap();
-        assert!(refused(dir, None, None).contains("unknown format 2; this version of quorate supports 1"));
+        fs::write(&file, text.replace("format = 2", "format = 3")).unwrap();
+        assert!(
+            refused(dir, None, None).contains("unknown format 3; this version of quorate supports 1 and 2")
+        );
     }
 
     #[test]
-    fn missing_and_foreign_files_are_reported() {
+    fn a_directory_of_format_1_resumes_unless_files_are_missing_or_foreign() {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-        for dir in &dirs {
-            Layout::open(dir.path(), Some(1), Some(free())).unwrap();
+        for (cluster, dir) in (7..).zip(&dirs) {
+            let node = dir.path().join("node-1");
+            let identity = Identity { cluster: cluster.into(), node: NodeId(1) };
+            let groups = [(GroupId::default(), Membership::of_voters([NodeId(1)]))];
+            RedbStore::create(node.join("store"), identity, &groups).unwrap().close().unwrap();
+            for name in ["ca.pem", "node.pem", "node.key"] {
+                fs::write(node.join(name), "").unwrap();
+            }
+            let text = format!("format = 1\ncluster = \"{cluster:016x}\"\nnodes = 1\nbase-port = 1\n");
+            fs::write(dir.path().join("cluster.toml"), text).unwrap();
+            drop(Layout::open(dir.path(), None, Some(free())).unwrap());
+            let resumed = settings(&Layout::open(dir.path(), None, None).unwrap().nodes[0]);
+            assert_eq!((resumed.id, resumed.cluster), (Some(1), Some(cluster)));
         }
         let [one, other] = dirs.each_ref().map(tempfile::TempDir::path);
         let store = "node-1/store/quorate.store";

@@ -1,5 +1,6 @@
 //! `quorate dev`: runs a local cluster.
 
+mod config;
 mod layout;
 mod listeners;
 mod log;
@@ -14,9 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use layout::Layout;
-use listeners::Listeners;
-use supervisor::{DesiredState, Notice, Supervisor};
+use quorate_coord_server::node::{Event, values};
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{mpsc, watch},
@@ -28,8 +27,10 @@ use super::{
     Failure, Result, client,
     escape::{escape, escape_path},
     failure::Context as _,
-    node::{recording::RecordOptions, supervise::Event},
 };
+use layout::Layout;
+use listeners::Listeners;
+use supervisor::{DesiredState, Notice, Supervisor};
 
 const EXAMPLES: &str = "\
 Each node is a separate process, so you can kill one to test failover. A node that
@@ -38,7 +39,7 @@ same directory resumes the cluster with its data.
 
 Clients are served on 127.0.0.1, ports 2379, 2389, 2399 and so on, without TLS, and
 without authentication until `quorate auth enable`. Each node uses its client port
-plus one for peers, with certificates created at the first start, plus two for
+plus one for peers, which share a secret, plus two for
 metrics, three for SQS, four for Redis and, with --dns, five for DNS. The last three
 stay off if their port is in use. The web console is at /ui on the client port.
 
@@ -73,8 +74,12 @@ pub(crate) struct Args {
     /// Enable each node's flight recorder, in DIR/node-N/flight (see `quorate serve --help`)
     #[arg(long)]
     record: bool,
-    #[command(flatten)]
-    how: RecordOptions,
+    /// Maximum size of each recording [default: as for `quorate serve`]
+    #[arg(long, value_name = "BYTES", requires = "record", value_parser = values::record_bytes)]
+    record_bytes: Option<u64>,
+    /// Record only the length of client data, not its contents
+    #[arg(long, requires = "record")]
+    record_redact: bool,
     /// Print the nodes' logs
     #[arg(long, short)]
     verbose: bool,
@@ -98,10 +103,14 @@ pub(crate) async fn run(args: Args) -> Result {
     let (notices, receive) = mpsc::channel(NOTICE_CAPACITY);
     let (set_desired, desired) = watch::channel(DesiredState::Run);
     let mut supervisors = JoinSet::new();
+    let record_flags = [
+        args.record_bytes.map(|bytes| format!("--record-bytes={bytes}")),
+        args.record_redact.then(|| "--record-redact".to_owned()),
+    ];
     let supervisor = Supervisor {
         program,
         restart: !args.no_restart,
-        record: args.record.then(|| args.how.flags()),
+        record: args.record.then(|| record_flags.into_iter().flatten().collect()),
         dns: args.dns,
         verbose: args.verbose,
         notices,
@@ -112,8 +121,15 @@ pub(crate) async fn run(args: Args) -> Result {
     }
     drop(supervisor);
 
-    let mut cluster =
-        Cluster { layout, notices: receive, nodes: BTreeMap::new(), lead: None, since: Instant::now() };
+    let mut cluster = Cluster {
+        layout,
+        notices: receive,
+        nodes: BTreeMap::new(),
+        ids: BTreeMap::new(),
+        cluster: None,
+        lead: None,
+        since: Instant::now(),
+    };
     let result = tokio::select! {
         result = cluster.watch() => result,
         _ = interrupt.recv() => Ok(()),
@@ -156,7 +172,10 @@ struct Cluster {
     notices: mpsc::Receiver<(u64, Notice)>,
     /// The nodes whose process is running.
     nodes: BTreeMap<u64, Running>,
-    /// The newest term with a leader, and that leader.
+    /// The id that each node has last reported, and their cluster's.
+    ids: BTreeMap<u64, u64>,
+    cluster: Option<u64>,
+    /// The newest term with a leader, and that leader's id.
     lead: Option<(u64, u64)>,
     since: Instant,
 }
@@ -213,7 +232,7 @@ impl Cluster {
                 Notice::Failed(why) => {
                     return Err(Failure::new(format!("node {node} can't be started: {why}")));
                 }
-                notice @ Notice::Line(_) => self.handle(node, notice),
+                notice @ (Notice::Line(_) | Notice::Event(Event::Member { .. })) => self.handle(node, notice),
             }
         }
         Ok(())
@@ -234,7 +253,17 @@ impl Cluster {
             }
             Notice::Event(Event::Leader { term, leader }) => {
                 if let Some((term, leader)) = self.leads(term, leader) {
+                    let leader =
+                        self.ids.iter().find(|(_, id)| **id == leader).map_or(leader, |(node, _)| *node);
                     self.print_event(format_args!("node {leader} leads (term {term})"));
+                }
+            }
+            Notice::Event(Event::Member { cluster, id }) => {
+                self.cluster = Some(cluster);
+                if self.ids.insert(node, id).is_some_and(|before| before != id) {
+                    self.print_event(format_args!(
+                        "node {node} has replaced itself, and now has the id {id}"
+                    ));
                 }
             }
             Notice::Line(line) => self.print_event(format_args!("node {node} | {line}")),
@@ -286,32 +315,33 @@ impl Cluster {
     fn show_table(&self) {
         let mut rows = vec![["ID", "PID", "ROLE", "CLIENT", "METRICS", "DATA"].map(str::to_owned)];
         for plan in &self.layout.nodes {
-            let running = self.nodes.get(&plan.id);
+            let (running, id) = (self.nodes.get(&plan.number), self.ids.get(&plan.number));
             let role = match (running, self.lead) {
                 (None | Some(Running { ready: false, .. }), _) => "not serving yet",
                 (Some(_), None) => "no leader yet",
-                (Some(_), Some((_, leader))) if leader == plan.id => "leader",
+                (Some(_), Some((_, leader))) if Some(&leader) == id => "leader",
                 (Some(_), Some(_)) => "follower",
             };
             rows.push([
-                plan.id.to_string(),
+                id.map_or_else(|| "-".to_owned(), u64::to_string),
                 running.map_or_else(|| "-".to_owned(), |running| running.pid.to_string()),
                 role.to_owned(),
-                format!("http://{}", plan.client),
-                plan.metrics.map_or_else(|| "-".to_owned(), |address| format!("http://{address}/metrics")),
+                format!("http://{}", plan.addresses.client),
+                format!("http://{}/metrics", plan.addresses.metrics),
                 plan.dir.display().to_string(),
             ]);
         }
-        let urls: Vec<String> = self.layout.nodes.iter().map(|plan| plan.client.to_string()).collect();
+        let urls: Vec<String> =
+            self.layout.nodes.iter().map(|plan| plan.addresses.client.to_string()).collect();
         let program = std::env::args().next().unwrap_or_else(|| "quorate".to_owned());
         let (what, urls) =
             (if self.layout.fresh { "a new cluster" } else { "the existing cluster" }, urls.join(","));
         self.out(format_args!(
-            "quorate dev: {what}, id {:016x}\n\n{}\n{}\n\
+            "quorate dev: {what}{}\n\n{}\n{}\n\
              Try:  {program} put greeting hello --endpoints {urls}\n      \
              ETCDCTL_API=3 etcdctl --endpoints {urls} get greeting\n\
              Ctrl-C stops the nodes. Their logs: {}\n",
-            self.layout.cluster,
+            self.cluster.map(|id| format!(", id {id:016x}")).unwrap_or_default(),
             client::table(&rows),
             self.listener_table(),
             escape_path(&self.layout.dir.join("node-N/log")),
@@ -325,8 +355,9 @@ impl Cluster {
         };
         for plan in &self.layout.nodes {
             let Listeners { sqs, resp, dns } =
-                self.nodes.get(&plan.id).map(|running| running.listeners).unwrap_or_default();
-            let (node, console) = (format!("node-{}", plan.id), format!("http://{}/ui", plan.client));
+                self.nodes.get(&plan.number).map(|running| running.listeners).unwrap_or_default();
+            let (node, console) =
+                (format!("node-{}", plan.number), format!("http://{}/ui", plan.addresses.client));
             rows.push([node, console, url("http://", sqs), url("redis://", resp), url("", dns)]);
         }
         client::table(&rows)

@@ -8,6 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use quorate_coord_server::node::{
+    Event,
+    settings::{SECRET_VARIABLE, Setting},
+};
 use tokio::{
     io::{AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader},
     process::{Child, Command},
@@ -16,7 +20,6 @@ use tokio::{
 };
 
 use super::{layout::DevNode, listeners::Listeners, log::Log};
-use crate::node::supervise::Event;
 
 /// The initial restart delay. It doubles each time the node exits soon after starting.
 pub(crate) const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -120,12 +123,16 @@ impl Supervisor {
     /// Runs the process once.
     async fn run(&mut self, plan: &DevNode) -> io::Result<(u32, Exited)> {
         let log = Log::open(&plan.dir)?;
-        let (listeners, notices) = Listeners::choose(plan.client, self.dns);
+        let (listeners, notices) = Listeners::choose(plan.addresses.client, self.dns);
         for notice in notices {
             self.notify(plan, Notice::Line(notice)).await;
         }
         let mut command = Command::new(&self.program);
         command.args(["serve", "--supervised", "--config"]).arg(plan.config()).args(listeners.flags());
+        // They would override the file with one value for all nodes.
+        for variable in Setting::ALL.iter().map(Setting::variable).chain([SECRET_VARIABLE.to_owned()]) {
+            command.env_remove(variable);
+        }
         if let Some(how) = &self.record {
             command.arg("--record").arg(plan.dir.join("flight")).args(how);
         }
@@ -207,7 +214,7 @@ impl Supervisor {
 
     async fn notify(&self, plan: &DevNode, notice: Notice) {
         // The receiver is dropped only at shutdown.
-        let _over = self.notices.send((plan.id, notice)).await;
+        let _over = self.notices.send((plan.number, notice)).await;
     }
 }
 

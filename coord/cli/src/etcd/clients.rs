@@ -3,38 +3,38 @@
 use std::path::PathBuf;
 
 use quorate_coord_api::support::input;
-use quorate_coord_server::TlsPolicy;
-
-use super::settings::Settings;
-use crate::{
-    Result,
-    node::{config::ClientTls, listen::ListenUrl, plan::Plan},
-    values,
+use quorate_coord_server::{
+    TlsPolicy,
+    node::{self, ListenUrl, values},
 };
 
-/// Sets the plan's listeners, their TLS and their limits.
-pub(super) fn apply(settings: &mut Settings, plan: &mut Plan) -> Result {
-    plan.metrics.listen = settings.parse("listen-metrics-urls", ListenUrl::parse_list)?.unwrap_or_default();
-    let clients = &mut plan.clients;
-    if let Some(listen) = settings.parse("listen-client-urls", ListenUrl::parse_list)? {
-        clients.listen = listen;
-    }
-    clients.advertise = settings.parse("advertise-client-urls", values::advertised_urls)?.unwrap_or_default();
-    clients.allowed_hosts = settings.parse("host-whitelist", values::hosts)?.unwrap_or_default();
-    clients.token_ttl = settings.number("auth-token-ttl")?;
-    for name in ["experimental-watch-progress-notify-interval", "watch-progress-notify-interval"] {
-        clients.watch_progress = settings.parse(name, values::duration)?.or(clients.watch_progress);
-    }
-    clients.limits.txn_ops = settings.number("max-txn-ops")?.unwrap_or(clients.limits.txn_ops);
-    clients.limits.check().map_err(|error| settings.error("max-txn-ops", &error.to_string()))?;
-    clients.limits.request_bytes =
-        settings.number("max-request-bytes")?.unwrap_or(clients.limits.request_bytes);
-    clients.limits.check().map_err(|error| settings.error("max-request-bytes", &error.to_string()))?;
+use super::settings::Settings;
+use crate::Result;
 
-    clients.tls = certificates(settings)?;
-    clients.tls_policy = policy(settings)?;
+/// Sets the node's listeners, their TLS and their limits.
+pub(super) fn apply(settings: &mut Settings, node: &mut node::Settings) -> Result {
+    node.listen_metrics_urls =
+        settings.parse("listen-metrics-urls", ListenUrl::parse_list)?.unwrap_or_default();
+    // The default has no TLS, even with a certificate.
+    let listen = settings.parse("listen-client-urls", ListenUrl::parse_list)?;
+    node.listen_client_urls = listen.unwrap_or_else(|| node.client_listeners());
+    node.advertise_client_urls =
+        settings.parse("advertise-client-urls", values::advertised_urls)?.unwrap_or_default();
+    node.allowed_hosts = settings.parse("host-whitelist", values::hosts)?.unwrap_or_default();
+    node.auth_token_ttl = settings.number("auth-token-ttl")?.unwrap_or(node.auth_token_ttl);
+    for name in ["experimental-watch-progress-notify-interval", "watch-progress-notify-interval"] {
+        let interval = settings.parse(name, values::duration)?;
+        node.watch_progress_notify_interval = interval.unwrap_or(node.watch_progress_notify_interval);
+    }
+    node.limit_txn_ops = settings.number("max-txn-ops")?.unwrap_or(node.limit_txn_ops);
+    node.limits().check().map_err(|error| settings.error("max-txn-ops", &error.to_string()))?;
+    node.limit_request_bytes = settings.number("max-request-bytes")?.unwrap_or(node.limit_request_bytes);
+    node.limits().check().map_err(|error| settings.error("max-request-bytes", &error.to_string()))?;
+
+    [node.client_tls_cert, node.client_tls_key, node.client_tls_ca] = certificates(settings)?;
+    node.launch.tls_policy = policy(settings)?;
     let why = "it would have no effect, because --listen-client-urls has no https:// or unixs:// URL";
-    if !clients.listen.iter().any(|url| url.tls) {
+    if !node.listen_client_urls.iter().any(|url| url.tls) {
         if settings.is_true("client-cert-auth") {
             return Err(settings.error("client-cert-auth", why));
         }
@@ -42,14 +42,14 @@ pub(super) fn apply(settings: &mut Settings, plan: &mut Plan) -> Result {
             return Err(settings.error("trusted-ca-file", why));
         }
     }
-    if clients.tls.is_none() {
+    if node.client_tls_cert.is_none() {
         let policy = ["cipher-suites", "tls-min-version", "tls-max-version"];
         let given: Vec<_> = policy.into_iter().filter(|name| settings.is_set(name)).collect();
         let notice = |name| format!("--{name} applies only to clients with TLS, and no listener has it");
         settings.notices.extend(given.into_iter().map(notice));
     }
     if settings.is_set("trusted-ca-file") {
-        let plain = clients.listen.iter().filter(|url| !url.tls);
+        let plain = node.listen_client_urls.iter().filter(|url| !url.tls);
         settings
             .notices
             .extend(plain.map(|url| format!("{url} has no TLS, so its clients need no certificate")));
@@ -57,7 +57,8 @@ pub(super) fn apply(settings: &mut Settings, plan: &mut Plan) -> Result {
     Ok(())
 }
 
-fn certificates(settings: &Settings) -> Result<Option<ClientTls>> {
+/// Returns the certificate, its key and the CA.
+fn certificates(settings: &Settings) -> Result<[Option<PathBuf>; 3]> {
     let [cert, key, ca] =
         ["cert-file", "key-file", "trusted-ca-file"].map(|name| settings.text(name).map(PathBuf::from));
     if settings.is_true("client-cert-auth") && ca.is_none() {
@@ -65,9 +66,8 @@ fn certificates(settings: &Settings) -> Result<Option<ClientTls>> {
             settings.error("client-cert-auth", "it needs --trusted-ca-file; the system's CAs are not used")
         );
     }
-    match (cert, key, ca) {
-        (Some(cert), Some(key), ca) => Ok(Some(ClientTls { cert, key, ca })),
-        (None, None, None) => Ok(None),
+    match (&cert, &key, &ca) {
+        (Some(_), Some(_), _) | (None, None, None) => Ok([cert, key, ca]),
         (Some(_), None, _) => Err(settings.error("cert-file", "it needs --key-file")),
         (None, Some(_), _) => Err(settings.error("key-file", "it needs --cert-file")),
         (None, None, Some(_)) => {

@@ -1,7 +1,7 @@
 //! `quorate etcd`: runs a node from etcd's flags, variables or configuration file.
 //!
 //! [`settings`] collects the values of the [`flags`]. The other modules translate them into the same
-//! [`Plan`] that `quorate serve` runs.
+//! [`node::Settings`] that `quorate serve` runs.
 
 mod clients;
 mod file;
@@ -14,20 +14,10 @@ mod tests;
 
 use std::{env, ffi::OsString, path::Path};
 
-use clap::{Args as _, FromArgMatches as _};
+use quorate_coord_server::node::{self, settings::LogFormat, values};
 
 use self::settings::{Settings, Variables};
-use super::{
-    Failure, Result,
-    admin::schedule::BackupArgs,
-    client::print,
-    node::{
-        config::{self, Compaction},
-        logs::LogFormat,
-        plan::{Mode, Plan},
-    },
-    values,
-};
+use super::{Failure, Result, client::print};
 
 /// `quorate etcd`. clap only collects the words, because Go's flag syntax differs from its own.
 #[derive(Debug, clap::Args)]
@@ -45,17 +35,17 @@ impl Args {
         (Path::new(&words.next()?).file_name()? == "etcd").then(|| Self { words: words.collect() })
     }
 
-    /// Returns the plan, or `None` after printing the help or the version.
+    /// Returns the node's settings, or `None` after printing the help or the version.
     ///
     /// # Errors
     /// If a setting is invalid or refused.
-    pub(crate) fn plan(self) -> Result<Option<Plan>> {
+    pub(crate) fn settings(self) -> Result<Option<node::Settings>> {
         let words: Result<Vec<String>, _> = self.words.into_iter().map(OsString::into_string).collect();
         let words = words.map_err(|word| Failure::usage(format!("{} is not UTF-8", word.display())))?;
         match Settings::from_words(&words)? {
             None => print(format!("Usage: etcd [FLAG]...\n\n{}", help::help()).as_bytes()).map(|()| None),
             Some(settings) if settings.is_true("version") => print(help::version().as_bytes()).map(|()| None),
-            Some(settings) => plan(settings, &variables()?).map(Some),
+            Some(settings) => translate(settings, &variables()?).map(Some),
         }
     }
 }
@@ -72,67 +62,65 @@ fn variables() -> Result<Variables> {
     Ok(variables)
 }
 
-fn plan(command_line: Settings, variables: &Variables) -> Result<Plan> {
+fn translate(command_line: Settings, variables: &Variables) -> Result<node::Settings> {
     let mut settings = command_line.complete(variables)?;
     let name = settings.text("name").unwrap_or("default").to_owned();
     let data = settings.text("data-dir").map_or_else(|| format!("{name}.etcd"), str::to_owned);
-    let peering = peers::peering(&mut settings, &name, Path::new(&data), variables)?;
-    let mut plan = Plan::new(data.into(), Mode::Automatic(peering));
-    plan.name = Some(name);
-    plan.metrics.enabled = true;
-    plan.timing.election_timeout = settings.milliseconds("election-timeout")?;
-    plan.timing.heartbeat_interval = settings.milliseconds("heartbeat-interval")?;
+    let mut node =
+        node::Settings { data: data.into(), name: Some(name.clone()), ..node::Settings::default() };
+    peers::apply(&mut settings, &name, variables, &mut node)?;
+    node.election_timeout = settings.milliseconds("election-timeout")?.unwrap_or(node.election_timeout);
+    node.heartbeat_interval = settings.milliseconds("heartbeat-interval")?;
     for flag in ["experimental-max-learners", "max-learners"] {
-        plan.max_learners = settings.number(flag)?.unwrap_or(plan.max_learners);
+        node.max_learners = settings.number(flag)?.unwrap_or(node.max_learners);
     }
-    clients::apply(&mut settings, &mut plan)?;
-    storage(&settings, &mut plan)?;
-    plan.backups = backups(&settings)?;
-    logging(&settings, &mut plan)?;
-    plan.notices = settings.notices;
-    plan.validate()?;
-    Ok(plan)
+    clients::apply(&mut settings, &mut node)?;
+    storage(&settings, &mut node)?;
+    backups(&settings, &mut node)?;
+    logging(&settings, &mut node)?;
+    node.launch.notices = settings.notices;
+    node.validate()?;
+    Ok(node)
 }
 
-fn storage(settings: &Settings, plan: &mut Plan) -> Result {
+fn storage(settings: &Settings, node: &mut node::Settings) -> Result {
     // In etcd, a count of 0 selects the default.
     let count = |name| settings.number::<u64>(name).map(|count| count.filter(|count| *count > 0));
-    plan.snapshots.entries = count("snapshot-count")?.unwrap_or(plan.snapshots.entries);
+    node.snapshot_entries = count("snapshot-count")?.unwrap_or(node.snapshot_entries);
     for name in ["experimental-snapshot-catchup-entries", "snapshot-catchup-entries"] {
-        plan.snapshots.keep_entries = count(name)?.unwrap_or(plan.snapshots.keep_entries);
+        node.snapshot_keep = count(name)?.unwrap_or(node.snapshot_keep);
     }
-    plan.quota_backend_bytes = settings.number("quota-backend-bytes")?.unwrap_or(0);
+    node.quota_backend_bytes = settings.number("quota-backend-bytes")?.unwrap_or(0);
     let retention = settings.text("auto-compaction-retention");
     let retention = retention.filter(|text| !values::duration(text).is_ok_and(|time| time.is_zero()));
-    plan.auto_compaction = Some(Compaction {
-        mode: settings.text("auto-compaction-mode").map_or_else(config::periodic, str::to_owned),
-        retention: retention.unwrap_or("0").to_owned(),
-    });
+    node.auto_compaction_retention = Some(retention.unwrap_or("0").to_owned());
+    if let Some(mode) = settings.text("auto-compaction-mode") {
+        mode.clone_into(&mut node.auto_compaction_mode);
+    }
     Ok(())
 }
 
-/// Parses the backup flags as `quorate serve` does.
-fn backups(settings: &Settings) -> Result<Option<BackupArgs>> {
-    let names = ["backup-dir", "backup-interval", "backup-keep"];
-    let Some(given) = names.into_iter().find(|name| settings.is_set(name)) else { return Ok(None) };
-    if given != "backup-dir" {
-        return Err(settings.error(given, "it needs --backup-dir"));
+fn backups(settings: &Settings, node: &mut node::Settings) -> Result {
+    node.backup_dir = settings.text("backup-dir").map(Into::into);
+    let given = ["backup-interval", "backup-keep"].into_iter().find(|name| settings.is_set(name));
+    if let Some(name) = given.filter(|_| node.backup_dir.is_none()) {
+        return Err(settings.error(name, "it needs --backup-dir"));
     }
-    let words = names.into_iter().filter_map(|name| Some(format!("--{name}={}", settings.text(name)?)));
-    let matches =
-        BackupArgs::augment_args(clap::Command::new("etcd").no_binary_name(true)).try_get_matches_from(words);
-    matches.and_then(|matches| BackupArgs::from_arg_matches(&matches)).map(Some).map_err(|error| {
-        Failure::new(error.to_string().trim_start_matches("error: ").lines().next().unwrap_or_default())
-    })
+    node.backup_interval =
+        settings.parse("backup-interval", values::backup_interval)?.unwrap_or(node.backup_interval);
+    node.backup_keep = settings.parse("backup-keep", values::positive)?.unwrap_or(node.backup_keep);
+    Ok(())
 }
 
-fn logging(settings: &Settings, plan: &mut Plan) -> Result {
+fn logging(settings: &Settings, node: &mut node::Settings) -> Result {
     let level = settings.parse("log-level", |level| match level.to_ascii_lowercase().as_str() {
         "debug" => Ok("info,quorate=debug"),
         "info" => Ok("info"),
         "warn" => Ok("warn"),
         // Notices about ignored settings and open ports are always logged.
-        "error" | "dpanic" | "panic" | "fatal" => Ok("error,quorate_coord_cli::node=warn"),
+        "error" | "dpanic" | "panic" | "fatal" => {
+            Ok("error,quorate_coord_cli::serve=warn,quorate_coord_server::node=warn")
+        }
         _ => Err(format!("expected debug, info, warn, error, panic or fatal, not {level:?}")),
     })?;
     let format = settings.parse("log-format", |format| match format {
@@ -140,7 +128,7 @@ fn logging(settings: &Settings, plan: &mut Plan) -> Result {
         "json" => Ok(LogFormat::Json),
         _ => Err(format!("expected console or json, not {format:?}")),
     })?;
-    plan.logs.filter = level.unwrap_or(plan.logs.filter);
-    plan.logs.format = format.unwrap_or_default();
+    node.launch.log_filter = level;
+    node.log_format = format.unwrap_or(node.log_format);
     Ok(())
 }

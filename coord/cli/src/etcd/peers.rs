@@ -1,37 +1,30 @@
 //! Translates etcd's peer and clustering settings.
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 
 use quorate_coord_api::support::input;
+use quorate_coord_server::node::{
+    self, Address, ListenUrl,
+    settings::{DEFAULT_PEER, SECRET_VARIABLE},
+    values,
+};
 use quorate_storage_redb::RedbStore;
 
 use super::settings::{Settings, Variables};
-use crate::{
-    Failure, Result,
-    node::{
-        config::{self, Tls},
-        listen::{Address, ListenUrl},
-        plan::{Peering, SECRET_VARIABLE, Trust},
-    },
-    values,
-};
+use crate::{Failure, Result};
 
 const ADVERTISE: &str = "initial-advertise-peer-urls";
 const LISTEN: &str = "listen-peer-urls";
 const CLUSTER: &str = "initial-cluster";
 const STATE: &str = "initial-cluster-state";
 
-/// Returns how the member named `name` reaches its peers, or `None` if it runs alone without a peer port.
-pub(super) fn peering(
+/// Sets how the member named `name` reaches its peers, unless it runs alone without a peer port.
+pub(super) fn apply(
     settings: &mut Settings,
     name: &str,
-    data: &Path,
     variables: &Variables,
-) -> Result<Option<Peering>> {
+    node: &mut node::Settings,
+) -> Result {
     let join_only = settings.parse(STATE, |state| match state {
         "new" => Ok(false),
         "existing" => Ok(true),
@@ -50,11 +43,11 @@ pub(super) fn peering(
         return Err(settings.error(ADVERTISE, &why));
     }
     // etcd ignores the state at a restart, and a member that lists only itself has nobody to join.
-    let restarts_alone = members.len() == 1 && matches!(RedbStore::identity_in(data), Ok(Some(_)));
+    let restarts_alone = members.len() == 1 && matches!(RedbStore::identity_in(&node.data), Ok(Some(_)));
     let join_only = join_only == Some(true) && !restarts_alone;
-    let listeners = settings.parse(LISTEN, listeners)?.unwrap_or_else(|| vec![config::default_peer()]);
+    let listeners = settings.parse(LISTEN, listeners)?.unwrap_or_else(|| vec![DEFAULT_PEER]);
 
-    let Some(trust) = trust(settings, variables)? else {
+    if !trust(settings, variables, node)? {
         let remedy = format!(
             "set {SECRET_VARIABLE} on every member to the same value from `quorate secret`, or give \
              --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"
@@ -69,9 +62,9 @@ pub(super) fn peering(
                 .notices
                 .push(format!("this member runs alone, without a peer port; to add members, {remedy}"));
         }
-        return Ok(None);
-    };
-    if matches!(trust, Trust::Certificates(_)) {
+        return Ok(());
+    }
+    if node.ca.is_some() {
         settings.notices.push(
             "any certificate of --peer-trusted-ca-file for both server and client use is accepted as a peer's, from \
              any address: do not issue such certificates to clients"
@@ -88,8 +81,9 @@ pub(super) fn peering(
             .notices
             .push(format!("a member has one peer address: using {advertise}, and listening on {listen}"));
     }
-    let peers = members.into_values().filter_map(|addresses| addresses.into_iter().next()).collect();
-    Ok(Some(Peering { advertise, listen: Some(listen), peers, trust, join_only }))
+    node.peers = members.into_values().filter_map(|addresses| addresses.into_iter().next()).collect();
+    (node.advertise, node.listen_peer, node.launch.join_only) = (Some(advertise), Some(listen), join_only);
+    Ok(())
 }
 
 /// Parses `NAME=URL,…` into each member's URLs, of which there is at least one.
@@ -119,22 +113,21 @@ fn listeners(text: &str) -> Result<Vec<SocketAddr>, String> {
     ListenUrl::parse_list(text)?.into_iter().map(address).collect()
 }
 
-fn trust(settings: &Settings, variables: &Variables) -> Result<Option<Trust>> {
+/// Sets the peer credentials, and returns whether there are any.
+fn trust(settings: &Settings, variables: &Variables, node: &mut node::Settings) -> Result<bool> {
     let names = ["peer-cert-file", "peer-key-file", "peer-trusted-ca-file"];
-    let certificates = match names.map(|name| settings.text(name).map(PathBuf::from)) {
-        [Some(cert), Some(key), Some(ca)] => Some(Tls { ca, cert, key }),
-        [None, None, None] => None,
-        _ => {
-            let missing = names.into_iter().find(|name| !settings.is_set(name)).unwrap_or_default();
-            let why = "it is missing: peers verify each other, which takes a certificate, its key and a CA";
-            return Err(settings.error(missing, why));
-        }
-    };
-    let file = settings.text("secret-file").map(PathBuf::from);
-    let trust = Trust::choose(certificates, file, variables.contains_key(SECRET_VARIABLE))?;
-    if trust.is_none() && settings.is_true("peer-client-cert-auth") {
+    [node.cert, node.key, node.ca] = names.map(|name| settings.text(name).map(PathBuf::from));
+    let has_certificates = names.iter().any(|name| settings.is_set(name));
+    if let Some(missing) = names.iter().find(|name| has_certificates && !settings.is_set(name)) {
+        let why = "it is missing: peers verify each other, which takes a certificate, its key and a CA";
+        return Err(settings.error(missing, why));
+    }
+    node.secret_file = settings.text("secret-file").map(PathBuf::from);
+    node.launch.has_secret_variable = variables.contains_key(SECRET_VARIABLE);
+    let has_any = has_certificates || node.secret_file.is_some() || node.launch.has_secret_variable;
+    if !has_any && settings.is_true("peer-client-cert-auth") {
         let why = "it needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file";
         return Err(settings.error("peer-client-cert-auth", why));
     }
-    Ok(trust)
+    Ok(has_any)
 }

@@ -9,7 +9,9 @@ use super::{
     flags::{Flag, Kind, Treatment},
     help,
 };
-use crate::{Failure, Result, values};
+use quorate_coord_server::node::values;
+
+use crate::{Failure, Result};
 
 /// Environment variables by name.
 pub(super) type Variables = BTreeMap<String, String>;

@@ -1,47 +1,42 @@
 use std::{fs, time::Duration};
 
-use quorate_coord_server::TlsPolicy;
+use quorate_coord_server::{TlsPolicy, node::settings::SECRET_VARIABLE};
 
 use super::{
     flags::{Flag, Kind, Treatment},
     *,
 };
-use crate::node::plan::{Peering, SECRET_VARIABLE, Trust};
 
 /// Plans a command line, in which words that start with a capital letter are variables.
-fn planned(line: &str) -> Result<Plan, String> {
+fn planned(line: &str) -> Result<node::Settings, String> {
     let (variables, words): (Vec<_>, Vec<_>) =
         line.split_whitespace().map(str::to_owned).partition(|word| word.starts_with(['E', 'Q']));
     let variables = variables.iter().map(|pair| pair.split_once('=').unwrap());
     let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     let settings = Settings::from_words(&words).map_err(|error| error.to_string())?.unwrap();
-    plan(settings, &variables).map_err(|error| error.to_string())
+    translate(settings, &variables).map_err(|error| error.to_string())
 }
 
-fn from_file(yaml: &str, line: &str) -> Result<Plan, String> {
+fn from_file(yaml: &str, line: &str) -> Result<node::Settings, String> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("etcd.yml");
     fs::write(&path, yaml).unwrap();
     planned(&format!("--config-file {} {line}", path.display()))
 }
 
-fn peering(line: &str) -> Option<Peering> {
-    let Mode::Automatic(peering) = planned(line).unwrap().mode else { panic!("{line}") };
-    peering
-}
-
 /// Everything in a plan that has an effect.
-fn effect(plan: Plan) -> String {
-    format!("{:?}", Plan { notices: vec![], ..plan })
+fn effect(mut plan: node::Settings) -> String {
+    plan.launch.notices.clear();
+    format!("{plan:?}")
 }
 
 #[test]
 fn the_defaults_are_those_of_etcd() {
     let plan = planned("").unwrap();
     assert_eq!((plan.name.as_deref(), plan.data.to_str()), (Some("default"), Some("default.etcd")));
-    assert_eq!(plan.clients.listen[0].to_string(), "http://127.0.0.1:2379");
-    assert_eq!(plan.auto_compaction.unwrap().parse().unwrap(), None);
-    assert!(matches!(plan.mode, Mode::Automatic(None)) && plan.notices.is_empty());
+    assert_eq!(plan.client_listeners()[0].to_string(), "http://127.0.0.1:2379");
+    assert_eq!(plan.auto_compaction().unwrap(), None);
+    assert!(plan.advertise.is_none() && plan.launch.notices.is_empty());
 }
 
 #[test]
@@ -61,7 +56,7 @@ fn flags_follow_the_syntax_of_go() {
 fn errors_name_the_setting_and_its_source() {
     let two = "--name a --initial-cluster a=http://a:1,b=http://b:1";
     for (line, expected) in [
-        ("--backup-dir d --backup-keep 0", "invalid value '0' for '--backup-keep"),
+        ("--backup-dir d --backup-keep 0", "--backup-keep: it must be at least 1"),
         ("--nam a", "flag provided but not defined: -nam"),
         ("--name", "flag needs an argument: -name"),
         ("--pre-vote true", "a boolean flag takes its value after `=`"),
@@ -87,26 +82,25 @@ fn errors_name_the_setting_and_its_source() {
 
 #[test]
 fn each_member_gets_one_peer_address() {
-    let found = peering(
+    let found = planned(
         "QUORATE_SECRET=s --name b --initial-cluster a=quic://a:1,b=https://b:1,b=https://c:1 \
          --listen-peer-urls https://localhost:1,https://10.0.0.2:1 --initial-cluster-state existing",
     );
-    let expected = Peering {
-        advertise: "https://b:1".into(),
-        listen: "10.0.0.2:1".parse().ok(),
-        peers: vec!["quic://a:1".into(), "https://b:1".into()],
-        trust: Trust::SecretVariable,
-        join_only: true,
-    };
-    assert_eq!(found, Some(expected));
-    assert_eq!(peering("--initial-advertise-peer-urls http://a:1"), None);
+    let found = found.unwrap();
+    assert_eq!(
+        (found.advertise.as_deref(), found.listen_peer),
+        (Some("https://b:1"), "10.0.0.2:1".parse().ok())
+    );
+    assert_eq!(found.peers, ["quic://a:1", "https://b:1"]);
+    assert!(found.launch.has_secret_variable && found.launch.join_only);
+    assert_eq!(planned("--initial-advertise-peer-urls http://a:1").unwrap().advertise, None);
 }
 
 const TLS: &str = "--listen-client-urls https://127.0.0.1:1 --cert-file c --key-file k";
 
 #[test]
 fn tls_restrictions_reach_the_listeners() {
-    let policy = |more| planned(&format!("{TLS} --trusted-ca-file a {more}")).unwrap().clients.tls_policy;
+    let policy = |more| planned(&format!("{TLS} --trusted-ca-file a {more}")).unwrap().launch.tls_policy;
     assert_eq!(policy(""), TlsPolicy { anonymous: true, tls12_suites: None });
     assert_eq!(policy("--client-cert-auth"), TlsPolicy::default());
     assert_eq!(policy("--tls-min-version=TLS1.3 --cipher-suites TLS_A").tls12_suites, Some(vec![]));
@@ -172,7 +166,7 @@ fn every_flag_is_treated_as_the_table_says() {
             }
             (Treatment::Ignored, plan) => {
                 let plan = plan.unwrap();
-                assert_eq!(plan.notices, [format!("--{} is ignored. {}", flag.name, flag.row.note)]);
+                assert_eq!(plan.launch.notices, [format!("--{} is ignored. {}", flag.name, flag.row.note)]);
                 assert_eq!(effect(plan), default);
             }
             (Treatment::RefusedUnless(accepted), plan) => {
@@ -211,8 +205,8 @@ fn a_file_replaces_flags_and_variables() {
          --peer-key-file k --peer-trusted-ca-file a --watch-progress-notify-interval 5s"
     );
     let plan = from_file(FILE, "--name other ETCD_DATA_DIR=d ETCD_CERT_FILE=c").unwrap();
-    assert_eq!(plan.clients.watch_progress, Some(Duration::from_secs(5)));
-    let notices = plan.notices.join("\n");
+    assert_eq!(plan.watch_progress_notify_interval, Duration::from_secs(5));
+    let notices = plan.launch.notices.join("\n");
     for notice in [
         "line 8: `debug` is unknown",
         "--name is ignored",
@@ -240,7 +234,7 @@ fn a_security_default_beside_a_file_is_dropped_with_a_notice() {
     ] {
         let plan = from_file("name: a", given).unwrap();
         let notice = format!("{} is ignored, because", given.split_once('=').unwrap().0);
-        assert!(plan.notices[0].starts_with(&notice), "{:?}", plan.notices);
+        assert!(plan.launch.notices[0].starts_with(&notice), "{:?}", plan.launch.notices);
         assert_eq!(effect(plan), expected);
     }
     for (yaml, given) in
@@ -270,7 +264,7 @@ fn discovery_is_refused_and_its_tuning_is_ignored() {
         assert!(error.contains("is not supported. There is no discovery"), "{error}");
     }
     let tuning = "discovery-config: {token: '', client: {endpoints: [], secure: {cert: c, server-name: s}}}";
-    let notices = from_file(tuning, "").unwrap().notices.join("\n");
+    let notices = from_file(tuning, "").unwrap().launch.notices.join("\n");
     assert!(notices.contains("`discovery-config.client.secure.cert` is ignored"), "{notices}");
     assert!(notices.contains("`discovery-config.client.secure.server-name` is unknown"), "{notices}");
 }
@@ -316,13 +310,13 @@ fn the_documentation_has_the_table() {
             tables += &format!("| {} | {} |\n", names.join(", "), help::explanation(row));
         }
     }
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/etcd-flags.md")).unwrap();
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/etcd-flags.md")).unwrap();
     assert!(page.ends_with(&tables), "docs/etcd-flags.md must end with:\n{tables}");
 }
 
 #[test]
 fn differences_in_security_are_reported() {
-    let notices = |line: &str| planned(line).unwrap().notices.join("\n");
+    let notices = |line: &str| planned(line).unwrap().launch.notices.join("\n");
     let peers = notices("--peer-cert-file c --peer-key-file k --peer-trusted-ca-file a");
     assert!(peers.contains("from any address"), "{peers}");
     assert!(notices("--tls-min-version TLS1.3").contains("no listener has it"));

@@ -225,6 +225,7 @@ pub struct QueueInfo {
 }
 
 impl QueueInfo {
+    #[doc(hidden)]
     pub fn new(info: pb::QueueInfo) -> Self {
         let settings = info.settings.unwrap_or_default();
         let duration = |seconds: u32| Duration::from_secs(seconds.into());

@@ -286,6 +286,7 @@ pub struct GroupInfo {
 }
 
 impl StreamInfo {
+    #[doc(hidden)]
     pub fn new(info: pb::StreamInfo) -> Self {
         let group = |group: pb::GroupInfo| GroupInfo {
             name: group.name,

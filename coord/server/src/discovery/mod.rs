@@ -12,14 +12,14 @@ use crate::metrics::names::MALFORMED_INSTANCES;
 #[cfg(feature = "fuzz")]
 pub use dns::fuzz;
 #[cfg(feature = "dns")]
-pub use dns::{Dns, Domain};
+pub(crate) use dns::{Dns, Domain};
 pub(super) use prometheus::{PROMETHEUS_PATH, prometheus};
-pub use quorate_coord_api::support::discovery::DEFAULT_PREFIX as SERVICE_PREFIX;
+pub(crate) use quorate_coord_api::support::discovery::DEFAULT_PREFIX as SERVICE_PREFIX;
 
 /// Without the feature `dns`, there is no DNS listener.
 #[cfg(not(feature = "dns"))]
 #[derive(Debug)]
-pub enum Dns {}
+pub(crate) enum Dns {}
 
 #[cfg(not(feature = "dns"))]
 impl Dns {

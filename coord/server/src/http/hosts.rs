@@ -13,11 +13,11 @@ pub(crate) const FOREIGN_HOST: &str = "quorate: browsers may not use this host n
 
 /// The names of this node, besides IP addresses and `localhost`. `*` stands for any name.
 #[derive(Clone, Debug, Default)]
-pub struct Hosts(Arc<[String]>);
+pub(crate) struct Hosts(Arc<[String]>);
 
 impl Hosts {
     /// Takes names, addresses or URLs, and adds the machine's name.
-    pub fn new(names: &[String]) -> Self {
+    pub(crate) fn new(names: &[String]) -> Self {
         let machine = fs::read_to_string("/proc/sys/kernel/hostname").ok();
         let hosts = names.iter().chain(&machine).filter_map(|name| {
             let address = name.split_once("://").map_or(name.as_str(), |(_, address)| address);

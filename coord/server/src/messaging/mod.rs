@@ -34,7 +34,7 @@ use super::{
 };
 
 /// The default message quota.
-pub const MESSAGE_QUOTA_BYTES: u64 = 1 << 30;
+pub(crate) const MESSAGE_QUOTA_BYTES: u64 = 1 << 30;
 
 /// How often a request looks again for cluster version 3, which a new cluster reaches just after it starts.
 const UPGRADE_ATTEMPTS: u32 = 30;

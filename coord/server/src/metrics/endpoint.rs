@@ -51,21 +51,18 @@ impl Page {
     }
 
     /// Stops reporting the series of a node id that this process no longer uses.
-    #[doc(hidden)]
-    pub fn retire(&self, node: u64) {
+    pub(crate) fn retire(&self, node: u64) {
         self.retired.lock().unwrap_or_else(PoisonError::into_inner).push(format!("node=\"{node}\""));
     }
 
     /// Reports the series of a node id again. Another cluster can assign the same id.
-    #[doc(hidden)]
-    pub fn resume(&self, node: u64) {
+    pub(crate) fn resume(&self, node: u64) {
         let label = format!("node=\"{node}\"");
         self.retired.lock().unwrap_or_else(PoisonError::into_inner).retain(|retired| *retired != label);
     }
 
     /// Installs the global metrics recorder. Must be called inside a tokio runtime.
-    #[doc(hidden)]
-    pub fn install() -> Result<Self, EndpointError> {
+    pub(crate) fn install() -> Result<Self, EndpointError> {
         // Only an empty list of buckets is an error.
         let builder = PrometheusBuilder::new()
             .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), SECONDS_BUCKETS)
@@ -117,8 +114,7 @@ impl Endpoint {
     }
 
     /// Like [`Endpoint::open`], with the host names that browsers may use.
-    #[doc(hidden)]
-    pub fn open_for(address: SocketAddr, hosts: Hosts) -> Result<Self, EndpointError> {
+    pub(crate) fn open_for(address: SocketAddr, hosts: Hosts) -> Result<Self, EndpointError> {
         let runtime = tokio::runtime::Handle::try_current().map_err(|_| EndpointError::NoRuntime)?;
         let listener =
             listen(address).map_err(|error| EndpointError::Listen { address, why: error.to_string() })?;

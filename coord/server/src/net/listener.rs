@@ -24,6 +24,7 @@ pub(super) type Accepted = BoxStream<'static, io::Result<(Socket, Option<Tls>)>>
 
 /// A listening socket and its TLS configuration, if any.
 #[derive(Debug)]
+#[doc(hidden)]
 pub enum Listener {
     Tcp(TcpListener, Option<Tls>),
     Unix(UnixListener, Option<Tls>),

@@ -35,7 +35,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Holds the pages of the server while it runs. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Monitor(Arc<RwLock<Option<Pages>>>);
+pub(crate) struct Monitor(Arc<RwLock<Option<Pages>>>);
 
 impl Monitor {
     pub(crate) fn set(&self, pages: Option<Pages>) {
@@ -43,7 +43,7 @@ impl Monitor {
     }
 
     /// Accepts connections until the future is dropped.
-    pub async fn serve(self, listeners: Vec<Listener>, metrics: Option<Page>, hosts: Hosts) {
+    pub(crate) async fn serve(self, listeners: Vec<Listener>, metrics: Option<Page>, hosts: Hosts) {
         let mut incoming = Incoming::new(listeners, CONNECTIONS).http1_only();
         while let Some(client) = incoming.next().await {
             tokio::spawn(self.clone().respond(client, metrics.clone(), hosts.clone()));

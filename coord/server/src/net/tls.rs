@@ -106,8 +106,7 @@ impl Tls {
         Self::load_with(files, TlsPolicy::default())
     }
 
-    #[doc(hidden)]
-    pub fn load_with(files: &TlsFiles, policy: TlsPolicy) -> Result<Self, TlsError> {
+    pub(crate) fn load_with(files: &TlsFiles, policy: TlsPolicy) -> Result<Self, TlsError> {
         let config = Arc::new(RwLock::new(Arc::new(configure(files, &policy)?)));
         Ok(Self { config, policy: Arc::new(policy) })
     }

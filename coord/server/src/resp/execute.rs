@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     context::Context,
-    status::{self, NO_LEADER},
+    status::{self, Cause},
 };
 
 /// The limit on a reply that is collected from several requests.
@@ -99,7 +99,7 @@ impl Executor<'_> {
                 Ok(Ok(result)) => result,
                 Ok(Err(failure)) => return Ok(render.failure(&failure)),
                 Err(status)
-                    if status.message() == NO_LEADER
+                    if Cause::of(&status) == Some(Cause::NoLeader)
                         && start.elapsed() < timeout
                         && retrying_since.elapsed() < PATIENCE =>
                 {
@@ -124,7 +124,7 @@ impl Executor<'_> {
                 }
                 // Nothing has changed. The next attempt reports the failure, or waits for a leader.
                 Ok(_) => {}
-                Err(status) if status.message() == NO_LEADER => {}
+                Err(status) if Cause::of(&status) == Some(Cause::NoLeader) => {}
                 Err(status) => return refusal_or_close(&status),
             }
             retrying_since = Instant::now();
@@ -195,15 +195,15 @@ pub(super) fn stream_result(outcome: Option<Outcome>) -> Result<StreamResult, Fa
 /// Like [`refusal`], for a request that may write. Clients take an error reply to mean that nothing happened,
 /// so a lost connection is the only way to report an unknown outcome.
 pub(super) fn refusal_or_close(status: &Status) -> Result<Reply, Close> {
-    let is_unknown = matches!(status.code(), Code::Unknown | Code::Internal)
-        || status.message() == status::timed_out().message();
+    let is_unknown =
+        matches!(status.code(), Code::Unknown | Code::Internal) || Cause::of(status) == Some(Cause::TimedOut);
     if is_unknown { Err(Close::Unknown) } else { Ok(refusal(status)) }
 }
 
 /// Returns the error for a request that had no effect.
 pub(super) fn refusal(status: &Status) -> Reply {
     let why = status.message().trim_start_matches("etcdserver: ").trim_start_matches("quorate: ");
-    let is_anonymous = status.message() == status::of_request(&AuthError::UserEmpty.into()).message();
+    let is_anonymous = Cause::of(status) == Some(Cause::Refused(AuthError::UserEmpty.into()));
     Reply::Error(match status.code() {
         code if code == Code::Unauthenticated || is_anonymous => "NOAUTH Authentication required.".into(),
         Code::PermissionDenied => format!("NOPERM {why}"),

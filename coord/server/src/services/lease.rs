@@ -17,7 +17,7 @@ use super::keep_alive;
 use crate::{
     auth::caller::Caller,
     context::Context,
-    status::{mismatch, too_many},
+    status::{Cause, mismatch, too_many},
 };
 
 /// The size limit of a lease request, which holds two numbers at most. A low limit bounds the time that a
@@ -122,7 +122,9 @@ impl Context {
                 Ok(Applied::LeaseGrant(response)) => return Ok(response),
                 Ok(_) => return Err(mismatch()),
                 // The random id (one of 2^63) is in use, probably chosen by a client. Try another.
-                Err(status) if request.id == 0 && status.message() == KvError::LeaseExists.to_string() => {}
+                Err(status)
+                    if request.id == 0
+                        && Cause::of(&status) == Some(Cause::Refused(KvError::LeaseExists)) => {}
                 Err(status) => return Err(status),
             }
         }

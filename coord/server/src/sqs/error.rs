@@ -2,10 +2,10 @@
 
 use http::StatusCode;
 use quorate_coord_api::pb::messaging::{Failure, failure};
-use quorate_coord_machine::{AuthError, KvError};
+use quorate_coord_machine::AuthError;
 use tonic::Status;
 
-use crate::status::too_many;
+use crate::status::Cause;
 
 /// Messages may quote the request, so they are cut to this length.
 const MAX_MESSAGE_CHARS: usize = 512;
@@ -119,13 +119,17 @@ impl From<Status> for Error {
     fn from(status: Status) -> Self {
         let message = status.message();
         let code = match status.code() {
-            tonic::Code::InvalidArgument if message == KvError::from(AuthError::UserEmpty).to_string() => {
+            tonic::Code::InvalidArgument
+                if Cause::of(&status) == Some(Cause::Refused(AuthError::UserEmpty.into())) =>
+            {
                 return Code::MissingAuthenticationToken.with("authentication is enabled: sign the request");
             }
             tonic::Code::InvalidArgument => Code::InvalidParameterValue,
             tonic::Code::Unauthenticated => Code::InvalidClientTokenId,
             tonic::Code::PermissionDenied => Code::AccessDenied,
-            tonic::Code::ResourceExhausted if message == too_many().message() => Code::RequestThrottled,
+            tonic::Code::ResourceExhausted if Cause::of(&status) == Some(Cause::Overloaded) => {
+                Code::RequestThrottled
+            }
             tonic::Code::ResourceExhausted => Code::OverLimit,
             tonic::Code::Unavailable | tonic::Code::FailedPrecondition => Code::ServiceUnavailable,
             _ => Code::InternalFailure,

@@ -36,7 +36,7 @@ use crate::{
     messaging::unix_ms,
     middleware::{intake::Intake, response_budget::ResponsePermit},
     net::connection::Peer,
-    status::{timed_out, too_many},
+    status::{Cause, timed_out, too_many},
 };
 
 /// JSON may spell one byte of a message with six, as in `\u003c`.
@@ -142,7 +142,7 @@ impl Handler {
 
     async fn receive(&self, body: Incoming) -> Result<Bytes> {
         let refused = |status: Status| match status.code() {
-            tonic::Code::ResourceExhausted if status.message() == too_many().message() => status.into(),
+            tonic::Code::ResourceExhausted if Cause::of(&status) == Some(Cause::Overloaded) => status.into(),
             tonic::Code::ResourceExhausted => Code::RequestEntityTooLarge.with(status.message()),
             tonic::Code::DeadlineExceeded => Code::RequestTimeout.with(status.message()),
             _ => Code::SerializationException.with("the request body is incomplete or badly framed"),

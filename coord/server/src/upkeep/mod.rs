@@ -7,7 +7,6 @@
 //! | Module | Job | Runs on |
 //! | --- | --- | --- |
 //! | `view` | Samples the state for the other controllers when it changes | Every node |
-//! | `register` | Registers a new store under its configured id | Every node |
 //! | `address_cache` | Stores the last known member addresses in a file | |
 //! | `alarms` | Raises NOSPACE and CORRUPT | Any node |
 //! | `compaction` | Compacts old revisions | The leader |
@@ -15,24 +14,18 @@
 mod address_cache;
 mod alarms;
 mod compaction;
-mod register;
 #[cfg(test)]
 mod tests;
 mod view;
 
-use std::{num::NonZeroU64, path::PathBuf, sync::Arc, time::Duration};
+use std::{future::pending, num::NonZeroU64, path::PathBuf, sync::Arc, time::Duration};
 
-use quorate::members::{self, Controllers, Peers, Record};
-use quorate_coord_api::pb::command::MemberRecord;
-use quorate_coord_machine::{Command, Machine, NEWEST_VERSION};
+use quorate::members::{self, Controllers, NewStore, Peers, Record};
+use quorate_coord_machine::{Command, Machine};
 use quorate_core::NodeId;
-use quorate_runtime_tokio::Node;
+use quorate_runtime_tokio::{Node, StateMismatch};
 use quorate_transport_quic::QuicTransport;
-use tokio::{
-    sync::{oneshot, watch},
-    task::JoinSet,
-    time::sleep,
-};
+use tokio::{sync::watch, task::JoinSet, time::sleep};
 use tracing::debug;
 
 use crate::{Cluster, Member};
@@ -97,6 +90,27 @@ pub enum Network {
     Quic(Arc<QuicTransport>, Option<Book>),
 }
 
+impl Network {
+    /// Returns the options of the member controllers for a node that reaches `cluster` in this way.
+    pub(crate) fn into_options(self, cluster: &Cluster) -> members::Options {
+        let (peers, book) = match self {
+            Self::None => (Peers::None, None),
+            Self::Kept => (Peers::External, None),
+            Self::Quic(transport, book) => (Peers::Managed(transport), book),
+        };
+        let mut options =
+            members::Options::new(cluster.id, cluster.members.iter().map(record).collect(), peers);
+        if let Some(book) = book {
+            options.cached = book.members().iter().map(record).collect();
+            options.save = Some(Arc::new(move |members| {
+                let book = book.clone();
+                Box::pin(async move { book.save(&members).await })
+            }));
+        }
+        options
+    }
+}
+
 /// The reason why a node must stop: it is not a valid member of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Expelled {
@@ -110,19 +124,13 @@ pub enum Expelled {
         id: NodeId,
     },
     /// The other members do not know the node.
-    #[error(
-        "node {id} is not a member of the cluster, and its peers reject it: add it first \
-         (`quorate member add`) and start it with the assigned id. A removed id cannot be reused"
-    )]
+    #[error("{}", quorate::Stopped::NotAMember(*.id))]
     Unknown {
         /// The node's id.
         id: NodeId,
     },
     /// The node has run as a member before, but its store is now empty.
-    #[error(
-        "node {id} has run before with different data, so it has lost its votes and acknowledged entries. \
-         Remove it (`quorate member remove {id}`) and add it again under a new id"
-    )]
+    #[error("{}", quorate::Stopped::IdReused(*.id))]
     Reborn {
         /// The node's id.
         id: NodeId,
@@ -134,7 +142,7 @@ pub enum Expelled {
 #[derive(Debug)]
 pub struct Upkeep {
     tasks: JoinSet<()>,
-    expelled: watch::Receiver<Option<Expelled>>,
+    expelled: watch::Sender<Option<Expelled>>,
 }
 
 impl Upkeep {
@@ -142,44 +150,33 @@ impl Upkeep {
     #[must_use]
     pub fn start(node: &Node<Machine>, options: Options) -> Self {
         let Options { cluster, network, fresh, max_learners, auto_compaction } = options;
-        let (mut upkeep, ctx) = Self::for_state(node, cluster.id, cluster.quota_bytes, auto_compaction);
-        let (peers, book) = match network {
-            Network::None => (Peers::None, None),
-            Network::Kept => (Peers::External, None),
-            Network::Quic(transport, book) => (Peers::Managed(transport), book),
-        };
-        let mut options =
-            members::Options::new(cluster.id, cluster.members.iter().map(record).collect(), peers);
+        let mut upkeep = Self::for_state(node, cluster.quota_bytes, auto_compaction);
+        let mut options = network.into_options(&cluster);
         options.max_learners = max_learners;
-        if let Some(book) = book {
-            options.cached = book.members().iter().map(record).collect();
-            options.save = Some(Arc::new(move |members| {
-                let book = book.clone();
-                Box::pin(async move { book.save(&members).await })
-            }));
-        }
-        if fresh.is_some() {
-            upkeep.tasks.spawn(register::watch_fence(ctx.clone()));
-        }
-        let own = cluster.members.into_iter().find(|member| member.id == node.id().0);
-        if let (Some(fresh), Some(Member { id, name, peer_urls, client_urls })) = (fresh, own) {
-            let (done, registered) = oneshot::channel();
-            let own = MemberRecord { id, name, peer_urls, client_urls, format: NEWEST_VERSION };
-            upkeep.tasks.spawn(register::run(ctx.clone(), own, fresh, done));
-            options.publish_after = Some(Box::pin(async {
-                if registered.await.is_err() {
-                    std::future::pending::<()>().await;
-                }
-            }));
-        }
-        let (controllers, id) = (Controllers::start(node, options), node.id());
+        let is_fresh = fresh.is_some();
+        options.new_store = fresh.map(|Fresh { again, mark }| {
+            let mut store = NewStore::default();
+            (store.may_be_registered, store.marker) = (again, mark);
+            store
+        });
+        let (controllers, node, id) = (Controllers::start(node, options), node.clone(), node.id());
+        let expel = upkeep.expelled.clone();
         upkeep.tasks.spawn(async move {
-            ctx.expel(match controllers.expelled().await {
-                members::Expelled::Unknown => Expelled::Unknown { id },
-                _ => Expelled::Removed { id },
-            });
+            let why = tokio::select! {
+                biased;
+                expelled = controllers.expelled() => Some(match expelled {
+                    members::Expelled::Unknown => Expelled::Unknown { id },
+                    members::Expelled::IdReused => Expelled::Reborn { id },
+                    _ => Expelled::Removed { id },
+                }),
+                // The runtime stops a new store whose node has had another one.
+                _ = node.stopped(), if is_fresh => {
+                    matches!(node.state_mismatch(), Some(StateMismatch::Lost { .. })).then_some(Expelled::Reborn { id })
+                }
+            };
+            expel.send_replace(why);
             // The controllers run until the caller stops the node.
-            std::future::pending::<()>().await;
+            pending::<()>().await;
         });
         upkeep
     }
@@ -192,37 +189,26 @@ impl Upkeep {
         quota_bytes: u64,
         auto_compaction: Option<AutoCompaction>,
     ) -> Self {
-        Self::for_state(member.raft(), member.cluster_id(), quota_bytes, auto_compaction).0
+        Self::for_state(member.raft(), quota_bytes, auto_compaction)
     }
 
-    fn for_state(
-        node: &Node<Machine>,
-        cluster: u64,
-        quota_bytes: u64,
-        auto_compaction: Option<AutoCompaction>,
-    ) -> (Self, Context) {
-        let (expel, expelled) = watch::channel(None);
-        let ctx = Context { node: node.clone(), cluster, expelled: expel.into() };
+    fn for_state(node: &Node<Machine>, quota_bytes: u64, auto_compaction: Option<AutoCompaction>) -> Self {
+        let ctx = Context { node: node.clone() };
         let mut tasks = JoinSet::new();
         let (views, view) = watch::channel(None);
         tasks.spawn(view::observe(ctx.clone(), views));
         tasks.spawn(alarms::watch_space(ctx.clone(), quota_bytes, view.clone()));
         tasks.spawn(alarms::watch_replicas(ctx.clone()));
         if let Some(compaction) = auto_compaction {
-            tasks.spawn(compaction::run(ctx.clone(), compaction, view));
+            tasks.spawn(compaction::run(ctx, compaction, view));
         }
-        (Self { tasks, expelled }, ctx)
+        Self { tasks, expelled: watch::Sender::default() }
     }
 
     /// Waits until this node is found not to be a valid member, and returns the reason.
     pub async fn expelled(&self) -> Expelled {
-        let mut expelled = self.expelled.clone();
-        let why = expelled.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
-        match why {
-            Some(why) => why,
-            // The tasks ended because the node stopped, and the node reports that reason itself.
-            None => std::future::pending().await,
-        }
+        let why = self.expelled.subscribe().wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
+        why.expect("the sender is alive")
     }
 }
 
@@ -230,8 +216,6 @@ impl Upkeep {
 #[derive(Clone, Debug)]
 struct Context {
     node: Node<Machine>,
-    cluster: u64,
-    expelled: Arc<watch::Sender<Option<Expelled>>>,
 }
 
 impl Context {
@@ -260,10 +244,6 @@ impl Context {
     fn leads(&self) -> bool {
         let leadership = *self.node.leadership().borrow();
         leadership.leader == Some(self.node.id())
-    }
-
-    fn expel(&self, why: Expelled) {
-        self.expelled.send_replace(Some(why));
     }
 }
 

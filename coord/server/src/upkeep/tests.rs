@@ -7,8 +7,6 @@ use tokio::time::timeout;
 
 use super::{view::View, *};
 
-const CLUSTER: u64 = 7;
-
 /// Long enough for a controller that wrongly trusts a stale state to act, since it would do so at once.
 const SOON: Duration = Duration::from_millis(200);
 
@@ -30,7 +28,7 @@ async fn alone() -> Context {
 async fn alone_with(machine: Machine) -> Context {
     let store = MemoryStore::new(Membership::of_voters([NodeId(1)]));
     let node = Node::builder(NodeId(1)).store(store).start(machine).await.unwrap();
-    Context { node, cluster: CLUSTER, expelled: watch::channel(None).0.into() }
+    Context { node }
 }
 
 /// Returns a view of the state, marked as current or stale.

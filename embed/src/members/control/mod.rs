@@ -3,6 +3,7 @@
 //! | Module | Job | Runs on |
 //! | --- | --- | --- |
 //! | `view` | Samples the list for the other tasks when it changes | Every node |
+//! | `register` | Registers a new store under its configured id | Every node |
 //! | `publish` | Publishes this node's record | Every node |
 //! | `reconcile` | Initializes the list and carries out membership requests | The leader |
 //! | `policy` | Decides how to handle a request | |
@@ -14,6 +15,7 @@ mod peers;
 mod policy;
 mod publish;
 mod reconcile;
+mod register;
 pub(crate) mod view;
 
 use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
@@ -28,6 +30,7 @@ pub use client::outcome;
 pub(crate) use client::{Client, UpdateError};
 pub use peers::{Link, PeerControl, addresses};
 pub(crate) use reconcile::without_address;
+pub use register::NewStore;
 
 /// Delay before retrying after a failure.
 const RETRY: Duration = Duration::from_millis(500);
@@ -56,6 +59,8 @@ pub struct Options {
     pub max_learners: usize,
     /// Delays the publication of this node's record until the future completes.
     pub publish_after: Option<BoxFuture<()>>,
+    /// Registers the store before the publication, for a node whose id was configured.
+    pub new_store: Option<NewStore>,
     pub(crate) may_dial: Option<MayDial>,
 }
 
@@ -71,6 +76,7 @@ impl Options {
             save: None,
             max_learners: 1,
             publish_after: None,
+            new_store: None,
             may_dial: None,
         }
     }
@@ -106,6 +112,8 @@ pub enum Expelled {
     Removed,
     /// The node has never seen itself as a member, and its peers reject it.
     Unknown,
+    /// The node has a [new store](Options::new_store), but its id has had one before.
+    IdReused,
 }
 
 /// The background tasks of one node. Dropping this stops them.
@@ -122,8 +130,17 @@ impl Controllers {
     /// Starts the tasks.
     #[must_use]
     pub fn start<M: Registry>(node: &Node<M>, options: Options) -> Self {
-        let Options { cluster, mut configured, peers, cached, save, max_learners, publish_after, may_dial } =
-            options;
+        let Options {
+            cluster,
+            mut configured,
+            peers,
+            cached,
+            save,
+            max_learners,
+            publish_after,
+            new_store,
+            may_dial,
+        } = options;
         let client = Client { node: node.clone(), cluster };
         let own = configured.iter().position(|member| member.id == node.id().0);
         let own = own.map(|at| Record { version: M::VERSION, ..configured.remove(at) });
@@ -135,12 +152,18 @@ impl Controllers {
         let mut tasks = JoinSet::new();
         tasks.spawn(view::observe(client.node.clone(), channels.into()));
         if let Some(own) = own {
-            let publish = publish::run(client.clone(), own, for_publish, expel.clone());
+            let (client, expel) = (client.clone(), expel.clone());
             tasks.spawn(async move {
+                if let Some(store) = new_store
+                    && let Err(why) = register::run(&client, &own, store).await
+                {
+                    expel.send_replace(Some(why));
+                    return;
+                }
                 if let Some(ready) = publish_after {
                     ready.await;
                 }
-                publish.await;
+                publish::run(client, own, for_publish, expel).await;
             });
         }
         let policy = policy::Policy { max_learners, alone: matches!(peers, Peers::None) };

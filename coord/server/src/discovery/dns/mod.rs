@@ -28,7 +28,7 @@ use crate::{
 #[cfg(feature = "fuzz")]
 pub use fuzz::fuzz;
 use reply::Transport;
-pub use zone::Domain;
+pub(crate) use zone::Domain;
 use zone::Zone;
 
 /// The limit on TCP connections. Further ones are closed at once.
@@ -45,12 +45,12 @@ const BACKOFF: Duration = Duration::from_millis(10);
 
 /// The sockets and settings of the DNS listener.
 #[derive(Debug)]
-pub struct Dns {
-    pub udp: UdpSocket,
-    pub tcp: Vec<Listener>,
-    pub domain: Domain,
+pub(crate) struct Dns {
+    pub(crate) udp: UdpSocket,
+    pub(crate) tcp: Vec<Listener>,
+    pub(crate) domain: Domain,
     /// The age of the local state beyond which queries fail.
-    pub max_stale: Duration,
+    pub(crate) max_stale: Duration,
 }
 
 impl Dns {

@@ -43,11 +43,11 @@ const CODES: [(ResponseCode, &str); 7] = [
 
 /// The lowercase labels of a valid domain.
 #[derive(Debug)]
-pub struct Domain(Vec<Vec<u8>>);
+pub(crate) struct Domain(Vec<Vec<u8>>);
 
 impl Domain {
     /// Ignores case, surrounding whitespace, and a dot at either end.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let name = input::trim(text);
         let name = name.strip_suffix('.').unwrap_or(name);
         let name = name.strip_prefix('.').unwrap_or(name);

@@ -8,31 +8,38 @@ use std::{
 };
 
 use quorate_coord_api::support::input;
-use quorate_coord_server::{Listener, Tls};
 use tokio::net::{TcpSocket, UnixListener};
 
-use crate::{Failure, Result, values::List};
+use super::{Error, Result};
+use crate::{Listener, Tls};
 
 /// The TCP listen backlog.
 const BACKLOG: u32 = 1024;
 
 /// Where a listener accepts connections.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Address {
+pub enum Address {
+    /// A TCP port.
     Ip(SocketAddr),
+    /// A Unix socket.
     Unix(PathBuf),
 }
 
 /// A listener, written as in etcd: `http://IP:PORT`, `https://IP:PORT`, `unix://PATH` or `unixs://PATH`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct ListenUrl {
-    pub(crate) address: Address,
-    pub(crate) tls: bool,
+pub struct ListenUrl {
+    /// Where it listens.
+    pub address: Address,
+    /// Whether clients use TLS.
+    pub tls: bool,
 }
 
 impl ListenUrl {
     /// Parses a list of at least one URL, and drops repetitions.
-    pub(crate) fn parse_list(text: &str) -> Result<List<Self>, String> {
+    ///
+    /// # Errors
+    /// If the list is empty, or a URL is invalid.
+    pub fn parse_list(text: &str) -> Result<Vec<Self>, String> {
         let mut urls = Vec::new();
         for item in input::items(text) {
             let url = Self::parse(item)?;
@@ -43,7 +50,7 @@ impl ListenUrl {
         if urls.is_empty() { Err("the list is empty: give at least one URL".to_owned()) } else { Ok(urls) }
     }
 
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, String> {
         let url = input::url(text);
         let (scheme, rest) = url.split_once("://").unwrap_or_default();
         let address = match scheme {
@@ -142,8 +149,8 @@ impl Drop for SocketFiles {
     }
 }
 
-pub(super) fn no_certificate(url: &ListenUrl) -> Failure {
-    Failure::new(format!("{url} needs a server certificate and its key"))
+pub(super) fn no_certificate(url: &ListenUrl) -> Error {
+    Error::new(format!("{url} needs a server certificate and its key"))
 }
 
 fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
@@ -170,9 +177,9 @@ fn remove_stale(path: &Path) -> io::Result<()> {
     }
 }
 
-fn refused(purpose: &str, url: &ListenUrl, error: &io::Error) -> Failure {
+fn refused(purpose: &str, url: &ListenUrl, error: &io::Error) -> Error {
     let kind = if matches!(url.address, Address::Ip(_)) { "TCP" } else { "the Unix socket" };
     let in_use = error.kind() == io::ErrorKind::AddrInUse;
     let hint = if in_use { ": is another node using this address?" } else { "" };
-    Failure::new(format!("can't listen for {purpose} on {kind} {}: {error}{hint}", url.address))
+    Error::new(format!("can't listen for {purpose} on {kind} {}: {error}{hint}", url.address))
 }

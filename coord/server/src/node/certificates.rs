@@ -8,10 +8,6 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use quorate_coord_server::{
-    self as server,
-    expiry::{self, Expiries, Purpose},
-};
 use quorate_transport_quic::pki::read_pem;
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
@@ -21,10 +17,13 @@ use tokio::{
 use tracing::{error, info, warn};
 
 use super::{
-    config::{ClientTls, Tls},
-    plan::{Clients, Plan, Trust},
+    Context as _, Result, Settings,
+    settings::{Certificates, Trust},
 };
-use crate::{Result, failure::Context as _};
+use crate::{
+    Tls, TlsFiles,
+    expiry::{self, Expiries, Purpose},
+};
 
 /// The time between two reads of the files.
 const POLL: Duration = Duration::from_secs(1);
@@ -36,35 +35,31 @@ const EXPIRY_WARNING: i64 = 7 * 86_400;
 const REMINDER: Duration = Duration::from_secs(3_600);
 
 /// Loads the certificates for the client listeners, if there are any.
-pub(super) fn load_clients(clients: &Clients) -> Result<Option<server::Tls>> {
-    let load = |files| server::Tls::load_with(&server_files(files), clients.tls_policy.clone());
-    clients.tls.as_ref().map(load).transpose().context("client TLS certificates")
-}
-
-fn server_files(ClientTls { cert, key, ca }: &ClientTls) -> server::TlsFiles {
-    server::TlsFiles { cert: cert.clone(), key: key.clone(), client_ca: ca.clone() }
+pub(super) fn load_clients(settings: &Settings) -> Result<Option<Tls>> {
+    let load = |files| Tls::load_with(&files, settings.launch.tls_policy.clone());
+    settings.client_tls().map(load).transpose().context("client TLS certificates")
 }
 
 /// Reloads certificates when their files change, and on SIGHUP.
-pub(crate) struct Renewals {
+pub(super) struct Renewals {
     hangup: Signal,
     peers: Option<Files>,
-    clients: Option<(ClientTls, Files)>,
+    clients: Option<(TlsFiles, Files)>,
 }
 
 impl Renewals {
     /// Call this before the certificates are first loaded, so that no change is missed. From now on SIGHUP
     /// does not end the process.
-    pub(crate) fn watch(plan: &Plan) -> Result<Self> {
-        let peers = match plan.trust() {
-            Some(Trust::Certificates(Tls { ca, cert, key })) => {
+    pub(super) fn watch(settings: &Settings) -> Result<Self> {
+        let peers = match settings.trust() {
+            Some(Trust::Certificates(Certificates { ca, cert, key })) => {
                 Some(Files::new(&key, [(Purpose::Peer, &cert), (Purpose::PeerCa, &ca)]))
             }
             Some(Trust::SecretFile(path)) => Some(Files::new(&path, [])),
             Some(Trust::SecretVariable) | None => None,
         };
-        let clients = plan.clients.tls.clone().map(|tls| {
-            let ca = tls.ca.iter().map(|ca| (Purpose::ClientCa, ca));
+        let clients = settings.client_tls().map(|tls| {
+            let ca = tls.client_ca.iter().map(|ca| (Purpose::ClientCa, ca));
             let files = Files::new(&tls.key, [(Purpose::Client, &tls.cert)].into_iter().chain(ca));
             (tls, files)
         });
@@ -74,10 +69,10 @@ impl Renewals {
 
     /// Keeps the credentials of the peer port and `tls` up to date, each independently, and publishes their
     /// expiry times.
-    pub(crate) fn serve(
+    pub(super) fn serve(
         self,
         reload_peers: Option<Reload>,
-        tls: Option<server::Tls>,
+        tls: Option<Tls>,
         expiries: &Expiries,
     ) -> impl Future<Output = ()> + use<> {
         let Self { mut hangup, peers, clients } = self;
@@ -85,7 +80,7 @@ impl Renewals {
             |name, files, reload| Port { name, files, reload, expiries: expiries.clone(), due: vec![] };
         let mut ports = Vec::new();
         if let Some(((config, files), tls)) = clients.zip(tls) {
-            let reload = move || tls.renew(&server_files(&config)).map_err(|error| error.to_string());
+            let reload = move || tls.renew(&config).map_err(|error| error.to_string());
             ports.push(port("clients", files, Box::new(reload) as Reload));
         }
         ports.extend(peers.zip(reload_peers).map(|(files, reload)| port("peers", files, reload)));

@@ -6,33 +6,28 @@ use std::{
     time::Duration,
 };
 
-use quorate_coord_server::discovery::{Dns, Domain};
+use super::{Context as _, Error, Result, Settings, listen::Reserved, protocols};
+use crate::discovery::{Dns, Domain};
 
-use super::{listen::Reserved, protocols::ProtocolArgs};
-use crate::{Failure, Result, failure::Context as _};
-
-const DEFAULT_DOMAIN: &str = "quorate";
-
-/// The default and the minimum of `dns-max-stale`, in seconds.
-const DEFAULT_MAX_STALE: u64 = 3600;
+/// The minimum of `dns-max-stale`, in seconds.
 const MIN_MAX_STALE: u64 = 2;
 
-pub(super) fn validate(args: &ProtocolArgs) -> Result {
-    if args.listen_dns.is_some_and(|address| address.port() == 0) {
-        return Err(Failure::new("listen-dns: give a port other than 0, because UDP and TCP share it"));
+pub(super) fn validate(settings: &Settings) -> Result {
+    if settings.listen_dns.is_some_and(|address| address.port() == 0) {
+        return Err(Error::new("listen-dns: give a port other than 0, because UDP and TCP share it"));
     }
-    domain(args)?;
-    max_stale(args).map(drop)
+    domain(settings)?;
+    max_stale(settings).map(drop)
 }
 
-fn domain(args: &ProtocolArgs) -> Result<Domain> {
-    Domain::parse(args.dns_domain.as_deref().unwrap_or(DEFAULT_DOMAIN)).context("dns-domain")
+fn domain(settings: &Settings) -> Result<Domain> {
+    Domain::parse(&settings.dns_domain).context("dns-domain")
 }
 
-fn max_stale(args: &ProtocolArgs) -> Result<Duration> {
-    match args.dns_max_stale.unwrap_or(DEFAULT_MAX_STALE) {
+fn max_stale(settings: &Settings) -> Result<Duration> {
+    match settings.dns_max_stale {
         seconds @ MIN_MAX_STALE.. => Ok(Duration::from_secs(seconds)),
-        _ => Err(Failure::new(format!(
+        _ => Err(Error::new(format!(
             "dns-max-stale: must be at least {MIN_MAX_STALE} seconds, or DNS would fail during every election"
         ))),
     }
@@ -48,13 +43,13 @@ pub(super) struct ReservedDns {
 
 impl ReservedDns {
     /// Returns `None` if DNS is off.
-    pub(super) fn new(args: &ProtocolArgs) -> Result<Option<Self>> {
-        let Some(address) = args.listen_dns else { return Ok(None) };
+    pub(super) fn new(settings: &Settings) -> Result<Option<Self>> {
+        let Some(address) = settings.listen_dns else { return Ok(None) };
         // While the node starts, a closed port makes resolvers try another node at once. A bound one would
         // make them wait.
         drop(UdpSocket::bind(address).context(cannot_listen(address))?);
-        let tcp = Reserved::new("DNS", args.dns_url().as_slice())?;
-        Ok(Some(Self { address, tcp, domain: domain(args)?, max_stale: max_stale(args)? }))
+        let tcp = Reserved::new("DNS", protocols::dns_url(settings).as_slice())?;
+        Ok(Some(Self { address, tcp, domain: domain(settings)?, max_stale: max_stale(settings)? }))
     }
 
     pub(super) fn listen(self) -> Result<Dns> {

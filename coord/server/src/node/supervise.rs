@@ -20,7 +20,14 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(5500);
 
 /// An event that a node reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Event {
+pub enum Event {
+    /// The node is a member.
+    Member {
+        /// The cluster's id.
+        cluster: u64,
+        /// The node's id.
+        id: u64,
+    },
     /// The node serves clients.
     Ready,
     /// The node learned of a leader, or lost it.
@@ -34,7 +41,7 @@ pub(crate) enum Event {
 
 impl Event {
     /// Writes the event to stdout. Errors are ignored, because the supervisor may have exited.
-    pub(crate) fn report(self) {
+    pub(super) fn report(self) {
         let mut out = io::stdout().lock();
         let _gone = writeln!(out, "{self}").and_then(|()| out.flush());
     }
@@ -43,6 +50,7 @@ impl Event {
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Member { cluster, id } => write!(f, "member {cluster} {id}"),
             Self::Ready => f.write_str("ready"),
             Self::Leader { term, leader } => write!(f, "leader {term} {}", leader.unwrap_or(0)),
         }
@@ -54,14 +62,12 @@ impl FromStr for Event {
 
     fn from_str(line: &str) -> Result<Self, ()> {
         let words: Vec<&str> = line.split(' ').collect();
+        let number = |word: &str| word.parse::<u64>().map_err(drop);
         match words[..] {
+            ["member", cluster, id] => Ok(Self::Member { cluster: number(cluster)?, id: number(id)? }),
             ["ready"] => Ok(Self::Ready),
             ["leader", term, leader] => {
-                let leader = leader.parse().map_err(|_| ())?;
-                Ok(Self::Leader {
-                    term: term.parse().map_err(|_| ())?,
-                    leader: Some(leader).filter(|id| *id > 0),
-                })
+                Ok(Self::Leader { term: number(term)?, leader: Some(number(leader)?).filter(|id| *id > 0) })
             }
             _ => Err(()),
         }
@@ -85,7 +91,7 @@ pub(super) async fn report_leaders(mut leadership: watch::Receiver<Leadership>) 
 
 /// Watches stdin on a dedicated thread. The receiver completes when stdin closes. If the node does not stop
 /// in time after that, the thread exits the process.
-pub(crate) fn supervisor_gone() -> io::Result<oneshot::Receiver<()>> {
+pub(super) fn supervisor_gone() -> io::Result<oneshot::Receiver<()>> {
     let (gone, receiver) = oneshot::channel();
     std::thread::Builder::new().name("supervisor".into()).spawn(move || {
         let mut byte = [0];
@@ -105,6 +111,7 @@ mod tests {
     #[test]
     fn events_round_trip() {
         let events = [
+            Event::Member { cluster: u64::MAX, id: 4 },
             Event::Ready,
             Event::Leader { term: 7, leader: Some(2) },
             Event::Leader { term: u64::MAX, leader: None },

@@ -5,8 +5,7 @@ use tokio::{
     sync::oneshot,
 };
 
-use super::supervise;
-use crate::{Result, failure::Context as _};
+use super::{Context as _, Result, supervise};
 
 /// Listens for SIGTERM, SIGINT and the supervisor's exit.
 pub(super) struct Stop {

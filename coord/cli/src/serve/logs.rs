@@ -2,8 +2,8 @@
 
 use std::{fmt::Debug, io};
 
-use clap::ValueEnum;
 use quorate_coord_api::support::input;
+use quorate_coord_server::node::{Settings, settings::LogFormat};
 use tracing::field::{Field, Visit};
 use tracing_subscriber::{
     EnvFilter, Layer as _, Registry,
@@ -19,45 +19,22 @@ use tracing_subscriber::{
 use super::otel::Otel;
 use crate::{Failure, Result, escape::escape};
 
-/// The format of log lines.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-pub(crate) enum LogFormat {
-    /// Human-readable text
-    #[default]
-    Text,
-    /// One JSON object per line
-    Json,
-}
-
-/// Where a node's logs and traces go.
-#[derive(Debug)]
-pub(crate) struct Logs {
-    pub(crate) format: LogFormat,
-    /// The filter to use if `RUST_LOG` is not set.
-    pub(crate) filter: &'static str,
-    /// The URL of an OpenTelemetry collector.
-    pub(crate) otlp: Option<String>,
-}
-
-impl Default for Logs {
-    fn default() -> Self {
-        Self { format: LogFormat::default(), filter: "info", otlp: None }
-    }
-}
-
 /// Starts logging to stderr. Spans also go to `otel`, regardless of the filter.
 ///
 /// # Errors
 /// If `RUST_LOG` is invalid.
-pub(super) fn start(logs: &Logs, otel: Option<&Otel>) -> Result {
+pub(super) fn start(settings: &Settings, otel: Option<&Otel>) -> Result {
     let wanted = std::env::var("RUST_LOG").unwrap_or_default();
     let directives: Vec<&str> = wanted.split(',').map(input::trim).collect();
-    let filter =
-        EnvFilter::try_new(if directives == [""] { logs.filter.to_owned() } else { directives.join(",") })
-            .map_err(|error| Failure::new(format!("RUST_LOG=\"{wanted}\": {error}")))?;
+    let filter = EnvFilter::try_new(if directives == [""] {
+        settings.launch.log_filter.unwrap_or("info").to_owned()
+    } else {
+        directives.join(",")
+    })
+    .map_err(|error| Failure::new(format!("RUST_LOG=\"{wanted}\": {error}")))?;
     // A closed stderr must not stop the node, so write errors are not reported.
     let layer = fmt::layer::<Registry>().with_writer(io::stderr).log_internal_errors(false);
-    let lines = match logs.format {
+    let lines = match settings.log_format {
         LogFormat::Text => {
             let ansi = io::IsTerminal::is_terminal(&io::stderr());
             layer.fmt_fields(EscapedFields).with_target(false).with_ansi(ansi).boxed()

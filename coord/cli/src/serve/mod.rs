@@ -1,0 +1,219 @@
+//! `quorate serve`: runs one node.
+
+mod flags;
+mod logs;
+mod otel;
+
+use std::env;
+
+use quorate::cluster::FirstStart;
+use quorate_coord_server::node::{
+    self, Settings,
+    settings::{SECRET_VARIABLE, Setting},
+};
+use tracing::warn;
+
+use crate::{Result, admin::etcd::refuse_data_dir};
+use otel::Otel;
+
+pub(crate) use flags::SettingFlags;
+
+const EXAMPLES: &str = "\
+Run the same command on every node and at every start. It forms the cluster once all
+--peers are up, restarts a node, joins a new one, or replaces one that lost its data.
+Nodes authenticate each other with a secret from `quorate secret`, given in
+QUORATE_SECRET or --secret-file, or with certificates for their advertised hosts in
+--ca, --cert and --key. Without --advertise, the node runs alone.
+
+Each setting is also a variable, as in QUORATE_LISTEN_CLIENT, and a key of the --config
+file. A flag overrides a variable, which overrides the file. The variables of --ca,
+--cert and --key start with QUORATE_PEER_. Lists are separated by commas. Paths in the
+file are relative to it, and some of its keys are in tables:
+
+  data = \"store\"
+  advertise = \"a:2380\"
+  peers = [\"a:2380\", \"b:2380\", \"c:2380\"]
+  [tls]                # --ca, --cert, --key
+    ca = \"ca.pem\"
+    cert = \"node.pem\"
+    key = \"node.key\"
+  [client-tls]         # --client-tls-…
+    cert = \"server.pem\"
+    key = \"server.key\"
+  [limits]             # --limit-…
+    connections = 500
+  [auto-compaction]    # --auto-compaction-…
+    retention = \"24h\"
+  [snapshots]          # --snapshot-…; --snapshot-keep is keep-entries
+    entries = 50000
+
+With --id, you assign ids and certificates yourself (see `quorate ca`), and pass
+--bootstrap or --join at the first start. In the file, list each initial member,
+including this node, under [[members]] with its id, peer and client. If such a node
+loses its store, remove the member and add it again under a new id.
+
+Certificates and --secret-file are reloaded within seconds of a change, and at once on
+SIGHUP. If they can't be used, the node logs why and keeps the previous ones. SIGTERM
+and SIGINT (Ctrl-C) stop the node gracefully; a leader first transfers leadership. Under
+systemd, use Type=notify.
+
+By default, clients are served on this machine only and without TLS. They are
+authenticated only after `quorate auth enable`. The client port also serves etcd's
+HTTP/JSON gateway, /version, /health, /livez, /readyz and /metrics, which needs no
+authentication. With --id, metrics need --metrics or --listen-metrics-urls.
+
+RUST_LOG sets the log filter (default: info). RUST_LOG=info,quorate::trace=debug shows
+which trace a log line belongs to. --otlp needs a build with `--features otel`.
+
+--record DIR enables the flight recorder, which is designed to stay on.
+`quorate-sim flight DIR` replays and checks a recording, so attach it to bug reports.
+It contains client data unless --record-redact is set. SIGUSR1 copies it to DIR/dump-N,
+and an abnormal stop leaves a copy in DIR/group-0/kept-N.
+
+Examples:
+  quorate serve --data ./one                             a single node
+  quorate serve --data /var/lib/quorate --secret-file /etc/quorate/secret \\
+      --advertise a:2380 --peers a:2380,b:2380,c:2380    node a of three
+  quorate serve --config node.toml --limit-watches 500000
+  quorate serve --id 1 --cluster 00c0ffee00c0ffee --data ./n1 --bootstrap \\
+      --listen-peer 10.0.0.1:2380 --peer 2=10.0.0.2:2380 --peer 3=10.0.0.3:2380 \\
+      --ca ca.pem --cert n1.pem --key n1.key             by hand: first start";
+
+/// The variables of the other commands, and those that they give to their children.
+const OTHER_VARIABLES: [&str; 9] =
+    ["SECRET", "CONFIG", "ENDPOINTS", "USER", "CACERT", "CERT", "KEY", "FENCING_", "WATCH_"];
+
+/// `quorate serve`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Args {
+    /// With --id: create the store of an initial member. First start only; fails if a store exists
+    #[arg(long)]
+    bootstrap: bool,
+    /// With --id: create the store of a member that was added to a running cluster. First start only
+    #[arg(long, conflicts_with = "bootstrap")]
+    join: bool,
+    /// Stop when stdin closes, and report events on stdout
+    #[arg(long, hide = true)]
+    supervised: bool,
+    #[command(flatten)]
+    flags: SettingFlags,
+}
+
+impl Args {
+    /// Reads and validates the settings.
+    pub(crate) fn settings(self) -> Result<Settings> {
+        let mut settings = self.flags.sources()?.settings()?;
+        let names: Vec<String> =
+            env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned()).collect();
+        settings.launch.notices = unread_variables(&names, settings.id.is_some());
+        settings.launch.has_secret_variable = names.iter().any(|name| name == SECRET_VARIABLE);
+        settings.launch.supervised = self.supervised;
+        settings.launch.first_start =
+            self.bootstrap.then_some(FirstStart::Bootstrap).or(self.join.then_some(FirstStart::Join));
+        settings.validate()?;
+        Ok(settings)
+    }
+}
+
+/// Returns notices about the variables with these names that have no effect. Their values may be secrets.
+fn unread_variables(names: &[String], is_manual: bool) -> Vec<String> {
+    let list = |is_listed: &dyn Fn(&str) -> bool| {
+        let mut found: Vec<&str> = names.iter().map(String::as_str).filter(|name| is_listed(name)).collect();
+        found.sort_unstable();
+        (!found.is_empty()).then(|| found.join(", "))
+    };
+    let etcd = list(&|name| name.starts_with("ETCD_")).map(|names| {
+        format!(
+            "`quorate serve` ignores etcd's variables, including their security settings: {names}; run `quorate etcd` \
+             to apply them"
+        )
+    });
+    let unknown = list(&is_unknown)
+        .map(|names| format!("no setting has these variables, so they are ignored: {names}"));
+    let secret = list(&|name| is_manual && name == SECRET_VARIABLE);
+    let secret = secret.map(|name| format!("{name} is ignored: with an id, peers use certificates"));
+    [etcd, unknown, secret].into_iter().flatten().collect()
+}
+
+fn is_unknown(variable: &str) -> bool {
+    let Some(name) = variable.strip_prefix("QUORATE_") else { return false };
+    // Kubernetes sets such variables for a Service whose name starts with `quorate`.
+    let is_service_link = name.split('_').any(|word| word == "PORT") || name.ends_with("SERVICE_HOST");
+    let is_other = |other: &&str| if other.ends_with('_') { name.starts_with(other) } else { name == *other };
+    !is_service_link
+        && !OTHER_VARIABLES.iter().any(is_other)
+        && Setting::ALL.iter().all(|setting| setting.variable() != variable)
+}
+
+/// Sets up logging, and runs the node.
+pub(crate) async fn run(settings: Settings) -> Result {
+    let otel = settings.otlp.as_ref().map(|endpoint| Otel::new(endpoint, instance(&settings))).transpose()?;
+    logs::start(&settings, otel.as_ref())?;
+    for notice in &settings.launch.notices {
+        warn!("{notice}");
+    }
+    refuse_data_dir(&settings.data)?;
+    let served = node::run(&settings).await;
+    if let Some(otel) = otel {
+        otel.end().await;
+    }
+    Ok(served?)
+}
+
+/// Names the process in traces. An id that the cluster assigns is not known yet.
+fn instance(settings: &Settings) -> String {
+    let name = settings.name.clone().or_else(|| settings.advertise.clone());
+    name.unwrap_or_else(|| format!("node-{}", settings.id.unwrap_or(1)))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Debug, Parser)]
+    struct Alone {
+        #[command(flatten)]
+        args: Args,
+    }
+
+    fn settings(flags: &str) -> Result<Settings> {
+        Alone::parse_from(["serve"].into_iter().chain(flags.split_whitespace())).args.settings()
+    }
+
+    #[test]
+    fn flags_can_be_repeated_bare_or_negative() {
+        let found = settings(
+            "--data d --advertise a:1 --peers a:1,quic://b:2 --peers c:3 --secret-file s --metrics \
+             --quota-backend-bytes -1 --record r --record-redact --record-actions=false",
+        );
+        let found = found.unwrap();
+        assert_eq!(found.peers.join(" "), "quic://a:1 quic://b:2 quic://c:3");
+        assert_eq!((found.metrics, found.quota()), ("127.0.0.1:2381".parse().ok(), u64::MAX));
+        assert!(found.record_redact && !found.record_actions);
+        assert!(settings("--data d --bootstrap").unwrap_err().to_string().contains("need --id"));
+    }
+
+    #[test]
+    fn the_configuration_in_the_help_is_valid() {
+        let shown = EXAMPLES.split("\n\n").find(|part| part.trim_start().starts_with("data =")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("node.toml");
+        std::fs::write(&path, shown).unwrap();
+        let found = settings(&format!("--config {}", path.display())).unwrap();
+        assert_eq!((found.peers.len(), found.limits().connections), (3, 500));
+    }
+
+    #[test]
+    fn a_misspelled_variable_is_reported() {
+        let names = "QUORATE_DATA QUORATE_PEER_CA QUORATE_CERT QUORATE_SECRET QUORATE_PORT_2379_TCP QUORATE_SERVICE_HOST \
+                     QUORATE_CA QUORATE_LIMITS_WATCHES";
+        let notices = unread_variables(&Vec::from_iter(names.split(' ').map(String::from)), false);
+        assert_eq!(
+            notices,
+            ["no setting has these variables, so they are ignored: QUORATE_CA, QUORATE_LIMITS_WATCHES"]
+        );
+    }
+}

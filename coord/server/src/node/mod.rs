@@ -1,0 +1,27 @@
+//! Runs one node as a process: its [`Settings`], its start, its listeners and its signals.
+
+mod automatic;
+mod backups;
+mod certificates;
+pub mod cluster_id;
+#[cfg(feature = "dns")]
+mod dns;
+mod error;
+mod listen;
+mod manual;
+mod protocols;
+mod recording;
+mod run;
+pub mod settings;
+mod stop;
+mod supervise;
+mod systemd;
+pub mod values;
+mod warnings;
+
+pub use error::Error;
+use error::{Context, Result};
+pub use listen::{Address, ListenUrl};
+pub use run::run;
+pub use settings::Settings;
+pub use supervise::Event;

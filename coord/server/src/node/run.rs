@@ -1,0 +1,290 @@
+//! Runs a node and its listeners until the process is asked to stop.
+
+use std::{future::pending, sync::Arc, time::Duration};
+
+use quorate::{
+    Stopped,
+    cluster::{Member, restarting},
+};
+use quorate_coord_machine::Machine;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::{
+    sync::{Mutex, oneshot},
+    task::JoinSet,
+};
+use tracing::{info, warn};
+
+use super::{
+    Context as _, Error, Event, Result, Settings,
+    automatic::Automatic,
+    backups,
+    certificates::{self, Reload, Renewals},
+    listen::Reserved,
+    manual::Manual,
+    protocols::{self, ReservedProtocols},
+    recording::Requests,
+    stop::Stop,
+    supervise, systemd, warnings,
+};
+use crate::{
+    Cluster, Limits, MESSAGE_QUOTA_BYTES, Monitor, Protocols, Serving, TOKEN_LIFETIME, Tls, WATCH_PROGRESS,
+    expiry::Expiries,
+    metrics::{self, Endpoint, Page},
+    upkeep::{Expelled, Upkeep},
+};
+
+/// The shortest interval of watch progress notifications, as in etcd.
+const MIN_WATCH_PROGRESS: Duration = Duration::from_millis(100);
+
+/// Runs a node with [valid](Settings::validate) settings until SIGTERM or SIGINT.
+///
+/// # Errors
+/// If the node can't start, or stops by itself.
+pub async fn run(settings: &Settings) -> Result {
+    let stop = Stop::watch(settings.launch.supervised)?;
+    // Do everything that can reveal a configuration error first, so that no store is created in that case.
+    let reserved = Some(reserve(settings)?);
+    // Install the handler first: opening the store can be slow, and an unhandled SIGUSR1 ends the process.
+    let dumps = Requests::watch(settings)?;
+    let renewals = Renewals::watch(settings)?;
+    let starter = Starter::new(settings)?;
+    let tls = certificates::load_clients(settings)?;
+    let (monitors, _socket_files) =
+        Reserved::new("metrics", &settings.listen_metrics_urls)?.listen(tls.as_ref())?;
+    // Install the metrics recorder first, so that it sees the node's start.
+    let (page, _endpoint) = record_metrics(settings)?;
+    let (expiries, monitor) = (Expiries::default(), Monitor::default());
+    let mut tasks = JoinSet::new();
+    tasks.spawn(renewals.serve(starter.reload(), tls.clone(), &expiries));
+    tasks.spawn(monitor.clone().serve(monitors, page.clone(), settings.hosts()));
+    let limits = connections(settings.limits());
+    let process = Process { settings, starter, reserved, stop, dumps, tls, page, limits, expiries, monitor };
+    let process = Mutex::new(process);
+    restarting(|| async { process.lock().await.run_member().await })
+        .await
+        .map_err(|error| explain(settings, &error))
+}
+
+fn explain(settings: &Settings, error: &quorate::Error) -> Error {
+    let quorate::Error::Stopped(Stopped::Removed(id)) = *error else { return Error::new(error) };
+    let message =
+        if settings.id.is_some() { Expelled::Removed { id }.to_string() } else { error.to_string() };
+    Error { message, exit_code: settings.removed_exit_code }
+}
+
+fn reserve(settings: &Settings) -> Result<(Reserved, ReservedProtocols)> {
+    Ok((Reserved::new("clients", &settings.client_listeners())?, ReservedProtocols::new(settings)?))
+}
+
+/// Installs the metrics recorder if anything serves metrics.
+fn record_metrics(settings: &Settings) -> Result<(Option<Page>, Option<Endpoint>)> {
+    let installed = match settings.metrics {
+        Some(address) => Endpoint::open_for(address, settings.hosts())
+            .map(|endpoint| (Some(endpoint.page()), Some(endpoint))),
+        None if settings.has_metrics() => Page::install().map(|page| (Some(page), None)),
+        None => Ok((None, None)),
+    };
+    installed.map_err(Error::new)
+}
+
+/// Provides a member's identity and peer credentials.
+enum Starter<'a> {
+    Manual(Manual<'a>),
+    Automatic(Automatic<'a>),
+}
+
+impl<'a> Starter<'a> {
+    fn new(settings: &'a Settings) -> Result<Self> {
+        match settings.id.zip(settings.cluster) {
+            Some((id, cluster)) => Manual::new(settings, id, cluster).map(Self::Manual),
+            None => Automatic::new(settings).map(Self::Automatic),
+        }
+    }
+
+    fn reload(&self) -> Option<Reload> {
+        match self {
+            Self::Manual(manual) => manual.reload(),
+            Self::Automatic(automatic) => automatic.reload(),
+        }
+    }
+
+    fn cluster(&self, member: &Member<Machine>) -> Cluster {
+        match self {
+            Self::Manual(manual) => manual.cluster.clone(),
+            Self::Automatic(automatic) => automatic.cluster(member),
+        }
+    }
+
+    /// Returns once the member may serve clients. It is stored in `started` as soon as it runs.
+    async fn start(&self, started: &mut Option<Arc<Member<Machine>>>) -> quorate::Result<()> {
+        match self {
+            Self::Manual(manual) => *started = Some(manual.start().await?),
+            Self::Automatic(automatic) => started.insert(automatic.start().await?).until_joined().await?,
+        }
+        Ok(())
+    }
+}
+
+/// The parts that outlive a member that replaces itself.
+struct Process<'a> {
+    settings: &'a Settings,
+    starter: Starter<'a>,
+    /// The client addresses, until a member has used them.
+    reserved: Option<(Reserved, ReservedProtocols)>,
+    stop: Stop,
+    dumps: Requests,
+    tls: Option<Tls>,
+    page: Option<Page>,
+    limits: Limits,
+    expiries: Expiries,
+    monitor: Monitor,
+}
+
+impl Process<'_> {
+    /// Starts a member, serves clients, and shuts it down. Succeeds if the process is asked to stop.
+    async fn run_member(&mut self) -> quorate::Result<()> {
+        let failed = |error: Error| quorate::Error::Start(error.message);
+        let reserved = self.reserved.take().map_or_else(|| reserve(self.settings), Ok).map_err(failed)?;
+        let mut started = None;
+        let is_ready = tokio::select! {
+            ready = self.starter.start(&mut started) => ready.map(|()| true),
+            why = self.stop.wait() => {
+                info!(%why, "stopped while starting");
+                Ok(false)
+            }
+            never = systemd::extend_timeout() => match never {},
+        };
+        let Some(member) = started else { return is_ready.map(drop) };
+        if !matches!(is_ready, Ok(true)) {
+            member.shutdown().await;
+            return is_ready.map(drop);
+        }
+        let id = member.raft().id();
+        self.page.iter().for_each(|page| page.resume(id.0));
+        let served = self.serve_clients(&member, reserved).await;
+        member.shutdown().await;
+        info!(node = %id, "stopped");
+        let Some(stopped) = served.map_err(failed)? else { return Ok(()) };
+        self.page.iter().for_each(|page| page.retire(id.0));
+        Err(stopped.into())
+    }
+
+    /// Returns why the member has stopped, or `None` if the process is asked to.
+    async fn serve_clients(
+        &mut self,
+        member: &Member<Machine>,
+        reserved: (Reserved, ReservedProtocols),
+    ) -> Result<Option<Stopped>> {
+        let (settings, node) = (self.settings, member.raft());
+        let _upkeep = Upkeep::for_member(member, settings.quota(), settings.auto_compaction()?);
+        let (listeners, _socket_files) = reserved.0.listen(self.tls.as_ref())?;
+        let protocols = reserved.1.listen(self.tls.as_ref())?;
+        let mut tasks = JoinSet::new();
+        self.announce(member, &mut tasks);
+        let _sampler = self.page.as_ref().map(|_| metrics::watch(node.clone(), member.transport()));
+        let _backups = backups::start(settings, node, member.cluster_id());
+        let (quit, quitting) = oneshot::channel::<()>();
+        let served = tokio::spawn(crate::serve_on(
+            node.clone(),
+            self.starter.cluster(member),
+            listeners,
+            self.page.clone(),
+            self.limits,
+            self.serving(protocols, member),
+            async {
+                let _dropped = quitting.await;
+            },
+        ));
+        let chores = async {
+            tokio::join!(self.dumps.serve(node), warnings::open_ports(settings, node));
+            pending().await
+        };
+        let stopped = tokio::select! {
+            biased;
+            why = self.stop.wait() => {
+                info!(node = %node.id(), %why, "stopping");
+                None
+            }
+            stopped = member.stopped() => Some(stopped),
+            never = chores => never,
+        };
+        if !stopped.as_ref().is_some_and(Stopped::is_lost_state) {
+            systemd::notify("STOPPING=1");
+        }
+        let _gone = quit.send(());
+        // In-flight requests get a short grace period before the node aborts them.
+        let served = served.await;
+        if stopped.as_ref().is_none_or(Stopped::is_lost_state) {
+            served.context("serving clients")?.context("serving clients")?;
+        }
+        Ok(stopped)
+    }
+
+    /// Tells the log and the process's manager that clients are served.
+    fn announce(&self, member: &Member<Machine>, tasks: &mut JoinSet<()>) {
+        let (settings, id) = (self.settings, member.raft().id());
+        self.expiries.export_as(id.0);
+        if settings.launch.supervised {
+            Event::Member { cluster: member.cluster_id(), id: id.0 }.report();
+            Event::Ready.report();
+            tasks.spawn(supervise::report_leaders(member.raft().leadership()));
+        }
+        for url in settings.client_listeners() {
+            info!(node = %id, address = %url.address, tls = url.tls, "serving clients");
+        }
+        for (what, url) in ["SQS", "Redis"].iter().zip(protocols::urls(settings)) {
+            url.inspect(
+                |url| info!(node = %id, address = %url.address, tls = url.tls, "serving {what} clients"),
+            );
+        }
+        if let Some(address) = settings.listen_dns {
+            info!(node = %id, %address, "serving DNS");
+        }
+        if let Some(address) = settings.metrics {
+            info!(node = %id, %address, "serving metrics");
+        }
+        for url in &settings.listen_metrics_urls {
+            info!(node = %id, address = %url.address, tls = url.tls, "serving metrics and health checks");
+        }
+        systemd::notify("READY=1");
+    }
+
+    fn serving(&self, protocols: Protocols, member: &Member<Machine>) -> Serving {
+        let settings = self.settings;
+        // As in etcd, 0 selects the default.
+        let ttl = Some(settings.auth_token_ttl).filter(|seconds| *seconds > 0);
+        let progress = Some(settings.watch_progress_notify_interval).filter(|interval| !interval.is_zero());
+        Serving {
+            token_lifetime: ttl.map_or(TOKEN_LIFETIME, Duration::from_secs),
+            watch_progress: progress.map_or(WATCH_PROGRESS, |interval| interval.max(MIN_WATCH_PROGRESS)),
+            expiries: self.expiries.clone(),
+            monitor: self.monitor.clone(),
+            message_quota: Some(settings.quota_message_bytes)
+                .filter(|bytes| *bytes > 0)
+                .unwrap_or(MESSAGE_QUOTA_BYTES),
+            service_prefix: settings.service_prefix.as_str().into(),
+            protocols,
+            hosts: settings.hosts(),
+            transport: member.transport(),
+        }
+    }
+}
+
+/// Raises the open-file limit to its maximum, and caps client connections so that the node keeps enough
+/// descriptors. Refusing clients is better than failing to open a snapshot or to reach peers.
+fn connections(mut limits: Limits) -> Limits {
+    const OWN: u64 = 256;
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    let Some(files) = (if raised.is_ok() { maximum } else { current }) else { return limits };
+    let most = usize::try_from(files.saturating_sub(OWN).max(files / 2)).unwrap_or(usize::MAX).max(1);
+    if limits.connections > most {
+        warn!(
+            files,
+            "limiting client connections to {most} instead of {}: raise the limit on open files",
+            limits.connections
+        );
+    }
+    limits.connections = limits.connections.min(most);
+    limits
+}

@@ -1,0 +1,203 @@
+//! Collects the values of flags, variables and the file. A flag overrides a variable, which overrides the file.
+
+use std::{
+    collections::BTreeMap,
+    ffi::OsString,
+    path::{Path, PathBuf},
+};
+
+use quorate_coord_api::support::input;
+
+use super::{DEFAULT_PEER, Member, Setting, Settings, declare::Form, file};
+use crate::node::{Error, Result};
+
+/// Settings of which a stronger source's hides a weaker source's.
+const ALTERNATIVES: [&str; 2] = ["listen_client", "listen_client_urls"];
+
+/// The unparsed values of a node's settings. Add the sources from the weakest to the strongest.
+#[derive(Debug, Clone, Default)]
+pub struct Sources {
+    values: BTreeMap<&'static str, Value>,
+    file: Option<PathBuf>,
+    /// The file's `[[members]]`.
+    members: Option<Vec<Member>>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Value {
+    pub(super) text: OsString,
+    pub(super) source: Source,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Source {
+    /// `place` names the file and the line, and `line` is its text.
+    File {
+        place: String,
+        line: String,
+    },
+    Variable,
+    Flag,
+}
+
+impl Source {
+    /// Returns the name that `setting` has in this source.
+    fn name(&self, setting: &Setting) -> String {
+        match self {
+            Self::File { .. } => format!("`{}`", setting.key()),
+            Self::Variable => setting.variable(),
+            Self::Flag => format!("--{}", setting.flag()),
+        }
+    }
+
+    fn error(&self, message: String) -> Error {
+        match self {
+            Self::File { place, .. } => Error::new(format_args!("{place}: {message}")),
+            Self::Variable | Self::Flag => Error::usage(message),
+        }
+    }
+}
+
+impl Sources {
+    /// Reads a configuration file.
+    ///
+    /// # Errors
+    /// If the file is unreadable, or has an unknown key or an invalid value. The error names the line.
+    pub fn from_file(path: &Path) -> Result<Self> {
+        let (values, members) = file::read(path)?;
+        let sources = Self { values, file: Some(path.to_owned()), members };
+        // A value must be valid even while another source overrides it.
+        Settings::parse(&sources)?;
+        Ok(sources)
+    }
+
+    /// Adds the environment variables that `lookup` finds.
+    pub fn add_variables(&mut self, lookup: impl Fn(&str) -> Option<OsString>) {
+        for setting in Setting::ALL {
+            let Some(text) = lookup(&setting.variable()) else { continue };
+            let text = text.to_str().map(input::trim).map_or_else(|| text.clone(), OsString::from);
+            self.add(setting.field, Value { text, source: Source::Variable });
+        }
+    }
+
+    /// Adds the flag of the setting `field`.
+    pub fn add_flag(&mut self, field: &'static str, text: impl Into<OsString>) {
+        self.add(field, Value { text: text.into(), source: Source::Flag });
+    }
+
+    fn add(&mut self, field: &'static str, value: Value) {
+        if ALTERNATIVES.contains(&field) {
+            self.values.retain(|other, it| !ALTERNATIVES.contains(other) || it.source == value.source);
+        }
+        self.values.insert(field, value);
+    }
+
+    /// Returns whether any source has the setting `field`.
+    #[must_use]
+    pub fn has(&self, field: &str) -> bool {
+        self.values.contains_key(field)
+    }
+
+    /// Returns whether the file has `[[members]]`.
+    #[must_use]
+    pub const fn has_members(&self) -> bool {
+        self.members.is_some()
+    }
+
+    /// Forgets the setting `field`.
+    pub fn remove(&mut self, field: &str) {
+        self.values.remove(field);
+    }
+
+    /// Parses the values. Call [`Settings::validate`] once the settings are complete.
+    ///
+    /// # Errors
+    /// If a value is invalid, or a setting lacks one that it needs.
+    pub fn settings(&self) -> Result<Settings> {
+        let mut settings = Settings::parse(self)?;
+        self.check_combinations()?;
+        if !self.has("data") {
+            return Err(
+                self.in_file("a data directory is required: set --data <DIR>, QUORATE_DATA or `data`", 2)
+            );
+        }
+        settings.launch.members = self.members(&settings)?;
+        Ok(settings)
+    }
+
+    /// Returns the value of the setting `field`, or else its default.
+    pub(super) fn parse<T>(&self, field: &str, form: &Form<T>) -> Result<Option<T>> {
+        let setting = Setting::of(field);
+        let Some(Value { text, source }) = self.values.get(field) else {
+            return setting
+                .default
+                .map(|default| form.parse(default.as_ref()).map_err(Error::new))
+                .transpose();
+        };
+        let parsed = match source {
+            Source::Variable if text.is_empty() => {
+                Err("it is empty: give it a value, or unset it".to_owned())
+            }
+            _ => form.parse(text),
+        };
+        parsed.map(Some).map_err(|why| {
+            source.error(match source {
+                Source::File { line, .. } => format!("{why} (at `{line}`)"),
+                _ => format!("invalid value '{}' for {}: {why}", text.display(), source.name(setting)),
+            })
+        })
+    }
+
+    fn check_combinations(&self) -> Result {
+        for (field, Value { source, .. }) in &self.values {
+            let setting = Setting::of(field);
+            let name = source.name(setting);
+            if let Some(missing) = setting.needs.iter().find(|needed| !self.has(needed)) {
+                return Err(source.error(format!("{name} needs {}", source.name(Setting::of(missing)))));
+            }
+            if let Some((other, value)) = setting.excludes.iter().find_map(|it| self.values.get_key_value(it))
+            {
+                let other = value.source.name(Setting::of(other));
+                return Err(source.error(format!("{name} cannot be used with {other}")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the initial members of a node with an id.
+    fn members(&self, settings: &Settings) -> Result<Vec<Member>> {
+        let Some(id) = settings.id else {
+            let why = "[[members]] needs `id`; without one, use `advertise` and `peers`";
+            return self.members.as_ref().map_or(Ok(Vec::new()), |_| Err(self.in_file(why, 1)));
+        };
+        let mut members = self.members.clone().filter(|_| settings.peer.is_empty()).unwrap_or_else(|| {
+            let mut all = settings.peer.clone();
+            if all.iter().all(|(other, _)| *other != id) {
+                all.push((id, settings.listen_peer.unwrap_or(DEFAULT_PEER).to_string()));
+            }
+            all.sort_by_key(|(id, _)| *id);
+            all.into_iter().map(|(id, peer)| Member { id, peer, client: None }).collect()
+        });
+        for (id, url) in &settings.client_url {
+            let member = members.iter_mut().find(|member| member.id == *id);
+            let member =
+                member.ok_or_else(|| Error::new(format!("--client-url {id}=…: no --peer has this id")))?;
+            member.client = Some(url.clone());
+        }
+        Ok(members)
+    }
+
+    /// Returns an error that names the file. Without one, it has `exit_code`.
+    fn in_file(&self, why: &str, exit_code: u8) -> Error {
+        match &self.file {
+            Some(file) => Error::new(format_args!("{}: {why}", file.display())),
+            None => Error { exit_code, ..Error::new(why) },
+        }
+    }
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self::parse(&Sources::default()).expect("the defaults are valid")
+    }
+}

@@ -1,0 +1,152 @@
+//! A member whose id the operator assigns. It has no node file, probes no peers, and never replaces itself.
+
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use quorate_core::{GroupId, Membership, NodeId};
+use quorate_runtime_tokio as runtime;
+use quorate_storage_redb::{self as storage, Identity, RedbStore};
+use tokio::task::spawn_blocking;
+use tracing::warn;
+
+use super::{
+    Member, Settings,
+    presence::Presence,
+    system::{self, STORE_CACHE},
+};
+use crate::{
+    Error, Result, Stopped,
+    members::{Expelled, NewStore, Options, Peers, Registry},
+};
+
+/// Exists while the cluster may not know of the store.
+const NEW: &str = "new";
+
+/// Holds the reason why the store must not be used: its id had an earlier one.
+const REFUSED: &str = "refused";
+
+/// The identity of a member that the server's `--id` configures. Not a stable interface.
+#[derive(Debug)]
+pub struct Manual {
+    /// The node's id.
+    pub id: NodeId,
+    /// The cluster's id, the configured members including this node, and the transport, if that is managed.
+    pub members: Options,
+    /// How to create the store. With `None`, it must exist.
+    pub first_start: Option<FirstStart>,
+}
+
+/// How a manually configured member creates its store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FirstStart {
+    /// All configured members are the voters of a new cluster.
+    Bootstrap,
+    /// The node has been added to a running cluster.
+    Join,
+}
+
+pub(crate) async fn start<M: Registry>(
+    manual: Manual,
+    dir: PathBuf,
+    settings: Settings,
+    machine: M,
+    tune: impl FnOnce(runtime::Builder<M>) -> runtime::Builder<M>,
+) -> Result<Member<M>> {
+    let Manual { id, members: mut options, first_start } = manual;
+    let identity = Identity { cluster: options.cluster.into(), node: id };
+    // A mistake must leave no directory behind.
+    let creation =
+        first_start.map(|how| voters(how, id, &options).map(|voters| (how, voters))).transpose()?;
+    if creation.is_none() && !dir.is_dir() {
+        return Err(explain(&dir, &storage::Error::Missing { dir: dir.clone() }));
+    }
+    let presence =
+        Presence::load(settings, system::environment(dir.clone(), None, None, None).await?).await?;
+    // Opening can take seconds, during which the transport must keep answering peers.
+    let path = dir.clone();
+    let opened = spawn_blocking(move || {
+        creation.map_or(Ok(()), |(how, voters)| create(&path, identity, how, voters))?;
+        open(&path, identity)
+    });
+    let store = opened.await.map_err(|error| Error::Start(format!("can't open the store: {error}")))??;
+
+    let mut builder = runtime::Node::builder(id).with_config(presence.settings.config.clone()).store(store);
+    if let Peers::Managed(transport) = &options.peers {
+        builder = builder.transport(transport.clone());
+    }
+    let raft = tune(builder).start(machine).await.map_err(|error| Error::Start(error.to_string()))?;
+    let marker = dir.join(NEW);
+    let noted = fs::metadata(&marker).ok();
+    options.new_store =
+        noted.map(|noted| NewStore { may_be_registered: noted.len() > 0, marker: Some(marker) });
+    options.max_learners = presence.settings.max_learners;
+    Ok(Member::supervised(presence, raft, options, Some(Arc::from(dir))))
+}
+
+/// Returns why an expelled node stops. Marks a store whose id was used before, so that it never starts again.
+pub(super) fn stop_reason(dir: &Path, id: NodeId, expelled: Expelled) -> Stopped {
+    let reason = match expelled {
+        Expelled::Removed => return Stopped::Removed(id),
+        Expelled::Unknown => return Stopped::NotAMember(id),
+        Expelled::IdReused => Stopped::IdReused(id),
+    };
+    if let Err(error) = fs::write(dir.join(REFUSED), format!("{reason}\n")) {
+        warn!(%error, "this store must not be used again, but the marker file can't be written");
+    }
+    reason
+}
+
+/// Returns the voters at the start of the new store's log.
+fn voters(how: FirstStart, id: NodeId, options: &Options) -> Result<Membership> {
+    // A joining node becomes a member only through a membership that the leader replicates.
+    let all = options.configured.iter().map(|member| NodeId(member.id));
+    let voters: Vec<NodeId> = all.filter(|voter| how == FirstStart::Bootstrap || *voter != id).collect();
+    if voters.is_empty() {
+        let why = "members: to join a cluster, list at least one existing member besides this node";
+        return Err(Error::Start(why.into()));
+    }
+    Ok(Membership::of_voters(voters))
+}
+
+fn create(dir: &Path, identity: Identity, how: FirstStart, voters: Membership) -> Result<()> {
+    let marker = dir.join(NEW);
+    let is_empty = || matches!(RedbStore::identity_in(dir), Ok(None));
+    if is_empty() {
+        // Create the marker before the store, so that it survives a crash in between. Truncating it discards what the
+        // node of an earlier store wrote.
+        File::create(&marker)
+            .map_err(|error| Error::Start(format!("can't write {}: {error}", marker.display())))?;
+    }
+    let created =
+        RedbStore::create(dir, identity, &[(GroupId::default(), voters)]).and_then(RedbStore::close);
+    if created.is_err() && is_empty() {
+        let _best_effort = fs::remove_file(&marker);
+    }
+    created.map_err(|error| match error {
+        storage::Error::AlreadyBootstrapped { .. } => {
+            let flag = if how == FirstStart::Join { "--join" } else { "--bootstrap" };
+            Error::Start(format!("{error} (omit {flag} to open it)"))
+        }
+        error => explain(dir, &error),
+    })
+}
+
+fn open(dir: &Path, identity: Identity) -> Result<RedbStore> {
+    if let Ok(why) = fs::read_to_string(dir.join(REFUSED)) {
+        return Err(Error::Start(format!("{}: {}", dir.display(), why.trim())));
+    }
+    let options = storage::Options::default().cache_bytes(STORE_CACHE);
+    RedbStore::open_with(options, dir, identity).map_err(|error| explain(dir, &error))
+}
+
+fn explain(dir: &Path, error: &storage::Error) -> Error {
+    Error::Start(match error {
+        storage::Error::Missing { .. } => format!(
+            "{error} (a first start takes --bootstrap for a new cluster, or --join after `quorate member add`)"
+        ),
+        _ => format!("{}: {error}", dir.display()),
+    })
+}
