@@ -37,6 +37,8 @@
 //! Comments that cite "contract rule N" refer to the full, numbered contract in the repository's
 //! `docs/architecture.md`.
 //!
+//! The module [`driver`] has the rules that need a driver's knowledge, such as those against a node that lost its disk.
+//!
 //! `examples/plain_thread.rs` is a minimal driver built on threads and channels, and the repository's
 //! `docs/event-loop.md` describes a complete one. The `quorate-runtime-tokio` crate is a production driver.
 //!
@@ -58,7 +60,7 @@
 //! | diss. 3.8, 10.2.1 | persist before send | `outbox.rs` |
 //! | diss. 6.2 | check-quorum: a leader without a quorum steps down | `raft.rs` |
 //! | — | quiescence of idle groups | `quiesce.rs` |
-//! | §5.4.3 | evidence that a node lost durable state | `loss.rs` |
+//! | §5.4.3 | evidence that a node lost durable state | `loss.rs`, [`driver`] |
 //!
 //! What the paper calls a cluster configuration is a [`Membership`] here; [`Config`] holds a node's settings.
 //!
@@ -85,6 +87,9 @@
 //!   those followers stop their election timers. In §5.2, heartbeats never stop.
 //! * A leader writes its log in parallel with replicating it, and counts itself towards a majority only for
 //!   entries that are durable locally (diss. 10.2.1).
+//! * A node that its own log has never listed as a member may have been wiped. With a [`driver::Screen`], it votes only
+//!   if a majority of the voters that it knows would grant the candidate a pre-vote.
+//! * With a [`driver::FirstVote`], the first election after a start does not wait for a timeout.
 //!
 //! # Out of scope
 //!
@@ -122,6 +127,7 @@ mod backlog;
 mod change;
 mod collections;
 mod config;
+pub mod driver;
 mod election;
 mod entry;
 mod input;

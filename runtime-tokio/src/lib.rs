@@ -153,7 +153,6 @@ mod feed;
 
 mod host;
 
-mod integrity;
 mod snapshot;
 
 mod transport;
@@ -169,7 +168,7 @@ pub use divergence::{Agreement, Divergence};
 pub use exec::serial::Kind as WorkKind;
 pub use feed::{DEFAULT_BATCH_BYTES, Feed, FeedEntries, FeedError, FeedItem};
 pub use host::{Host, HostBuilder};
-pub use integrity::StateMismatch;
+pub use quorate_core::driver::StateMismatch;
 #[cfg(feature = "record")]
 pub use quorate_core::recording::Payloads;
 #[cfg(feature = "conformance")]

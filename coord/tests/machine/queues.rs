@@ -52,7 +52,9 @@ impl Replica {
         follower.apply_unheard(&entry);
         let reply = self.machine.apply(&entry);
         assert!(follower == self.machine, "the state depends on whether a caller waits");
-        ExecuteResponse::from_reply(quorate_coord::machine::Reply::try_from(bytes::Bytes::from(reply)).unwrap())
+        ExecuteResponse::from_reply(
+            quorate_coord::machine::Reply::try_from(bytes::Bytes::from(reply)).unwrap(),
+        )
     }
 
     pub(crate) fn run(&mut self, queue: &str, action: Action) -> Result<QueueResult, Code> {

@@ -1,5 +1,5 @@
-//! The format in which a run is recorded for step-by-step replay (contract rule 3). This module defines what
-//! a recorder and a replay harness share, and implements neither.
+//! The format in which a run is recorded for step-by-step replay (contract rule 3). [`Recorded`] writes it, and
+//! `quorate-sim flight` replays it.
 //!
 //! A recording is a sequence of *segments*, one per file. A replay can start at any of them.
 //!
@@ -23,6 +23,7 @@
 mod block;
 mod digest;
 mod pack;
+mod recorder;
 
 #[cfg(feature = "replay")]
 use alloc::boxed::Box;
@@ -33,6 +34,7 @@ use crate::{Action, Config, GroupId, Incarnation, Input, Instant, NodeId, Raft, 
 pub(crate) use block::Block;
 pub use digest::Digest;
 pub use pack::{Payloads, pack};
+pub use recorder::{Polls, Recorded};
 
 /// The format version, which is the only one that can be read or written.
 pub const VERSION: u32 = 3;

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{Config, GroupId, Index, NodeId, Raft, Snapshot, StateMachine, Store};
+use quorate_core::{Config, GroupId, Index, NodeId, Raft, Snapshot, StateMachine, Store, driver::Screen};
 use tokio::{runtime::Handle, sync::oneshot};
 use tracing::{info, warn};
 
@@ -30,7 +30,6 @@ use crate::{
         thread::{Alive, track_threads},
     },
     host::{self, GroupSlot, Host, HostBuilder, Open, Opening, SlotError},
-    integrity::VoteGate,
     request::{Shared, Stamp, inbox::Limits},
     snapshot::scrub::DEFAULT_SCRUB_INTERVAL,
     telemetry::metrics::MetricsLevel,
@@ -479,7 +478,7 @@ impl<S: StateMachine> Builder<S> {
             shared.detector.get_or_init(|| detector);
         }
         let mut snapshots =
-            SnapshotManager::new(self.snapshots, &shared, &queues, alive, &recovered, snapshot_bytes)
+            SnapshotManager::new(&self.snapshots, &shared, &queues, alive, &recovered, snapshot_bytes)
                 .scrub_every(self.scrub_interval);
         if let Some(error) = cannot_restore {
             warn!(
@@ -499,7 +498,7 @@ impl<S: StateMachine> Builder<S> {
         let now = host.shared.clock.now();
         #[cfg(feature = "record")]
         let origin = self.recording.map(|recording| (recording, self.config.clone(), recovered.clone()));
-        let vote_gate = VoteGate::unless_member(id, &recovered);
+        let screen = Screen::new(id, &recovered, commit_hint);
         let raft = Raft::new(self.config, recovered, now)?;
         // Start recording only after the core has validated the recovered state.
         #[cfg(feature = "record")]
@@ -526,8 +525,7 @@ impl<S: StateMachine> Builder<S> {
             shared: shared.clone(),
             queues: Queues { store: queues, jobs, quit },
             snapshots,
-            vote_gate,
-            commit_hint,
+            screen,
             applied: at.last.index,
             now,
             shutdown_timeout: self.shutdown_timeout,

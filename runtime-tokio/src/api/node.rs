@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use quorate_core::{
     ChangeOp, Frozen, GroupId, Index, LogId, MembershipChange, NodeId, Outcome, Reclaimed, Snapshot,
-    StateMachine,
+    StateMachine, driver::StateMismatch,
 };
 use tokio::sync::watch;
 
@@ -14,7 +14,6 @@ use crate::telemetry::record::{DumpError, RecordingDump, RecordingStatus};
 use crate::{
     divergence::{Agreement, Divergence},
     feed::Feed,
-    integrity::StateMismatch,
     request::{Retry, Shared, inbox::DriverStatus, pending::AdminOp},
     snapshot::{SnapshotCounts, SnapshotProgress},
     types::{

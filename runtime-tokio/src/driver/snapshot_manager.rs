@@ -11,6 +11,7 @@ use std::{
 use quorate_core::{
     Event, Index, Input, Instant, Mode, NodeId, Raft, Rebase, Recovered, SendId, SendSnapshot, Snapshot,
     StateMachine, Write, WriteSeq,
+    driver::{SnapshotRules, SnapshotSchedule},
 };
 use tokio::task::AbortHandle;
 use tracing::{debug, info, warn};
@@ -24,7 +25,6 @@ use crate::{
         SnapshotEvent, Taken,
         erased::AnySnapshots,
         error::TakeError,
-        policy::LogSize,
         scheduler::SnapshotScheduler,
         take::{Cancel, take},
         transfer::{
@@ -42,8 +42,9 @@ use crate::{
 
 /// The snapshot state of one group.
 pub(crate) struct SnapshotManager {
-    policy: SnapshotPolicy,
-    log: LogSize,
+    policy: SnapshotRules,
+    min_pause: Duration,
+    log: SnapshotSchedule,
     scheduler: Arc<SnapshotScheduler>,
     store: Arc<dyn AnySnapshots>,
     connector: Option<Arc<dyn Connector>>,
@@ -97,7 +98,7 @@ impl Drop for Sending {
 
 impl SnapshotManager {
     pub(crate) fn new<S: StateMachine>(
-        policy: SnapshotPolicy,
+        policy: &SnapshotPolicy,
         shared: &Arc<Shared<S>>,
         queues: &host::StoreQueues,
         alive: Alive,
@@ -106,8 +107,9 @@ impl SnapshotManager {
     ) -> Self {
         let snapshot = recovered.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.last.index);
         Self {
-            policy,
-            log: LogSize::new(recovered.base.index, snapshot, snapshot_bytes, recovered.applied),
+            policy: policy.rules(),
+            min_pause: policy.min_pause,
+            log: SnapshotSchedule::new(recovered.base.index, snapshot, snapshot_bytes, recovered.applied),
             scheduler: shared.host.scheduler.clone(),
             store: shared.monitored(queues.snapshots.clone()),
             connector: shared.connector(),
@@ -246,7 +248,7 @@ impl SnapshotManager {
         let repair = !self.unsupported && self.repairs.repair_due().is_some_and(|due| due <= now);
         let refresh = applied > self.log.snapshot() && std::mem::take(&mut self.refresh);
         if due || repair || refresh || !self.requested.is_empty() {
-            self.log.attempted(elapsed, self.policy.min_pause);
+            self.log.attempted(elapsed, self.min_pause);
             self.take_snapshot(shared);
         }
     }
@@ -296,7 +298,7 @@ impl SnapshotManager {
                 debug!(%node, %group, %error, "snapshot not taken");
             }
             Err(error) => {
-                self.log.attempted(Duration::from_micros(now.0), self.policy.min_pause);
+                self.log.attempted(Duration::from_micros(now.0), self.min_pause);
                 warn!(%node, %group, %error, "snapshot not taken");
             }
         }
@@ -518,8 +520,9 @@ mod tests {
         let task = tokio::spawn(std::future::pending::<()>());
         let sending = Sending { to: NodeId(2), from: Index(100), task: task.abort_handle() };
         SnapshotManager {
-            policy: SnapshotPolicy::default(),
-            log: LogSize::new(Index(0), Index(0), 0, Index(0)),
+            policy: SnapshotRules::default(),
+            min_pause: Duration::ZERO,
+            log: SnapshotSchedule::new(Index(0), Index(0), 0, Index(0)),
             scheduler: SnapshotScheduler::new(
                 SnapshotLimits::default(),
                 Runner::Threads(tokio::runtime::Handle::current()),

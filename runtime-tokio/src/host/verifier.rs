@@ -13,17 +13,16 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_core::{GroupId, NodeId, Store};
+use quorate_core::{
+    GroupId, NodeId, Store,
+    driver::{History, Position, StateMismatch},
+};
 use tokio::{sync::oneshot, time::sleep};
 use tracing::{debug, warn};
 
 use super::{Job, lock};
 use crate::{
     host,
-    integrity::{
-        StateMismatch,
-        history::{History, Origin, Position},
-    },
     transport::{BoxFuture, Handshake, forward::Kind},
     types::error::StopReason,
 };
@@ -63,19 +62,7 @@ impl Verifier {
     /// Reads the history from `store`. Fails if an earlier run fenced the store. The id of this run is
     /// random unless `run` gives it.
     pub(crate) fn load(id: NodeId, run: Option<u64>, store: &impl Store) -> Result<Self, BoxError> {
-        let mut history =
-            store.metadata().map(|bytes| History::decode(&*bytes)).transpose().map_err(|error| {
-                format!(
-                    "its run history is damaged ({error}). Keep this data and replace the node under a new id"
-                )
-            })?;
-        if let Some(history) = &mut history {
-            if let Some(why) = history.fenced(id) {
-                return Err(why.into());
-            }
-            let origin = store.origin().map(|(group, fingerprint)| Origin { group: group.0, fingerprint });
-            history.origin = origin.or(history.origin);
-        }
+        let history = History::load(id, store)?;
         Ok(Self(Arc::new(Inner {
             id,
             // The standard library seeds `RandomState` from the operating system.
@@ -181,7 +168,7 @@ impl Verifier {
                 return;
             };
             if let Some(changed) = changed {
-                if !save(&changed.encode_to_vec()) {
+                if !save(&changed.to_bytes()) {
                     return;
                 }
                 *lock(durable) = changed;
@@ -201,7 +188,9 @@ impl Verifier {
     fn preview<T>(&self, change: &impl Fn(&mut History) -> T) -> Option<(T, Option<History>)> {
         let mut durable = lock(self.0.history.as_ref()?);
         // This flag needs no write of its own.
-        durable.confirmed |= self.0.confirmed.load(Relaxed);
+        if self.0.confirmed.load(Relaxed) {
+            durable.confirm();
+        }
         let mut copy = durable.clone();
         copy.begin(self.0.run);
         let result = change(&mut copy);
@@ -234,15 +223,13 @@ impl Verifier {
 impl Handshake for Verifier {
     fn greeting(&self, peer: NodeId) -> BoxFuture<Result<Bytes, BoxError>> {
         let this = self.clone();
-        Box::pin(
-            async move { this.update(move |history| history.greeting(peer).encode_to_vec().into()).await },
-        )
+        Box::pin(async move { this.update(move |history| history.greeting(peer).to_bytes().into()).await })
     }
 
     fn admit(&self, peer: NodeId, greeting: Bytes) -> BoxFuture<Result<(), BoxError>> {
         let (this, me) = (self.clone(), self.0.id);
         Box::pin(async move {
-            let theirs = History::decode(greeting)?;
+            let theirs = History::from_bytes(&greeting)?;
             let verdict = this.update(move |history| history.admit(me, peer, &theirs)).await?;
             this.report(peer, verdict);
             Ok(verdict?)

@@ -2,7 +2,6 @@
 //!
 //! | module | job |
 //! | --- | --- |
-//! | `policy` | decides when to take a snapshot and how much log to keep; no I/O |
 //! | `take` | writes a point-in-time view of the state to the store |
 //! | `transfer` | sends and receives snapshots over streams |
 //! | `scheduler`, `throttle`, `progress` | concurrency limits, rate limits and progress, shared by a host's groups |
@@ -16,7 +15,6 @@ pub(crate) mod error;
 mod event;
 pub(crate) mod monitor;
 mod pacer;
-pub(crate) mod policy;
 mod progress;
 pub(crate) mod scheduler;
 pub(crate) mod scrub;

@@ -12,7 +12,7 @@
 //! | | `5` (unknown), text |
 //!
 //! Request kind `3` is a report of state hashes; see `divergence`. Kind `4` is a checkpoint of the sender's
-//! run history; see `integrity`.
+//! run history; see [`History`](quorate_core::driver::History).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_core::NodeId;

@@ -33,6 +33,21 @@
 //! Not checked: R2 (no clock is known to be right), R3 to R5, X1 and the state machine, D5 and D6 (the real
 //! contents of a disk), and liveness.
 //!
+//! # The driver's side of the contract
+//!
+//! A breach is reported as `contract`, with the rule's number in `docs/architecture.md`. A recording shows these:
+//!
+//! | rule | breach |
+//! | --- | --- |
+//! | 1 | The time goes back, or the driver keeps stepping without the tick that is due |
+//! | 4, 12 | The applied index decreases, or exceeds what the core has handed out |
+//! | 6 | A receipt is out of order, or one before it was dropped. A write that was not durable shows as D3 |
+//! | 7 | A start does not have a new incarnation |
+//! | 10 | Loaded entries are not those of the log |
+//! | 14 | A token is used while its earlier request is pending |
+//!
+//! It does not show what the driver did with an action, such as the entries that it applied.
+//!
 //! # Recordings that start midway
 //!
 //! The ring overwrites its oldest segments, and a recorder that falls behind leaves a gap. Whatever preceded
@@ -56,6 +71,7 @@
 
 mod actions;
 mod command;
+mod contract;
 mod error;
 mod known;
 mod leader;

@@ -81,7 +81,11 @@ impl Requests {
                 wanted.check_taken(node as usize, raft.membership())?;
             }
             let before = self.open.insert(token, kind);
-            ensure!(before.is_none(), "T1", "request {token} was accepted twice by node {node}");
+            ensure!(
+                before.is_none(),
+                "contract",
+                "rule 14: node {node} uses {token} for two pending requests. Give each its own"
+            );
         }
         if let Some(NodeId(leader)) = raft.leader() {
             self.leaders.insert(leader, raft.term().0);

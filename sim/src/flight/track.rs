@@ -6,7 +6,7 @@ use quorate_core::{
 };
 
 use super::{
-    FlightError, FlightViolation, Totals,
+    FlightError, FlightViolation, Totals, contract,
     known::Known,
     read::{Item, Recording},
     view::{InputSummary, View},
@@ -44,6 +44,7 @@ struct Life {
     steps: u64,
     /// The digest of the actions in this segment.
     digest: Digest,
+    clock: contract::Clock,
     /// The last step, held back from observers until the next poll reveals its actions.
     step: Option<(Instant, Stimulus, Result<(), Rejected>)>,
 }
@@ -197,7 +198,7 @@ impl Track {
         ensure!(
             incarnation > last,
             "contract",
-            "incarnation {incarnation} of node {n} comes after incarnation {last}"
+            "rule 7: node {n} starts as incarnation {incarnation} after incarnation {last}. Call `Store::recover` at each start"
         );
         Ok(())
     }
@@ -291,6 +292,7 @@ impl Track {
         if let Input::Loaded { result: quorate_core::Loaded::Entries(runs), .. } = &input {
             runs.iter().try_for_each(|run| known.note_run(n, None, run))?;
         }
+        life.clock.check(n, &life.raft, now, &input)?;
         let summary = InputSummary::of(&input);
         let asked = view.requests.ask(&input, &life.raft);
         let stimulus = Stimulus::of(&input, id);
@@ -316,11 +318,7 @@ impl Track {
             Err(rejected) => {
                 self.totals.refused += 1;
                 wire.trace.line(at, || format!("n{n} rejects: {rejected}"));
-                let wrongly = matches!(
-                    rejected,
-                    Rejected::BadLoad | Rejected::StaleReceipt | Rejected::BadApplied { .. }
-                );
-                ensure!(!wrongly, "contract", "node {n} rejects a valid input from its driver: {rejected}");
+                contract::check_rejection(n, &rejected)?;
             }
         }
         life.step = Some((now, stimulus, result));
@@ -433,6 +431,7 @@ impl Life {
             segment: head.segment,
             steps: head.steps,
             digest: Digest::default(),
+            clock: contract::Clock::default(),
             step: None,
         }
     }

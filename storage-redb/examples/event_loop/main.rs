@@ -23,7 +23,7 @@ const USAGE: &str = "usage: event_loop NODES COMMAND
 NODES is a comma-separated list of IP:PORT. Node ids are positions in it, from 1.
 
   init ID DIR             Create a node's store, once
-  run ID DIR              Run a node
+  run ID DIR              Run a node, and record it in DIR for `quorate-sim flight`
   register                Open a session and print its id
   add SESSION SEQ AMOUNT  Add to the counter and print the total; SEQ counts from 1
   read                    Print the total, as read by the first node that answers";
@@ -58,7 +58,7 @@ fn run(args: &[&str]) -> Result<()> {
         }
         ["run", id, dir] => {
             let identity = identity(id)?;
-            node::Node::start(identity.node, RedbStore::open(dir, identity)?, nodes)?.run()?;
+            node::Node::start(identity.node, RedbStore::open(dir, identity)?, dir.as_ref(), &nodes)?.run()?;
         }
         ["register"] => println!("{}", client::register(&addresses)?),
         ["add", session, seq, amount] => {

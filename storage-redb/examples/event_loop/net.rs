@@ -15,9 +15,11 @@ use quorate_storage_redb::RedbSnapshots;
 
 use crate::{Result, node::Event, snapshots};
 
-/// The sender's id and a Raft message. It has no response.
+/// The sender's id and its greeting. The response is the receiver's greeting. Peers start each connection with this.
+const HELLO: u8 = 4;
+/// A Raft message. It has no response.
 const MESSAGE: u8 = 0;
-/// The sender's id, then a [snapshot transfer](snapshots::send).
+/// The offer of a [snapshot transfer](snapshots::send).
 pub(crate) const SNAPSHOT: u8 = 1;
 /// A session command. The response is a session reply.
 pub(crate) const PROPOSE: u8 = 2;
@@ -55,20 +57,41 @@ pub(crate) fn read_frame(stream: &mut TcpStream) -> Result<Bytes> {
     Ok(body.into())
 }
 
-/// Starts a thread that sends messages to one peer. It drops those that it cannot send, as Raft allows.
-pub(crate) fn spawn_sender(from: NodeId, to: SocketAddr) -> SyncSender<Message> {
-    let (queue, messages) = sync_channel::<Message>(256);
-    thread::spawn(move || {
-        let mut connection = None;
-        for message in messages {
-            let message = wire::encode(&message).into_bytes();
-            connection = connection.or_else(|| connect(to).ok()).and_then(|mut stream| {
-                write_frame(&mut stream, &[&[MESSAGE], &from.0.to_le_bytes(), &message]).ok()?;
-                Some(stream)
-            });
-        }
-    });
-    queue
+/// What a thread needs to connect to one peer.
+#[derive(Clone)]
+pub(crate) struct Dialer {
+    pub(crate) from: NodeId,
+    pub(crate) to: NodeId,
+    pub(crate) address: SocketAddr,
+    pub(crate) events: SyncSender<Event>,
+}
+
+impl Dialer {
+    /// Connects, and exchanges greetings. Fails if either node has lost state.
+    pub(crate) fn connect(&self) -> Result<TcpStream> {
+        let mut stream = connect(self.address)?;
+        let greeting = ask(&self.events, |reply| Event::Greet(self.to, reply))?;
+        write_frame(&mut stream, &[&[HELLO], &self.from.0.to_le_bytes(), &greeting])?;
+        let theirs = read_frame(&mut stream)?;
+        ask(&self.events, |reply| Event::Admit(self.to, theirs, reply))?;
+        Ok(stream)
+    }
+
+    /// Starts a thread that sends messages. It drops those that it cannot send, as Raft allows.
+    pub(crate) fn spawn_sender(self) -> SyncSender<Message> {
+        let (queue, messages) = sync_channel::<Message>(256);
+        thread::spawn(move || {
+            let mut connection = None;
+            for message in messages {
+                let message = wire::encode(&message).into_bytes();
+                connection = connection.or_else(|| self.connect().ok()).and_then(|mut stream| {
+                    write_frame(&mut stream, &[&[MESSAGE], &message]).ok()?;
+                    Some(stream)
+                });
+            }
+        });
+        queue
+    }
 }
 
 /// Starts a thread that accepts connections from peers and clients.
@@ -87,28 +110,32 @@ pub(crate) fn listen(address: SocketAddr, events: SyncSender<Event>, store: Redb
 
 fn serve(mut stream: TcpStream, events: &SyncSender<Event>, store: &RedbSnapshots) -> Result<()> {
     configure(&stream)?;
+    let mut peer = None;
     loop {
         let mut frame = read_frame(&mut stream)?;
-        match frame.try_get_u8()? {
-            MESSAGE => {
+        match (frame.try_get_u8()?, peer) {
+            (HELLO, None) => {
                 let from = NodeId(frame.try_get_u64_le()?);
-                events.send(Event::Message(from, wire::decode(&frame)?))?;
+                // Even a peer that is refused gets the greeting, from which it learns why.
+                write_frame(&mut stream, &[&ask(events, |reply| Event::Greet(from, reply))?])?;
+                ask(events, |reply| Event::Admit(from, frame, reply))?;
+                peer = Some(from);
             }
-            SNAPSHOT => {
-                let from = NodeId(frame.try_get_u64_le()?);
+            (MESSAGE, Some(from)) => events.send(Event::Message(from, wire::decode(&frame)?))?,
+            (SNAPSHOT, Some(from)) => {
                 let message = snapshots::receive(store, frame, &mut stream)
                     .inspect_err(|error| eprintln!("cannot receive a snapshot from node {from}: {error}"))?;
                 events.send(Event::Message(from, message))?;
                 write_frame(&mut stream, &[])?;
             }
-            PROPOSE => write_frame(&mut stream, &[&ask(events, |reply| Event::Propose(frame, reply))?])?,
-            READ => write_frame(&mut stream, &[&ask(events, Event::Read)?])?,
-            kind => return Err(format!("unknown request kind {kind}").into()),
+            (PROPOSE, _) => write_frame(&mut stream, &[&ask(events, |reply| Event::Propose(frame, reply))?])?,
+            (READ, _) => write_frame(&mut stream, &[&ask(events, Event::Read)?])?,
+            (kind, _) => return Err(format!("unexpected request kind {kind}").into()),
         }
     }
 }
 
-/// Passes a client's request to the event loop and waits for the reply.
+/// Passes a request to the event loop and waits for the reply.
 fn ask(events: &SyncSender<Event>, request: impl FnOnce(Sender<Bytes>) -> Event) -> Result<Bytes> {
     let (reply, replied) = channel();
     events.send(request(reply))?;

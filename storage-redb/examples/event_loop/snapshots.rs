@@ -1,23 +1,22 @@
 //! Moves snapshot data between the state machine, the store and peers. The core never sees this data.
 
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpStream;
 
 use bytes::{Buf, Bytes};
 use quorate_core::{
-    Body, LogId, Message, NodeId, Sink, Snapshot, SnapshotInfo, SnapshotReader, SnapshotWriter, Snapshots,
-    Source, StateMachine, wire,
+    Body, LogId, Message, Sink, Snapshot, SnapshotInfo, SnapshotReader, SnapshotWriter, Snapshots, Source,
+    StateMachine, wire,
 };
 use quorate_storage_redb::{RedbSnapshotReader, RedbSnapshotWriter, RedbSnapshots};
 
 use crate::{GROUP, Result, net};
 
-/// Writes the state to the store, durably.
-pub(crate) fn take(store: &RedbSnapshots, at: &Snapshot, machine: &impl StateMachine) -> Result<()> {
+/// Writes the state to the store, durably, and returns its size.
+pub(crate) fn take(store: &RedbSnapshots, at: &Snapshot, machine: &impl StateMachine) -> Result<u64> {
     let frozen = machine.freeze().ok_or("the state machine does not support snapshots")?;
     let mut writer = Writer(store.take(GROUP, at)?);
     frozen.write(&mut writer)?;
-    writer.0.publish()?;
-    Ok(())
+    Ok(writer.0.publish()?.bytes)
 }
 
 /// Replaces the state with a snapshot from the store.
@@ -29,13 +28,12 @@ pub(crate) fn restore(store: &RedbSnapshots, last: LogId, machine: &mut impl Sta
 ///
 /// The sender offers the size, the checksum and the message. The receiver answers with the offset that it
 /// needs, which resumes an interrupted transfer, and acknowledges the data with an empty frame.
-pub(crate) fn send(store: &RedbSnapshots, from: NodeId, to: SocketAddr, message: &Message) -> Result<()> {
-    let mut stream = net::connect(to)?;
+pub(crate) fn send(store: &RedbSnapshots, peer: &net::Dialer, message: &Message) -> Result<()> {
+    let mut stream = peer.connect()?;
     let mut reader = Reader::open(store, offered(message)?.last)?;
     let SnapshotInfo { bytes, checksum, .. } = *reader.snapshot.info();
     let message = wire::encode(message).into_bytes();
-    let offer: [&[u8]; 5] =
-        [&[net::SNAPSHOT], &from.0.to_le_bytes(), &bytes.to_le_bytes(), &checksum.to_le_bytes(), &message];
+    let offer: [&[u8]; 4] = [&[net::SNAPSHOT], &bytes.to_le_bytes(), &checksum.to_le_bytes(), &message];
     net::write_frame(&mut stream, &offer)?;
     reader.offset = net::read_frame(&mut stream)?.try_get_u64_le()?;
     let mut chunk = vec![0; 64 * 1024];

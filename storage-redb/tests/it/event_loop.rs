@@ -5,7 +5,7 @@ use std::{
     fs::{self, File},
     net::{Ipv4Addr, TcpListener},
     path::Path,
-    process::{self, Child, Command},
+    process::{self, Child, Command, Stdio},
 };
 
 fn example(nodes: &str, args: &[&str]) -> Command {
@@ -93,4 +93,27 @@ fn three_processes_survive_kills_and_apply_each_command_once() {
     for log in (0..3).map(log) {
         assert!(log.contains("restored the local snapshot"), "{log}");
     }
+}
+
+#[test]
+fn a_wiped_node_is_refused_also_at_its_next_start() {
+    let (dir, addresses) = (tempfile::tempdir().unwrap(), free_addresses());
+    let nodes = addresses.join(",");
+    let store = |id| dir.path().join(id).to_str().unwrap().to_owned();
+    let [_one, _two, three] = ["1", "2", "3"].map(|id| {
+        output(&nodes, &["init", id, &store(id)]);
+        Process(example(&nodes, &["run", id, &store(id)]).stdout(Stdio::null()).spawn().unwrap())
+    });
+    let session = output(&nodes, &["register"]);
+    assert_eq!(output(&addresses[2], &["read"]), "0", "node 3 has met a leader");
+    drop(three);
+    fs::remove_dir_all(store("3")).unwrap();
+    output(&nodes, &["init", "3", &store("3")]);
+
+    // At the second start it has no peers to tell it.
+    for nodes in [&nodes, &free_addresses().join(",")] {
+        let run = example(nodes, &["run", "3", &store("3")]).output().unwrap();
+        assert!(String::from_utf8_lossy(&run.stderr).contains("node 3 has lost state"), "{run:?}");
+    }
+    assert_eq!(output(&nodes, &["add", &session, "1", "7"]), "7");
 }

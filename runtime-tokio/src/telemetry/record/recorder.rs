@@ -4,7 +4,7 @@ use std::{mem, sync::Arc, thread};
 
 use quorate_core::{
     Action, Config, Input, Instant, Raft, Recovered,
-    recording::{Digest, Ended, Head, NoteRef, Origin, Payloads, Polled, pack},
+    recording::{Ended, Head, NoteRef, Origin, Payloads, Polls, pack},
 };
 
 use super::queue::{RecordQueue, Waiting};
@@ -30,12 +30,7 @@ pub(crate) struct Recorder {
     lost: bool,
     /// Steps since the node started, including dropped ones.
     steps: u64,
-    /// Whether anything has happened since the action queue was last found empty.
-    dirty: bool,
-    /// Actions polled since the last note about them.
-    count: u64,
-    /// The digest of all actions in this segment.
-    digest: Digest,
+    polls: Polls,
 }
 
 impl Recorder {
@@ -58,9 +53,7 @@ impl Recorder {
             begin_bytes: 0,
             lost: false,
             steps: 0,
-            dirty: false,
-            count: 0,
-            digest: Digest::default(),
+            polls: Polls::default(),
         };
         recorder.begin(Origin::Start(config, recovered));
         recorder
@@ -70,12 +63,10 @@ impl Recorder {
     pub(crate) fn step(&mut self, now: Instant, input: &Input) {
         self.steps += 1;
         self.head.now = now;
-        self.dirty = true;
         if self.lost {
             return self.miss();
         }
-        // The input arrives while actions are being polled, and a replay needs its exact position.
-        let before = (self.count > 0).then(|| self.polls(true));
+        let before = self.polls.before_step();
         self.put(|note, waiting| {
             if let Some(polled) = before {
                 note(&NoteRef::Polled(polled), waiting);
@@ -87,28 +78,15 @@ impl Recorder {
 
     /// Records a poll of the action queue.
     pub(crate) fn polled(&mut self, raft: &Raft, action: Option<&Action>) {
-        match action {
-            Some(action) => {
-                self.dirty = true;
-                if self.lost {
-                    return;
-                }
-                self.count += 1;
-                self.digest.action(action);
-                if self.actions {
-                    self.put(|note, waiting| note(&NoteRef::Action(action), waiting));
-                }
-            }
-            // Polling an empty queue again changes nothing.
-            None if !self.dirty && !self.lost => {}
-            None => {
-                self.dirty = false;
-                if !self.lost {
-                    let polled = self.polls(false);
-                    self.put(|note, waiting| note(&NoteRef::Polled(polled), waiting));
-                }
+        if self.lost {
+            if action.is_none() {
                 self.begin_another(raft);
             }
+        } else if let Some(polled) = self.polls.polled(action) {
+            self.put(|note, waiting| note(&NoteRef::Polled(polled), waiting));
+            self.begin_another(raft);
+        } else if let Some(action) = action.filter(|_| self.actions) {
+            self.put(|note, waiting| note(&NoteRef::Action(action), waiting));
         }
     }
 
@@ -141,8 +119,7 @@ impl Recorder {
             self.head.unix_us = clock::wall();
         }
         self.head.steps = self.steps;
-        self.digest = Digest::default();
-        self.count = 0;
+        self.polls = Polls::default();
         self.bytes = 0;
         let head = self.head.clone();
         self.put(|_, waiting| {
@@ -153,11 +130,6 @@ impl Recorder {
             waiting.begin_bytes += waiting.notes.len() - waiting.begins.last().copied().unwrap_or_default();
         });
         self.begin_bytes = self.bytes;
-    }
-
-    /// Returns the polls since the last such note. `more` means that the queue has not been found empty yet.
-    const fn polls(&mut self, more: bool) -> Polled {
-        Polled { count: mem::replace(&mut self.count, 0), more, digest: self.digest.value().to_le_bytes() }
     }
 
     /// Adds notes unless the queue is full.
@@ -190,9 +162,9 @@ impl Drop for Recorder {
         if self.lost {
             self.put(|note, waiting| note(&NoteRef::End(Ended::Gap), waiting));
         } else {
-            let polled = self.polls(true);
+            let polled = self.polls.before_step();
             self.put(|note, waiting| {
-                if polled.count > 0 {
+                if let Some(polled) = polled {
                     note(&NoteRef::Polled(polled), waiting);
                 }
                 note(&NoteRef::End(Ended::Stopped), waiting);

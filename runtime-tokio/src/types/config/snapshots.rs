@@ -2,6 +2,8 @@
 
 use std::{num::NonZeroU64, time::Duration};
 
+use quorate_core::driver::SnapshotRules;
+
 #[cfg(feature = "serde")]
 use super::text;
 
@@ -48,16 +50,28 @@ pub struct SnapshotPolicy {
 
 impl Default for SnapshotPolicy {
     fn default() -> Self {
+        let SnapshotRules {
+            automatic,
+            entries,
+            bytes,
+            size_percent,
+            keep_entries,
+            keep_bytes,
+            hold_bytes,
+            piece_bytes,
+            ..
+        } = SnapshotRules::default();
+        let min_pause = Duration::from_secs(10);
         Self {
-            automatic: true,
-            entries: 100_000,
-            bytes: 64 << 20,
-            size_percent: 50,
-            min_pause: Duration::from_secs(10),
-            keep_entries: 10_000,
-            keep_bytes: 16 << 20,
-            hold_bytes: 1 << 30,
-            piece_bytes: 1 << 20,
+            automatic,
+            entries,
+            bytes,
+            size_percent,
+            min_pause,
+            keep_entries,
+            keep_bytes,
+            hold_bytes,
+            piece_bytes,
         }
     }
 }
@@ -79,6 +93,16 @@ impl SnapshotPolicy {
     #[must_use]
     pub fn manual() -> Self {
         Self { automatic: false, ..Self::default() }
+    }
+
+    /// Returns the part that the core decides on.
+    pub(crate) fn rules(&self) -> SnapshotRules {
+        let mut rules = SnapshotRules::default();
+        (rules.automatic, rules.entries, rules.bytes) = (self.automatic, self.entries, self.bytes);
+        (rules.keep_entries, rules.keep_bytes) = (self.keep_entries, self.keep_bytes);
+        (rules.size_percent, rules.hold_bytes, rules.piece_bytes) =
+            (self.size_percent, self.hold_bytes, self.piece_bytes);
+        rules
     }
 
     /// Validates the policy.
@@ -221,6 +245,18 @@ mod tests {
             let error = bad.validate().unwrap_err();
             assert_eq!(error.field, field);
             assert!(error.to_string().contains(field), "{error}");
+        }
+    }
+
+    #[test]
+    fn zeros_are_refused() {
+        assert_eq!(SnapshotPolicy::default().validate(), Ok(()));
+        for (bad, field) in [
+            (SnapshotPolicy { entries: 0, ..SnapshotPolicy::default() }, "entries"),
+            (SnapshotPolicy { bytes: 0, ..SnapshotPolicy::default() }, "bytes"),
+            (SnapshotPolicy { piece_bytes: 0, ..SnapshotPolicy::default() }, "piece_bytes"),
+        ] {
+            assert_eq!(bad.validate().unwrap_err().field, field);
         }
     }
 }

@@ -83,7 +83,7 @@ impl Reader<'_> {
                     );
                 }
                 (None, DeValue::Table(table)) if keys_in(&inner).next().is_some() => {
-                    self.table(&inner, table)?
+                    self.table(&inner, table)?;
                 }
                 (None, _) => {
                     return Err(text_file::describe(self.text, name.span().start, &unknown(prefix, &key)));

@@ -1,21 +1,22 @@
-//! The run history: what a store remembers of its own runs and of its peers' runs. No I/O.
+//! The run history: what a store remembers of its own runs and of its peers' runs.
 //!
 //! A run lasts from a host's start to its stop and has a random id. A node reveals a position in its history
 //! only after that position is durable. So if a peer remembers a position that the node lacks, the node has
 //! lost state.
 
-use std::collections::BTreeMap;
+use alloc::{collections::BTreeMap, format, vec::Vec};
 
-use quorate_core::NodeId;
+use prost::Message as _;
 
 use super::StateMismatch;
+use crate::{NodeId, StateError, Store};
 
 /// How many runs a store remembers. For older runs only the store's identity is compared.
 const MAX_RUNS: usize = 256;
 
 /// A position in one store's history.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub(crate) struct Position {
+pub struct Position {
     /// The id of the store's first run.
     #[prost(fixed64, tag = "1")]
     store: u64,
@@ -29,13 +30,13 @@ pub(crate) struct Position {
     checkpoint: u64,
 }
 
-/// The state that a group started from: see [`Store::origin`](quorate_core::Store::origin).
+/// The state that a group started from: see [`Store::origin`](crate::Store::origin).
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub(crate) struct Origin {
+struct Origin {
     #[prost(uint64, tag = "1")]
-    pub(crate) group: u64,
+    group: u64,
     #[prost(fixed64, tag = "2")]
-    pub(crate) fingerprint: u64,
+    fingerprint: u64,
 }
 
 /// Why a store must not be used again.
@@ -49,9 +50,16 @@ struct Fence {
     incomplete_leader: bool,
 }
 
-/// Stored as the store's metadata. With `peers` reduced to the receiver, it is also the handshake's greeting.
+/// What a store remembers of its own runs and of its peers' runs (decision 34). It is the store's
+/// [metadata](Store::metadata), and **each change must be durable before anything that depends on it is sent**.
+///
+/// 1. At each start, [`load`](History::load) it and [`begin`](History::begin) a run.
+/// 2. On each new connection, both nodes send their [`greeting`](History::greeting) and [`admit`](History::admit) the
+///    other's. Step no message from a connection until that has succeeded.
+/// 3. To also detect a copy of a running node, take a [`checkpoint`](History::checkpoint) some seconds after a commit, and
+///    send the new [`position`](History::position) to the peers, which [`advance`](History::advance) to it.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct History {
+pub struct History {
     /// The last position of each run, oldest first.
     #[prost(message, repeated, tag = "1")]
     runs: Vec<Position>,
@@ -59,17 +67,55 @@ pub(crate) struct History {
     #[prost(btree_map = "uint64, message", tag = "2")]
     peers: BTreeMap<u64, Position>,
     #[prost(message, optional, tag = "3")]
-    pub(crate) origin: Option<Origin>,
+    origin: Option<Origin>,
     /// Whether this node has seen an entry commit, which means that a quorum shares its origin.
     #[prost(bool, tag = "4")]
-    pub(crate) confirmed: bool,
+    confirmed: bool,
     #[prost(message, optional, tag = "5")]
     fence: Option<Fence>,
 }
 
 impl History {
-    /// Appends `run`, unless it is already the current run.
-    pub(crate) fn begin(&mut self, run: u64) {
+    /// Reads the history of `node` from its store. Returns `None` if the store keeps no metadata.
+    ///
+    /// # Errors
+    /// A [`StateMismatch`] if an earlier run has fenced the store, or another error if the history is damaged.
+    pub fn load(node: NodeId, store: &impl Store) -> Result<Option<Self>, StateError> {
+        let Some(bytes) = store.metadata() else { return Ok(None) };
+        let mut history = Self::from_bytes(&bytes).map_err(|error| {
+            format!(
+                "its run history is damaged ({error}). Keep this data and replace the node under a new id"
+            )
+        })?;
+        if let Some(why) = history.fenced(node) {
+            return Err(why.into());
+        }
+        let origin = store.origin().map(|(group, fingerprint)| Origin { group: group.0, fingerprint });
+        history.origin = origin.or(history.origin);
+        Ok(Some(history))
+    }
+
+    /// Decodes a history or a greeting.
+    ///
+    /// # Errors
+    /// If `bytes` is neither.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, StateError> {
+        Self::decode(bytes).map_err(|error| format!("{error}").into())
+    }
+
+    /// Encodes it for [`Store::set_metadata`], or as a greeting.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
+
+    /// Notes that this node has seen an entry commit, so that it refuses a peer with another [origin](Store::origin).
+    pub const fn confirm(&mut self) {
+        self.confirmed = true;
+    }
+
+    /// Appends `run`, a random number, unless it is already the current run.
+    pub fn begin(&mut self, run: u64) {
         let (store, number) = match self.position() {
             Some(last) if last.run == run => return,
             Some(last) => (last.store, last.number.saturating_add(1)),
@@ -79,35 +125,42 @@ impl History {
         self.runs.drain(..self.runs.len().saturating_sub(MAX_RUNS));
     }
 
-    pub(crate) fn position(&self) -> Option<Position> {
+    /// Returns the current position, once a run has begun.
+    #[must_use]
+    pub fn position(&self) -> Option<Position> {
         self.runs.last().copied()
     }
 
-    pub(crate) fn checkpoint(&mut self) {
+    /// Advances the position within the current run.
+    pub fn checkpoint(&mut self) {
         if let Some(position) = self.runs.last_mut() {
             position.checkpoint = position.checkpoint.saturating_add(1);
         }
     }
 
     /// Records a checkpoint of a peer's admitted run. Checkpoints may arrive late or out of order.
-    pub(crate) fn advance(&mut self, peer: NodeId, position: Position) {
+    pub fn advance(&mut self, peer: NodeId, position: Position) {
         if let Some(seen) = self.peers.get_mut(&peer.0).filter(|seen| seen.run == position.run) {
             seen.checkpoint = seen.checkpoint.max(position.checkpoint);
         }
     }
 
-    pub(crate) fn peers(&self) -> Vec<NodeId> {
+    /// Returns the peers that were ever admitted.
+    #[must_use]
+    pub fn peers(&self) -> Vec<NodeId> {
         self.peers.keys().copied().map(NodeId).collect()
     }
 
-    pub(crate) fn greeting(&self, peer: NodeId) -> Self {
+    /// Returns the part of the history that `peer` checks.
+    #[must_use]
+    pub fn greeting(&self, peer: NodeId) -> Self {
         let mut greeting = self.clone();
         greeting.peers.retain(|id, _| *id == peer.0);
         greeting
     }
 
     /// Marks the store as unusable. The first reason is kept.
-    pub(crate) fn fence(&mut self, why: StateMismatch) {
+    pub fn fence(&mut self, why: StateMismatch) {
         let (witness, origin, incomplete_leader) = match why {
             StateMismatch::Lost { witness, .. } => (witness, false, false),
             StateMismatch::Origin { witness, .. } => (witness, true, false),
@@ -116,8 +169,9 @@ impl History {
         self.fence.get_or_insert(Fence { witness: witness.0, origin, incomplete_leader });
     }
 
-    /// Why `node`, the owner of this history, is fenced.
-    pub(crate) fn fenced(&self, node: NodeId) -> Option<StateMismatch> {
+    /// Returns why `node`, the owner of this history, is fenced.
+    #[must_use]
+    pub fn fenced(&self, node: NodeId) -> Option<StateMismatch> {
         let Fence { witness, origin, incomplete_leader } = self.fence?;
         let witness = NodeId(witness);
         Some(if origin {
@@ -131,7 +185,10 @@ impl History {
 
     /// Checks a peer's greeting. Records the peer's position if both nodes are intact, and fences this node if
     /// it alone is at fault.
-    pub(crate) fn admit(&mut self, me: NodeId, peer: NodeId, theirs: &Self) -> Result<(), StateMismatch> {
+    ///
+    /// # Errors
+    /// If either node has lost state. Close the connection, and stop if this node is now [fenced](History::fenced).
+    pub fn admit(&mut self, me: NodeId, peer: NodeId, theirs: &Self) -> Result<(), StateMismatch> {
         if let Some(why) = self.fenced(me).or_else(|| theirs.fenced(peer)) {
             return Err(why);
         }
@@ -182,7 +239,7 @@ impl History {
 
 #[cfg(test)]
 mod tests {
-    use prost::Message as _;
+    use alloc::vec;
 
     use super::*;
 

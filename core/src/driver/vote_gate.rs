@@ -4,19 +4,19 @@
 //! nothing about what is committed, so it must not judge candidates. It cannot simply abstain either: if the
 //! leader dies right after adding it as a voter, the others need its vote.
 //!
-//! So the node asks the voters it knows to judge the candidate's log, using a pre-vote, which has no side
+//! Differs from the paper: the node asks the voters it knows to judge the candidate's log, using a pre-vote, which has no side
 //! effects. It votes only if a majority of them agree. That majority overlaps every quorum that this node could
 //! have been part of in at least one other node, so the candidate has every committed entry.
 
-use std::collections::{BTreeMap, BTreeSet};
+use alloc::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::{Body, Membership, Message, NodeId, Recovered, RequestId};
+use crate::{Body, Membership, Message, NodeId, Recovered, RequestId};
 
 /// How many candidates are tracked at a time.
 const MAX_CANDIDATES: usize = 64;
 
 #[derive(Debug)]
-pub(crate) struct VoteGate {
+pub(super) struct VoteGate {
     /// Counts down, so that these ids never meet the core's, which count up.
     last_id: RequestId,
     /// The latest request of each candidate.
@@ -33,7 +33,7 @@ struct Poll {
 impl VoteGate {
     /// Returns a gate unless the log lists `node` as a member at some point. A node whose removal is not
     /// committed has a valid log, and its vote may be needed.
-    pub(crate) fn unless_member(node: NodeId, recovered: &Recovered) -> Option<Self> {
+    pub(super) fn unless_member(node: NodeId, recovered: &Recovered) -> Option<Self> {
         let mut later = recovered.memberships.iter();
         let member = recovered.base_membership.contains(node) || later.any(|(_, found)| found.contains(node));
         let last_id = RequestId { incarnation: recovered.incarnation, number: u64::MAX };
@@ -42,7 +42,8 @@ impl VoteGate {
 
     /// Filters a message for a node that is not in `membership`. Returns the message for the core, if any: the
     /// same one, or a held vote request that now has enough support.
-    pub(crate) fn filter(
+    #[expect(clippy::wildcard_enum_match_arm, reason = "only elections concern the gate")]
+    pub(super) fn filter(
         &mut self,
         membership: &Membership,
         from: NodeId,
@@ -53,7 +54,7 @@ impl VoteGate {
             // Another gated node is asking for this node's judgement, which is worth as little as its own.
             Body::PreVote { id, .. } if id.number > u64::MAX / 2 => return None,
             Body::PreVote { last, .. } | Body::Vote { last, .. } => {
-                self.last_id.number -= 1;
+                self.last_id.number = self.last_id.number.saturating_sub(1);
                 let id = self.last_id;
                 // Other candidates are voters too, even if this node's membership is too old to list them.
                 let voters: BTreeSet<_> = membership.voters().iter().chain(self.polls.keys()).collect();
@@ -77,7 +78,7 @@ impl VoteGate {
         poll.supporters.insert(from);
         // A supporter that the membership does not list is one more voter.
         let unlisted = poll.supporters.iter().filter(|id| !membership.voters().contains(id)).count();
-        let supported = poll.supporters.len() > (membership.voters().len() + unlisted) / 2;
+        let supported = poll.supporters.len() > membership.voters().len().saturating_add(unlisted) / 2;
         Some((candidate, poll.request.take_if(|_| supported)?))
     }
 }

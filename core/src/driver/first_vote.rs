@@ -7,27 +7,16 @@
 //! Differs from the paper, and is safe: the campaign is a pre-vote (dissertation 9.6). A node that rejoins a
 //! cluster with a leader is rejected by every node that hears that leader, and disrupts nothing.
 
-use std::collections::BTreeSet;
+use core::time::Duration;
 
-use quorate_core::{
-    Config, GroupId, Instant, Membership, NodeId, Term,
+use crate::{
+    GroupId, Instant, Membership, NodeId, Raft, Term,
     quorum::{VoteOutcome, vote_outcome},
 };
 
-/// What [`FirstVote`] needs to know about the node.
-#[derive(Clone, Copy)]
-pub(super) struct NodeView<'a> {
-    pub(super) config: &'a Config,
-    pub(super) membership: &'a Membership,
-    pub(super) unreachable: &'a BTreeSet<NodeId>,
-    pub(super) term: Term,
-    pub(super) has_leader: bool,
-    pub(super) stopping: bool,
-}
-
 /// Schedules this node's early campaigns.
 #[derive(Debug)]
-pub(super) struct FirstVote {
+pub struct FirstVote {
     /// The term in which the node started.
     term: Term,
     /// The time between two voters' campaigns, in µs.
@@ -38,25 +27,33 @@ pub(super) struct FirstVote {
 }
 
 impl FirstVote {
-    /// `stagger` should be long enough for one election.
-    pub(super) const fn new(term: Term, stagger: u64) -> Self {
-        Self { term, stagger, deadline: None, finished: false }
+    /// `stagger` is the time between two voters' campaigns. A heartbeat interval is enough for an election.
+    #[must_use]
+    pub fn new(raft: &Raft, stagger: Duration) -> Self {
+        Self { term: raft.term(), stagger: super::micros(stagger), deadline: None, finished: false }
     }
 
-    pub(super) const fn deadline(&self) -> Option<Instant> {
+    /// Returns when to poll again.
+    #[must_use]
+    pub const fn deadline(&self) -> Option<Instant> {
         self.deadline
     }
 
-    /// Returns `true` if the node should campaign now.
-    pub(super) fn poll(&mut self, now: Instant, node: NodeView<'_>) -> bool {
-        self.finished |= node.has_leader || node.term > self.term;
-        let config = node.config;
+    /// Ends the campaigns, for a node that is stopping.
+    pub const fn cancel(&mut self) {
+        self.finished = true;
+    }
+
+    /// Returns `true` if the driver should now step [`Input::Campaign`](crate::Input::Campaign).
+    pub fn poll(&mut self, raft: &Raft, now: Instant, is_reachable: impl Fn(NodeId) -> bool) -> bool {
+        self.finished |= raft.leader().is_some() || raft.term() > self.term;
+        let config = raft.config();
         // Without check-quorum, a healthy leader would grant the pre-vote.
         let harmless = config.pre_vote && config.check_quorum;
         // A node with a lower priority leaves the election to the timeouts.
-        let eligible = !self.finished && harmless && config.priority == u8::MAX && !node.stopping;
-        let reachable = |peer| peer == config.id || !node.unreachable.contains(&peer);
-        let turn = if eligible { turn(node.membership, config.group, config.id, reachable) } else { None };
+        let eligible = !self.finished && harmless && config.priority == u8::MAX;
+        let reachable = |peer| peer == config.id || is_reachable(peer);
+        let turn = if eligible { turn(raft.membership(), config.group, config.id, reachable) } else { None };
         let Some(turn) = turn else {
             self.deadline = None;
             return false;
@@ -64,7 +61,7 @@ impl FirstVote {
         let due = *self.deadline.get_or_insert(now.plus(self.stagger.saturating_mul(turn))) <= now;
         if due {
             // Try again after every voter has had a turn, because the peers may not have been ready.
-            let voters = node.membership.voters().len() as u64;
+            let voters = raft.membership().voters().len() as u64;
             self.deadline = Some(now.plus(self.stagger.saturating_mul(voters)));
         }
         due
@@ -83,7 +80,7 @@ fn turn(
         return None;
     }
     let voters = membership.voters();
-    let first = usize::try_from(group.0 % (voters.len() as u64).max(1)).unwrap_or(0);
+    let first = usize::try_from(group.0.checked_rem(voters.len() as u64)?).ok()?;
     let (before, from) = voters.split_at_checked(first)?;
     let position = from.iter().chain(before).filter(|id| reachable(**id)).position(|id| *id == me)?;
     Some(position as u64)
@@ -91,7 +88,10 @@ fn turn(
 
 #[cfg(test)]
 mod tests {
+    use alloc::vec::Vec;
+
     use super::*;
+    use crate::{Body, Config, Incarnation, Index, Input, Message, Recovered};
 
     /// Returns the turns of nodes 1 to 4, of which 1 to 3 are voters.
     fn turns(group: u64, reachable: &[u64]) -> [Option<u64>; 4] {
@@ -107,41 +107,49 @@ mod tests {
         assert_eq!(turns(0, &[2, 3]), [None, Some(0), Some(1), None], "unreachable voters are skipped");
     }
 
-    /// Polls a node of a three-voter group, after `change` has adjusted its view.
-    fn poll(vote: &mut FirstVote, now: u64, config: &Config, change: impl Fn(&mut NodeView<'_>)) -> bool {
-        let (membership, unreachable) = (&Membership::of_voters([1, 2, 3].map(NodeId)), &BTreeSet::new());
-        let mut node =
-            NodeView { config, membership, unreachable, term: Term(5), has_leader: false, stopping: false };
-        change(&mut node);
-        vote.poll(Instant(now), node)
+    /// Starts a node of a three-voter group in term 5.
+    fn start(config: Config) -> (FirstVote, Raft) {
+        let mut recovered = Recovered::fresh(Incarnation(1), Membership::of_voters([1, 2, 3].map(NodeId)));
+        recovered.hard_state.term = Term(5);
+        let raft = Raft::new(config, recovered, Instant(0)).unwrap();
+        (FirstVote::new(&raft, Duration::from_micros(10)), raft)
     }
 
     #[test]
     fn campaigns_in_its_turn_of_every_round() {
-        let (mut vote, config) = (FirstVote::new(Term(5), 10), Config::new(NodeId(2)));
-        let campaigns: Vec<_> = (0..80).filter(|now| poll(&mut vote, *now, &config, |_| {})).collect();
+        let (mut vote, raft) = start(Config::new(NodeId(2)));
+        let campaigns: Vec<_> = (0..80).filter(|now| vote.poll(&raft, Instant(*now), |_| true)).collect();
         assert_eq!(campaigns, [10, 40, 70]);
         assert_eq!(vote.deadline(), Some(Instant(100)));
     }
 
     #[test]
     fn a_leader_or_a_higher_term_ends_it_for_good() {
-        let changes: [fn(&mut NodeView<'_>); 2] = [|node| node.has_leader = true, |node| node.term = Term(6)];
-        for change in changes {
-            let (mut vote, config) = (FirstVote::new(Term(5), 10), Config::new(NodeId(2)));
-            assert!(!poll(&mut vote, 0, &config, |_| {}));
-            assert!(!poll(&mut vote, 10, &config, change));
-            assert!(!poll(&mut vote, 20, &config, |_| {}));
+        let heartbeat = Body::Heartbeat { commit: Index(0), round: 1, quiesce: false };
+        for (term, body) in [(5, heartbeat), (6, Body::Appended { up_to: Index(0) })] {
+            let (mut vote, mut raft) = start(Config::new(NodeId(2)));
+            assert!(!vote.poll(&raft, Instant(0), |_| true));
+            raft.step(
+                Instant(5),
+                Input::Receive { from: NodeId(1), message: Message { term: Term(term), body } },
+            )
+            .unwrap();
+            assert!(!vote.poll(&raft, Instant(10), |_| true));
+            assert!(!vote.poll(&start(Config::new(NodeId(2))).1, Instant(20), |_| true));
             assert_eq!(vote.deadline(), None);
         }
     }
 
     #[test]
     fn does_not_campaign_if_that_could_disrupt_or_is_unwanted() {
-        let campaigns = |change: fn(&mut Config), stopping| {
+        let campaigns = |change: fn(&mut Config), is_cancelled| {
             let mut config = Config::new(NodeId(1));
             change(&mut config);
-            poll(&mut FirstVote::new(Term(5), 10), 0, &config, |node| node.stopping = stopping)
+            let (mut vote, raft) = start(config);
+            if is_cancelled {
+                vote.cancel();
+            }
+            vote.poll(&raft, Instant(0), |_| true)
         };
         assert!(campaigns(|_| {}, false));
         assert!(!campaigns(|_| {}, true));

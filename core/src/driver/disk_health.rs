@@ -3,13 +3,13 @@
 //! A leader sends appends without waiting for its own disk, so its followers would keep committing and never
 //! start an election. But the leader can make nothing durable, and whatever depends on that would wait forever.
 
-use std::time::Duration;
+use core::time::Duration;
 
-use quorate_core::{Instant, Membership, RoleKind, WriteSeq};
+use crate::{Instant, Membership, RoleKind, WriteSeq};
 
-/// Tracks whether outstanding writes make progress.
+/// Tracks whether a leader's outstanding writes make progress, for a driver that writes on another thread.
 #[derive(Debug)]
-pub(super) struct DiskHealth {
+pub struct DiskHealth {
     /// How long a leader's store may make no progress, in µs.
     timeout: u64,
     /// The newest write that was sent to the store.
@@ -29,32 +29,34 @@ enum Response {
 }
 
 impl DiskHealth {
-    pub(super) fn new(timeout: Duration) -> Self {
-        let timeout = u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX);
-        Self { timeout, sent: WriteSeq(0), since: None, response: Response::None }
+    /// A store counts as stalled once it has made no progress for `timeout`.
+    #[must_use]
+    pub fn new(timeout: Duration) -> Self {
+        Self { timeout: super::micros(timeout), sent: WriteSeq(0), since: None, response: Response::None }
     }
 
     /// Records that a write was sent to the store.
-    pub(super) fn sent(&mut self, seq: WriteSeq, now: Instant) {
+    pub fn sent(&mut self, seq: WriteSeq, now: Instant) {
         self.sent = seq;
         self.since.get_or_insert(now);
     }
 
     /// Records that all writes up to `seq` are durable. Returns the wait in µs, if writes were outstanding.
-    pub(super) fn persisted(&mut self, seq: WriteSeq, now: Instant) -> Option<u64> {
+    pub fn persisted(&mut self, seq: WriteSeq, now: Instant) -> Option<u64> {
         self.response = Response::None;
-        let before = std::mem::replace(&mut self.since, (seq < self.sent).then_some(now));
+        let before = core::mem::replace(&mut self.since, (seq < self.sent).then_some(now));
         before.map(|since| now.since(since))
     }
 
     /// Returns when the store will count as stalled.
-    pub(super) fn deadline(&self, role: RoleKind) -> Option<Instant> {
+    #[must_use]
+    pub fn deadline(&self, role: RoleKind) -> Option<Instant> {
         let watching = self.response == Response::None && role == RoleKind::Leader;
         self.since.filter(|_| watching).map(|since| since.plus(self.timeout))
     }
 
     /// Returns the length of the stall if the caller must transfer leadership now. Reports each stall once.
-    pub(super) fn poll(&mut self, now: Instant, role: RoleKind, membership: &Membership) -> Option<Duration> {
+    pub fn poll(&mut self, now: Instant, role: RoleKind, membership: &Membership) -> Option<Duration> {
         self.deadline(role).filter(|deadline| *deadline <= now)?;
         if membership.voters().len() < 2 {
             self.response = Response::Done;
@@ -65,7 +67,7 @@ impl DiskHealth {
     }
 
     /// Records that a transfer has ended or could not start. Returns `true` if the caller must step down.
-    pub(super) fn transfer_ended(&mut self, role: RoleKind) -> bool {
+    pub fn transfer_ended(&mut self, role: RoleKind) -> bool {
         let failed = self.response == Response::Transferring && role == RoleKind::Leader;
         if failed {
             self.response = Response::Done;
@@ -76,12 +78,11 @@ impl DiskHealth {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{
+    use super::*;
+    use crate::{
         NodeId,
         RoleKind::{Follower, Leader},
     };
-
-    use super::*;
 
     /// Two writes have been outstanding since time 0, with a timeout of 100 µs.
     fn writing() -> DiskHealth {

@@ -3,12 +3,12 @@
 //! Such a follower rejects an append at or below its match index. A delayed rejection from a healthy follower
 //! looks the same, so the leader waits for an election timeout, in which a healthy follower answers again.
 
-use std::collections::BTreeMap;
+use alloc::collections::BTreeMap;
 
-use quorate_core::{Body, Index, Instant, Message, NodeId, Raft};
+use crate::{Body, Index, Instant, Message, NodeId, Raft};
 
 #[derive(Debug, Default)]
-pub(crate) struct Regressions(BTreeMap<NodeId, Suspect>);
+pub(super) struct Regressions(BTreeMap<NodeId, Suspect>);
 
 #[derive(Debug)]
 struct Suspect {
@@ -20,11 +20,13 @@ struct Suspect {
 
 impl Regressions {
     /// Looks at a message before the core does.
-    pub(crate) fn observe(&mut self, raft: &Raft, from: NodeId, message: &Message, now: Instant) {
+    #[inline]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "only replies show a follower's log")]
+    pub(super) fn observe(&mut self, raft: &Raft, from: NodeId, message: &Message, now: Instant) {
         let holds = match message.body {
             Body::Conflict { prev, .. } if message.term == raft.term() => {
                 if raft.progress().any(|peer| peer.id == from && prev <= peer.match_index) {
-                    let wait = u64::try_from(raft.config().election_timeout.as_micros()).unwrap_or(u64::MAX);
+                    let wait = super::micros(raft.config().election_timeout);
                     self.0.entry(from).or_insert(Suspect { missing: prev, due: Some(now.plus(wait)) });
                 }
                 return;
@@ -39,12 +41,12 @@ impl Regressions {
         }
     }
 
-    pub(crate) fn due(&self) -> Option<Instant> {
+    pub(super) fn due(&self) -> Option<Instant> {
         self.0.values().filter_map(|suspect| suspect.due).min()
     }
 
     /// Takes a follower to report, with the index that it lacks.
-    pub(crate) fn take_due(&mut self, now: Instant) -> Option<(NodeId, Index)> {
+    pub(super) fn take_due(&mut self, now: Instant) -> Option<(NodeId, Index)> {
         self.0.iter_mut().find_map(|(peer, suspect)| {
             suspect.due.take_if(|due| *due <= now).map(|_| (*peer, suspect.missing))
         })

@@ -1,29 +1,67 @@
-//! Decides when to take a snapshot and how much of the log to keep. No I/O.
+//! Decides when to take a snapshot and how much of the log to keep.
 
-use std::{collections::VecDeque, time::Duration};
+use alloc::collections::VecDeque;
+use core::time::Duration;
 
-use quorate_core::Index;
+use crate::Index;
 
-use crate::types::config::SnapshotPolicy;
+/// When snapshots are due, and how much of the log is kept. Apply them to a [`SnapshotSchedule`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct SnapshotRules {
+    /// Whether snapshots are ever due. Default `true`.
+    pub automatic: bool,
+    /// One is due after this many applied entries. Default 100,000.
+    pub entries: u64,
+    /// One is also due after this many bytes of entries. Default 64 MiB.
+    pub bytes: u64,
+    /// It waits until the new entries reach this percentage of the last snapshot's size. Default 50.
+    pub size_percent: u32,
+    /// The entries to keep before a snapshot, for slightly lagging followers. Default 10,000.
+    pub keep_entries: u64,
+    /// Their maximum size. Default 16 MiB.
+    pub keep_bytes: u64,
+    /// The maximum size of the log that is held for a follower that is receiving a snapshot. Default 1 GiB.
+    pub hold_bytes: u64,
+    /// The bytes that one compaction step removes, unless the log grows faster. Default 1 MiB.
+    pub piece_bytes: u64,
+}
 
-impl SnapshotPolicy {
+impl Default for SnapshotRules {
+    fn default() -> Self {
+        Self {
+            automatic: true,
+            entries: 100_000,
+            bytes: 64 << 20,
+            size_percent: 50,
+            keep_entries: 10_000,
+            keep_bytes: 16 << 20,
+            hold_bytes: 1 << 30,
+            piece_bytes: 1 << 20,
+        }
+    }
+}
+
+impl SnapshotRules {
     /// Returns when the next snapshot is due, if the log has grown enough for one.
-    pub(crate) fn due_at(&self, log: &LogSize) -> Option<Duration> {
+    #[must_use]
+    pub fn due_at(&self, log: &SnapshotSchedule) -> Option<Duration> {
         if !self.automatic {
             return None;
         }
         let (entries, bytes) = (log.applied.0.saturating_sub(log.snapshot.0), log.since_snapshot());
-        let least = u128::from(log.snapshot_bytes) * u128::from(self.size_percent) / 100;
+        let least = scaled(log.snapshot_bytes, self.size_percent.into(), 100);
         // With a durable state machine, only bytes applied since startup are counted. A node that restarts
         // often would never reach the threshold.
-        let enough = u128::from(bytes) >= least || !log.is_known_from(log.snapshot);
+        let enough = bytes >= least || !log.is_known_from(log.snapshot);
         let due = enough && (entries >= self.entries || bytes >= self.bytes);
         (due && entries > 0).then(|| log.not_before.unwrap_or_default())
     }
 
     /// Returns the index to compact to, given the snapshot at `log.snapshot`. Keeps the entries from each
     /// index in `needed`, unless that retains too much, as it would for a peer that never fetches them.
-    pub(crate) fn base(&self, log: &LogSize, needed: impl IntoIterator<Item = Index>) -> Index {
+    #[must_use]
+    pub fn base(&self, log: &SnapshotSchedule, needed: impl IntoIterator<Item = Index>) -> Index {
         let snapshot = log.snapshot;
         let by_entries = Index(snapshot.0.saturating_sub(self.keep_entries));
         let by_bytes = log.first_within(snapshot, self.keep_bytes);
@@ -33,7 +71,8 @@ impl SnapshotPolicy {
     }
 
     /// Returns the log's base after the next compaction step from `log.base`, or `None` once `to` is reached.
-    pub(crate) fn next_piece(&self, log: &LogSize, to: Index) -> Option<Index> {
+    #[must_use]
+    pub fn next_piece(&self, log: &SnapshotSchedule, to: Index) -> Option<Index> {
         if to <= log.base {
             return None;
         }
@@ -45,16 +84,16 @@ impl SnapshotPolicy {
         let most = log.base.0.saturating_add(entries).min(to.0);
         let by_bytes = log.last_within(log.base, bytes);
         // At least one entry, however big.
-        Some(Index(most.min(by_bytes.0).max(log.base.0 + 1)))
+        Some(Index(most.min(by_bytes.0).max(log.base.next().0)))
     }
 }
 
-/// An estimate of the size of the log applied since startup: cumulative bytes at some indexes (marks), with
+/// What [`SnapshotRules`] decide on. It estimates the size of the log applied since startup: cumulative bytes at some indexes (marks), with
 /// linear interpolation between them.
 ///
-/// Memory is bounded: beyond [`MARKS`] marks, every second one is dropped.
+/// Memory is bounded: beyond 2,048 marks, every second one is dropped.
 #[derive(Debug)]
-pub(crate) struct LogSize {
+pub struct SnapshotSchedule {
     /// The log begins after this.
     base: Index,
     /// The last published snapshot.
@@ -84,9 +123,10 @@ const BLIND_PIECE: u64 = 2_048;
 /// The maximum entries per compaction step, however small they are.
 const MAX_PIECE: u64 = 65_536;
 
-impl LogSize {
+impl SnapshotSchedule {
     /// Starts with the log's `base`, the newest snapshot's index and size, and the `applied` index.
-    pub(crate) fn new(base: Index, snapshot: Index, snapshot_bytes: u64, applied: Index) -> Self {
+    #[must_use]
+    pub fn new(base: Index, snapshot: Index, snapshot_bytes: u64, applied: Index) -> Self {
         let marks = VecDeque::from([Mark { index: applied, bytes: 0 }]);
         Self {
             base,
@@ -100,8 +140,8 @@ impl LogSize {
         }
     }
 
-    /// Notes that the next entries, up to `last` and totalling `bytes`, were passed to the apply worker.
-    pub(crate) fn submitted(&mut self, last: Index, bytes: u64) {
+    /// Notes that the next entries, up to `last` and totalling `bytes`, were passed to the state machine.
+    pub fn submitted(&mut self, last: Index, bytes: u64) {
         let Some(newest) = self.marks.back().copied().filter(|newest| newest.index < last) else { return };
         let mark = Mark { index: last, bytes: newest.bytes.saturating_add(bytes) };
         let before = self.marks.len().checked_sub(2).and_then(|at| self.marks.get(at));
@@ -110,28 +150,24 @@ impl LogSize {
         }
         self.marks.push_back(mark);
         if self.marks.len() > MARKS {
-            let mut n = 0;
-            let newest = self.marks.len();
-            self.marks.retain(|_| {
-                n += 1;
-                n % 2 == 1 || n == newest
-            });
+            let mut keeps = [true, false].into_iter().cycle();
+            self.marks.retain(|kept| keeps.next() == Some(true) || *kept == mark);
             self.grain = self.grain.saturating_mul(2);
         }
     }
 
     /// Updates the applied index.
-    pub(crate) fn applied(&mut self, up_to: Index) {
+    pub fn applied(&mut self, up_to: Index) {
         self.applied = self.applied.max(up_to);
     }
 
     /// Notes that a snapshot started or failed. The next one is due no sooner than `pause` after `now`.
-    pub(crate) fn attempted(&mut self, now: Duration, pause: Duration) {
+    pub fn attempted(&mut self, now: Duration, pause: Duration) {
         self.not_before = Some(now.saturating_add(pause));
     }
 
     /// Notes that a snapshot taken on this node was published.
-    pub(crate) fn published(&mut self, at: Index, bytes: u64) {
+    pub fn published(&mut self, at: Index, bytes: u64) {
         if at >= self.snapshot {
             self.snapshot = at;
             self.snapshot_bytes = bytes;
@@ -139,12 +175,12 @@ impl LogSize {
     }
 
     /// Notes that a compaction step is starting, or that none remains.
-    pub(crate) fn cutting(&mut self, goes_on: bool) {
+    pub fn cutting(&mut self, goes_on: bool) {
         self.piece_began = goes_on.then_some(self.applied);
     }
 
     /// Updates the log's base.
-    pub(crate) fn compacted(&mut self, base: Index) {
+    pub fn compacted(&mut self, base: Index) {
         self.base = self.base.max(base);
         // Keep the mark before the base, for interpolation.
         while self.marks.get(1).is_some_and(|second| second.index <= self.base) {
@@ -153,25 +189,27 @@ impl LogSize {
     }
 
     /// Notes that an installed snapshot replaced the log.
-    pub(crate) fn installed(&mut self, at: Index, bytes: u64) {
+    pub fn installed(&mut self, at: Index, bytes: u64) {
         let not_before = self.not_before;
         *self = Self { not_before, ..Self::new(at, at, bytes, at) };
     }
 
     /// Notes that the state machine was restored from an installed snapshot, whose size is now known.
-    pub(crate) fn restored(&mut self, at: Index, bytes: u64) {
+    pub fn restored(&mut self, at: Index, bytes: u64) {
         if at == self.snapshot {
             self.snapshot_bytes = bytes;
         }
     }
 
     /// Returns the log's base.
-    pub(crate) const fn base(&self) -> Index {
+    #[must_use]
+    pub const fn base(&self) -> Index {
         self.base
     }
 
     /// Returns the index of the last snapshot.
-    pub(crate) const fn snapshot(&self) -> Index {
+    #[must_use]
+    pub const fn snapshot(&self) -> Index {
         self.snapshot
     }
 
@@ -190,9 +228,8 @@ impl LogSize {
         let before = at.checked_sub(1).and_then(|at| self.marks.get(at)).copied();
         match (before, self.marks.get(at)) {
             (Some(before), Some(after)) => {
-                let (part, whole) = (index.0 - before.index.0, after.index.0 - before.index.0);
-                let bytes = u128::from(after.bytes - before.bytes) * u128::from(part) / u128::from(whole);
-                before.bytes.saturating_add(u64::try_from(bytes).unwrap_or(u64::MAX))
+                let (part, whole) = (index.since(before.index), after.index.since(before.index));
+                before.bytes.saturating_add(scaled(after.bytes.saturating_sub(before.bytes), part, whole))
             }
             (Some(last), None) => last.bytes,
             (None, first) => first.map_or(0, |first| first.bytes),
@@ -216,11 +253,9 @@ impl LogSize {
             Some(after) => {
                 let before = at.checked_sub(1).and_then(|at| self.marks.get(at)).copied();
                 let before = before.unwrap_or(Mark { index: from, bytes: 0 });
-                let span = after.bytes.saturating_sub(before.bytes).max(1);
-                let part = u128::from(most.saturating_sub(before.bytes))
-                    * u128::from(after.index.0.saturating_sub(before.index.0))
-                    / u128::from(span);
-                before.index.plus(u64::try_from(part).unwrap_or(u64::MAX))
+                let (part, whole) =
+                    (most.saturating_sub(before.bytes), after.bytes.saturating_sub(before.bytes));
+                before.index.plus(scaled(after.index.since(before.index), part, whole))
             }
             None => Index(u64::MAX),
         }
@@ -236,31 +271,37 @@ impl LogSize {
     }
 }
 
+/// Returns `value * part / whole`, where a `whole` of 0 counts as 1.
+fn scaled(value: u64, part: u64, whole: u64) -> u64 {
+    let product = u128::from(value).saturating_mul(part.into());
+    u64::try_from(product.checked_div(whole.into()).unwrap_or(product)).unwrap_or(u64::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    impl SnapshotPolicy {
-        fn is_due(&self, log: &LogSize, now: Duration) -> bool {
+    impl SnapshotRules {
+        fn is_due(&self, log: &SnapshotSchedule, now: Duration) -> bool {
             self.due_at(log).is_some_and(|due| due <= now)
         }
     }
 
-    fn policy() -> SnapshotPolicy {
-        SnapshotPolicy {
+    fn policy() -> SnapshotRules {
+        SnapshotRules {
             entries: 1_000,
             bytes: 1 << 20,
             keep_entries: 100,
             keep_bytes: 64 << 10,
             piece_bytes: 128 << 10,
-            ..SnapshotPolicy::default()
+            ..SnapshotRules::default()
         }
     }
 
     /// Applies `entries` more entries of `size` bytes, ten at a time.
-    fn grow(log: &mut LogSize, entries: u64, size: u64) {
+    fn grow(log: &mut SnapshotSchedule, entries: u64, size: u64) {
         let end = log.applied.0 + entries;
         while log.applied.0 < end {
             let last = Index((log.applied.0 + 10).min(end));
@@ -271,15 +312,15 @@ mod tests {
 
     #[test]
     fn is_due_after_so_many_entries_or_bytes_whichever_comes_first() {
-        let mut log = LogSize::new(Index(0), Index(0), 0, Index(0));
+        let mut log = SnapshotSchedule::new(Index(0), Index(0), 0, Index(0));
         assert!(!policy().is_due(&log, SECOND), "of nothing");
         grow(&mut log, 999, 10);
         assert!(!policy().is_due(&log, SECOND));
         grow(&mut log, 1, 10);
         assert!(policy().is_due(&log, SECOND));
-        assert!(!SnapshotPolicy { automatic: false, ..policy() }.is_due(&log, SECOND));
+        assert!(!SnapshotRules { automatic: false, ..policy() }.is_due(&log, SECOND));
 
-        let mut log = LogSize::new(Index(0), Index(0), 0, Index(0));
+        let mut log = SnapshotSchedule::new(Index(0), Index(0), 0, Index(0));
         grow(&mut log, 255, 4 << 10);
         assert!(!policy().is_due(&log, SECOND));
         grow(&mut log, 1, 4 << 10);
@@ -292,7 +333,7 @@ mod tests {
 
     #[test]
     fn what_was_handed_over_and_is_not_applied_yet_does_not_count() {
-        let mut log = LogSize::new(Index(0), Index(0), 0, Index(0));
+        let mut log = SnapshotSchedule::new(Index(0), Index(0), 0, Index(0));
         log.submitted(Index(5_000), 5 << 20);
         log.applied(Index(999));
         assert!(!policy().is_due(&log, SECOND));
@@ -302,17 +343,17 @@ mod tests {
 
     #[test]
     fn a_big_state_is_not_written_for_a_few_changes() {
-        let mut log = LogSize::new(Index(0), Index(0), 8 << 20, Index(0));
+        let mut log = SnapshotSchedule::new(Index(0), Index(0), 8 << 20, Index(0));
         grow(&mut log, 1_023, 4 << 10);
         assert!(!policy().is_due(&log, SECOND));
         grow(&mut log, 1, 4 << 10);
         assert!(policy().is_due(&log, SECOND), "half of its size");
-        assert!(SnapshotPolicy { size_percent: 0, ..policy() }.is_due(&log, SECOND));
+        assert!(SnapshotRules { size_percent: 0, ..policy() }.is_due(&log, SECOND));
     }
 
     #[test]
     fn a_big_state_is_written_although_the_node_was_started_since_the_last_time() {
-        let mut log = LogSize::new(Index(0), Index(1_000), 8 << 20, Index(500_000));
+        let mut log = SnapshotSchedule::new(Index(0), Index(1_000), 8 << 20, Index(500_000));
         grow(&mut log, 1, 10);
         assert!(policy().is_due(&log, SECOND));
         // Once.
@@ -320,14 +361,14 @@ mod tests {
         grow(&mut log, 1_000, 10);
         assert!(!policy().is_due(&log, SECOND));
         // Nor for a few entries.
-        let mut log = LogSize::new(Index(0), Index(1_000), 8 << 20, Index(1_100));
+        let mut log = SnapshotSchedule::new(Index(0), Index(1_000), 8 << 20, Index(1_100));
         grow(&mut log, 100, 10);
         assert!(!policy().is_due(&log, SECOND));
     }
 
     #[test]
     fn pauses_after_each_attempt() {
-        let mut log = LogSize::new(Index(0), Index(0), 0, Index(0));
+        let mut log = SnapshotSchedule::new(Index(0), Index(0), 0, Index(0));
         grow(&mut log, 1_000, 10);
         log.attempted(SECOND, 10 * SECOND);
         assert!(!policy().is_due(&log, 10 * SECOND));
@@ -339,7 +380,7 @@ mod tests {
 
     #[test]
     fn keeps_entries_but_no_more_than_some_bytes_of_them() {
-        let mut log = LogSize::new(Index(0), Index(0), 0, Index(0));
+        let mut log = SnapshotSchedule::new(Index(0), Index(0), 0, Index(0));
         grow(&mut log, 1_000, 10);
         log.published(Index(1_000), 1);
         assert_eq!(policy().base(&log, None), Index(900));
@@ -349,20 +390,20 @@ mod tests {
         let base = policy().base(&log, None);
         assert!((1_984..=2_000).contains(&base.0), "{base}");
         // Nothing is known of what was before the start, so only entries count there.
-        let log = LogSize::new(Index(50), Index(500), 0, Index(500));
+        let log = SnapshotSchedule::new(Index(50), Index(500), 0, Index(500));
         assert_eq!(policy().base(&log, None), Index(400));
     }
 
     #[test]
     fn holds_what_a_follower_needs_after_the_snapshot_that_it_gets() {
-        let mut log = LogSize::new(Index(0), Index(0), 0, Index(0));
+        let mut log = SnapshotSchedule::new(Index(0), Index(0), 0, Index(0));
         grow(&mut log, 3_000, 1 << 10);
         log.published(Index(3_000), 1);
         assert_eq!(policy().base(&log, Some(Index(1_000))), Index(1_000));
-        let little = SnapshotPolicy { hold_bytes: 1 << 20, ..policy() };
+        let little = SnapshotRules { hold_bytes: 1 << 20, ..policy() };
         assert!(little.base(&log, Some(Index(1_000))) > Index(2_900), "unless it is too much");
         let (gone, slow) = (Index(1_000), Index(2_800));
-        let some = SnapshotPolicy { hold_bytes: log.between(slow, log.applied), ..policy() };
+        let some = SnapshotRules { hold_bytes: log.between(slow, log.applied), ..policy() };
         assert_eq!(some.base(&log, [gone, slow]), slow, "which is nobody else's loss");
         assert!(
             policy().base(&log, Some(Index(2_999))) < Index(2_999),
@@ -372,7 +413,7 @@ mod tests {
 
     #[test]
     fn cuts_in_pieces_of_so_many_bytes() {
-        let mut log = LogSize::new(Index(0), Index(0), 0, Index(0));
+        let mut log = SnapshotSchedule::new(Index(0), Index(0), 0, Index(0));
         grow(&mut log, 2_000, 1 << 10);
         log.published(Index(2_000), 1);
         let policy = policy();
@@ -398,10 +439,10 @@ mod tests {
 
     #[test]
     fn small_entries_and_unknown_ones_are_cut_by_number() {
-        let mut log = LogSize::new(Index(0), Index(0), 0, Index(0));
+        let mut log = SnapshotSchedule::new(Index(0), Index(0), 0, Index(0));
         grow(&mut log, 200_000, 0);
         assert_eq!(policy().next_piece(&log, Index(200_000)), Some(Index(MAX_PIECE)));
-        let log = LogSize::new(Index(10), Index(100_000), 0, Index(100_000));
+        let log = SnapshotSchedule::new(Index(10), Index(100_000), 0, Index(100_000));
         assert_eq!(policy().next_piece(&log, Index(100_000)), Some(Index(10 + BLIND_PIECE)));
         assert_eq!(policy().next_piece(&log, Index(10)), None);
     }
@@ -409,7 +450,7 @@ mod tests {
     #[test]
     fn a_piece_is_twice_what_came_during_the_last_one() {
         let to = Index(100_000);
-        let mut log = LogSize::new(Index(0), to, 0, to);
+        let mut log = SnapshotSchedule::new(Index(0), to, 0, to);
         log.cutting(true);
         grow(&mut log, 5_000, 1);
         assert_eq!(policy().next_piece(&log, to), Some(Index(10_000)));
@@ -420,7 +461,7 @@ mod tests {
 
     #[test]
     fn remembers_a_long_log_in_little_room() {
-        let mut log = LogSize::new(Index(0), Index(0), 0, Index(0));
+        let mut log = SnapshotSchedule::new(Index(0), Index(0), 0, Index(0));
         for n in 1..=100_000_u64 {
             log.submitted(Index(n * 10), 64 << 10);
         }
@@ -433,17 +474,5 @@ mod tests {
         log.compacted(Index(999_000));
         assert!(log.marks.len() < 5, "{}", log.marks.len());
         assert_eq!(log.between(Index(999_000), Index(1_000_000)), 100 * (64 << 10));
-    }
-
-    #[test]
-    fn zeros_are_refused() {
-        assert_eq!(SnapshotPolicy::default().validate(), Ok(()));
-        for (bad, field) in [
-            (SnapshotPolicy { entries: 0, ..policy() }, "entries"),
-            (SnapshotPolicy { bytes: 0, ..policy() }, "bytes"),
-            (SnapshotPolicy { piece_bytes: 0, ..policy() }, "piece_bytes"),
-        ] {
-            assert_eq!(bad.validate().unwrap_err().field, field);
-        }
     }
 }

@@ -1,30 +1,10 @@
-//! Keeps a node whose durable state was wiped, rolled back or wrongly restored out of the protocol.
-//!
-//! | module | job |
-//! | --- | --- |
-//! | `history` | the durable record of this node's runs and its peers' runs, and the rules for comparing them |
-//! | `commit_hint` | decides when a group's commit index goes to the store |
-//! | `join` | withholds the vote of a node that is not yet a member |
-//! | `regression` | lets a leader notice a follower whose log has shrunk |
-//!
-//! `host::verifier` runs the peer handshake with these rules, and fences the host when it is at fault.
-//! See `docs/decisions/0034-detecting-lost-state.md`.
+//! The ways in which a node's durable state can be wrong.
 
-mod commit_hint;
-pub(crate) mod history;
-mod join;
-mod regression;
-
-use quorate_core::NodeId;
-
-pub(crate) use commit_hint::CommitHint;
-pub(crate) use join::VoteGate;
-pub(crate) use regression::Regressions;
+use crate::NodeId;
 
 /// A node's durable state is not what the cluster knows of it.
 ///
-/// The node that the error names stops, and [`Node::state_mismatch`](crate::Node::state_mismatch) returns this error. Later
-/// starts on the same store fail with a [`StartError::Store`](crate::StartError::Store) that contains it.
+/// The node that the error names stops. Once its store is [fenced](super::History::fence), later starts fail too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StateMismatch {

@@ -1,0 +1,169 @@
+//! Takes leadership early, and gives it up when the store stalls or the node stops.
+
+use std::{fmt::Display, time::Duration};
+
+use quorate_core::{Input, Instant, NodeId, Rejected, RoleKind, StateMachine};
+use tracing::{debug, error, warn};
+
+use super::Driver;
+use crate::types::{error::StopReason, status::count};
+
+/// A stop in progress.
+pub(super) struct Stopping {
+    pub(super) why: StopReason,
+    /// The deadline for pending requests and the handover.
+    pub(super) until: Instant,
+    pub(super) handover: Handover,
+}
+
+/// The leadership transfer that precedes a graceful shutdown.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Handover {
+    /// Starts once the pending requests have ended.
+    Due,
+    /// The target, or `None` if a caller had already started a transfer.
+    Running(Option<NodeId>),
+    /// Completed, unnecessary or impossible.
+    Done,
+}
+
+impl<S: StateMachine> Driver<S> {
+    pub(super) fn poll_first_vote(&mut self) {
+        if self.stopping.is_some() {
+            self.first_vote.cancel();
+        }
+        if self.first_vote.poll(&self.raft, self.now, |peer| !self.unreachable.contains(&peer)) {
+            self.step(Input::Campaign);
+            self.run_actions();
+        }
+    }
+
+    /// Gives up leadership if the store has stalled.
+    pub(super) fn poll_disk_health(&mut self) {
+        let Some(stalled) = self.disk.poll(self.now, self.raft.role(), self.raft.membership()) else {
+            return;
+        };
+        count(&self.shared.counters.disk_stalls, 1);
+        let (to, token) = (self.successor(), self.next_token());
+        match self.raft.step(self.now, Input::TransferLeadership { token, to }) {
+            Ok(()) => {
+                let (node, group) = (self.shared.id(), self.shared.group);
+                warn!(%node, %group, ?stalled, ?to, "the store is stalled: transferring leadership");
+            }
+            Err(why) => self.step_down_if_stalled(&why),
+        }
+        self.run_actions();
+    }
+
+    /// Steps down if the transfer that ended was caused by a stalled store and this node still leads.
+    fn step_down_if_stalled(&mut self, why: &dyn Display) {
+        if self.disk.transfer_ended(self.raft.role()) {
+            let (node, group) = (self.shared.id(), self.shared.group);
+            error!(
+                %node, %group, %why,
+                "the store is stalled and leadership can't be transferred: stepping down"
+            );
+            self.step(Input::StepDown);
+        }
+    }
+
+    /// Returns the reachable voter with the longest matching log.
+    fn successor(&self) -> Option<NodeId> {
+        let membership = self.raft.membership();
+        let peers = self.raft.progress().filter(|peer| membership.is_voter(peer.id));
+        let reachable = peers.filter(|peer| !self.unreachable.contains(&peer.id));
+        reachable.max_by_key(|peer| peer.match_index).map(|peer| peer.id)
+    }
+
+    pub(super) fn transfer_ended(&mut self) {
+        // If this node still leads afterwards, the handover tries the next candidate.
+        if let Some(stopping) = &mut self.stopping
+            && let Handover::Running(to) = stopping.handover
+        {
+            self.unreachable.extend(to);
+            stopping.handover = Handover::Due;
+        }
+        self.step_down_if_stalled(&"the others have not caught up");
+    }
+
+    /// Begins to stop. A graceful shutdown waits for pending requests; any other reason stops the node at
+    /// once.
+    pub(super) fn stop(&mut self, why: StopReason) {
+        let drain = if why == StopReason::Shutdown { self.drain_timeout } else { Duration::ZERO };
+        let until = self.now.plus(u64::try_from(drain.as_micros()).unwrap_or(u64::MAX));
+        let failed = matches!(why, StopReason::Storage(_) | StopReason::Restore { .. });
+        let handover = if why == StopReason::Shutdown { Handover::Due } else { Handover::Done };
+        match &mut self.stopping {
+            // Dropping the last handle cuts a shutdown short only if no caller awaits it. The reason stays
+            // the same.
+            Some(_) if why == StopReason::Dropped && self.shared.ended.receiver_count() > 0 => {}
+            Some(stopping) if why == StopReason::Dropped => stopping.until = until,
+            // A repeated shutdown changes nothing: not the deadline, the handover or an earlier failure.
+            Some(_) if why == StopReason::Shutdown => {}
+            stopping => *stopping = Some(Stopping { why, until, handover }),
+        }
+        if failed {
+            // Finish earlier steps and resign first, because a failed core must send nothing.
+            self.run_actions();
+            self.resign();
+            self.step(Input::StorageFailed);
+        }
+    }
+
+    /// Starts the handover of a stopping leader once its requests have drained.
+    pub(super) fn advance_handover(&mut self) {
+        let due = self.stopping.as_ref().is_some_and(|stopping| stopping.handover == Handover::Due);
+        if !due || !self.is_drained() {
+            return;
+        }
+        self.set_handover(Handover::Done);
+        if self.raft.role() != RoleKind::Leader {
+            return;
+        }
+        let Some(to) = self.successor() else {
+            return debug!(
+                node = %self.shared.id(), group = %self.shared.group,
+                "no voter to transfer leadership to"
+            );
+        };
+        let token = self.next_token();
+        match self.raft.step(self.now, Input::TransferLeadership { token, to: Some(to) }) {
+            Ok(()) => self.set_handover(Handover::Running(Some(to))),
+            Err(Rejected::Transferring { .. }) => self.set_handover(Handover::Running(None)),
+            Err(_) => {}
+        }
+        self.run_actions();
+    }
+
+    const fn set_handover(&mut self, handover: Handover) {
+        if let Some(stopping) = &mut self.stopping {
+            stopping.handover = handover;
+        }
+    }
+
+    /// Wakes quiescent followers before a leader stops, so that they time out and elect another. The process may
+    /// live on, in which case no transport would report the loss. Active followers are not affected.
+    ///
+    /// This needs no durable write, so it also works after the store has failed.
+    pub(super) fn resign(&mut self) {
+        if self.raft.role() == RoleKind::Leader && !self.raft.config().quiesce_after.is_zero() {
+            self.step(Input::StepDown);
+            self.run_actions();
+        }
+    }
+
+    /// Returns whether no request waits for the core. Reads that wait for a given index do not count, because
+    /// that index may be reached only under the next leader.
+    fn is_drained(&self) -> bool {
+        self.proposals.is_empty() && self.reads.is_drained() && self.admin.is_empty()
+    }
+
+    /// Returns the stop reason once a stopping node is idle or out of time.
+    pub(super) fn finished(&self) -> Option<StopReason> {
+        let stopping = self.stopping.as_ref()?;
+        let local = self.is_drained() && self.reads.is_empty() && self.submitted <= self.applied;
+        let answered = local && !self.shared.is_forwarding();
+        let idle = answered && stopping.handover == Handover::Done;
+        (idle || stopping.until <= self.now).then(|| stopping.why.clone())
+    }
+}
