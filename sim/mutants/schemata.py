@@ -1,4 +1,4 @@
-"""Builds many mutants into one simulator binary (mutant schemata).
+"""Builds many mutants into one binary (mutant schemata).
 
 In a copy of the workspace, each function body that a mutant edits becomes a `match` on the selected mutant, with the
 original body as the default arm. The environment variable `QUORATE_MUTANT` selects a mutant when the binary starts.
@@ -7,7 +7,6 @@ A mutant gets a binary of its own if it edits anything but function bodies, or d
 a function that returns `impl Future` may have a different type in each arm, and an edited `const fn` loses its `const`.
 """
 
-import dataclasses
 import fcntl
 import json
 import os
@@ -18,13 +17,19 @@ import subprocess
 import sys
 import zlib
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
+from mutant import ROOT, Mutant
+
+SCRATCH = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve() / "mutants"
 VARIABLE = "QUORATE_MUTANT"
 
 # Replaces the workspace's profiles. Link-time optimization would take longer than the seeds.
 PROFILES = """\
+[profile.dev]
+opt-level = 1
+debug = false
+
 [profile.release]
 opt-level = 1
 incremental = true
@@ -61,16 +66,6 @@ TOKEN = re.compile(
 )
 
 
-class Mutant(Protocol):
-    """What this module needs of a mutant from `core/tests/mutants/mutant.py`."""
-
-    path: pathlib.Path
-    header: dict[str, str]
-    edits: list[list[str]]
-
-    def texts(self) -> dict[str, str]: ...
-
-
 class BuildError(Exception):
     """A failed build, with the file and line of each source span that the compiler's errors refer to."""
 
@@ -80,8 +75,8 @@ class BuildError(Exception):
 
 
 def identifier(mutant: Mutant) -> int:
-    """Returns the number that selects the mutant. It depends on the edits, so an outdated binary does not have it."""
-    return zlib.crc32(json.dumps([mutant.path.name, mutant.edits]).encode())
+    """Returns the number that selects the mutant."""
+    return zlib.crc32(str(mutant).encode())
 
 
 class Function(NamedTuple):
@@ -161,21 +156,6 @@ class Schema:
         return blamed or (self.not_const if "E0015" in str(error) else [])
 
 
-def flags(mutant: Mutant) -> list[str]:
-    """Returns the flags for `quorate-sim run` that the mutant's header asks for."""
-    header = {"profile": "everything"} | mutant.header
-    named = [word for key in ("profile", "workload", "stack") if key in header for word in (f"--{key}", header[key])]
-    return named + header.get("args", "").split()
-
-
-def features(mutants: Sequence[Mutant]) -> str:
-    """Returns the simulator features that the mutants need."""
-    used = {flag for mutant in mutants for flag in flags(mutant)}
-    needs = [("coord", "coord"), ("leases", "coord"), ("messaging", "coord"), ("--stack", "real")]
-    needs += [("formation", "embed"), ("upgrade", "embed"), ("timers", "embed")]
-    return ",".join(feature for flag, feature in needs if flag in used)
-
-
 def places(diagnostic: dict[str, Any]) -> Iterator[tuple[str, int]]:
     for span in diagnostic["spans"]:
         while span:
@@ -185,72 +165,61 @@ def places(diagnostic: dict[str, Any]) -> Iterator[tuple[str, int]]:
         yield from places(child)
 
 
-@dataclasses.dataclass(frozen=True)
-class Binaries:
-    """The simulator binaries of this checkout, in a scratch folder that several checkouts may share."""
+class Build(NamedTuple):
+    """A folder with executables named after their targets, and the mutant that they are to run, or 0 for none."""
 
-    scratch: pathlib.Path
+    folder: pathlib.Path
+    selected: int
 
-    @property
-    def folder(self) -> pathlib.Path:
-        return self.scratch / f"bin-{zlib.crc32(bytes(ROOT)):08x}"
 
-    @property
-    def shared(self) -> pathlib.Path:
-        """The binary that has the schema. With no mutant selected, it is the unmodified simulator."""
-        return self.folder / "quorate-sim"
+def build_all(mutants: Sequence[Mutant], cargo: list[str]) -> tuple[Build, dict[Mutant, Build], list[str]]:
+    """Returns the unmodified build, the build of each mutant, and a message for each that does not compile."""
+    folder = SCRATCH / f"bin-{zlib.crc32(bytes(ROOT)):08x}"
+    shutil.rmtree(folder, ignore_errors=True)
+    together = [mutant for mutant in mutants if edits_only_bodies(mutant)]
+    while True:
+        schema = Schema(together)
+        try:
+            compile_into(folder, schema.texts, cargo)
+            break
+        except BuildError as error:
+            if not (blamed := schema.blame(error)):
+                raise SystemExit(f"the workspace does not build:\n{error}") from None
+            together = [mutant for mutant in together if mutant not in blamed]
 
-    def find(self, mutant: Mutant) -> tuple[pathlib.Path, dict[str, str]]:
-        """Returns the binary and the environment that run the mutant."""
-        link = self.folder / str(identifier(mutant))
-        if not link.exists():
-            raise SystemError(f"{mutant.path.name} is not in the last build; run it without --no-build")
-        return link, os.environ | {VARIABLE: link.name}
-
-    def build(self, mutants: Sequence[Mutant]) -> list[str]:
-        """Replaces the binaries with ones for these mutants. Returns a message for each that does not compile."""
-        shutil.rmtree(self.folder, ignore_errors=True)
-        self.folder.mkdir(parents=True)
-        needed = features(mutants)
-        together = [mutant for mutant in mutants if edits_only_bodies(mutant)]
-        while True:
-            schema = Schema(together)
+    builds, problems = {}, []
+    for mutant in mutants:
+        own = folder
+        if mutant not in together:
+            print(f"{mutant} needs a build of its own", file=sys.stderr)
+            own = folder / str(mutant)
             try:
-                self._compile(schema.texts, needed, self.shared)
-                break
+                compile_into(own, mutant.texts(), cargo)
             except BuildError as error:
-                if not (blamed := schema.blame(error)):
-                    raise SystemExit(f"the simulator does not build:\n{error}") from None
-                together = [mutant for mutant in together if mutant not in blamed]
-        problems = []
-        for mutant in mutants:
-            binary = self.folder / str(identifier(mutant))
-            if mutant in together:
-                binary.symlink_to(self.shared.name)
+                problems.append(f"{mutant} does not compile:\n{error}")
                 continue
-            print(f"{mutant.path.name} needs a build of its own", file=sys.stderr)
-            try:
-                self._compile(mutant.texts(), needed, binary)
-            except BuildError as error:
-                problems.append(f"{mutant.path.name} does not compile:\n{error}")
-        return problems
+        builds[mutant] = Build(own, identifier(mutant))
+    return Build(folder, 0), builds, problems
 
-    def _compile(self, changed: dict[str, str], features: str, binary: pathlib.Path) -> None:
-        source, target = self.scratch / "source", self.scratch / "target"
-        command = ["cargo", "build", "--release", "--quiet", "--message-format=json", "-p", "quorate-sim"]
-        command += ["--no-default-features", "--features", features]
-        env = os.environ | {"CARGO_TARGET_DIR": str(target), "RUSTFLAGS": "--cap-lints=allow"}
-        with open(self.scratch / "lock", "w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-            copy_workspace(source, changed)
-            done = subprocess.run(command, cwd=source, env=env, capture_output=True, text=True, check=False)
-            if done.returncode == 0:
-                shutil.copy(target / "release" / "quorate-sim", binary)
-                return
-        messages = [json.loads(line).get("message") for line in done.stdout.splitlines()]
-        errors = [message for message in messages if message and message["level"] == "error"]
-        output = "".join(error["rendered"] for error in errors) + done.stderr
-        raise BuildError(output, {place for error in errors for place in places(error)})
+
+def compile_into(folder: pathlib.Path, changed: dict[str, str], cargo: list[str]) -> None:
+    """Builds a copy of the workspace with the changed files. Several checkouts may share the scratch folder."""
+    folder.mkdir(parents=True, exist_ok=True)
+    command = ["cargo", *cargo, "--quiet", "--message-format=json"]
+    env = os.environ | {"CARGO_TARGET_DIR": str(SCRATCH / "target"), "RUSTFLAGS": "--cap-lints=allow"}
+    with open(SCRATCH / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        copy_workspace(SCRATCH / "source", changed)
+        done = subprocess.run(command, cwd=SCRATCH / "source", env=env, capture_output=True, text=True, check=False)
+        lines = [json.loads(line) for line in done.stdout.splitlines()]
+        if done.returncode == 0:
+            for line in lines:
+                if line.get("executable"):
+                    shutil.copy(line["executable"], folder / line["target"]["name"])
+            return
+    errors = [line["message"] for line in lines if line.get("message", {}).get("level") == "error"]
+    output = "".join(error["rendered"] for error in errors) + done.stderr
+    raise BuildError(output, {place for error in errors for place in places(error)})
 
 
 def copy_workspace(copy: pathlib.Path, changed: dict[str, str]) -> None:

@@ -29,8 +29,8 @@
 //! - **A directory belongs to one node of one cluster**, and only one process can have it open.
 //!
 //! The store is tested by the conformance suite (`quorate_runtime_tokio::conformance`), which any store can
-//! run, and by `storage-redb/tests`. `storage-redb/mutants/run` injects bugs and checks that the tests catch
-//! each one.
+//! run, and by `storage-redb/tests`. `sim/mutants/run --by store` injects bugs and checks that the tests
+//! catch each one.
 //!
 //! # Snapshots
 //!

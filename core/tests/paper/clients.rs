@@ -9,7 +9,7 @@ use crate::{common::*, support::*};
 /// §8: "If the client's first choice is not the leader, that server will reject the client's request and supply information
 /// about the most recent leader it has heard from."
 ///
-/// Mutation: 921-no-hint
+/// Mutation: no-hint
 #[test]
 fn a_follower_rejects_a_request_and_names_the_leader() {
     let mut cluster = led(3);
@@ -19,7 +19,7 @@ fn a_follower_rejects_a_request_and_names_the_leader() {
 
 /// diss. 6.2: "They must discard this information when starting a new election or when the term changes": followers, who leads.
 ///
-/// Mutation: 924-leader-remembered
+/// Mutation: leader-remembered
 #[test]
 fn who_led_before_is_not_named() {
     let mut cluster = led(3);
@@ -35,7 +35,7 @@ fn who_led_before_is_not_named() {
 /// §8: "if the leader crashes after committing the log entry but before responding to the client, the client will retry":
 /// so it must know that the outcome is unknown.
 ///
-/// Mutation: 922-unknown-called-refused
+/// Mutation: unknown-called-refused
 #[test]
 fn what_was_appended_when_leadership_was_lost_has_no_known_outcome() {
     let mut cluster = led(3);
@@ -48,7 +48,7 @@ fn what_was_appended_when_leadership_was_lost_has_no_known_outcome() {
 /// §5.6: "broadcastTime ≪ electionTimeout": who hears a heartbeat only once in an election timeout would campaign all the
 /// time.
 ///
-/// Mutation: 923-heartbeat-as-long-as-a-timeout
+/// Mutation: heartbeat-as-long-as-a-timeout
 #[test]
 fn the_election_timeout_leaves_room_for_heartbeats() {
     let mut config = Config::new(NodeId(1));

@@ -7,7 +7,7 @@ use crate::{common::*, support::*};
 /// diss. 4.2.3: "if a server receives a RequestVote request within the minimum election timeout of hearing from a current
 /// leader, it does not update its term or grant its vote."
 ///
-/// Mutation: 617-no-stickiness
+/// Mutation: no-stickiness
 #[test]
 fn who_hears_a_leader_does_not_help_to_depose_it() {
     let mut cluster = led(3);
@@ -25,7 +25,7 @@ fn who_hears_a_leader_does_not_help_to_depose_it() {
 
 /// diss. 9.6: "… and the voters have not received heartbeats from a valid leader for at least a baseline election timeout."
 ///
-/// Mutation: 618-pre-vote-beside-a-leader
+/// Mutation: pre-vote-beside-a-leader
 #[test]
 fn who_hears_a_leader_encourages_nobody() {
     let mut cluster = led(3);
@@ -43,7 +43,7 @@ fn who_hears_a_leader_encourages_nobody() {
 /// diss. 4.2.3: "if a leader is able to get heartbeats to its cluster, then it will not be deposed by larger term numbers":
 /// not even by a server that was removed, doesn't know, and campaigns for ever.
 ///
-/// Mutation: 617-no-stickiness
+/// Mutation: no-stickiness
 #[test]
 fn a_removed_server_disrupts_nobody() {
     let mut cluster = impatient(3);
@@ -60,7 +60,7 @@ fn a_removed_server_disrupts_nobody() {
 /// diss. 6.2: "a leader in Raft steps down if an election timeout elapses without a successful round of heartbeats to a
 /// majority of its cluster."
 ///
-/// Mutation: 811-no-check-quorum
+/// Mutation: no-check-quorum
 #[test]
 fn a_leader_without_a_quorum_steps_down() {
     let mut cluster = led(5);

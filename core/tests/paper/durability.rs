@@ -7,7 +7,7 @@ use crate::{common::*, support::*};
 /// Figure 2, State: "(Updated on stable storage before responding to RPCs)"; diss. 3.8: "each server persists its current
 /// term and vote; this is necessary to prevent the server from voting twice in the same term".
 ///
-/// Mutation: 411-vote-reply-before-durable
+/// Mutation: vote-reply-before-durable
 #[test]
 fn nothing_is_said_before_term_and_vote_are_durable() {
     let mut cluster = Cluster::new(3);
@@ -32,7 +32,7 @@ fn unsure_candidate() -> Cluster {
 /// The same for RequestVote: it claims term and vote, and the log up to its end. Let it go early, and a candidate that loses
 /// the tail of its log in a crash could be elected by a grant that was for a longer one.
 ///
-/// Mutation: 412-vote-request-before-durable
+/// Mutation: vote-request-before-durable
 #[test]
 fn a_candidate_asks_for_votes_when_its_own_is_durable_and_its_log() {
     let mut cluster = unsure_candidate();
@@ -45,7 +45,7 @@ fn a_candidate_asks_for_votes_when_its_own_is_durable_and_its_log() {
 
 /// §5.2: "votes for itself": with a vote that is durable, like anybody else's.
 ///
-/// Mutation: 413-own-vote-at-once
+/// Mutation: own-vote-at-once
 #[test]
 fn the_own_vote_counts_when_it_is_durable() {
     let mut cluster = unsure_candidate();
@@ -59,7 +59,7 @@ fn the_own_vote_counts_when_it_is_durable() {
 /// §5.2: a candidate "returns to follower state": requests for votes that are still held back then never leave. The log that
 /// they speak of may be gone.
 ///
-/// Mutation: 414-candidacy-outlives
+/// Mutation: candidacy-outlives
 #[test]
 fn a_candidacy_that_is_over_asks_for_no_votes() {
     let mut cluster = unsure_candidate();
@@ -71,7 +71,7 @@ fn a_candidacy_that_is_over_asks_for_no_votes() {
 
 /// diss. 3.8: "Each server also persists new log entries before they are counted towards the entries' commitment."
 ///
-/// Mutation: 418-acknowledged-before-durable
+/// Mutation: acknowledged-before-durable
 #[test]
 fn entries_are_acknowledged_when_they_are_durable() {
     let mut cluster = Cluster::new(3);
@@ -89,7 +89,7 @@ fn entries_are_acknowledged_when_they_are_durable() {
 /// The same: an acknowledgement is bound to the write of the entries that it speaks of, not to their indexes: when the write of what
 /// was there before completes, it stays where it is.
 ///
-/// Mutation: 415-segments-survive-truncation
+/// Mutation: segments-survive-truncation
 #[test]
 fn an_acknowledgement_waits_for_its_own_entries_not_for_their_predecessors() {
     let mut cluster = Cluster::new(3);
@@ -118,7 +118,7 @@ fn an_acknowledgement_waits_for_its_own_entries_not_for_their_predecessors() {
 
 /// diss. 10.2.1: the leader writes to its disk while it replicates, and counts itself when its own disk is done.
 ///
-/// Mutation: 416-leader-counts-itself-at-once
+/// Mutation: leader-counts-itself-at-once
 #[test]
 fn a_leader_counts_itself_when_its_log_is_durable() {
     let mut cluster = Cluster::new(3);
@@ -137,7 +137,7 @@ fn a_leader_counts_itself_when_its_log_is_durable() {
 /// Figure 2, "Persistent state": term, truncation and entries of one RPC are durable together or not at all, so no crash falls
 /// between them.
 ///
-/// Mutation: 417-two-writes
+/// Mutation: two-writes
 #[test]
 fn what_belongs_together_is_one_write() {
     let mut cluster = Cluster::new(3);

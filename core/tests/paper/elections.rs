@@ -7,7 +7,7 @@ use crate::{common::*, support::*};
 /// §5.2: "To begin an election, a follower increments its current term and transitions to candidate state"; Figure 2,
 /// Candidates: "Increment currentTerm."
 ///
-/// Mutation: 201-campaigns-in-the-same-term
+/// Mutation: campaigns-in-the-same-term
 #[test]
 fn an_election_begins_with_a_new_term() {
     let mut cluster = impatient(5);
@@ -18,7 +18,7 @@ fn an_election_begins_with_a_new_term() {
 
 /// §5.2: "It then votes for itself"; Figure 2, Candidates: "Vote for self": durably, and for nobody else in that term.
 ///
-/// Mutation: 202-no-vote-for-itself
+/// Mutation: no-vote-for-itself
 #[test]
 fn a_candidate_votes_for_itself() {
     let mut cluster = candidate(5);
@@ -29,7 +29,7 @@ fn a_candidate_votes_for_itself() {
 
 /// Figure 2, Candidates: "Reset election timer."
 ///
-/// Mutation: 203-candidate-timer-not-reset
+/// Mutation: candidate-timer-not-reset
 #[test]
 fn a_candidate_gives_the_others_time_to_answer() {
     let cluster = candidate(5);
@@ -40,7 +40,7 @@ fn a_candidate_gives_the_others_time_to_answer() {
 
 /// §5.2: "and issues RequestVote RPCs in parallel to each of the other servers in the cluster."
 ///
-/// Mutation: 204-asks-not-all
+/// Mutation: asks-not-all
 #[test]
 fn a_candidate_asks_all_others() {
     let mut cluster = impatient(5);
@@ -51,7 +51,7 @@ fn a_candidate_asks_all_others() {
 /// §5.2: "Each server will vote for at most one candidate in a given term, on a first-come-first-served basis"; Figure 2,
 /// RequestVote: "If votedFor is null or candidateId …, grant vote."
 ///
-/// Mutation: 205-vote-ignores-voted-for
+/// Mutation: vote-ignores-voted-for
 #[test]
 fn one_vote_a_term_first_come_first_served_also_after_a_restart() {
     let mut cluster = Cluster::new(3);
@@ -66,7 +66,7 @@ fn one_vote_a_term_first_come_first_served_also_after_a_restart() {
 
 /// Figure 2, RequestVote: "… or candidateId": who asks again, for its answer was lost, is told the same again.
 ///
-/// Mutation: 206-repeated-request-refused
+/// Mutation: repeated-request-refused
 #[test]
 fn a_vote_is_said_again_to_whom_it_was_given() {
     let mut cluster = Cluster::new(3);
@@ -80,7 +80,7 @@ fn a_vote_is_said_again_to_whom_it_was_given() {
 /// §5.2: "A candidate wins an election if it receives votes from a majority of the servers in the full cluster for the same
 /// term." One that says yes twice is one.
 ///
-/// Mutation: 207-votes-counted-twice
+/// Mutation: votes-counted-twice
 #[test]
 fn a_majority_of_different_servers_elects() {
     let mut cluster = candidate(5);
@@ -94,7 +94,7 @@ fn a_majority_of_different_servers_elects() {
 
 /// Figure 2, Candidates: "If votes received from majority of servers: become leader": half of them is none.
 ///
-/// Mutation: 208-half-is-a-quorum
+/// Mutation: half-is-a-quorum
 #[test]
 fn half_of_the_servers_elect_nobody() {
     let mut cluster = candidate(4);
@@ -106,7 +106,7 @@ fn half_of_the_servers_elect_nobody() {
 
 /// §5.2: "… for the same term": a vote of an earlier election does not count in this one.
 ///
-/// Mutation: 103-stale-request-handled
+/// Mutation: stale-request-handled
 #[test]
 fn a_vote_of_an_earlier_term_elects_nobody() {
     let mut cluster = candidate(3);
@@ -119,7 +119,7 @@ fn a_vote_of_an_earlier_term_elects_nobody() {
 /// §5.2: "Once a candidate wins an election, it becomes leader. It then sends heartbeat messages to all of the other
 /// servers"; Figure 2, Leaders: "Upon election: send initial empty AppendEntries RPCs (heartbeat) to each server."
 ///
-/// Mutation: 209-leader-silent-at-first
+/// Mutation: leader-silent-at-first
 #[test]
 fn a_new_leader_says_so_at_once() {
     let mut cluster = candidate(3);
@@ -129,7 +129,7 @@ fn a_new_leader_says_so_at_once() {
 
 /// Figure 2, Leaders: "repeat during idle periods to prevent election timeouts."
 ///
-/// Mutation: 210-heartbeats-too-rare
+/// Mutation: heartbeats-too-rare
 #[test]
 fn an_idle_leader_stays_in_office() {
     let mut cluster = led(3);
@@ -147,7 +147,7 @@ fn an_idle_leader_stays_in_office() {
 
 /// Figure 2, Leaders: "prevent election timeouts", also of those to whom a busy leader sends nothing else.
 ///
-/// Mutation: 224-busy-leader-silent
+/// Mutation: busy-leader-silent
 #[test]
 fn a_busy_leader_is_heard_by_whoever_gets_no_entries() {
     let mut cluster = led_with(3, |config| config.max_inflight_messages = 2);
@@ -164,7 +164,7 @@ fn a_busy_leader_is_heard_by_whoever_gets_no_entries() {
 /// §5.2: "If the leader's term … is at least as large as the candidate's current term, then the candidate recognizes the
 /// leader as legitimate and returns to follower state."
 ///
-/// Mutation: 211-candidate-ignores-leader
+/// Mutation: candidate-ignores-leader
 #[test]
 fn a_candidate_recognises_the_leader_of_its_term() {
     for said in [heartbeat(0, 1), append(LogId::ZERO, 0, Few::one(run(1, 1, 1)))] {
@@ -177,7 +177,7 @@ fn a_candidate_recognises_the_leader_of_its_term() {
 /// §5.2: "If the term in the RPC is smaller than the candidate's current term, then the candidate rejects the RPC and
 /// continues in candidate state."
 ///
-/// Mutation: 103-stale-request-handled
+/// Mutation: stale-request-handled
 #[test]
 fn a_candidate_does_not_give_way_to_a_leader_of_the_past() {
     let mut cluster = candidate(3);
@@ -191,7 +191,7 @@ fn a_candidate_does_not_give_way_to_a_leader_of_the_past() {
 /// §5.2: "… each candidate will time out and start a new election by incrementing its term and initiating another round of
 /// RequestVote RPCs."
 ///
-/// Mutation: 212-candidate-waits-for-ever
+/// Mutation: candidate-waits-for-ever
 #[test]
 fn a_split_vote_is_followed_by_another_election() {
     let mut cluster = candidate(3);
@@ -203,7 +203,7 @@ fn a_split_vote_is_followed_by_another_election() {
 /// §5.2: "Raft uses randomized election timeouts": from one to two of the configured; "each candidate restarts its
 /// randomized election timeout at the start of an election."
 ///
-/// Mutation: 213-timeout-not-random
+/// Mutation: timeout-not-random
 #[test]
 fn election_timeouts_are_random_and_drawn_anew() {
     let mut cluster = impatient(3);
@@ -221,7 +221,7 @@ fn election_timeouts_are_random_and_drawn_anew() {
 /// diss. 9.6: "a server that has been partitioned from the cluster is likely to cause a disruption when it regains
 /// connectivity": not if it asks before it campaigns.
 ///
-/// Mutation: 219-no-pre-vote
+/// Mutation: no-pre-vote
 #[test]
 fn a_node_that_returns_disturbs_nobody() {
     let mut cluster = led(3);
@@ -236,7 +236,7 @@ fn a_node_that_returns_disturbs_nobody() {
 /// diss. 9.6: "a candidate only increments its term if it first learns from a majority of the cluster that they would be
 /// willing to grant the candidate their votes."
 ///
-/// Mutation: 221-pre-vote-without-a-majority
+/// Mutation: pre-vote-without-a-majority
 #[test]
 fn a_pre_candidate_needs_a_majority_that_is_willing() {
     let mut cluster = Cluster::new(5);
@@ -252,7 +252,7 @@ fn a_pre_candidate_needs_a_majority_that_is_willing() {
 
 /// diss. 9.6: "(if the candidate's log is sufficiently up-to-date, …)".
 ///
-/// Mutation: 220-pre-vote-for-any-log
+/// Mutation: pre-vote-for-any-log
 #[test]
 fn nobody_is_willing_to_elect_a_log_that_lacks_something() {
     let mut cluster = follower(3);

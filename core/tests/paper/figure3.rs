@@ -7,7 +7,7 @@ use crate::{common::*, support::*};
 /// Election Safety: "at most one leader can be elected in a given term. §5.2": two that campaign at the same time, and one
 /// that both ask.
 ///
-/// Mutation: 205-vote-ignores-voted-for
+/// Mutation: vote-ignores-voted-for
 #[test]
 fn election_safety() {
     let mut cluster = impatient(3);
@@ -23,7 +23,7 @@ fn election_safety() {
 /// Leader Append-Only: "a leader never overwrites or deletes entries in its log; it only appends new entries. §5.3":
 /// whatever comes in, in its term.
 ///
-/// Mutation: 318-leader-yields-in-its-term
+/// Mutation: leader-yields-in-its-term
 #[test]
 fn leader_append_only() {
     let mut cluster = impatient(3);
@@ -44,7 +44,7 @@ fn leader_append_only() {
 /// Log Matching: "if two logs contain an entry with the same index and term, then the logs are identical in all entries up
 /// through the given index. §5.3": the logs of Figure 7, at every moment while they are brought in line.
 ///
-/// Mutation: 301-prev-term-not-checked
+/// Mutation: prev-term-not-checked
 #[test]
 fn log_matching() {
     let mut cluster = figure_7();
@@ -63,7 +63,7 @@ fn log_matching() {
 /// Leader Completeness: "if a log entry is committed in a given term, then that entry will be present in the logs of the
 /// leaders for all higher-numbered terms. §5.4": whoever else campaigns.
 ///
-/// Mutation: 404-no-up-to-date-check
+/// Mutation: no-up-to-date-check
 #[test]
 fn leader_completeness() {
     let mut cluster = impatient(5);
@@ -91,7 +91,7 @@ fn leader_completeness() {
 /// State Machine Safety: "if a server has applied a log entry at a given index to its state machine, no other server will ever
 /// apply a different log entry for the same index. §5.4.3": a follower with entries of a leader that is no more.
 ///
-/// Mutation: 307-commit-beyond-verified
+/// Mutation: commit-beyond-verified
 #[test]
 fn state_machine_safety() {
     let mut cluster = impatient(3);

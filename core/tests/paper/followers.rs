@@ -11,7 +11,7 @@ fn patience(cluster: &Cluster) -> u64 {
 
 /// Figure 2, Followers: "Respond to RPCs from candidates and leaders."
 ///
-/// Mutation: 218-heartbeat-unanswered
+/// Mutation: heartbeat-unanswered
 #[test]
 fn a_follower_answers_candidates_and_leaders() {
     let mut cluster = follower(3);
@@ -32,7 +32,7 @@ fn a_follower_answers_candidates_and_leaders() {
 /// Figure 2, Followers: "If election timeout elapses without receiving AppendEntries RPC from current leader or granting
 /// vote to candidate: convert to candidate."
 ///
-/// Mutation: 214-follower-waits-for-ever
+/// Mutation: follower-waits-for-ever
 #[test]
 fn a_follower_that_hears_nothing_becomes_a_candidate() {
     let mut cluster = impatient(3);
@@ -47,7 +47,7 @@ fn a_follower_that_hears_nothing_becomes_a_candidate() {
 
 /// §5.2: "A server remains in follower state as long as it receives valid RPCs from a leader or candidate."
 ///
-/// Mutation: 215-leader-does-not-postpone
+/// Mutation: leader-does-not-postpone
 #[test]
 fn word_from_the_leader_postpones_a_candidacy() {
     for said in [heartbeat(3, 1), append(id(2, 5), 3, Few::new()), Body::Commit { commit: i(3) }] {
@@ -61,7 +61,7 @@ fn word_from_the_leader_postpones_a_candidacy() {
 
 /// The same, for the first word of a leader that was not known.
 ///
-/// Mutation: 222-new-leader-does-not-postpone
+/// Mutation: new-leader-does-not-postpone
 #[test]
 fn the_first_word_from_a_leader_postpones_a_candidacy() {
     let mut cluster = Cluster::new(3);
@@ -74,7 +74,7 @@ fn the_first_word_from_a_leader_postpones_a_candidacy() {
 
 /// "… or granting vote to candidate."
 ///
-/// Mutation: 216-grant-does-not-postpone
+/// Mutation: grant-does-not-postpone
 #[test]
 fn granting_a_vote_postpones_a_candidacy() {
     let mut cluster = Cluster::new(3);
@@ -89,7 +89,7 @@ fn granting_a_vote_postpones_a_candidacy() {
 /// The same: what isn't from the current leader, or isn't granted, postpones nothing: else a node that can't win could keep
 /// from it those who can.
 ///
-/// Mutation: 217-any-request-postpones
+/// Mutation: any-request-postpones
 #[test]
 fn refusing_a_vote_postpones_nothing() {
     let mut cluster = follower(3);
@@ -103,7 +103,7 @@ fn refusing_a_vote_postpones_nothing() {
 /// The same: nor does a later term alone. Else somebody who campaigns again and again, and can't be elected, would keep from it the one
 /// who could be.
 ///
-/// Mutation: 223-later-term-postpones
+/// Mutation: later-term-postpones
 #[test]
 fn a_later_term_alone_postpones_nothing() {
     let mut cluster = follower(3);

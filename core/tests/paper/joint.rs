@@ -64,7 +64,7 @@ fn led_amidst() -> Cluster {
 
 /// diss. 4.3: "Log entries are replicated to all servers in both configurations."
 ///
-/// Mutation: 701-joint-leader-sends-to-new-only
+/// Mutation: joint-leader-sends-to-new-only
 #[test]
 fn entries_go_to_the_servers_of_both() {
     let mut cluster = led_amidst();
@@ -79,7 +79,7 @@ fn entries_go_to_the_servers_of_both() {
 
 /// diss. 4.3: "Any server from either configuration may serve as leader."
 ///
-/// Mutation: 702-outgoing-cannot-lead
+/// Mutation: outgoing-cannot-lead
 #[test]
 fn a_server_of_either_may_lead() {
     for leader in 1..=5 {
@@ -93,7 +93,7 @@ fn a_server_of_either_may_lead() {
 
 /// diss. 4.3: "Agreement (for elections …) requires majorities from both the old and new configurations."
 ///
-/// Mutation: 703-elected-by-the-new-alone
+/// Mutation: elected-by-the-new-alone
 #[test]
 fn an_election_takes_both_majorities() {
     for (of_one, of_the_other) in [([4, 5], 2), ([4, 5], 3), ([2, 3], 4), ([2, 3], 5)] {
@@ -110,7 +110,7 @@ fn an_election_takes_both_majorities() {
 
 /// diss. 4.3: "Agreement (for … entry commitment) requires majorities from both the old and new configurations."
 ///
-/// Mutation: 704-committed-by-the-new-alone
+/// Mutation: committed-by-the-new-alone
 #[test]
 fn a_commit_takes_both_majorities() {
     for (of_one, of_the_other) in [([4, 5], 2), ([2, 3], 4)] {
@@ -127,7 +127,7 @@ fn a_commit_takes_both_majorities() {
 /// diss. 4.3: "Once Cold,new has been committed, neither Cold nor Cnew can make decisions without approval of the other … It is
 /// now safe for a leader to create a log entry describing Cnew and replicate it to the cluster."
 ///
-/// Mutation: 705-joint-never-left
+/// Mutation: joint-never-left
 #[test]
 fn the_new_membership_follows_the_joint_one() {
     let mut cluster = before();
@@ -145,7 +145,7 @@ fn the_new_membership_follows_the_joint_one() {
 
 /// The same: not before it has been committed.
 ///
-/// Mutation: 608-settled-before-committed
+/// Mutation: settled-before-committed
 #[test]
 fn a_joint_membership_is_not_left_before_it_is_committed() {
     let mut cluster = before();
@@ -166,7 +166,7 @@ fn a_joint_membership_is_not_left_before_it_is_committed() {
 
 /// The same, where the caller wants to say when: it may be served by a joint membership as long as he likes.
 ///
-/// Mutation: 706-held-joint-left
+/// Mutation: held-joint-left
 #[test]
 fn a_joint_membership_that_is_held_is_left_when_that_is_asked_for() {
     let mut cluster = before();
@@ -183,7 +183,7 @@ fn a_joint_membership_that_is_held_is_left_when_that_is_asked_for() {
 /// §6: "If the leader crashes, a new leader may be chosen under either Cold or Cold,new, depending on whether the winning
 /// candidate has received Cold,new": whoever it is brings the change to its end.
 ///
-/// Mutation: 707-next-leader-does-not-leave
+/// Mutation: next-leader-does-not-leave
 #[test]
 fn the_next_leader_brings_a_change_to_its_end() {
     let mut cluster = led_amidst();
@@ -196,7 +196,7 @@ fn the_next_leader_brings_a_change_to_its_end() {
 /// §6: "in the case of the leader not being part of the new configuration … the leader steps down (returns to follower state)
 /// once it has committed the Cnew log entry": it led the joint one to its end.
 ///
-/// Mutation: 614-removed-leader-stays
+/// Mutation: removed-leader-stays
 #[test]
 fn a_leader_of_the_old_alone_steps_down_at_the_end() {
     let mut cluster = amidst();
@@ -213,7 +213,7 @@ fn a_leader_of_the_old_alone_steps_down_at_the_end() {
 /// diss. 4.3: "Agreement … requires majorities from both the old and new configurations": the agreement that nobody else leads, too,
 /// on which a read rests (6.4).
 ///
-/// Mutation: 708-read-by-the-new-alone
+/// Mutation: read-by-the-new-alone
 #[test]
 fn a_read_takes_both_majorities() {
     let mut cluster = joint();
@@ -234,7 +234,7 @@ fn a_read_takes_both_majorities() {
 
 /// The same where a follower asks: with the leader it is a majority of nodes 1, 4 and 5, and none of nodes 1 to 3.
 ///
-/// Mutation: 709-question-by-the-new-alone
+/// Mutation: question-by-the-new-alone
 #[test]
 fn a_question_takes_both_majorities() {
     let mut cluster = joint();

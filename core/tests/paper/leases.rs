@@ -23,7 +23,7 @@ fn lease_until(cluster: &Cluster) -> Option<Instant> {
 
 /// diss. 6.4.1: "While the leader held its lease, it would service read-only queries locally without communication."
 ///
-/// Mutation: 911-no-lease
+/// Mutation: no-lease
 #[test]
 fn a_leader_with_a_lease_asks_nobody() {
     let mut cluster = leased(3);
@@ -35,7 +35,7 @@ fn a_leader_with_a_lease_asks_nobody() {
 /// diss. 6.4.1: "Once the leader's heartbeats were acknowledged by a majority of the cluster, it would extend its lease to start
 /// + electionTimeout / clock drift bound": start is when they were sent.
 ///
-/// Mutation: 912-lease-from-the-answer
+/// Mutation: lease-from-the-answer
 #[test]
 fn a_lease_begins_when_its_heartbeats_are_sent() {
     let mut cluster = leased(3);
@@ -48,7 +48,7 @@ fn a_lease_begins_when_its_heartbeats_are_sent() {
 
 /// The same: "/ clock drift bound"; "The lease approach assumes a bound on clock drift across servers."
 ///
-/// Mutation: 913-drift-ignored
+/// Mutation: drift-ignored
 #[test]
 fn a_lease_is_shorter_by_the_drift() {
     let mut cluster = led_with(3, |config| {
@@ -63,7 +63,7 @@ fn a_lease_is_shorter_by_the_drift() {
 
 /// The same: "acknowledged by a majority".
 ///
-/// Mutation: 905-one-answer-confirms
+/// Mutation: one-answer-confirms
 #[test]
 fn a_lease_takes_answers_from_a_majority() {
     let mut cluster = leased(5);
@@ -78,7 +78,7 @@ fn a_lease_takes_answers_from_a_majority() {
 
 /// The same: when it is over, it is over: then a round is needed.
 ///
-/// Mutation: 917-lease-never-ends
+/// Mutation: lease-never-ends
 #[test]
 fn a_lease_ends() {
     let mut cluster = leased(3);
@@ -93,7 +93,7 @@ fn a_lease_ends() {
 
 /// diss. 6.4, step 1, holds for leases, too.
 ///
-/// Mutation: 916-lease-before-first-commit
+/// Mutation: lease-before-first-commit
 #[test]
 fn no_lease_before_the_terms_first_commit() {
     let mut cluster = Cluster::with(3, |config| config.lease_reads = true);
@@ -107,7 +107,7 @@ fn no_lease_before_the_terms_first_commit() {
 /// diss. 6.4.1: a leader "would need to expire its lease before transferring leadership": and for the rest of its term, for what
 /// was said can't be unsaid.
 ///
-/// Mutation: 914-lease-while-handing-over
+/// Mutation: lease-while-handing-over
 #[test]
 fn who_hands_over_has_no_lease_any_more() {
     let mut cluster = leased(3);
@@ -124,7 +124,7 @@ fn who_hands_over_has_no_lease_any_more() {
 /// The lease rests on voters that keep their votes back for an election timeout after they have heard the leader: "followers
 /// shouldn't time out before then". One that has restarted doesn't know when that was.
 ///
-/// Mutation: 915-restarted-voter-votes
+/// Mutation: restarted-voter-votes
 #[test]
 fn a_restarted_voter_keeps_its_vote_back() {
     let mut cluster = leased(3);
@@ -140,7 +140,7 @@ fn a_restarted_voter_keeps_its_vote_back() {
 
 /// "The lease approach assumes a bound on clock drift": a clock that was set back says nothing about how much time has passed.
 ///
-/// Mutation: 918-lease-by-a-clock-set-back
+/// Mutation: lease-by-a-clock-set-back
 #[test]
 fn a_clock_that_goes_back_ends_a_lease() {
     let mut cluster = leased(3);

@@ -1,7 +1,7 @@
 //! Tests of the core against statements in the Raft paper and Ongaro's dissertation ("diss.").
 //!
-//! Each test quotes its requirement and names a mutation of the core (`../mutants/`) that makes it fail.
-//! `core/tests/mutants/run` applies each mutation and checks that the test fails.
+//! Each test quotes its requirement and names a mutation of the core (`sim/mutants/core`) that makes it fail.
+//! `sim/mutants/run --by paper` applies each mutation and checks that the test fails.
 
 #[path = "../common/mod.rs"]
 mod common;

@@ -40,7 +40,7 @@ fn with_learners() -> Cluster {
 /// §6: "a server always uses the latest configuration in its log, regardless of whether the entry is committed"; diss. 4.1: "a
 /// majority of the new configuration is used to determine the Cnew entry's commitment."
 ///
-/// Mutation: 601-membership-in-force-late
+/// Mutation: membership-in-force-late
 #[test]
 fn a_new_membership_is_in_force_as_soon_as_the_leader_has_it() {
     let mut cluster = led(3);
@@ -55,7 +55,7 @@ fn a_new_membership_is_in_force_as_soon_as_the_leader_has_it() {
 
 /// The same, for followers: the election that they would hold is one of the new membership.
 ///
-/// Mutation: 601-membership-in-force-late
+/// Mutation: membership-in-force-late
 #[test]
 fn a_new_membership_is_in_force_as_soon_as_a_follower_has_it() {
     let mut cluster = follower(3);
@@ -70,7 +70,7 @@ fn a_new_membership_is_in_force_as_soon_as_a_follower_has_it() {
 /// diss. 4.1: "a log entry for a configuration change can be removed (if leadership changes); in this case, a server must be
 /// prepared to fall back to the previous configuration in its log."
 ///
-/// Mutation: 602-no-rollback
+/// Mutation: no-rollback
 #[test]
 fn a_membership_that_is_truncated_is_no_longer_in_force() {
     let mut cluster = follower(3);
@@ -85,7 +85,7 @@ fn a_membership_that_is_truncated_is_no_longer_in_force() {
 /// diss. 4.1, once the entry is committed: "Further configuration changes can be started. Before this point, overlapping
 /// configuration changes could degrade to unsafe situations."
 ///
-/// Mutation: 603-two-changes-at-once
+/// Mutation: two-changes-at-once
 #[test]
 fn one_change_at_a_time() {
     let mut cluster = led(3);
@@ -100,7 +100,7 @@ fn one_change_at_a_time() {
 /// Ongaro's erratum to 4.1, of 2015: "a leader may not append a Cnew entry until it has committed an entry from its current
 /// term."
 ///
-/// Mutation: 604-change-before-first-commit
+/// Mutation: change-before-first-commit
 #[test]
 fn no_change_before_the_terms_first_commit() {
     let mut cluster = candidate(3);
@@ -115,7 +115,7 @@ fn no_change_before_the_terms_first_commit() {
 /// diss. 4.1: "only one server can be added or removed from the cluster at a time": then "any majority of the old cluster
 /// overlaps with any majority of the new cluster". More at once take joint consensus.
 ///
-/// Mutation: 607-two-voters-in-one-step
+/// Mutation: two-voters-in-one-step
 #[test]
 fn one_server_in_one_step_and_more_by_joint_consensus() {
     let from = voters(&[1, 2, 3]);
@@ -133,7 +133,7 @@ fn one_server_in_one_step_and_more_by_joint_consensus() {
 
 /// diss. 4.1: "The configuration change is complete once the Cnew entry is committed."
 ///
-/// Mutation: 608-settled-before-committed
+/// Mutation: settled-before-committed
 #[test]
 fn a_change_is_complete_when_it_is_committed() {
     let mut cluster = led(3);
@@ -151,7 +151,7 @@ fn a_change_is_complete_when_it_is_committed() {
 /// diss. 4.1: "it is the caller's configuration that is used in reaching consensus": "A server accepts AppendEntries requests
 /// from a leader that is not part of the server's latest configuration."
 ///
-/// Mutation: 605-appends-from-members-only
+/// Mutation: appends-from-members-only
 #[test]
 fn a_leader_from_outside_is_followed() {
     let mut cluster = Cluster::new(3);
@@ -163,7 +163,7 @@ fn a_leader_from_outside_is_followed() {
 /// The same: "A server also grants its vote to a candidate that is not part of the server's latest configuration (if the
 /// candidate has a sufficiently up-to-date log and a current term)."
 ///
-/// Mutation: 606-votes-for-members-only
+/// Mutation: votes-for-members-only
 #[test]
 fn a_candidate_from_outside_gets_a_vote() {
     let mut cluster = follower(3);
@@ -183,7 +183,7 @@ fn a_candidate_from_outside_gets_a_vote() {
 /// diss. 4.2.1: "The leader replicates log entries to it, but it is not yet counted towards majorities for voting or commitment
 /// purposes": for commitment.
 ///
-/// Mutation: 609-learners-count
+/// Mutation: learners-count
 #[test]
 fn learners_get_the_log_and_commit_nothing() {
     let mut cluster = with_learners();
@@ -196,7 +196,7 @@ fn learners_get_the_log_and_commit_nothing() {
 
 /// The same: "for voting".
 ///
-/// Mutation: 610-learners-asked
+/// Mutation: learners-asked
 #[test]
 fn learners_are_not_asked_for_votes() {
     let mut cluster = with_learners();
@@ -215,7 +215,7 @@ fn learners_are_not_asked_for_votes() {
 
 /// The same: "non-voting members" campaign for nothing.
 ///
-/// Mutation: 611-learner-campaigns
+/// Mutation: learner-campaigns
 #[test]
 fn a_learner_does_not_campaign() {
     let mut cluster = with_learners();
@@ -240,7 +240,7 @@ fn promoted(cluster: &Cluster) -> bool {
 /// diss. 4.2.1: "If the last round lasts less than an election timeout, then the leader adds the new server to the cluster,
 /// under the assumption that there are not enough unreplicated entries to create a significant availability gap."
 ///
-/// Mutation: 612-slow-round-promotes
+/// Mutation: slow-round-promotes
 #[test]
 fn a_learner_joins_after_a_round_that_was_short_enough() {
     let mut cluster = joining();
@@ -258,7 +258,7 @@ fn a_learner_joins_after_a_round_that_was_short_enough() {
 /// diss. 4.2.1: "Each round replicates all the log entries present in the leader's log at the start of the round to the new
 /// server's log."
 ///
-/// Mutation: 613-round-ends-early
+/// Mutation: round-ends-early
 #[test]
 fn a_round_ends_with_all_that_was_there_at_its_start() {
     let mut cluster = joining();
@@ -279,7 +279,7 @@ fn a_round_ends_with_all_that_was_there_at_its_start() {
 
 /// diss. 4.2.2: "a leader that is removed from the configuration steps down once the Cnew entry is committed", and not before.
 ///
-/// Mutation: 614-removed-leader-stays
+/// Mutation: removed-leader-stays
 #[test]
 fn a_removed_leader_steps_down_when_that_is_committed() {
     let mut cluster = led(3);
@@ -297,7 +297,7 @@ fn a_removed_leader_steps_down_when_that_is_committed() {
 /// diss. 4.2.2: "a leader can manage a cluster that does not include itself; it replicates log entries but does not count
 /// itself in majorities."
 ///
-/// Mutation: 615-removed-leader-counts-itself
+/// Mutation: removed-leader-counts-itself
 #[test]
 fn a_removed_leader_does_not_count_itself() {
     let mut cluster = led(4);
@@ -312,7 +312,7 @@ fn a_removed_leader_does_not_count_itself() {
 /// §6, diss. 4.2.2: "at this point … one of the servers in Cnew will be elected": the leader has one of them begin, so that
 /// nobody waits for a timeout.
 ///
-/// Mutation: 616-removed-leader-tells-nobody
+/// Mutation: removed-leader-tells-nobody
 #[test]
 fn a_removed_leader_leaves_somebody_in_charge() {
     let mut cluster = led(3);
@@ -325,7 +325,7 @@ fn a_removed_leader_leaves_somebody_in_charge() {
 /// diss. 4.2.2: "a server that is not part of its own latest configuration should still start new elections, as it might still be
 /// needed until the Cnew entry is committed (as in Figure 4.6)." Here the other one lacks the entry, and so can't be elected.
 ///
-/// Mutation: 619-leaving-server-gives-up
+/// Mutation: leaving-server-gives-up
 #[test]
 fn a_server_that_is_to_leave_is_needed_until_that_is_committed() {
     let mut cluster = led(2);
@@ -344,7 +344,7 @@ fn a_server_that_is_to_leave_is_needed_until_that_is_committed() {
 
 /// diss. 4.2.2: "It does not count its own vote in elections unless it is part of its latest configuration."
 ///
-/// Mutation: 620-leaving-server-counts-its-vote
+/// Mutation: leaving-server-counts-its-vote
 #[test]
 fn a_server_that_is_to_leave_does_not_count_its_own_vote() {
     let mut cluster = impatient(4);

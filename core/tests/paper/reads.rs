@@ -17,7 +17,7 @@ fn round_of(message: &Message) -> u64 {
 
 /// §8: "Raft handles this by having each leader commit a blank no-op entry into the log at the start of its term."
 ///
-/// Mutation: 902-no-noop
+/// Mutation: no-noop
 #[test]
 fn a_term_begins_with_a_blank_entry() {
     let mut cluster = impatient(3);
@@ -32,7 +32,7 @@ fn a_term_begins_with_a_blank_entry() {
 
 /// diss. 6.4: "1. If the leader has not yet marked an entry from its current term committed, it waits until it has done so."
 ///
-/// Mutation: 901-read-before-first-commit
+/// Mutation: read-before-first-commit
 #[test]
 fn a_read_waits_for_the_terms_first_commit() {
     let mut cluster = Cluster::new(3);
@@ -52,7 +52,7 @@ fn a_read_waits_for_the_terms_first_commit() {
 /// diss. 6.4: "2. The leader saves its current commit index in a local variable readIndex. This will be used as a lower bound
 /// for the version of the state that the query operates against."
 ///
-/// Mutation: 903-read-index-zero
+/// Mutation: read-index-zero
 #[test]
 fn a_read_sees_what_was_committed_when_it_came() {
     let mut cluster = led(3);
@@ -68,7 +68,7 @@ fn a_read_sees_what_was_committed_when_it_came() {
 /// diss. 6.4: "3. The leader needs to make sure it has not been superseded by a newer leader of which it is unaware. It issues
 /// a new round of heartbeats": what it sent before the read came proves nothing.
 ///
-/// Mutation: 904-read-without-a-round-of-its-own
+/// Mutation: read-without-a-round-of-its-own
 #[test]
 fn a_read_takes_a_round_that_begins_after_it() {
     let mut cluster = led(3);
@@ -85,7 +85,7 @@ fn a_read_takes_a_round_that_begins_after_it() {
 /// The same; §8: "a leader must check whether it has been deposed before processing a read-only request (its information may be
 /// stale if a more recent leader has been elected)."
 ///
-/// Mutation: 904-read-without-a-round-of-its-own
+/// Mutation: read-without-a-round-of-its-own
 #[test]
 fn a_leader_that_was_deposed_serves_no_read() {
     let mut cluster = led(3);
@@ -102,7 +102,7 @@ fn a_leader_that_was_deposed_serves_no_read() {
 
 /// diss. 6.4: "… and waits for their acknowledgments from a majority of the cluster."
 ///
-/// Mutation: 905-one-answer-confirms
+/// Mutation: one-answer-confirms
 #[test]
 fn a_read_takes_answers_from_a_majority() {
     let mut cluster = led(5);
@@ -118,7 +118,7 @@ fn a_read_takes_answers_from_a_majority() {
 
 /// diss. 6.4: "4. The leader waits for its state machine to advance at least as far as the readIndex."
 ///
-/// Mutation: 906-read-before-applied
+/// Mutation: read-before-applied
 #[test]
 fn a_read_waits_for_the_state_machine() {
     let mut cluster = led(3);
@@ -137,7 +137,7 @@ fn a_read_waits_for_the_state_machine() {
 
 /// diss. 6.4: "the leader can use a single round of heartbeats for any number of read-only queries that it has accumulated."
 ///
-/// Mutation: 907-a-round-for-each-read
+/// Mutation: a-round-for-each-read
 #[test]
 fn many_reads_share_a_round() {
     let mut cluster = led(5);
@@ -158,7 +158,7 @@ fn many_reads_share_a_round() {
 /// diss. 6.4: "the follower could issue a request to the leader that just asks for a current readIndex (the leader would execute
 /// steps 1–3 above); the follower would then execute steps 4 and 5 on its own state machine."
 ///
-/// Mutation: 908-follower-reads-its-own-commit
+/// Mutation: follower-reads-its-own-commit
 #[test]
 fn a_follower_asks_the_leader_and_waits_for_its_own_state_machine() {
     let mut cluster = led(3);
@@ -181,7 +181,7 @@ fn a_follower_asks_the_leader_and_waits_for_its_own_state_machine() {
 /// Differs from the same: a question that comes from a follower is worth its acknowledgment, and with the leader's own word that is a majority
 /// of three.
 ///
-/// Mutation: 909-a-round-for-a-question
+/// Mutation: a-round-for-a-question
 #[test]
 fn a_question_takes_no_round_if_it_comes_from_a_majority() {
     let mut cluster = led(3);
@@ -192,7 +192,7 @@ fn a_question_takes_no_round_if_it_comes_from_a_majority() {
 
 /// The same, of five: "… and waits for their acknowledgments from a majority of the cluster."
 ///
-/// Mutation: 910-any-question-confirms-itself
+/// Mutation: any-question-confirms-itself
 #[test]
 fn a_question_that_comes_from_less_takes_one() {
     let mut cluster = led(5);

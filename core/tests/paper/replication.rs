@@ -20,7 +20,7 @@ fn new_leader(parts: &[(u64, u64)]) -> Cluster {
 /// §5.3: "If the follower does not find an entry in its log with the same index and term, then it refuses the new entries";
 /// Figure 2: "Reply false if log doesn't contain an entry at prevLogIndex whose term matches prevLogTerm."
 ///
-/// Mutation: 301-prev-term-not-checked
+/// Mutation: prev-term-not-checked
 #[test]
 fn entries_after_an_unknown_one_are_refused() {
     for prev in [id(4, 9), id(3, 4), id(1, 4)] {
@@ -37,7 +37,7 @@ fn entries_after_an_unknown_one_are_refused() {
 /// index it stores for that term … the leader can decrement nextIndex to bypass all of the conflicting entries in that
 /// term." Here with the last that both could have.
 ///
-/// Mutation: 302-hint-ignores-terms
+/// Mutation: hint-ignores-terms
 #[test]
 fn a_refusal_skips_a_whole_term() {
     let mut cluster = Cluster::new(3);
@@ -59,7 +59,7 @@ fn a_refusal_skips_a_whole_term() {
 /// Figure 2, AppendEntries: "If an existing entry conflicts with a new one (same index but different terms), delete the
 /// existing entry and all that follow it."
 ///
-/// Mutation: 305-conflict-kept
+/// Mutation: conflict-kept
 #[test]
 fn a_conflict_removes_the_entry_and_all_that_follow() {
     let mut cluster = Cluster::new(3);
@@ -70,7 +70,7 @@ fn a_conflict_removes_the_entry_and_all_that_follow() {
 
 /// The same, "if": without a conflict nothing is deleted. An append that comes late must not remove what came after it.
 ///
-/// Mutation: 304-old-append-truncates
+/// Mutation: old-append-truncates
 #[test]
 fn only_a_conflict_truncates() {
     let mut cluster = Cluster::new(3);
@@ -83,7 +83,7 @@ fn only_a_conflict_truncates() {
 
 /// §5.5: "Raft RPCs are idempotent": who crashes after it has done what an RPC asks, and before it has answered, does it again.
 ///
-/// Mutation: 304-old-append-truncates
+/// Mutation: old-append-truncates
 #[test]
 fn a_repeated_append_changes_nothing() {
     let mut cluster = Cluster::new(3);
@@ -98,7 +98,7 @@ fn a_repeated_append_changes_nothing() {
 
 /// Figure 2, AppendEntries: "Append any new entries not already in the log": all of them, of whatever term.
 ///
-/// Mutation: 306-only-the-first-run
+/// Mutation: only-the-first-run
 #[test]
 fn what_is_new_is_appended() {
     let mut cluster = Cluster::new(3);
@@ -112,7 +112,7 @@ fn what_is_new_is_appended() {
 /// Figure 2, AppendEntries: "If leaderCommit > commitIndex, set commitIndex = min(leaderCommit, index of last new entry)":
 /// no further than the entries that this append has verified.
 ///
-/// Mutation: 307-commit-beyond-verified
+/// Mutation: commit-beyond-verified
 #[test]
 fn a_follower_commits_no_more_than_it_has_verified() {
     let mut cluster = Cluster::new(3);
@@ -124,7 +124,7 @@ fn a_follower_commits_no_more_than_it_has_verified() {
 
 /// The same: nor further than the leader has.
 ///
-/// Mutation: 308-commits-all-it-has
+/// Mutation: commits-all-it-has
 #[test]
 fn a_follower_commits_no_more_than_its_leader() {
     let mut cluster = follower(3);
@@ -139,7 +139,7 @@ fn a_follower_commits_no_more_than_its_leader() {
 /// the other servers"; Figure 2, Leaders: "If last log index ≥ nextIndex for a follower: send AppendEntries RPC with log
 /// entries starting at nextIndex."
 ///
-/// Mutation: 309-proposals-not-sent
+/// Mutation: proposals-not-sent
 #[test]
 fn a_command_is_appended_and_sent_to_all() {
     let mut cluster = led(5);
@@ -155,7 +155,7 @@ fn a_command_is_appended_and_sent_to_all() {
 /// Figure 2, Leaders: "If command received from client: append entry to local log, respond after entry applied to state
 /// machine."
 ///
-/// Mutation: 113-applied-before-committed
+/// Mutation: applied-before-committed
 #[test]
 fn a_command_is_answered_when_it_is_applied() {
     let mut cluster = led(3);
@@ -167,7 +167,7 @@ fn a_command_is_answered_when_it_is_applied() {
 
 /// Figure 2, Leaders: "If successful: update nextIndex and matchIndex for follower."
 ///
-/// Mutation: 310-match-not-updated
+/// Mutation: match-not-updated
 #[test]
 fn an_acknowledgement_moves_match_and_next() {
     let mut cluster = new_leader(&[(4, 5)]);
@@ -180,7 +180,7 @@ fn an_acknowledgement_moves_match_and_next() {
 
 /// Figure 2, Leaders: "If AppendEntries fails because of log inconsistency: decrement nextIndex and retry."
 ///
-/// Mutation: 303-no-backing-off
+/// Mutation: no-backing-off
 #[test]
 fn a_refused_leader_goes_back_and_tries_again() {
     let mut cluster = new_leader(&[(1, 2), (2, 1), (4, 2)]);
@@ -198,7 +198,7 @@ fn a_refused_leader_goes_back_and_tries_again() {
 /// §5.3, Figure 7: "A follower may be missing entries that are present on the leader, it may have extra entries that are not
 /// present on the leader, or both": a new leader's log is what all end up with.
 ///
-/// Mutation: 303-no-backing-off
+/// Mutation: no-backing-off
 #[test]
 fn every_log_of_figure_7_is_brought_in_line() {
     let mut cluster = figure_7();
@@ -219,7 +219,7 @@ fn every_log_of_figure_7_is_brought_in_line() {
 /// §5.3: "the leader retries AppendEntries RPCs indefinitely (even after it has responded to the client) until all followers
 /// eventually store all log entries."
 ///
-/// Mutation: 315-lost-appends-forgotten
+/// Mutation: lost-appends-forgotten
 #[test]
 fn what_gets_lost_is_sent_again() {
     let mut cluster = led(3);
@@ -234,7 +234,7 @@ fn what_gets_lost_is_sent_again() {
 /// §5.3: "A log entry is committed once the leader that created the entry has replicated it on a majority of the servers";
 /// §2: "A minority of slow servers need not impact overall system performance."
 ///
-/// Mutation: 314-needs-everyone
+/// Mutation: needs-everyone
 #[test]
 fn a_majority_commits_without_the_slow() {
     let mut cluster = led(5);
@@ -249,7 +249,7 @@ fn a_majority_commits_without_the_slow() {
 
 /// The same: half of the servers are no majority.
 ///
-/// Mutation: 208-half-is-a-quorum
+/// Mutation: half-is-a-quorum
 #[test]
 fn half_of_the_servers_commit_nothing() {
     let mut cluster = led(4);
@@ -262,7 +262,7 @@ fn half_of_the_servers_commit_nothing() {
 /// §5.3: "The leader keeps track of the highest index it knows to be committed, and it includes that index in future
 /// AppendEntries RPCs (including heartbeats) so that the other servers eventually find out."
 ///
-/// Mutation: 316-append-says-nothing-of-commit
+/// Mutation: append-says-nothing-of-commit
 #[test]
 fn appends_tell_what_is_committed() {
     let mut cluster = led(3);
@@ -275,7 +275,7 @@ fn appends_tell_what_is_committed() {
 
 /// The same: "(including heartbeats)".
 ///
-/// Mutation: 317-heartbeat-says-nothing-of-commit
+/// Mutation: heartbeat-says-nothing-of-commit
 #[test]
 fn heartbeats_tell_what_is_committed() {
     let mut cluster = led(3);
@@ -289,7 +289,7 @@ fn heartbeats_tell_what_is_committed() {
 
 /// diss. 10.2.2: the leader "treats nextIndex for each follower as optimistic": appends follow each other without waiting.
 ///
-/// Mutation: 319-no-pipelining
+/// Mutation: no-pipelining
 #[test]
 fn appends_are_pipelined() {
     let mut cluster = led(3);
@@ -304,7 +304,7 @@ fn appends_are_pipelined() {
 
 /// diss. 10.2.2, batching: what is proposed before the leader is asked what to do travels in one append.
 ///
-/// Mutation: 309-proposals-not-sent
+/// Mutation: proposals-not-sent
 #[test]
 fn what_is_proposed_together_travels_together() {
     let mut cluster = led(3);

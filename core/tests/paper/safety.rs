@@ -14,7 +14,7 @@ fn votes_for(last: LogId) -> Body {
 
 /// §5.4.1: "If the logs have last entries with different terms, then the log with the later term is more up-to-date."
 ///
-/// Mutation: 402-length-only
+/// Mutation: length-only
 #[test]
 fn the_later_last_term_is_more_up_to_date() {
     assert_eq!(votes_for(id(3, 1)), voted(true));
@@ -23,7 +23,7 @@ fn the_later_last_term_is_more_up_to_date() {
 
 /// §5.4.1: "If the logs end with the same term, then whichever log is longer is more up-to-date."
 ///
-/// Mutation: 403-last-term-only
+/// Mutation: last-term-only
 #[test]
 fn of_the_same_last_term_the_longer_log_is_more_up_to_date() {
     assert_eq!(votes_for(id(2, 6)), voted(true));
@@ -33,7 +33,7 @@ fn of_the_same_last_term_the_longer_log_is_more_up_to_date() {
 /// §5.4.1: "the voter denies its vote if its own log is more up-to-date than that of the candidate": an equal one will do
 /// (Figure 2: "at least as up-to-date").
 ///
-/// Mutation: 404-no-up-to-date-check
+/// Mutation: no-up-to-date-check
 #[test]
 fn a_voter_denies_its_vote_to_a_log_that_lacks_something() {
     assert_eq!(votes_for(id(2, 5)), voted(true));
@@ -44,7 +44,7 @@ fn a_voter_denies_its_vote_to_a_log_that_lacks_something() {
 
 /// §5.4.1: "the RPC includes information about the candidate's log."
 ///
-/// Mutation: 405-vote-hides-the-log
+/// Mutation: vote-hides-the-log
 #[test]
 fn a_candidate_says_how_far_its_log_goes() {
     let mut cluster = impatient(3);
@@ -58,7 +58,7 @@ fn a_candidate_says_how_far_its_log_goes() {
 /// current term are committed by counting replicas; once an entry from the current term has been committed in this way, then
 /// all prior entries are committed indirectly": Figure 8, and Figure 2's "log\[N\].term == currentTerm".
 ///
-/// Mutation: 401-earlier-term-by-counting
+/// Mutation: earlier-term-by-counting
 #[test]
 fn an_earlier_terms_entry_is_not_committed_by_counting() {
     let mut cluster = impatient(5);
@@ -82,7 +82,7 @@ fn an_earlier_terms_entry_is_not_committed_by_counting() {
 
 /// §5.3: "The leader never overwrites or deletes entries in its own log; it only appends."
 ///
-/// Mutation: 318-leader-yields-in-its-term
+/// Mutation: leader-yields-in-its-term
 #[test]
 fn a_leader_refuses_appends_in_its_own_term() {
     let mut cluster = led(3);

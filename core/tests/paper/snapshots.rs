@@ -31,7 +31,7 @@ fn compacted() -> Cluster {
 /// §7: "each server takes snapshots independently, covering just the committed entries in its log": no more than what its state
 /// machine has applied.
 ///
-/// Mutation: 510-compacts-unapplied
+/// Mutation: compacts-unapplied
 #[test]
 fn a_snapshot_covers_no_more_than_what_is_applied() {
     let mut cluster = follower(3);
@@ -44,7 +44,7 @@ fn a_snapshot_covers_no_more_than_what_is_applied() {
 /// §7: "Once a server completes writing a snapshot, it may delete all log entries up through the last included index": and
 /// nothing after it.
 ///
-/// Mutation: 509-nothing-deleted
+/// Mutation: nothing-deleted
 #[test]
 fn what_a_snapshot_includes_may_be_deleted() {
     let mut cluster = follower(3);
@@ -58,7 +58,7 @@ fn what_a_snapshot_includes_may_be_deleted() {
 /// §7: "These are preserved to support the AppendEntries consistency check for the first log entry following the snapshot,
 /// since that entry needs a previous log index and term."
 ///
-/// Mutation: 511-base-forgotten
+/// Mutation: base-forgotten
 #[test]
 fn the_entry_after_a_snapshot_is_checked_against_it() {
     let mut cluster = follower(3);
@@ -72,7 +72,7 @@ fn the_entry_after_a_snapshot_is_checked_against_it() {
 
 /// §7: "the snapshot also includes the latest configuration in the log as of last included index": not a later one.
 ///
-/// Mutation: 508-present-membership
+/// Mutation: present-membership
 #[test]
 fn a_snapshot_has_the_membership_of_its_time() {
     let mut cluster = led(3);
@@ -98,7 +98,7 @@ fn a_snapshot_has_the_membership_of_its_time() {
 /// §7: "The leader must occasionally send snapshots to followers that lag behind. This happens when the leader has already
 /// discarded the next log entry that it needs to send to a follower."
 ///
-/// Mutation: 507-no-snapshot-sent
+/// Mutation: no-snapshot-sent
 #[test]
 fn a_follower_that_lags_behind_the_log_gets_a_snapshot() {
     let mut cluster = compacted();
@@ -111,7 +111,7 @@ fn a_follower_that_lags_behind_the_log_gets_a_snapshot() {
 
 /// The same: entries that the leader still has are sent as they are, not in a snapshot.
 ///
-/// Mutation: 512-snapshot-for-everyone
+/// Mutation: snapshot-for-everyone
 #[test]
 fn a_follower_that_lags_within_the_log_gets_entries() {
     let mut cluster = led(3);
@@ -132,7 +132,7 @@ fn a_follower_that_lags_within_the_log_gets_entries() {
 
 /// Figure 13: "1. Reply immediately if term < currentTerm."
 ///
-/// Mutation: 103-stale-request-handled
+/// Mutation: stale-request-handled
 #[test]
 fn a_snapshot_of_a_stale_term_is_not_installed() {
     let mut cluster = follower(3);
@@ -143,7 +143,7 @@ fn a_snapshot_of_a_stale_term_is_not_installed() {
 
 /// Figure 13: "5. … discard any existing or partial snapshot with a smaller index": an old one changes nothing here, either.
 ///
-/// Mutation: 501-old-snapshot-installed
+/// Mutation: old-snapshot-installed
 #[test]
 fn a_snapshot_of_what_is_committed_is_not_installed() {
     let mut cluster = follower(5);
@@ -156,7 +156,7 @@ fn a_snapshot_of_what_is_committed_is_not_installed() {
 /// Figure 13: "6. If existing log entry has same index and term as snapshot's last included entry, retain log entries following
 /// it and reply."
 ///
-/// Mutation: 502-matching-suffix-dropped
+/// Mutation: matching-suffix-dropped
 #[test]
 fn entries_after_a_snapshot_are_retained_if_it_matches() {
     let mut cluster = follower(1);
@@ -172,7 +172,7 @@ fn entries_after_a_snapshot_are_retained_if_it_matches() {
 
 /// Figure 13: "7. Discard the entire log": where there is another entry, or none.
 ///
-/// Mutation: 503-log-survives
+/// Mutation: log-survives
 #[test]
 fn the_entire_log_is_discarded_if_it_does_not_match() {
     for last in [id(3, 4), id(2, 9)] {
@@ -188,7 +188,7 @@ fn the_entire_log_is_discarded_if_it_does_not_match() {
 
 /// Figure 13: "8. Reset state machine using snapshot contents": once the log that begins there is durable.
 ///
-/// Mutation: 504-not-restored
+/// Mutation: not-restored
 #[test]
 fn the_state_machine_is_reset_to_the_snapshot() {
     let mut cluster = compacted();
@@ -202,7 +202,7 @@ fn the_state_machine_is_reset_to_the_snapshot() {
 
 /// Figure 13: "8. … (and load snapshot's cluster configuration)."
 ///
-/// Mutation: 505-membership-not-loaded
+/// Mutation: membership-not-loaded
 #[test]
 fn the_snapshots_membership_is_in_force() {
     let mut cluster = follower(1);
@@ -219,7 +219,7 @@ fn the_snapshots_membership_is_in_force() {
 
 /// Figure 13, with Figure 2's "(Updated on stable storage before responding to RPCs)".
 ///
-/// Mutation: 418-acknowledged-before-durable
+/// Mutation: acknowledged-before-durable
 #[test]
 fn a_snapshot_is_acknowledged_when_it_is_durable() {
     let mut cluster = follower(1);

@@ -7,7 +7,7 @@ use crate::{common::*, support::*};
 /// Figure 2, State: "log entries; each entry contains command for state machine, and term when entry was received by leader
 /// (first index is 1)."
 ///
-/// Mutation: 110-entries-of-the-term-before
+/// Mutation: entries-of-the-term-before
 #[test]
 fn entries_are_numbered_from_1_and_of_the_term_in_which_the_leader_got_them() {
     let mut cluster = led(3);
@@ -30,7 +30,7 @@ fn entries_are_numbered_from_1_and_of_the_term_in_which_the_leader_got_them() {
 /// Figure 2, State: "commitIndex: index of highest log entry known to be committed (initialized to 0, increases
 /// monotonically)": volatile, and never lower.
 ///
-/// Mutation: 111-commit-goes-back
+/// Mutation: commit-goes-back
 #[test]
 fn the_commit_index_begins_at_0_and_never_goes_back() {
     let mut cluster = follower(3);
@@ -45,7 +45,7 @@ fn the_commit_index_begins_at_0_and_never_goes_back() {
 /// Figure 2, State: "lastApplied: index of highest log entry applied to state machine (initialized to 0, increases
 /// monotonically)"; §5.3: "it applies the entry to its local state machine (in log order)": each once.
 ///
-/// Mutation: 112-applied-twice
+/// Mutation: applied-twice
 #[test]
 fn entries_are_applied_in_order_and_once() {
     let mut cluster = Cluster::new(3);
@@ -60,7 +60,7 @@ fn entries_are_applied_in_order_and_once() {
 /// Figure 2, All Servers: "If commitIndex > lastApplied: increment lastApplied, apply log[lastApplied] to state machine":
 /// that far, and no further.
 ///
-/// Mutation: 113-applied-before-committed
+/// Mutation: applied-before-committed
 #[test]
 fn what_is_committed_is_applied_and_nothing_else() {
     let mut cluster = follower(1);
@@ -72,7 +72,7 @@ fn what_is_committed_is_applied_and_nothing_else() {
 /// Figure 2, State: "nextIndex\[\]: for each server, index of the next log entry to send to that server (initialized to
 /// leader last log index + 1)."
 ///
-/// Mutation: 114-next-from-the-beginning
+/// Mutation: next-from-the-beginning
 #[test]
 fn a_new_leader_sends_from_its_end_on() {
     let mut cluster = impatient(3);
@@ -90,7 +90,7 @@ fn a_new_leader_sends_from_its_end_on() {
 /// Figure 2, State: "matchIndex\[\]: for each server, index of highest log entry known to be replicated on server
 /// (initialized to 0, increases monotonically)": a new leader takes nothing for granted.
 ///
-/// Mutation: 115-match-assumed
+/// Mutation: match-assumed
 #[test]
 fn a_new_leader_knows_nothing_of_the_others() {
     let mut cluster = impatient(3);
@@ -102,7 +102,7 @@ fn a_new_leader_knows_nothing_of_the_others() {
 
 /// The same: "increases monotonically": an acknowledgement that comes late says nothing new.
 ///
-/// Mutation: 116-match-goes-back
+/// Mutation: match-goes-back
 #[test]
 fn what_a_server_is_known_to_have_never_shrinks() {
     let mut cluster = led(3);

@@ -6,7 +6,7 @@ use crate::{common::*, support::*};
 
 /// §5.1: "If one server's current term is smaller than the other's, then it updates its current term to the larger value."
 ///
-/// Mutation: 101-later-term-not-taken
+/// Mutation: later-term-not-taken
 #[test]
 fn a_smaller_term_is_updated() {
     let mut cluster = Cluster::new(3);
@@ -17,7 +17,7 @@ fn a_smaller_term_is_updated() {
 
 /// §5.1: "If a candidate or leader discovers that its term is out of date, it immediately reverts to follower state."
 ///
-/// Mutation: 102-only-followers-take-a-later-term
+/// Mutation: only-followers-take-a-later-term
 #[test]
 fn an_outdated_leader_or_candidate_reverts_to_follower() {
     let mut cluster = led(3);
@@ -32,7 +32,7 @@ fn an_outdated_leader_or_candidate_reverts_to_follower() {
 /// Figure 2, All Servers: "If RPC request or response contains term T > currentTerm: set currentTerm = T, convert to
 /// follower": with every kind of message that is about its author's term.
 ///
-/// Mutation: 102-only-followers-take-a-later-term
+/// Mutation: only-followers-take-a-later-term
 #[test]
 fn every_request_and_response_of_a_later_term_makes_a_follower() {
     let requests = [append(LogId::ZERO, 0, Few::new()), heartbeat(0, 1), Body::Commit { commit: i(0) }];
@@ -53,7 +53,7 @@ fn every_request_and_response_of_a_later_term_makes_a_follower() {
 /// §5.1: "If a server receives a request with a stale term number, it rejects the request"; Figure 2, AppendEntries: "Reply
 /// false if term < currentTerm."
 ///
-/// Mutation: 103-stale-request-handled
+/// Mutation: stale-request-handled
 #[test]
 fn an_append_of_a_stale_term_is_rejected() {
     let mut cluster = Cluster::new(3);
@@ -67,7 +67,7 @@ fn an_append_of_a_stale_term_is_rejected() {
 /// Figure 2, AppendEntries: "term: currentTerm, for leader to update itself." A node that is stuck at a later term would
 /// never be led again otherwise.
 ///
-/// Mutation: 104-stale-leader-unanswered
+/// Mutation: stale-leader-unanswered
 #[test]
 fn a_stale_leader_hears_of_the_later_term() {
     let mut cluster = Cluster::new(3);
@@ -81,7 +81,7 @@ fn a_stale_leader_hears_of_the_later_term() {
 
 /// Figure 2, RequestVote: "Reply false if term < currentTerm", with "currentTerm, for candidate to update itself."
 ///
-/// Mutation: 105-stale-vote-granted
+/// Mutation: stale-vote-granted
 #[test]
 fn a_vote_of_a_stale_term_is_refused_with_the_own() {
     let mut cluster = Cluster::new(3);
@@ -95,7 +95,7 @@ fn a_vote_of_a_stale_term_is_refused_with_the_own() {
 
 /// Figure 2, State: "currentTerm: latest term server has seen (initialized to 0 on first boot, increases monotonically)."
 ///
-/// Mutation: 106-term-goes-back
+/// Mutation: term-goes-back
 #[test]
 fn the_term_begins_at_0_and_never_goes_back() {
     let mut cluster = Cluster::new(3);
@@ -110,7 +110,7 @@ fn the_term_begins_at_0_and_never_goes_back() {
 
 /// Figure 2, State: "votedFor: candidateId that received vote in current term (or null if none)."
 ///
-/// Mutation: 107-vote-kept-in-a-new-term
+/// Mutation: vote-kept-in-a-new-term
 #[test]
 fn a_new_term_begins_without_a_vote() {
     let mut cluster = Cluster::new(3);
@@ -123,7 +123,7 @@ fn a_new_term_begins_without_a_vote() {
 
 /// §5.2: "When servers start up, they begin as followers": also who led before.
 ///
-/// Mutation: 108-starts-as-candidate
+/// Mutation: starts-as-candidate
 #[test]
 fn servers_start_as_followers() {
     let mut cluster = led(3);
@@ -135,7 +135,7 @@ fn servers_start_as_followers() {
 
 /// Figure 2, "Persistent state on all servers": currentTerm and votedFor are as they were after a restart.
 ///
-/// Mutation: 109-hard-state-forgotten
+/// Mutation: hard-state-forgotten
 #[test]
 fn term_and_vote_survive_a_restart() {
     let mut cluster = Cluster::new(3);

@@ -23,7 +23,7 @@ const fn is_timeout_now(body: &Body) -> bool {
 
 /// diss. 3.10: "1. The prior leader stops accepting new client requests."
 ///
-/// Mutation: 801-proposals-while-transferring
+/// Mutation: proposals-while-transferring
 #[test]
 fn a_leader_that_hands_over_takes_no_requests() {
     let mut cluster = waiting();
@@ -33,7 +33,7 @@ fn a_leader_that_hands_over_takes_no_requests() {
 /// diss. 3.10: "2. The prior leader fully updates the target server's log to match its own, using the normal log replication
 /// mechanism."
 ///
-/// Mutation: 802-told-too-early
+/// Mutation: told-too-early
 #[test]
 fn the_target_is_brought_up_to_date_first() {
     let mut cluster = waiting();
@@ -49,7 +49,7 @@ fn the_target_is_brought_up_to_date_first() {
 /// diss. 3.10: "3. … This request has the same effect as the target server's election timer firing: the target server starts a
 /// new election (incrementing its term and becoming a candidate)": it asks nobody whether that would disturb.
 ///
-/// Mutation: 803-asks-first
+/// Mutation: asks-first
 #[test]
 fn the_target_campaigns_at_once() {
     let mut cluster = led(3);
@@ -63,7 +63,7 @@ fn the_target_campaigns_at_once() {
 /// exists. Those RequestVote requests can include a special flag to indicate this behavior"; 3.10: "Its next message to the
 /// prior leader will include its new term number, causing the prior leader to step down."
 ///
-/// Mutation: 804-no-permission
+/// Mutation: no-permission
 #[test]
 fn the_target_is_elected_although_all_hear_the_leader() {
     let mut cluster = led(3);
@@ -78,7 +78,7 @@ fn the_target_is_elected_although_all_hear_the_leader() {
 /// diss. 3.10: "If leadership transfer does not complete after about an election timeout, the prior leader aborts the transfer
 /// and resumes accepting client requests."
 ///
-/// Mutation: 805-transfer-never-aborted
+/// Mutation: transfer-never-aborted
 #[test]
 fn a_transfer_is_given_up_after_an_election_timeout() {
     let mut cluster = waiting();
@@ -95,7 +95,7 @@ fn a_transfer_is_given_up_after_an_election_timeout() {
 
 /// The same: the target must be one that may lead, which a learner may not (4.2.1).
 ///
-/// Mutation: 806-transfer-to-a-learner
+/// Mutation: transfer-to-a-learner
 #[test]
 fn leadership_goes_to_voters_only() {
     let mut cluster = led(3);

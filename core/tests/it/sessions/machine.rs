@@ -101,7 +101,7 @@ fn idle_sessions_end_by_the_time_that_commands_say() {
     assert_eq!(machine.open(), 0);
 }
 
-/// Mutant 22: the table is missing from the snapshot.
+/// Detects a snapshot that lacks the session table.
 #[test]
 fn a_snapshot_has_the_table_and_the_rest() {
     let mut machine = sessions(small());
