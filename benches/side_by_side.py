@@ -1,11 +1,10 @@
-"""Runs the rows of `benches/kv` and `benches/messaging`: clusters, loads, rounds and the table."""
+"""Runs the rows of the server benchmarks: clusters, loads, rounds and the table."""
 
 import argparse
 import contextlib
 import json
 import os
 import pathlib
-import re
 import shutil
 import signal
 import statistics
@@ -16,8 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-import servers
-from servers import ROOT, Cluster
+from harness import ROOT, C, Cluster
 
 Figures = dict[str, float]
 Result = dict[str, Any]
@@ -25,21 +23,6 @@ Row = Callable[["Bench"], None]
 
 # A second loopback address, on which the ports of a node are free too.
 SECOND = "127.0.0.2"
-
-
-class Quorate(servers.Quorate):
-    """A cluster with default settings, plus the top-level `settings` of node.toml that a row needs."""
-
-    def __init__(self, folder: pathlib.Path, nodes: int, program: str, settings: str = "", delayed: bool = False) -> None:
-        self.program = program
-        super().__init__(folder, nodes)
-        for node in range(nodes):
-            file = self.folder / "data" / f"node-{node + 1}" / "node.toml"
-            # `quorate dev` sets these, and `quorate serve` does not.
-            text = re.sub(r"(?m)^(threads|metrics|listen-(sqs|resp|dns)) = .*\n", "", file.read_text())
-            if delayed:
-                text = text.replace('listen-peer = "127.0.0.1', f'listen-peer = "{SECOND}')
-            file.write_text(f"{settings.format(address=f'{SECOND}:{self.ports[node]}')}\n{text}")
 
 
 class Bench:
@@ -63,11 +46,15 @@ class Bench:
         self.setup = setup
         return False
 
-    def start(self, kind: Callable[..., Cluster], nodes: int, *options: Any, name: str = "") -> Cluster:
-        folder = tempfile.mkdtemp(dir=self.args.folder)
-        cluster = kind(pathlib.Path(folder), nodes, *options)
+    def create(self, kind: type[C], nodes: int, program: str = "", flags: str = "", name: str = "") -> C:
+        """Adds a cluster without starting it."""
+        cluster = kind(tempfile.mkdtemp(dir=self.args.folder), nodes, program, flags.split())
         cluster.name = name or cluster.name
         self.clusters.append(cluster)
+        return cluster
+
+    def start(self, kind: type[C], nodes: int, program: str = "", flags: str = "", name: str = "") -> C:
+        cluster = self.create(kind, nodes, program, flags, name)
         cluster.start()
         return cluster
 
@@ -140,7 +127,7 @@ class Bench:
                 print(f"  {title}, {cluster.name}: {rounded}", file=sys.stderr)
         medians = [{name: statistics.median(run[name] for run in all_) for name in all_[0]} for all_ in runs.values()]
         for name in medians[0]:
-            values = ", ".join(f"{cluster.name} {servers.show(figures[name])}" for cluster, figures in zip(runs, medians))
+            values = ", ".join(f"{cluster.name} {show(figures[name])}" for cluster, figures in zip(runs, medians))
             ratios = [ours[name] / theirs[name] for ours, theirs in zip(*runs.values()) if theirs[name]] if len(runs) == 2 else []
             ratio = f"{statistics.median(ratios):.3g}" if ratios else ""
             if len(ratios) > 1:
@@ -149,29 +136,33 @@ class Bench:
         return medians
 
 
+def show(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
 def report(*cells: str) -> None:
     print(f"| {' | '.join(cells)} |", flush=True)
 
 
 def time_out(*_: object) -> None:
-    # Not TimeoutError: that is an OSError, which `servers.fetch` swallows.
+    # Not TimeoutError: that is an OSError, which `harness.fetch` swallows.
     raise RuntimeError("the row exceeded --timeout")
 
 
-def build(args: argparse.Namespace) -> None:
+def build(args: argparse.Namespace, clients: bool) -> None:
     """Builds the programs that the caller did not name."""
     target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
     if not args.quorate:
         subprocess.run(["cargo", "build", "--quiet", "--release", "--bin", "quorate"], cwd=ROOT, check=True)
         args.quorate = str(target / "release" / "quorate")
-    if not args.clients:
+    if clients and not args.clients:
         command = ["cargo", "build", "--quiet", "--release", "--locked", "--target-dir", str(target / "clients")]
         subprocess.run(command, cwd=ROOT / "benches" / "clients", check=True)
         args.clients = str(target / "clients" / "release" / "clients")
 
 
-def main(parser: argparse.ArgumentParser, rows: Sequence[Row], optional: Sequence[Row] = ()) -> None:
-    """Runs the selected rows in their given order, and exits with 1 if any failed."""
+def main(parser: argparse.ArgumentParser, rows: Sequence[Row], optional: Sequence[Row] = (), clients: bool = True) -> None:
+    """Runs the selected rows in their given order, and exits with 1 if any failed. `clients` builds the load generator."""
     named = {row.__name__.replace("_", "-"): row for row in (*rows, *optional)}
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.epilog = "rows:\n" + "\n".join(f"  {name:16}{(row.__doc__ or '').splitlines()[0]}" for name, row in named.items())
@@ -185,7 +176,7 @@ def main(parser: argparse.ArgumentParser, rows: Sequence[Row], optional: Sequenc
     args = parser.parse_args()
     if unknown := set(args.rows) - set(named):
         parser.error(f"unknown rows: {', '.join(sorted(unknown))}; see --help")
-    build(args)
+    build(args, clients)
     signal.signal(signal.SIGALRM, time_out)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     print("| Figure | Values | Ratio (range of rounds) | Target |\n| --- | --- | --- | --- |", flush=True)

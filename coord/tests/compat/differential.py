@@ -15,10 +15,9 @@ from itertools import zip_longest
 from typing import Any
 
 from etcd_api import pb
-from harness import running
+from harness import running, Etcd, Quorate
 from random_requests import Requests, may_delete_and_put
 from recorded_server import FENCE_KEY, NO_WATCH, Failure, Server, show
-from servers import Etcd, Quorate
 
 STEPS = 2000
 MAX_WATCHES = 6

@@ -3,8 +3,7 @@
 import socket
 from typing import Any
 
-from harness import wait_until
-from servers import Cluster, Quorate
+from harness import wait_until, Cluster, Quorate
 
 TIMEOUT_SECONDS = 120
 
@@ -45,14 +44,6 @@ class Connection:
         return self.receive()
 
 
-def is_free(port: int) -> bool:
-    try:
-        socket.create_server(("127.0.0.1", port)).close()
-    except OSError:
-        return False
-    return True
-
-
 def serves_streams(port: int) -> bool:
     try:
         connection = Connection(port)
@@ -81,13 +72,8 @@ class Redis(Cluster):
 class Streams(Quorate):
     """quorate with a Redis listener on each node."""
 
-    def prepare(self) -> None:
-        super().prepare()
-        # The nodes' ports are ten apart, and `quorate dev` uses the first few of each.
-        self.resp_ports = [next(filter(is_free, range(port + 9, port + 5, -1))) for port in self.ports]
-
     def resp_port(self, node: int) -> int:
-        return self.resp_ports[node]
+        return self.ports[node] + 2
 
     def command(self, node: int) -> list[Any]:
         address = f"127.0.0.1:{self.resp_port(node)}"

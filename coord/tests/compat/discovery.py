@@ -4,24 +4,20 @@ Usage: discovery.py QUORATE [GO_CLIENT]
 """
 
 import json
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from harness import expect, running, wait_until
-from servers import Quorate, fetch, free_ports
+from harness import expect, running, wait_until, Quorate, fetch, free_ports
 
 
 class Nodes(Quorate):
     """A cluster whose first node serves DNS."""
 
-    def prepare(self) -> None:
-        # Holding the nodes' first port makes the search find other ports.
-        with socket.create_server(("127.0.0.1", self.ports[0])):
-            self.dns_port = free_ports(len(self.ports))
-        super().prepare()
+    @property
+    def dns_port(self) -> int:
+        return self.ports[0] + 2
 
     def command(self, node: int) -> list[str]:
         dns = ["--listen-dns", f"127.0.0.1:{self.dns_port}"] if node == 0 else []

@@ -1,12 +1,11 @@
 """Checks on running nodes, however they were deployed."""
 
 import json
-from pathlib import Path
 
-from harness import expect
+from harness import ROOT, expect
 from sandbox import Network, Process
 
-DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
+DEPLOY = ROOT / "deploy"
 
 
 def expect_secret_hidden(node: Process, secret: str) -> None:

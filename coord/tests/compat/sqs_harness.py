@@ -3,16 +3,15 @@
 from collections.abc import Callable
 from typing import Any
 
-import boto3  # type: ignore[import-not-found]
-from botocore.config import Config  # type: ignore[import-not-found]
-from botocore.exceptions import ClientError  # type: ignore[import-not-found]
-from servers import Quorate
+import boto3
+from botocore.config import Config
+from botocore.exceptions import ClientError
+from harness import Quorate
 
 
 class WithSqs(Quorate):
     def sqs_address(self, node: int) -> str:
-        # The TCP port beside the client port is free, because peers use UDP.
-        return f"127.0.0.1:{self.ports[node] + 1}"
+        return f"127.0.0.1:{self.ports[node] + 2}"
 
     def command(self, node: int) -> list[Any]:
         return [*super().command(node), "--listen-sqs", self.sqs_address(node), "--election-timeout", "2s"]

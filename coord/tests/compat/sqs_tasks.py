@@ -3,7 +3,7 @@
 import os
 import pathlib
 
-from celery import Celery  # type: ignore[import-not-found]
+from celery import Celery
 
 app = Celery("sqs_tasks", broker=os.environ["BROKER_URL"])
 app.conf.task_acks_late = True

@@ -19,8 +19,7 @@ from contextlib import closing, contextmanager
 from typing import Any
 from urllib.parse import urlencode
 
-from harness import TIMEOUT_SECONDS, expect, running, wait_until
-from servers import Cluster, Quorate, free_ports
+from harness import TIMEOUT_SECONDS, expect, running, wait_until, Cluster, Quorate, free_ports
 
 CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
 WIDGETS = "/apis/example.test/v1/namespaces/default/widgets"
@@ -276,7 +275,7 @@ def check_leader_kills(api: Api, cluster: Quorate, pool: ThreadPoolExecutor) -> 
         cluster.processes[node].wait()
         print(f"killed the leader, node {node + 1}", flush=True)
         wait_for_writes()
-        cluster.processes[node] = cluster.run(cluster.command(node))
+        cluster.processes[node] = cluster.start_node(node)
         cluster.wait(node)
     stop.set()
     for load in loads:

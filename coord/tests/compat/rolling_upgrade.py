@@ -1,6 +1,6 @@
-"""Upgrades a three-node cluster one node at a time under write load.
+"""Upgrades a three-node cluster one node at a time under write load, in the recommended mode and with manual identity.
 
-Usage: PYTHONPATH=benches python3 .ci/compat/rolling_upgrade.py OLD_BINARY NEW_BINARY
+Usage: python3 coord/tests/compat/rolling_upgrade.py OLD_BINARY NEW_BINARY
 
 In both mixed clusters an old and a new node each take the lead, send a snapshot to a follower of the other
 version, and are then killed. After every step, each node must hold every acknowledged write
@@ -11,13 +11,11 @@ import base64
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from harness import TIMEOUT_SECONDS, wait_until
-from servers import Quorate, ask
+from harness import TIMEOUT_SECONDS, wait_until, Quorate, ask, running
 
 NODES = range(3)
 SNAPSHOT_ENTRIES = 100
@@ -30,15 +28,11 @@ def encode(text: str) -> str:
 class MixedCluster(Quorate):
     """A cluster in which each node has its own binary and its own writer."""
 
-    def __init__(self, folder: str, binary: str) -> None:
-        self.program = binary
-        self.binaries = [binary for _ in NODES]
+    def prepare(self) -> None:
+        super().prepare()
+        self.binaries = [self.program for _ in NODES]
         # Key, value and revision of the writes that each node acknowledged.
         self.acknowledged: list[list[tuple[str, str, str]]] = [[] for _ in NODES]
-        super().__init__(folder, len(NODES))
-        for config in self.folder.glob("data/node-*/node.toml"):
-            with config.open("a") as file:
-                file.write(f"\n[snapshots]\nentries = {SNAPSHOT_ENTRIES}\nkeep-entries = 10\n")
 
     def command(self, node: int) -> list[str | Path]:
         return [self.binaries[node], *super().command(node)[1:]]
@@ -57,10 +51,10 @@ class MixedCluster(Quorate):
 
     def wait_for_compaction(self, node: int) -> None:
         """Waits for a snapshot far enough ahead that the node drops all of its current log."""
-        goal = int(ask(self.ports[node], "/v3/maintenance/status")["raftIndex"]) + SNAPSHOT_ENTRIES
+        goal = int(self.status(node)["raftIndex"]) + SNAPSHOT_ENTRIES
 
         def taken() -> bool:
-            files = self.folder.glob(f"data/node-{node + 1}/store/*.snapshot")
+            files = self.data(node).glob("store/*.snapshot")
             return any(int(file.name.split("-")[1], 16) > goal for file in files)
 
         wait_until(f"node {node + 1} takes a snapshot", taken)
@@ -74,16 +68,15 @@ class MixedCluster(Quorate):
         if snapshot_from is not None:
             self.wait_for_compaction(snapshot_from)
         self.wait_for_writes((node + 1) % len(NODES), 20)
-        self.processes[node] = self.run(self.command(node))
+        self.processes[node] = self.start_node(node)
 
     def transfer_leadership(self, node: int) -> None:
-        member = str(node + 1)
+        member = self.status(node)["header"]["member_id"]
 
         def transferred() -> bool:
             command = [self.binaries[node], "move-leader", member, "--endpoints", ",".join(self.endpoints)]
             subprocess.run(command, check=False, stdout=subprocess.DEVNULL)
-            statuses = [ask(port, "/v3/maintenance/status") or {} for port in self.ports]
-            return all(status.get("leader") == member for status in statuses)
+            return all(self.status(other).get("leader") == member for other in NODES)
 
         wait_until(f"node {member} leads", transferred)
 
@@ -112,6 +105,20 @@ class MixedCluster(Quorate):
         self.check_writes(step)
 
 
+class ManualCluster(MixedCluster):
+    """Nodes with the ids, certificates and `node.toml` files that `quorate dev` of the old release wrote."""
+
+    def prepare(self) -> None:
+        super().prepare()
+        dev = self.run([self.program, "dev", "--data", self.folder / "data", "--base-port", str(self.ports[0])])
+        wait_until("quorate dev has started", lambda: all(map(self.answers, self.ports)))
+        dev.terminate()
+        dev.wait()
+
+    def command(self, node: int) -> list[str | Path]:
+        return [self.binaries[node], "serve", "--config", self.data(node) / "node.toml"]
+
+
 def upgrade(cluster: MixedCluster, binary: str) -> None:
     cluster.check("before the upgrade")
     for node, how in zip(NODES, (signal.SIGTERM, signal.SIGKILL, signal.SIGTERM), strict=True):
@@ -130,26 +137,21 @@ def upgrade(cluster: MixedCluster, binary: str) -> None:
 
 
 def main(old: str, new: str) -> None:
-    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(len(NODES)) as pool:
-        cluster = MixedCluster(folder, old)
-        stop = threading.Event()
-        try:
-            cluster.start()
+    flags = [f"--snapshot-entries={SNAPSHOT_ENTRIES}", "--snapshot-keep=10"]
+    for kind in (MixedCluster, ManualCluster):
+        with running(kind, old, len(NODES), *flags) as cluster, ThreadPoolExecutor(len(NODES)) as pool:
+            stop = threading.Event()
             writers = [pool.submit(cluster.write, node, stop) for node in NODES]
-            upgrade(cluster, new)
-            stop.set()
+            try:
+                upgrade(cluster, new)
+            finally:
+                stop.set()
             for writer in writers:
                 writer.result()
             cluster.stop()
             cluster.start()
             cluster.check_writes("after a full restart")
             subprocess.run([new, "hash", "--endpoints", ",".join(cluster.endpoints)], check=True)
-        except BaseException:
-            print((cluster.folder / "log").read_text()[-8000:], file=sys.stderr)
-            raise
-        finally:
-            stop.set()
-            cluster.stop(signal.SIGKILL)
 
 
 if __name__ == "__main__":

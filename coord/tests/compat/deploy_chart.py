@@ -20,10 +20,9 @@ from deploy_nodes import (
     wait_for_voters,
     write,
 )
-from harness import expect, running
+from harness import expect, running, Quorate
 from kube_apiserver import Api, api_server, name_of
 from sandbox import Network, Process, Spec, locate, output, probe
-from servers import Quorate
 
 CHART = DEPLOY / "chart"
 NAMESPACE = "coordination"

@@ -12,10 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
 
-import redis  # type: ignore[import-not-found]
-from harness import expect, running, wait_until
+import redis
+from harness import expect, running, wait_until, ask
 from resp_servers import TIMEOUT_SECONDS, Connection, Streams
-from servers import ask
 
 
 def connect(port: int, **options: Any) -> Any:
@@ -147,7 +146,7 @@ def check_leader_kill(cluster: Streams) -> None:
     expect("the handled entries", handled, set(added))
     expect("the pending entries", consumer.xpending("events", "g")["pending"], 0)
     cluster.processes[leader].wait()
-    cluster.processes[leader] = cluster.run(cluster.command(leader))
+    cluster.processes[leader] = cluster.start_node(leader)
     cluster.wait(leader)
     expect("the stream on the restarted node", connect(cluster.resp_port(leader)).xrange("events"), stored)
 

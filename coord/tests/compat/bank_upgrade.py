@@ -1,6 +1,6 @@
 """Upgrades three processes of the `bank` example one at a time under deposits, and rolls one back.
 
-Usage: PYTHONPATH=benches python3 .ci/compat/bank_upgrade.py OLD_BANK NEW_BANK
+Usage: python3 coord/tests/compat/bank_upgrade.py OLD_BANK NEW_BANK
 
 Each process deposits 1 at a time into an account of its own, so each reply must be the previous one plus 1.
 After every step, each node must report the acknowledged balance of every process that has ended.
@@ -14,8 +14,7 @@ import tempfile
 import threading
 from pathlib import Path
 
-from harness import TIMEOUT_SECONDS, expect, wait_until
-from servers import free_ports
+from harness import TIMEOUT_SECONDS, expect, wait_until, free_ports
 
 NODES = range(3)
 # The example keeps the defaults. Replicas compare hashes every 10,000 entries.

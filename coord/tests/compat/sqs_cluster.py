@@ -11,8 +11,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from harness import expect, running, wait_until
-from servers import fetch
+from harness import expect, running, wait_until, fetch
 from sqs_harness import WithSqs, error_of
 
 TASKS = 90
@@ -84,8 +83,7 @@ def find_leader(cluster: WithSqs, admin: Admin) -> int:
 @contextlib.contextmanager
 def celery_worker(cluster: WithSqs) -> Iterator[subprocess.Popen[bytes]]:
     command = [sys.executable, "-m", "celery", "--app", "sqs_tasks", "worker", "--concurrency", "2"]
-    with open(cluster.folder / "log", "ab") as log:
-        worker = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL, start_new_session=True)
+    worker = cluster.run(command, start_new_session=True)
     try:
         yield worker
     finally:

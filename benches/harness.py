@@ -1,0 +1,1 @@
+../coord/tests/compat/harness.py
