@@ -8,6 +8,4 @@ pub mod groups;
 #[cfg(feature = "io")]
 mod part;
 #[cfg(feature = "io")]
-pub mod plot;
-#[cfg(feature = "io")]
 pub mod store;

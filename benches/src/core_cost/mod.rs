@@ -6,13 +6,10 @@
 //! advance; a library that copies them into its log pays for the copy, and one that can share them does.
 //!
 //! [`quorate`](mod@quorate) and [`raft_rs`] run with and without their codecs on every hop, and [`omni`] and
-//! [`openraft`](mod@openraft) without. [`copies`] is the baseline without a protocol. [`idle`] measures
-//! groups that only run their timers.
+//! [`openraft`](mod@openraft) without. [`idle`] measures groups that only run their timers.
 
 pub mod cli;
-pub mod copies;
 pub mod idle;
-pub mod least;
 pub mod omni;
 pub mod openraft;
 pub mod quorate;
@@ -40,11 +37,6 @@ pub enum System {
     Omnipaxos,
     /// openraft; messages are handed over as they are.
     Openraft,
-    /// quorate's inputs and actions with a minimal implementation. Only proposals use a different, slightly
-    /// cheaper path.
-    Least,
-    /// A copy of each command for each node and nothing else.
-    Copies,
 }
 
 /// A set of nodes and their network. The first node is the leader.
@@ -106,8 +98,6 @@ impl Case {
             System::RaftRsCodec => self.run_on(raft_rs::Nodes::<raft_rs::Encoded>::new(self)?, around),
             System::Omnipaxos => self.run_on(omni::Nodes::new(self)?, around),
             System::Openraft => self.run_on(openraft::Nodes::new(self)?, around),
-            System::Least => self.run_on(quorate::Nodes::least(self), around),
-            System::Copies => self.run_on(copies::Nodes::new(self), around),
         }
     }
 
@@ -123,8 +113,6 @@ impl Case {
             System::RaftRsCodec => Box::new(raft_rs::Nodes::<raft_rs::Encoded>::new(self)?),
             System::Omnipaxos => Box::new(omni::Nodes::new(self)?),
             System::Openraft => Box::new(openraft::Nodes::new(self)?),
-            System::Least => Box::new(quorate::Nodes::least(self)),
-            System::Copies => Box::new(copies::Nodes::new(self)),
         })
     }
 

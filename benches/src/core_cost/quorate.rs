@@ -6,10 +6,10 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use quorate_core::{
     Action, Apply, Batch, Config, EntryKind, Few, Incarnation, Input, Instant, Membership, Message, NodeId,
-    Proposal, Raft, Recovered, Rejected, RoleKind, Run, Token, Write, wire,
+    Proposal, Raft, Recovered, RoleKind, Run, Token, Write, wire,
 };
 
-use super::{Applied, Case, Cluster, least::Least};
+use super::{Applied, Case, Cluster};
 
 /// Writes that a store keeps.
 const KEPT_WRITES: usize = 16;
@@ -46,46 +46,10 @@ impl Hop for Encoded {
     }
 }
 
-/// A node's protocol core: [`Raft`], or a type with the same interface.
-pub trait Core {
-    /// Proposes commands, with tokens starting at `first_token`.
-    ///
-    /// # Errors
-    /// If they are refused.
-    fn propose(&mut self, now: Instant, first_token: Token, commands: &[Bytes]) -> Result<(), Rejected>;
-
-    /// As [`Raft::step`].
-    ///
-    /// # Errors
-    /// If the input is refused.
-    fn step(&mut self, now: Instant, input: Input) -> Result<(), Rejected>;
-
-    /// As [`Raft::poll`].
-    fn poll(&mut self) -> Option<Action>;
-}
-
-impl Core for Raft {
-    #[inline(always)]
-    fn propose(&mut self, now: Instant, first_token: Token, commands: &[Bytes]) -> Result<(), Rejected> {
-        let proposal = Proposal::new(first_token, Batch::from(commands));
-        Self::step(self, now, Input::Propose(proposal))
-    }
-
-    #[inline(always)]
-    fn step(&mut self, now: Instant, input: Input) -> Result<(), Rejected> {
-        Self::step(self, now, input)
-    }
-
-    #[inline(always)]
-    fn poll(&mut self) -> Option<Action> {
-        Self::poll(self)
-    }
-}
-
 /// Some nodes; the first leads.
 #[derive(Debug)]
-pub struct Nodes<H, C = Raft> {
-    nodes: Vec<Node<C>>,
+pub struct Nodes<H> {
+    nodes: Vec<Node>,
     now: Instant,
     next_token: u64,
     buffer: Vec<u8>,
@@ -93,8 +57,8 @@ pub struct Nodes<H, C = Raft> {
 }
 
 #[derive(Debug)]
-struct Node<C> {
-    core: C,
+struct Node {
+    core: Raft,
     /// The newest writes, as they would be on a disk.
     store: VecDeque<Few<Run>>,
     applied: Applied,
@@ -123,18 +87,8 @@ impl<H: Hop> Nodes<H> {
         ensure!(nodes.nodes[0].core.role() == RoleKind::Leader, "the first node was not elected");
         Ok(nodes)
     }
-}
 
-impl Nodes<Direct, Least> {
-    /// Nodes that have a leader already.
-    #[must_use]
-    pub fn least(case: Case) -> Self {
-        Self::of((1..=case.nodes as u64).map(|id| Least::new(NodeId(id), case.nodes)).collect())
-    }
-}
-
-impl<H: Hop, C: Core> Nodes<H, C> {
-    fn of(cores: Vec<C>) -> Self {
+    fn of(cores: Vec<Raft>) -> Self {
         let start = |core| Node { core, store: VecDeque::new(), applied: Applied::default() };
         Self {
             nodes: cores.into_iter().map(start).collect(),
@@ -178,7 +132,7 @@ impl<H: Hop, C: Core> Nodes<H, C> {
     }
 }
 
-impl<C: Core> Node<C> {
+impl Node {
     // Where the action is, so that it isn't moved once more.
     #[inline(always)]
     fn write(&mut self, now: Instant, mut write: Write) -> Result<()> {
@@ -202,12 +156,13 @@ impl<C: Core> Node<C> {
     }
 }
 
-impl<H: Hop, C: Core> Cluster for Nodes<H, C> {
+impl<H: Hop> Cluster for Nodes<H> {
     fn drive(&mut self, commands: &[Bytes]) -> Result<()> {
         self.now = self.now.plus(1);
         let first_token = Token(self.next_token);
         self.next_token += commands.len() as u64;
-        self.nodes[0].core.propose(self.now, first_token, commands)?;
+        let proposal = Proposal::new(first_token, Batch::from(commands));
+        self.nodes[0].core.step(self.now, Input::Propose(proposal))?;
         self.run()
     }
 

@@ -1,28 +1,17 @@
 //! Measures the store's disk I/O, time, memory and space.
 //!
-//! One file for each question ([`commits`], [`groups`], [`open`], [`snapshots`], [`space`]), with a small program of the same name under
-//! `src/bin`; the other files are what they share. Files are made in a temporary directory under `--dir` (default:
-//! the current directory), which should be on the disk that is meant, and are removed at the end.
-//!
-//! Timings on a shared machine vary, so variants alternate, in a different order each round. The report gives
-//! the median and quartiles, over the rounds, of the ratio to the first row *of the same round*. It also
-//! gives figures that do not vary: writes, bytes and syncs, counted between the database and the file.
+//! [`open`], [`snapshots`] and [`space`] each have a program in `src/bin`. They work in a temporary directory under
+//! `--dir` (default: the current directory), which should be on the disk to measure.
 
-pub mod commits;
-pub mod groups;
 pub mod open;
 pub mod snapshots;
 pub mod space;
 
-mod bare;
 mod counting;
-mod floor;
 mod folder;
 mod minted;
 mod process;
 mod stored;
-mod turns;
-mod watermark;
 
 use anyhow::{Result, bail};
 
@@ -71,4 +60,9 @@ fn payload(n: u64, bytes: usize) -> Vec<u8> {
     let shared = number.len().min(bytes);
     payload[..shared].copy_from_slice(&number[..shared]);
     payload
+}
+
+/// Returns a percentile of sorted values.
+fn quantile<T: Copy + Default>(sorted: &[T], percent: usize) -> T {
+    sorted.get(sorted.len() * percent / 100).or(sorted.last()).copied().unwrap_or_default()
 }

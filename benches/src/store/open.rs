@@ -20,7 +20,6 @@ use super::{
     folder::{FILE, Folder},
     process::{Size, cool, disk_read, peak_kib, warm},
     stored::{IDENTITY, Stored},
-    turns::Variant,
 };
 
 /// How long a store takes to open.
@@ -179,7 +178,7 @@ fn run(args: &Args, child: &[&str]) -> Result<Value> {
 }
 
 fn make(dir: &Path, case: Case, mib: u64) -> Result<()> {
-    let mut made = Stored::new(dir, case, Options::default(), false)?;
+    let mut made = Stored::new(dir, case, Options::default())?;
     let mut written = 0;
     while written < mib << 20 {
         made.prepare()?;

@@ -26,7 +26,7 @@ use super::{
     minted::snapshot,
     process::{cool, disk_read, peak_kib, warm},
     stored::{IDENTITY, Stored},
-    turns::{Variant, quantile},
+    quantile,
 };
 
 /// How fast a snapshot is staged and read.
@@ -264,7 +264,7 @@ enum Beside {
 fn beside(args: &Args, what: Beside) -> Result<Value> {
     let dir = tempfile::tempdir_in(&args.dir)?;
     let case = Case { groups: 1, entries: 1, payload: 256 };
-    let mut stored = Stored::new(dir.path(), case, Options::default().keep_snapshots(1), false)?;
+    let mut stored = Stored::new(dir.path(), case, Options::default().keep_snapshots(1))?;
     let info = announced(args, AT);
     let mut times = [Vec::new(), Vec::new()];
     let (mut staged, mut published, mut next) = (0, 0, AT.0);

@@ -17,7 +17,7 @@ use super::{
     folder::FILE,
     process::Size,
     stored::Stored,
-    turns::{Variant, quantile},
+    quantile,
 };
 
 /// What a file comes to when its log is compacted.
@@ -90,7 +90,7 @@ fn at_once(args: &Args, dir: &Path) -> Result<Value> {
     if !args.json {
         println!("space: {} MiB of log, {}, compacted at once", args.mib, args.case);
     }
-    let mut stored = Stored::new(&dir, args.case, Options::default(), false)?;
+    let mut stored = Stored::new(&dir, args.case, Options::default())?;
     let start = Instant::now();
     let mut written = 0;
     while written < args.mib << 20 {
@@ -140,7 +140,7 @@ fn at_once(args: &Args, dir: &Path) -> Result<Value> {
 fn rolling(args: &Args, dir: &Path) -> Result<Value> {
     let dir = dir.join("rolling");
     let path = dir.join(FILE);
-    let mut stored = Stored::new(&dir, args.case, Options::default(), false)?;
+    let mut stored = Stored::new(&dir, args.case, Options::default())?;
     let (mut written, mut held) = (0, 0);
     let (mut commits, mut compactions) = (Vec::new(), Vec::new());
     // The first half is for the file to find its size.

@@ -15,7 +15,6 @@ use super::{
     counting::{Counts, Io},
     folder::Folder,
     minted::{Mint, snapshot},
-    turns::Variant,
 };
 
 pub(super) const IDENTITY: Identity = Identity { cluster: 1, node: NodeId(1) };
@@ -25,14 +24,13 @@ pub(super) struct Stored {
     pub(super) store: RedbStore,
     pub(super) mints: Vec<Mint>,
     case: Case,
-    singly: bool,
     counts: Counts,
     prepared: Vec<Write>,
 }
 
 impl Stored {
-    /// A new one in `dir`. `singly`: a write for each entry, or one for all entries of a group.
-    pub(super) fn new(dir: &Path, case: Case, options: Options, singly: bool) -> Result<Self> {
+    /// Creates a store in `dir`.
+    pub(super) fn new(dir: &Path, case: Case, options: Options) -> Result<Self> {
         fs::create_dir_all(dir)?;
         let counts = Counts::default();
         let groups: Vec<_> = (0..case.groups as u64)
@@ -47,7 +45,7 @@ impl Stored {
                 Ok(Mint::new(group, recovered.incarnation, recovered.last))
             })
             .collect::<Result<_>>()?;
-        Ok(Self { store, mints, case, singly, counts, prepared: Vec::new() })
+        Ok(Self { store, mints, case, counts, prepared: Vec::new() })
     }
 
     /// Removes the entries of every group up to this one, in one commit, and says how long that took. Small snapshots
@@ -64,26 +62,22 @@ impl Stored {
         self.store.commit(&writes)?;
         Ok(start.elapsed())
     }
-}
 
-impl Variant for Stored {
-    fn prepare(&mut self) -> Result<()> {
+    /// Builds the writes of the next commit, so that this is not timed.
+    pub(super) fn prepare(&mut self) -> Result<()> {
         let Case { entries, payload, .. } = self.case;
-        let (writes, each) = if self.singly { (entries, 1) } else { (1, entries) };
         self.prepared.clear();
         for mint in &mut self.mints {
-            for _ in 0..writes {
-                self.prepared.push(mint.entries(each, payload)?);
-            }
+            self.prepared.push(mint.entries(entries, payload)?);
         }
         Ok(())
     }
 
-    fn commit(&mut self) -> Result<()> {
+    pub(super) fn commit(&mut self) -> Result<()> {
         Ok(self.store.commit(&self.prepared)?)
     }
 
-    fn io(&self) -> Io {
+    pub(super) fn io(&self) -> Io {
         self.counts.so_far()
     }
 }

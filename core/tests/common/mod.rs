@@ -10,7 +10,7 @@ use std::{
 
 use quorate_core::{
     Action, Apply, Body, Config, Event, Few, HardState, Incarnation, Index, Input, Instant, Load, Loaded,
-    LogId, Membership, MembershipChange, Message, NodeId, Outcome, Proposal, Raft, Rebase, Recovered,
+    LogId, Membership, MembershipChange, Message, NodeId, Outcome, Proposal, Raft, Rebase, Receipt, Recovered,
     Rejected, RoleKind, Run, SendSnapshot, Snapshot, Term, TermStart, Token, Write,
 };
 
@@ -115,6 +115,8 @@ pub struct Node {
     pub disk: Disk,
     /// Writes that were issued and are not durable yet.
     pub pending: VecDeque<Write>,
+    /// Indexes that a stuck state machine has not reported as applied.
+    pub unreported: VecDeque<Index>,
     /// Commands applied, in order.
     pub applied: Vec<Vec<u8>>,
     pub done: Vec<Token>,
@@ -131,12 +133,35 @@ pub fn config(id: u64) -> Config {
     Config { heartbeat_interval: Duration::from_millis(100), ..Config::new(NodeId(id)) }
 }
 
+/// A message with its sender and recipient.
+pub type Envelope = (NodeId, NodeId, Message);
+
+/// Follows what the nodes of a cluster do.
+pub trait Observer {
+    /// Sees a message that was sent, and returns it if it is to go on the wire.
+    fn send(&mut self, envelope: Envelope) -> Option<Envelope> {
+        Some(envelope)
+    }
+
+    /// Sees an action before it is carried out.
+    fn act(&mut self, _id: u64, _action: &Action) {}
+
+    /// Sees a node refuse the entries that it asked for.
+    fn refused_load(&mut self, _id: u64, _why: Rejected) {}
+
+    /// Sees a node that has no more actions.
+    fn settled(&mut self, _id: u64, _raft: &Raft) {}
+}
+
+impl Observer for () {}
+
 /// A few nodes; messages lie in `wire` until they are delivered.
 #[derive(Debug)]
-pub struct Cluster {
+pub struct Cluster<O = ()> {
+    pub observer: O,
     pub now: Instant,
     pub nodes: BTreeMap<u64, Node>,
-    pub wire: VecDeque<(NodeId, NodeId, Message)>,
+    pub wire: VecDeque<Envelope>,
     /// Writes become durable at once, unless a node is in here.
     pub slow_disks: Vec<u64>,
     /// State machines that are handed entries and never say that they are done.
@@ -154,20 +179,27 @@ impl Cluster {
 
     pub fn with(size: u64, configure: fn(&mut Config)) -> Self {
         let membership = Membership::of_voters((1..=size).map(NodeId));
-        let mut cluster = Self {
+        let mut cluster = Self { configure, membership, ..Self::empty(()) };
+        for id in 1..=size {
+            cluster.start(id, Disk::default());
+        }
+        cluster
+    }
+}
+
+impl<O: Observer> Cluster<O> {
+    pub fn empty(observer: O) -> Self {
+        Self {
+            observer,
             now: Instant(0),
             nodes: BTreeMap::new(),
             wire: VecDeque::new(),
             slow_disks: Vec::new(),
             stuck_machines: Vec::new(),
             hold_snapshots: false,
-            configure,
-            membership,
-        };
-        for id in 1..=size {
-            cluster.start(id, Disk::default());
+            configure: |_| {},
+            membership: Membership::of_voters([]),
         }
-        cluster
     }
 
     /// Starts a node from what is on a disk.
@@ -180,20 +212,8 @@ impl Cluster {
         let mut config = config(id);
         (self.configure)(&mut config);
         let recovered = disk.recover(membership);
-        let applied = disk.state.clone();
         let raft = Raft::new(config, recovered, self.now).unwrap();
-        let node = Node {
-            raft,
-            disk,
-            pending: VecDeque::new(),
-            applied,
-            done: Vec::new(),
-            outcomes: Vec::new(),
-            events: Vec::new(),
-            sending: Vec::new(),
-            staged: Vec::new(),
-        };
-        self.nodes.insert(id, node);
+        self.nodes.insert(id, Node::new(raft, disk));
     }
 
     /// Crashes a node, which loses what isn't durable, and starts it again.
@@ -230,64 +250,90 @@ impl Cluster {
     /// Does what a node wants done; its disk may be slow.
     pub fn settle(&mut self, id: u64) {
         let now = self.now;
-        loop {
-            let slow = self.slow_disks.contains(&id);
+        for _ in 0..1_000_000 {
             let node = self.nodes.get_mut(&id).unwrap();
-            let Some(action) = node.raft.poll() else {
-                if !slow && let Some(write) = node.pending.pop_front() {
-                    node.persist(now, write);
-                    continue;
-                }
-                break;
-            };
-            match action {
-                Action::Send { to, message } => self.wire.push_back((NodeId(id), to, message)),
-                Action::Write(write) => node.pending.push_back(write),
-                Action::Apply(_) if self.stuck_machines.contains(&id) => {}
-                Action::Apply(apply) => node.apply(now, &apply),
-                Action::Restore(snapshot) => {
-                    node.applied = node.disk.state.clone();
-                    node.raft.step(now, Input::Applied { up_to: snapshot.last.index }).unwrap();
-                }
-                Action::SendSnapshot(send) => {
-                    node.sending.push(send);
-                    if !self.hold_snapshots {
-                        self.send_snapshots(id, true);
-                    }
-                }
-                Action::Load(load) => {
-                    let result = node.disk.load(&load);
-                    let _stale = node.raft.step(now, Input::Loaded { id: load.id, result });
-                }
-                Action::Resolve { tokens, outcome } => {
-                    node.outcomes.extend(tokens.iter().map(|token| (token, outcome)));
-                }
-                Action::Event(event) => node.events.push(event),
+            if let Some(action) = node.raft.poll() {
+                self.act(id, action);
+            } else if !self.slow_disks.contains(&id)
+                && let Some(receipt) = node.persist(1)
+            {
+                node.raft.step(now, Input::Persisted(receipt)).unwrap();
+            } else {
+                return self.observer.settled(id, &node.raft);
             }
         }
+        panic!("node {id} never runs out of actions");
+    }
+
+    fn act(&mut self, id: u64, action: Action) {
+        self.observer.act(id, &action);
+        let node = self.nodes.get_mut(&id).unwrap();
+        match action {
+            Action::Send { to, message } => self.send((NodeId(id), to, message)),
+            Action::Write(write) => node.pending.push_back(write),
+            Action::Apply(apply) => {
+                node.apply(&apply);
+                self.report_applied(id, apply.last());
+            }
+            Action::Restore(snapshot) => {
+                node.applied = node.disk.state.clone();
+                self.report_applied(id, snapshot.last.index);
+            }
+            Action::SendSnapshot(send) => {
+                node.sending.push(send);
+                if !self.hold_snapshots {
+                    self.send_snapshots(id, true);
+                }
+            }
+            Action::Load(load) => {
+                let result = node.disk.load(&load);
+                if let Err(why) = node.raft.step(self.now, Input::Loaded { id: load.id, result }) {
+                    self.observer.refused_load(id, why);
+                }
+            }
+            Action::Resolve { tokens, outcome } => {
+                node.outcomes.extend(tokens.iter().map(|token| (token, outcome)));
+            }
+            Action::Event(event) => node.events.push(event),
+        }
+    }
+
+    fn send(&mut self, envelope: Envelope) {
+        self.wire.extend(self.observer.send(envelope));
+    }
+
+    fn report_applied(&mut self, id: u64, up_to: Index) {
+        let node = self.nodes.get_mut(&id).unwrap();
+        if self.stuck_machines.contains(&id) {
+            node.unreported.push_back(up_to);
+        } else {
+            node.raft.step(self.now, Input::Applied { up_to }).unwrap();
+        }
+    }
+
+    /// Ends the oldest snapshot transfer of a node, and returns the input that tells the node so.
+    pub fn end_transfer(&mut self, id: u64, arrived: bool) -> Input {
+        let node = self.node(id);
+        let (send, state) = (node.sending.remove(0), node.disk.state.clone());
+        if arrived && let Some(peer) = self.nodes.get_mut(&send.to.0) {
+            peer.staged = state;
+            self.send((NodeId(id), send.to, send.message));
+        }
+        Input::SnapshotSent { id: send.id, arrived }
     }
 
     /// What a node was asked to send arrives, bytes first, or gets lost.
     pub fn send_snapshots(&mut self, id: u64, arrived: bool) {
-        let (now, node) = (self.now, self.nodes.get_mut(&id).unwrap());
-        let (sends, state) = (std::mem::take(&mut node.sending), node.disk.state.clone());
-        for send in sends {
-            if arrived && let Some(peer) = self.nodes.get_mut(&send.to.0) {
-                peer.staged.clone_from(&state);
-                self.wire.push_back((NodeId(id), send.to, send.message));
-            }
-            let _stale = self.node(id).raft.step(now, Input::SnapshotSent { id: send.id, arrived });
+        while !self.node(id).sending.is_empty() {
+            let (now, sent) = (self.now, self.end_transfer(id, arrived));
+            let _stale = self.node(id).raft.step(now, sent);
         }
     }
 
     /// A node takes a snapshot of all that it has applied, and keeps that many entries.
     pub fn compact(&mut self, id: u64, keep: u64) {
-        let status = self.raft(id).status();
-        let last = LogId::new(self.raft(id).term_at(status.applied).unwrap(), status.applied);
-        let node = self.node(id);
-        node.disk.state.clone_from(&node.applied);
-        node.disk.snapshot = Some(Snapshot { last, membership: status.membership });
-        self.step(id, Input::Compact { snapshot: status.applied, keep }).unwrap();
+        let snapshot = self.node(id).take_snapshot();
+        self.step(id, Input::Compact { snapshot, keep }).unwrap();
     }
 
     pub fn change(&mut self, id: u64, token: u64, change: MembershipChange) -> Result<(), Rejected> {
@@ -296,12 +342,10 @@ impl Cluster {
 
     /// The oldest write of a slow disk becomes durable.
     pub fn persist_one(&mut self, id: u64) -> bool {
-        let now = self.now;
-        let Some(write) = self.node(id).pending.pop_front() else {
+        let Some(receipt) = self.node(id).persist(1) else {
             return false;
         };
-        self.node(id).persist(now, write);
-        self.settle(id);
+        self.step(id, Input::Persisted(receipt)).unwrap();
         true
     }
 
@@ -353,22 +397,27 @@ impl Cluster {
     }
 
     pub fn run_unless(&mut self, us: u64, lose: impl Fn(NodeId, NodeId, &Message) -> bool) {
+        self.pass(us, |cluster| cluster.deliver_unless(&lose), |cluster, id| cluster.step(id, Input::Tick).unwrap());
+    }
+
+    /// Moves from deadline to deadline. Calls `tick` for each node that is due, and `between` around the deadlines.
+    pub fn pass(&mut self, us: u64, between: impl Fn(&mut Self), tick: impl Fn(&mut Self, u64)) {
         let end = self.now.plus(us);
-        self.deliver_unless(&lose);
-        loop {
+        for _ in 0..1_000_000 {
+            between(self);
             let next = self.nodes.values().filter_map(|node| node.raft.deadline()).map(|(at, _)| at).min();
             let Some(next) = next.filter(|next| *next <= end) else {
-                break;
+                self.now = end;
+                return;
             };
             self.now = self.now.max(next);
             for id in self.nodes.keys().copied().collect::<Vec<_>>() {
                 if self.raft(id).deadline().is_some_and(|(at, _)| at <= self.now) {
-                    self.step(id, Input::Tick).unwrap();
+                    tick(self, id);
                 }
             }
-            self.deliver_unless(&lose);
         }
-        self.now = end;
+        panic!("time does not advance");
     }
 
     pub fn leader(&self) -> Option<u64> {
@@ -378,22 +427,55 @@ impl Cluster {
 }
 
 impl Node {
-    fn persist(&mut self, now: Instant, write: Write) {
-        self.disk.apply(&write);
-        if let Some(Rebase::Install(_)) = write.rebase.as_deref() {
-            self.disk.state.clone_from(&self.staged);
+    pub fn new(raft: Raft, disk: Disk) -> Self {
+        Self {
+            raft,
+            applied: disk.state.clone(),
+            disk,
+            pending: VecDeque::new(),
+            unreported: VecDeque::new(),
+            done: Vec::new(),
+            outcomes: Vec::new(),
+            events: Vec::new(),
+            sending: Vec::new(),
+            staged: Vec::new(),
         }
-        self.raft.step(now, Input::Persisted(write.into_receipt())).unwrap();
     }
 
-    fn apply(&mut self, now: Instant, apply: &Apply) {
+    /// Makes up to `count` of the oldest pending writes durable, as one commit.
+    pub fn persist(&mut self, count: usize) -> Option<Receipt> {
+        let receipts = self.pending.drain(..count.min(self.pending.len())).map(|write| {
+            self.disk.apply(&write);
+            if let Some(Rebase::Install(_)) = write.rebase.as_deref() {
+                self.disk.state.clone_from(&self.staged);
+            }
+            write.into_receipt()
+        });
+        receipts.reduce(|before, next| before.merge(next).unwrap())
+    }
+
+    /// Stores a snapshot of all that is applied, and returns its index.
+    pub fn take_snapshot(&mut self) -> Index {
+        let applied = self.raft.status().applied;
+        let logged = self.disk.log.iter().flat_map(Run::memberships).filter(|(at, _)| *at <= applied).last();
+        let membership = match (logged, &self.disk.base) {
+            (Some((_, membership)), _) => membership,
+            (None, Some(base)) => base.membership.clone(),
+            (None, None) => self.raft.membership().clone(),
+        };
+        let last = LogId::new(self.raft.term_at(applied).unwrap(), applied);
+        self.disk.state.clone_from(&self.applied);
+        self.disk.snapshot = Some(Snapshot { last, membership });
+        applied
+    }
+
+    fn apply(&mut self, apply: &Apply) {
         for entry in apply.entries.iter().flat_map(Run::entries) {
             if entry.kind == quorate_core::EntryKind::Command {
                 self.applied.push(entry.payload.to_vec());
             }
         }
         self.done.extend(apply.done.iter().flat_map(|done| done.tokens.iter()));
-        self.raft.step(now, Input::Applied { up_to: apply.last() }).unwrap();
     }
 }
 

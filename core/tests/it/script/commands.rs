@@ -26,17 +26,21 @@
 //! | `crash ID`, `restart ID` | |
 //! | `status [ID …]`, `log [ID …]`, `membership [ID …]`, `progress ID`, `lease ID`, `deadline [ID …]`, `outcomes` | |
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    time::Duration,
+};
 
 use quorate_core::{
     Batch, Config, HardState, Index, Input, LogId, Membership, MembershipChange, MembershipParts, NodeId,
-    Proposal, ReadKind, RoleKind, Run, Snapshot, Term, Token, Tokens, Transition,
+    Proposal, ReadKind, RoleKind, Run, Snapshot, Term, Tokens, Transition,
 };
 
 use super::{
     args::{self, Args},
     show,
-    world::{Filter, Setup, World},
+    world::{Filter, Setup, Transcript, World},
 };
 use crate::common::{Disk, config};
 
@@ -58,9 +62,20 @@ const KINDS: [&str; 14] = [
 ];
 
 /// A script as it runs.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Session {
     world: World,
+    setups: BTreeMap<u64, Setup>,
+    /// The disks of crashed nodes.
+    down: BTreeMap<u64, Disk>,
+}
+
+impl Default for Session {
+    fn default() -> Self {
+        let mut world = World::empty(Transcript::default());
+        world.hold_snapshots = true;
+        Self { world, setups: BTreeMap::new(), down: BTreeMap::new() }
+    }
 }
 
 impl Session {
@@ -76,7 +91,10 @@ impl Session {
         let (name, mut args) = Args::parse(command);
         let silence = self.command(&name, &mut args)?;
         args.end()?;
-        let mut lines = self.world.take_lines();
+        if let Some(violation) = self.world.observer.violations.first() {
+            return Err(violation.clone());
+        }
+        let mut lines = mem::take(&mut self.world.observer.lines);
         if lines.is_empty() {
             lines.push(silence.into());
         }
@@ -103,31 +121,31 @@ impl Session {
                 let (setup, disk) = start(config(1), args, &(1..=count).collect::<Vec<_>>())?;
                 for id in 1..=count {
                     let config = Config { id: NodeId(id), ..setup.config.clone() };
-                    world.setups.insert(id, Setup { config, ..setup.clone() });
-                    world.start(id, disk.clone())?;
+                    self.setups.insert(id, Setup { config, ..setup.clone() });
+                    world.boot(id, &self.setups[&id], disk.clone())?;
                 }
             }
             "start" => {
                 let id = args.number()?;
-                let like = world.setups.get(&id).or_else(|| world.setups.values().next()).cloned();
+                let like = self.setups.get(&id).or_else(|| self.setups.values().next()).cloned();
                 let voters: Vec<u64> =
                     like.iter().flat_map(|setup| setup.membership.voters()).map(|id| id.0).collect();
                 let config = like.map_or_else(|| config(id), |setup| setup.config);
                 let (setup, disk) = start(Config { id: NodeId(id), ..config }, args, &voters)?;
-                world.setups.insert(id, setup);
-                world.start(id, disk)?;
+                world.boot(id, &setup, disk)?;
+                self.setups.insert(id, setup);
             }
             "hold" => {
                 let filter = filter(args)?;
-                world.holds.push(filter);
+                world.observer.holds.push(filter);
             }
             "cut" => {
                 let group = args::list(&args.next().ok_or("which nodes?")?)?;
-                world.cut.push(group.into_iter().collect());
+                world.observer.cut.push(group.into_iter().collect());
             }
-            "heal" => world.cut.clear(),
-            "slow-disk" => drop(world.slow_disks.insert(args.number()?)),
-            "stall-apply" => drop(world.stalled.insert(args.number()?)),
+            "heal" => world.observer.cut.clear(),
+            "slow-disk" => world.slow_disks.push(args.number()?),
+            "stall-apply" => world.stuck_machines.push(args.number()?),
             "back" => {
                 let us = args::duration(&args.next().ok_or("how far?")?)?;
                 world.now = quorate_core::Instant(world.now.0.saturating_sub(us));
@@ -154,17 +172,16 @@ impl Session {
         if !known.contains(&name) {
             return Ok(false);
         }
-        let id = args.number()?;
         let world = &mut self.world;
-        world.node(id)?;
+        let id = world.running(args.number()?)?;
         match name {
             "propose" => {
                 let term = args.named_number("in-term")?.map(Term);
                 let commands = commands(args)?;
                 let batch = Batch::from(commands.as_slice());
-                let first_token = Token(world.requests(batch.count()));
+                let first_token = world.tokens(batch.count());
                 let proposal = Proposal { first_token, batch, term };
-                world.ask(id, proposal.tokens(), Input::Propose(proposal))?;
+                world.ask(id, proposal.tokens(), Input::Propose(proposal));
             }
             "read" => {
                 let kind = match args.named_number("at-least")? {
@@ -175,8 +192,8 @@ impl Session {
                         ReadKind::Linearizable
                     }
                 };
-                let token = Token(world.request());
-                world.ask(id, Tokens::one(token), Input::Read { token, kind })?;
+                let token = world.tokens(1);
+                world.ask(id, Tokens::one(token), Input::Read { token, kind });
             }
             "change" | "leave" => {
                 let transition = if args.flag("explicit") {
@@ -190,19 +207,19 @@ impl Session {
                     show::op(&op, NodeId(args::parse(&id)?)).ok_or_else(|| format!("no such change: {op}"))
                 });
                 let ops = ops.collect::<Result<Vec<_>, String>>()?;
-                let token = Token(world.request());
+                let token = world.tokens(1);
                 let change = MembershipChange { ops, transition };
-                world.ask(id, Tokens::one(token), Input::ChangeMembership { token, change })?;
+                world.ask(id, Tokens::one(token), Input::ChangeMembership { token, change });
             }
             "transfer" => {
                 let to = args.named_number("to")?.map(NodeId);
-                let token = Token(world.request());
-                world.ask(id, Tokens::one(token), Input::TransferLeadership { token, to })?;
+                let token = world.tokens(1);
+                world.ask(id, Tokens::one(token), Input::TransferLeadership { token, to });
             }
-            "abort-transfer" => world.tell(id, Input::AbortTransfer)?,
-            "step-down" => world.tell(id, Input::StepDown)?,
-            "campaign" => world.tell(id, Input::Campaign)?,
-            _ => world.tell(id, Input::ForgetLeader)?,
+            "abort-transfer" => world.tell(id, Input::AbortTransfer),
+            "step-down" => world.tell(id, Input::StepDown),
+            "campaign" => world.tell(id, Input::Campaign),
+            _ => world.tell(id, Input::ForgetLeader),
         }
         Ok(true)
     }
@@ -211,60 +228,67 @@ impl Session {
     fn happening(&mut self, name: &str, args: &mut Args) -> Result<bool, String> {
         let world = &mut self.world;
         match name {
-            "elect" => elect(world, args.number()?)?,
+            "elect" => elect(world, world.running(args.number()?)?)?,
             "unreachable" => {
-                let (id, peer) = (args.number()?, NodeId(args.number()?));
-                world.tell(id, Input::Unreachable { peer })?;
+                let (id, peer) = (world.running(args.number()?)?, NodeId(args.number()?));
+                world.tell(id, Input::Unreachable { peer });
             }
             "reachable" => {
-                let (id, peer) = (args.number()?, NodeId(args.number()?));
-                world.tell(id, Input::Reachable { peer })?;
+                let (id, peer) = (world.running(args.number()?)?, NodeId(args.number()?));
+                world.tell(id, Input::Reachable { peer });
             }
-            "storage-fails" => world.tell(args.number()?, Input::StorageFailed)?,
+            "storage-fails" => world.tell(world.running(args.number()?), Input::StorageFailed),
             "compact" => {
-                let (keep, id) = (args.named_number("keep")?.unwrap_or(0), args.number()?);
-                match args.named_number("at")? {
-                    Some(at) => world.tell(id, Input::Compact { snapshot: Index(at), keep })?,
-                    None => world.compact(id, keep)?,
-                }
+                let (keep, id) = (args.named_number("keep")?.unwrap_or(0), world.running(args.number()?)?);
+                let snapshot = args.named_number("at")?.map_or_else(|| world.node(id).take_snapshot(), Index);
+                world.tell(id, Input::Compact { snapshot, keep });
             }
             "snapshot" => {
-                let (unnoticed, id) = (args.flag("unnoticed"), args.number()?);
+                let (unnoticed, id) = (args.flag("unnoticed"), world.running(args.number()?)?);
                 let arrived = match args.next().as_deref() {
                     Some("arrives") => true,
                     Some("fails") => false,
                     _ => return Err("a snapshot arrives or fails".into()),
                 };
-                world.snapshot(id, arrived, !unnoticed)?;
+                if world.node(id).sending.is_empty() {
+                    return Err(format!("node {id} sends no snapshot"));
+                }
+                let sent = world.end_transfer(id, arrived);
+                if !unnoticed {
+                    world.tell(id, sent);
+                }
             }
-            "tick" => world.tick(args.number()?)?,
+            "tick" => world.tick(world.running(args.number()?)?),
             "fire" => {
-                let id = args.number()?;
-                let (at, _) =
-                    world.raft(id)?.deadline().ok_or_else(|| format!("node {id} waits for nothing"))?;
+                let id = world.running(args.number()?)?;
+                let (at, _) = world.raft(id).deadline().ok_or_else(|| format!("node {id} waits for nothing"))?;
                 world.now = world.now.max(at);
-                world.tick(id)?;
+                world.tick(id);
             }
-            "time" | "run" => time(world, args::duration(&args.next().ok_or("how long?")?)?, name == "run")?,
+            "time" => world.pass(args::duration(&args.next().ok_or("how long?")?)?, |_| {}, World::tick),
+            "run" => {
+                let us = args::duration(&args.next().ok_or("how long?")?)?;
+                world.pass(us, |world| stabilize(world, &[]), World::tick);
+            }
             "deliver" | "drop" | "duplicate" | "delay" => on_wire(world, name, args)?,
             "stabilize" => {
                 let among = args.next().map(|ids| args::list(&ids)).transpose()?;
-                stabilize(world, &among.unwrap_or_default())?;
+                stabilize(world, &among.unwrap_or_default());
             }
             "release" => {
                 let filter = filter(args)?;
-                world.holds.retain(|hold| *hold != filter && filter != Filter::default());
+                world.observer.holds.retain(|hold| *hold != filter && filter != Filter::default());
                 let (free, held) =
-                    std::mem::take(&mut world.held).into_iter().partition(|e| filter.matches(e));
-                world.held = held;
+                    mem::take(&mut world.observer.held).into_iter().partition(|e| filter.matches(e));
+                world.observer.held = held;
                 world.wire.extend::<std::collections::VecDeque<_>>(free);
-                return wire(world, &filter).map(|()| true);
+                wire(world, &filter);
             }
             "fast-disk" | "persist" => {
-                let id = args.number()?;
-                let pending = world.node(id)?.pending.len();
+                let id = world.running(args.number()?)?;
+                let pending = world.node(id).pending.len();
                 if name == "fast-disk" {
-                    world.slow_disks.remove(&id);
+                    world.slow_disks.retain(|slow| *slow != id);
                 }
                 let count =
                     args.next().map(|count| if count == "together" { Ok(0) } else { args::parse(&count) });
@@ -274,21 +298,24 @@ impl Session {
                 }
             }
             "resume-apply" => {
-                let id = args.number()?;
+                let id = world.running(args.number()?)?;
                 // What is handed over meanwhile comes after what was before.
-                while let Some(up_to) = world.node(id)?.handed.pop_front() {
+                while let Some(up_to) = world.node(id).unreported.pop_front() {
                     world.under(id, &format!("has applied up to {up_to}"), |world| {
-                        world.tell(id, Input::Applied { up_to })
-                    })?;
+                        world.tell(id, Input::Applied { up_to });
+                    });
                 }
-                world.stalled.remove(&id);
+                world.stuck_machines.retain(|stuck| *stuck != id);
             }
-            "crash" => world.crash(args.number()?)?,
+            "crash" => {
+                let id = world.running(args.number()?)?;
+                self.down.insert(id, world.crash(id));
+            }
             "restart" => {
                 let id = args.number()?;
-                let disk = world.down.remove(&id).ok_or_else(|| format!("node {id} is not down"))?;
-                world.start(id, disk)?;
-                let status = show::status(world.raft(id)?);
+                let disk = self.down.remove(&id).ok_or_else(|| format!("node {id} is not down"))?;
+                world.boot(id, &self.setups[&id], disk)?;
+                let status = show::status(world.raft(id));
                 world.say(id, &format!("starts: {status}"));
             }
             _ => return Ok(false),
@@ -300,16 +327,16 @@ impl Session {
     fn look(&mut self, name: &str, args: &mut Args) -> Result<bool, String> {
         let world = &mut self.world;
         match name {
-            "wire" => wire(world, &filter(args)?)?,
+            "wire" => wire(world, &filter(args)?),
             "outcomes" => {
-                for (token, end) in world.requests.clone() {
+                for (token, end) in world.observer.requests.clone() {
                     let end = end.unwrap_or_else(|| "pending".into());
                     world.print(format!("t{token} {end}"));
                 }
             }
             "progress" => {
                 let id = args.number()?;
-                for peer in world.raft(id)?.status().peers {
+                for peer in world.raft(world.running(id)?).status().peers {
                     world.say(id, &format!("sees {}", show::peer(&peer)));
                 }
             }
@@ -328,7 +355,7 @@ impl Session {
     }
 
     fn view(&self, name: &str, id: u64) -> Result<String, String> {
-        let (raft, now) = (self.world.raft(id)?, self.world.now);
+        let (raft, now) = (self.world.raft(self.world.running(id)?), self.world.now);
         let left = |at: quorate_core::Instant| format!("{} ms", at.since(now) / 1000);
         Ok(match name {
             "status" => show::status(raft),
@@ -441,7 +468,7 @@ fn on_wire(world: &mut World, what: &str, args: &mut Args) -> Result<(), String>
     let max: usize = args.named_number("max")?.unwrap_or(usize::MAX);
     let filter = filter(args)?;
     let mut chosen = Vec::new();
-    for envelope in std::mem::take(&mut world.wire) {
+    for envelope in mem::take(&mut world.wire) {
         if chosen.len() < max && filter.matches(&envelope) {
             chosen.push(envelope);
         } else {
@@ -452,86 +479,49 @@ fn on_wire(world: &mut World, what: &str, args: &mut Args) -> Result<(), String>
         return Err("there is no such message on the wire".into());
     }
     for envelope in chosen {
-        let text = format!(
-            "{} → {} {}",
-            show::node(envelope.from),
-            show::node(envelope.to),
-            show::message(&envelope.message)
-        );
+        let (from, to, message) = &envelope;
+        let text = format!("{} → {} {}", show::node(*from), show::node(*to), show::message(message));
         match what {
-            "deliver" => world.deliver(envelope)?,
+            "deliver" => world.arrive(envelope),
             "drop" => world.print(format!("lost: {text}")),
             "delay" => {
                 world.print(format!("later: {text}"));
-                world.held.push_back(envelope);
+                world.observer.held.push_back(envelope);
             }
             _ => {
                 world.print(format!("twice: {text}"));
-                let message = envelope.message.clone();
-                world.wire.push_back(super::world::Envelope { message, ..envelope });
-                world.wire.push_back(envelope);
+                world.wire.extend([envelope.clone(), envelope]);
             }
         }
     }
     Ok(())
 }
 
-fn wire(world: &mut World, filter: &Filter) -> Result<(), String> {
-    let lines: Vec<(u64, String)> = world
-        .wire
-        .iter()
-        .filter(|envelope| filter.matches(envelope))
-        .map(|e| (e.from.0, format!("→ {} {}", show::node(e.to), show::message(&e.message))))
-        .collect();
-    for (from, text) in lines {
-        world.say(from, &format!("{text} (on the wire)"));
+fn wire(world: &mut World, filter: &Filter) {
+    for (from, to, message) in world.wire.clone().into_iter().filter(|envelope| filter.matches(envelope)) {
+        world.say(from.0, &format!("→ {} {} (on the wire)", show::node(to), show::message(&message)));
     }
-    Ok(())
 }
 
 /// Delivers what is on the wire between some nodes (all of them, if none are named) until there is nothing left.
-fn stabilize(world: &mut World, among: &[u64]) -> Result<(), String> {
-    let inside = |id: NodeId| among.is_empty() || among.contains(&id.0);
+fn stabilize(world: &mut World, among: &[u64]) {
+    let inside = |id: &NodeId| among.is_empty() || among.contains(&id.0);
     for _ in 0..10_000 {
-        let Some(at) = world.wire.iter().position(|e| inside(e.from) && inside(e.to)) else {
-            return Ok(());
-        };
-        if let Some(envelope) = world.wire.remove(at) {
-            world.deliver(envelope)?;
-        }
+        let next = world.wire.iter().position(|(from, to, _)| inside(from) && inside(to));
+        let Some(envelope) = next.and_then(|at| world.wire.remove(at)) else { return };
+        world.arrive(envelope);
     }
-    Err("the nodes never come to rest".into())
-}
-
-fn time(world: &mut World, us: u64, deliver: bool) -> Result<(), String> {
-    let end = world.now.plus(us);
-    for _ in 0..10_000 {
-        if deliver {
-            stabilize(world, &[])?;
-        }
-        let next = world.nodes.values().filter_map(|node| node.raft.deadline()).map(|(at, _)| at).min();
-        let Some(next) = next.filter(|next| *next <= end) else {
-            world.now = end;
-            return Ok(());
-        };
-        world.now = world.now.max(next);
-        for id in world.nodes.keys().copied().collect::<Vec<_>>() {
-            if world.raft(id)?.deadline().is_some_and(|(at, _)| at <= world.now) {
-                world.tick(id)?;
-            }
-        }
-    }
-    Err("time stands still".into())
+    panic!("the nodes never stop sending");
 }
 
 fn elect(world: &mut World, id: u64) -> Result<(), String> {
     if world.nodes.values().any(|node| node.raft.role() == RoleKind::Leader) {
         world.now = world.now.plus(3_600_000_000);
     }
-    world.tell(id, Input::Campaign)?;
-    stabilize(world, &[])?;
-    world.take_lines();
-    let raft = world.raft(id)?;
+    world.tell(id, Input::Campaign);
+    stabilize(world, &[]);
+    world.observer.lines.clear();
+    let raft = world.raft(id);
     let (status, role) = (show::status(raft), raft.role());
     world.say(id, &status);
     if role == RoleKind::Leader { Ok(()) } else { Err(format!("node {id} was not elected: {status}")) }
