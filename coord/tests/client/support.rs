@@ -1,11 +1,6 @@
 //! The servers under test: in-process quorate, or real etcd processes.
 
-use std::{
-    collections::BTreeMap,
-    io::{BufRead as _, BufReader},
-    process::{Child, Command, Stdio},
-    time::Duration,
-};
+use std::{collections::BTreeMap, process::Command, time::Duration};
 
 use quorate_coord::{
     client::{Client, Error, Options},
@@ -14,7 +9,7 @@ use quorate_coord::{
 use tempfile::TempDir;
 
 use crate::{
-    common::{free_ports, signal, skipped, until},
+    common::{Process, free_ports, skipped, until},
     server::{self, Served},
 };
 
@@ -33,7 +28,7 @@ pub(crate) enum Cluster {
 
 /// An etcd process.
 pub(crate) struct Etcd {
-    child: Child,
+    process: Process,
     pub(crate) url: String,
 }
 
@@ -79,8 +74,9 @@ impl Cluster {
                 ("--bcrypt-cost", "4".into()),
             ];
             let args = args.into_iter().flat_map(|(name, value)| [name.into(), value]);
-            let args: Vec<String> = args.chain(more.iter().map(ToString::to_string)).collect();
-            Etcd { child: run(&args), url }
+            let mut command = Command::new("etcd");
+            command.args(args).args(more);
+            Etcd { process: Process::spawn(command, dir.path(), &format!("n{n}")), url }
         });
         Some(Self::Etcd { nodes: nodes.collect(), _dir: dir })
     }
@@ -95,34 +91,13 @@ impl Cluster {
     /// Ends one of the nodes.
     pub(crate) async fn stop(&self, n: usize) {
         match self {
-            Self::Etcd { nodes, .. } => signal(nodes[n].child.id(), "TERM"),
+            Self::Etcd { nodes, .. } => nodes[n].process.signal("TERM"),
             Self::Quorate(nodes) => nodes.values().nth(n).unwrap().node.shutdown().await,
         }
     }
 
     pub(crate) fn client(&self) -> Client {
         client(self.urls())
-    }
-}
-
-fn run(args: &[String]) -> Child {
-    let mut child = Command::new("etcd")
-        .args(args)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    // Its log is read, so that it never waits; nobody needs it.
-    let log = BufReader::new(child.stderr.take().unwrap());
-    std::thread::spawn(move || log.lines().map_while(Result::ok).for_each(drop));
-    child
-}
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        let _ended = self.child.kill();
-        let _status = self.child.wait();
     }
 }
 

@@ -1,13 +1,15 @@
 //! Starts, kills and restarts node processes, and cleans them up when the test ends.
 #![allow(dead_code, reason = "each test uses its own part")]
 
+mod process;
+
 use std::{
     collections::BTreeSet,
-    fs::{self, File, OpenOptions},
+    fs,
     io::Write as _,
     net::{TcpListener, UdpSocket},
-    path::{Path, PathBuf},
-    process::{Child, Command, Output, Stdio},
+    path::PathBuf,
+    process::{Command, Output, Stdio},
     sync::{Mutex, OnceLock},
     time::{Duration, Instant},
 };
@@ -20,7 +22,12 @@ use quorate_transport_quic::{ClusterId, pki::Ca};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
-/// The cluster that tests make.
+pub(crate) use self::process::Process;
+
+/// The secret of a cluster in the recommended mode.
+pub(crate) const SECRET: &str = "7e57c0de7e57c0de7e57c0de7e57c0de7e57c0de7e57c0de7e57c0de7e57c0de";
+
+/// The id of a cluster with manual identity.
 pub(crate) const CLUSTER: u64 = 0x7e57_0000_0000_0001;
 
 /// The program, ready to be told what to do.
@@ -89,8 +96,9 @@ pub(crate) fn signal(pid: u32, name: &str) {
 /// A cluster of `quorate serve` processes.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    pub(crate) dir: TempDir,
+    // Dropped first, so that they can print their logs.
     pub(crate) nodes: Vec<Node>,
+    pub(crate) dir: TempDir,
 }
 
 /// One node of it.
@@ -99,23 +107,41 @@ pub(crate) struct Node {
     pub(crate) id: u64,
     pub(crate) dir: PathBuf,
     pub(crate) port: u16,
-    child: Option<Child>,
-    /// It has a store.
-    pub(crate) started: bool,
+    process: Option<Process>,
+    is_up: bool,
+    /// Its next start needs `--bootstrap`, because it has manual identity and no store.
+    pub(crate) bootstrap: bool,
     /// What it says, if not only what everybody wants to know: as `RUST_LOG`.
     pub(crate) says: Option<&'static str>,
 }
 
 impl Cluster {
-    /// Certificates and configurations for so many nodes; none is started.
+    /// Configures nodes in the recommended mode, and starts none. Their ids will follow the order of their ports.
     pub(crate) fn make(count: u16) -> Self {
-        Self::make_as(CLUSTER, count)
+        let (dir, base) = (tempfile::tempdir().unwrap(), free_ports(count));
+        let peers: Vec<String> = (0..count).map(|n| format!("127.0.0.1:{}", base + 10 * n + 1)).collect();
+        let node = |n: u16| {
+            let node = Node::new(&dir, u64::from(n) + 1, base + 10 * n);
+            let peer = &peers[usize::from(n)];
+            let group =
+                format!("advertise = \"{peer}\"\nlisten-peer = \"{peer}\"\npeers = {peers:?}\nsecret-file = \"secret\"\n");
+            let text = format!("data = \"store\"\nlisten-client = \"{}\"\n{}", node.endpoint(), node.threads());
+            fs::create_dir(&node.dir).unwrap();
+            fs::write(node.dir.join("secret"), SECRET).unwrap();
+            fs::write(node.config(), if count > 1 { text + &group } else { text }).unwrap();
+            node
+        };
+        Self { nodes: (0..count).map(node).collect(), dir }
+    }
+
+    /// Configures nodes with manual identity and certificates, and starts none.
+    pub(crate) fn manual(count: u16) -> Self {
+        Self::manual_as(CLUSTER, count)
     }
 
     /// The same, of another cluster.
-    pub(crate) fn make_as(cluster: u64, count: u16) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let base = free_ports(count);
+    pub(crate) fn manual_as(cluster: u64, count: u16) -> Self {
+        let (dir, base) = (tempfile::tempdir().unwrap(), free_ports(count));
         let ca = Ca::generate(ClusterId(cluster)).unwrap();
         ca.save(&dir.path().join("ca")).unwrap();
         let members: String = (1..=count)
@@ -129,41 +155,38 @@ impl Cluster {
             .collect();
         let node = |id: u16| {
             let port = base + 10 * (id - 1);
-            let node_dir = dir.path().join(format!("node-{id}"));
-            ca.issue(NodeId(id.into())).unwrap().save(&node_dir).unwrap();
-            // Some have one thread for all, the others one for each core.
-            let threads = if id % 2 == 1 { "threads = 1\n" } else { "" };
+            let node = Node { bootstrap: true, ..Node::new(&dir, id.into(), port) };
+            ca.issue(NodeId(node.id)).unwrap().save(&node.dir).unwrap();
+            let threads = node.threads();
             let text = format!(
                 "format = 1\nid = {id}\ncluster = \"{cluster:016x}\"\ndata = \"store\"\n\
                  listen-client = \"127.0.0.1:{port}\"\nlisten-peer = \"127.0.0.1:{}\"\n{threads}\
                  [tls]\nca = \"ca.pem\"\ncert = \"node.pem\"\nkey = \"node.key\"\n{members}",
                 port + 1
             );
-            fs::write(node_dir.join("node.toml"), text).unwrap();
-            Node { id: id.into(), dir: node_dir, port, child: None, started: false, says: None }
+            fs::write(node.config(), text).unwrap();
+            node
         };
-        let nodes = (1..=count).map(node).collect();
-        Self { dir, nodes }
+        Self { nodes: (1..=count).map(node).collect(), dir }
     }
 
-    /// The same, all of them started, with a leader.
-    pub(crate) async fn start(count: u16) -> Self {
-        let mut cluster = Self::make(count);
-        for node in &mut cluster.nodes {
-            node.start();
+    /// Starts every node with these flags, and waits for a leader.
+    pub(crate) async fn run(mut self, flags: &[&str]) -> Self {
+        for node in &mut self.nodes {
+            node.start_with(flags);
         }
-        cluster.wait_for_leader().await;
-        cluster
+        self.wait_for_leader().await;
+        self
+    }
+
+    /// Starts a cluster in the recommended mode.
+    pub(crate) async fn start(count: u16) -> Self {
+        Self::make(count).run(&[]).await
     }
 
     /// Starts a cluster in which a stalled machine is unlikely to cause an election.
     pub(crate) async fn start_patient(count: u16) -> Self {
-        let mut cluster = Self::make(count);
-        for node in &mut cluster.nodes {
-            node.start_with(&["--election-timeout", "3s"]);
-        }
-        cluster.wait_for_leader().await;
-        cluster
+        Self::make(count).run(&["--election-timeout", "3s"]).await
     }
 
     /// The directory of a node that is added later, as the program makes it; it is not started.
@@ -185,7 +208,7 @@ impl Cluster {
         ]);
         let made = command.arg(like).arg(self.dir.path().join("ca")).arg(&dir).output().unwrap();
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-        self.nodes.push(Node { id, dir, port, child: None, started: true, says: None });
+        self.nodes.push(Node::new(&self.dir, id, port));
     }
 
     /// The node of this id.
@@ -198,12 +221,12 @@ impl Cluster {
         let mut leader = 0;
         until("all nodes that run agree on a leader", Duration::from_secs(30), async || {
             let mut known = BTreeSet::new();
-            for node in self.nodes.iter().filter(|node| node.child.is_some()) {
+            for node in self.nodes.iter().filter(|node| node.is_up) {
                 known.insert(node.status().await.map_or((0, 0), |status| (status.raft_term, status.leader)));
             }
             leader = known.first().map_or(0, |(_, leader)| *leader);
             // One that was just killed is believed to lead for a while.
-            let runs = |id: u64| self.nodes.get(id as usize - 1).is_some_and(|node| node.child.is_some());
+            let runs = |id: u64| self.nodes.get(id as usize - 1).is_some_and(|node| node.is_up);
             known.len() == 1 && leader > 0 && runs(leader)
         })
         .await;
@@ -213,7 +236,7 @@ impl Cluster {
     /// Who leads now, if any node knows.
     pub(crate) async fn leader(&self) -> Option<u64> {
         let mut newest = (0, 0);
-        for node in self.nodes.iter().filter(|node| node.child.is_some()) {
+        for node in self.nodes.iter().filter(|node| node.is_up) {
             if let Some(status) = node.status().await
                 && status.leader > 0
             {
@@ -225,6 +248,22 @@ impl Cluster {
 }
 
 impl Node {
+    fn new(cluster: &TempDir, id: u64, port: u16) -> Self {
+        let dir = cluster.path().join(format!("node-{id}"));
+        Self { id, dir, port, process: None, is_up: false, bootstrap: false, says: None }
+    }
+
+    /// Some nodes have one thread, and the others one for each core.
+    const fn threads(&self) -> &str {
+        if self.id % 2 == 1 { "threads = 1\n" } else { "" }
+    }
+
+    /// Adds keys at the top of its configuration, and tables at the end.
+    pub(crate) fn configure(&self, keys: &str, tables: &str) {
+        let config = fs::read_to_string(self.config()).unwrap();
+        fs::write(self.config(), format!("{keys}\n{config}{tables}")).unwrap();
+    }
+
     /// Where its store is.
     pub(crate) fn data(&self) -> PathBuf {
         self.dir.join("store")
@@ -234,62 +273,58 @@ impl Node {
         self.dir.join("node.toml")
     }
 
-    /// Starts its process; without a store with `--bootstrap`.
     pub(crate) fn start(&mut self) {
         self.start_with(&[]);
     }
 
     /// The same, with more flags.
     pub(crate) fn start_with(&mut self, more: &[&str]) {
-        assert!(self.child.is_none(), "node {} runs already", self.id);
-        let log = OpenOptions::new().create(true).append(true).open(self.log()).unwrap();
+        assert!(!std::mem::replace(&mut self.is_up, true), "node {} is running", self.id);
         let mut command = quorate();
         // Under supervision it ends with the test, however that ends.
         command.args(["serve", "--supervised", "--config"]).arg(self.dir.join("node.toml")).args(more);
-        if !std::mem::replace(&mut self.started, true) {
+        if std::mem::take(&mut self.bootstrap) {
             command.arg("--bootstrap");
         }
         if let Some(says) = self.says {
             command.env("RUST_LOG", says);
         }
-        command.stdin(Stdio::piped()).stdout(File::create(self.dir.join("events")).unwrap()).stderr(log);
-        self.child = Some(command.spawn().unwrap());
+        command.stdin(Stdio::piped());
+        self.process = Some(Process::spawn(command, &self.dir, "node"));
     }
 
-    /// SIGKILL, and the end of it.
+    /// Returns its process, which the caller is about to end.
+    fn ending(&mut self) -> &mut Process {
+        self.is_up = false;
+        self.process.as_mut().unwrap()
+    }
+
     pub(crate) fn kill(&mut self) {
-        let mut child = self.child.take().unwrap();
-        child.kill().unwrap();
-        let status = child.wait().unwrap();
-        let signal = std::os::unix::process::ExitStatusExt::signal(&status);
-        assert_eq!(signal, Some(9), "node {} had ended by itself: {status}", self.id);
+        self.ending().kill();
     }
 
-    /// SIGTERM, or SIGINT as by Ctrl-C, and the end of it.
+    /// Sends a signal, and waits for a clean exit.
     pub(crate) fn stop(&mut self, name: &str) {
-        let mut child = self.child.take().unwrap();
-        signal(child.id(), name);
-        let status = child.wait().unwrap();
-        assert!(status.success(), "node {}: {status}", self.id);
+        signal(self.pid(), name);
+        assert_eq!(self.ending().wait(), Some(0), "node {}", self.id);
     }
 
     /// Waits until it has ended by itself; returns its exit code.
     pub(crate) async fn ended(&mut self) -> Option<i32> {
         until("the process ends by itself", Duration::from_secs(60), async || !self.runs()).await;
-        self.child.take().unwrap().wait().unwrap().code()
+        self.ending().wait()
     }
 
-    /// Its process's id, while it runs.
     pub(crate) fn pid(&self) -> u32 {
-        self.child.as_ref().unwrap().id()
+        self.process.as_ref().unwrap().pid()
     }
 
     pub(crate) fn runs(&mut self) -> bool {
-        self.child.as_mut().is_some_and(|child| child.try_wait().unwrap().is_none())
+        self.process.as_mut().is_some_and(Process::runs)
     }
 
     pub(crate) fn log(&self) -> PathBuf {
-        self.dir.join("log")
+        self.dir.join("node.log")
     }
 
     pub(crate) fn log_text(&self) -> String {
@@ -325,25 +360,4 @@ pub(crate) async fn status(port: u16) -> Option<StatusResponse> {
 pub(crate) fn channel(port: u16) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{port}")).unwrap();
     endpoint.connect_timeout(Duration::from_secs(1)).tcp_nodelay(true).connect_lazy()
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for node in &mut self.nodes {
-            if let Some(mut child) = node.child.take() {
-                let _ended = child.kill();
-                let _status = child.wait();
-            }
-            if std::thread::panicking() {
-                eprintln!("--- node {}'s log ends so:", node.id);
-                eprintln!("{}", tail(&node.log(), 25));
-            }
-        }
-    }
-}
-
-pub(crate) fn tail(path: &Path, lines: usize) -> String {
-    let text = fs::read_to_string(path).unwrap_or_default();
-    let skip = text.lines().count().saturating_sub(lines);
-    text.lines().skip(skip).collect::<Vec<_>>().join("\n")
 }

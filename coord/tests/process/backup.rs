@@ -85,7 +85,7 @@ async fn fill(node: &Node) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_new_nodes_have_what_a_backup_of_a_busy_one_has() {
-    let mut old = Cluster::start(1).await;
+    let mut old = Cluster::manual(1).run(&[]).await;
     fill(&old.nodes[0]).await;
     // Somebody goes on writing all the time.
     let stop = Arc::new(AtomicBool::new(false));
@@ -135,12 +135,12 @@ async fn three_new_nodes_have_what_a_backup_of_a_busy_one_has() {
     }
     old.nodes[0].kill();
 
-    let mut new = Cluster::make_as(NEW, 3);
+    let mut new = Cluster::manual_as(NEW, 3);
     for node in &mut new.nodes {
         let text = ok(restore(&backup, node));
         assert!(text.contains("without --bootstrap"), "{text}");
         assert!(failed(&restore(&backup, node)).contains("already holds a store"));
-        node.started = true;
+        node.bootstrap = false;
         node.start();
     }
     new.wait_for_leader().await;
@@ -188,12 +188,12 @@ async fn three_new_nodes_have_what_a_backup_of_a_busy_one_has() {
 
 #[tokio::test]
 async fn a_backup_that_is_damaged_or_of_this_very_cluster_is_refused_and_harms_nothing() {
-    let mut old = Cluster::start(1).await;
+    let mut old = Cluster::manual(1).run(&[]).await;
     fill(&old.nodes[0]).await;
     let backup = old.dir.path().join("coord.backup");
     ok(run(&["backup", "--endpoints", &old.nodes[0].endpoint()], &[&backup]));
     let good = fs::read(&backup).unwrap();
-    let new = Cluster::make_as(NEW, 1);
+    let new = Cluster::manual_as(NEW, 1);
     let bad = old.dir.path().join("bad.backup");
     for at in [3, 40, good.len() / 3, good.len() / 2, good.len() - 30, good.len() - 1] {
         let mut bytes = good.clone();
@@ -214,7 +214,7 @@ async fn a_backup_that_is_damaged_or_of_this_very_cluster_is_refused_and_harms_n
     assert!(!new.nodes[0].data().join("quorate.store").exists());
 
     // The very cluster, in an empty directory.
-    let same = Cluster::make(1);
+    let same = Cluster::manual(1);
     let message = failed(&restore(&backup, &same.nodes[0]));
     assert!(message.contains("is the id of the backup's cluster"), "{message}");
     assert!(message.contains("set another `cluster` in"), "{message}");
@@ -246,7 +246,7 @@ async fn a_bumped_restore_never_reuses_a_revision() {
 
     let mut snapshots = Vec::new();
     for count in [1, 3, 5] {
-        let mut new = Cluster::make_as(NEW, count);
+        let mut new = Cluster::manual_as(NEW, count);
         for node in &mut new.nodes {
             let args = ["restore", "--json", "--bump-revision=1000", "--mark-compacted", "--config"];
             let output = run(&args, &[&node.config(), &backup]);
@@ -256,7 +256,7 @@ async fn a_bumped_restore_never_reuses_a_revision() {
             let snapshot = files.find(|file| file.extension().is_some_and(|it| it == "snapshot")).unwrap();
             let info = quorate_storage_redb::ArchiveReader::open(snapshot).unwrap().verify().unwrap();
             snapshots.push((info.snapshot.last, info.bytes, info.checksum));
-            node.started = true;
+            node.bootstrap = false;
             node.start();
         }
         new.wait_for_leader().await;
@@ -323,7 +323,7 @@ fn what_a_backup_is_not_is_said() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_node_of_three_goes_on_alone_and_those_lost_are_not_let_in() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::manual(3).run(&[]).await;
     let mut acknowledged = BTreeMap::new();
     for n in 0..50 {
         let key = format!("key/{n}");
@@ -433,7 +433,7 @@ async fn one_node_of_three_goes_on_alone_and_those_lost_are_not_let_in() {
     .await;
     assert_eq!(all(&cluster.nodes[2], 0).await.len(), 51);
     // Nor under the new name.
-    cluster.nodes[1].started = true;
+    cluster.nodes[1].bootstrap = false;
     let config = cluster.nodes[1].config();
     let text = fs::read_to_string(&config).unwrap().replace(&format!("{CLUSTER:016x}"), &new);
     fs::write(&config, text).unwrap();

@@ -55,7 +55,7 @@ async fn put(node: &Node, key: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_authority_is_changed_without_a_restart_and_what_cannot_be_used_is_refused() {
-    let mut cluster = Cluster::make(3);
+    let mut cluster = Cluster::manual(3);
     let [old, new] = [(); 2].map(|()| Ca::generate(ClusterId(CLUSTER)).unwrap());
     for node in &mut cluster.nodes {
         write(node, &old, &[&old]);
@@ -104,7 +104,7 @@ async fn the_authority_is_changed_without_a_restart_and_what_cannot_be_used_is_r
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn those_for_clients_are_read_again_too() {
-    let mut cluster = Cluster::make(1);
+    let mut cluster = Cluster::manual(1);
     let node = &mut cluster.nodes[0];
     let config = fs::read_to_string(node.config()).unwrap();
     let files = "[client-tls]\ncert = \"client/node.pem\"\nkey = \"client/node.key\"\n[[members]]";
@@ -134,7 +134,7 @@ async fn those_for_clients_are_read_again_too() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaced_files_are_loaded_without_a_signal() {
-    let mut cluster = Cluster::make(2);
+    let mut cluster = Cluster::manual(2);
     let [old, new, newest] = [(); 3].map(|()| Ca::generate(ClusterId(CLUSTER)).unwrap());
     let [node, peer] = &mut cluster.nodes[..] else { unreachable!() };
     // The layout of a Kubernetes secret volume: each file is a link through `data`, which is swapped.
@@ -147,8 +147,7 @@ async fn replaced_files_are_loaded_without_a_signal() {
         fs::remove_file(dir.join(file)).unwrap();
         symlink(format!("data/{file}"), dir.join(file)).unwrap();
     }
-    let config = fs::read_to_string(node.config()).unwrap();
-    fs::write(node.config(), config + "[client-tls]\ncert = \"node.pem\"\nkey = \"node.key\"\n").unwrap();
+    node.configure("", "[client-tls]\ncert = \"node.pem\"\nkey = \"node.key\"\n");
     write(peer, &new, &[&new]);
     node.start();
     peer.start();
@@ -186,7 +185,7 @@ fn client(ca: &Ca) -> TlsConnector {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_certificates_outlives_a_hangup() {
-    let mut cluster = Cluster::make(1);
+    let mut cluster = Cluster::manual(1);
     let node = &mut cluster.nodes[0];
     let config = fs::read_to_string(node.config()).unwrap();
     let without: Vec<&str> = config
@@ -203,7 +202,7 @@ async fn a_node_without_certificates_outlives_a_hangup() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_may_be_a_name_that_is_not_known_yet() {
-    let mut cluster = Cluster::make(3);
+    let mut cluster = Cluster::manual(3);
     let third = cluster.nodes[2].port + 1;
     for node in &mut cluster.nodes {
         let config = fs::read_to_string(node.config()).unwrap();

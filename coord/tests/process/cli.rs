@@ -60,7 +60,8 @@ async fn what_a_client_does_on_one_node_another_one_shows() {
     assert_eq!(got["kvs"][0]["value"], "line 1\nline 2\n");
     assert_eq!(got["kvs"][0]["version"], 1);
     assert_eq!((&got["count"], &got["more"]), (&1.into(), &false.into()));
-    assert_eq!(got["header"]["cluster_id"], format!("{CLUSTER:016x}"));
+    let id = cluster.nodes[0].status().await.unwrap().header.unwrap().cluster_id;
+    assert_eq!(got["header"]["cluster_id"], format!("{id:016x}"));
     assert_eq!(got["header"]["member_id"], "3");
     assert_eq!(got["header"]["revision"], got["kvs"][0]["mod_revision"]);
     let put = json(run(1, &["put", "text", "other", "--prev", "--json"]));
@@ -200,7 +201,7 @@ async fn wrong_usage_is_2_and_bench_reports_what_it_measured() {
 
 #[tokio::test]
 async fn a_node_with_a_certificate_of_another_cluster_is_refused_and_harms_nobody() {
-    let mut cluster = Cluster::make(3);
+    let mut cluster = Cluster::manual(3);
     // Its own authority vouches for it, and so it starts; the others' does not.
     let stranger = Ca::generate(ClusterId(CLUSTER)).unwrap();
     stranger.issue(NodeId(3)).unwrap().save(&cluster.nodes[2].dir).unwrap();
@@ -230,7 +231,7 @@ async fn a_node_with_a_certificate_of_another_cluster_is_refused_and_harms_nobod
 
 #[test]
 fn a_wrong_configuration_is_named_with_its_line() {
-    let cluster = Cluster::make(3);
+    let cluster = Cluster::manual(3);
     let node = &cluster.nodes[0];
     let file = node.dir.join("node.toml");
     let good = fs::read_to_string(&file).unwrap();
@@ -261,7 +262,7 @@ fn a_wrong_configuration_is_named_with_its_line() {
 
 #[test]
 fn a_new_node_looks_for_certificates_for_clients_in_its_own_directory() {
-    let cluster = Cluster::make(1);
+    let cluster = Cluster::manual(1);
     let model = cluster.nodes[0].config();
     let text = fs::read_to_string(&model).unwrap();
     // The last one is issued with the rest.

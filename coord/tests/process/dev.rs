@@ -4,54 +4,45 @@ use crate::common;
 
 use std::{
     fs,
-    io::{BufRead as _, BufReader},
     net::TcpListener,
     path::Path,
-    process::{Child, ChildStdout, Command, Stdio},
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
-use common::{free_ports, quorate, signal, status, until};
+use common::{Process, free_ports, quorate, signal, status, until};
+use tempfile::TempDir;
 
 const START: Duration = Duration::from_secs(30);
 
 /// A running `quorate dev`; killed, and its nodes with it, when it is dropped.
 struct Dev {
-    child: Child,
-    lines: std::sync::mpsc::Receiver<String>,
+    process: Process,
     seen: Vec<String>,
     port: u16,
+    _logs: TempDir,
 }
 
 impl Dev {
     fn start(dir: &Path, port: u16, more: &[&str]) -> Self {
-        let mut child = command(dir, more)
-            .args(["--base-port", &port.to_string()])
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let (send, lines) = std::sync::mpsc::channel();
-        let out: ChildStdout = child.stdout.take().unwrap();
-        std::thread::spawn(move || {
-            for line in BufReader::new(out).lines().map_while(Result::ok) {
-                let _gone = send.send(line);
-            }
-        });
-        Self { child, lines, seen: Vec::new(), port }
+        let (mut command, logs) = (command(dir, more), tempfile::tempdir().unwrap());
+        command.args(["--base-port", &port.to_string()]);
+        Self { process: Process::spawn(command, logs.path(), "dev"), seen: Vec::new(), port, _logs: logs }
     }
 
-    /// Waits for a line that says this; returns it.
-    fn line(&mut self, says: &str) -> String {
+    /// Waits for a further line that contains the text, and returns it.
+    fn line(&mut self, text: &str) -> String {
         let deadline = Instant::now() + START;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let line = self.lines.recv_timeout(left);
-            let Ok(line) = line else { panic!("no line says {says:?}:\n{}", self.seen.join("\n")) };
-            self.seen.push(line.clone());
-            if line.contains(says) {
-                return line;
+            let output = self.process.output();
+            for line in output.split_inclusive('\n').skip(self.seen.len()).filter_map(|line| line.strip_suffix('\n')) {
+                self.seen.push(line.to_owned());
+                if line.contains(text) {
+                    return line.to_owned();
+                }
             }
+            assert!(Instant::now() < deadline, "no line contains {text:?}:\n{output}");
+            std::thread::sleep(Duration::from_millis(10));
         }
     }
 
@@ -82,16 +73,9 @@ impl Dev {
 
     /// A signal to `dev` itself, and its end.
     fn stop(mut self, name: &str) {
-        signal(self.child.id(), name);
+        self.process.signal(name);
         self.line("stopped");
-        assert_eq!(self.child.wait().unwrap().code(), Some(0));
-    }
-}
-
-impl Drop for Dev {
-    fn drop(&mut self) {
-        let _ended = self.child.kill();
-        let _status = self.child.wait();
+        assert_eq!(self.process.wait(), Some(0));
     }
 }
 
@@ -148,7 +132,7 @@ async fn after_its_leader_is_killed_it_goes_on_and_a_second_run_has_the_data() {
     }
     // A second one here is refused; the first is not disturbed.
     let message = refused(&data, &[]);
-    assert!(message.contains(&format!("another `quorate dev` (pid {})", dev.child.id())), "{message}");
+    assert!(message.contains(&format!("another `quorate dev` (pid {})", dev.process.pid())), "{message}");
     dev.stop("INT");
 
     let message = refused(&data, &["--nodes", "5"]);
@@ -170,7 +154,7 @@ async fn no_node_outlives_a_supervisor_that_was_killed() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = Dev::start(dir.path(), free_ports(3), &[]);
     let pids: Vec<u32> = dev.table(3).iter().map(|row| row[1].parse().unwrap()).collect();
-    signal(dev.child.id(), "KILL");
+    dev.process.signal("KILL");
     for pid in pids {
         gone(pid).await;
     }
@@ -197,13 +181,13 @@ fn a_node_that_does_not_stop_is_killed_and_that_is_said() {
     let mut dev = Dev::start(dir.path(), free_ports(1), &["--nodes", "1"]);
     let pid = dev.table(1)[0][1].clone();
     signal(pid.parse().unwrap(), "STOP");
-    signal(dev.child.id(), "INT");
+    dev.process.signal("INT");
     dev.line("stopping the nodes");
     // Once more, so as not to wait for it.
-    signal(dev.child.id(), "INT");
+    dev.process.signal("INT");
     dev.line(&format!("node 1 (pid {pid}) was killed by SIGKILL"));
     dev.line("stopped; ");
-    assert_eq!(dev.child.wait().unwrap().code(), Some(0));
+    assert_eq!(dev.process.wait(), Some(0));
 }
 
 #[test]

@@ -35,7 +35,7 @@ use tokio::{
 };
 use tonic::transport::{Channel, Endpoint};
 
-use crate::common::{Cluster, Node, free_ports, quorate, quorate_with, signal, until};
+use crate::common::{Process, Cluster, Node, free_ports, quorate, quorate_with, signal, until};
 
 const DEADLINE: Duration = Duration::from_secs(120);
 
@@ -50,8 +50,7 @@ impl Dns {
     /// Enables DNS in the node's configuration file, along with other `settings`.
     fn configure(node: &Node, settings: &str) -> Self {
         let port = free_ports(1) + 1;
-        let config = fs::read_to_string(node.config()).unwrap();
-        fs::write(node.config(), format!("listen-dns = \"127.0.0.1:{port}\"\n{settings}\n{config}")).unwrap();
+        node.configure(&format!("listen-dns = \"127.0.0.1:{port}\"\n{settings}"), "");
         Self(port)
     }
 
@@ -168,33 +167,16 @@ fn succeed(cluster: &Cluster, input: &str, args: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// A running `quorate service` command, whose stdout goes to a file.
-struct Running(Child, tempfile::NamedTempFile);
-
-impl Running {
-    fn start(cluster: &Cluster, args: &str, command: &[&str]) -> Self {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let mut quorate = quorate();
-        quorate.args(["service", "--timeout", "120", "--endpoints", &endpoints(cluster)]);
-        quorate.args(args.split(' ')).args(command).stdout(File::create(file.path()).unwrap());
-        Self(quorate.spawn().unwrap(), file)
-    }
-
-    async fn until_printed(&self, text: &str) {
-        until(text, DEADLINE, async || fs::read_to_string(self.1.path()).unwrap() == text).await;
-    }
-
-    async fn exit_code(&mut self) -> Option<i32> {
-        until("the command exits", DEADLINE, async || self.0.try_wait().unwrap().is_some()).await;
-        self.0.wait().unwrap().code()
-    }
+/// Starts a `quorate service` command.
+fn service(cluster: &Cluster, args: &str, command: &[&str]) -> Process {
+    let mut quorate = quorate();
+    quorate.args(["service", "--timeout", "120", "--endpoints", &endpoints(cluster)]);
+    quorate.args(args.split(' ')).args(command);
+    Process::spawn(quorate, &tempfile::tempdir_in(cluster.dir.path()).unwrap().keep(), "service")
 }
 
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _exited = self.0.kill();
-        let _status = self.0.wait();
-    }
+async fn until_printed(process: &Process, text: &str) {
+    until(text, DEADLINE, async || process.output() == text).await;
 }
 
 /// Returns the status and body of a GET.
@@ -400,14 +382,14 @@ async fn an_instance_is_registered_while_it_is_healthy_and_running() {
         }
     });
     let register =
-        |args: &str, command: &[&str]| Running::start(&cluster, &format!("register {args}"), command);
+        |args: &str, command: &[&str]| service(&cluster, &format!("register {args}"), command);
     let checked = "--ttl 3600 --check-interval 0.1 --check-timeout 120";
     let web = format!("web --address 10.0.0.1:80 --tag a --tag b --check-http http://{address}/health?full");
     let mut web = register(&format!("{web} {checked}"), &[]);
-    let watch = Running::start(&cluster, "watch web", &[]);
+    let watch = service(&cluster, "watch web", &[]);
     let [up, down] = ["UP", "DOWN"].map(|kind| format!("{kind} 10.0.0.1:80 10.0.0.1:80 a,b\n"));
     dns.until_up("b.web", &["10.0.0.1"]).await;
-    watch.until_printed(&up).await;
+    until_printed(&watch, &up).await;
     let stored = client.get("services/web/10.0.0.1:80").await.unwrap().unwrap().value;
     let expected = json!({ "Op": 0, "Addr": "10.0.0.1:80", "Metadata": null, "Tags": ["a", "b"] });
     assert_eq!(serde_json::from_slice::<Value>(&stored).unwrap(), expected);
@@ -416,11 +398,11 @@ async fn an_instance_is_registered_while_it_is_healthy_and_running() {
     dns.until_gone("web").await;
     status.store(204, Relaxed);
     dns.until_up("web", &["10.0.0.1"]).await;
-    web.until_printed(&format!("{up}{down}{up}")).await;
-    signal(web.0.id(), "TERM");
+    until_printed(&web, &format!("{up}{down}{up}")).await;
+    web.signal("TERM");
     assert_eq!(web.exit_code().await, Some(0));
     assert_eq!(client.get("services/web/10.0.0.1:80").await.unwrap(), None);
-    watch.until_printed(&format!("{up}{down}{up}{down}")).await;
+    until_printed(&watch, &format!("{up}{down}{up}{down}")).await;
 
     let _db = register(&format!("db --address 10.0.0.2:80 --check-tcp {address} {checked}"), &[]);
     dns.until_up("db", &["10.0.0.2"]).await;
@@ -433,12 +415,12 @@ async fn an_instance_is_registered_while_it_is_healthy_and_running() {
         let file = cluster.dir.path().join(name);
         let command = ["sh", "-c", script, file.to_str().unwrap()];
         let mut job = register("job --address 10.0.0.3:80 --id one --ttl 3600 --", &command);
-        job.until_printed("UP one 10.0.0.3:80\n").await;
+        until_printed(&job, "UP one 10.0.0.3:80\n").await;
         until("the command runs", DEADLINE, async || file.with_extension("ready").exists()).await;
         if code == 7 {
             fs::write(&file, "").unwrap();
         } else {
-            signal(job.0.id(), "TERM");
+            job.signal("TERM");
         }
         assert_eq!(job.exit_code().await, Some(code));
         assert_eq!(client.get("services/job/one").await.unwrap(), None);
@@ -456,7 +438,7 @@ async fn instances_survive_a_leader_kill_and_an_outage() {
     let leader = cluster.wait_for_leader().await as usize - 1;
     let [second, third] = [1, 2].map(|next| (leader + next) % 3);
     let discovery = client.discovery();
-    let _web = Running::start(&cluster, "register web --address 10.0.0.1:80 --id 1 --ttl 3600", &[]);
+    let _web = service(&cluster, "register web --address 10.0.0.1:80 --id 1 --ttl 3600", &[]);
     dns[third].until_up("web", &["10.0.0.1"]).await;
     let mut watcher = discovery.watch("web").await.unwrap();
     assert!(matches!(next(&mut watcher).await, Change::Up(_)));

@@ -3,7 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Child, Command, Output, Stdio},
+    process::{Command, Output, Stdio},
     time::{Duration, SystemTime},
 };
 
@@ -19,19 +19,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio_stream::StreamExt as _;
 
-use crate::common::{CLUSTER, Cluster, channel, free_ports, quorate, signal, skipped, status, until};
+use crate::common::{Process, CLUSTER, Cluster, channel, free_ports, quorate, signal, skipped, status, until};
 
 const LIMIT: Duration = Duration::from_secs(60);
-
-/// A process that is killed on drop.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ended = self.0.kill();
-        let _status = self.0.wait();
-    }
-}
 
 /// A single etcd member.
 struct Etcd {
@@ -58,7 +48,7 @@ impl Etcd {
         command.args(["--bcrypt-cost=4", "--heartbeat-interval=20", "--election-timeout=200"]);
         // With this, a killed member's database is certain to lack the last put.
         command.arg("--backend-batch-interval=1h");
-        let process = Process(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+        let process = Process::spawn(command, data.parent().unwrap(), "etcd");
         until("etcd leads", LIMIT, async || status(port).await.is_some_and(|it| it.leader != 0)).await;
         process
     }
@@ -68,8 +58,8 @@ impl Etcd {
     }
 
     fn stop(&mut self, name: &str) {
-        signal(self.process.0.id(), name);
-        self.process.0.wait().unwrap();
+        self.process.signal(name);
+        self.process.wait();
     }
 
     /// Runs `etcdctl` commands, separated by semicolons.
@@ -135,10 +125,10 @@ fn summary(path: &Path) -> Value {
 
 /// Restores every node of a new cluster from `source`, and starts them.
 async fn serve(source: &Path, nodes: u16) -> Cluster {
-    let mut cluster = Cluster::make_as(CLUSTER + 1, nodes);
+    let mut cluster = Cluster::manual_as(CLUSTER + 1, nodes);
     for node in &mut cluster.nodes {
         ok(restore(source, "--config", &node.config()));
-        node.started = true;
+        node.bootstrap = false;
         node.start();
     }
     for node in &cluster.nodes {
@@ -248,7 +238,7 @@ async fn users_roles_and_passwords_carry_over_to_several_nodes() {
 
     // Several nodes get the same state. A single node's token key is random.
     let digest = |data: &Path| summary(data)["groups"][0]["state"]["digest"].as_str().unwrap().to_owned();
-    let again = Cluster::make(2);
+    let again = Cluster::manual(2);
     let mut digests = Vec::new();
     for node in &again.nodes {
         ok(restore(&file, "--config", &node.config()));
@@ -263,7 +253,7 @@ async fn a_guessable_token_key_is_never_used() {
     let Some(mut etcd) = Etcd::start().await else { return };
     etcd.run_all("user add root --no-password; user grant-role root root; auth enable");
     etcd.stop("TERM");
-    let cluster = Cluster::make(3);
+    let cluster = Cluster::manual(3);
     assert_fails(&restore(&etcd.data(), "--config", &cluster.nodes[0].config()), "no user has a password");
     // Single nodes each get a random key, and still recognize each other as imports of the same data.
     let origins = [0, 1].map(|node| {
@@ -379,7 +369,7 @@ async fn a_large_import_reports_progress() {
 
 #[test]
 fn no_command_creates_a_store_in_etcds_directory() {
-    let cluster = Cluster::make(1);
+    let cluster = Cluster::manual(1);
     let data = cluster.nodes[0].data();
     fs::create_dir_all(data.join("member")).unwrap();
     let config = cluster.nodes[0].config();
@@ -434,7 +424,7 @@ async fn etcdctl_saves_a_restorable_snapshot_and_mirrors_keys_back_to_etcd() {
     }
 
     let mut mirror = etcdctl(port, &format!("make-mirror 127.0.0.1:{}", etcd.port));
-    let _mirror = Process(mirror.stdout(Stdio::null()).spawn().unwrap());
+    let _mirror = Process::spawn(mirror, old.dir.path(), "mirror");
     let contents = async |port| -> Vec<_> {
         range(port, 0).await.unwrap().1.into_iter().map(|kv| (kv.key, kv.value)).collect()
     };

@@ -27,8 +27,8 @@ use rustls::{
 use tokio::time::timeout;
 
 use crate::{
-    common::{channel, free_ports, quorate, skipped, until},
-    server::{LIMIT, Server, command, get, output_of, secret, until_ok, voters},
+    common::{Process, channel, free_ports, quorate, skipped, until},
+    server::{LIMIT, command, get, output_of, secret, until_ok, voters},
 };
 
 /// Writes a CA and the certificates that kubeadm issues for etcd, with its names and key usages.
@@ -124,7 +124,7 @@ async fn kubeadm_starts_a_member_and_adds_a_learner() {
     let (dir, b) = (dir.path(), a + 10);
     certificates(dir);
     let cluster = format!("a=https://127.0.0.1:{}", a + 1);
-    let first = Server::start_as(etcd(dir), dir, "a", &kubeadm("a", a, &cluster));
+    let first = Process::start_as(etcd(dir), dir, "a", &kubeadm("a", a, &cluster));
     for path in ["/livez", "/readyz", "/health?exclude=NOSPACE&serializable=true", "/metrics"] {
         until_ok(a + 2, path).await;
     }
@@ -141,7 +141,7 @@ async fn kubeadm_starts_a_member_and_adds_a_learner() {
     let added = output_of(ctl(a, &format!("member add https://127.0.0.1:{} --learner", b + 1)));
     assert!(added.starts_with("added: 2\n"), "{added}");
     let cluster = format!("{cluster},b=https://127.0.0.1:{} --initial-cluster-state=existing", b + 1);
-    let _second = Server::start_as(etcd(dir), dir, "b", &kubeadm("b", b, &cluster));
+    let _second = Process::start_as(etcd(dir), dir, "b", &kubeadm("b", b, &cluster));
     until_ok(b + 2, "/readyz").await;
     // kubeadm finds a member by its peer URL.
     let is_listed = |member: &str, port: u16, learner: &str| {
@@ -169,7 +169,7 @@ async fn a_member_starts_from_the_variables_that_member_add_prints() {
             port + 1
         )
     };
-    let _first = Server::start(
+    let _first = Process::start(
         dir,
         "a",
         &format!("{} -name a -initial-advertise-peer-urls http://127.0.0.1:{}", line(a), a + 1),
@@ -182,7 +182,7 @@ async fn a_member_starts_from_the_variables_that_member_add_prints() {
     let added = output_of(command(Command::new("etcdctl"), dir, &add));
     let variables: Vec<&str> = added.lines().filter(|line| line.starts_with("ETCD_")).collect();
     assert!(variables.contains(&"ETCD_INITIAL_CLUSTER_STATE=\"existing\""), "{added}");
-    let _second = Server::start(dir, "b", &format!("{} {}", variables.join(" ").replace('"', ""), line(b)));
+    let _second = Process::start(dir, "b", &format!("{} {}", variables.join(" ").replace('"', ""), line(b)));
     let members = voters(b, 2).await;
     assert_eq!(
         (members[1].name.as_str(), format!("{:x}", members[1].id).as_str()),
@@ -202,7 +202,7 @@ async fn clients_use_unix_sockets_and_tcp_with_and_without_tls() {
          --tls-min-version TLS1.3 --listen-metrics-urls unixs://metrics"
     );
     fs::write(dir.join("localhost:1"), "precious").unwrap();
-    let mut server = Server::start(dir, "node", &line);
+    let mut server = Process::start(dir, "node", &line);
     assert_eq!(server.exit_code().await, Some(1));
     assert!(server.log().contains("localhost:1: the file exists and is not a socket"));
     fs::remove_file(dir.join("localhost:1")).unwrap();
@@ -220,7 +220,7 @@ async fn clients_use_unix_sockets_and_tcp_with_and_without_tls() {
     assert!(range(tls(dir, "localhost:2", &TLS13, false)).unwrap().contains(value));
     range(tls(dir, "localhost:2", &TLS12, false)).unwrap_err();
     assert!(range(tls(dir, "metrics", &TLS13, true)).unwrap().starts_with("HTTP/1.1 404 "));
-    let mut rival = Server::start(dir, "rival", "etcd --name rival --listen-client-urls unix://localhost:1");
+    let mut rival = Process::start(dir, "rival", "etcd --name rival --listen-client-urls unix://localhost:1");
     assert_eq!(rival.exit_code().await, Some(1));
     assert!(rival.log().contains("is another node using this address?"));
 
@@ -244,7 +244,7 @@ async fn a_file_overrides_flags_and_a_variable_conflicts_with_its_flag() {
     fs::write(dir.join("etcd.yml"), format!("name: file\nlisten-client-urls: http://127.0.0.1:{port}\n"))
         .unwrap();
     let server =
-        Server::start(dir, "node", "ETCD_CONFIG_FILE=etcd.yml ETCD_DATA_DIR=variable etcd --name flag");
+        Process::start(dir, "node", "ETCD_CONFIG_FILE=etcd.yml ETCD_DATA_DIR=variable etcd --name flag");
     assert_eq!(voters(port, 1).await[0].name, "file");
     assert!(dir.join("file.etcd").is_dir() && server.log().contains("--name is ignored"));
 
@@ -258,7 +258,7 @@ async fn a_file_overrides_flags_and_a_variable_conflicts_with_its_flag() {
         ("serve --data old --listen-client-urls unix://s", 1, "quorate restore"),
         ("etcd --no-such-flag", 2, "flag provided but not defined"),
     ] {
-        let mut refused = Server::start(dir, "refused", line);
+        let mut refused = Process::start(dir, "refused", line);
         assert_eq!(refused.exit_code().await, Some(code), "{line}");
         assert!(refused.log().contains(expected), "{line}");
     }

@@ -11,7 +11,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// Starts a cluster whose last node can't exchange packets with the others. Waits until `doctor` reports
 /// exactly the members in `expected` as cut off. With a quorum, it must also name the others' peer ports.
 async fn diagnose(count: u16, expected: &[u64]) {
-    let mut cluster = Cluster::make(count);
+    let mut cluster = Cluster::manual(count);
     let sockets: Vec<_> = (0..count).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
     let silent: Vec<_> = sockets.iter().map(|socket| socket.local_addr().unwrap().to_string()).collect();
     let members: Vec<_> = cluster.nodes.iter().map(|node| (node.id, node.port)).collect();

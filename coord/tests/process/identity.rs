@@ -6,9 +6,9 @@ use bytes::Bytes;
 use tempfile::TempDir;
 
 use crate::{
-    common::{quorate, status, until},
+    common::{Process, quorate, status, until},
     one_command::{keys, node, ports, put},
-    server::{LIMIT, Manager, Server, command, output_of, request, secret, until_ok, voters},
+    server::{LIMIT, Manager, command, output_of, request, secret, until_ok, voters},
 };
 
 struct Site {
@@ -26,12 +26,12 @@ impl Site {
         }
     }
 
-    fn start(&self, port: u16, peers: &[u16], flags: &str) -> Server {
+    fn start(&self, port: u16, peers: &[u16], flags: &str) -> Process {
         node(self.dir.path(), port, peers, &self.variables, flags)
     }
 
     /// Forms the cluster, and writes the key `a`.
-    async fn form(&self, flags: &str) -> [Server; 3] {
+    async fn form(&self, flags: &str) -> [Process; 3] {
         let nodes = self.ports.map(|port| self.start(port, &self.ports, flags));
         voters(self.ports[0], 3).await;
         put(self.ports[0], "a").await;
@@ -52,7 +52,7 @@ impl Site {
     async fn back_up(&self, name: &str) {
         let [port] = ports();
         let line = format!("serve --data source-{name} --listen-client 127.0.0.1:{port}");
-        let _source = Server::start(self.dir.path(), "source", &line);
+        let _source = Process::start(self.dir.path(), "source", &line);
         put(port, name).await;
         assert_eq!(self.run(&format!("backup {name} --endpoints 127.0.0.1:{port}")).0, Some(0));
     }
@@ -77,7 +77,7 @@ async fn copies_run_apart_from_the_originals_or_are_refused() {
     for (port, copy) in site.ports.iter().zip(lab) {
         output_of(command(Command::new("cp"), site.dir.path(), &format!("-R {port} {copy}")));
     }
-    nodes.iter_mut().for_each(Server::restart);
+    nodes.iter_mut().for_each(Process::restart);
     put(site.ports[1], "original").await;
 
     let mut mistaken = site.start(lab[1], &site.ports, "");
@@ -131,7 +131,7 @@ async fn no_command_writes_to_the_directory_of_a_waiting_node() {
             "serve --id 1 --cluster 00c0ffee00c0ffee --bootstrap --data {port} --listen-client 127.0.0.1:{other}"
         ),
     ] {
-        let mut refused = Server::start(site.dir.path(), "refused", &line);
+        let mut refused = Process::start(site.dir.path(), "refused", &line);
         assert_eq!(refused.exit_code().await, Some(1));
         assert!(refused.log().contains("in use"), "{line}");
         assert!(!site.data(port).join("quorate.store").exists());
@@ -143,14 +143,14 @@ async fn a_member_that_started_alone_joins_unless_it_has_accepted_writes() {
     let site = Site::new();
     let ([first, second, third], [mut a, mut b, mut c]) = (site.ports, site.form("").await);
     for has_writes in [false, true] {
-        [&mut a, &mut b, &mut c].into_iter().for_each(Server::kill);
+        [&mut a, &mut b, &mut c].into_iter().for_each(Process::kill);
         fs::remove_dir_all(site.data(third)).unwrap();
         c = site.start(third, &[third], "");
         assert_eq!(keys(third).await, set(&[]));
         if has_writes {
             put(third, "stray").await;
         }
-        [&mut a, &mut b].into_iter().for_each(Server::restart);
+        [&mut a, &mut b].into_iter().for_each(Process::restart);
         if !has_writes {
             voters(third, 3).await;
             assert_eq!(keys(third).await, set(&["a"]));
@@ -221,7 +221,7 @@ async fn only_a_members_own_answer_counts_for_it() {
     let dead = id(third).await;
     nodes[2].kill();
     reports(&[first], &format!("PROBLEM  member {dead} (n{third})")).await;
-    let _other = Server::start(
+    let _other = Process::start(
         site.dir.path(),
         "other",
         &format!("serve --data other --listen-client 127.0.0.1:{third}"),
@@ -237,7 +237,7 @@ async fn browsers_are_refused_for_foreign_hosts_on_every_plaintext_listener() {
         "serve --data d --listen-client 127.0.0.1:{port} --listen-sqs 127.0.0.1:{sqs} --metrics 127.0.0.1:{metrics} \
          --listen-metrics-urls http://127.0.0.1:{monitor} --allowed-hosts own.example"
     );
-    let _server = Server::start(dir.path(), "node", &line);
+    let _server = Process::start(dir.path(), "node", &line);
     until_ok(port, "/readyz").await;
     for (host, is_foreign) in [("other.example", true), ("own.example", false), ("127.0.0.1", false)] {
         for (port, line, header, body) in [

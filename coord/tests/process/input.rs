@@ -167,7 +167,7 @@ fn issue_like(cluster: &Cluster, config: &[u8]) -> Command {
 
 #[test]
 fn node_configurations() {
-    let cluster = Cluster::make(1);
+    let cluster = Cluster::manual(1);
     let good = fs::read_to_string(cluster.nodes[0].config()).unwrap();
     let normalized = |config: &[u8]| {
         stdout(&mut issue_like(&cluster, config));
@@ -208,7 +208,7 @@ fn node_configurations() {
 
 #[tokio::test]
 async fn a_configuration_with_empty_data_still_opens_its_store() {
-    let mut cluster = Cluster::make(1);
+    let mut cluster = Cluster::manual(1);
     let config = cluster.nodes[0].config();
     let good = fs::read_to_string(&config).unwrap();
     fs::write(&config, good.replace("\"store\"", "\".\"")).unwrap();
@@ -229,7 +229,7 @@ fn save_as_utf16(file: &Path) {
 
 #[tokio::test]
 async fn pem_files() {
-    let mut cluster = Cluster::make(1);
+    let mut cluster = Cluster::manual(1);
     let (dir, authority) = (cluster.nodes[0].dir.clone(), cluster.dir.path().join("ca"));
     let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     fs::write(dir.join("server.pem"), cert.pem()).unwrap();

@@ -53,7 +53,7 @@ async fn count(node: &Node) -> i64 {
 /// Starts a node with an empty log file, and waits until it listens or has ended.
 async fn start(node: &mut Node, flags: &[&str]) {
     fs::write(node.log(), "").unwrap();
-    (node.started, node.says) = (true, Some("info,quorate_runtime_tokio::host::verifier=debug"));
+    (node.bootstrap, node.says) = (false, Some("info,quorate_runtime_tokio::host::verifier=debug"));
     node.start_with(flags);
     until("the node starts", LONG, async || !node.runs() || node.status().await.is_some()).await;
 }
@@ -82,7 +82,7 @@ async fn recover(node: &Node) -> i64 {
     let output = succeed(quorate().args(["recover", "--force-single", "--yes", "--json"]).arg(node.data()));
     let output: serde_json::Value = serde_json::from_slice(&output).unwrap();
     let mut alone =
-        Cluster::make_as(u64::from_str_radix(output["cluster"].as_str().unwrap(), 16).unwrap(), 1);
+        Cluster::manual_as(u64::from_str_radix(output["cluster"].as_str().unwrap(), 16).unwrap(), 1);
     copy(&node.data(), &alone.node(1).data());
     start(alone.node(1), &[]).await;
     count(alone.node(1)).await
@@ -91,7 +91,7 @@ async fn recover(node: &Node) -> i64 {
 /// The `affected` nodes acknowledge writes that the `lagging` nodes miss, and then lose them in each way.
 async fn loses_nothing(affected: &[u64], lagging: &[u64], current: &[u64]) {
     let intact = [lagging, current].concat();
-    let mut cluster = Cluster::make((affected.len() + intact.len()) as u16);
+    let mut cluster = Cluster::manual((affected.len() + intact.len()) as u16);
     start_all(&mut cluster, &["--bootstrap"]).await;
     write(cluster.node(1), 1).await;
     for node in &mut cluster.nodes {
@@ -165,7 +165,7 @@ async fn two_of_five_nodes_lose_their_state() {
 
 #[tokio::test]
 async fn nodes_restored_from_another_backup_are_refused() {
-    let source = Cluster::start(1).await;
+    let source = Cluster::manual(1).run(&[]).await;
     let [early, late] = ["early", "late"].map(|name| source.dir.path().join(name));
     for (keys, file) in [(2, &early), (5, &late)] {
         write(&source.nodes[0], keys).await;
@@ -173,7 +173,7 @@ async fn nodes_restored_from_another_backup_are_refused() {
     }
     for (odd, rest) in [(&[1][..], &[2, 3][..]), (&[1], &[2, 3, 4, 5]), (&[1, 2], &[3, 4, 5])] {
         for order in orders(&[odd, rest]) {
-            let mut cluster = Cluster::make_as(7, order.len() as u16);
+            let mut cluster = Cluster::manual_as(7, order.len() as u16);
             for id in order {
                 let (node, backup) = (cluster.node(id), if odd.contains(&id) { &late } else { &early });
                 succeed(quorate().arg("restore").arg(backup).arg("--config").arg(node.config()));

@@ -96,7 +96,7 @@ async fn shrink(by: u16, id: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_lost_while_nodes_come_and_go() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::manual(3).run(&[]).await;
     let writer = Writer::start(cluster.nodes.iter().map(|node| node.port).collect());
     let by = cluster.nodes[0].port;
     assert_eq!(grow(&mut cluster, by).await, 4);
@@ -149,7 +149,7 @@ async fn nothing_is_lost_while_nodes_come_and_go() {
 /// It knows neither of the two that may lead it now, nor do those that it knows exist any more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_was_away_while_the_others_were_replaced_is_led_again() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::manual(3).run(&[]).await;
     let away = cluster.node(3).pid();
     signal(away, "STOP");
     let (second, third) = (cluster.node(2).port, cluster.node(3).port);
@@ -169,7 +169,7 @@ async fn a_member_that_was_away_while_the_others_were_replaced_is_led_again() {
 /// Where they were is what their last snapshots and their configurations say; only their books know better.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_have_all_moved_find_each_other_after_all_were_down() {
-    let mut cluster = Cluster::make(3);
+    let mut cluster = Cluster::manual(3);
     for node in &mut cluster.nodes {
         let text = fs::read_to_string(node.config()).unwrap() + "[snapshots]\nentries = 200\n";
         fs::write(node.config(), text).unwrap();
@@ -212,7 +212,7 @@ async fn nodes_that_have_all_moved_find_each_other_after_all_were_down() {
 /// Its disk was lost. Whoever starts it with nothing is told so, and so is the next, who leaves the flag out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_was_made_for_a_node_that_had_one_is_never_used() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::manual(3).run(&[]).await;
     let led = cluster.wait_for_leader().await;
     let id = led % 3 + 1;
     // It has said who it is.
@@ -241,7 +241,7 @@ async fn supervise(node: &mut Node) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_was_started_before_it_was_added_stays() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::manual(3).run(&[]).await;
     let (by, port) = (cluster.nodes[0].port, free_ports(1));
     cluster.prepare(4, port);
     let node = cluster.node(4);

@@ -14,7 +14,7 @@ use quorate_coord::client::{
 use serde_json::{Value, json};
 
 use crate::{
-    common::{Cluster, quorate, quorate_with, signal, until},
+    common::{Process, Cluster, quorate, quorate_with, signal, until},
     metrics::scrape,
 };
 
@@ -71,19 +71,19 @@ async fn counts(queue: &Queue) -> (u64, u64) {
     (info.ready, info.in_flight)
 }
 
-/// A command that runs in a directory of its own, with its output in the files `out` and `err`.
+/// A command that runs in a directory of its own, with its output in the files `command.out` and `command.log`.
 struct Background {
-    child: Child,
+    process: Process,
     dir: tempfile::TempDir,
 }
 
 impl Background {
     fn start(endpoints: &str, line: &str, script: Option<&str>) -> Self {
         let (dir, mut command) = (tempfile::tempdir().unwrap(), quorate());
-        let [out, err] = ["out", "err"].map(|name| File::create(dir.path().join(name)).unwrap());
         command.args(line.split(' ')).args(["--timeout", "60", "--endpoints", endpoints]);
         command.args(script.into_iter().flat_map(|script| ["--", "sh", "-c", script]));
-        Self { child: command.current_dir(dir.path()).stdout(out).stderr(err).spawn().unwrap(), dir }
+        command.current_dir(dir.path());
+        Self { process: Process::spawn(command, dir.path(), "command"), dir }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -106,21 +106,6 @@ impl Background {
 
     fn unblock(&self) {
         fs::write(self.path("go"), "").unwrap();
-    }
-
-    async fn code(&mut self) -> Option<i32> {
-        until("the command exits", LIMIT, async || self.child.try_wait().unwrap().is_some()).await;
-        self.child.wait().unwrap().code()
-    }
-}
-
-impl Drop for Background {
-    fn drop(&mut self) {
-        let _ended = self.child.kill();
-        let _status = self.child.wait();
-        if std::thread::panicking() {
-            eprintln!("--- the command's stderr:\n{}", self.read("err"));
-        }
     }
 }
 
@@ -197,8 +182,8 @@ async fn a_worker_retries_failures_and_stops_cleanly() {
     let third_time = "echo $(cat)$QUORATE_MESSAGE_RECEIVE_COUNT; [ $QUORATE_MESSAGE_RECEIVE_COUNT = 3 ]";
     let mut worker = Background::start(at, work, Some(third_time));
     until("the message is acknowledged", LIMIT, async || counts(&jobs).await == (0, 0)).await;
-    signal(worker.child.id(), "TERM");
-    assert_eq!((worker.code().await, worker.read("out")), (Some(0), "a2\na3\n".to_owned()));
+    worker.process.signal("TERM");
+    assert_eq!((worker.process.exit_code().await, worker.process.output()), (Some(0), "a2\na3\n".to_owned()));
 
     // One signal lets the command finish. Two stop it, and its success then counts for nothing.
     for (signals, code, left) in [(1, 0, (1, 0)), (2, 143, (2, 0))] {
@@ -207,14 +192,14 @@ async fn a_worker_retries_failures_and_stops_cleanly() {
         jobs.send("c").await.unwrap();
         let mut worker = Background::start(at, work, Some(&format!("trap 'exit 0' TERM; {BLOCKED}")));
         let pid = worker.blocked().await;
-        signal(worker.child.id(), "TERM");
-        worker.wait_for("err", "finishing the current message").await;
+        worker.process.signal("TERM");
+        worker.wait_for("command.log", "finishing the current message").await;
         if signals == 1 {
             worker.unblock();
         } else {
-            signal(worker.child.id(), "TERM");
+            worker.process.signal("TERM");
         }
-        assert_eq!((worker.code().await, counts(&jobs).await), (Some(code), left));
+        assert_eq!((worker.process.exit_code().await, counts(&jobs).await), (Some(code), left));
         assert!(!is_running(&pid));
     }
 }
@@ -228,16 +213,16 @@ async fn a_worker_keeps_its_message_hidden_and_stops_the_command_once_it_is_lost
         let work = format!("queue work {} --once --visibility {seconds}", jobs.name());
         let mut worker =
             Background::start(&endpoints(cluster), &work, Some(&format!("trap '' TERM; {BLOCKED}")));
-        let started = async || !(worker.read("pid") + &worker.read("err")).is_empty();
+        let started = async || !(worker.read("pid") + &worker.process.log()).is_empty();
         until("the command starts", LIMIT, started).await;
         let stolen = jobs.receive(Receive::new().wait(Duration::from_secs(seconds + 3))).await.unwrap();
         jobs.purge().await.unwrap();
-        worker.wait_for("err", "lost").await;
-        let err = worker.read("err");
+        worker.wait_for("command.log", "lost").await;
+        let err = worker.process.log();
         if err.contains("not reached in time") || err.contains("skipped") || !stolen.is_empty() {
             continue;
         }
-        assert_eq!(worker.code().await, Some(4));
+        assert_eq!(worker.process.exit_code().await, Some(4));
         assert!(!is_running(&worker.blocked().await));
         return;
     }
@@ -257,7 +242,7 @@ async fn a_worker_and_tails_survive_a_leader_kill() {
     let worker = Background::start(&at, "queue work jobs --visibility 1h", Some(BLOCKED));
     worker.blocked().await;
     for tail in &tails {
-        tail.wait_for("out", "n=1").await;
+        tail.wait_for("command.out", "n=1").await;
     }
     cluster.node(leader).kill();
     worker.unblock();
@@ -273,7 +258,7 @@ async fn a_worker_and_tails_survive_a_leader_kill() {
     worker.wait_for("bodies", "ab").await;
     let expected = format!("{first} n=1\n{} n=2\n", events.last_id().await.unwrap());
     for tail in &mut tails {
-        assert_eq!((tail.code().await, tail.read("out")), (Some(0), expected.clone()));
+        assert_eq!((tail.process.exit_code().await, tail.process.output()), (Some(0), expected.clone()));
     }
     assert_eq!(events.info().await.unwrap().groups[0].pending, 0);
 }
@@ -328,10 +313,10 @@ async fn stream_commands_page_escape_and_resume() {
     let mut tail = Background::start(&endpoints(cluster), "stream tail events --limit 1", None);
     until("the tail prints a new entry", LIMIT, async || {
         events.append([("n", "new")]).await.unwrap();
-        tail.read("out").ends_with('\n')
+        tail.process.output().ends_with('\n')
     })
     .await;
-    assert!(tail.code().await == Some(0) && tail.read("out").ends_with(" n=new\n"), "{}", tail.read("out"));
+    assert!(tail.process.exit_code().await == Some(0) && tail.process.output().ends_with(" n=new\n"), "{}", tail.process.output());
 }
 
 #[tokio::test]
@@ -383,7 +368,7 @@ async fn metrics_follow_queues_and_streams_until_they_are_deleted() {
 
 #[tokio::test]
 async fn restore_and_recover_keep_messages_receipts_and_groups() {
-    let mut old = Cluster::start_patient(2).await;
+    let mut old = Cluster::manual(2).run(&["--election-timeout", "3s"]).await;
     let jobs = queue(&old, "jobs", &["held", "ready"]).await;
     let hour = Receive::new().visibility(Duration::from_secs(3600));
     let held = jobs.receive(hour).await.unwrap().remove(0);
@@ -397,7 +382,7 @@ async fn restore_and_recover_keep_messages_receipts_and_groups() {
 
     let offline =
         |line: &str, paths: &[&Path]| stdout(quorate().args(line.split(' ')).args(paths).output().unwrap());
-    let mut new = Cluster::make_as(0x7e57_0000_0000_0002, 1);
+    let mut new = Cluster::manual_as(0x7e57_0000_0000_0002, 1);
     offline("restore --config", &[&new.nodes[0].config(), &backup]);
     for path in [&backup, &new.nodes[0].data()] {
         let text = offline("inspect", &[path]);
@@ -408,7 +393,7 @@ async fn restore_and_recover_keep_messages_receipts_and_groups() {
     assert_eq!((&report["queues"][0]["in_flight"], &report["streams"][0]["length"]), (&json!(1), &json!(2)));
     let text = offline("inspect", &[&old.nodes[0].data()]);
     assert!(text.contains("in the log queue jobs: ") && text.contains("1 receive, 2 send"), "{text}");
-    new.nodes[0].started = true;
+    new.nodes[0].bootstrap = false;
     new.nodes[0].start();
 
     // Every entry of a two-node cluster is on both nodes.

@@ -51,9 +51,7 @@ fn docs() -> PathBuf {
 async fn start() -> (Cluster, u64) {
     let mut cluster = Cluster::make(3);
     for node in &mut cluster.nodes {
-        let config = fs::read_to_string(node.config()).unwrap();
-        let metrics = format!("metrics = \"127.0.0.1:{}\"\n[tls]", node.port + 2);
-        fs::write(node.config(), config.replace("[tls]", &metrics)).unwrap();
+        node.configure(&format!("metrics = \"127.0.0.1:{}\"", node.port + 2), "");
         node.start();
     }
     let leader = cluster.wait_for_leader().await;
@@ -64,9 +62,8 @@ async fn start() -> (Cluster, u64) {
 fn whoever_connects_and_says_nothing_keeps_nobody_out() {
     let mut cluster = Cluster::make(1);
     let node = &mut cluster.nodes[0];
-    let (config, port) = (fs::read_to_string(node.config()).unwrap(), node.port + 2);
-    fs::write(node.config(), config.replace("[tls]", &format!("metrics = \"127.0.0.1:{port}\"\n[tls]")))
-        .unwrap();
+    let port = node.port + 2;
+    node.configure(&format!("metrics = \"127.0.0.1:{port}\""), "");
     node.start();
     let connect = || loop {
         match TcpStream::connect(("127.0.0.1", port)) {
@@ -245,7 +242,7 @@ async fn a_port_in_use_is_refused_in_one_line() {
     let port = taken.local_addr().unwrap().port();
     let dir = tempfile::tempdir().unwrap();
     let output = common::quorate()
-        .args(["serve", "--id", "1", "--cluster", "00c0ffee00c0ffee", "--bootstrap", "--data"])
+        .args(["serve", "--data"])
         .arg(dir.path().join("store"))
         .args(["--listen-client", "127.0.0.1:0", "--metrics", &format!("127.0.0.1:{port}")])
         .output()

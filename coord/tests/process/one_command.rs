@@ -14,8 +14,8 @@ use quorate_coord::pb::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvCli
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    common::{channel, free_ports, quorate, status, until},
-    server::{LIMIT, Manager, Server, command, get, output_of, secret, until_ok, voters},
+    common::{Process, channel, free_ports, quorate, status, until},
+    server::{LIMIT, Manager, command, get, output_of, secret, until_ok, voters},
 };
 
 /// The client ports of a cluster. Each peer port is one higher, and each metrics port two.
@@ -25,7 +25,7 @@ pub(crate) fn ports<const N: usize>() -> [u16; N] {
 }
 
 /// Starts the node whose client port is `port`, with its data in a directory named after it.
-pub(crate) fn node(dir: &Path, port: u16, all: &[u16], variables: &str, flags: &str) -> Server {
+pub(crate) fn node(dir: &Path, port: u16, all: &[u16], variables: &str, flags: &str) -> Process {
     let peers: Vec<String> = all.iter().map(|port| format!("127.0.0.1:{}", port + 1)).collect();
     let line = format!(
         "{variables} serve --data {port} --name n{port} --advertise 127.0.0.1:{} --peers {} --listen-peer 127.0.0.1:{0} \
@@ -33,7 +33,7 @@ pub(crate) fn node(dir: &Path, port: u16, all: &[u16], variables: &str, flags: &
         port + 1,
         peers.join(",")
     );
-    Server::start(dir, &port.to_string(), &line)
+    Process::start(dir, &port.to_string(), &line)
 }
 
 pub(crate) async fn put(port: u16, key: &str) {
@@ -106,7 +106,7 @@ async fn a_node_with_stale_data_replaces_itself_without_exiting() {
     let old = status(port).await.unwrap().header.unwrap().member_id;
     nodes[2].kill();
     output_of(command(Command::new("cp"), dir.path(), &format!("-R {port} stale")));
-    let admitted = |node: &Server| node.log().matches(&format!("admitted node {old}")).count();
+    let admitted = |node: &Process| node.log().matches(&format!("admitted node {old}")).count();
     let before = admitted(&nodes[0]);
     nodes[2].restart();
     put(port, "late").await;
@@ -136,7 +136,7 @@ async fn a_single_node_needs_only_a_directory() {
     let line = format!(
         "NOTIFY_SOCKET=notify ETCD_CLIENT_CERT_AUTH=true serve --data d --listen-client 127.0.0.1:{port} --backup-dir b"
     );
-    let mut server = Server::start(dir.path(), "node", &line);
+    let mut server = Process::start(dir.path(), "node", &line);
     assert_eq!(manager.next_state(), "READY=1");
     assert!(get(port, "/metrics").contains("quorate_build_info"));
     put(port, "a").await;
@@ -194,7 +194,7 @@ async fn a_restored_directory_starts_in_every_mode_and_grows() {
     let run = |line: &str| output_of(command(quorate(), dir.path(), line));
     let (port, cluster) = (ports[0], "--cluster 00c0ffee00c0ffee");
     let listen = format!("--listen-client 127.0.0.1:{port}");
-    let source = Server::start(dir.path(), "source", &format!("serve --data source {listen}"));
+    let source = Process::start(dir.path(), "source", &format!("serve --data source {listen}"));
     put(port, "a").await;
     run(&format!("backup saved --endpoints 127.0.0.1:{port}"));
     drop(source);
@@ -206,7 +206,7 @@ async fn a_restored_directory_starts_in_every_mode_and_grows() {
             "etcd --initial-cluster-state existing --data-dir {port} --listen-client-urls http://127.0.0.1:{port}"
         ),
     ] {
-        let _server = Server::start(dir.path(), "restored", &line);
+        let _server = Process::start(dir.path(), "restored", &line);
         assert_eq!(keys(port).await, [Bytes::from("a")].into(), "{line}");
     }
     let variables = format!("QUORATE_SECRET={}", secret());

@@ -15,8 +15,8 @@ use quorate_coord::{
 use serde_json::Value;
 
 use crate::{
-    common::{CLUSTER, Cluster, free_ports, quorate},
-    server::{Server, command, output_of},
+    common::{Process, CLUSTER, Cluster, free_ports, quorate},
+    server::{command, output_of},
     sqs::signed_request_error,
 };
 
@@ -57,7 +57,7 @@ async fn the_directory_of_a_killed_node_opens() {
 
 #[tokio::test]
 async fn the_backup_restores() {
-    let cluster = Cluster::make_as(CLUSTER + 1, 1);
+    let cluster = Cluster::manual_as(CLUSTER + 1, 1);
     extract(BY_HAND, cluster.dir.path());
     let backup = cluster.dir.path().join("backup");
     let config = cluster.nodes[0].config();
@@ -88,7 +88,7 @@ fn extract(release: &str, dir: &Path) {
 }
 
 async fn check_directory(name: &str) {
-    let cluster = Cluster::make(1);
+    let cluster = Cluster::manual(1);
     extract(BY_HAND, cluster.dir.path());
     fs::rename(cluster.dir.path().join(name), cluster.nodes[0].data()).unwrap();
     check(cluster).await;
@@ -97,7 +97,7 @@ async fn check_directory(name: &str) {
 /// Checks the contents twice, because the first start may convert the store.
 async fn check(mut cluster: Cluster) {
     let node = &mut cluster.nodes[0];
-    node.started = true;
+    node.bootstrap = false;
     for start in 1..=2 {
         node.start();
         check_keys_and_users(&node.endpoint(), start).await;
@@ -123,7 +123,7 @@ async fn check_one_command(data: &str) {
          --listen-client {endpoint} --listen-sqs 127.0.0.1:{sqs_port}"
     );
     for start in 1..=2 {
-        let mut server = Server::start(dir, "node", &line);
+        let mut server = Process::start(dir, "node", &line);
         check_keys_and_users(&endpoint, start).await;
         let root = log_in(&endpoint, "root");
         check_identity(&root, dir, is_restored).await;

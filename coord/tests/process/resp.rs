@@ -78,7 +78,7 @@ fn connect(node: &Node) -> TcpStream {
 async fn start(config: &str) -> Cluster {
     let mut cluster = Cluster::make(1);
     let node = &mut cluster.nodes[0];
-    fs::write(node.config(), fs::read_to_string(node.config()).unwrap() + config).unwrap();
+    node.configure("", config);
     node.start_with(&["--listen-resp", &address(node)]);
     cluster.wait_for_leader().await;
     let mut client = Client::new(&cluster.nodes[0]);
@@ -271,9 +271,8 @@ async fn a_client_certificate_logs_in() {
         (certificate, key)
     });
     fs::write(node.dir.join("clients.pem"), ca.pem()).unwrap();
-    let config = fs::read_to_string(node.config()).unwrap().replace("http://", "https://");
     let table = "[client-tls]\ncert = \"server.pem\"\nkey = \"server.key\"\nca = \"clients.pem\"\n";
-    fs::write(node.config(), config + table).unwrap();
+    node.configure("", table);
     node.start_with(&["--listen-resp", &address(node)]);
     let admin = |args: &str| {
         let mut command = quorate();

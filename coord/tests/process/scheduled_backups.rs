@@ -29,7 +29,7 @@ fn names(dir: &Path) -> Vec<String> {
 
 #[tokio::test]
 async fn the_schedule_continues_across_restarts_and_deletes_only_its_own_oldest_files() {
-    let mut cluster = Cluster::make(1);
+    let mut cluster = Cluster::manual(1);
     let (dir, port) = (cluster.dir.path().join("backups"), cluster.nodes[0].port + 2);
     let (now, hour) = (SystemTime::now(), Duration::from_secs(3600));
     let own = [name(1, now - 4 * hour), name(1, now - 3 * hour), name(1, now - 2 * hour)];
@@ -64,7 +64,7 @@ async fn the_schedule_continues_across_restarts_and_deletes_only_its_own_oldest_
 
 #[tokio::test]
 async fn a_failed_backup_is_a_warning_and_deletes_nothing() {
-    let mut cluster = Cluster::make(1);
+    let mut cluster = Cluster::manual(1);
     let [dir, moved] = ["backups", "moved"].map(|name| cluster.dir.path().join(name));
     let old = name(1, SystemTime::now() - Duration::from_secs(3600));
     // A directory under the temporary name makes every write fail.

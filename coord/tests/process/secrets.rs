@@ -9,7 +9,7 @@ use std::{
     net::TcpStream,
 };
 
-use common::{Cluster, quorate, quorate_with};
+use common::{SECRET, Cluster, quorate, quorate_with};
 use quorate_coord::pb::etcdserverpb::{
     AuthUserGetRequest, AuthenticateRequest, PutRequest, auth_client::AuthClient,
 };
@@ -19,8 +19,19 @@ const PASSWORD: &str = "correct-horse-battery";
 const WRONG: &str = "staple-horse-battery";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_that_is_secret_is_told() {
-    let mut cluster = Cluster::make(3);
+async fn output_never_contains_the_cluster_secret_or_credentials() {
+    check(Cluster::make(3), vec![SECRET.to_owned()]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn output_never_contains_private_keys_or_credentials() {
+    let cluster = Cluster::manual(3);
+    let keys = cluster.nodes.iter().map(|node| fs::read_to_string(node.dir.join("node.key")).unwrap());
+    let lines = keys.map(|key| key.lines().nth(1).unwrap().to_owned()).collect();
+    check(cluster, lines).await;
+}
+
+async fn check(mut cluster: Cluster, mut secrets: Vec<String>) {
     for node in &mut cluster.nodes {
         node.says = Some("trace");
         node.start_with(&["--metrics", &format!("127.0.0.1:{}", node.port + 2)]);
@@ -58,12 +69,7 @@ async fn nothing_that_is_secret_is_told() {
     who.metadata_mut().insert("token", MetadataValue::try_from(&bad).unwrap());
     told += &format!("{:?}", auth.user_get(who).await.unwrap_err());
 
-    let mut secrets = vec![PASSWORD.to_owned(), WRONG.to_owned(), token, "$2b$".into(), "$2a$".into()];
-    for node in &cluster.nodes {
-        // Any line of the key would do.
-        let key = fs::read_to_string(node.dir.join("node.key")).unwrap();
-        secrets.push(key.lines().nth(1).unwrap().to_owned());
-    }
+    secrets.extend([PASSWORD.to_owned(), WRONG.to_owned(), token, "$2b$".into(), "$2a$".into()]);
     let doctor = quorate().args(["doctor", "--user", &right]).args(endpoints).output().unwrap();
     told += &String::from_utf8_lossy(&[doctor.stdout, doctor.stderr].concat());
     for node in &mut cluster.nodes {

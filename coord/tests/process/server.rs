@@ -1,26 +1,19 @@
-//! A server process that can be started again with the same command line.
+//! Starts servers from command lines, and waits for them.
 
 use std::{
-    fs::{self, File},
     io::{Read as _, Write as _},
     net::TcpStream,
     os::unix::net::UnixDatagram,
-    path::{Path, PathBuf},
-    process::{Child, Command},
+    path::Path,
+    process::Command,
     time::Duration,
 };
 
 use quorate_coord::pb::etcdserverpb::{Member, MemberListRequest, cluster_client::ClusterClient};
 
-use crate::common::{channel, quorate, signal, tail, until};
+use crate::common::{Process, channel, quorate, until};
 
 pub(crate) const LIMIT: Duration = Duration::from_secs(90);
-
-pub(crate) struct Server {
-    pub(crate) command: Command,
-    log: PathBuf,
-    child: Option<Child>,
-}
 
 /// Returns a command that runs in `dir`. Leading words of the form `NAME=VALUE` are variables.
 pub(crate) fn command(mut program: Command, dir: &Path, line: &str) -> Command {
@@ -43,68 +36,15 @@ pub(crate) fn secret() -> String {
     output_of(command(quorate(), Path::new("."), "secret")).trim_end().to_owned()
 }
 
-impl Server {
-    /// Starts `quorate` in `dir`, with its log in `NAME.log`.
+impl Process {
+    /// Starts `quorate` in `dir`, with an empty log in `NAME.log`.
     pub(crate) fn start(dir: &Path, name: &str, line: &str) -> Self {
         Self::start_as(quorate(), dir, name, line)
     }
 
     pub(crate) fn start_as(program: Command, dir: &Path, name: &str, line: &str) -> Self {
-        let mut server =
-            Self { command: command(program, dir, line), log: dir.join(format!("{name}.log")), child: None };
-        server.restart();
-        server
-    }
-
-    /// Starts the process with an empty log.
-    pub(crate) fn restart(&mut self) {
-        assert!(self.child.is_none());
-        self.child = Some(self.command.stderr(File::create(&self.log).unwrap()).spawn().unwrap());
-    }
-
-    pub(crate) fn signal(&self, name: &str) {
-        signal(self.child.as_ref().unwrap().id(), name);
-    }
-
-    pub(crate) fn kill(&mut self) {
-        self.signal("KILL");
-        assert_eq!(self.child.take().unwrap().wait().unwrap().code(), None, "it had exited by itself");
-    }
-
-    pub(crate) async fn stop(&mut self) {
-        self.signal("TERM");
-        assert_eq!(self.exit_code().await, Some(0));
-    }
-
-    pub(crate) async fn exit_code(&mut self) -> Option<i32> {
-        let child = self.child.as_mut().unwrap();
-        until("the process exits", LIMIT, async || child.try_wait().unwrap().is_some()).await;
-        self.child.take().unwrap().wait().unwrap().code()
-    }
-
-    pub(crate) fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap()
-    }
-
-    pub(crate) async fn logged(&self, text: &str) {
-        until(text, LIMIT, async || {
-            let log = self.log();
-            assert!(log.contains(text) || !log.lines().any(|line| line.starts_with("error: ")), "it exited");
-            log.contains(text)
-        })
-        .await;
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _exited = child.kill();
-            let _status = child.wait();
-        }
-        if std::thread::panicking() {
-            eprintln!("--- the end of {}:\n{}", self.log.display(), tail(&self.log, 25));
-        }
+        std::fs::write(dir.join(format!("{name}.log")), "").unwrap();
+        Self::spawn(command(program, dir, line), dir, name)
     }
 }
 

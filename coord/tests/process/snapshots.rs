@@ -57,8 +57,7 @@ fn inspect(node: &Node) -> Value {
 async fn a_node_that_was_away_until_its_entries_were_compacted_comes_back_by_a_snapshot() {
     let mut cluster = Cluster::make(3);
     for node in &mut cluster.nodes {
-        let mut config = OpenOptions::new().append(true).open(node.config()).unwrap();
-        config.write_all(b"[snapshots]\nentries = 200\nkeep-entries = 20\n").unwrap();
+        node.configure("", "[snapshots]\nentries = 200\nkeep-entries = 20\n");
         node.start();
     }
     let leader = usize::try_from(cluster.wait_for_leader().await - 1).unwrap();
@@ -107,10 +106,8 @@ async fn a_node_that_was_away_until_its_entries_were_compacted_comes_back_by_a_s
 async fn start_for_repair(size: u16) -> Cluster {
     let mut cluster = Cluster::make(size);
     for node in &mut cluster.nodes {
-        let (config, port) = (std::fs::read_to_string(node.config()).unwrap(), node.port + 2);
-        let config =
-            format!("metrics = \"127.0.0.1:{port}\"\n{config}[snapshots]\nentries = 40\nkeep-entries = 2\n");
-        std::fs::write(node.config(), config).unwrap();
+        let metrics = format!("metrics = \"127.0.0.1:{}\"", node.port + 2);
+        node.configure(&metrics, "[snapshots]\nentries = 40\nkeep-entries = 2\n");
         node.start();
     }
     cluster.wait_for_leader().await;

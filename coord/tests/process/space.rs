@@ -27,9 +27,7 @@ async fn put(node: &Node, key: &str, bytes: usize) -> Result<i64, Status> {
 async fn the_file_gets_shorter_while_clients_write_and_the_quota_holds() {
     let mut cluster = Cluster::make(1);
     let node = &mut cluster.nodes[0];
-    let mut config = fs::read_to_string(node.config()).unwrap();
-    config.push_str("[snapshots]\nentries = 100\nkeep-entries = 1\n");
-    fs::write(node.config(), config).unwrap();
+    node.configure("", "[snapshots]\nentries = 100\nkeep-entries = 1\n");
     node.start_with(&["--quota-backend-bytes", "8000000"]);
     cluster.wait_for_leader().await;
     let node = &cluster.nodes[0];

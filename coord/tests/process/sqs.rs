@@ -227,8 +227,7 @@ async fn invalid_requests_get_the_protocols_errors() {
 async fn a_stalled_request_times_out() {
     let mut cluster = Cluster::make(1);
     let node = &mut cluster.nodes[0];
-    let config = fs::read_to_string(node.config()).unwrap();
-    fs::write(node.config(), config + "[limits]\nrequest-seconds = 1\n").unwrap();
+    node.configure("", "[limits]\nrequest-seconds = 1\n");
     start(node).await;
     let request = Request::new("ListQueues", "{").with("content-length", "2");
     // On a busy machine, the time limit may close the connection before the headers are read.
@@ -367,9 +366,7 @@ async fn a_client_certificate_logs_in() {
     {
         fs::write(node.dir.join(file), text).unwrap();
     }
-    let config = fs::read_to_string(node.config()).unwrap();
-    fs::write(node.config(), config + "[client-tls]\ncert = \"s.pem\"\nkey = \"s.key\"\nca = \"s.ca\"\n")
-        .unwrap();
+    node.configure("", "[client-tls]\ncert = \"s.pem\"\nkey = \"s.key\"\nca = \"s.ca\"\n");
     start(node).await;
 
     let connect_as = |name: &str| {

@@ -109,7 +109,7 @@ fn p521_key() -> String {
 
 #[test]
 fn an_unsupported_file_is_named_with_cause_and_remedy() {
-    let cluster = Cluster::make(1);
+    let cluster = Cluster::manual(1);
     let node = &cluster.nodes[0];
     require_tls(node, &authority("ca", 365), 365);
     let fails = |args, file: &str, contents: String, cause| {
@@ -152,7 +152,7 @@ fn present(node: &Node, ca: &Authority, certificate: Vec<u8>) -> (String, String
 
 #[tokio::test]
 async fn a_failed_handshake_is_explained_on_both_sides() {
-    let mut cluster = Cluster::make(1);
+    let mut cluster = Cluster::manual(1);
     let node = &mut cluster.nodes[0];
     let (ca, other) = (authority("ca", 365), authority("other", 365));
     require_tls(node, &ca, 365);
@@ -192,7 +192,7 @@ async fn a_failed_handshake_is_explained_on_both_sides() {
 
 #[tokio::test]
 async fn expiring_certificates_are_in_the_log_the_metrics_and_the_doctors_report() {
-    let mut cluster = Cluster::make(1);
+    let mut cluster = Cluster::manual(1);
     let peers = Ca::load(&cluster.dir.path().join("ca"), ClusterId(CLUSTER)).unwrap();
     let node = &mut cluster.nodes[0];
     let now = SystemTime::now();

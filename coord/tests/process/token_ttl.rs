@@ -12,8 +12,7 @@ async fn an_unused_token_expires_after_the_configured_time() {
     let mut cluster = Cluster::make(3);
     let settings: [(u32, &[&str]); 3] = [(0, &[]), (1, &[]), (3600, &["--auth-token-ttl", "1"])];
     for (node, (ttl, flags)) in cluster.nodes.iter_mut().zip(settings) {
-        let config = fs::read_to_string(node.config()).unwrap();
-        fs::write(node.config(), format!("auth-token-ttl = {ttl}\n{config}")).unwrap();
+        node.configure(&format!("auth-token-ttl = {ttl}"), "");
         node.start_with(flags);
     }
     cluster.wait_for_leader().await;

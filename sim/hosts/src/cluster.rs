@@ -13,15 +13,14 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use quorate_coord::pb::etcdserverpb::{
     HashKvRequest, StatusRequest, StatusResponse, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
-use quorate_core::NodeId;
-use quorate_transport_quic::{ClusterId, pki::Ca};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::{net::Net, sandbox::command_in};
 
-const CLUSTER: u64 = 0x7e57_0000_0000_0077;
+/// Only this network namespace can reach the nodes.
+const SECRET: &str = "7e577e577e577e577e577e577e577e577e577e577e577e577e577e577e577e57";
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 
@@ -50,7 +49,6 @@ pub struct Node {
     dir: PathBuf,
     program: PathBuf,
     child: Option<Child>,
-    bootstrapped: bool,
     stopped: bool,
     maintenance: MaintenanceClient<Channel>,
 }
@@ -59,7 +57,7 @@ impl Cluster {
     /// Starts the given number of nodes, each on its own host, and waits for a leader.
     ///
     /// # Errors
-    /// If a host, the certificates or a process can't be made, or no leader is there in time.
+    /// If a host or a process can't be made, or no leader is there in time.
     pub async fn start(program: &Path, nodes: usize, seed: u64) -> Result<Self> {
         Self::start_with(program, nodes, seed, "").await
     }
@@ -72,20 +70,19 @@ impl Cluster {
         ensure!((1..=9).contains(&nodes), "from 1 to 9 nodes");
         let dir = tempfile::Builder::new().prefix("quorate-hosts-").tempdir()?;
         let net = Net::new(nodes, seed)?;
-        let ca = Ca::generate(ClusterId(CLUSTER))?;
         fs::write(dir.path().join("slow_sync.so"), SLOW_SYNC)?;
-        let members: String = (0..nodes).map(member).collect();
+        // A founder's id is its position in this list.
+        let peers: Vec<String> = (0..nodes).map(|place| format!("{}:{PEER_PORT}", Net::address(place))).collect();
         let mut made = Vec::new();
         for place in 0..nodes {
             let (id, address) = (place as u64 + 1, Net::address(place));
             let node_dir = dir.path().join(format!("node-{id}"));
-            ca.issue(NodeId(id))?.save(&node_dir)?;
+            fs::create_dir(&node_dir)?;
             // Some have one thread for all, the others one for each core.
             let threads = if id % 2 == 1 { "threads = 1\n" } else { "" };
             let text = format!(
-                "format = 1\nid = {id}\ncluster = \"{CLUSTER:016x}\"\ndata = \"store\"\n\
-                 listen-client = \"{address}:{CLIENT_PORT}\"\nlisten-peer = \"{address}:{PEER_PORT}\"\n{threads}\
-                 [tls]\nca = \"ca.pem\"\ncert = \"node.pem\"\nkey = \"node.key\"\n{tables}{members}"
+                "data = \"store\"\nlisten-client = \"{address}:{CLIENT_PORT}\"\n\
+                 advertise = \"{address}:{PEER_PORT}\"\npeers = {peers:?}\n{threads}{tables}"
             );
             fs::write(node_dir.join("node.toml"), text)?;
             fs::write(node_dir.join("slow"), "0")?;
@@ -94,7 +91,6 @@ impl Cluster {
                 dir: node_dir,
                 program: program.to_owned(),
                 child: None,
-                bootstrapped: false,
                 stopped: false,
                 maintenance: MaintenanceClient::new(channel(place)?),
             });
@@ -224,14 +220,11 @@ impl Node {
         let log = OpenOptions::new().create(true).append(true).open(self.log())?;
         let mut command = command_in(&Net::name(self.place), self.program.as_os_str());
         command.args(["serve", "--config"]).arg(self.dir.join("node.toml"));
-        if !self.bootstrapped {
-            command.arg("--bootstrap");
-        }
+        command.env("QUORATE_SECRET", SECRET);
         command.env("LD_PRELOAD", self.dir.with_file_name("slow_sync.so"));
         command.env("SLOW_SYNC_FILE", self.dir.join("slow"));
         command.env_remove("QUORATE_ENDPOINTS").stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         self.child = Some(command.spawn().context("can't start nsenter")?);
-        self.bootstrapped = true;
         self.stopped = false;
         Ok(())
     }
@@ -379,11 +372,4 @@ pub fn channel(place: usize) -> Result<Channel> {
 /// If there is no such node.
 pub fn kv(place: usize) -> Result<KvClient<Channel>> {
     Ok(KvClient::new(channel(place)?).max_decoding_message_size(64 << 20))
-}
-
-fn member(place: usize) -> String {
-    let (id, address) = (place + 1, Net::address(place));
-    format!(
-        "[[members]]\nid = {id}\npeer = \"{address}:{PEER_PORT}\"\nclient = \"http://{address}:{CLIENT_PORT}\"\n"
-    )
 }
