@@ -1,10 +1,7 @@
 //! A replicated service without gRPC: three processes on loopback, each with a synced store on disk and a
-//! QUIC transport with mutual TLS. The leader proposes from a configurable number of tasks. The same run
-//! measures the lower bounds on a proposal's latency: a datagram round trip between processes, and a redb
-//! commit while two other processes also commit.
+//! QUIC transport with mutual TLS. The leader proposes from a configurable number of tasks.
 
 mod context;
-mod floor;
 mod machine;
 mod node;
 mod overhead;
@@ -21,9 +18,8 @@ use crate::part::{self, Part};
 
 const CLUSTER: ClusterId = ClusterId(1);
 
-/// How long one proposer alone is measured, and how long the floor, before it and after it.
+/// How long one proposer alone is measured.
 const ALONE: Duration = Duration::from_secs(5);
-const FLOOR: Duration = Duration::from_secs(2);
 /// For how long each kind of read is asked for.
 const READS: Duration = Duration::from_secs(3);
 
@@ -80,10 +76,6 @@ enum Api {
 enum Step {
     /// Answered with whether this node leads.
     Leads,
-    /// Commits to a redb of its own: answered with the p50 in ms.
-    Commit { seconds: f64, size: u32 },
-    /// Sends datagrams there, and waits for each to come back: answered with the p50 in ms.
-    RoundTrip { to: SocketAddr },
     /// Answered with [`Load`].
     Load { what: What, clients: u32, seconds: f64 },
     /// Schedules timers, in a service.
@@ -123,12 +115,7 @@ struct Used {
 #[derive(Serialize, Debug)]
 struct Report {
     size: u32,
-    /// Medians, in ms.
-    round_trip: f64,
-    commit: f64,
     alone: Load,
-    /// How much longer that takes than a round trip and a commit.
-    times_floor: f64,
     busy: Load,
     /// Of the leader, by as many clients: linearizable, by its lease, and stale.
     reads: [Load; 3],
@@ -160,11 +147,10 @@ pub fn main() -> Result<()> {
         println!("{}", serde_json::to_string_pretty(&report)?);
         return Ok(());
     }
-    let Report { size, round_trip, commit, alone, times_floor, busy, reads, cpu_each, rss_mib } = &report;
+    let Report { size, alone, busy, reads, cpu_each, rss_mib } = &report;
     println!("Three processes on loopback, commands of {size} bytes, each on the disks of a majority:");
-    println!("  a round trip {round_trip:.3} ms, a commit of redb beside two others {commit:.2} ms");
     println!(
-        "  1 proposer: {:.0}/s, p50 {:.2} ms: {times_floor:.2} times both; p99 {:.2} ms",
+        "  1 proposer: {:.0}/s, p50 {:.2} ms, p99 {:.2} ms",
         alone.per_second, alone.p50, alone.p99
     );
     println!(
@@ -196,21 +182,10 @@ fn start_cluster(dir: &Path, api: Api) -> Result<(Vec<Part>, usize)> {
 
 fn run(args: &Args, dir: &Path) -> Result<Report> {
     let (mut parts, leader) = start_cluster(dir, Api::Runtime)?;
-    let echo = floor::echo()?;
-
     let size = args.size;
-    let (mut commits, mut trips) = (Vec::new(), Vec::new());
-    let mut measure_floor = |parts: &mut [Part]| -> Result<()> {
-        commits.extend(all::<f64>(parts, Step::Commit { seconds: FLOOR.as_secs_f64(), size })?);
-        trips.push(one(parts, leader, Step::RoundTrip { to: echo })?);
-        Ok(())
-    };
-    measure_floor(&mut parts)?;
     let command = What::Command { size };
     let alone = Step::Load { what: command, clients: 1, seconds: ALONE.as_secs_f64() };
     let alone: Load = one(&mut parts, leader, alone)?;
-    measure_floor(&mut parts)?;
-    let (round_trip, commit) = (middle(trips), middle(commits));
 
     let used = |parts: &mut [Part]| -> Result<Vec<Used>> { all(parts, Step::Used) };
     let before: f64 = used(&mut parts)?.iter().map(|used| used.cpu_seconds).sum();
@@ -224,9 +199,6 @@ fn run(args: &Args, dir: &Path) -> Result<Report> {
     let cpu = after.iter().map(|used| used.cpu_seconds).sum::<f64>() - before;
     Ok(Report {
         size,
-        round_trip,
-        commit,
-        times_floor: alone.p50 / (round_trip + commit),
         alone,
         cpu_each: cpu * 1e6 / (busy.per_second * args.seconds as f64),
         busy,

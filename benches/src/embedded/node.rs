@@ -19,7 +19,6 @@ use tokio::task::JoinSet;
 use super::{
     Api, CLUSTER, Load, Place, Step, Used, What,
     context::{Baseline, Command, Watchdog},
-    floor,
     machine::Count,
 };
 use crate::part;
@@ -91,10 +90,6 @@ async fn serve(place: &Place) -> Result<()> {
                 node.propose("first".into()).await?;
                 serde_json::to_string(&(node.status().await?.raft.role == RoleKind::Leader))?
             }
-            Step::Commit { seconds, size } => {
-                serde_json::to_string(&floor::commit(&place.dir, Duration::from_secs_f64(seconds), size)?)?
-            }
-            Step::RoundTrip { to } => serde_json::to_string(&floor::round_trip(to)?)?,
             Step::Load { what, clients, seconds } => {
                 let length = Duration::from_secs_f64(seconds);
                 serde_json::to_string(&load(&node, what, clients, length).await?)?

@@ -14,6 +14,7 @@ mod figure3;
 mod followers;
 mod joint;
 mod leases;
+mod lost_state;
 mod membership;
 mod reads;
 mod replication;

@@ -5,7 +5,9 @@ use std::{fmt, time::Duration};
 use anyhow::Result;
 use clap::ValueEnum;
 
-use crate::{cluster::Cluster, net::Link, random::Random};
+use quorate_sim::workload::Random;
+
+use crate::{cluster::Cluster, net::Link};
 
 /// A kind of fault. Roles refer to the moment when the fault begins.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum, serde::Serialize)]
@@ -128,10 +130,10 @@ impl Bag {
         let count = cluster.nodes.len();
         let leader = match cluster.leader().await {
             Some(leader) => leader,
-            None => self.random.index(count),
+            None => self.random.below(count as u64) as usize,
         };
         let followers: Vec<usize> = (0..count).filter(|node| *node != leader).collect();
-        let follower = if followers.is_empty() { leader } else { *self.random.pick(&followers) };
+        let follower = *self.random.pick(&followers).unwrap_or(&leader);
         let one_way = |cluster: &Cluster, node: usize, outwards: bool| {
             for other in (0..count).filter(|other| *other != node) {
                 let (from, to) = if outwards { (node, other) } else { (other, node) };

@@ -19,7 +19,6 @@ pub mod judge;
 pub mod load;
 #[cfg(target_os = "linux")]
 pub mod net;
-pub mod random;
 pub mod sandbox;
 #[cfg(target_os = "linux")]
 pub mod scenario;

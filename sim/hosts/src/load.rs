@@ -27,11 +27,11 @@ use quorate_coord::pb::{
 };
 use tokio::task::JoinHandle;
 use tonic::{Code, Status, transport::Channel};
+use quorate_sim::workload::Random;
 
 use crate::{
     cluster::kv,
     history::{Op, Outcome, Request},
-    random::Random,
 };
 
 /// Keys that are in use at a time, and requests for each of them, on average.

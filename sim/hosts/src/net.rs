@@ -21,9 +21,9 @@ use std::{
 use anyhow::{Context as _, Result};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tun_rs::{DeviceBuilder, SyncDevice};
+use quorate_sim::workload::Random;
 
 use crate::{
-    random::Random,
     sandbox::{inside, namespace, namespace_file, run},
 };
 

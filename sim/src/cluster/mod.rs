@@ -10,6 +10,7 @@ mod io;
 mod machines;
 pub(crate) mod node;
 pub(crate) mod op;
+mod screen;
 mod snapshots;
 mod step;
 mod user;
@@ -44,6 +45,7 @@ use clocks::Clocks;
 use machines::Reference;
 pub(crate) use machines::{Answered, Query};
 pub(crate) use snapshots::SnapshotTransfer;
+use screen::Screened;
 use user::UserNodes;
 
 /// The cluster's initial configuration: everything needed to replay a list of operations.
@@ -80,6 +82,9 @@ pub(crate) struct Setup {
     /// The seed drew faults that aim at races. Only a rerun of the seed needs to know.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) races: bool,
+    /// Received messages pass through a [`Screened`] inbox, as they do in the runtime.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) screened: bool,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants a reference")]
@@ -320,6 +325,7 @@ impl Cluster {
         node.seen = now;
         self.trace.line(self.now, || format!("n{} starts: {recovered:?}", slot + 1));
         invalid_input::check_starts(slot + 1, &config, &recovered, now)?;
+        let screen = self.setup.screened.then(|| Screened::new(config.id, &recovered));
         let raft = match Raft::new(config, recovered, now) {
             Ok(raft) => raft,
             Err(error) => return Err(Broken("D3", format!("node {} can't start: {error}", slot + 1))),
@@ -331,7 +337,7 @@ impl Cluster {
             observer.observe(self.now, &Observation::Started { slot, raft: &raft })?;
         }
         let machine = (applied, self.ghost.state_at(applied).unwrap_or_default());
-        self.nodes[slot].process = Some(Process::new(raft, machine, now));
+        self.nodes[slot].process = Some(Process { screen, ..Process::new(raft, machine, now) });
         let survived = self.setup.durable_machine && self.nodes[slot].machine.is_some() && applied > newest;
         if !resumes.unwrap_or(survived) {
             let body = self.nodes[slot].disk.newest_body(applied);
@@ -434,8 +440,7 @@ impl Cluster {
                 let Some(envelope) = envelope.or_else(|| self.fetch(from, slot, kind, ago, vague)) else {
                     return Ok(());
                 };
-                let from = NodeId(from as u64 + 1);
-                return self.step(slot, now, envelope.id, Input::Receive { from, message: envelope.message });
+                return self.receive(slot, now, envelope);
             }
             What::Ship { from, ago } => {
                 let nth = self.nth(from, slot, Kind::InstallSnapshot, ago);

@@ -47,6 +47,7 @@ pub(crate) enum Work {
 #[derive(Debug)]
 pub(crate) struct Process {
     pub(crate) raft: Raft,
+    pub(super) screen: Option<super::Screened>,
     /// Writes that are not yet durable.
     pub(crate) writes: VecDeque<Write>,
     pub(crate) work: VecDeque<Work>,
@@ -71,6 +72,7 @@ impl Process {
             shadow: Shadow::new(&raft),
             sleep_state: SleepState::new(now),
             raft,
+            screen: None,
             writes: VecDeque::new(),
             work: VecDeque::new(),
             loads: Vec::new(),

@@ -168,7 +168,7 @@ impl Cluster {
     }
 
     /// Queues an action for the network, disk or state machine.
-    fn place(&mut self, slot: usize, action: Action) -> Verdict {
+    pub(super) fn place(&mut self, slot: usize, action: Action) -> Verdict {
         self.check_size(slot, &action)?;
         let node = &mut self.nodes[slot];
         let (asks, life) = (question_of(&action), node.disk.incarnation());

@@ -327,6 +327,7 @@ impl Plan {
                 drawn: false,
                 origin: None,
                 races: false,
+                screened: false,
                 config,
             },
             operate_every: 0,
@@ -395,6 +396,9 @@ impl Plan {
         // The user's state machine and checker may expect a log that starts at index 1.
         if !custom.basic && custom.service.is_none() && custom.checker.is_none() {
             plan.setup.origin = draw_origin(&mut Rng::new(options.seed, Purpose::Origin));
+            // The screen would stop a node whose disk forgets, and the core is also tested alone.
+            let may_screen = !custom.unscreened && !plan.setup.forgetful;
+            plan.setup.screened = may_screen && Rng::new(options.seed, Purpose::Screen).chance(0.5);
             // Fault rates that the caller chose are not exceeded.
             let races = profile.may_sleep() && options.faults == Faults::default();
             if races && Rng::new(options.seed, Purpose::Races).chance(0.2) {

@@ -110,6 +110,7 @@ fn set_up(choices: &mut Choices<'_>, service: &str) -> Setup {
         drawn: true,
         origin: None,
         races: false,
+        screened: false,
     }
 }
 

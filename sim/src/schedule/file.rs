@@ -132,9 +132,10 @@ impl Schedule {
             ScheduleError::Setup(format!("digest {:?} is not a hexadecimal number", header.digest))
         })?;
         let violation = header.violation.map(|broke| broke.violation(header.options.seed));
-        // Rerunning the seed must not add an origin or races to a run that was recorded without them.
-        let basic = header.setup.origin.is_none() && !header.setup.races;
-        let custom = Custom { basic, ..Custom::default() };
+        // Rerunning the seed must not add an origin, races or a screen to a run that was recorded without them.
+        let unscreened = !header.setup.screened;
+        let basic = header.setup.origin.is_none() && !header.setup.races && unscreened;
+        let custom = Custom { basic, unscreened, ..Custom::default() };
         Ok(Self { options: header.options, setup: header.setup, violation, digest, ops, custom })
     }
 }
@@ -182,7 +183,7 @@ mod tests {
     fn a_seed_is_rerun_with_an_origin_and_races_only_if_the_file_has_them() {
         for keep in [true, false] {
             let schedule = read(|setup| {
-                setup.as_object_mut().unwrap().retain(|key, _| keep || key != "origin" && key != "races");
+                setup.as_object_mut().unwrap().retain(|key, _| keep || !["origin", "races", "screened"].contains(&key.as_str()));
             });
             let schedule = schedule.unwrap().with_custom(&Custom::default());
             assert_eq!(schedule.setup.origin.is_some(), keep);
