@@ -1,12 +1,16 @@
 """The test suites that must detect mutants."""
 
+import contextlib
 import dataclasses
 import functools
 import json
 import os
 import pathlib
 import re
+import socket
 import subprocess
+import tempfile
+import time
 from collections.abc import Sequence
 from typing import Protocol
 
@@ -28,9 +32,13 @@ class Judge(Protocol):
         """Runs the part of the suite that must detect the mutant, and returns what failed."""
 
 
+def environment(build: Build) -> dict[str, str]:
+    return os.environ | {VARIABLE: str(build.selected)}
+
+
 def execute(build: Build, target: str, arguments: Sequence[str], seconds: int) -> subprocess.CompletedProcess[str]:
     command = [str(build.folder / target), *arguments]
-    env = os.environ | {VARIABLE: str(build.selected)}
+    env = environment(build)
     # The store's tests find their fixtures by relative paths.
     cwd = ROOT / "storage-redb"
     return subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True, timeout=seconds, check=False)
@@ -128,3 +136,46 @@ class Simulator:
             flags.append("--spec")
         seeds = self.seeds or int(header.get("seeds", 500 if header.get("stack") == "real" else 1000))
         return violation(build, tuple(flags), seeds if build.selected else CONTROL_SEEDS)
+
+
+@functools.cache
+def replay_event_loop(build: Build) -> subprocess.CompletedProcess[str]:
+    """Runs three nodes of the example twice, with a client, and replays their recordings."""
+    with contextlib.ExitStack() as stack:
+        listeners = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
+        nodes = ",".join(f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners)
+    with tempfile.TemporaryDirectory() as folder:
+        stores = {node: f"{folder}/{node}" for node in "123"}
+        for node, store in stores.items():
+            execute(build, "event_loop", [nodes, "init", node, store], seconds=60).check_returncode()
+        for _ in range(2):
+            with contextlib.ExitStack() as stack:
+                for node, store in stores.items():
+                    command = [str(build.folder / "event_loop"), nodes, "run", node, store]
+                    process = subprocess.Popen(command, env=environment(build), stdout=subprocess.DEVNULL)
+                    stack.enter_context(process)
+                    stack.callback(process.kill)
+                for _ in range(4):
+                    # A faulty cluster may never reply.
+                    with contextlib.suppress(subprocess.TimeoutExpired):
+                        execute(build, "event_loop", [nodes, "register"], seconds=5)
+                    time.sleep(0.75)
+        return execute(build, "quorate-sim", ["flight", *stores.values()], seconds=60)
+
+
+class Flight:
+    """`quorate-sim flight` on recordings of the `event_loop` example. It must name the mutant's `rule`."""
+
+    def judges(self, mutant: Mutant) -> bool:
+        return "rule" in mutant.header
+
+    def cargo(self, mutants: Sequence[Mutant]) -> list[str]:
+        example = ["-p", "quorate-storage-redb", "--example", "event_loop"]
+        return ["build", *example, "-p", "quorate-sim", "--bin", "quorate-sim", "--no-default-features"]
+
+    def failure(self, build: Build, mutant: Mutant) -> str | None:
+        done = replay_event_loop(build)
+        if not build.selected:
+            return done.stdout + done.stderr if done.returncode else None
+        named = re.search(f"rule {mutant.header['rule']}: .*", done.stdout + done.stderr)
+        return named[0] if named and done.returncode == 1 else None

@@ -149,10 +149,7 @@ pub fn main() -> Result<()> {
     }
     let Report { size, alone, busy, reads, cpu_each, rss_mib } = &report;
     println!("Three processes on loopback, commands of {size} bytes, each on the disks of a majority:");
-    println!(
-        "  1 proposer: {:.0}/s, p50 {:.2} ms, p99 {:.2} ms",
-        alone.per_second, alone.p50, alone.p99
-    );
+    println!("  1 proposer: {:.0}/s, p50 {:.2} ms, p99 {:.2} ms", alone.per_second, alone.p50, alone.p99);
     println!(
         "  {} proposers for {} s: {:.0}/s, p50 {:.1} ms, p99 {:.1} ms, max {:.0} ms, {} failed; {:.0} a batch",
         busy.clients, args.seconds, busy.per_second, busy.p50, busy.p99, busy.max, busy.failed, busy.batch

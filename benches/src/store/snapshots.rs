@@ -25,8 +25,8 @@ use super::{
     folder::Folder,
     minted::snapshot,
     process::{cool, disk_read, peak_kib, warm},
-    stored::{IDENTITY, Stored},
     quantile,
+    stored::{IDENTITY, Stored},
 };
 
 /// How fast a snapshot is staged and read.

@@ -11,14 +11,7 @@ use quorate_core::Index;
 use quorate_storage_redb::Options;
 use serde_json::{Value, json};
 
-use super::{
-    Case,
-    counting::Io,
-    folder::FILE,
-    process::Size,
-    stored::Stored,
-    quantile,
-};
+use super::{Case, counting::Io, folder::FILE, process::Size, quantile, stored::Stored};
 
 /// What a file comes to when its log is compacted.
 #[derive(Parser, Debug)]

@@ -123,9 +123,11 @@ impl Cluster {
         let node = |n: u16| {
             let node = Node::new(&dir, u64::from(n) + 1, base + 10 * n);
             let peer = &peers[usize::from(n)];
-            let group =
-                format!("advertise = \"{peer}\"\nlisten-peer = \"{peer}\"\npeers = {peers:?}\nsecret-file = \"secret\"\n");
-            let text = format!("data = \"store\"\nlisten-client = \"{}\"\n{}", node.endpoint(), node.threads());
+            let group = format!(
+                "advertise = \"{peer}\"\nlisten-peer = \"{peer}\"\npeers = {peers:?}\nsecret-file = \"secret\"\n"
+            );
+            let text =
+                format!("data = \"store\"\nlisten-client = \"{}\"\n{}", node.endpoint(), node.threads());
             fs::create_dir(&node.dir).unwrap();
             fs::write(node.dir.join("secret"), SECRET).unwrap();
             fs::write(node.config(), if count > 1 { text + &group } else { text }).unwrap();

@@ -35,7 +35,9 @@ impl Dev {
         let deadline = Instant::now() + START;
         loop {
             let output = self.process.output();
-            for line in output.split_inclusive('\n').skip(self.seen.len()).filter_map(|line| line.strip_suffix('\n')) {
+            for line in
+                output.split_inclusive('\n').skip(self.seen.len()).filter_map(|line| line.strip_suffix('\n'))
+            {
                 self.seen.push(line.to_owned());
                 if line.contains(text) {
                     return line.to_owned();

@@ -35,7 +35,7 @@ use tokio::{
 };
 use tonic::transport::{Channel, Endpoint};
 
-use crate::common::{Process, Cluster, Node, free_ports, quorate, quorate_with, signal, until};
+use crate::common::{Cluster, Node, Process, free_ports, quorate, quorate_with, signal, until};
 
 const DEADLINE: Duration = Duration::from_secs(120);
 
@@ -381,8 +381,7 @@ async fn an_instance_is_registered_while_it_is_healthy_and_running() {
             }
         }
     });
-    let register =
-        |args: &str, command: &[&str]| service(&cluster, &format!("register {args}"), command);
+    let register = |args: &str, command: &[&str]| service(&cluster, &format!("register {args}"), command);
     let checked = "--ttl 3600 --check-interval 0.1 --check-timeout 120";
     let web = format!("web --address 10.0.0.1:80 --tag a --tag b --check-http http://{address}/health?full");
     let mut web = register(&format!("{web} {checked}"), &[]);

@@ -19,7 +19,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio_stream::StreamExt as _;
 
-use crate::common::{Process, CLUSTER, Cluster, channel, free_ports, quorate, signal, skipped, status, until};
+use crate::common::{
+    CLUSTER, Cluster, Process, channel, free_ports, quorate, signal, skipped, status, until,
+};
 
 const LIMIT: Duration = Duration::from_secs(60);
 

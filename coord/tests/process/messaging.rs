@@ -14,7 +14,7 @@ use quorate_coord::client::{
 use serde_json::{Value, json};
 
 use crate::{
-    common::{Process, Cluster, quorate, quorate_with, signal, until},
+    common::{Cluster, Process, quorate, quorate_with, signal, until},
     metrics::scrape,
 };
 
@@ -316,7 +316,11 @@ async fn stream_commands_page_escape_and_resume() {
         tail.process.output().ends_with('\n')
     })
     .await;
-    assert!(tail.process.exit_code().await == Some(0) && tail.process.output().ends_with(" n=new\n"), "{}", tail.process.output());
+    assert!(
+        tail.process.exit_code().await == Some(0) && tail.process.output().ends_with(" n=new\n"),
+        "{}",
+        tail.process.output()
+    );
 }
 
 #[tokio::test]

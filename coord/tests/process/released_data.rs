@@ -15,7 +15,7 @@ use quorate_coord::{
 use serde_json::Value;
 
 use crate::{
-    common::{Process, CLUSTER, Cluster, free_ports, quorate},
+    common::{CLUSTER, Cluster, Process, free_ports, quorate},
     server::{command, output_of},
     sqs::signed_request_error,
 };

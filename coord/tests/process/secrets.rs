@@ -9,7 +9,7 @@ use std::{
     net::TcpStream,
 };
 
-use common::{SECRET, Cluster, quorate, quorate_with};
+use common::{Cluster, SECRET, quorate, quorate_with};
 use quorate_coord::pb::etcdserverpb::{
     AuthUserGetRequest, AuthenticateRequest, PutRequest, auth_client::AuthClient,
 };

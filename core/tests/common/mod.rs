@@ -10,8 +10,8 @@ use std::{
 
 use quorate_core::{
     Action, Apply, Body, Config, Event, Few, HardState, Incarnation, Index, Input, Instant, Load, Loaded,
-    LogId, Membership, MembershipChange, Message, NodeId, Outcome, Proposal, Raft, Rebase, Receipt, Recovered,
-    Rejected, RoleKind, Run, SendSnapshot, Snapshot, Term, TermStart, Token, Write,
+    LogId, Membership, MembershipChange, Message, NodeId, Outcome, Proposal, Raft, Rebase, Receipt,
+    Recovered, Rejected, RoleKind, Run, SendSnapshot, Snapshot, Term, TermStart, Token, Write,
 };
 
 /// A disk: what is durable, and what was issued.
@@ -397,7 +397,11 @@ impl<O: Observer> Cluster<O> {
     }
 
     pub fn run_unless(&mut self, us: u64, lose: impl Fn(NodeId, NodeId, &Message) -> bool) {
-        self.pass(us, |cluster| cluster.deliver_unless(&lose), |cluster, id| cluster.step(id, Input::Tick).unwrap());
+        self.pass(
+            us,
+            |cluster| cluster.deliver_unless(&lose),
+            |cluster, id| cluster.step(id, Input::Tick).unwrap(),
+        );
     }
 
     /// Moves from deadline to deadline. Calls `tick` for each node that is due, and `between` around the deadlines.

@@ -14,8 +14,10 @@ fn request_passes(granted: bool) -> bool {
     let mut screen = Screen::new(NodeId(3), &recovered, Index(0));
     let raft = Raft::new(Config::new(NodeId(3)), recovered, Instant(0)).unwrap();
     let mut sent = Vec::new();
-    let vote = Message { term: Term(2), body: Body::Vote { last: id(1, 5), commit: id(0, 0), transfer: false } };
-    let passed = screen.filter(&raft, Instant(0), NodeId(1), vote.clone(), |to, message| sent.push((to, message.body)));
+    let vote =
+        Message { term: Term(2), body: Body::Vote { last: id(1, 5), commit: id(0, 0), transfer: false } };
+    let passed = screen
+        .filter(&raft, Instant(0), NodeId(1), vote.clone(), |to, message| sent.push((to, message.body)));
     assert_eq!(passed, Ok(None));
 
     let [(NodeId(2), Body::PreVote { id: request, last })] = sent[..] else { panic!("{sent:?}") };

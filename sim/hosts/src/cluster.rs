@@ -72,7 +72,8 @@ impl Cluster {
         let net = Net::new(nodes, seed)?;
         fs::write(dir.path().join("slow_sync.so"), SLOW_SYNC)?;
         // A founder's id is its position in this list.
-        let peers: Vec<String> = (0..nodes).map(|place| format!("{}:{PEER_PORT}", Net::address(place))).collect();
+        let peers: Vec<String> =
+            (0..nodes).map(|place| format!("{}:{PEER_PORT}", Net::address(place))).collect();
         let mut made = Vec::new();
         for place in 0..nodes {
             let (id, address) = (place as u64 + 1, Net::address(place));

@@ -25,9 +25,9 @@ use quorate_coord::pb::{
     },
     mvccpb::KeyValue,
 };
+use quorate_sim::workload::Random;
 use tokio::task::JoinHandle;
 use tonic::{Code, Status, transport::Channel};
-use quorate_sim::workload::Random;
 
 use crate::{
     cluster::kv,

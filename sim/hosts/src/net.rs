@@ -19,13 +19,11 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
+use quorate_sim::workload::Random;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tun_rs::{DeviceBuilder, SyncDevice};
-use quorate_sim::workload::Random;
 
-use crate::{
-    sandbox::{inside, namespace, namespace_file, run},
-};
+use crate::sandbox::{inside, namespace, namespace_file, run};
 
 const MTU: usize = 1_500;
 

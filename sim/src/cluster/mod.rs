@@ -44,8 +44,8 @@ use crate::{
 use clocks::Clocks;
 use machines::Reference;
 pub(crate) use machines::{Answered, Query};
-pub(crate) use snapshots::SnapshotTransfer;
 use screen::Screened;
+pub(crate) use snapshots::SnapshotTransfer;
 use user::UserNodes;
 
 /// The cluster's initial configuration: everything needed to replay a list of operations.

@@ -39,7 +39,9 @@ impl Cluster {
         screen.advance(&process.raft, now);
         let passed = screen
             .filter(&process.raft, now, from, message, |to, message| sends.push(Action::Send { to, message }))
-            .map_err(|alarm| Broken("fence", format!("no state was lost, but node {} reports: {alarm}", slot + 1)))?;
+            .map_err(|alarm| {
+                Broken("fence", format!("no state was lost, but node {} reports: {alarm}", slot + 1))
+            })?;
         let passed = passed.map(|(from, message)| {
             let id = if is_request(&message.body) { requests[&from] } else { id };
             (id, Input::Receive { from, message })

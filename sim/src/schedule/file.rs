@@ -183,7 +183,10 @@ mod tests {
     fn a_seed_is_rerun_with_an_origin_and_races_only_if_the_file_has_them() {
         for keep in [true, false] {
             let schedule = read(|setup| {
-                setup.as_object_mut().unwrap().retain(|key, _| keep || !["origin", "races", "screened"].contains(&key.as_str()));
+                setup
+                    .as_object_mut()
+                    .unwrap()
+                    .retain(|key, _| keep || !["origin", "races", "screened"].contains(&key.as_str()));
             });
             let schedule = schedule.unwrap().with_custom(&Custom::default());
             assert_eq!(schedule.setup.origin.is_some(), keep);

@@ -167,7 +167,10 @@ impl Schedule {
     /// Attaches the user's state machine and checker, which a file cannot hold.
     #[must_use]
     pub(crate) fn with_custom(self, custom: &Custom) -> Self {
-        Self { custom: Custom { basic: self.custom.basic, unscreened: self.custom.unscreened, ..custom.clone() }, ..self }
+        Self {
+            custom: Custom { basic: self.custom.basic, unscreened: self.custom.unscreened, ..custom.clone() },
+            ..self
+        }
     }
 
     fn header_parts(&self) -> (Options, Setup, Option<Violation>, u64) {

@@ -261,7 +261,8 @@ impl Session {
             "tick" => world.tick(world.running(args.number()?)?),
             "fire" => {
                 let id = world.running(args.number()?)?;
-                let (at, _) = world.raft(id).deadline().ok_or_else(|| format!("node {id} waits for nothing"))?;
+                let (at, _) =
+                    world.raft(id).deadline().ok_or_else(|| format!("node {id} waits for nothing"))?;
                 world.now = world.now.max(at);
                 world.tick(id);
             }

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use quorate_core::{
-    Action, Apply, Config, Index, Input, Membership, NodeId, Raft, Rejected, RoleKind, Run, Term, Token, Tokens,
+    Action, Apply, Config, Index, Input, Membership, NodeId, Raft, Rejected, RoleKind, Run, Term, Token,
+    Tokens,
 };
 
 use super::show;
@@ -67,7 +68,8 @@ impl Transcript {
         for entry in apply.entries.iter().flat_map(Run::entries) {
             let this = (entry.id.term, entry.payload.clone());
             if *self.applied.entry(entry.id.index).or_insert_with(|| this.clone()) != this {
-                self.violations.push(format!("node {id} applies another entry at {} than others", entry.id.index));
+                self.violations
+                    .push(format!("node {id} applies another entry at {} than others", entry.id.index));
             }
         }
         for done in &apply.done {
@@ -80,8 +82,12 @@ impl Transcript {
         for token in tokens.iter() {
             match self.requests.insert(token.0, Some(outcome.to_owned())) {
                 Some(None) => {}
-                Some(Some(before)) => self.violations.push(format!("t{token} ends twice: {before}; {outcome}")),
-                None => self.violations.push(format!("an outcome for t{token}, which nobody asked for: {outcome}")),
+                Some(Some(before)) => {
+                    self.violations.push(format!("t{token} ends twice: {before}; {outcome}"))
+                }
+                None => self
+                    .violations
+                    .push(format!("an outcome for t{token}, which nobody asked for: {outcome}")),
             }
         }
     }
@@ -222,9 +228,12 @@ impl World {
     /// Makes the oldest writes of a slow disk durable, as one commit.
     pub fn persist(&mut self, id: u64, count: usize) -> Result<(), String> {
         let node = self.node(id);
-        let writes: Vec<String> = node.pending.iter().take(count).map(|write| format!("w{}", write.seq())).collect();
+        let writes: Vec<String> =
+            node.pending.iter().take(count).map(|write| format!("w{}", write.seq())).collect();
         let receipt = node.persist(count).ok_or_else(|| format!("node {id} has nothing to write"))?;
-        self.under(id, &format!("persisted {}", writes.join(" ")), |world| world.tell(id, Input::Persisted(receipt)));
+        self.under(id, &format!("persisted {}", writes.join(" ")), |world| {
+            world.tell(id, Input::Persisted(receipt))
+        });
         Ok(())
     }
 }
