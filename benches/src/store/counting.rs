@@ -1,17 +1,14 @@
 //! A file wrapper that counts redb's I/O operations.
 
 use std::{
-    fs::OpenOptions,
     io,
     ops::{Bound, Sub},
-    path::Path,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
 };
 
-use anyhow::Result;
 use redb::{BackendError, StorageBackend, backends::FileBackend};
 use serde_json::{Value, json};
 
@@ -112,12 +109,6 @@ pub(super) struct Counting {
 }
 
 impl Counting {
-    /// Makes a file.
-    pub(super) fn create(path: &Path, counts: Counts) -> Result<Self> {
-        let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
-        Ok(Self::new(FileBackend::new(file)?, counts))
-    }
-
     pub(super) fn new(file: FileBackend, counts: Counts) -> Self {
         Self { file, counts }
     }

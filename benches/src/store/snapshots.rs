@@ -1,14 +1,9 @@
-//! Measures snapshot staging and reading: speed, memory and the effect on concurrent commits.
+//! Measures snapshot staging and reading: speed and memory.
 
 use std::{
     path::{Path, PathBuf},
     process::{Command, exit},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    thread,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use anyhow::{Result, anyhow, bail};
@@ -16,17 +11,15 @@ use clap::{Parser, Subcommand, ValueEnum};
 use quorate_core::{
     GroupId, Index, Membership, NodeId, SnapshotInfo, SnapshotReader, SnapshotWriter, Snapshots, Store,
 };
-use quorate_storage_redb::{Options, RedbSnapshots, RedbStore};
+use quorate_storage_redb::{Options, RedbStore};
 use serde_json::{Value, json};
 
 use super::{
-    Case,
     counting::Counts,
     folder::Folder,
     minted::snapshot,
     process::{cool, disk_read, peak_kib, warm},
-    quantile,
-    stored::{IDENTITY, Stored},
+    stored::IDENTITY,
 };
 
 /// How fast a snapshot is staged and read.
@@ -44,12 +37,6 @@ struct Args {
     /// `sync` is called whenever so many MiB of a snapshot have come.
     #[arg(long, default_value_t = 16)]
     synced: u64,
-    /// Times that commits are measured with and without a snapshot beside them, by turns.
-    #[arg(long, default_value_t = 6)]
-    rounds: usize,
-    /// Commits in each; they are made at their own pace, one after the other.
-    #[arg(long, default_value_t = 400)]
-    turn: usize,
     /// Machine-readable.
     #[arg(long)]
     json: bool,
@@ -102,13 +89,8 @@ pub fn main() -> Result<()> {
             rows.push(run(&args, "read", dir.path(), if cold { "cold" } else { "warm" })?);
         }
     }
-    let mut beside_rows = Vec::new();
-    for what in [Beside::Take, Beside::Receive, Beside::Slowly(64)] {
-        beside_rows.push(beside(&args, what)?);
-    }
     if args.json {
-        let report =
-            json!({ "bench": "snapshots", "mib": args.mib, "throughput": rows, "beside": beside_rows });
+        let report = json!({ "bench": "snapshots", "mib": args.mib, "throughput": rows });
         println!("{}", serde_json::to_string_pretty(&report)?);
         return Ok(());
     }
@@ -123,16 +105,6 @@ pub fn main() -> Result<()> {
             row["idle_mib"].as_f64().unwrap_or(f64::NAN),
             row["disk_mib"].as_f64().unwrap_or(f64::NAN),
         );
-    }
-    println!(
-        "commits of 1 x 256 B beside a snapshot that is taken, µs; {} rounds of {}",
-        args.rounds, args.turn
-    );
-    for rows in &beside_rows {
-        for row in rows.as_array().into_iter().flatten() {
-            let (name, row) = (row["name"].as_str().unwrap_or_default(), &row["micros"]);
-            println!("  {name:<60} p50 {:>6}  p99 {:>6}  max {:>7}", row["p50"], row["p99"], row["max"]);
-        }
     }
     Ok(())
 }
@@ -247,115 +219,4 @@ fn child(args: &Args, what: What, dir: &Path) -> Result<()> {
         exit(0);
     }
     Ok(store.close()?)
-}
-
-/// What goes on beside the commits.
-#[derive(Clone, Copy, Debug)]
-enum Beside {
-    /// Snapshots are taken as fast as can be; the store syncs them as it sees fit.
-    Take,
-    /// Snapshots are received as fast as can be; `sync` is called now and then as well.
-    Receive,
-    /// A snapshot is taken at so many MiB a second.
-    Slowly(u64),
-}
-
-/// Commits with and without a snapshot that is staged beside them, by turns.
-fn beside(args: &Args, what: Beside) -> Result<Value> {
-    let dir = tempfile::tempdir_in(&args.dir)?;
-    let case = Case { groups: 1, entries: 1, payload: 256 };
-    let mut stored = Stored::new(dir.path(), case, Options::default().keep_snapshots(1))?;
-    let info = announced(args, AT);
-    let mut times = [Vec::new(), Vec::new()];
-    let (mut staged, mut published, mut next) = (0, 0, AT.0);
-    for round in 0..=args.rounds {
-        for with in [round % 2 == 0, round % 2 == 1] {
-            let stop = Arc::new(AtomicBool::new(false));
-            let stager = with.then(|| {
-                let stager = Stager {
-                    snapshots: stored.store.snapshots(),
-                    info: info.clone(),
-                    next,
-                    what,
-                    kib: args.chunk,
-                    synced: args.synced << 20,
-                    stop: Arc::clone(&stop),
-                };
-                thread::spawn(move || stager.run())
-            });
-            for _ in 0..args.turn {
-                stored.prepare()?;
-                let start = Instant::now();
-                stored.commit()?;
-                if round > 0 {
-                    times[usize::from(with)].push(start.elapsed());
-                }
-            }
-            stop.store(true, Relaxed);
-            if let Some(stager) = stager {
-                let (bytes, after) = stager.join().map_err(|_| anyhow!("the stager died"))??;
-                staged += bytes;
-                published += after - next;
-                // What is staged of the last one is resumed in no later turn.
-                next = after + 1;
-            }
-        }
-    }
-    let [without, with] = times.map(|mut times: Vec<Duration>| {
-        times.sort_unstable();
-        let at = |percent| quantile(&times, percent).as_micros();
-        json!({ "p50": at(50), "p99": at(99), "max": at(100), "commits": times.len() })
-    });
-    let staged = format!("({} MiB, {published} published)", staged >> 20);
-    let name = match what {
-        Beside::Take => format!("taken as fast as can be {staged}"),
-        Beside::Receive => format!("received, `sync` every {} MiB {staged}", args.synced),
-        Beside::Slowly(mib) => format!("taken at {mib} MiB/s {staged}"),
-    };
-    Ok(json!([{ "name": "none", "micros": without }, { "name": name, "micros": with }]))
-}
-
-struct Stager {
-    snapshots: RedbSnapshots,
-    info: SnapshotInfo,
-    next: u64,
-    what: Beside,
-    kib: usize,
-    synced: u64,
-    stop: Arc<AtomicBool>,
-}
-
-impl Stager {
-    /// Stages snapshots, one after the other, until it is told to stop; gives how many bytes, and which is not whole.
-    fn run(mut self) -> Result<(u64, u64)> {
-        let mut bytes = vec![0x5A; self.kib << 10];
-        let (mut staged, start) = (0, Instant::now());
-        loop {
-            self.info.snapshot = snapshot(Index(self.next));
-            let mut writer = match self.what {
-                Beside::Receive => self.snapshots.receive(GROUP, &self.info)?,
-                Beside::Take | Beside::Slowly(_) => self.snapshots.take(GROUP, &self.info.snapshot)?,
-            };
-            let mut unsynced = 0;
-            for n in writer.staged() / bytes.len() as u64..self.info.bytes / bytes.len() as u64 {
-                if self.stop.load(Relaxed) {
-                    return Ok((staged, self.next));
-                }
-                chunk(&mut bytes, n);
-                writer.write(&bytes)?;
-                staged += bytes.len() as u64;
-                unsynced += bytes.len() as u64;
-                if unsynced >= self.synced {
-                    writer.sync()?;
-                    unsynced = 0;
-                }
-                if let Beside::Slowly(mib) = self.what {
-                    let due = Duration::from_secs_f64(staged as f64 / (mib << 20) as f64);
-                    thread::sleep(due.saturating_sub(start.elapsed()));
-                }
-            }
-            writer.publish()?;
-            self.next += 1;
-        }
-    }
 }

@@ -1,6 +1,6 @@
 //! Parsers for the values of the client's flags.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use quorate_coord_api::support::input;
@@ -16,11 +16,7 @@ pub(crate) fn endpoints(text: &str) -> Result<List<Endpoint>, String> {
     all.ok_or_else(|| "the list is empty: give at least one HOST:PORT".to_owned())
 }
 
-/// Parses the path of a file to read. If no such file exists, whitespace around the path is dropped, such as
-/// the carriage return that an environment file with CRLF line endings leaves.
+/// Parses the path of a file to read.
 pub(crate) fn existing_file() -> impl TypedValueParser<Value = PathBuf> {
-    PathBufValueParser::new().map(|path| match path.to_str().map(input::trim).map(Path::new) {
-        Some(trimmed) if !path.exists() && trimmed.exists() => trimmed.to_owned(),
-        _ => path,
-    })
+    PathBufValueParser::new().map(quorate_coord_server::node::values::existing_file)
 }

@@ -25,7 +25,7 @@ use tonic::transport::{Channel, Endpoint};
 pub(crate) use self::process::Process;
 
 /// The secret of a cluster in the recommended mode.
-pub(crate) const SECRET: &str = "7e57c0de7e57c0de7e57c0de7e57c0de7e57c0de7e57c0de7e57c0de7e57c0de";
+pub(crate) const SECRET: &str = "9fc251265d57e7b1f4ab0a7232dcb07cd167839ef2782499a5aa7842daf40af9";
 
 /// The id of a cluster with manual identity.
 pub(crate) const CLUSTER: u64 = 0x7e57_0000_0000_0001;

@@ -14,7 +14,7 @@ import tempfile
 import threading
 from pathlib import Path
 
-from harness import TIMEOUT_SECONDS, expect, wait_until, free_ports
+from harness import TIMEOUT_SECONDS, expect, free_ports, wait_until
 
 NODES = range(3)
 # The example keeps the defaults. Replicas compare hashes every 10,000 entries.

@@ -20,7 +20,7 @@ from deploy_nodes import (
     wait_for_voters,
     write,
 )
-from harness import expect, running, Quorate
+from harness import Quorate, expect, running
 from kube_apiserver import Api, api_server, name_of
 from sandbox import Network, Process, Spec, locate, output, probe
 

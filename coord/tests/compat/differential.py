@@ -15,7 +15,7 @@ from itertools import zip_longest
 from typing import Any
 
 from etcd_api import pb
-from harness import running, Etcd, Quorate
+from harness import Etcd, Quorate, running
 from random_requests import Requests, may_delete_and_put
 from recorded_server import FENCE_KEY, NO_WATCH, Failure, Server, show
 

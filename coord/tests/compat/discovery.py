@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from harness import expect, running, wait_until, Quorate, fetch, free_ports
+from harness import Quorate, expect, fetch, free_ports, running, wait_until
 
 
 class Nodes(Quorate):

@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc
 from etcd_api import pb, stubs
-from harness import TIMEOUT_SECONDS, expect, running, wait_until, Cluster, Quorate, ask
+from harness import TIMEOUT_SECONDS, Cluster, Quorate, ask, expect, running, wait_until
 
 OPTIONS = [("grpc.enable_http_proxy", 0)]
 

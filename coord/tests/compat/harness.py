@@ -24,11 +24,11 @@ PORTS = 10
 os.environ["ETCDCTL_API"] = "3"
 
 
-def wait_until(what: str, condition: Callable[[], object], pause: float = 0.05) -> float:
+def wait_until(what: str, condition: Callable[[], object], pause: float = 0.05, limit: int = TIMEOUT_SECONDS) -> float:
     """Returns the seconds that it waited."""
     began = time.monotonic()
     while not condition():
-        if time.monotonic() - began > TIMEOUT_SECONDS:
+        if time.monotonic() - began > limit:
             sys.exit(f"FAILED: timed out waiting until {what}")
         time.sleep(pause)
     return time.monotonic() - began

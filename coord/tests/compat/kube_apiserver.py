@@ -19,7 +19,15 @@ from contextlib import closing, contextmanager
 from typing import Any
 from urllib.parse import urlencode
 
-from harness import TIMEOUT_SECONDS, expect, running, wait_until, Cluster, Quorate, free_ports
+from harness import (
+    TIMEOUT_SECONDS,
+    Cluster,
+    Quorate,
+    expect,
+    free_ports,
+    running,
+    wait_until,
+)
 
 CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
 WIDGETS = "/apis/example.test/v1/namespaces/default/widgets"

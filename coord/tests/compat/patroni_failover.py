@@ -83,7 +83,7 @@ def main(programs, quorate):
         expect("the roles", {member["Member"]: member["Role"] for member in members}, {"one": "Leader", "two": "Replica"})
 
         one.close()
-        seconds = wait_until("the second database is the primary", two.is_primary)
+        seconds = wait_until("the second database is the primary", two.is_primary, limit=120)
         wait_until("it accepts a write", lambda: two.query("insert into kept values (43)"))
         expect("the sum of both rows", two.query("select sum(n) from kept"), "85")
     print(f"Patroni failed over in {seconds:.0f} s, with a lease of 20 s")

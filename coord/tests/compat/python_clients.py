@@ -8,7 +8,7 @@ import importlib
 import sys
 import threading
 
-from harness import TIMEOUT_SECONDS, Quorate, running, wait_until
+from harness import Quorate, running, wait_until
 
 
 def etcd3_transactions(client, key):
@@ -54,7 +54,7 @@ def etcd3_leases(client, key):
     kept = client.lease(2)
     client.put(kept_key, "", kept)
     client.put(short_key, "", client.lease(2))
-    wait_until("the other lease expires", lambda: kept.refresh() and deleted.is_set())
+    wait_until("the other lease expires", lambda: kept.refresh() and deleted.is_set(), limit=20)
     assert client.get(short_key) == (None, None)
     assert client.get(kept_key)[0] == b"" and kept.remaining_ttl >= 0 and list(kept.keys) == [kept_key.encode()]
     kept.revoke()
@@ -78,7 +78,7 @@ def check_etcd3(etcd3, port):
 
 async def check_aetcd(aetcd, port):
     key, child, leased = (f"{port}{suffix}".encode() for suffix in ("", "/child", "/leased"))
-    async with asyncio.timeout(TIMEOUT_SECONDS), aetcd.Client(host="127.0.0.1", port=port, timeout=10) as client:
+    async with asyncio.timeout(60), aetcd.Client(host="127.0.0.1", port=port, timeout=10) as client:
         await client.put(key, b"one")
         assert (await client.get(key)).value == b"one"
 

@@ -13,7 +13,7 @@ from contextlib import closing
 from typing import Any
 
 import redis
-from harness import expect, running, wait_until, ask
+from harness import ask, expect, running, wait_until
 from resp_servers import TIMEOUT_SECONDS, Connection, Streams
 
 

@@ -3,7 +3,7 @@
 import socket
 from typing import Any
 
-from harness import wait_until, Cluster, Quorate
+from harness import Cluster, Quorate, wait_until
 
 TIMEOUT_SECONDS = 120
 

@@ -15,7 +15,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from harness import TIMEOUT_SECONDS, wait_until, Quorate, ask, running
+from harness import TIMEOUT_SECONDS, Quorate, ask, running, wait_until
 
 NODES = range(3)
 SNAPSHOT_ENTRIES = 100

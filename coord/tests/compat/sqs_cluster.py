@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from harness import expect, running, wait_until, fetch
+from harness import expect, fetch, running, wait_until
 from sqs_harness import WithSqs, error_of
 
 TASKS = 90

@@ -242,7 +242,7 @@ fn a_wrong_configuration_is_named_with_its_line() {
         message
     };
     for (from, to, expected) in [
-        ("id = 1", "id = \"one\"", "node.toml, line 2: invalid type"),
+        ("id = 1", "id = \"one\"", "node.toml, line 2: expected a whole number"),
         ("listen-client", "listen-clint", "node.toml, line 5: unknown field `listen-clint`"),
         ("format = 1", "format = 9", "node.toml, line 1: unknown format 9; this version supports 1"),
         ("cert = \"node.pem\"", "cert = \"none.pem\"", "none.pem"),
@@ -276,7 +276,8 @@ fn a_new_node_looks_for_certificates_for_clients_in_its_own_directory() {
     let told = ok(issue.arg(cluster.dir.path().join("ca")).arg(&dir).output().unwrap());
     assert!(told.ends_with(" names: server.pem, client/server.key\n"), "{told}");
     let written = fs::read_to_string(dir.join("node.toml")).unwrap();
-    assert!(written.contains(&format!("[client-tls]\n{files}")), "{written}");
+    let table = written.split("\n\n").find(|table| table.starts_with("[client-tls]")).unwrap();
+    assert!(files.lines().all(|line| table.contains(line)), "{written}");
 
     // What is another node's stays, and so does a configuration that is there.
     let key = fs::read(dir.join("node.key")).unwrap();

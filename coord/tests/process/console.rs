@@ -76,7 +76,7 @@ async fn await_finding(port: u16, token: Option<&str>, level: &str, what: &str) 
 async fn every_file_is_served_under_a_strict_policy() {
     let cluster = Cluster::start(1).await;
     let port = cluster.nodes[0].port;
-    let assets = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/server/http/console/assets");
+    let assets = Path::new(env!("CARGO_MANIFEST_DIR")).join("server/src/http/console/assets");
     for directory in ["", "pages/"] {
         for entry in fs::read_dir(assets.join(directory)).unwrap() {
             let path = entry.unwrap().path();

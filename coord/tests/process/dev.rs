@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::{Process, free_ports, quorate, signal, status, until};
+use common::{CLUSTER, Cluster, Process, free_ports, quorate, signal, status, until};
 use tempfile::TempDir;
 
 const START: Duration = Duration::from_secs(30);
@@ -220,21 +220,40 @@ fn a_port_in_use_a_file_and_a_strange_directory_are_refused_in_one_line() {
     assert!(refused(dir.path(), &[]).contains("holds other files"));
 }
 
-#[test]
-fn a_store_that_is_damaged_is_refused_with_its_file() {
-    let dir = tempfile::tempdir().unwrap();
-    let port = free_ports(3);
-    let mut dev = Dev::start(dir.path(), port, &[]);
+/// Runs `dev` to write a key, and then damages the store of node 2.
+fn write_and_damage(dir: &Path, port: u16) {
+    let mut dev = Dev::start(dir, port, &[]);
     dev.table(3);
     dev.put("a", "b");
     dev.stop("INT");
     // The front of the file, where it says whose it is, is whole; the database behind it is not.
-    let store = dir.path().join("node-2/store/quorate.store");
+    let store = dir.join("node-2/store/quorate.store");
     let mut bytes = fs::read(&store).unwrap();
     let database = 16_384 + (1 << 20);
     let middle = usize::midpoint(database, bytes.len());
     bytes[database..middle].fill(0xA5);
     fs::write(&store, bytes).unwrap();
+}
+
+#[test]
+fn a_node_with_a_damaged_store_replaces_itself() {
+    let (dir, port) = (tempfile::tempdir().unwrap(), free_ports(3));
+    write_and_damage(dir.path(), port);
+    let mut dev = Dev::start(dir.path(), port, &[]);
+    let ids: Vec<String> = dev.table(3).into_iter().map(|row| row[0].clone()).collect();
+    assert_eq!(ids, ["1", "4", "3"]);
+    assert_eq!(dev.get("a"), "b\n");
+    dev.stop("INT");
+}
+
+#[tokio::test]
+async fn a_directory_of_format_1_resumes_and_refuses_a_damaged_store() {
+    let mut cluster = Cluster::manual(3).run(&[]).await;
+    cluster.nodes.iter_mut().for_each(|node| node.stop("TERM"));
+    let (dir, port) = (&cluster.dir, cluster.nodes[0].port);
+    let file = format!("format = 1\ncluster = \"{CLUSTER:016x}\"\nnodes = 3\nbase-port = {port}\n");
+    fs::write(dir.path().join("cluster.toml"), file).unwrap();
+    write_and_damage(dir.path(), port);
     let message = refused(dir.path(), &["--base-port", &port.to_string()]);
     assert!(
         message.contains("node 2 did not start") && message.contains("quorate.store is damaged"),

@@ -3,8 +3,8 @@
 use std::{
     collections::BTreeSet,
     convert::Infallible,
-    fs::{self, File},
-    process::{Child, Output},
+    fs,
+    process::Output,
     sync::{
         Arc,
         atomic::{AtomicU16, Ordering::Relaxed},
@@ -35,7 +35,7 @@ use tokio::{
 };
 use tonic::transport::{Channel, Endpoint};
 
-use crate::common::{Cluster, Node, Process, free_ports, quorate, quorate_with, signal, until};
+use crate::common::{Cluster, Node, Process, free_ports, quorate, quorate_with, until};
 
 const DEADLINE: Duration = Duration::from_secs(120);
 

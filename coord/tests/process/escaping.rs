@@ -37,7 +37,7 @@ async fn lists_and_errors_escape_names() {
 
 #[tokio::test]
 async fn logs_and_reports_escape_paths() {
-    let mut cluster = Cluster::make(1);
+    let mut cluster = Cluster::manual(1);
     let node = &mut cluster.nodes[0];
     let data = node.dir.join(NAME);
     fs::create_dir(&data).unwrap();

@@ -3,7 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Command, Output, Stdio},
+    process::{Command, Output},
     time::{Duration, SystemTime},
 };
 
@@ -19,9 +19,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio_stream::StreamExt as _;
 
-use crate::common::{
-    CLUSTER, Cluster, Process, channel, free_ports, quorate, signal, skipped, status, until,
-};
+use crate::common::{CLUSTER, Cluster, Process, channel, free_ports, quorate, skipped, status, until};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -425,7 +423,7 @@ async fn etcdctl_saves_a_restorable_snapshot_and_mirrors_keys_back_to_etcd() {
         assert_fails(&inspect(&saved), "Take another backup");
     }
 
-    let mut mirror = etcdctl(port, &format!("make-mirror 127.0.0.1:{}", etcd.port));
+    let mirror = etcdctl(port, &format!("make-mirror 127.0.0.1:{}", etcd.port));
     let _mirror = Process::spawn(mirror, old.dir.path(), "mirror");
     let contents = async |port| -> Vec<_> {
         range(port, 0).await.unwrap().1.into_iter().map(|kv| (kv.key, kv.value)).collect()

@@ -1,9 +1,9 @@
 //! `quorate queue`, `stream` and `access-key`, and queues and streams in metrics and backups.
 
 use std::{
-    fs::{self, File},
+    fs,
     path::{Path, PathBuf},
-    process::{Child, Output},
+    process::Output,
     time::Duration,
 };
 
@@ -14,7 +14,7 @@ use quorate_coord::client::{
 use serde_json::{Value, json};
 
 use crate::{
-    common::{Cluster, Process, quorate, quorate_with, signal, until},
+    common::{Cluster, Process, quorate, quorate_with, until},
     metrics::scrape,
 };
 

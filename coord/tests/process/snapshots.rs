@@ -3,7 +3,7 @@
 use crate::common;
 use crate::lost_state::orders;
 
-use std::{fs::OpenOptions, io::Write as _, time::Duration};
+use std::time::Duration;
 
 use common::{Cluster, Node, quorate, until};
 use quorate_coord::pb::etcdserverpb::{

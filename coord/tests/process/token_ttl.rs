@@ -1,6 +1,6 @@
 //! `auth-token-ttl`, as a flag and in `node.toml`.
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
 use quorate_coord::pb::etcdserverpb::{AuthenticateRequest, RangeRequest, auth_client::AuthClient};
 use tonic::{Code, Request};

@@ -33,7 +33,7 @@ impl FirstVote {
         Self { term: raft.term(), stagger: super::micros(stagger), deadline: None, finished: false }
     }
 
-    /// Returns when to poll again.
+    /// Returns when to poll again. Poll once before the first wait, and whenever a peer becomes reachable.
     #[must_use]
     pub const fn deadline(&self) -> Option<Instant> {
         self.deadline

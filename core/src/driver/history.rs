@@ -30,6 +30,20 @@ pub struct Position {
     checkpoint: u64,
 }
 
+impl Position {
+    /// Decodes a peer's position.
+    #[must_use]
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        Self::decode(bytes).ok()
+    }
+
+    /// Encodes it for the peers.
+    #[must_use]
+    pub fn to_bytes(self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
+}
+
 /// The state that a group started from: see [`Store::origin`](crate::Store::origin).
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 struct Origin {
@@ -56,7 +70,8 @@ struct Fence {
 /// 1. At each start, [`load`](History::load) it and [`begin`](History::begin) a run.
 /// 2. On each new connection, both nodes send their [`greeting`](History::greeting) and [`admit`](History::admit) the
 ///    other's. Step no message from a connection until that has succeeded.
-/// 3. To also detect a copy of a running node, take a [`checkpoint`](History::checkpoint) some seconds after a commit, and
+/// 3. Once an entry has committed, [`confirm`](History::confirm) it.
+/// 4. To also detect a copy of a running node, take a [`checkpoint`](History::checkpoint) some seconds after a commit, and
 ///    send the new [`position`](History::position) to the peers, which [`advance`](History::advance) to it.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct History {
@@ -109,7 +124,8 @@ impl History {
         self.encode_to_vec()
     }
 
-    /// Notes that this node has seen an entry commit, so that it refuses a peer with another [origin](Store::origin).
+    /// Notes that this node has seen an entry commit, so that a peer with another [origin](Store::origin) is fenced.
+    /// This change needs no write of its own.
     pub const fn confirm(&mut self) {
         self.confirmed = true;
     }

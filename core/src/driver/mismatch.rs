@@ -4,7 +4,8 @@ use crate::NodeId;
 
 /// A node's durable state is not what the cluster knows of it.
 ///
-/// The node that the error names stops. Once its store is [fenced](super::History::fence), later starts fail too.
+/// The node that the error names stops. Once its store is [fenced](super::History::fence), later starts fail too,
+/// with an error that contains this one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StateMismatch {

@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | [`Screen`] | Checks each message for signs of lost state, and withholds a joining node's vote | A wiped node can elect a leader that lacks committed entries |
 //! | [`History`] | Compares two nodes' runs when they connect | A wiped or rolled-back node votes again under its id |
-//! | [`SnapshotSchedule`] | Decides when to take a snapshot, and how much of the log to keep | |
+//! | [`SnapshotRules`] | Decides from a [`SnapshotSchedule`] when to take a snapshot, and how much of the log to keep | |
 //! | [`FirstVote`] | Starts the first election early | A new cluster waits for an election timeout |
 //! | [`DiskHealth`] | Detects a leader whose store has stalled | It stays the leader, if writes run on another thread |
 //!

@@ -81,7 +81,8 @@ impl Screen {
         self.commit_hint.take_due(now)
     }
 
-    /// On a leader, takes the report of a follower that has lost entries, with an index that it lacks.
+    /// On a leader, takes the report of a follower that has lost entries, with an index that it lacks. The
+    /// follower stops by itself, so this only informs the operator.
     pub fn take_regression(&mut self, raft: &Raft, now: Instant) -> Option<(StateMismatch, NodeId, Index)> {
         let (peer, missing) = self.regressions.take_due(now)?;
         Some((StateMismatch::Lost { node: peer, witness: raft.id() }, peer, missing))

@@ -43,7 +43,8 @@ impl Default for SnapshotRules {
 }
 
 impl SnapshotRules {
-    /// Returns when the next snapshot is due, if the log has grown enough for one.
+    /// Returns when the next snapshot is due, if the log has grown enough for one. The time is on the
+    /// clock that [`SnapshotSchedule::attempted`] is given, which may have any epoch.
     #[must_use]
     pub fn due_at(&self, log: &SnapshotSchedule) -> Option<Duration> {
         if !self.automatic {

@@ -60,5 +60,8 @@ fn a_wiped_member_is_stopped_by_the_leaders_next_heartbeat() {
     let recovered = Disk::default().recover(cluster.raft(3).membership().clone());
     let mut screen = Screen::new(NodeId(3), &recovered, Index(0));
     let passed = screen.filter(cluster.raft(3), cluster.now, from, heartbeat, |_, _| {});
-    assert_eq!(passed, Err(StateMismatch::Lost { node: NodeId(3), witness: NodeId(1) }));
+    assert!(
+        matches!(passed, Err(StateMismatch::Lost { node: NodeId(3), witness: NodeId(1), .. })),
+        "{passed:?}"
+    );
 }

@@ -1,4 +1,4 @@
-//! A member whose id the operator assigns. It has no node file, probes no peers, and never replaces itself.
+//! A member whose id the operator assigns. It writes no node file, probes no peers, and never replaces itself.
 
 use std::{
     fs::{self, File},

@@ -10,7 +10,6 @@ use crate::{
     host,
     request::pending::PendingRead,
     snapshot::{SnapshotEvent, Taken},
-    types::status::count,
 };
 
 /// The commands and reads that may run inline in one iteration, and the largest inline batch. More work than

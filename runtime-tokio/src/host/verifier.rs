@@ -12,7 +12,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use prost::Message as _;
 use quorate_core::{
     GroupId, NodeId, Store,
     driver::{History, Position, StateMismatch},
@@ -132,7 +131,7 @@ impl Verifier {
             history.position()
         });
         let position = position.await.ok()??;
-        let request = Bytes::from([&Kind::Checkpoint.head()[..], &position.encode_to_vec()].concat());
+        let request = Bytes::from([&Kind::Checkpoint.head()[..], &position.to_bytes()].concat());
         let host = self.host()?;
         let absent = host.groups.unreachable_among(peers.iter().copied());
         for peer in peers.into_iter().filter(|peer| !absent.contains(peer)) {
@@ -143,7 +142,7 @@ impl Verifier {
 
     /// Returns a future that records the checkpoint in `request`, or `None` if the request is something else.
     pub(crate) fn receive_checkpoint(&self, peer: NodeId, request: &[u8]) -> Option<BoxFuture<()>> {
-        let position = Position::decode(request.strip_prefix(&Kind::Checkpoint.head())?).ok()?;
+        let position = Position::from_bytes(request.strip_prefix(&Kind::Checkpoint.head())?)?;
         let this = self.clone();
         Some(Box::pin(async move {
             let _recorded = this.update(move |history| history.advance(peer, position)).await;

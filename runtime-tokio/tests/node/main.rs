@@ -18,6 +18,7 @@ mod own_storage;
 mod pause;
 mod quiescence;
 mod record;
+mod reexports;
 mod safeguards;
 mod sessions;
 mod single;

@@ -107,7 +107,7 @@ pub struct Bag {
 impl Bag {
     /// In an order that follows from the seed.
     #[must_use]
-    pub const fn new(seed: u64) -> Self {
+    pub fn new(seed: u64) -> Self {
         Self { kinds: Vec::new(), random: Random::new(seed) }
     }
 

@@ -57,3 +57,78 @@ pub(super) fn check_rejection(n: u64, rejected: &Rejected) -> Verdict {
         format!("rule {rule}: the core of node {n} rejects an input: {rejected}. {advice}"),
     ))
 }
+
+pub(super) fn reused_incarnation(n: u64, incarnation: u64) -> Broken {
+    let advice = "Call `Store::recover` at each start";
+    Broken("contract", format!("rule 7: node {n} starts twice as incarnation {incarnation}. {advice}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::{
+        Action, Config, Incarnation, Index, Membership, NodeId, Proposal, Recovered, Token,
+        recording::{Payloads, Recorded},
+    };
+
+    use super::*;
+    use crate::flight::{FlightError, replay};
+
+    /// Steps an input, and performs the writes and applies that follow.
+    fn drive(raft: &mut Recorded, input: Input) {
+        let _rejected = raft.step(Instant(1), input);
+        while let Some(action) = raft.poll() {
+            match action {
+                Action::Write(write) => drive(raft, Input::Persisted(write.into_receipt())),
+                Action::Apply(apply) => drive(raft, Input::Applied { up_to: apply.last() }),
+                _ => {}
+            }
+        }
+    }
+
+    fn propose() -> Input {
+        Input::Propose(Proposal::one(Token(1), b"word"))
+    }
+
+    /// Records each start of node 1 from an empty store, and returns the breach that the replay finds.
+    fn breach(voters: u64, starts: u64, driver: impl Fn(&mut Recorded)) -> Option<String> {
+        let dir = tempfile::tempdir().unwrap();
+        for unix_us in 0..starts {
+            let recovered = Recovered::fresh(Incarnation(1), Membership::of_voters((1..=voters).map(NodeId)));
+            let config = Config::new(NodeId(1));
+            let mut raft = Recorded::new(config, recovered, Instant(0), unix_us, Payloads::Kept).unwrap();
+            let head = raft.take_bytes();
+            drive(&mut raft, Input::Tick);
+            drive(&mut raft, propose());
+            driver(&mut raft);
+            std::fs::write(dir.path().join(format!("{unix_us}.flight")), [head, raft.finish()].concat())
+                .unwrap();
+        }
+        match replay(&[dir.path().to_owned()]) {
+            Ok(_) => None,
+            Err(FlightError::Violated(found)) => found.what.split(':').next().map(str::to_owned),
+            Err(error) => panic!("{error}"),
+        }
+    }
+
+    #[test]
+    fn a_correct_driver_passes() {
+        assert_eq!(breach(1, 1, |raft| assert_eq!(raft.commit(), Index(2))), None);
+    }
+
+    #[test]
+    fn each_breach_is_named_by_its_rule() {
+        let never_ticks = |raft: &mut Recorded| {
+            for second in 1..20 {
+                raft.step(Instant(second * 1_000_000), Input::Reachable { peer: NodeId(2) }).unwrap();
+            }
+        };
+        assert_eq!(breach(3, 1, never_ticks).unwrap(), "rule 1");
+        assert_eq!(breach(1, 1, |raft| raft.step(Instant(0), Input::Tick).unwrap()).unwrap(), "rule 1");
+        assert_eq!(breach(1, 1, |raft| drive(raft, Input::Applied { up_to: Index(1) })).unwrap(), "rule 4");
+        assert_eq!(breach(1, 2, |_| {}).unwrap(), "rule 7");
+        assert_eq!(breach(1, 1, |raft| drive(raft, Input::Applied { up_to: Index(3) })).unwrap(), "rule 12");
+        let reuses_a_token =
+            |raft: &mut Recorded| (0..2).for_each(|_| raft.step(Instant(1), propose()).unwrap());
+        assert_eq!(breach(1, 1, reuses_a_token).unwrap(), "rule 14");
+    }
+}

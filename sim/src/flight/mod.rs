@@ -43,7 +43,7 @@
 //! | 4, 12 | The applied index decreases, or exceeds what the core has handed out |
 //! | 6 | A receipt is out of order, or one before it was dropped. A write that was not durable shows as D3 |
 //! | 7 | A start does not have a new incarnation |
-//! | 10 | Loaded entries are not those of the log |
+//! | 10 | Loaded entries are not the requested ones. A wrong payload shows as S4 |
 //! | 14 | A token is used while its earlier request is pending |
 //!
 //! It does not show what the driver did with an action, such as the entries that it applied.
@@ -91,7 +91,7 @@ use quorate_core::{
     recording::{Ended, Payloads},
 };
 
-use crate::{Trace, report::observer::Observer};
+use crate::{Trace, check::violation::Broken, report::observer::Observer};
 
 pub use command::{FlightArgs, main};
 pub use error::{FlightError, FlightViolation};
@@ -251,7 +251,14 @@ fn sort(segments: Vec<Segment>) -> Result<Sorted, FlightError> {
         epoch = epoch.min(head.unix_us);
         let (node, life, number) = (head.node, head.incarnation, head.segment);
         let file = segment.file.display().to_string();
-        if nodes.entry(node.0).or_default().insert((life.0, number), segment).is_some() {
+        let known = nodes.entry(node.0).or_default();
+        if number == 0 && known.get(&(life.0, 0)).is_some_and(|other| other.head.unix_us != head.unix_us) {
+            let Broken(invariant, what) = contract::reused_incarnation(node.0, life.0);
+            let (node, incarnation, file) = (node.0, life.0, segment.file);
+            let found = FlightViolation { invariant, node, incarnation, step: 0, at: 0, file, note: 1, what };
+            return Err(FlightError::Violated(Box::new(found)));
+        }
+        if known.insert((life.0, number), segment).is_some() {
             return Err(unrelated(format!(
                 "{file}: duplicate of segment {number} of incarnation {life} of node {node}"
             )));

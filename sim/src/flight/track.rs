@@ -194,13 +194,8 @@ impl Track {
     }
 
     fn is_later(&self, incarnation: u64) -> Verdict {
-        let (n, last) = (self.node, self.totals.incarnation);
-        ensure!(
-            incarnation > last,
-            "contract",
-            "rule 7: node {n} starts as incarnation {incarnation} after incarnation {last}. Call `Store::recover` at each start"
-        );
-        Ok(())
+        let is_later = incarnation > self.totals.incarnation;
+        if is_later { Ok(()) } else { Err(contract::reused_incarnation(self.node, incarnation)) }
     }
 
     /// Checks that the core state at the start of a consecutive segment equals the replayed state.

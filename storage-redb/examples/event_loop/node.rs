@@ -30,6 +30,7 @@ use crate::{
 };
 
 const MAX_EVENTS: usize = 256;
+const HEARTBEAT: Duration = Duration::from_millis(100);
 
 /// What other threads send to the event loop. It rejects a request by dropping the reply channel.
 pub(crate) enum Event {
@@ -91,10 +92,12 @@ impl Node {
         }
         let screen = Screen::new(id, &recovered, store.commit_hint(GROUP));
         let schedule = SnapshotSchedule::new(recovered.base.index, recovered.applied, 0, recovered.applied);
-        let (election_timeout, heartbeat_interval) = (Duration::from_millis(500), Duration::from_millis(100));
-        let config = Config { election_timeout, heartbeat_interval, ..Config::new(id) };
+        let config =
+            Config { election_timeout: 5 * HEARTBEAT, heartbeat_interval: HEARTBEAT, ..Config::new(id) };
         let unix_us = u64::try_from(UNIX_EPOCH.elapsed()?.as_micros())?;
-        let raft = Recorded::new(config, recovered, Instant(0), unix_us, Payloads::Kept)?;
+        let mut raft = Recorded::new(config, recovered, Instant(0), unix_us, Payloads::Kept)?;
+        let mut recording = File::create_new(dir.join(format!("{unix_us}.flight")))?;
+        recording.write_all(&raft.take_bytes())?;
 
         let (events, inbox) = sync_channel(MAX_EVENTS);
         net::listen(addresses[&id], events.clone(), store.snapshots())?;
@@ -103,9 +106,9 @@ impl Node {
             (to, (dialer.clone(), dialer.spawn_sender()))
         };
         Ok(Self {
-            first_vote: FirstVote::new(&raft, heartbeat_interval),
+            first_vote: FirstVote::new(&raft, HEARTBEAT),
             raft,
-            recording: File::create_new(dir.join(format!("{unix_us}.flight")))?,
+            recording,
             store,
             machine,
             history,
@@ -129,23 +132,27 @@ impl Node {
     }
 
     fn turn(&mut self) -> Result<()> {
-        let wake_at = self.first_vote.deadline().map_or(self.deadline(), |at| at.min(self.deadline()));
-        let first = self.inbox.recv_timeout(Duration::from_micros(wake_at.since(self.now()))).ok();
-        // Handle waiting messages before timers, so that a pause does not depose a live leader.
-        let events: Vec<_> = first.into_iter().chain(self.inbox.try_iter().take(MAX_EVENTS)).collect();
-        for event in events {
-            self.handle(event)?;
-            self.perform_actions()?;
-        }
-        if self.deadline() <= self.now() {
-            self.step(Input::Tick)?;
-            self.store.settle()?;
-        }
         // This transport does not know which peers are up.
         if self.first_vote.poll(&self.raft, self.now(), |_| true) {
             let _rejected = self.step(Input::Campaign);
         }
-        self.perform_actions()
+        self.perform_actions()?;
+
+        let wake_at = self.first_vote.deadline().map_or(self.deadline(), |at| at.min(self.deadline()));
+        let mut next = self.inbox.recv_timeout(Duration::from_micros(wake_at.since(self.now()))).ok();
+        // Handle waiting messages before timers, so that a pause does not depose a live leader.
+        let woken = Clock::now();
+        while let Some(event) = next {
+            self.handle(event)?;
+            self.perform_actions()?;
+            next = if woken.elapsed() < HEARTBEAT { self.inbox.try_recv().ok() } else { None };
+        }
+        if self.deadline() <= self.now() {
+            self.step(Input::Tick)?;
+            self.perform_actions()?;
+            self.store.settle()?;
+        }
+        Ok(())
     }
 
     fn now(&self) -> Instant {
@@ -279,6 +286,7 @@ impl Node {
             }
         }
         self.machine.flush()?;
+        self.history.confirm();
         self.step(Input::Applied { up_to: apply.last() })?;
         self.schedule.submitted(apply.last(), apply.entries.iter().map(Run::bytes).sum::<usize>() as u64);
         self.schedule.applied(apply.last());

@@ -3,9 +3,12 @@
 use std::{
     env,
     fs::{self, File},
+    io,
     net::{Ipv4Addr, TcpListener},
     path::Path,
     process::{self, Child, Command, Stdio},
+    thread,
+    time::{Duration, Instant},
 };
 
 fn example(nodes: &str, args: &[&str]) -> Command {
@@ -100,20 +103,34 @@ fn a_wiped_node_is_refused_also_at_its_next_start() {
     let (dir, addresses) = (tempfile::tempdir().unwrap(), free_addresses());
     let nodes = addresses.join(",");
     let store = |id| dir.path().join(id).to_str().unwrap().to_owned();
-    let [_one, _two, three] = ["1", "2", "3"].map(|id| {
+    let start =
+        |id| Process(example(&nodes, &["run", id, &store(id)]).stdout(Stdio::null()).spawn().unwrap());
+    for id in ["1", "2", "3"] {
         output(&nodes, &["init", id, &store(id)]);
-        Process(example(&nodes, &["run", id, &store(id)]).stdout(Stdio::null()).spawn().unwrap())
+    }
+    // Each of the others forms a quorum with node 3, so both have met it.
+    let three = start("3");
+    let [_, session] = ["1", "2"].map(|id| {
+        let _other = start(id);
+        output(&nodes, &["register"])
     });
-    let session = output(&nodes, &["register"]);
-    assert_eq!(output(&addresses[2], &["read"]), "0", "node 3 has met a leader");
     drop(three);
     fs::remove_dir_all(store("3")).unwrap();
     output(&nodes, &["init", "3", &store("3")]);
 
+    // A new leader does not know what node 3 had acknowledged, so only the history shows the loss.
+    let _others = ["1", "2"].map(start);
     // At the second start it has no peers to tell it.
     for nodes in [&nodes, &free_addresses().join(",")] {
-        let run = example(nodes, &["run", "3", &store("3")]).output().unwrap();
-        assert!(String::from_utf8_lossy(&run.stderr).contains("node 3 has lost state"), "{run:?}");
+        let mut run =
+            Process(example(nodes, &["run", "3", &store("3")]).stderr(Stdio::piped()).spawn().unwrap());
+        let started = Instant::now();
+        while run.0.try_wait().unwrap().is_none() {
+            assert!(started.elapsed() < Duration::from_secs(60), "the wiped node keeps running");
+            thread::sleep(Duration::from_millis(10));
+        }
+        let errors = io::read_to_string(run.0.stderr.take().unwrap()).unwrap();
+        assert!(errors.contains("node 3 has lost state"), "{errors}");
     }
     assert_eq!(output(&nodes, &["add", &session, "1", "7"]), "7");
 }

@@ -33,7 +33,7 @@ Nodes authenticate each other with certificates. Anyone who has the CA's key
 (ca.key) can impersonate any node, so do not store it on the nodes. Issued
 certificates are valid for ten years. Any other CA also works, if it issues
 certificates for node-ID.CLUSTER.quorate.internal that allow both server and
-client authentication. `quorate dev` creates a CA in DATA/ca.
+client authentication.
 
 Examples:
   quorate ca new ca --cluster 00c0ffee00c0ffee
@@ -214,7 +214,10 @@ fn failed(error: &PkiError) -> Failure {
 
 /// Reads the file of `--like`.
 fn read_model(like: &Path) -> Result<Settings> {
-    let model = Sources::from_file(like)?.settings()?;
+    let mut sources = Sources::from_file(like)?;
+    // The new node has a directory of its own, and the model may get its own from a flag.
+    sources.add_flag("data", "store");
+    let model = sources.settings()?;
     if model.id.is_none() {
         let advice = "to add a node to such a cluster, just start it with its address and the peers";
         return Err(Failure::new(format!("{} has no `id`: {advice}", like.display())));
@@ -267,6 +270,7 @@ fn configure(
     };
     let members = members.into_iter().map(entry).collect::<Result<Vec<Table>>>()?;
     let (id, listen_peer) = (number(id)?, listen(peer)?.to_string());
+    config.extend(model.cluster.map(|cluster| ("cluster".to_owned(), cluster_id::show(cluster).into())));
     config.extend(toml! {
         id = id
         data = "store"

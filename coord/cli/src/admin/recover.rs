@@ -151,7 +151,7 @@ fn print_result(dir: &Path, forced: &Forced, json: bool, is_application: bool) -
     client::print(
         format!(
             "{next}\n\
-             If it runs with --id or --config, instead:\n\
+             If it runs with an id, instead:\n\
              - in its configuration: set cluster = \"{cluster}\" and keep only node {node} in [[members]]; remove [tls], which a \
              node without peers doesn't need, or issue certificates for the new cluster\n\
              - start it, without --bootstrap: quorate serve --config …, or\n  \

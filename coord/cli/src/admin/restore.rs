@@ -89,7 +89,9 @@ pub(crate) struct Args {
 /// All of `serve`'s flags are accepted, but only these have an effect.
 fn hide_unused(flag: clap::Arg) -> clap::Arg {
     let is_setting = Setting::ALL.iter().any(|setting| flag.get_id() == setting.field);
-    let is_used = ["data", "id", "cluster", "peer"].iter().any(|field| flag.get_id() == field);
+    let is_used = ["data", "id", "cluster", "peer", "listen_peer", "ca", "cert", "key"]
+        .iter()
+        .any(|field| flag.get_id() == field);
     flag.hide(is_setting && !is_used)
 }
 

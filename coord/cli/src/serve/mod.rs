@@ -13,7 +13,7 @@ use quorate_coord_server::node::{
 };
 use tracing::warn;
 
-use crate::{Result, admin::etcd::refuse_data_dir};
+use crate::{Result, admin::etcd::refuse_data_dir, failure::Context as _};
 use otel::Otel;
 
 pub(crate) use flags::SettingFlags;
@@ -111,8 +111,10 @@ impl Args {
         settings.launch.supervised = self.supervised;
         settings.launch.first_start =
             self.bootstrap.then_some(FirstStart::Bootstrap).or(self.join.then_some(FirstStart::Join));
-        settings.validate()?;
-        Ok(settings)
+        match (settings.validate(), &self.flags.config) {
+            (Err(error), Some(file)) if error.exit_code == 1 => Err(error).context(file.display()),
+            (checked, _) => Ok(checked.map(|()| settings)?),
+        }
     }
 }
 

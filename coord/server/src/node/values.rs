@@ -1,7 +1,13 @@
 //! Parsers for the values of flags, environment variables and settings.
 #![allow(clippy::missing_errors_doc, reason = "each error says what was expected")]
 
-use std::{net::SocketAddr, num::ParseIntError, str::FromStr, time::Duration};
+use std::{
+    net::SocketAddr,
+    num::ParseIntError,
+    path::{Path, PathBuf},
+    str::FromStr,
+    time::Duration,
+};
 
 use quorate_coord_api::support::{endpoint::Parts, input};
 use quorate_transport_quic::PeerAddress;
@@ -10,6 +16,20 @@ use super::settings::{LogFormat, MAX_THREADS};
 
 pub(super) fn text(text: &str) -> Result<String, String> {
     Some(input::trim(text).to_owned()).filter(|text| !text.is_empty()).ok_or_else(|| "it is empty".to_owned())
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "every parser has this signature")]
+pub(super) fn exact(text: &str) -> Result<String, String> {
+    Ok(text.to_owned())
+}
+
+/// Drops whitespace around a path if only the rest exists, as after an environment file with CRLF line endings.
+#[must_use]
+pub fn existing_file(path: PathBuf) -> PathBuf {
+    match path.to_str().map(input::trim).map(Path::new) {
+        Some(trimmed) if !path.exists() && trimmed.exists() => trimmed.to_owned(),
+        _ => path,
+    }
 }
 
 pub(super) fn number<T: FromStr<Err = ParseIntError>>(text: &str) -> Result<T, String> {

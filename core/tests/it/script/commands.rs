@@ -237,7 +237,7 @@ impl Session {
                 let (id, peer) = (world.running(args.number()?)?, NodeId(args.number()?));
                 world.tell(id, Input::Reachable { peer });
             }
-            "storage-fails" => world.tell(world.running(args.number()?), Input::StorageFailed),
+            "storage-fails" => world.tell(world.running(args.number()?)?, Input::StorageFailed),
             "compact" => {
                 let (keep, id) = (args.named_number("keep")?.unwrap_or(0), world.running(args.number()?)?);
                 let snapshot = args.named_number("at")?.map_or_else(|| world.node(id).take_snapshot(), Index);

@@ -206,9 +206,14 @@ const EXPLAINED: &[Explained] = &[
          happens, what is each node waiting for?",
     ),
     explained(
+        "fence",
+        "Only a node that has lost durable state is refused or stopped for it.",
+        "Compare the message at the cursor with what its receiver has acknowledged and knows to be committed.",
+    ),
+    explained(
         "contract",
-        "The core follows its contract with the driver: it accepts valid inputs, and a rejection changes \
-         nothing.",
+        "The core and its driver follow their contract: the driver steps valid inputs, the core accepts them, \
+         and a rejection changes nothing.",
         "Check the input and the actions of the step at the cursor.",
     ),
     explained(

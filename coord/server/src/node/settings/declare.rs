@@ -1,11 +1,10 @@
 //! The macro that declares the settings, and what a declaration holds.
 
-use std::{
-    ffi::OsStr,
-    path::{Path, PathBuf},
-};
+use std::{ffi::OsStr, path::PathBuf};
 
 use quorate_coord_api::support::input;
+
+use crate::node::values;
 
 /// The description of one setting.
 #[derive(Debug)]
@@ -30,6 +29,8 @@ pub struct Setting {
     pub(super) needs: &'static [&'static str],
     /// The fields that must not be.
     pub(super) excludes: &'static [&'static str],
+    /// The exit code if its flag or variable is invalid. For a few settings, released versions use 1.
+    pub(super) exit_code: u8,
 }
 
 /// The form of a setting's value, with its placeholder in the help.
@@ -57,6 +58,7 @@ impl Setting {
         variable: "",
         needs: &[],
         excludes: &[],
+        exit_code: 2,
     };
 
     /// Returns the setting of a field.
@@ -123,14 +125,26 @@ pub(super) const fn switch() -> Form<bool> {
     Form { kind: Kind::Switch, parser: Parser::Text(parse) }
 }
 
-/// Whitespace around a path is dropped if only the rest exists, as after an environment file with CRLF line endings.
-pub(super) const fn path(name: &'static str) -> Form<PathBuf> {
-    let parse = |value: &OsStr| match value.to_str().map(input::trim).map(Path::new) {
-        _ if value.is_empty() => Err("the path is empty".to_owned()),
-        Some(trimmed) if !Path::new(value).exists() && trimmed.exists() => Ok(trimmed.to_owned()),
-        _ => Ok(value.into()),
+pub(super) const fn dir() -> Form<PathBuf> {
+    let parse =
+        |value: &OsStr| if value.is_empty() { Err("the path is empty".to_owned()) } else { Ok(value.into()) };
+    Form { kind: Kind::Path("DIR"), parser: Parser::Raw(parse) }
+}
+
+/// A file to read.
+pub(super) const fn input_file() -> Form<PathBuf> {
+    let parse = |value: &OsStr| {
+        if is_pem(value) {
+            return Err("expected the path of a PEM file, not its contents".to_owned());
+        }
+        dir().parse(value).map(values::existing_file)
     };
-    Form { kind: Kind::Path(name), parser: Parser::Raw(parse) }
+    Form { kind: Kind::Path("FILE"), parser: Parser::Raw(parse) }
+}
+
+/// Returns whether a value may contain a private key, which no error must repeat.
+pub(super) fn is_pem(value: &OsStr) -> bool {
+    value.to_string_lossy().contains("-----BEGIN")
 }
 
 /// Defines `Settings` and `Setting::ALL`. A declaration is `field: Type = "default", form, option = value;`, where the

@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 use toml::de::{DeTable, DeValue};
 
 use super::{
-    Kind, Member, Setting,
+    Kind, Member, SECRET_VARIABLE, Setting,
     sources::{Source, Value},
 };
 use crate::{
@@ -18,6 +18,9 @@ use crate::{
 
 /// The format that this release reads.
 const FORMAT: u32 = 1;
+
+/// The tables that turn a feature on, each with a key that it needs. If one is empty, the feature would stay off.
+const REQUIRED: [(&str, &str); 3] = [("tls", "ca"), ("client-tls", "cert"), ("auto-compaction", "retention")];
 
 type Values = BTreeMap<&'static str, Value>;
 
@@ -83,7 +86,19 @@ impl Reader<'_> {
                     );
                 }
                 (None, DeValue::Table(table)) if keys_in(&inner).next().is_some() => {
+                    if let Some((_, first)) =
+                        REQUIRED.iter().find(|(name, _)| *name == key && table.is_empty())
+                    {
+                        return Err(text_file::describe(self.text, at, &format!("missing field `{first}`")));
+                    }
                     self.table(&inner, table)?;
+                }
+                // Other errors quote the line.
+                (None, _) if key.to_ascii_lowercase().ends_with("secret") => {
+                    let (number, _) = text_file::line_of(self.text, name.span().start);
+                    return Err(format!(
+                        "line {number}: unknown field `{key}`: use `secret-file` or {SECRET_VARIABLE}"
+                    ));
                 }
                 (None, _) => {
                     return Err(text_file::describe(self.text, name.span().start, &unknown(prefix, &key)));

@@ -23,7 +23,7 @@ use quorate::cluster::FirstStart;
 
 use super::{ListenUrl, cluster_id, values};
 use crate::TlsPolicy;
-use declare::{list, one, path, settings, switch};
+use declare::{dir, input_file, list, one, settings, switch};
 
 pub use declare::{Kind, Setting};
 pub(super) use derived::{Certificates, Trust};
@@ -63,11 +63,11 @@ pub struct Launch {
 settings! {
     "Node" {
         /// Data directory
-        data: PathBuf, path("DIR");
+        data: PathBuf, dir();
         /// Name in the member list
-        name: Option<String>, one("NAME", values::text);
+        name: Option<String>, one("NAME", values::exact);
         /// Worker threads for clients and peers [default: one per core]
-        threads: Option<u16>, one("COUNT", values::threads);
+        threads: Option<u16>, one("COUNT", values::threads), exit_code = 1;
         /// Exit code of a node that was removed from the cluster, so that a supervisor can leave it stopped
         removed_exit_code: u8 = "1", one("CODE", values::number::<u8>);
     }
@@ -79,13 +79,13 @@ settings! {
         /// Listen address for peers (UDP) [default: the advertised port; with an id, 127.0.0.1:2380]
         listen_peer: Option<SocketAddr>, one("IP:PORT", values::listen_address);
         /// File with the cluster's secret, in place of `QUORATE_SECRET`
-        secret_file: Option<PathBuf>, path("FILE"), needs = &["advertise"];
+        secret_file: Option<PathBuf>, input_file(), needs = &["advertise"];
         /// CA certificate of the peers (PEM), in place of a secret
-        ca: Option<PathBuf>, path("FILE"), key = "tls.ca", variable = "QUORATE_PEER_CA", needs = &["cert"];
+        ca: Option<PathBuf>, input_file(), key = "tls.ca", variable = "QUORATE_PEER_CA", needs = &["cert"];
         /// Peer certificate of this node (PEM)
-        cert: Option<PathBuf>, path("FILE"), key = "tls.cert", variable = "QUORATE_PEER_CERT", needs = &["key"];
+        cert: Option<PathBuf>, input_file(), key = "tls.cert", variable = "QUORATE_PEER_CERT", needs = &["key"];
         /// Private key of the peer certificate (PEM)
-        key: Option<PathBuf>, path("FILE"), key = "tls.key", variable = "QUORATE_PEER_KEY", needs = &["ca"];
+        key: Option<PathBuf>, input_file(), key = "tls.key", variable = "QUORATE_PEER_KEY", needs = &["ca"];
         /// Time without a leader before an election, in milliseconds or with a unit
         election_timeout: Duration = "1000", one("MS", values::milliseconds);
         /// Time between a leader's heartbeats [default: a fifth of the election timeout]
@@ -113,11 +113,11 @@ settings! {
         /// Further host names under which browsers may use the listeners without TLS or authentication; * for any
         allowed_hosts: Vec<String>, list("A,B,C", values::hosts);
         /// Serve clients over TLS with this certificate (PEM)
-        client_tls_cert: Option<PathBuf>, path("FILE"), key = "client-tls.cert", needs = &["client_tls_key"];
+        client_tls_cert: Option<PathBuf>, input_file(), key = "client-tls.cert", needs = &["client_tls_key"];
         /// Private key of that certificate (PEM)
-        client_tls_key: Option<PathBuf>, path("FILE"), key = "client-tls.key", needs = &["client_tls_cert"];
+        client_tls_key: Option<PathBuf>, input_file(), key = "client-tls.key", needs = &["client_tls_cert"];
         /// Require client certificates from one of these CAs (PEM)
-        client_tls_ca: Option<PathBuf>, path("FILE"), key = "client-tls.ca", needs = &["client_tls_cert"];
+        client_tls_ca: Option<PathBuf>, input_file(), key = "client-tls.ca", needs = &["client_tls_cert"];
         /// Time until an unused auth token expires; 0 selects the default
         auth_token_ttl: u64 = "300", one("SECONDS", values::number::<u64>);
         /// Time between progress notifications for idle watches that request them; at least 100ms
@@ -152,9 +152,10 @@ settings! {
         quota_backend_bytes: i64 = "2147483648", one("BYTES", values::number::<i64>);
         /// What the retention counts: periodic or revision
         auto_compaction_mode: String = "periodic", one("MODE", values::text), key = "auto-compaction.mode",
-            needs = &["auto_compaction_retention"];
+            needs = &["auto_compaction_retention"], exit_code = 1;
         /// History to keep: a duration, or a number of hours or revisions; 0 keeps all [default: 1h; with an id, 0]
-        auto_compaction_retention: Option<String>, one("RETENTION", values::text), key = "auto-compaction.retention";
+        auto_compaction_retention: Option<String>, one("RETENTION", values::text), key = "auto-compaction.retention",
+            exit_code = 1;
         /// Take a snapshot after this many log entries; 0 disables automatic snapshots
         snapshot_entries: u64 = "100000", one("COUNT", values::number::<u64>), key = "snapshots.entries";
         /// Also take a snapshot after this many bytes of log entries
@@ -167,7 +168,7 @@ settings! {
     }
     "Backups" {
         /// Write backups to this directory periodically
-        backup_dir: Option<PathBuf>, path("DIR");
+        backup_dir: Option<PathBuf>, dir();
         /// Time between backups, such as 30m or 6h
         backup_interval: Duration = "1h", one("TIME", values::backup_interval), needs = &["backup_dir"];
         /// Number of this node's backups to keep
@@ -187,7 +188,7 @@ settings! {
         /// How long DNS keeps answering after the node has lost contact with a quorum
         dns_max_stale: u64 = "3600", one("SECONDS", values::number::<u64>);
         /// Prefix of the keys that hold service instances
-        service_prefix: String = "services/", one("PREFIX", values::text);
+        service_prefix: String = "services/", one("PREFIX", values::exact);
     }
     "Monitoring" {
         /// Serve Prometheus metrics at this address; the flag alone means 127.0.0.1:2381
@@ -199,7 +200,7 @@ settings! {
         /// Export spans to this OpenTelemetry collector (OTLP over gRPC)
         otlp: Option<String>, one("URL", values::text);
         /// Record all inputs of the Raft core in this directory, for `quorate-sim flight`
-        record: Option<PathBuf>, path("DIR");
+        record: Option<PathBuf>, dir();
         /// Maximum size of the recording; the oldest data is dropped first
         record_bytes: u64 = "67108864", one("BYTES", values::record_bytes), needs = &["record"];
         /// Record only the length of client data, not its contents

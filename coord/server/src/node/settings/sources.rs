@@ -8,7 +8,11 @@ use std::{
 
 use quorate_coord_api::support::input;
 
-use super::{DEFAULT_PEER, Member, Setting, Settings, declare::Form, file};
+use super::{
+    DEFAULT_PEER, Member, Setting, Settings,
+    declare::{Form, is_pem},
+    file,
+};
 use crate::node::{Error, Result};
 
 /// Settings of which a stronger source's hides a weaker source's.
@@ -141,10 +145,12 @@ impl Sources {
             _ => form.parse(text),
         };
         parsed.map(Some).map_err(|why| {
-            source.error(match source {
+            let error = source.error(match source {
+                _ if is_pem(text) => format!("invalid value for {}: {why}", source.name(setting)),
                 Source::File { line, .. } => format!("{why} (at `{line}`)"),
                 _ => format!("invalid value '{}' for {}: {why}", text.display(), source.name(setting)),
-            })
+            });
+            Error { exit_code: error.exit_code.min(setting.exit_code), ..error }
         })
     }
 
@@ -170,14 +176,14 @@ impl Sources {
             let why = "[[members]] needs `id`; without one, use `advertise` and `peers`";
             return self.members.as_ref().map_or(Ok(Vec::new()), |_| Err(self.in_file(why, 1)));
         };
-        let mut members = self.members.clone().filter(|_| settings.peer.is_empty()).unwrap_or_else(|| {
-            let mut all = settings.peer.clone();
-            if all.iter().all(|(other, _)| *other != id) {
-                all.push((id, settings.listen_peer.unwrap_or(DEFAULT_PEER).to_string()));
+        let mut members = match &self.members {
+            Some(members) if settings.peer.is_empty() => members.clone(),
+            None if settings.peer.is_empty() && matches!(self.values["id"].source, Source::File { .. }) => {
+                let why = "missing field `members`: list each initial member, including this node, under [[members]]";
+                return Err(self.in_file(why, 1));
             }
-            all.sort_by_key(|(id, _)| *id);
-            all.into_iter().map(|(id, peer)| Member { id, peer, client: None }).collect()
-        });
+            _ => self.members_from_flags(id, settings),
+        };
         for (id, url) in &settings.client_url {
             let member = members.iter_mut().find(|member| member.id == *id);
             let member =
@@ -185,6 +191,22 @@ impl Sources {
             member.client = Some(url.clone());
         }
         Ok(members)
+    }
+
+    /// Returns the members of `--peer`, and this node as the file or its listener describes it.
+    fn members_from_flags(&self, id: u64, settings: &Settings) -> Vec<Member> {
+        let member = |(id, peer)| Member { id, peer, client: None };
+        let mut all: Vec<Member> = settings.peer.iter().cloned().map(member).collect();
+        if all.iter().all(|other| other.id != id) {
+            let listed = self.members.iter().flatten().find(|own| own.id == id).cloned();
+            all.push(
+                listed.unwrap_or_else(|| {
+                    member((id, settings.listen_peer.unwrap_or(DEFAULT_PEER).to_string()))
+                }),
+            );
+        }
+        all.sort_by_key(|member| member.id);
+        all
     }
 
     /// Returns an error that names the file. Without one, it has `exit_code`.

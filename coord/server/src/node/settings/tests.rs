@@ -159,6 +159,11 @@ fn peers_and_timers_are_read() {
     let settings =
         flags("--data d --advertise a:1 --secret-file s --election-timeout 2s --heartbeat-interval 50");
     assert_eq!(settings.trust(), Some(Trust::SecretFile("s".into())));
+    let launch = Launch { has_secret_variable: true, ..Launch::default() };
+    assert_eq!(
+        Settings { launch, secret_file: None, ..settings.clone() }.trust(),
+        Some(Trust::SecretVariable)
+    );
     let timers = [Some(settings.election_timeout), settings.heartbeat_interval];
     assert_eq!(timers, [2000, 50].map(|ms| Some(Duration::from_millis(ms))));
 }
@@ -222,6 +227,7 @@ fn missing_and_invalid_flags_and_variables_are_reported() {
         (&format!("{MANUAL} --peer 2=a"), 2, "is not the address of a peer"),
         (&format!("{MANUAL} --client-url 7=a:1"), 1, "no --peer has this id"),
         (&format!("{MANUAL} --peer 2=a:1,2=b:1 {TLS}"), 1, "members: node 2 is listed twice"),
+        ("--data d --threads 0", 1, "threads must be from 1 to 1024"),
         ("--id 0 --cluster 00c0ffee00c0ffee --data d", 2, "node ids start at 1"),
         ("--id 1 --cluster c0ffee --data d", 2, "is not a cluster id"),
     ] {
@@ -231,8 +237,27 @@ fn missing_and_invalid_flags_and_variables_are_reported() {
 }
 
 #[test]
+fn errors_do_not_repeat_secrets() {
+    for (file, line, advice) in [
+        ("secret = \"hush\"", "", "use `secret-file`"),
+        ("[tls]\nkey = \"-----BEGIN hush\"", "", "not its contents"),
+        ("", "--data d QUORATE_PEER_KEY=-----BEGINhush", "not its contents"),
+    ] {
+        let error = read(file, line).unwrap_err().message;
+        assert!(error.contains(advice) && !error.contains("hush"), "{error}");
+    }
+}
+
+#[test]
 fn a_file_with_an_id_is_read() {
     let settings = read(GOOD, "").unwrap();
+    let overridden = read(GOOD, "--peer 3=c:1").unwrap().launch.members;
+    assert_eq!(
+        (&overridden[0], overridden[1].id),
+        (&settings.launch.members[1], 3),
+        "--peer lists the others"
+    );
+    assert_eq!(settings.listen_peer.unwrap_or(DEFAULT_PEER).to_string(), "127.0.0.1:2380");
     assert_eq!((settings.id, settings.cluster), (Some(2), Some(0x00c0_ffee_00c0_ffee)));
     assert_eq!((settings.metrics.map(|address| address.port()), settings.threads), (Some(2391), Some(3)));
     assert!(settings.data.is_absolute() && settings.data.ends_with("store"));
@@ -268,7 +293,9 @@ fn snapshot_settings_are_applied_and_validated() {
 
 #[test]
 fn errors_in_a_file_name_the_line_and_the_key() {
-    let tls = &GOOD[GOOD.find("[tls]").unwrap()..GOOD.find("[client-tls]").unwrap()];
+    let [tls, client_tls, members] =
+        ["[tls]", "[client-tls]", "[[members]]"].map(|table| GOOD.find(table).unwrap());
+    let (tls, client_tls, members) = (&GOOD[tls..client_tls], &GOOD[client_tls..members], &GOOD[members..]);
     for (from, to, expected) in [
         ("id = 2", "id = \"two\"", "node.toml, line 2: expected a whole number"),
         ("id = 2", "id = 2.5", "line 2: invalid type: float, expected ID (at `id = 2.5`)"),
@@ -281,7 +308,7 @@ fn errors_in_a_file_name_the_line_and_the_key() {
         ("format = 1", "format = 7", "line 1: unknown format 7; this version supports 1 (at `format = 7`)"),
         ("\"store\"", "\"\"", "line 4: `data` is empty"),
         ("00c0ffee00c0ffee", "c0ffee", "line 3: \"c0ffee\" is not a cluster id"),
-        ("127.0.0.1:2389", "127.0.0.1", "line 5: invalid socket address"),
+        ("127.0.0.1:2389", "127.0.0.1", "line 5: invalid socket address: expected IP:PORT"),
         ("127.0.0.1:2391", "2391", "line 6: invalid socket address"),
         ("localhost:2390", "localhost", "line 25: \"localhost\" is not the address of a peer"),
         ("threads = 3", "threads = 0", "line 7: threads must be from 1 to 1024, not 0"),
@@ -290,6 +317,10 @@ fn errors_in_a_file_name_the_line_and_the_key() {
         ("id = 1", "id = 2", "members: node 2 is listed twice"),
         ("id = 2", "id = 3", "members: this node, id 3, is not listed"),
         ("key = \"client/key.pem\"\n", "", "line 15: `client-tls.cert` needs `client-tls.key`"),
+        (members, "", "node.toml: missing field `members`"),
+        (client_tls, "[client-tls]\n", "line 14: missing field `cert`"),
+        (tls, "[tls]\n", "line 9: missing field `ca`"),
+        (tls, "[auto-compaction]\n", "line 9: missing field `retention`"),
         (tls, "", "tls: a node that has peers needs ca, cert and key"),
     ] {
         assert!(GOOD.contains(from));
