@@ -61,3 +61,8 @@ fn payload(n: u64, bytes: usize) -> Vec<u8> {
     payload[..shared].copy_from_slice(&number[..shared]);
     payload
 }
+
+/// Returns a percentile of sorted values.
+fn quantile<T: Copy + Default>(sorted: &[T], percent: usize) -> T {
+    sorted.get(sorted.len() * percent / 100).or(sorted.last()).copied().unwrap_or_default()
+}

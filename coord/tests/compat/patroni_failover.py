@@ -18,8 +18,9 @@ USER = {"user": "postgres", "group": "postgres", "extra_groups": []} if os.geteu
 
 
 def postgres_programs():
-    if initdb := shutil.which("initdb"):
-        return Path(initdb).parent
+    """Debian leaves the server's programs off PATH."""
+    if program := shutil.which("pg_controldata"):
+        return Path(program).resolve().parent
     return max(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: int(path.parent.name))
 
 

@@ -35,7 +35,8 @@ class MixedCluster(Quorate):
         self.acknowledged: list[list[tuple[str, str, str]]] = [[] for _ in NODES]
 
     def command(self, node: int) -> list[str | Path]:
-        return [self.binaries[node], *super().command(node)[1:]]
+        snapshots = [f"--snapshot-entries={SNAPSHOT_ENTRIES}", "--snapshot-keep=10"]
+        return [self.binaries[node], *super().command(node)[1:], *snapshots]
 
     def write(self, node: int, stop: threading.Event) -> None:
         count = 0
@@ -54,7 +55,7 @@ class MixedCluster(Quorate):
         goal = int(self.status(node)["raftIndex"]) + SNAPSHOT_ENTRIES
 
         def taken() -> bool:
-            files = self.data(node).glob("store/*.snapshot")
+            files = self.data(node).rglob("*.snapshot")
             return any(int(file.name.split("-")[1], 16) > goal for file in files)
 
         wait_until(f"node {node + 1} takes a snapshot", taken)
@@ -114,6 +115,9 @@ class ManualCluster(MixedCluster):
         wait_until("quorate dev has started", lambda: all(map(self.answers, self.ports)))
         dev.terminate()
         dev.wait()
+        for node in NODES:
+            with (self.data(node) / "node.toml").open("a") as file:
+                file.write(f"\n[snapshots]\nentries = {SNAPSHOT_ENTRIES}\nkeep-entries = 10\n")
 
     def command(self, node: int) -> list[str | Path]:
         return [self.binaries[node], "serve", "--config", self.data(node) / "node.toml"]
@@ -137,9 +141,8 @@ def upgrade(cluster: MixedCluster, binary: str) -> None:
 
 
 def main(old: str, new: str) -> None:
-    flags = [f"--snapshot-entries={SNAPSHOT_ENTRIES}", "--snapshot-keep=10"]
     for kind in (MixedCluster, ManualCluster):
-        with running(kind, old, len(NODES), *flags) as cluster, ThreadPoolExecutor(len(NODES)) as pool:
+        with running(kind, old, len(NODES)) as cluster, ThreadPoolExecutor(len(NODES)) as pool:
             stop = threading.Event()
             writers = [pool.submit(cluster.write, node, stop) for node in NODES]
             try:

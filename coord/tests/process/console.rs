@@ -118,7 +118,7 @@ async fn every_file_is_served_under_a_strict_policy() {
 
 #[tokio::test]
 async fn the_api_needs_a_login_and_does_not_forward_it() {
-    let cluster = Cluster::start_patient(3).await;
+    let cluster = Cluster::manual(3).run(&["--election-timeout", "3s"]).await;
     for node in &cluster.nodes {
         await_members(node.port, None, ["current"; 3]).await;
     }

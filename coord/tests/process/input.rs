@@ -200,7 +200,6 @@ fn node_configurations() {
         ("listen-client = \"", "listen-client = \"https://", "without a scheme"),
         ("format = ", "format =\u{a0}", "U+00A0 is not a plain space or quote"),
         ("\"store\"", "“store”", "U+201C is not a plain space or quote"),
-        ("data = ", "# ", "node.toml, top level: missing field `data`"),
     ] {
         assert_fails(&mut issue_like(&cluster, good.replace(from, to).as_bytes()), 1, expected);
     }

@@ -89,19 +89,20 @@ async fn a_write_is_one_trace_that_the_client_has_begun() {
         let (node, span) = spans.iter().find(|(_, span)| span.name == name).unwrap();
         (node.as_str(), span)
     };
+    let instance = |id: u64| format!("127.0.0.1:{}", cluster.nodes[id as usize - 1].port + 1);
     let mut parent = vec![0x77; 8];
     for (name, on) in
         [("request", follower_id), ("propose", follower_id), ("forward", follower_id), ("serve", leader)]
     {
         let (node, span) = the(name);
-        assert!(node.contains(&format!("node-{on}")), "{name} on {node}");
+        assert!(node.contains(&instance(on)), "{name} on {node}");
         assert_eq!(span.parent_span_id, parent, "{name}");
         parent.clone_from(&span.span_id);
     }
     let mut end = 0;
     for name in ["append", "commit", "apply"] {
         let (node, span) = the(name);
-        assert!(node.contains(&format!("node-{leader}")), "{name} on {node}");
+        assert!(node.contains(&instance(leader)), "{name} on {node}");
         assert_eq!(span.parent_span_id, parent, "{name} is within serve");
         assert!(span.start_time_unix_nano >= end && span.end_time_unix_nano >= span.start_time_unix_nano);
         end = span.start_time_unix_nano;

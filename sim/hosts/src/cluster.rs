@@ -20,7 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::{net::Net, sandbox::command_in};
 
 /// Only this network namespace can reach the nodes.
-const SECRET: &str = "7e577e577e577e577e577e577e577e577e577e577e577e577e577e577e577e57";
+const SECRET: &str = "61aafa177b08fcbbf744f7e71721651ba8b88536c36ac5e4f7b9f7f38ba56311";
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 

@@ -1,7 +1,8 @@
 //! Passes received messages through the core's [`Screen`].
 //!
 //! No node of these runs loses state. They show that the screen raises no false alarm, and that a joining node's
-//! withheld vote never blocks an election.
+//! withheld vote never blocks an election while it knows the current voters. One with an outdated list can block it
+//! (decision 34), so its messages are not screened.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,10 @@ impl Cluster {
     pub(super) fn receive(&mut self, slot: usize, now: Instant, envelope: Envelope) -> Verdict {
         let (from, id, message) = (NodeId(envelope.from as u64 + 1), envelope.id, envelope.message);
         let Some(process) = &mut self.nodes[slot].process else { return Ok(()) };
-        let Some(Screened { screen, requests }) = &mut process.screen else {
+        let (me, known) = (process.raft.id(), process.raft.membership());
+        let others = self.ghost.membership().voters().iter().filter(|voter| **voter != me);
+        let is_informed = known.contains(me) || known.voters().iter().eq(others);
+        let Some(Screened { screen, requests }) = process.screen.as_mut().filter(|_| is_informed) else {
             return self.step(slot, now, id, Input::Receive { from, message });
         };
         let is_request = |body: &Body| matches!(body, Body::PreVote { .. } | Body::Vote { .. });

@@ -22,6 +22,7 @@ use super::{
 ///
 /// # Errors
 /// If the syntax is invalid. The error names the line.
+#[cfg_attr(not(feature = "fuzz"), expect(unreachable_pub, reason = "only the fuzz targets import it"))]
 pub fn parse(text: &str) -> Result<TxnRequest, String> {
     let mut txn = TxnRequest::default();
     let mut section = 0;

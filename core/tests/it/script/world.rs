@@ -83,7 +83,7 @@ impl Transcript {
             match self.requests.insert(token.0, Some(outcome.to_owned())) {
                 Some(None) => {}
                 Some(Some(before)) => {
-                    self.violations.push(format!("t{token} ends twice: {before}; {outcome}"))
+                    self.violations.push(format!("t{token} ends twice: {before}; {outcome}"));
                 }
                 None => self
                     .violations
@@ -232,7 +232,7 @@ impl World {
             node.pending.iter().take(count).map(|write| format!("w{}", write.seq())).collect();
         let receipt = node.persist(count).ok_or_else(|| format!("node {id} has nothing to write"))?;
         self.under(id, &format!("persisted {}", writes.join(" ")), |world| {
-            world.tell(id, Input::Persisted(receipt))
+            world.tell(id, Input::Persisted(receipt));
         });
         Ok(())
     }

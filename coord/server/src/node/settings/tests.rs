@@ -317,6 +317,7 @@ fn errors_in_a_file_name_the_line_and_the_key() {
         ("id = 1", "id = 2", "members: node 2 is listed twice"),
         ("id = 2", "id = 3", "members: this node, id 3, is not listed"),
         ("key = \"client/key.pem\"\n", "", "line 15: `client-tls.cert` needs `client-tls.key`"),
+        ("data = ", "# ", "node.toml: a data directory is required"),
         (members, "", "node.toml: missing field `members`"),
         (client_tls, "[client-tls]\n", "line 14: missing field `cert`"),
         (tls, "[tls]\n", "line 9: missing field `ca`"),
