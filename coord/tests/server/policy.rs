@@ -58,7 +58,8 @@ impl Call {
             request = request.header(name, value);
         }
         let (response, mut body) = client.send_request(request.body(()).unwrap(), false).unwrap();
-        body.send_data(Bytes::from(self.body.clone()), self.ends).unwrap();
+        // A server that refuses the headers may have answered and closed the stream already.
+        let _ = body.send_data(Bytes::from(self.body.clone()), self.ends);
         let mut response = response.await.unwrap();
         if let Some(status) = Status::from_header_map(response.headers()) {
             return status;
