@@ -84,12 +84,14 @@ pub enum Stopped {
         "node {0} is not a member of the cluster, and its peers reject it: add it first (`quorate member add`) and \
          start it with the assigned id. A removed id cannot be reused"
     )]
+    #[doc(hidden)]
     NotAMember(NodeId),
     /// The node was configured with an id that has run before, and its store is new.
     #[error(
         "node {0} has run before with different data, so it has lost its votes and acknowledged entries. Remove it \
          (`quorate member remove {0}`) and add it again under a new id"
     )]
+    #[doc(hidden)]
     IdReused(NodeId),
     /// The data directory is a copy of a node that runs at another address.
     #[error(

@@ -60,6 +60,7 @@ pub struct Options {
     /// Delays the publication of this node's record until the future completes.
     pub publish_after: Option<BoxFuture<()>>,
     /// Registers the store before the publication, for a node whose id was configured.
+    #[doc(hidden)]
     pub new_store: Option<NewStore>,
     pub(crate) may_dial: Option<MayDial>,
 }
@@ -113,6 +114,7 @@ pub enum Expelled {
     /// The node has never seen itself as a member, and its peers reject it.
     Unknown,
     /// The node has a [new store](Options::new_store), but its id has had one before.
+    #[doc(hidden)]
     IdReused,
 }
 

@@ -16,6 +16,7 @@ use crate::members::{Change, MembershipError, Record, Registry};
 /// A store that, as far as its node knows, is not yet registered with the cluster.
 #[derive(Clone, Default, Debug)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct NewStore {
     /// An earlier run of the process may already have registered this store.
     pub may_be_registered: bool,
