@@ -31,8 +31,10 @@ pub(super) trait Sponsor: Send + Sync {
     fn has_leader(&self) -> bool;
     fn commit(&self) -> u64;
     fn is_connected(&self, id: u64) -> bool;
-    /// Returns whether member `id` was removed, and no member has `address`.
+    /// Returns whether a recent sample says that member `id` was removed, and that no member has `address`.
     fn was_removed(&self, id: u64, address: &Address) -> bool;
+    /// Like [`Sponsor::was_removed`], with a linearizable read. Returns `None` if that fails.
+    fn confirm_removal(&self, id: u64, address: Address) -> BoxFuture<Option<bool>>;
     fn admit(self: Arc<Self>, join: Join) -> BoxFuture<Result<Welcome, Refusal>>;
 }
 

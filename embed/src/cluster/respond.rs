@@ -16,6 +16,9 @@ use super::{
 /// How long the holder of an id has to answer. The caller waits for [`protocol::QUICK`].
 const HOLDER_TIMEOUT: Duration = Duration::from_millis(1200);
 
+/// How long a read of the member list may take. The caller also waits for [`HOLDER_TIMEOUT`].
+const READ_TIMEOUT: Duration = Duration::from_millis(600);
+
 pub(super) async fn respond(presence: &Presence, request: Bytes) -> Result<Response, Refusal> {
     match RequestFrame::decode(request).ok().and_then(|frame| frame.request) {
         Some(Request::Probe(caller)) => Ok(Response::Status(answer_probe(presence, &caller).await)),
@@ -70,6 +73,13 @@ async fn answer_probe(presence: &Presence, caller: &Caller) -> Status {
     if let Phase::Member(Some(sponsor)) = phase {
         status.is_caller_removed = sponsor.was_removed(caller.id, &address);
         status.is_caller_connected = is_new_here && sponsor.is_connected(caller.id);
+        // A caller without a store joins if it hears of a leader, so it must not miss its removal.
+        if !caller.expects_member && status.has_leader && !status.is_caller_removed {
+            let removal =
+                timeout(READ_TIMEOUT, sponsor.confirm_removal(caller.id, address)).await.ok().flatten();
+            status.has_leader = removal.is_some();
+            status.is_caller_removed = removal == Some(true);
+        }
     }
     if caller.id == state.id {
         // An alias in the peer list can lead a node to itself.

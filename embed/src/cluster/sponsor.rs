@@ -14,8 +14,12 @@ use super::{
     protocol::{self, Caller, JOIN_TIMEOUT, Join, Refusal, Request, Welcome},
 };
 use crate::members::{
-    Change, Kind, Link, PeerControl, Record, Registry,
-    control::{Client, leader, view::Views, without_address},
+    Change, Kind, Link, MemberList, PeerControl, Record, Registry,
+    control::{
+        Client, leader,
+        view::{View, Views},
+        without_address,
+    },
 };
 
 pub(super) struct Admission<M: Registry> {
@@ -43,10 +47,15 @@ impl<M: Registry> Sponsor for Admission<M> {
     }
 
     fn was_removed(&self, id: u64, address: &Address) -> bool {
-        self.views.borrow().as_ref().is_some_and(|view| {
-            let is_replaced = view.list.members.iter().any(|member| address.belongs_to(member));
-            view.current && view.was_removed(self.client.cluster, id) && !is_replaced
-        })
+        let is_gone =
+            |view: &Arc<View>| view.current && is_gone(&view.list, self.client.cluster, id, address);
+        self.views.borrow().as_ref().is_some_and(is_gone)
+    }
+
+    fn confirm_removal(&self, id: u64, address: Address) -> BoxFuture<Option<bool>> {
+        let (node, cluster) = (self.client.node.clone(), self.client.cluster);
+        let read = move |machine: &M| is_gone(machine.member_list(), cluster, id, &address);
+        Box::pin(async move { node.read(read).await.ok() })
     }
 
     fn admit(self: Arc<Self>, join: Join) -> BoxFuture<Result<Welcome, Refusal>> {
@@ -56,6 +65,11 @@ impl<M: Registry> Sponsor for Admission<M> {
             admitted.map_err(|_| "the membership change timed out")?
         })
     }
+}
+
+/// Returns whether member `id` was removed, and no member has `address`.
+fn is_gone(list: &MemberList, cluster: u64, id: u64, address: &Address) -> bool {
+    list.was_removed(cluster, id) && !list.members.iter().any(|member| address.belongs_to(member))
 }
 
 impl<M: Registry> Admission<M> {

@@ -29,7 +29,7 @@ pub(super) async fn run<M: Registry>(
                 continue;
             }
             published |= view.current;
-        } else if view.was_removed(client.cluster, own.id) {
+        } else if view.list.was_removed(client.cluster, own.id) {
             expel.send_replace(Some(Expelled::Removed));
             return;
         }

@@ -78,11 +78,13 @@ impl View {
     pub(crate) fn member(&self, cluster: u64, id: u64) -> Option<&Record> {
         self.list.members.iter().find(|member| self.list.cluster == cluster && member.id == id)
     }
+}
 
-    /// Returns whether `id` was removed. A future member either has an unused id or is being added.
+impl MemberList {
+    /// Returns whether `id` was removed from `cluster`. A future member either has an unused id or is being added.
     pub(crate) fn was_removed(&self, cluster: u64, id: u64) -> bool {
-        let used = self.list.cluster == cluster && id < self.list.next_id;
-        let awaited = self.list.pending.as_ref().is_some_and(|request| request.id == id);
-        used && !awaited && self.member(cluster, id).is_none()
+        let used = self.cluster == cluster && id < self.next_id;
+        let awaited = self.pending.as_ref().is_some_and(|request| request.id == id);
+        used && !awaited && self.members.iter().all(|member| member.id != id)
     }
 }
