@@ -173,3 +173,18 @@ fn a_group_that_was_removed_is_told_from_one_that_never_was() {
     }
     store.recover(GroupId(0)).unwrap();
 }
+
+#[test]
+fn opening_deletes_unfinished_snapshots_and_those_of_removed_groups() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = RedbStore::create(dir.path(), IDENTITY, &ids(2)).unwrap();
+    store.remove(GroupId(1)).unwrap();
+    store.close().unwrap();
+    let left =
+        ["0-0000000000000002-1.taking", "1-0000000000000002-1.snapshot"].map(|name| dir.path().join(name));
+    for file in &left {
+        fs::write(file, "left by a crash").unwrap();
+    }
+    drop(RedbStore::open(dir.path(), IDENTITY).unwrap());
+    assert_eq!(left.map(|file| file.exists()), [false; 2]);
+}

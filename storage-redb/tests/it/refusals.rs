@@ -150,6 +150,14 @@ fn what_is_no_store_is_refused() {
 }
 
 #[test]
+fn a_store_is_not_created_while_another_process_creates_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let lock = fs::File::create(dir.path().join("quorate.lock")).unwrap();
+    lock.lock().unwrap();
+    assert!(matches!(RedbStore::create(dir.path(), IDENTITY, &[]), Err(Error::InUse)));
+}
+
+#[test]
 fn a_store_is_opened_once_at_a_time() {
     let (dir, store) = bootstrapped();
     let node = dir.path().join("node");
