@@ -136,3 +136,75 @@ fn status(settings: &Settings, inner: &Inner) -> Status {
         },
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use quorate_runtime_tokio::BoxFuture;
+
+    use super::{
+        super::{
+            presence::Sponsor,
+            protocol::{Join, Welcome},
+            system,
+        },
+        *,
+    };
+
+    /// A member whose sample of the member list predates the caller's removal.
+    struct StaleSample {
+        /// The result of a linearizable read, and how long the read takes.
+        read: (Option<bool>, Duration),
+    }
+
+    impl Sponsor for StaleSample {
+        fn has_leader(&self) -> bool {
+            true
+        }
+
+        fn commit(&self) -> u64 {
+            1
+        }
+
+        fn is_connected(&self, _: u64) -> bool {
+            false
+        }
+
+        fn was_removed(&self, _: u64, _: &Address) -> bool {
+            false
+        }
+
+        fn confirm_removal(&self, _: u64, _: Address) -> BoxFuture<Option<bool>> {
+            let (removal, delay) = self.read;
+            Box::pin(async move {
+                tokio::time::sleep(delay).await;
+                removal
+            })
+        }
+
+        fn admit(self: Arc<Self>, _: Join) -> BoxFuture<Result<Welcome, Refusal>> {
+            unreachable!("the test sends only probes")
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_without_a_store_hears_of_a_leader_only_with_a_current_member_list() {
+        let dir = tempfile::tempdir().unwrap();
+        let environment = system::environment(dir.path().into(), None, None, None).await.unwrap();
+        let presence = Presence::load(Settings::for_test("a:1", "a:1,b:1"), environment).await.unwrap();
+        presence.update(|state| (state.cluster, state.id) = (7, 1)).await.unwrap();
+        let caller = Caller { address: "b:1".into(), cluster: 7, id: 2, expects_member: false };
+
+        for (read, has_leader, is_removed) in [
+            ((Some(true), Duration::ZERO), true, true),
+            ((Some(false), Duration::ZERO), true, false),
+            ((None, Duration::ZERO), false, false),
+            ((Some(false), READ_TIMEOUT * 2), false, false),
+        ] {
+            presence.set_phase(Phase::Member(Some(Arc::new(StaleSample { read }))));
+            let status = answer_probe(&presence, &caller).await;
+            assert_eq!((status.has_leader, status.is_caller_removed), (has_leader, is_removed), "{read:?}");
+        }
+    }
+}
