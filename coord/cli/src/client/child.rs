@@ -64,30 +64,38 @@ impl Target {
     }
 }
 
-/// The termination signals: SIGINT, SIGTERM and SIGHUP.
-pub(super) struct Signals([(Signal, unix::Signal); 3]);
+/// The termination signals: SIGINT, SIGTERM and, unless `nohup` has turned it off, SIGHUP.
+pub(super) struct Signals {
+    interrupt: unix::Signal,
+    terminate: unix::Signal,
+    hangup: Option<unix::Signal>,
+}
 
 impl Signals {
     /// Installs the handlers. From now on these signals do not end this process.
     pub(super) fn take() -> Result<Self> {
-        let take =
-            |signal, kind| -> Result<_> { Ok((signal, unix::signal(kind).context("can't handle signals")?)) };
-        Ok(Self([
-            take(Signal::INT, SignalKind::interrupt())?,
-            take(Signal::TERM, SignalKind::terminate())?,
-            take(Signal::HUP, SignalKind::hangup())?,
-        ]))
+        let take = |kind| unix::signal(kind).context("can't handle signals");
+        Ok(Self {
+            hangup: (!is_hangup_ignored()).then(|| take(SignalKind::hangup())).transpose()?,
+            interrupt: take(SignalKind::interrupt())?,
+            terminate: take(SignalKind::terminate())?,
+        })
     }
 
     /// Waits for the next signal.
     pub(super) async fn next(&mut self) -> Signal {
-        let [(int, next_int), (term, next_term), (hup, next_hup)] = &mut self.0;
         tokio::select! {
-            _ = next_int.recv() => *int,
-            _ = next_term.recv() => *term,
-            _ = next_hup.recv() => *hup,
+            _ = self.interrupt.recv() => Signal::INT,
+            _ = self.terminate.recv() => Signal::TERM,
+            Some(()) = async { self.hangup.as_mut()?.recv().await } => Signal::HUP,
         }
     }
+}
+
+/// Asking the kernel needs `unsafe`. A child inherits an ignored signal, so it survives one that it sends itself.
+fn is_hangup_ignored() -> bool {
+    let mut shell = std::process::Command::new("/bin/sh");
+    shell.args(["-c", "kill -HUP $$"]).env_clear().output().is_ok_and(|output| output.status.success())
 }
 
 /// The failure for termination by `signal`, with the shell's exit code.
