@@ -18,5 +18,5 @@ pub use watch::{Event, Watch};
 #[doc(hidden)]
 pub use {
     kv::bytes,
-    messaging::{MESSAGING_FORMAT, is_messaging},
+    messaging::{MESSAGING_FORMAT, REVISED_MESSAGING_FORMAT, messaging_format},
 };

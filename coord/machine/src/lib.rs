@@ -82,12 +82,17 @@ use lease::Leases;
 pub use lease::{LeaseInfo, MAX_TTL, MIN_TTL};
 pub use members::{FIRST_VERSION, NEWEST_VERSION, places};
 use messaging::Messaging;
-use quorate_coord_api::is_messaging;
+#[doc(hidden)]
+pub use messaging::Rehearsal;
+use quorate_coord_api::messaging_format;
 use range::Keys;
 use read::header;
 pub use snapshot::{RestoreError, SNAPSHOT_FORMAT, SnapshotHead};
 use store::Store;
+#[doc(hidden)]
+pub use stream::EntryCursor;
 pub use ticker::Ticker;
+use tree::Garbage;
 use txn::{Change, Path};
 
 /// The cluster version from which a tick ends no more leases than [`EXPIRY_STEP`] allows.
@@ -118,6 +123,7 @@ pub struct Machine {
     /// Oldest first.
     recoveries: Vec<ForcedRecovery>,
     local: Local,
+    garbage: Garbage,
 }
 
 impl Eq for Machine {}
@@ -165,6 +171,7 @@ impl Machine {
             messaging: Messaging::default(),
             recoveries: Vec::new(),
             local: Local { release: format, has_writes: false, restored_from: None },
+            garbage: Garbage::default(),
         }
     }
 
@@ -357,7 +364,17 @@ impl Machine {
     /// message exists.
     #[must_use]
     pub fn needs_ticks(&self) -> bool {
-        !self.leases.is_empty() || self.messaging.needs_ticks()
+        self.tick_interval_ms().is_some()
+    }
+
+    /// Returns how long after the last tick the next is needed, if one is.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tick_interval_ms(&self) -> Option<u64> {
+        let leases = (!self.leases.is_empty()).then_some(Ticker::EVERY_MS);
+        let interval = leases.into_iter().chain(self.messaging.tick_interval_ms(self.moment())).min()?;
+        // The alarm stops the clock, so a timer would stay due.
+        Some(if self.alarms.is_raised(AlarmType::Corrupt) { Ticker::EVERY_MS } else { interval })
     }
 
     /// Returns whether expired leases are waiting for another tick. While they are, the leader should propose
@@ -409,7 +426,7 @@ impl Machine {
     }
 
     fn apply_entry(&mut self, entry: &Entry, needs_reply: bool) -> Reply {
-        if is_messaging(&entry.payload) && self.supports_messaging() {
+        if messaging_format(&entry.payload).is_some_and(|format| format <= self.version()) {
             self.local.has_writes = true;
             let result = self.apply_messaging(entry.payload.clone(), needs_reply);
             return Reply { revision: self.revision(), result };
@@ -501,7 +518,7 @@ impl Machine {
                 self.leases.tick(tick);
                 self.expire_leases();
                 if self.now() > before {
-                    self.messaging.tick(before, self.leases.now());
+                    self.messaging.tick(before, self.moment());
                 }
                 Ok(Response::Ticked)
             }
@@ -588,7 +605,7 @@ impl StateMachine for Machine {
     /// A write to a few keys takes microseconds and can run inline. A range delete cannot. Nothing runs inline
     /// while authentication is enabled, because permission checks can be slow.
     fn is_brief(&self, entry: &Entry) -> bool {
-        if self.auth_enabled() || is_messaging(&entry.payload) {
+        if self.auth_enabled() || messaging_format(&entry.payload).is_some() {
             return false;
         }
         // Recognizing a put by its first bytes avoids decoding it twice.
@@ -610,12 +627,13 @@ impl StateMachine for Machine {
     }
 
     fn is_tidy(&self) -> bool {
-        self.store.is_swept()
+        self.store.is_swept() && self.garbage.is_empty()
     }
 
-    /// Frees a bounded number of compacted versions.
+    /// Frees a bounded number of compacted versions and deleted messages.
     fn tidy(&mut self) {
         self.store.sweep();
+        self.garbage.free_some();
     }
 
     /// Omits the contents of values, the leases and the auth state, because it is computed while clients

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! magic       8 bytes   "QRTCOORD"
-//! version     u32       2, or 3 if there is a messaging section
+//! version     u32       2, or with a messaging section 3, and 4 from cluster version 4
 //! revision    i64       current revision, at least 1
 //! compacted   i64       revision of the last compaction, or -1
 //! keys        u64       number of keys
@@ -39,7 +39,10 @@
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_coord_api::pb::{command::ForcedRecovery, messaging::Record};
+use quorate_coord_api::{
+    MESSAGING_FORMAT, REVISED_MESSAGING_FORMAT,
+    pb::{command::ForcedRecovery, messaging::Record},
+};
 use quorate_core::{Frozen, Sink, Source, StateError};
 
 use super::{
@@ -55,12 +58,12 @@ use super::{
 const MAGIC: &[u8; 8] = b"QRTCOORD";
 
 /// The format that this release writes for a state without queues, streams or access keys. Those need cluster
-/// version 3 and the next format, so a snapshot is always readable by every member. Every format from 1 can be
+/// version 3 and a later format, so a snapshot is always readable by every member. Every format from 1 can be
 /// read.
 pub const SNAPSHOT_FORMAT: u32 = 2;
 
-/// The format with a messaging section.
-const NEWEST_FORMAT: u32 = 3;
+/// The formats with a messaging section are numbered like the cluster versions whose records they hold.
+const NEWEST_FORMAT: u32 = REVISED_MESSAGING_FORMAT;
 
 /// Target size of the chunks passed to the sink. Small fields are buffered up to this size, and large values
 /// are split at it.
@@ -113,8 +116,7 @@ impl Frozen for Machine {
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
         let mut out = Writer { out, chunk: Vec::with_capacity(2 * CHUNK) };
         out.bytes(MAGIC)?;
-        let format = if self.messaging.is_unused() { SNAPSHOT_FORMAT } else { NEWEST_FORMAT };
-        out.number(format.to_le_bytes())?;
+        out.number(self.snapshot_format().to_le_bytes())?;
         out.number(self.revision().to_le_bytes())?;
         out.number(self.compacted().to_le_bytes())?;
         out.number((self.store.len() as u64).to_le_bytes())?;
@@ -249,6 +251,8 @@ impl Machine {
             };
             while input.part(&mut hasher, &mut restore, "invalid queue, stream or access key")? {}
             input.check(!machine.messaging.is_unused(), "the messaging section is empty")?;
+            input
+                .check(head.format == machine.snapshot_format(), "the format is not the cluster version's")?;
         }
         for (lease, key) in bound {
             input.check(machine.leases.has(lease), "a key is attached to a missing lease")?;
@@ -260,6 +264,14 @@ impl Machine {
         }
         input.finish()?;
         Ok(machine)
+    }
+
+    fn snapshot_format(&self) -> u32 {
+        if self.messaging.is_unused() {
+            SNAPSHOT_FORMAT
+        } else {
+            self.version().clamp(MESSAGING_FORMAT, NEWEST_FORMAT)
+        }
     }
 
     /// Encodes the messaging section, if the state has one.

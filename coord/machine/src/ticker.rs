@@ -40,13 +40,15 @@ struct Counting {
     since: u64,
     /// The latest tick sent from there: its target value and the local clock when it was measured.
     sent: Option<(u64, u64)>,
+    /// The longest interval that was asked for since that point, in milliseconds.
+    longest: u64,
 }
 
 impl Ticker {
-    /// Minimum interval between ticks, in milliseconds.
+    /// The interval between the ticks of [`Ticker::next`], in milliseconds.
     pub const EVERY_MS: u64 = 500;
 
-    /// Maximum time that one tick counts, in milliseconds. A leader that stalls for longer, because its
+    /// Maximum time that such a tick counts, in milliseconds. A leader that stalls for longer, because its
     /// process was paused or its disk was slow, accepts no renewals meanwhile, so the stall must not expire
     /// leases.
     pub const MOST_MS: u64 = 1000;
@@ -63,7 +65,20 @@ impl Ticker {
     /// ([`Machine::now`](super::Machine::now)), and `clock_us` is the local clock, with any origin. **Read
     /// the state before the local clock**, or the tick may include time that was already counted.
     pub fn next(&mut self, term: Term, applied_ms: u64, clock_us: u64) -> Option<Tick> {
-        let begin = |since| Counting { term, from: applied_ms, since, sent: None };
+        self.next_every(Self::EVERY_MS, term, applied_ms, clock_us).ok()
+    }
+
+    /// Like [`Ticker::next`], for the interval that [`Machine::tick_interval_ms`](super::Machine::tick_interval_ms)
+    /// asks for. If no tick is due, returns the µs until one is.
+    #[doc(hidden)]
+    pub fn next_every(
+        &mut self,
+        every_ms: u64,
+        term: Term,
+        applied_ms: u64,
+        clock_us: u64,
+    ) -> Result<Tick, u64> {
+        let begin = |since| Counting { term, from: applied_ms, since, sent: None, longest: Self::EVERY_MS };
         let now = match self.counting.take() {
             // After this node's own tick, count from when it was measured rather than when it was applied.
             Some(Counting { term: of, sent: Some((to, at)), .. }) if of == term && to == applied_ms => {
@@ -75,16 +90,18 @@ impl Ticker {
         // Restart the measurement if the clock went backwards.
         let now = if now.since > clock_us { begin(clock_us) } else { now };
         let now = self.counting.insert(now);
-        now.since = now.since.max(clock_us.saturating_sub(Self::MOST_MS * 1000));
+        now.longest = now.longest.max(every_ms);
+        let most_ms = now.longest + (Self::MOST_MS - Self::EVERY_MS);
+        now.since = now.since.max(clock_us.saturating_sub(most_ms * 1000));
         let last = now.sent.map_or(now.since, |(_, at)| at);
-        if clock_us.saturating_sub(last) < Self::EVERY_MS * 1000 {
-            return None;
+        if let wait @ 1.. = (every_ms * 1000).saturating_sub(clock_us.saturating_sub(last)) {
+            return Err(wait);
         }
         let passed = (clock_us - now.since) / 1000;
         let to = now.from.saturating_add(passed);
         // Carry any fraction of a millisecond over to the next tick.
         now.sent = Some((to, now.since + passed * 1000));
-        Some(Tick { from: now.from, to })
+        Ok(Tick { from: now.from, to })
     }
 }
 
@@ -161,6 +178,16 @@ mod tests {
         assert_eq!(next(&mut ticker, TERM, 100, 65_000), Some((100, 1100)));
         assert_eq!(next(&mut ticker, TERM, 1100, 65_500), Some((1100, 1600)));
         assert_eq!(next(&mut ticker, TERM, 1100, 95_500), Some((1100, 2100)));
+    }
+
+    #[test]
+    fn a_long_interval_counts_in_full_when_it_is_cut_short() {
+        let mut ticker = Ticker::new();
+        assert_eq!(ticker.next_every(10_000, TERM, 100, 0), Err(10_000_000));
+        assert_eq!(ticker.next_every(40, TERM, 100, 9_000_000), Ok(Tick { from: 100, to: 9100 }));
+        assert_eq!(ticker.next_every(40, TERM, 9100, 9_010_000), Err(30_000));
+        // A stall after a short interval is limited again.
+        assert_eq!(ticker.next_every(40, TERM, 9100, 15_000_000), Ok(Tick { from: 9100, to: 10_100 }));
     }
 
     #[test]

@@ -103,6 +103,7 @@ impl Context {
             service_prefix,
             hosts,
             transport,
+            survey,
             ..
         }: Serving,
         stopping: watch::Receiver<bool>,
@@ -118,14 +119,14 @@ impl Context {
             snapshots,
             scans: Arc::new(Semaphore::new(1)),
             views: Arc::new(Semaphore::new(VIEWS)),
-            response_budget: ResponseBudget::new(limits.answer_bytes),
+            response_budget: ResponseBudget::new(&limits),
             limits,
             watches,
             watch_progress,
             renewals,
             authenticator,
             expiries,
-            messaging: Arc::new(Messaging::new(message_quota, &limits)),
+            messaging: Arc::new(Messaging::new(message_quota, &limits, survey)),
             service_prefix,
             hosts,
             transport: transport.as_ref().map(Arc::downgrade).unwrap_or_default(),
@@ -151,7 +152,8 @@ impl Context {
         self.ended(false).map(drop)
     }
 
-    fn ended(&self, required: bool) -> impl Future<Output = Status> + Send + use<> {
+    /// Resolves when shutdown begins or, if a leader is `required`, when the node has long been without one.
+    pub(super) fn ended(&self, required: bool) -> impl Future<Output = Status> + Send + use<> {
         let (mut stopping, mut leadership) = (self.stopping.clone(), self.node.leadership());
         async move {
             tokio::select! {
@@ -242,6 +244,7 @@ impl Context {
     ) -> Result<R, Status> {
         // The permit comes first, so that waiting reads do not keep old states in memory.
         let permit = self.views.clone().acquire_owned().await.map_err(|_never_closed| status::stopped())?;
+        self.response_budget.behind_waiters().await;
         let clone = |machine: &Machine, author: &Author| Ok((machine.clone(), author.clone()));
         let (view, author) = self.read_as(caller, ReadOptions { stale: true, inline: true }, clone).await?;
         on_view(view, permit, move |view| read(view, &author)).await

@@ -31,6 +31,7 @@ pub mod upkeep;
 use std::{future::Future, sync::Arc, time::Duration};
 
 use ::metrics::gauge;
+use quorate::cluster::Survey;
 use quorate_coord_api::pb::{
     DESCRIPTORS,
     etcdserverpb::{
@@ -54,7 +55,8 @@ use self::{
     expiry::Expiries,
     http::{gateway::Gateway, pages::Pages},
     middleware::{
-        intake::Intake, observe::ObserveLayer, on_demand::LazyService, require_leader::RequireLeader,
+        encoding::EncodeInTurn, intake::Intake, observe::ObserveLayer, on_demand::LazyService,
+        require_leader::RequireLeader,
     },
     net::{accept, connection::Incoming, http2::Handlers, kv_fast_path::KvFastPath, router::RouterLayer},
     services::{clock, lease},
@@ -161,6 +163,8 @@ pub struct Serving {
     hosts: Hosts,
     /// The peer transport, which knows whom a follower is connected to.
     transport: Option<Arc<QuicTransport>>,
+    /// Reads the peers' clocks.
+    survey: Option<Survey>,
 }
 
 impl Default for Serving {
@@ -175,6 +179,7 @@ impl Default for Serving {
             protocols: Protocols::default(),
             hosts: Hosts::default(),
             transport: None,
+            survey: None,
         }
     }
 }
@@ -227,9 +232,9 @@ pub async fn serve_on(
     gauge!(names::MESSAGE_QUOTA_BYTES.name, "node" => node.id().0.to_string())
         .set(settings.message_quota as f64);
     let (stopping, stops) = sync::watch::channel(false);
-    let clock = tokio::spawn(clock::run(node.clone()));
     let (monitor, protocols) = (settings.monitor.clone(), std::mem::take(&mut settings.protocols));
     let context = Context::new(node, cluster, limits, settings, stops);
+    let clock = tokio::spawn(clock::run(context.clone()));
     let waiters = tokio::spawn(context.messaging.waiters.clone().run(context.node.clone()));
     let protocols = protocols.serve(&context);
     let begins = tokio::spawn({
@@ -274,14 +279,16 @@ pub async fn serve_on(
         }))
         .prepare();
     let fast_path = Arc::new(KvFastPath::new(context.clone(), intake.clone(), observe.clone()));
-    let services = router.layer(observe.layer(intake.layer(RequireLeader::new(context.node, routes))));
+    let incoming = Incoming::new(listeners, limits.connections).closing_stalled(&context.response_budget);
+    let routes = RequireLeader::new(context.node, EncodeInTurn(routes));
+    let services = router.layer(observe.layer(intake.layer(routes)));
     let handlers = Handlers { fast_path, services };
     let shutdown = async {
         shutdown.await;
         monitor.set(None);
         stopping.send_replace(true);
     };
-    accept::serve(Incoming::new(listeners, limits.connections), handlers, shutdown).await;
+    accept::serve(incoming, handlers, shutdown).await;
     let _aborted = timeout(accept::GRACE, protocols.join_all()).await;
     waiters.abort();
     clock.abort();

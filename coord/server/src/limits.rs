@@ -39,8 +39,8 @@ pub struct Limits {
     /// Maximum request size in bytes, from 1 KiB to 3 MiB, like etcd's `--max-request-bytes`. Default 1.5
     /// MiB.
     pub request_bytes: usize,
-    /// Time limit in seconds for receiving a whole request or one message of a stream, from 1 to 3,600.
-    /// Default 30.
+    /// Time limit in seconds for receiving a whole request or one message of a stream, and for a client to read
+    /// some of a response, from 1 to 3,600. Default 30.
     pub request_seconds: usize,
     /// Maximum comparisons or operations in a transaction, including nested ones, from 1 to 10,000, like
     /// etcd's `--max-txn-ops`. Default 128.

@@ -1,5 +1,7 @@
 //! The listeners for protocols other than etcd's.
 
+use std::sync::Arc;
+
 use tokio::task::JoinSet;
 
 use super::{Listener, context::Context, discovery};
@@ -10,6 +12,7 @@ use super::{Listener, context::Context, discovery};
 pub(crate) struct Protocols {
     pub(crate) sqs: Vec<Listener>,
     pub(crate) resp: Vec<Listener>,
+    pub(crate) advertise_resp: Option<Arc<str>>,
     pub(crate) dns: Option<discovery::Dns>,
 }
 
@@ -23,7 +26,7 @@ impl Protocols {
         }
         #[cfg(feature = "stream")]
         if !self.resp.is_empty() {
-            tasks.spawn(super::resp::serve(context.clone(), self.resp));
+            tasks.spawn(super::resp::serve(context.clone(), self.resp, self.advertise_resp));
         }
         if let Some(dns) = self.dns {
             tasks.spawn(dns.serve(context.clone()));

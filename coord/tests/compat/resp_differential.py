@@ -37,6 +37,10 @@ XREAD | COUNT 2 STREAMS fixed 0
 XREAD | BLOCK -1 NOACK STREAMS fixed 0
 XREADGROUP GROUP g ann | COUNT 2 NOACK BLOCK
 XDEL fixed | 70 80-1
+XDELEX fixed | ACKED IDS 2 70 80-1
+XACKDEL fixed g | IDS 2 70 80-1 DELREF
+EXPIRE none | 100 XX GT
+PEXPIRE none | 100 NX LT
 XSETID fixed | 0 ENTRIESADDED 5 MAXDELETEDID 0
 XACK fixed g | 1 2-0
 XPENDING fixed g | IDLE 0 - + 5 ann
@@ -65,6 +69,7 @@ class Commands:
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.ms = 1
+        self.expiries: set[str] = set()
 
     def pick(self, *choices: object) -> str:
         return str(self.random.choice(choices))
@@ -111,6 +116,17 @@ class Commands:
         # Rule: a claim that finds nothing does not create its consumer.
         return f"XGROUP CREATECONSUMER {target}; {claim}"
 
+    def discard(self, head: str) -> str:
+        ids = self.ids()
+        return f"{head} {self.pick('', 'KEEPREF', 'DELREF', 'ACKED', 'ACKED')} IDS {len(ids.split())} {ids}"
+
+    def expire(self, stream: str) -> str:
+        # The same time twice in one millisecond would be neither greater nor less.
+        seconds = self.pick(*[self.random.randrange(1, 50) * 3600 + 1800] * 9, 0)
+        conditions = ["", "NX", "XX"] + (["GT", "LT", "XX LT"] if seconds not in self.expiries else [])
+        self.expiries.add(seconds)
+        return f"{self.pick(f'EXPIRE {stream} {seconds}', f'PEXPIRE {stream} {int(seconds) * 1000}')} {self.pick(*conditions)}"
+
     def mistake(self) -> list[str]:
         head, tail = (part.split() for part in self.pick(*TEMPLATES).split("|"))
         at = self.random.randrange(len(tail))
@@ -134,6 +150,8 @@ class Commands:
             (10, self.claim(f"{s} {g} {c}")),
             (6, f"XPENDING {s} {g} {maybe(pending, 0.7)}"),
             (4, pick(f"XDEL {s} {self.ids()}", f"XTRIM {s} {self.trim()}")),
+            (5, self.discard(pick(f"XDELEX {s}", f"XACKDEL {s} {g}", f"XACKDEL {s} {g}"))),
+            (3, pick(self.expire(s), self.expire(s), f"PERSIST {s}", f"TTL {s}", f"PTTL {s}")),
             (1, f"XSETID {s} {self.id()} {maybe('ENTRIESADDED ' + pick(2, 900))} {maybe('MAXDELETEDID ' + self.id())}"),
             (5, f"XGROUP CREATE {s} {g} {pick('$', 0, self.id())} {maybe('MKSTREAM')}"),
             (2, f"XGROUP SETID {s} {g} {pick('$', '-', self.id())}"),
@@ -176,6 +194,8 @@ class Server:
         kind, content = reply
         if command[0] == "SCAN" and kind == "*":
             content[1][1].sort()
+        if command[0] in ("TTL", "PTTL") and kind == ":" and content >= 0:
+            return hours(content * (1000 if command[0] == "TTL" else 1))
         if command[0] == "XPENDING" and len(command) > 3 and kind == "*":
             for _, entry in content:
                 entry[2] = hours(entry[2][1])

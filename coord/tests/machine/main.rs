@@ -7,6 +7,8 @@ mod check;
 mod compaction;
 mod members;
 mod model;
+mod queue_fairness;
+mod queue_timing;
 mod queues;
 mod ranges;
 mod snapshots;

@@ -17,7 +17,6 @@ use quorate_core::{Entry, EntryKind, Frozen as _, Index, LogId, StateMachine as 
 
 use crate::support::bytes;
 
-/// A replica at the newest cluster version.
 #[derive(Clone)]
 pub(crate) struct Replica {
     pub(crate) machine: Machine,
@@ -27,18 +26,30 @@ pub(crate) struct Replica {
 
 impl Replica {
     pub(crate) fn new() -> Self {
-        let mut machine = Machine::new();
-        let raft = RaftMembers { voters: vec![1], next_id: 2, ..RaftMembers::default() };
-        let record = MemberRecord { id: 1, format: NEWEST_VERSION, ..MemberRecord::default() };
-        for change in [Change::Raft(raft), Change::Record(record)] {
-            let change = MembersChange { cluster: 1, term: 0, change: Some(change) };
-            machine.apply_command(Command::Members(change)).result.unwrap();
-        }
-        Self { machine, author: Author::default(), quota: u64::MAX }
+        Self::with(&[])
     }
 
     pub(crate) fn with(queues: &[(&str, QueueSettings)]) -> Self {
-        let mut replica = Self::new();
+        Self::at_version(NEWEST_VERSION, queues)
+    }
+
+    pub(crate) fn upgrade(&mut self, format: u32) {
+        self.change_members(Change::Record(MemberRecord { id: 1, format, ..MemberRecord::default() }));
+    }
+
+    fn change_members(&mut self, change: Change) {
+        let change = MembersChange { cluster: 1, term: 0, change: Some(change) };
+        self.machine.apply_command(Command::Members(change)).result.unwrap();
+    }
+
+    pub(crate) fn at_version(version: u32, queues: &[(&str, QueueSettings)]) -> Self {
+        let mut replica = Self { machine: Machine::new(), author: Author::default(), quota: u64::MAX };
+        replica.change_members(Change::Raft(RaftMembers {
+            voters: vec![1],
+            next_id: 2,
+            ..RaftMembers::default()
+        }));
+        replica.upgrade(version);
         for (name, settings) in queues {
             replica.run(name, create(settings.clone())).unwrap();
         }
@@ -70,7 +81,7 @@ impl Replica {
     }
 
     pub(crate) fn receive(&mut self, queue: &str, limit: u32, seconds: u32) -> Vec<QueueMessage> {
-        self.run(queue, Action::Receive(Receive { limit, visibility_seconds: Some(seconds) }))
+        self.run(queue, Action::Receive(Receive { limit, visibility_seconds: Some(seconds), attempt: 0 }))
             .unwrap()
             .messages
     }
@@ -81,7 +92,7 @@ impl Replica {
         [info.ready, info.in_flight, info.delayed]
     }
 
-    fn tick(&mut self, count: u64, ms: u64) {
+    pub(crate) fn tick(&mut self, count: u64, ms: u64) {
         for _ in 0..count {
             let from = self.machine.now();
             self.machine.apply_command(Command::Tick(Tick { from, to: from + ms })).result.unwrap();
@@ -115,17 +126,17 @@ pub(crate) fn send(body: &str) -> Action {
 }
 
 /// Sends to the group named by the first letter of `body`, which is also the deduplication id.
-fn ordered(body: &str) -> Action {
+pub(crate) fn ordered(body: &str) -> Action {
     let (group, deduplication_id) = (body[..1].into(), body.into());
     let content = Some(Content { body: bytes(body), group, deduplication_id, ..Content::default() });
     Action::Send(Send { content, ..Send::default() })
 }
 
 pub(crate) fn acknowledge(message: &QueueMessage) -> Action {
-    Action::Acknowledge(Acknowledge { receipt: message.receipt.clone() })
+    Action::Acknowledge(Acknowledge { receipt: message.receipt.clone(), accept_earlier: false })
 }
 
-fn hide(message: &QueueMessage, seconds: u32) -> Action {
+pub(crate) fn hide(message: &QueueMessage, seconds: u32) -> Action {
     Action::ChangeVisibility(ChangeVisibility { receipt: message.receipt.clone(), seconds })
 }
 
@@ -137,7 +148,7 @@ pub(crate) fn dead_letters_to(queue: &str) -> QueueSettings {
     QueueSettings { dead_letter_queue: Some(queue.into()), max_receives: Some(2), ..plain() }
 }
 
-fn bodies(messages: &[QueueMessage]) -> String {
+pub(crate) fn bodies(messages: &[QueueMessage]) -> String {
     let body = |message: &QueueMessage| message.content.as_ref().unwrap().body.escape_ascii().to_string();
     messages.iter().map(body).collect::<Vec<_>>().join(" ")
 }
@@ -153,10 +164,10 @@ fn a_timeout_starts_at_the_second_tick_and_only_the_latest_receipt_counts() {
     replica.tick(1, 1999);
     assert_eq!((replica.receive("q", 1, 2), replica.counts("q")), (vec![], [0, 1, 0]));
     replica.tick(1, 1);
-    assert_eq!(replica.run("q", hide(&first, 5)), Err(Code::NotInFlight));
     let second = replica.receive("q", 1, 2).remove(0);
     assert_eq!((&second.id, second.receive_count, second.first_received_ms), (&id, 2, 1000));
     assert_eq!(replica.run("q", acknowledge(&first)), Err(Code::StaleReceipt));
+    assert_eq!(replica.run("q", hide(&first, 5)), Err(Code::StaleReceipt));
     replica.run("q", acknowledge(&second)).unwrap();
     assert_eq!(replica.run("q", acknowledge(&second)), Err(Code::StaleReceipt));
     assert!(!replica.machine.needs_ticks());
@@ -167,7 +178,7 @@ fn messages_are_delayed_and_expire() {
     let settings = QueueSettings { delay_seconds: Some(3), retention_seconds: Some(60), ..plain() };
     let mut replica = Replica::with(&[("q", settings)]);
     replica.run("q", send("a")).unwrap();
-    for (ticks, counts) in [(4, [0, 0, 1]), (1, [1, 0, 0]), (56, [1, 0, 0]), (1, [0, 0, 0])] {
+    for (ticks, counts) in [(4, [0, 0, 1]), (1, [1, 0, 0]), (66, [1, 0, 0]), (1, [0, 0, 0])] {
         replica.tick(ticks, 1000);
         assert_eq!(replica.counts("q"), counts, "at {}", replica.machine.now());
     }
@@ -181,10 +192,10 @@ fn a_fifo_group_is_ordered_exclusive_and_deduplicated() {
     assert_eq!(sent[0], sent[4]);
     let held = replica.receive("q.fifo", 2, 30);
     assert_eq!([bodies(&held), bodies(&replica.receive("q.fifo", 10, 30))], ["a1 a2", "b1"]);
-    replica.run("q.fifo", hide(&held[0], 0)).unwrap();
-    assert_eq!(replica.receive("q.fifo", 10, 30), [], "a2 is still in flight");
-    replica.run("q.fifo", acknowledge(&held[1])).unwrap();
-    assert_eq!(bodies(&replica.receive("q.fifo", 10, 30)), "a1 a3");
+    replica.run("q.fifo", hide(&held[1], 0)).unwrap();
+    assert_eq!(replica.receive("q.fifo", 10, 30), [], "a1 is still in flight");
+    replica.run("q.fifo", acknowledge(&held[0])).unwrap();
+    assert_eq!(bodies(&replica.receive("q.fifo", 10, 30)), "a2 a3");
     replica.tick(301, 1000);
     assert_eq!(replica.run("q.fifo", ordered("a1")).unwrap().messages, sent[0]);
     replica.tick(1, 1000);
@@ -233,7 +244,8 @@ fn invalid_operations_are_refused() {
     let small = QueueSettings { max_message_bytes: Some(1024), ..plain() };
     let mut replica = Replica::with(&[("q", small.clone()), ("f.fifo", plain())]);
     let tags = (0..51).map(|n| Label { name: n.to_string(), value: Some(String::new()) }).collect();
-    let receive = |limit, seconds| Action::Receive(Receive { limit, visibility_seconds: Some(seconds) });
+    let receive =
+        |limit, seconds| Action::Receive(Receive { limit, visibility_seconds: Some(seconds), attempt: 0 });
     for (queue, action, code) in [
         ("", create(plain()), Code::Invalid),
         ("a b", create(plain()), Code::Invalid),
@@ -251,7 +263,11 @@ fn invalid_operations_are_refused() {
         ("f.fifo", send("a"), Code::MissingGroup),
         ("q", receive(11, 1), Code::Invalid),
         ("q", receive(1, 43_201), Code::Invalid),
-        ("q", Action::Acknowledge(Acknowledge { receipt: "1-0-0".into() }), Code::InvalidReceipt),
+        (
+            "q",
+            Action::Acknowledge(Acknowledge { receipt: "1-0-0".into(), accept_earlier: false }),
+            Code::InvalidReceipt,
+        ),
     ] {
         assert_eq!(replica.run(queue, action.clone()), Err(code), "{queue:?} {action:?}");
     }
@@ -300,7 +316,8 @@ fn queues_need_cluster_version_3_and_only_they_change_the_snapshot_format() {
     assert!(old.machine == Machine::new());
     let format = |replica: &Replica| SnapshotHead::read(&mut &replica.snapshot()[..]).unwrap().format;
     let (unused, used) = (Replica::new(), Replica::with(&[("q", plain())]));
-    assert_eq!([&old, &unused, &used].map(format), [2, 2, 3]);
+    let unrevised = Replica::at_version(3, &[("q", plain())]);
+    assert_eq!([&old, &unused, &unrevised, &used].map(format), [2, 2, 3, 4]);
     assert_ne!(unused.machine.state_hash(), used.machine.state_hash());
     assert_ne!(unused.machine.digest(), used.machine.digest());
 }
@@ -334,6 +351,10 @@ proptest! {
                 (0..=2, _) => replica.run(name, if at % 2 == 1 { ordered(&body) } else { send(&body) }),
                 (3, Some(message)) => replica.run(name, acknowledge(&message)),
                 (4, Some(message)) => replica.run(name, hide(&message, n)),
+                (6, _) if n > 0 => {
+                    let attempt = u64::from(n);
+                    replica.run(name, Action::Receive(Receive { limit: 2, visibility_seconds: Some(n), attempt }))
+                }
                 (5, _) => replica.run(name, Action::Redrive(Redrive::default())),
                 _ => {
                     held[at].extend(replica.receive(name, 2, n));

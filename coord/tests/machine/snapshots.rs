@@ -203,10 +203,10 @@ fn every_truncation_and_every_flipped_bit_is_noticed() {
 #[test]
 fn another_format_is_named_with_the_one_that_is_known() {
     let mut other = write(&Machine::new());
-    other[8..12].copy_from_slice(&4_u32.to_le_bytes());
+    other[8..12].copy_from_slice(&5_u32.to_le_bytes());
     let error = read(&other).unwrap_err();
-    assert!(matches!(error, RestoreError::Version(4)));
-    assert_eq!(error.to_string(), "unsupported snapshot format 4: this release supports 1 to 3");
+    assert!(matches!(error, RestoreError::Version(5)));
+    assert_eq!(error.to_string(), "unsupported snapshot format 5: this release supports 1 to 4");
 }
 
 /// As it was written before there were leases.

@@ -10,17 +10,21 @@ use quorate_coord::{
         command::{AuthChange, AuthEnable, Author, Secret, UserAdd, auth_change::Change},
         etcdserverpb::{AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserGrantRoleRequest},
         messaging::{
-            AcknowledgeEntries, Append, ClaimEntries, ClaimIdle, CreateGroup, DeleteEntries, Empty, EntryId,
-            ExecuteRequest, ExecuteResponse, Field, GroupConsumer, IdempotencySettings, ListStreams,
-            MoveGroup, Operation, Read, ReadGroup, ReadRange, ScanStreams, StreamBatch, StreamInfo,
-            StreamOperation, StreamResult, Trim, failure::Code, operation::Target, outcome::Result as Done,
+            AcknowledgeEntries, Append, ClaimEntries, ClaimIdle, CreateGroup, DeleteEntries, DiscardEntries,
+            Empty, EntryId, ExecuteRequest, ExecuteResponse, Expire, Field, GroupConsumer,
+            IdempotencySettings, ListStreams, MessagingCommand, MoveGroup, Operation, Read, ReadGroup,
+            ReadRange, ScanStreams, StreamBatch, StreamInfo, StreamOperation, StreamResult, Trim,
+            failure::Code, operation::Target, outcome::Result as Done, queue_operation::Action as Queue,
             stream_operation::Action, trim::Keep,
         },
     },
 };
 use quorate_core::{Entry, EntryKind, Index, LogId, StateMachine as _, Term};
 
-use crate::{queues::Replica, support::bytes};
+use crate::{
+    queues::{self, Replica},
+    support::bytes,
+};
 
 type Outcome = Result<StreamResult, Code>;
 
@@ -296,6 +300,86 @@ fn lists_and_scans_continue_after_a_deletion() {
 }
 
 #[test]
+fn a_streams_own_limit_refuses_only_growth() {
+    let mut streams = Streams::with_entries(3);
+    let used = streams.info("s").bytes;
+    streams.run("s", Action::SetMaxBytes(used)).unwrap();
+    assert_eq!(streams.add(append("v")), Err(Code::NoSpace));
+    streams.add(Append { trim: Some(keep(3)), ..append("v") }).unwrap();
+    streams.run("s", read_group("c", 0)).unwrap();
+    streams.run("other", add(append("v"))).unwrap();
+    streams.run("s", Action::SetMaxBytes(0)).unwrap();
+    streams.add(append("v")).unwrap();
+}
+
+#[test]
+fn an_empty_poll_is_recorded_once_in_fifteen_seconds() {
+    for (version, expected) in [(4, [1000, 16_000, 16_000]), (3, [1000; 3])] {
+        let mut streams = Streams { replica: Replica::at_version(version, &[]), time_ms: 1000 };
+        streams.run("s", create_group("g")).unwrap();
+        streams.run("s", read_group("c", 0)).unwrap();
+        let seen = [15_999, 16_000, 30_000].map(|time_ms| {
+            streams.time_ms = time_ms;
+            streams.run("s", read_group("c", 0)).unwrap();
+            streams.run("s", Action::DescribeGroup(bytes("g"))).unwrap().consumers[0].seen_ms
+        });
+        assert_eq!(seen, expected);
+    }
+}
+
+#[test]
+fn expired_streams_are_deleted_in_steps() {
+    let mut streams = Streams::new();
+    let expire = |after_ms| Action::Expire(Expire { after_ms, ..Expire::default() });
+    for name in (0..150).map(|n| n.to_string()) {
+        streams.pipeline(vec![on(&name, add(append("v"))), on(&name, expire(Some(500)))]);
+    }
+    streams.pipeline(vec![on("0", expire(None)), on("1", expire(Some(501)))]);
+    let machine = &mut streams.replica.machine;
+    let left = [1499, 1500, 1500].map(|time_ms| {
+        let payload =
+            MessagingCommand { expires_streams: true, time_ms, ..MessagingCommand::default() }.into_payload();
+        machine
+            .apply(&Entry { id: LogId::new(Term(1), Index(1)), kind: EntryKind::Command, payload })
+            .result
+            .unwrap();
+        (machine.streams().count(), machine.next_stream_expiry())
+    });
+    assert_eq!(left, [(150, Some(1500)), (50, Some(1500)), (2, Some(1501))]);
+}
+
+#[test]
+fn a_read_stops_at_its_allowance_and_a_rehearsal_measures_it() {
+    let mut streams = Streams::with_entries(100);
+    let (Replica { machine, author, .. }, read) =
+        (&mut streams.replica, request(vec![on("s", read_group("c", 0))]));
+    let measured = [1000, 100_000].map(|most| machine.rehearse(author, &read, 0, most).unwrap());
+    assert!(measured[0].is_too_large && !measured[1].is_too_large && measured[1].response.is_none());
+    let allowance_bytes = measured[1].bytes / 10;
+    let payload = MessagingCommand { request: Some(read), allowance_bytes, ..MessagingCommand::default() }
+        .into_payload();
+    let reply =
+        machine.apply(&Entry { id: LogId::new(Term(1), Index(1)), kind: EntryKind::Command, payload });
+    let result = outcomes(ExecuteResponse::from_reply(reply).unwrap()).remove(0).unwrap();
+    assert_eq!((result.entries.len(), result.more, streams.backlog()), (10, true, (90, 10)));
+}
+
+#[test]
+fn the_parts_of_a_read_are_all_measured_and_share_one_allowance() {
+    let mut streams = Streams::with_entries(100);
+    streams.pipeline(vec![on("small", create_group("g")), on("small", add(append("v")))]);
+    let parts = vec![on("small", read_group("c", 0)), on("s", read_group("c", 0))];
+    let group_read = request(vec![on("s", Action::Batch(StreamBatch { parts }))]);
+    let Replica { machine, author, .. } = &streams.replica;
+    assert!(machine.rehearse(author, &group_read, 0, 1000).unwrap().is_too_large);
+
+    let read = on("s", Action::Read(Read { after: Some(EntryId::default()), limit: 0 }));
+    let response = machine.query_within(author, &request(vec![read; 2]), 0, 1000).unwrap().unwrap();
+    let counts = Vec::from_iter(outcomes(response).into_iter().map(|it| it.unwrap().entries.len()));
+    assert_eq!(counts, [8, 1]);
+}
+
+#[test]
 fn roles_govern_streams() {
     let (mut streams, all) = (Streams::new(), ["both", "none", "read", "write"]);
     streams.pipeline(all.map(|name| on(name, create_group("g"))).into());
@@ -312,6 +396,12 @@ fn roles_govern_streams() {
         changes
             .push(Change::RoleGrantPermission(AuthRoleGrantPermissionRequest { name: "ann".into(), perm }));
     }
+    for key in ["quorate/append/none", "quorate/send/q"] {
+        let perm = Some(Permission { perm_type: Type::Write.into(), key: bytes(key), range_end: bytes("") });
+        changes
+            .push(Change::RoleGrantPermission(AuthRoleGrantPermissionRequest { name: "ann".into(), perm }));
+    }
+    streams.replica.run("q", queues::create(queues::plain())).unwrap();
     for change in changes.into_iter().chain([Change::Enable(AuthEnable { token_key: secret() })]) {
         streams
             .replica
@@ -327,10 +417,20 @@ fn roles_govern_streams() {
     }
     let reads =
         [Action::Read(Read::default()), Action::Length(Empty {}), Action::Inspect(Default::default())];
-    let writes = [add(append("v")), acknowledge(&[0], None), Action::Trim(keep(0)), Action::Remove(Empty {})];
+    let capped = add(Append { trim: Some(keep(0)), ..append("v") });
+    let highest = add(Append { ms: Some(u64::MAX), ..append("v") });
+    let writes = [
+        capped,
+        highest,
+        Action::SetMaxBytes(0),
+        acknowledge(&[0], None),
+        Action::Trim(keep(0)),
+        Action::Remove(Empty {}),
+    ];
     for (actions, expected) in [
         (&reads[..], [true, false, true, false]),
         (&[read_group("c", 0), claim_idle("c", 0)], [true, false, false, false]),
+        (&[add(append("v"))], [true, true, false, true]),
         (&writes, [true, false, false, true]),
     ] {
         for action in actions {
@@ -340,6 +440,18 @@ fn roles_govern_streams() {
     }
     let batch = Action::Batch(StreamBatch { parts: vec![on("none", Action::Remove(Empty {}))] });
     assert_eq!(streams.run("both", batch), Err(Code::PermissionDenied));
+
+    let allowed = [queues::send("a"), Queue::Describe(Empty {}), Queue::List(Default::default())];
+    let denied = [
+        Queue::Purge(Empty {}),
+        Queue::Remove(Empty {}),
+        Queue::Receive(Default::default()),
+        Queue::Peek(Default::default()),
+    ];
+    assert_eq!(allowed.map(|action| streams.replica.run("q", action).unwrap().queues.len()), [0, 1, 1]);
+    for action in denied {
+        assert_eq!(streams.replica.run("q", action), Err(Code::PermissionDenied));
+    }
 }
 
 #[test]
@@ -384,6 +496,12 @@ proptest! {
                 15 if n == 0 => Action::Remove(Empty {}),
                 15 if n == 1 => Action::RemoveGroup(bytes("g")),
                 15 => Action::Trim(keep(n)),
+                16 if n > 1 => Action::Expire(Expire { after_ms: Some(n), ..Expire::default() }),
+                16 => Action::SetMaxBytes(n * 5000),
+                17 => {
+                    let group = (step % 2 == 0).then(|| bytes("g"));
+                    Action::Discard(DiscardEntries { ids: ids(&[n, n + 4, n]), references: step as i32 % 3, group })
+                }
                 _ => create_group(["g", "h"][n as usize % 2]),
             };
             let _outcome = streams.run(if step % 7 == 0 { "t" } else { "s" }, action);

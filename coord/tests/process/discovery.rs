@@ -206,7 +206,7 @@ async fn next(watcher: &mut InstanceWatcher) -> Change {
 
 #[tokio::test]
 async fn dns_answers_each_form_of_name() {
-    use RecordType::{A, AAAA, ANY, AXFR, SOA, SRV, TXT};
+    use RecordType::{A, AAAA, ANY, AXFR, CNAME, NS, SOA, SRV, TXT};
     use ResponseCode::{NXDomain, NoError, Refused};
 
     let (_cluster, [dns], client) = start("dns-domain = \"Dc1.Example.\"\nservice-prefix = \"/sd/\"").await;
@@ -247,7 +247,12 @@ async fn dns_answers_each_form_of_name() {
         ("_tcp.service.", A, NoError, &[]),
         ("web.service.", TXT, NoError, &[]),
         ("b.web.service.", AAAA, NoError, &[]),
-        ("db.service.", A, NoError, &[]),
+        ("db.service.", A, NoError, &["db.example.org."]),
+        ("db.service.", AAAA, NoError, &["db.example.org."]),
+        ("db.service.", CNAME, NoError, &["db.example.org."]),
+        ("web.service.", CNAME, NoError, &[]),
+        ("", NS, NoError, &["ns.dc1.example."]),
+        ("ns.", A, NoError, &["127.0.0.1"]),
         ("0a000002.addr.", AAAA, NoError, &[]),
         ("0a000003.addr.", A, NXDomain, &[]),
         ("other.service.", A, NXDomain, &[]),
@@ -347,6 +352,7 @@ async fn large_answers_are_truncated_over_udp_and_bounded_over_tcp() {
         (few, Some(600), true, 8, 600),
         (few, Some(4096), false, 50, 1232),
         (big, Some(4096), true, 8, 512),
+        (big, Some(u16::MAX), true, 8, 512),
     ] {
         let request = size.into_iter().fold(query(name, RecordType::A), |it, size| with_edns(it, size, 0));
         let (response, length) = dns.udp(&request).await;
@@ -354,6 +360,10 @@ async fn large_answers_are_truncated_over_udp_and_bounded_over_tcp() {
         assert_eq!(response.edns.as_ref().map(Edns::max_payload), size.map(|_| 1232));
         assert!(length <= limit, "{name} {size:?}: {length} bytes");
     }
+
+    // As HAProxy asks. It takes each server's address from the additional section.
+    let (all, _) = dns.udp(&with_edns(query(few, RecordType::SRV), 8192, 0)).await;
+    assert_eq!((all.truncation, all.answers.len(), all.additionals.len()), (false, 50, 50));
 
     let [a, srv] = dns.tcp([query(big, RecordType::A), query(big, RecordType::SRV)]).await;
     assert_eq!(BTreeSet::from_iter(sorted(&a.answers)).len(), count);

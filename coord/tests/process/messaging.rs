@@ -134,6 +134,14 @@ async fn queue_commands_manage_messages_and_dead_letters() {
     assert_eq!((&dead["id"], &dead["body"]), (&json!(id.trim()), &json!("two\nlines")));
     assert_eq!(dead["attributes"], json!([{ "name": "k", "value": "a=b" }]));
     assert_eq!(ok(cluster, "queue receive jobs"), "");
+    let peeked = ok(cluster, "queue peek failed");
+    assert!(peeked.starts_with(&format!("{} ready receives=1 age=", id.trim())), "{peeked}");
+    assert_eq!((peeked.lines().count(), &ok_json(cluster, "queue peek failed")["body"]), (1, &dead["body"]));
+    ok(cluster, "queue limit jobs 1");
+    fails(cluster, "queue send jobs x", 1, "would exceed its limit of 1 bytes");
+    ok(cluster, "queue limit jobs 0");
+    ok(cluster, "stream limit events 1");
+    fails(cluster, "stream add events a b", 1, "would exceed its limit of 1 bytes");
     assert_eq!(ok(cluster, "queue redrive failed"), "1\n");
 
     let received = ok(cluster, "queue receive jobs --wait 60");
@@ -201,6 +209,41 @@ async fn a_worker_retries_failures_and_stops_cleanly() {
         }
         assert_eq!((worker.process.exit_code().await, counts(&jobs).await), (Some(code), left));
         assert!(!is_running(&pid));
+    }
+}
+
+#[tokio::test]
+async fn commands_survive_a_hangup_only_under_nohup() {
+    let cluster = &Cluster::start(1).await;
+    let jobs = queue(cluster, "jobs", &[]).await;
+    for line in
+        ["queue work jobs --once", "lock l", "elect e v", "service register web --address 10.0.0.1:80"]
+    {
+        for launcher in ["nohup", "env"] {
+            jobs.purge().await.unwrap();
+            jobs.send("job").await.unwrap();
+            let (dir, mut command) = (tempfile::tempdir().unwrap(), std::process::Command::new("env"));
+            command
+                .args(["--default-signal=HUP", launcher])
+                .arg(quorate().get_program())
+                .args(line.split(' '));
+            command.args(["--timeout", "60", "--endpoints", &endpoints(cluster), "--", "sh", "-c", BLOCKED]);
+            command.current_dir(dir.path());
+            let mut running = Background { process: Process::spawn(command, dir.path(), "command"), dir };
+            running.blocked().await;
+            running.process.signal("HUP");
+            if launcher == "nohup" {
+                running.unblock();
+                assert_eq!(running.process.exit_code().await, Some(0), "{line}");
+                assert!(!running.read("command.log").contains("finishing"), "{line}");
+            } else if line.starts_with("queue") {
+                running.wait_for("command.log", "finishing the current message").await;
+                running.unblock();
+                running.process.exit_code().await;
+            } else {
+                assert_ne!(running.process.exit_code().await, Some(0), "{line}");
+            }
+        }
     }
 }
 

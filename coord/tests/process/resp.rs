@@ -78,7 +78,8 @@ fn connect(node: &Node) -> TcpStream {
 async fn start(config: &str) -> Cluster {
     let mut cluster = Cluster::make(1);
     let node = &mut cluster.nodes[0];
-    node.configure("", config);
+    let (keys, tables) = config.split_at(config.find('[').unwrap_or(config.len()));
+    node.configure(keys, tables);
     node.start_with(&["--listen-resp", &address(node)]);
     cluster.wait_for_leader().await;
     let mut client = Client::new(&cluster.nodes[0]);
@@ -172,7 +173,7 @@ async fn a_pipeline_shares_commits_and_a_transaction_is_one() {
 }
 
 #[tokio::test]
-async fn a_large_range_is_read_in_pages_before_the_next_command() {
+async fn a_large_range_is_sent_whole_before_the_next_command() {
     let cluster = start("").await;
     let (mut client, value) = (Client::new(&cluster.nodes[0]), "x".repeat(1 << 20));
     for id in 1..=10 {
@@ -220,6 +221,161 @@ async fn a_blocked_reader_is_woken_unless_it_has_left() {
     until("the consumer exists", LIMIT, async || client.ask("XINFO CONSUMERS s g").contains("name d")).await;
     client.expect("DEL s", ":1");
     assert!(waiting.reply().starts_with("-NOGROUP No such key 's'"));
+}
+
+/// Adds this many entries of 1 MiB to the stream `s`.
+fn add_large(client: &mut Client, count: u64) {
+    for id in 1..=count {
+        client.send(array(&["XADD", "s", &id.to_string(), "f", &"x".repeat(1 << 20)]));
+        assert_eq!(client.reply(), format!("{id}-0"));
+    }
+}
+
+#[tokio::test]
+async fn a_range_comes_from_one_version_of_the_stream_and_may_exceed_the_budget() {
+    let cluster = start("[limits]\nanswer-bytes = 4194304\n").await;
+    let [mut client, mut reader] = [(); 2].map(|()| Client::new(&cluster.nodes[0]));
+    add_large(&mut client, 20);
+    reader.send("XRANGE s - +\r\n");
+    assert!(reader.0.fill_buf().unwrap().starts_with(b"*20\r\n"));
+    client.expect("DEL s", ":1");
+    assert_eq!(reader.reply().matches("-0 [f x").count(), 20);
+}
+
+#[tokio::test]
+async fn a_range_that_is_read_too_slowly_is_cut_off() {
+    let cluster = start("[limits]\nrequest-seconds = 1\n").await;
+    let mut client = Client::new(&cluster.nodes[0]);
+    add_large(&mut client, 40);
+    client.send("XRANGE s - +\r\n");
+    // The client never stalls for a second, but would need 16 s for the whole range.
+    let (mut part, mut read) = (vec![0; 256 << 10], 0);
+    while client.0.read_exact(&mut part).is_ok() {
+        read += part.len();
+        assert!(read < 39 << 20, "the range was sent whole");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[tokio::test]
+async fn readers_that_stall_are_closed_and_take_no_entries_from_others() {
+    let cluster = start("[limits]\nanswer-bytes = 4194304\n").await;
+    let (node, mut client) = (&cluster.nodes[0], Client::new(&cluster.nodes[0]));
+    add_large(&mut client, 10);
+    client.expect("XGROUP CREATE s g 0", "+OK");
+    let mut stalled = [(); 4].map(|()| Client::new(node));
+    for reader in &mut stalled {
+        reader.send("XREAD STREAMS s 0\r\n".repeat(20));
+        assert!(!reader.0.fill_buf().unwrap().is_empty());
+    }
+    let mut delivered = 0;
+    while delivered < 10 {
+        let entries = client.ask("XREADGROUP GROUP g c STREAMS s >").matches("-0 [f x").count();
+        assert!((1..10).contains(&entries), "a read returns less, and no error");
+        delivered += entries;
+    }
+    client.expect("XPENDING s g", "[:10 ");
+    until("the node reports a stalled client", LIMIT, async || node.log_text().contains("does not read"))
+        .await;
+}
+
+#[tokio::test]
+async fn a_transaction_is_refused_whole_at_the_quota_and_doctor_reports_that() {
+    let cluster = start("quota-message-bytes = 100000\n").await;
+    let (node, mut client) = (&cluster.nodes[0], Client::new(&cluster.nodes[0]));
+    client.expect("XADD in 1 f v", "1-0");
+    let value = "x".repeat(5000);
+    while !client.ask(&format!("XADD filler * f {value}")).starts_with("-OOM") {}
+    client.send(format!("MULTI\r\nXDEL in 1\r\nXADD out * f {value}\r\nEXEC\r\n"));
+    let replies = [(); 4].map(|()| client.reply());
+    assert!(replies[3].starts_with("-EXECABORT Transaction discarded because of: OOM"), "{replies:?}");
+    client.expect("XLEN in", ":1");
+    let doctor =
+        quorate().args(["doctor", "--timeout", "120", "--endpoints", &node.endpoint()]).output().unwrap();
+    assert!(String::from_utf8_lossy(&doctor.stdout).contains("queues and streams use"), "{doctor:?}");
+    assert_eq!(doctor.status.code(), Some(1));
+}
+
+#[tokio::test]
+async fn the_parts_of_a_command_count_as_operations() {
+    let cluster = start("").await;
+    let mut client = Client::new(&cluster.nodes[0]);
+    let exists = |count| array(&[&["EXISTS"], &vec!["s"; count][..]].concat());
+    client.send(["XADD s 1 f v\r\n".into(), exists(4096), exists(4097)].concat());
+    assert_eq!([client.reply(), client.reply()], ["1-0", ":4096"]);
+    assert!(client.reply().starts_with("-ERR too many operations"));
+}
+
+#[tokio::test]
+async fn an_entry_costs_one_read_however_many_workers_wait_for_it() {
+    const WORKERS: u64 = 30;
+    let cluster = start("").await;
+    let (node, mut client) = (&cluster.nodes[0], Client::new(&cluster.nodes[0]));
+    // The workers wait for the same two streams, or each has one of its own.
+    for (shared, own) in [("a", 1), ("b", WORKERS)] {
+        client.expect(&format!("XGROUP CREATE {shared} g $ MKSTREAM"), "+OK");
+        let _workers = Vec::from_iter((0..WORKERS).map(|n| {
+            let (mut worker, other) = (Client::new(node), format!("{shared}{}", n % own));
+            client.ask(&format!("XGROUP CREATE {other} g $ MKSTREAM"));
+            worker.send(format!("XREADGROUP GROUP g w{n} COUNT 1 BLOCK 0 STREAMS {shared} {other} > >\r\n"));
+            worker
+        }));
+        let mut has = |text: String| client.ask(&format!("XINFO GROUPS {shared}")).contains(&text);
+        until("all workers wait", LIMIT, async || has(format!("consumers :{WORKERS} "))).await;
+        let before = log_index(node).await;
+        for count in 1..=10 {
+            Client::new(node).ask(&format!("XADD {shared} * f v"));
+            until("a worker has the entry", LIMIT, async || has(format!("pending :{count} "))).await;
+        }
+        // On a slow machine, each worker may also record that it is alive.
+        let entries = log_index(node).await - before;
+        assert!(entries <= 2 * 10 + WORKERS, "{entries} log entries");
+    }
+}
+
+#[tokio::test]
+async fn a_stream_expires_also_after_a_restart() {
+    let mut cluster = start("").await;
+    let mut client = Client::new(&cluster.nodes[0]);
+    for stream in ["s", "kept"] {
+        client.expect(&format!("XADD {stream} 1 f v"), "1-0");
+        client.expect(&format!("EXPIRE {stream} 1000"), ":1");
+    }
+    client.expect("PERSIST kept", ":1");
+    client.expect("PEXPIRE s 1500", ":1");
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    node.start_with(&["--listen-resp", &address(node)]);
+    cluster.wait_for_leader().await;
+    let mut client = Client::new(&cluster.nodes[0]);
+    until("the stream has expired", LIMIT, async || client.ask("TTL s") == ":-2").await;
+    client.expect("TTL kept", ":-1");
+}
+
+#[tokio::test]
+async fn a_node_names_itself_as_the_master_while_it_has_a_quorum() {
+    let mut cluster = Cluster::make(2);
+    for (node, more) in cluster.nodes.iter_mut().zip([&[][..], &["--advertise-resp", "[fd00::1]:7"]]) {
+        node.start_with(&[&["--listen-resp", &address(node)], more].concat());
+    }
+    cluster.wait_for_leader().await;
+    let ask = "SENTINEL get-master-addr-by-name quorate";
+    for (node, expected) in
+        cluster.nodes.iter().zip([address(&cluster.nodes[0]).replace(':', " "), "fd00::1 7".into()])
+    {
+        let answers = async || {
+            TcpStream::connect(address(node)).is_ok() && Client::new(node).ask(ask) == format!("[{expected}]")
+        };
+        until("the node names itself", LIMIT, answers).await;
+    }
+    let mut client = Client::new(&cluster.nodes[0]);
+    client.expect("SENTINEL get-master-addr-by-name mymaster", "*-1");
+    client.expect("SENTINEL master mymaster", "-ERR No such master with that name: the name is quorate");
+    let mut asking = Client::new(&cluster.nodes[0]);
+    cluster.nodes[1].kill();
+    asking.expect(ask, "-LOADING");
+    // A client must look for another master.
+    assert_eq!(client.0.fill_buf().unwrap(), b"");
 }
 
 #[tokio::test]

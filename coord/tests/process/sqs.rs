@@ -68,6 +68,11 @@ impl Request {
         Self { headers: headers.into(), body: body.to_string() }
     }
 
+    /// Returns a request of the query protocol.
+    fn form(form: &str) -> Self {
+        Self { headers: [("host", HOST.to_owned())].into(), body: form.to_owned() }
+    }
+
     fn with(mut self, name: &'static str, value: &str) -> Self {
         self.headers.insert(name, value.to_owned());
         self
@@ -108,6 +113,7 @@ impl Request {
 struct Reply {
     status: u16,
     headers: BTreeMap<String, String>,
+    /// JSON, or else the text.
     body: Value,
 }
 
@@ -120,7 +126,11 @@ impl Reply {
         let headers: BTreeMap<_, _> = lines.filter_map(header).collect();
         let mut body = vec![0; headers.get("content-length").map_or(0, |length| length.parse().unwrap())];
         stream.read_exact(&mut body).unwrap();
-        Self { status, headers, body: serde_json::from_slice(&body).unwrap_or_default() }
+        Self {
+            status,
+            headers,
+            body: serde_json::from_slice(&body).unwrap_or_else(|_| String::from_utf8(body).unwrap().into()),
+        }
     }
 
     /// Returns the error's type, or an empty string for a success.
@@ -173,6 +183,7 @@ async fn invalid_requests_get_the_protocols_errors() {
         ("SendMessage", json!({"MessageBody": "x", "DelaySeconds": -1}), invalid),
         ("SendMessage", attribute("aWs.x", text()), invalid),
         ("SendMessage", attribute("a..b", text()), invalid),
+        ("SendMessage", attribute("a", json!({"DataType": "String", "StringValue": "\u{0}"})), invalid),
         ("SendMessage", attribute("a", json!({"DataType": "Number", "StringValue": "NaN"})), invalid),
         ("SendMessage", attribute("a", json!({"DataType": "Binary", "BinaryValue": "!"})), invalid),
         ("SendMessage", attribute("a", json!({"DataType": "Binary", "StringValue": "x"})), invalid),
@@ -189,7 +200,7 @@ async fn invalid_requests_get_the_protocols_errors() {
         ("CreateQueue", json!({"QueueName": "a.fifo"}), invalid),
         ("SetQueueAttributes", json!({"Attributes": {"QueueArn": "x"}}), "InvalidAttributeName"),
         ("SetQueueAttributes", json!({"Attributes": {"DelaySeconds": "901"}}), "InvalidAttributeValue"),
-        ("SetQueueAttributes", json!({"Attributes": {"RedrivePolicy": "{"}}), "InvalidAttributeValue"),
+        ("SetQueueAttributes", json!({"Attributes": {"RedrivePolicy": "{"}}), "InvalidParameterValue"),
         ("GetQueueAttributes", json!({"AttributeNames": ["Color"]}), "InvalidAttributeName"),
     ] {
         body["QueueUrl"] = "https://elsewhere.example/1/q".into();
@@ -209,9 +220,6 @@ async fn invalid_requests_get_the_protocols_errors() {
     }
     let huge = Request::new("SendMessage", "").with("content-length", "1000000000");
     assert_eq!(huge.send(connect(node)).error(), "RequestEntityTooLarge");
-    let mut query = Request::new("", "Action=ListQueues&Version=2012-11-05");
-    query.headers.remove("x-amz-target");
-    assert!(query.send(connect(node)).body["message"].as_str().unwrap().contains("query protocol"));
 
     let reply = call(node, "GetQueueUrl", &json!({"QueueName": "a\r\nx-injected: 1".repeat(1000)}));
     assert_eq!(reply.headers["x-amzn-query-error"], "AWS.SimpleQueueService.NonExistentQueue;Sender");
@@ -221,6 +229,140 @@ async fn invalid_requests_get_the_protocols_errors() {
     let url = format!("http://127.0.0.1:{}/000000000000/q", port(node));
     assert_eq!(get_url.with("host", "<b>/x").send(connect(node)).body["QueueUrl"], url);
     assert_eq!(call(node, "ReceiveMessage", &json!({"QueueUrl": "q"})).body, json!({}), "nothing was sent");
+}
+
+#[tokio::test]
+async fn the_query_protocol_is_served_except_to_web_pages() {
+    let cluster = cluster().await;
+    let node = &cluster.nodes[0];
+    let expect = |request: Request, status, text: &str| {
+        let reply = request.send(connect(node));
+        assert!(reply.status == status && reply.body.as_str().unwrap().contains(text), "{reply:?}");
+    };
+    expect(Request::form("Action=SendMessage&QueueUrl=q&MessageBody=a+%3Cb%3E"), 200, "<MessageId>");
+    let purge = "Action=PurgeQueue&QueueUrl=q";
+    expect(Request::form(purge).with("origin", "https://pages.example"), 403, "<Code>AccessDenied</Code>");
+    let mut image = connect(node);
+    write!(image, "GET /?{purge} HTTP/1.1\r\nhost: {HOST}\r\n\r\n").unwrap();
+    assert_eq!(Reply::read(&mut BufReader::new(image)).status, 400);
+    expect(Request::form("Action=ReceiveMessage&QueueUrl=q"), 200, "<Body>a &lt;b&gt;</Body>");
+    expect(
+        Request::form("Action=PurgeQueue&QueueUrl=none"),
+        400,
+        "<Code>AWS.SimpleQueueService.NonExistentQueue<",
+    );
+}
+
+#[tokio::test]
+async fn an_attribute_that_xml_cannot_carry_has_the_checksum_of_what_is_sent() {
+    let cluster = cluster().await;
+    let node = &cluster.nodes[0];
+    let attribute =
+        messaging::Attribute { name: "größe".into(), r#type: "String".into(), value: "\u{1}".into() };
+    let content = Content { body: "x".into(), attributes: vec![attribute], ..Content::default() };
+    let send =
+        queue_operation::Action::Send(messaging::Send { content: Some(content), ..Default::default() });
+    execute(node, Target::Queue(QueueOperation { queue: "q".into(), action: Some(send) })).await;
+    let receive = Request::form("Action=ReceiveMessage&QueueUrl=q&MessageAttributeName.1=All");
+    let received = receive.send(connect(node));
+
+    let attributes = json!({"größe": {"DataType": "String", "StringValue": "\u{fffd}"}});
+    let send = json!({"QueueUrl": "q", "MessageBody": "x", "MessageAttributes": attributes});
+    let sent = call(node, "SendMessage", &send);
+    let checksum =
+        format!("<MD5OfMessageAttributes>{}<", sent.body["MD5OfMessageAttributes"].as_str().unwrap());
+    assert!(received.body.as_str().unwrap().contains(&checksum), "{received:?}");
+}
+
+#[tokio::test]
+async fn a_fifo_queue_may_be_told_that_it_is_one() {
+    let cluster = cluster().await;
+    let node = &cluster.nodes[0];
+    call(node, "CreateQueue", &json!({"QueueName": "q.fifo", "Attributes": {"FifoQueue": "true"}}));
+    for (value, error) in [("true", ""), ("false", "InvalidAttributeValue")] {
+        let set = json!({"QueueUrl": "q.fifo", "Attributes": {"FifoQueue": value}});
+        assert_eq!(call(node, "SetQueueAttributes", &set).error(), error);
+    }
+}
+
+#[tokio::test]
+async fn a_fifo_batch_is_stored_whole_or_not_at_all() {
+    let cluster = cluster().await;
+    let node = &cluster.nodes[0];
+    call(node, "CreateQueue", &json!({"QueueName": "q.fifo", "Attributes": {"FifoQueue": "true"}}));
+    let entry =
+        |id: &str| json!({"Id": id, "MessageBody": id, "MessageGroupId": "g", "MessageDeduplicationId": id});
+    let send = |second| {
+        call(
+            node,
+            "SendMessageBatch",
+            &json!({"QueueUrl": "q.fifo", "Entries": [entry("1"), second, entry("3")]}),
+        )
+    };
+    for (field, value, error) in [
+        ("MessageDeduplicationId", Value::Null, "InvalidParameterValue"),
+        ("MessageGroupId", Value::Null, "MissingParameter"),
+        ("MessageBody", "\0".into(), "InvalidMessageContents"),
+    ] {
+        let mut second = entry("2");
+        second[field] = value;
+        assert_eq!(send(second).error(), error);
+    }
+    let receive =
+        json!({"QueueUrl": "q.fifo", "MaxNumberOfMessages": 10, "ReceiveRequestAttemptId": "first"});
+    assert_eq!(call(node, "ReceiveMessage", &receive).body, json!({}));
+    assert_eq!(send(entry("2")).error(), "");
+    let [first, retry] = [(); 2].map(|()| call(node, "ReceiveMessage", &receive).body);
+    assert_eq!((first["Messages"].as_array().unwrap().len(), &first), (3, &retry));
+}
+
+#[tokio::test]
+async fn trace_headers_redrive_policies_and_earlier_receipts_are_kept() {
+    let cluster = cluster().await;
+    let node = &cluster.nodes[0];
+    let policy = r#"{"deadLetterTargetArn":"arn:aws:sqs:eu-west-1:123456789012:q","maxReceiveCount":4}"#;
+    let attributes = json!({"RedrivePolicy": policy, "MaximumQueueSize": "9000"});
+    assert_eq!(
+        call(node, "CreateQueue", &json!({"QueueName": "jobs", "Attributes": attributes})).error(),
+        ""
+    );
+    let get = json!({"QueueUrl": "jobs", "AttributeNames": ["RedrivePolicy", "MaximumQueueSize"]});
+    assert_eq!(call(node, "GetQueueAttributes", &get).body["Attributes"], attributes);
+
+    let send = Request::new("SendMessage", &json!({"QueueUrl": "jobs", "MessageBody": "x"}));
+    assert_eq!(send.with("x-amzn-trace-id", "Root=1-2-3").send(connect(node)).error(), "");
+    let receive = json!({"QueueUrl": "jobs", "VisibilityTimeout": 0, "AttributeNames": ["AWSTraceHeader"]});
+    let [slow, _again] = [(); 2].map(|()| call(node, "ReceiveMessage", &receive).body["Messages"][0].take());
+    assert_eq!(slow["Attributes"], json!({"AWSTraceHeader": "Root=1-2-3"}));
+    call(node, "DeleteMessage", &json!({"QueueUrl": "jobs", "ReceiptHandle": slow["ReceiptHandle"]}));
+    assert_eq!(call(node, "ReceiveMessage", &receive).body, json!({}));
+}
+
+#[tokio::test]
+async fn stalled_consumers_cost_another_queue_no_delivery() {
+    let mut cluster = Cluster::make(1);
+    let node = &mut cluster.nodes[0];
+    node.configure("", "[limits]\nanswer-bytes = 2097152\n");
+    start(node).await;
+    for queue in ["stalled", "healthy"] {
+        until("the queue exists", LIMIT, async || {
+            call(node, "CreateQueue", &json!({"QueueName": queue})).status == 200
+        })
+        .await;
+        call(node, "SendMessage", &json!({"QueueUrl": queue, "MessageBody": "x".repeat(1_000_000)}));
+    }
+    let request = Request::new("ReceiveMessage", &json!({"QueueUrl": "stalled", "VisibilityTimeout": 0}));
+    let _stalled = [(); 2].map(|()| {
+        let mut stream = connect(node);
+        stream.write_all((request.head() + &request.body).repeat(10).as_bytes()).unwrap();
+        stream.peek(&mut [0]).unwrap();
+        stream
+    });
+    let receive = json!({"QueueUrl": "healthy", "AttributeNames": ["ApproximateReceiveCount"]});
+    let reply = call(node, "ReceiveMessage", &receive);
+    assert_eq!(reply.body["Messages"][0]["Attributes"], json!({"ApproximateReceiveCount": "1"}));
+    until("the node reports a stalled client", LIMIT, async || node.log_text().contains("does not read"))
+        .await;
 }
 
 #[tokio::test]
@@ -318,6 +460,7 @@ async fn only_a_valid_signature_logs_in() {
     let (names, now, hour) = ("host;x-amz-date;x-amz-target", SystemTime::now(), Duration::from_secs(3600));
     let send = |queue: &str| Request::new("SendMessage", &json!({"QueueUrl": queue, "MessageBody": "x"}));
     let valid = send("q").signed(&key, names, now);
+    let form = Request::form("Action=GetQueueUrl&QueueName=q").signed(&key, "host;x-amz-date", now);
     let mismatch = "SignatureDoesNotMatch";
     for (case, request, error) in [
         ("the first request after enabling", valid.clone(), ""),
@@ -334,6 +477,12 @@ async fn only_a_valid_signature_logs_in() {
         ("repeated header", send("q").signed(&key, "host;host;x-amz-target", now), "IncompleteSignature"),
         ("invalid date", valid.clone().with("x-amz-date", "2024"), "IncompleteSignature"),
         ("other scheme", valid.clone().with("authorization", "Bearer x"), "IncompleteSignature"),
+        ("a form", form.clone(), ""),
+        (
+            "a form turned into JSON",
+            form.with("x-amz-target", "AmazonSQS.DeleteQueue"),
+            "IncompleteSignature",
+        ),
         ("other queue", send("other").signed(&key, names, now), "AccessDenied"),
     ] {
         let reply = request.send(connect(node));

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use http::Version;
+use http_body_util::BodyExt as _;
 use quorate_coord::{
     machine::KvError,
     pb::etcdserverpb::{
@@ -25,7 +26,7 @@ use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tonic::{Code, Streaming, client::Grpc, transport::Channel};
 
 use crate::{
-    http::{ask, request, text},
+    http::{ask, request},
     support::{Served, alone_with, bytes, get, leader, put, start_patient, within},
 };
 
@@ -260,22 +261,23 @@ async fn with_long_values() -> Served {
 }
 
 #[tokio::test]
-async fn unread_large_responses_are_bounded() {
+async fn a_large_response_waits_until_an_unread_one_is_dropped() {
     let served = with_long_values().await;
     let mut kv = served.kv().await;
     kv.put(put("short", "1")).await.unwrap();
     let mut first = unread(served.channel().await).await;
-    let refused = kv.range(get("long 1")).await.unwrap_err();
-    assert_eq!(refused.code(), Code::ResourceExhausted);
     assert_eq!(kv.range(get("short")).await.unwrap().into_inner().count, 1);
-    assert_eq!(within(first.message()).await.unwrap().unwrap().kvs.len(), 13);
+    assert_eq!(within(first.message()).await.unwrap().unwrap().kvs.len(), 13, "small responses do not wait");
     drop(first);
+
+    let mut stalled = unread(served.channel().await).await;
     assert_eq!(kv.range(get("long 1")).await.unwrap().into_inner().count, 1);
+    assert!(within(stalled.message()).await.is_err());
     served.stop().await;
 }
 
 #[tokio::test]
-async fn unread_election_and_lease_responses_are_bounded() {
+async fn election_and_lease_responses_wait_for_budget() {
     let served = with_long_values().await;
     let mut kv = served.kv().await;
     let (mut leases, mut elections) =
@@ -285,26 +287,44 @@ async fn unread_election_and_lease_responses_are_bounded() {
     for n in 0..80 {
         kv.put(PutRequest { lease: id, ..put(&format!("{n:01024}"), "") }).await.unwrap();
     }
-    let _first = unread(served.channel().await).await;
-    let (led, lived) = tokio::join!(
-        elections.leader(LeaderRequest { name: bytes("e") }),
-        leases.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true }),
-    );
-    let codes = [led.map(drop).unwrap_err().code(), lived.map(drop).unwrap_err().code()];
-    assert_eq!(codes, [Code::ResourceExhausted; 2]);
+    let mut stalled = unread(served.channel().await).await;
+    elections.leader(LeaderRequest { name: bytes("e") }).await.unwrap();
+    assert!(within(stalled.message()).await.is_err());
+    let mut stalled = unread(served.channel().await).await;
+    leases.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true }).await.unwrap();
+    assert!(within(stalled.message()).await.is_err());
     served.stop().await;
 }
 
 #[tokio::test]
-async fn nor_are_those_in_json() {
+async fn a_json_watch_may_pause_for_longer_than_a_response() {
+    let served = limited(|limits| limits.request_seconds = 1).await;
+    let mut kv = served.kv().await;
+    let watch = request(&served.url, "POST", "/v3/watch", r#"{"create_request":{"key":"YQ=="}}"#);
+    let mut watch = ask(served.tcp().await, Version::HTTP_11, watch).await.into_body();
+    within(watch.frame()).await.unwrap().unwrap();
+    for _ in 0..8 {
+        kv.put(put("a", &"x".repeat(1 << 20))).await.unwrap();
+    }
+    kv.put(put("a", "end")).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    let mut text = Vec::new();
+    while !text[text.len().saturating_sub(100)..].windows(6).any(|it| it == br#""ZW5k""#) {
+        text.extend(within(watch.frame()).await.unwrap().unwrap().into_data().unwrap());
+    }
+    served.stop().await;
+}
+
+#[tokio::test]
+async fn an_unread_json_response_is_dropped_too() {
     let served = with_long_values().await;
     let mut kv = served.kv().await;
-    let everything = request(&served.url, "POST", "/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#);
-    let first = ask(served.tcp().await, Version::HTTP_2, everything).await;
-    let refused = kv.range(get("long 1")).await.unwrap_err();
-    assert_eq!(refused.code(), Code::ResourceExhausted);
-    assert!(text(first).await.ends_with(r#""count":"12"}"#));
-    assert_eq!(kv.range(get("long 1")).await.unwrap().into_inner().count, 1);
+    for version in [Version::HTTP_11, Version::HTTP_2] {
+        let everything = request(&served.url, "POST", "/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#);
+        let stalled = ask(served.tcp().await, version, everything).await;
+        assert_eq!(kv.range(get("long 1")).await.unwrap().into_inner().count, 1);
+        assert!(within(stalled.into_body().collect()).await.is_err());
+    }
     served.stop().await;
 }
 
@@ -313,12 +333,22 @@ async fn nor_are_those_in_json() {
 async fn an_applied_write_is_never_reported_as_too_many_requests() {
     let served = with_long_values().await;
     let mut kv = served.kv().await;
-    let first = unread(served.channel().await).await;
+    // This client keeps the budget, because it reads a little at a time.
+    let everything = request(&served.url, "POST", "/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#);
+    let mut slow = ask(served.tcp().await, Version::HTTP_2, everything).await.into_body();
+    let trickle = async {
+        while slow.frame().await.is_some() {
+            tokio::time::sleep(Duration::from_millis(15)).await;
+        }
+    };
     let delete = DeleteRangeRequest { key: bytes("long 1"), prev_kv: true, ..DeleteRangeRequest::default() };
-    let unsure = kv.delete_range(delete).await.unwrap_err();
+    let unsure = tokio::select! {
+        () = trickle => panic!("the whole response was read"),
+        deleted = kv.delete_range(delete) => deleted.unwrap_err(),
+    };
     assert_eq!((unsure.code(), unsure.message()), (Code::Unavailable, "etcdserver: request timed out"));
     assert_eq!(kv.range(get("long 1")).await.unwrap().into_inner().count, 0);
-    drop(first);
+    drop(slow);
     served.stop().await;
 }
 

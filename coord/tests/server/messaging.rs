@@ -34,7 +34,7 @@ fn send(body: &str) -> Action {
 }
 
 fn receive(seconds: u32) -> Action {
-    Action::Receive(Receive { limit: 1, visibility_seconds: Some(seconds) })
+    Action::Receive(Receive { limit: 1, visibility_seconds: Some(seconds), attempt: 0 })
 }
 
 /// Starts three nodes with a queue. Returns them with a channel to each.

@@ -170,7 +170,9 @@ impl<M: Registry> Member<M> {
         NodeFile(self.presence.clone())
     }
 
-    pub(crate) fn survey(&self) -> Survey {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn survey(&self) -> Survey {
         Survey(self.presence.clone())
     }
 

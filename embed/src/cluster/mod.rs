@@ -55,7 +55,8 @@ pub(crate) use member::{NodeFile, REMINDER};
 pub(crate) use protocol::JOIN_TIMEOUT;
 pub(crate) use start::start;
 pub(crate) use state::Checkpoint;
-pub(crate) use survey::Survey;
+#[doc(hidden)]
+pub use survey::Survey;
 
 /// The advice for a node that waits for a quorum.
 const LOST_QUORUM: &str = "If a majority of the members is lost for good, see `quorate recover --help`, or \

@@ -1,6 +1,6 @@
 //! Asks other nodes what Raft's messages do not tell: their wall clocks and their commit indexes.
 
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 
 use quorate_core::{Index, NodeId};
 
@@ -11,8 +11,15 @@ use super::{
 };
 use crate::members::Record;
 
+/// Asks the other nodes. Not a stable interface.
 #[derive(Clone)]
-pub(crate) struct Survey(pub(super) Arc<Presence>);
+pub struct Survey(pub(super) Arc<Presence>);
+
+impl fmt::Debug for Survey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Survey")
+    }
+}
 
 impl Survey {
     /// Returns this node's time in µs since the Unix epoch.
@@ -26,7 +33,7 @@ impl Survey {
     }
 
     /// Returns the times that other nodes report, in µs since the Unix epoch, the latest first.
-    pub(crate) async fn wall_times(&self) -> Vec<u64> {
+    pub async fn wall_times(&self) -> Vec<u64> {
         let mut addresses = self.connected(|_| true);
         if addresses.is_empty() {
             // The peers of a restored or recovered node have clocks before they are members.

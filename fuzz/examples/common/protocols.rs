@@ -38,7 +38,7 @@ pub(crate) fn requests() -> Vec<Vec<u8>> {
         stream(Stream::Append(append)),
         queue("q.fifo", Queue::Receive(Receive::default())),
         queue("q.fifo", Queue::ChangeVisibility(ChangeVisibility { receipt: "1-1-0".into(), seconds: 0 })),
-        queue("q.fifo", Queue::Acknowledge(Acknowledge { receipt: "1-1-0".into() })),
+        queue("q.fifo", Queue::Acknowledge(Acknowledge { receipt: "1-1-0".into(), accept_earlier: false })),
         queue("d.fifo", Queue::Redrive(Redrive::default())),
         stream(Stream::ReadGroup(ReadGroup {
             group: "g".into(),

@@ -127,3 +127,21 @@ impl Delivery {
         }
     }
 }
+
+/// A message that was [looked at](super::Queue::peek) and not received.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Peeked {
+    /// Increases within a queue.
+    pub sequence: u64,
+    /// Whether the message is in flight or, if it was never received, delayed.
+    pub is_hidden: bool,
+    /// The message. Its receipt is empty.
+    pub message: Delivery,
+}
+
+impl Peeked {
+    pub(super) fn new(queue: &str, message: pb::QueueMessage) -> Self {
+        Self { sequence: message.sequence, is_hidden: message.hidden, message: Delivery::new(queue, message) }
+    }
+}

@@ -49,7 +49,7 @@ mod transaction;
 
 pub use access_keys::AccessKey;
 pub use entry::{Entry, EntryId, ParseEntryIdError};
-pub use message::{Delivery, Message, Receive};
+pub use message::{Delivery, Message, Peeked, Receive};
 pub use queue::{Queue, QueueInfo, QueueSettings};
 pub use stream::{Consumer, GroupInfo, Stream, StreamInfo};
 pub use transaction::{Committed, Outcome, Transaction};

@@ -7,10 +7,10 @@ use quorate_coord_api::pb::messaging::{
 };
 
 use super::{
-    Delivery, Message, Receive,
+    Delivery, Message, Peeked, Receive,
     request::{Retry, malformed, seconds, system_time},
 };
-use crate::{Client, Result};
+use crate::{Client, Error, Result};
 
 impl Client {
     /// Returns a handle to a queue, without sending a request.
@@ -57,12 +57,24 @@ impl Queue {
 
     /// Creates the queue. It succeeds if the queue already exists with the given settings.
     pub async fn create(&self, settings: QueueSettings) -> Result<()> {
-        self.write(Action::Create(settings.into_change())).await
+        self.configure(Action::Create, settings).await
     }
 
     /// Changes the given settings and keeps the others.
     pub async fn update(&self, settings: QueueSettings) -> Result<()> {
-        self.write(Action::Update(settings.into_change())).await
+        self.configure(Action::Update, settings).await
+    }
+
+    async fn configure(&self, action: fn(pb::QueueChange) -> Action, settings: QueueSettings) -> Result<()> {
+        let has_limit = settings.0.max_bytes() > 0;
+        self.write(action(pb::QueueChange { settings: Some(settings.0), ..pb::QueueChange::default() }))
+            .await?;
+        // An older release ignores a setting that it does not know.
+        if has_limit && self.info().await.is_ok_and(|info| info.max_bytes.is_none()) {
+            let message = "the queue has no size limit, because the server runs an older release".into();
+            return Err(Error::Refused { code: tonic::Code::Unimplemented, message });
+        }
+        Ok(())
     }
 
     /// Sends a message and returns its id.
@@ -81,18 +93,29 @@ impl Queue {
         Ok(received.messages.into_iter().map(|message| Delivery::new(&self.name, message)).collect())
     }
 
+    /// Returns up to `limit` messages, at most 100, without receiving them. They are the oldest whose
+    /// [`sequence`](Peeked::sequence) is above `after`. Large ones take several calls, and none means the end.
+    pub async fn peek(&self, after: u64, limit: u32) -> Result<Vec<Peeked>> {
+        if limit == 0 {
+            return Ok(Vec::new());
+        }
+        let found = self.run(Action::Peek(pb::Peek { after, limit: limit.min(100) }), Retry::Always).await?;
+        Ok(found.messages.into_iter().map(|message| Peeked::new(&self.name, message)).collect())
+    }
+
     /// Deletes a received message.
     ///
     /// # Errors
     /// [`StaleReceipt`](crate::Error::StaleReceipt) if it was deleted or has been received again.
     pub async fn acknowledge(&self, receipt: &str) -> Result<()> {
-        self.write(Action::Acknowledge(pb::Acknowledge { receipt: receipt.into() })).await
+        self.write(Action::Acknowledge(pb::Acknowledge { receipt: receipt.into(), accept_earlier: false }))
+            .await
     }
 
     /// Hides a received message for `timeout` from now. Zero releases it to other consumers at once.
     ///
     /// # Errors
-    /// [`StaleReceipt`](crate::Error::StaleReceipt) if it was deleted or its timeout has ended.
+    /// [`StaleReceipt`](crate::Error::StaleReceipt) if it was deleted, or has gone to another consumer.
     pub async fn extend(&self, receipt: &str, timeout: Duration) -> Result<()> {
         self.write(change_visibility(receipt, timeout)).await
     }
@@ -189,8 +212,10 @@ impl QueueSettings {
         Self(pb::QueueSettings { content_deduplication: Some(enabled), ..self.0 })
     }
 
-    fn into_change(self) -> pb::QueueChange {
-        pb::QueueChange { settings: Some(self.0), ..pb::QueueChange::default() }
+    /// Refuses sends that would make the queue count more than `bytes` against the message quota. 0 removes the
+    /// limit.
+    pub fn max_bytes(self, bytes: u64) -> Self {
+        Self(pb::QueueSettings { max_bytes: Some(bytes), ..self.0 })
     }
 }
 
@@ -210,6 +235,8 @@ pub struct QueueInfo {
     pub oldest: Option<SystemTime>,
     /// What the queue counts against the message quota.
     pub bytes: u64,
+    /// The limit on `bytes`, if the queue has one.
+    pub max_bytes: Option<u64>,
     /// How long a received message is hidden.
     pub visibility: Duration,
     /// How long a new message is hidden.
@@ -236,6 +263,7 @@ impl QueueInfo {
             delayed: info.delayed,
             oldest: (info.oldest_sent_ms > 0).then(|| system_time(info.oldest_sent_ms)),
             bytes: info.bytes,
+            max_bytes: settings.max_bytes,
             visibility: duration(settings.visibility_seconds()),
             delay: duration(settings.delay_seconds()),
             retention: duration(settings.retention_seconds()),

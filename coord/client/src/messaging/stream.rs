@@ -2,7 +2,7 @@
 
 use std::{
     ops::{Bound, RangeBounds},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use quorate_coord_api::{
 
 use super::{
     Entry, EntryId,
-    request::{Retry, malformed},
+    request::{Retry, malformed, system_time},
 };
 use crate::{Client, Error, Result};
 
@@ -135,6 +135,12 @@ impl Stream {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Refuses appends that would make the stream count more than `bytes` against the message quota. 0 removes the
+    /// limit. Creates the stream if necessary.
+    pub async fn set_max_bytes(&self, bytes: u64) -> Result<()> {
+        self.count(Action::SetMaxBytes(bytes)).await.map(drop)
     }
 
     /// Returns the stream's length and consumer groups.
@@ -265,6 +271,10 @@ pub struct StreamInfo {
     pub last_id: EntryId,
     /// What the stream counts against the message quota.
     pub bytes: u64,
+    /// The limit on `bytes`, if the stream has one.
+    pub max_bytes: Option<u64>,
+    /// When the stream is deleted, if a Redis client has set that.
+    pub expires: Option<SystemTime>,
     /// The consumer groups, in order of their names.
     pub groups: Vec<GroupInfo>,
 }
@@ -301,6 +311,8 @@ impl StreamInfo {
             first_id: info.first_id.map(|id| EntryId::decode(Some(id))),
             last_id: EntryId::decode(info.last_id),
             bytes: info.bytes,
+            max_bytes: (info.max_bytes > 0).then_some(info.max_bytes),
+            expires: (info.expires_ms > 0).then(|| system_time(info.expires_ms)),
             groups: info.groups.into_iter().map(group).collect(),
         }
     }

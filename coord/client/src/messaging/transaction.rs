@@ -66,7 +66,8 @@ impl Transaction {
     /// Requires that a message's receipt is current, and deletes the message.
     pub fn acknowledge(mut self, delivery: &Delivery) -> Self {
         self.receipts.push(self.operations.len());
-        let acknowledge = Action::Acknowledge(pb::Acknowledge { receipt: delivery.receipt.clone() });
+        let acknowledge =
+            Action::Acknowledge(pb::Acknowledge { receipt: delivery.receipt.clone(), accept_earlier: false });
         self.push(queue::operation(&delivery.queue, acknowledge))
     }
 

@@ -1,24 +1,22 @@
 //! Transactions across keys, queues and streams: their log entries, execution and replies.
 
-use std::cell::Cell;
-
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_coord_api::MESSAGING_FORMAT;
-use quorate_coord_api::pb::{
-    command::Author,
-    etcdserverpb::{PutResponse, TxnRequest, TxnResponse},
-    messaging::{
-        AccessKey, ExecuteRequest, ExecuteResponse, MessagingCommand, Outcome, QueueInfo, StreamInfo,
+use quorate_coord_api::{
+    REVISED_MESSAGING_FORMAT,
+    pb::{
+        command::Author,
+        etcdserverpb::{PutResponse, TxnRequest, TxnResponse},
+        messaging::{
+            ExecuteRequest, ExecuteResponse, MessagingCommand, Operation, Outcome, StreamOperation,
+            failure::Code, operation::Target, stream_operation::Action,
+        },
+        mvccpb::KeyValue,
     },
-    mvccpb::KeyValue,
 };
 
-use super::{Messaging, Scope};
-use crate::{Command, KvError, Machine, Reply, Response, auth::Auth, is_read_only, read::header, txn::Path};
-
-/// The limit on the bytes that the reads of keys in a read-only transaction return, besides the largest.
-const MAX_KEY_BYTES: usize = 8 << 20;
+use super::{Moment, Scope};
+use crate::{Command, KvError, Machine, Reply, Response, read::header, txn::Path};
 
 /// Returns the reply that carries `response`.
 ///
@@ -48,6 +46,11 @@ impl Machine {
     pub(crate) fn apply_messaging(&mut self, payload: Bytes, needs_reply: bool) -> Result<Response, KvError> {
         let command = MessagingCommand::decode(payload)
             .map_err(|_| KvError::BadCommand("a messaging command is malformed".into()))?;
+        if command.expires_streams {
+            self.alarms.admit(&Command::Txn(TxnRequest::default()))?;
+            self.messaging.streams.expire(command.time_ms, &mut self.garbage);
+            return Ok(Response::Ticked);
+        }
         let Some(mut response) = self.transact(command, needs_reply)? else { return Ok(Response::TooLong) };
         response.header = Some(header(self.revision()));
         Ok(if needs_reply { wrap(&response) } else { Response::Ticked })
@@ -67,14 +70,17 @@ impl Machine {
         let mut response = ExecuteResponse { succeeded: path.succeeded(), ..ExecuteResponse::default() };
         if path.succeeded() {
             // A single operation that fails has changed nothing.
-            let before =
-                (!request.independent && request.operations.len() > 1).then(|| self.messaging.clone());
-            let mut scope = scope(&self.auth, &author, self.leases.now(), command.time_ms);
+            let may_abort = !request.independent || request.refuse_whole;
+            let before = (may_abort && request.operations.len() > 1).then(|| self.messaging.clone());
+            let mut scope = Scope::new(&self.auth, &author, self.moment(), command.time_ms);
+            if command.allowance_bytes > 0 {
+                scope.allowance_bytes = command.allowance_bytes;
+            }
             for operation in &request.operations {
                 scope.free_bytes = command.quota_bytes.saturating_sub(self.messaging.bytes());
-                let result = self.messaging.apply(operation, &scope);
-                let aborts = result.is_err() && !request.independent;
-                response.outcomes.push(result.into());
+                let outcome = Outcome::from(self.messaging.apply(operation, &scope));
+                let aborts = aborts(&request, operation, &outcome);
+                response.outcomes.push(outcome);
                 if aborts {
                     if let Some(before) = before {
                         self.messaging = before;
@@ -82,6 +88,7 @@ impl Machine {
                     return Ok(Some(aborted(response.outcomes)));
                 }
             }
+            self.garbage.append(scope.garbage.into_inner());
         }
         if request.keys.is_some() {
             let mut change = self.change(needs_reply);
@@ -95,92 +102,33 @@ impl Machine {
         Ok(Some(response))
     }
 
-    fn authorize(&self, author: &Author, keys: &TxnRequest) -> Result<(), KvError> {
+    pub(super) fn authorize(&self, author: &Author, keys: &TxnRequest) -> Result<(), KvError> {
         self.auth.is_current_user(author)?;
         self.may_txn(author, keys)
     }
 
-    /// Answers a messaging request from this state, or returns `None` if it would change the state and must
-    /// be proposed. `time_ms` is the Unix time.
-    ///
-    /// # Errors
-    /// If the caller is unknown, or the request's operations on keys are refused.
-    #[doc(hidden)]
-    pub fn query_messaging(
-        &self,
-        author: &Author,
-        request: &ExecuteRequest,
-        time_ms: u64,
-    ) -> Result<Option<ExecuteResponse>, KvError> {
-        self.authorize(author, request.keys.as_ref().unwrap_or(&TxnRequest::default()))?;
-        if request.keys.as_ref().is_some_and(|keys| !is_read_only(keys)) {
-            return Ok(None);
-        }
-        let keys = request.keys.as_ref().map(|keys| self.txn(keys, MAX_KEY_BYTES)).transpose()?;
-        let succeeded = keys.as_ref().is_none_or(|keys| keys.succeeded);
-        let (header, mut outcomes) = (Some(header(self.revision())), Vec::new());
-        let scope = scope(&self.auth, author, self.now(), time_ms);
-        for operation in request.operations.iter().filter(|_| succeeded) {
-            let Some(result) = self.messaging.query(operation, &scope).transpose() else { return Ok(None) };
-            let aborts = result.is_err() && !request.independent;
-            outcomes.push(result.into());
-            if aborts {
-                return Ok(Some(ExecuteResponse { header, ..aborted(outcomes) }));
-            }
-        }
-        Ok(Some(ExecuteResponse { header, succeeded, keys, outcomes }))
+    pub(crate) const fn moment(&self) -> Moment {
+        Moment { clock: self.now(), is_revised: self.version() >= REVISED_MESSAGING_FORMAT }
     }
 }
 
-/// Lookups for the server. They check no permissions.
-impl Machine {
-    #[doc(hidden)]
-    pub const fn supports_messaging(&self) -> bool {
-        self.version() >= MESSAGING_FORMAT
-    }
-
-    /// Returns what queues and streams count against the message quota.
-    #[doc(hidden)]
-    pub const fn message_bytes(&self) -> u64 {
-        self.messaging.bytes()
-    }
-
-    #[doc(hidden)]
-    pub fn queues(&self) -> impl Iterator<Item = QueueInfo> {
-        self.messaging.queues.describe_all()
-    }
-
-    #[doc(hidden)]
-    pub fn streams(&self) -> impl Iterator<Item = StreamInfo> {
-        self.messaging.streams.describe_all()
-    }
-
-    /// Returns a lower bound on the messages that can be received now, which is 0 only if there are none.
-    #[doc(hidden)]
-    pub fn available_messages(&self, queue: &[u8]) -> Option<u64> {
-        self.messaging.queues.available(str::from_utf8(queue).ok()?)
-    }
-
-    /// Returns a number that changes whenever a blocked read of the stream may have a result.
-    #[doc(hidden)]
-    pub fn stream_signal(&self, stream: &[u8]) -> Option<u64> {
-        self.messaging.streams.signal(stream)
-    }
-
-    /// Returns an access key, if it is still valid.
-    #[doc(hidden)]
-    pub fn access_key(&self, id: &str) -> Option<&AccessKey> {
-        let Messaging { access_keys, .. } = &self.messaging;
-        access_keys.get(id, &self.auth)
-    }
-}
-
-const fn scope<'a>(auth: &'a Auth, author: &'a Author, clock: u64, time_ms: u64) -> Scope<'a> {
-    Scope { auth, author, clock, time_ms, free_bytes: u64::MAX, response_bytes: Cell::new(0) }
+/// Returns whether the outcome of an operation undoes its request.
+pub(super) fn aborts(request: &ExecuteRequest, operation: &Operation, outcome: &Outcome) -> bool {
+    let Some(failure) = outcome.failure() else { return false };
+    let is_append = matches!(
+        operation.target,
+        Some(Target::Stream(StreamOperation { action: Some(Action::Append(_)), .. }))
+    );
+    let is_refusal = match failure.code() {
+        Code::NoSpace | Code::PermissionDenied => true,
+        Code::Limit | Code::Invalid => is_append,
+        _ => false,
+    };
+    !request.independent || request.refuse_whole && is_refusal
 }
 
 /// Returns the response to a request whose last operation failed. The earlier results were undone.
-fn aborted(mut outcomes: Vec<Outcome>) -> ExecuteResponse {
+pub(super) fn aborted(mut outcomes: Vec<Outcome>) -> ExecuteResponse {
     outcomes.iter_mut().rev().skip(1).for_each(|outcome| outcome.result = None);
     ExecuteResponse { outcomes, ..ExecuteResponse::default() }
 }

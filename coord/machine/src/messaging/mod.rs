@@ -6,6 +6,7 @@
 mod access_keys;
 mod command;
 mod payload;
+mod query;
 mod scope;
 
 use quorate_coord_api::pb::messaging::{
@@ -16,7 +17,8 @@ use quorate_coord_api::pb::messaging::{
 use super::{hash::Hasher, queue::Queues, stream::Streams};
 use access_keys::AccessKeys;
 pub(super) use payload::Payload;
-pub(super) use scope::{Kind, Scope};
+pub use query::Rehearsal;
+pub(super) use scope::{Kind, Moment, Scope};
 
 /// All state that requires cluster version 3. Cloning takes constant time.
 #[derive(Clone, Default, PartialEq, Debug)]
@@ -37,12 +39,13 @@ impl Messaging {
         self.queues.bytes() + self.streams.bytes()
     }
 
-    pub(super) fn needs_ticks(&self) -> bool {
-        self.queues.needs_ticks()
+    /// Returns how long after `at` the queues need the next tick, if they need one.
+    pub(super) fn tick_interval_ms(&self, at: Moment) -> Option<u64> {
+        self.queues.tick_interval_ms(at)
     }
 
     /// Runs the timers after the replicated clock has advanced.
-    pub(super) fn tick(&mut self, from: u64, to: u64) {
+    pub(super) fn tick(&mut self, from: u64, to: Moment) {
         self.queues.tick(from, to);
     }
 

@@ -1,13 +1,16 @@
 //! What an operation on a queue or stream may know and use besides its own state.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 
 use quorate_coord_api::pb::{
     command::Author,
     messaging::{Failure, failure::Code},
 };
 
-use crate::auth::{Access, Auth};
+use crate::{
+    auth::{Access, Auth},
+    tree::Garbage,
+};
 
 /// The limit on the bytes that one request returns, copies or visits, so that it cannot stall the replicas. Its
 /// first item is exempt.
@@ -18,6 +21,19 @@ const MAX_RESPONSE_BYTES: u64 = 8 << 20;
 pub(crate) enum Kind {
     Queue,
     Stream,
+    /// Only sending to a queue.
+    Send,
+    /// Only appending to a stream.
+    Append,
+}
+
+/// A point in the log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Moment {
+    /// The replicated clock.
+    pub(crate) clock: u64,
+    /// Whether the cluster version is at least 4. Until then, every replica must behave as the release before it.
+    pub(crate) is_revised: bool,
 }
 
 /// The circumstances of one request. They are equal on all replicas.
@@ -25,16 +41,41 @@ pub(crate) enum Kind {
 pub(crate) struct Scope<'a> {
     pub(super) auth: &'a Auth,
     pub(super) author: &'a Author,
-    /// The replicated clock.
-    pub(crate) clock: u64,
-    /// The Unix time, in milliseconds, on the node that received the request. It may go backwards.
+    pub(crate) at: Moment,
+    /// The Unix time, in milliseconds, according to the node that received the request. It may go backwards.
     pub(crate) time_ms: u64,
     /// What is left of the message quota.
     pub(super) free_bytes: u64,
+    /// The limit on `response_bytes`.
+    pub(super) max_bytes: u64,
+    /// From this size of the response on, a receive, read or claim returns only one item.
+    pub(super) allowance_bytes: u64,
     pub(super) response_bytes: Cell<u64>,
+    /// What `response_bytes` was when the current operation began.
+    earlier_bytes: Cell<u64>,
+    /// Whether something did not fit within `max_bytes`.
+    pub(super) is_cut: Cell<bool>,
+    /// Takes what the request deletes.
+    pub(crate) garbage: RefCell<Garbage>,
 }
 
-impl Scope<'_> {
+impl<'a> Scope<'a> {
+    pub(super) fn new(auth: &'a Auth, author: &'a Author, at: Moment, time_ms: u64) -> Self {
+        Self {
+            auth,
+            author,
+            at,
+            time_ms,
+            free_bytes: u64::MAX,
+            max_bytes: MAX_RESPONSE_BYTES,
+            allowance_bytes: u64::MAX,
+            response_bytes: Cell::new(0),
+            earlier_bytes: Cell::new(0),
+            is_cut: Cell::new(false),
+            garbage: RefCell::default(),
+        }
+    }
+
     /// Checks the caller's permission for a queue or stream.
     pub(crate) fn authorize(&self, access: Access, kind: Kind, name: &[u8]) -> Result<(), Failure> {
         if !self.auth.is_enabled() {
@@ -43,6 +84,8 @@ impl Scope<'_> {
         let prefix: &[u8] = match kind {
             Kind::Queue => b"quorate/queues/",
             Kind::Stream => b"quorate/streams/",
+            Kind::Send => b"quorate/send/",
+            Kind::Append => b"quorate/append/",
         };
         let key = [prefix, name].concat();
         self.auth.may(self.author, access, &key, &[]).map_err(|_| {
@@ -50,6 +93,11 @@ impl Scope<'_> {
             let key = key.escape_ascii();
             Code::PermissionDenied.with(format!("permission denied: the user needs {access} access to {key}"))
         })
+    }
+
+    /// Returns whether the caller has the permission to produce only. `kind` is [`Kind::Send`] or [`Kind::Append`].
+    pub(crate) fn is_producer(&self, kind: Kind, name: &[u8]) -> bool {
+        self.at.is_revised && self.authorize(Access::Write, kind, name).is_ok()
     }
 
     /// Checks that the quota allows `bytes` more. Operations that drain a backlog must not call this.
@@ -61,11 +109,26 @@ impl Scope<'_> {
             .with("the message quota is used up: consume or trim messages, or raise --quota-message-bytes"))
     }
 
+    pub(crate) fn begin_operation(&self) {
+        self.earlier_bytes.set(self.response_bytes.get());
+    }
+
+    /// Returns whether the current receive, read or claim may return another item. It may always return its first,
+    /// because an empty result would say that there is nothing.
+    pub(crate) const fn has_allowance(&self) -> bool {
+        let bytes = self.response_bytes.get();
+        bytes == self.earlier_bytes.get() || bytes < self.allowance_bytes
+    }
+
     /// Counts `bytes` towards the response, and returns whether they fit.
     pub(crate) fn respond_with(&self, bytes: u64) -> bool {
         let before = self.response_bytes.get();
-        let fits = before == 0 || before + bytes <= MAX_RESPONSE_BYTES;
-        self.response_bytes.set(if fits { before + bytes } else { before });
+        let fits = before == 0 || before + bytes <= self.max_bytes;
+        if fits {
+            self.response_bytes.set(before + bytes);
+        } else {
+            self.is_cut.set(true);
+        }
         fits
     }
 

@@ -1,14 +1,24 @@
 //! The messages of one queue, and the order in which they are delivered.
 
-use std::ops::Bound::Included;
+use std::{
+    iter::from_fn,
+    ops::Bound::{Excluded, Included},
+};
 
 use quorate_coord_api::pb::messaging::StoredMessage;
 
-use super::timer::Timer;
-use crate::{hash::Hasher, messaging::Payload, tree::Tree};
+use super::timer::{Timer, certainly_after};
+use crate::{
+    hash::Hasher,
+    messaging::Payload,
+    tree::{Garbage, Tree},
+};
 
 /// What a message counts against the quota besides its payload.
 pub(super) const MESSAGE_BYTES: u64 = 64;
+
+/// For how long a receive can be repeated, as in SQS.
+const ATTEMPT_SECONDS: u32 = 300;
 
 /// A message with its delivery state.
 #[derive(Clone, PartialEq, Debug)]
@@ -23,22 +33,43 @@ pub(super) struct Delivery {
     pub(super) receives: u32,
     pub(super) first_received_ms: u64,
     pub(super) timer: Option<Timer>,
+    /// If not 0, the message has returned to the queue, and waits as if this were its sequence number.
+    pub(super) position: u64,
+    pub(super) attempt: Attempt,
+}
+
+/// The receive that holds a message in flight, if that receive can be repeated.
+#[derive(Clone, Copy, Default, PartialEq, Debug)]
+pub(super) struct Attempt {
+    /// 0 if there is none.
+    pub(super) id: u64,
+    /// The replicated clock at the first try.
+    pub(super) clock: u64,
 }
 
 impl Delivery {
     pub(super) const fn is_in_flight(&self) -> bool {
         self.timer.is_some() && self.receives > 0
     }
+
+    const fn has_returned(&self) -> bool {
+        self.position != 0
+    }
 }
 
-/// Messages by sequence number. Most messages of a long backlog are only in `ready`.
+/// Messages by sequence number. Each is in one of `fresh`, `returned` and `hidden`, and is *ready* unless it is
+/// hidden. Most messages of a long backlog are in no other tree than `fresh`.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub(super) struct Backlog {
-    ready: Tree<u64, Payload>,
+    fresh: Tree<u64, Payload>,
+    returned: Tree<u64, Payload>,
     hidden: Tree<u64, Payload>,
     /// The delivery states that differ from the default.
     deliveries: Tree<u64, Delivery>,
+    /// The sequence numbers of `returned`, by position.
+    positions: Tree<u64, u64>,
     timers: Tree<(Timer, u64), ()>,
+    attempts: Tree<(u64, u64), ()>,
     /// Present in a FIFO queue.
     groups: Option<Groups>,
     in_flight: usize,
@@ -52,8 +83,8 @@ struct Groups {
     members: Tree<(u64, u64), ()>,
     /// The number of messages in flight, for each group that has any.
     busy: Tree<u64, usize>,
-    /// The first message of each group, if it is ready and the group is not busy.
-    heads: Tree<u64, ()>,
+    /// The groups that can be received, by the position of their first message.
+    available: Tree<u64, u64>,
 }
 
 impl Backlog {
@@ -65,28 +96,29 @@ impl Backlog {
         self.bytes
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
-        self.ready.is_empty() && self.hidden.is_empty()
-    }
-
     /// Returns how many messages are ready, in flight and delayed.
     pub(super) fn counts(&self) -> [u64; 3] {
-        [self.ready.len(), self.in_flight, self.hidden.len() - self.in_flight].map(|count| count as u64)
+        [self.ready(), self.in_flight, self.hidden.len() - self.in_flight].map(|count| count as u64)
+    }
+
+    const fn ready(&self) -> usize {
+        self.fresh.len() + self.returned.len()
     }
 
     /// Returns how many receives would each find a message now.
     pub(super) fn available(&self) -> usize {
-        self.groups.as_ref().map_or(self.ready.len(), |groups| groups.heads.len())
+        self.groups.as_ref().map_or(self.ready(), |groups| groups.available.len())
     }
 
+    /// Returns the oldest ready message.
     pub(super) fn first_ready(&self) -> Option<&(u64, Payload)> {
-        self.ready.first()
+        self.fresh.first().into_iter().chain(self.returned.first()).min_by_key(|entry| entry.0)
     }
 
     /// Returns the oldest ready message or, if it is older and in flight, the oldest hidden one.
     pub(super) fn oldest(&self) -> Option<&Payload> {
         let in_flight = self.hidden.first().filter(|(sequence, _)| self.delivery(*sequence).is_in_flight());
-        self.ready.first().into_iter().chain(in_flight).min_by_key(|entry| entry.0).map(|entry| &entry.1)
+        self.first_ready().into_iter().chain(in_flight).min_by_key(|entry| entry.0).map(|entry| &entry.1)
     }
 
     fn delivery(&self, sequence: u64) -> Delivery {
@@ -94,97 +126,187 @@ impl Backlog {
     }
 
     pub(super) fn get(&self, sequence: u64) -> Option<Message> {
-        let payload = self.hidden.get(&sequence).or_else(|| self.ready.get(&sequence))?.clone();
+        let payload = self.trees().into_iter().find_map(|tree| tree.get(&sequence))?.clone();
         Some(Message { payload, delivery: self.delivery(sequence) })
     }
 
-    /// Iterates over the ready messages, then the hidden ones.
+    const fn trees(&self) -> [&Tree<u64, Payload>; 3] {
+        [&self.fresh, &self.hidden, &self.returned]
+    }
+
+    /// Iterates over all messages, in the order of a snapshot.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &Payload, Delivery)> {
-        let all = self.ready.iter().chain(self.hidden.iter());
+        let all = self.trees().into_iter().flat_map(Tree::iter);
         all.map(|(sequence, payload)| (*sequence, payload, self.delivery(*sequence)))
     }
 
+    /// Returns the lowest sequence number above `sequence`.
+    pub(super) fn after(&self, sequence: u64) -> Option<u64> {
+        self.trees().into_iter().filter_map(|tree| Some(tree.ascending(Excluded(&sequence)).next()?.0)).min()
+    }
+
     /// Returns up to `limit` messages to deliver together. In a FIFO queue, these are as many as possible of
-    /// the oldest available group, then of the next.
+    /// the group that has waited longest, then of the next.
     pub(super) fn next(&self, limit: usize) -> Vec<u64> {
-        let Some(groups) = &self.groups else {
-            return self.ready.iter().take(limit).map(|(sequence, _)| *sequence).collect();
+        if let Some(groups) = &self.groups {
+            let is_ready = |sequence: &u64| self.hidden.get(sequence).is_none();
+            let ready = |(_, group): &(u64, u64)| of(&groups.members, *group).take_while(is_ready);
+            return groups.available.iter().flat_map(ready).take(limit).collect();
+        }
+        let mut fresh = self.fresh.iter().map(|(sequence, _)| *sequence).peekable();
+        let mut returned = self.positions.iter().peekable();
+        let next = || {
+            let earlier = returned.next_if(|(position, _)| fresh.peek().is_none_or(|fresh| position < fresh));
+            earlier.map(|(_, sequence)| *sequence).or_else(|| fresh.next())
         };
-        let heads = groups.heads.iter().filter_map(|(head, ())| self.ready.get(head));
-        let is_ready = |sequence: &u64| self.ready.get(sequence).is_some();
-        heads.flat_map(|head| groups.members_of(group_of(head)).take_while(is_ready)).take(limit).collect()
+        from_fn(next).take(limit).collect()
+    }
+
+    /// Returns the messages that a repetition of the attempt `id` gets at `clock`.
+    pub(super) fn held_by(&self, id: u64, clock: u64) -> impl Iterator<Item = u64> {
+        of(&self.attempts, id).filter(move |sequence| {
+            clock < certainly_after(self.delivery(*sequence).attempt.clock, ATTEMPT_SECONDS)
+        })
+    }
+
+    /// Makes the next receive with the attempt `id` a new one.
+    pub(super) fn end_attempt(&mut self, id: u64) {
+        for sequence in Vec::from_iter(of(&self.attempts, id)) {
+            self.attempts.remove(&(id, sequence));
+            if let Some(delivery) = self.deliveries.get_mut(&sequence) {
+                delivery.attempt = Attempt::default();
+            }
+        }
     }
 
     /// Returns a message whose timer a tick from `from` to `to` ends or, failing that, starts.
     pub(super) fn due(&self, from: u64, to: u64) -> Option<u64> {
-        let running = self.timers.ascending(Included(&(Timer::FIRST_RUNNING, 0))).next();
         let is_due = |((timer, _), ()): &&((Timer, u64), ())| timer.is_due(from, to);
-        running.filter(is_due).or_else(|| self.timers.first().filter(is_due)).map(|(key, ())| key.1)
+        self.first_running()
+            .filter(is_due)
+            .or_else(|| self.timers.first().filter(is_due))
+            .map(|(key, ())| key.1)
+    }
+
+    fn first_running(&self) -> Option<&((Timer, u64), ())> {
+        self.timers.ascending(Included(&(Timer::FIRST_RUNNING, 0))).next()
+    }
+
+    /// Returns when the first running timer ends.
+    pub(super) fn next_deadline(&self) -> Option<u64> {
+        self.first_running().and_then(|((timer, _), ())| timer.deadline())
+    }
+
+    /// Returns how many timers have not started yet.
+    pub(super) fn starting(&self) -> usize {
+        self.timers.rank(&(Timer::FIRST_RUNNING, 0))
     }
 
     /// Adds a message. `sequence` must not be in use.
     pub(super) fn insert(&mut self, sequence: u64, Message { payload, delivery }: Message) {
-        let group = self.groups.as_mut().map(|groups| groups.before_change(&payload));
+        let group = self.withdraw_group(&payload);
         self.bytes += MESSAGE_BYTES + payload.len();
         self.in_flight += usize::from(delivery.is_in_flight());
         if delivery != Delivery::default() {
             self.deliveries.insert(sequence, delivery);
         }
+        if delivery.attempt.id != 0 {
+            self.attempts.insert((delivery.attempt.id, sequence), ());
+        }
         if let Some(timer) = delivery.timer {
             self.timers.insert((timer, sequence), ());
             self.hidden.insert(sequence, payload);
+        } else if delivery.has_returned() {
+            self.positions.insert(delivery.position, sequence);
+            self.returned.insert(sequence, payload);
         } else {
-            self.ready.insert(sequence, payload);
+            self.fresh.insert(sequence, payload);
         }
         if let Some((groups, group)) = self.groups.as_mut().zip(group) {
             groups.members.insert((group, sequence), ());
-            groups.after_change(group, isize::from(delivery.is_in_flight()), &self.ready);
+            self.offer_group(group, isize::from(delivery.is_in_flight()));
         }
     }
 
     pub(super) fn remove(&mut self, sequence: u64) -> Option<Message> {
+        // The group's position depends on its first message, which may be this one.
+        let member = self.groups.as_ref().and_then(|_| self.get(sequence));
+        let group = member.and_then(|message| self.withdraw_group(&message.payload));
         let delivery = self.deliveries.remove(&sequence).unwrap_or_default();
+        if delivery.attempt.id != 0 {
+            self.attempts.remove(&(delivery.attempt.id, sequence));
+        }
         let payload = if let Some(timer) = delivery.timer {
             self.timers.remove(&(timer, sequence));
             self.hidden.remove(&sequence)?
+        } else if delivery.has_returned() {
+            self.positions.remove(&delivery.position);
+            self.returned.remove(&sequence)?
         } else {
-            self.ready.remove(&sequence)?
+            self.fresh.remove(&sequence)?
         };
         self.bytes -= MESSAGE_BYTES + payload.len();
         self.in_flight -= usize::from(delivery.is_in_flight());
-        if let Some(groups) = &mut self.groups {
-            let group = groups.before_change(&payload);
+        if let Some((groups, group)) = self.groups.as_mut().zip(group) {
             groups.members.remove(&(group, sequence));
-            groups.after_change(group, -isize::from(delivery.is_in_flight()), &self.ready);
+            self.offer_group(group, -isize::from(delivery.is_in_flight()));
         }
         Some(Message { payload, delivery })
     }
+
+    /// Returns the position and the delivery state of a group's first message.
+    fn head(&self, group: u64) -> Option<(u64, Delivery)> {
+        let sequence = of(&self.groups.as_ref()?.members, group).next()?;
+        let delivery = self.delivery(sequence);
+        Some((if delivery.has_returned() { delivery.position } else { sequence }, delivery))
+    }
+
+    /// In a FIFO queue, makes a message's group unavailable while it changes, and returns the group.
+    fn withdraw_group(&mut self, payload: &Payload) -> Option<u64> {
+        let group = self.groups.as_ref().map(|_| group_of(payload))?;
+        if let Some((position, _)) = self.head(group) {
+            self.groups.as_mut()?.available.remove(&position);
+        }
+        Some(group)
+    }
+
+    /// Adjusts a group's number of messages in flight, and makes it available if its first message is. As in SQS,
+    /// one that has returned does not wait for the rest of its batch.
+    fn offer_group(&mut self, group: u64, in_flight: isize) {
+        let head = self.head(group);
+        let Some(groups) = &mut self.groups else { return };
+        let busy = groups.busy.remove(&group).unwrap_or(0).saturating_add_signed(in_flight);
+        if busy > 0 {
+            groups.busy.insert(group, busy);
+        }
+        if let Some((position, head)) = head
+            && head.timer.is_none()
+            && (busy == 0 || head.has_returned())
+        {
+            groups.available.insert(position, group);
+        }
+    }
+
+    /// Prepares for the backlog to be dropped.
+    pub(super) fn discard(&self, garbage: &mut Garbage) {
+        self.trees().into_iter().for_each(|tree| garbage.keep(tree));
+        garbage.keep(&self.deliveries);
+        garbage.keep(&self.positions);
+        garbage.keep(&self.timers);
+        garbage.keep(&self.attempts);
+        if let Some(Groups { members, busy, available }) = &self.groups {
+            garbage.keep(members);
+            garbage.keep(busy);
+            garbage.keep(available);
+        }
+    }
 }
 
-impl Groups {
-    fn members_of(&self, group: u64) -> impl Iterator<Item = u64> {
-        let from_group = self.members.ascending(Included(&(group, 0)));
-        from_group.map_while(move |((other, sequence), ())| (*other == group).then_some(*sequence))
-    }
-
-    /// Withdraws the head of a message's group, and returns the group.
-    fn before_change(&mut self, payload: &Payload) -> u64 {
-        let group = group_of(payload);
-        let head = self.members_of(group).next();
-        head.map(|head| self.heads.remove(&head));
-        group
-    }
-
-    /// Adjusts the group's number of messages in flight, and offers its head if that is available.
-    fn after_change(&mut self, group: u64, in_flight: isize, ready: &Tree<u64, Payload>) {
-        let busy = self.busy.remove(&group).unwrap_or(0).saturating_add_signed(in_flight);
-        if busy > 0 {
-            self.busy.insert(group, busy);
-            return;
-        }
-        let head = self.members_of(group).next().filter(|head| ready.get(head).is_some());
-        head.map(|head| self.heads.insert(head, ()));
-    }
+/// Iterates over the sequence numbers that an index has under `key`.
+fn of(index: &Tree<(u64, u64), ()>, key: u64) -> impl Iterator<Item = u64> {
+    index
+        .ascending(Included(&(key, 0)))
+        .map_while(move |((other, sequence), ())| (*other == key).then_some(*sequence))
 }
 
 fn group_of(payload: &Payload) -> u64 {

@@ -10,6 +10,7 @@ pub(super) const VISIBILITY_SECONDS: RangeInclusive<u32> = 0..=43_200;
 pub(super) const DELAY_SECONDS: RangeInclusive<u32> = 0..=900;
 const MAX_LABELS: usize = 50;
 const MAX_ATTRIBUTES: usize = 10;
+const MAX_ARN_BYTES: usize = 1024;
 
 pub(super) fn is_fifo(name: &str) -> bool {
     name.ends_with(".fifo")
@@ -33,7 +34,8 @@ pub(super) fn within(what: &str, value: u32, range: &RangeInclusive<u32>) -> Res
     range.contains(&value).then_some(value).ok_or_else(wrong)
 }
 
-/// Returns the definition of a queue after a change. All its settings are present.
+/// Returns the definition of a queue after a change. All its settings are present, except that there may be no
+/// size limit.
 pub(super) fn changed(queue: &QueueInfo, change: &QueueChange) -> Result<QueueInfo, Failure> {
     let (old, new) =
         (queue.settings.clone().unwrap_or_default(), change.settings.clone().unwrap_or_default());
@@ -41,7 +43,13 @@ pub(super) fn changed(queue: &QueueInfo, change: &QueueChange) -> Result<QueueIn
         let value = within(what, field(&new).or(field(&old)).unwrap_or(default), &range);
         value.map(Some).map_err(|failure| Code::InvalidSetting.with(failure.message))
     };
+    // The spelling lasts until the dead-letter queue is set again.
+    let arn = if new.dead_letter_queue.is_some() { &change.dead_letter_arn } else { &queue.dead_letter_arn };
+    if arn.len() > MAX_ARN_BYTES {
+        return Err(Code::InvalidSetting.with(format!("an ARN has up to {MAX_ARN_BYTES} bytes")));
+    }
     let settings = QueueSettings {
+        max_bytes: new.max_bytes.or(old.max_bytes).filter(|bytes| *bytes > 0),
         visibility_seconds: number("visibility timeout", |it| it.visibility_seconds, 30, VISIBILITY_SECONDS)?,
         delay_seconds: number("delay", |it| it.delay_seconds, 0, DELAY_SECONDS)?,
         retention_seconds: number("retention period", |it| it.retention_seconds, 345_600, 60..=1_209_600)?,
@@ -67,6 +75,7 @@ pub(super) fn changed(queue: &QueueInfo, change: &QueueChange) -> Result<QueueIn
         annotations: labels("annotation", &queue.annotations, &change.annotations, 8192)?,
         created_ms: queue.created_ms,
         modified_ms: queue.modified_ms,
+        dead_letter_arn: arn.clone(),
         ..QueueInfo::default()
     })
 }

@@ -1,11 +1,11 @@
 //! The deduplication ids that a FIFO queue has recently seen.
 
-use std::sync::Arc;
+use std::{ops::Bound::Unbounded, sync::Arc};
 
 use quorate_coord_api::pb::messaging::DeduplicationRecord;
 
-use super::timer::has_passed;
-use crate::tree::Tree;
+use super::timer::certainly_after;
+use crate::tree::{Garbage, Tree};
 
 /// How long an id is remembered at least, as in SQS.
 const WINDOW_SECONDS: u32 = 300;
@@ -52,8 +52,31 @@ impl Deduplication {
         Some(())
     }
 
-    pub(super) fn has_expired(&self, clock: u64) -> bool {
-        self.seen.first().is_some_and(|(_, seen)| has_passed(seen.enqueued, WINDOW_SECONDS, clock))
+    /// Returns the clock at which the oldest id expires.
+    pub(super) fn next_expiry(&self) -> Option<u64> {
+        self.seen.first().map(|(_, seen)| certainly_after(seen.enqueued, WINDOW_SECONDS))
+    }
+
+    /// Iterates over the messages whose ids were first seen while the clock showed `clock`, which it still does.
+    pub(super) fn seen_at(&self, clock: u64) -> impl Iterator<Item = u64> {
+        self.seen
+            .descending::<u64>(Unbounded)
+            .map_while(move |(sequence, it)| (it.enqueued == clock).then_some(*sequence))
+    }
+
+    /// Counts the ids that were first seen at `from` as seen at `to`.
+    pub(super) fn postpone(&mut self, from: u64, to: u64) {
+        for sequence in Vec::from_iter(self.seen_at(from)) {
+            if let Some(seen) = self.seen.get_mut(&sequence) {
+                seen.enqueued = to;
+            }
+        }
+    }
+
+    /// Prepares for the ids to be dropped.
+    pub(super) fn discard(&self, garbage: &mut Garbage) {
+        garbage.keep(&self.sequences);
+        garbage.keep(&self.seen);
     }
 
     pub(super) fn forget_oldest(&mut self) {

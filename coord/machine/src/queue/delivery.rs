@@ -1,27 +1,28 @@
 //! The life of a message: sending, receiving, timeouts and dead letters.
 
+use std::mem;
+
 use quorate_coord_api::pb::messaging::{
-    ChangeVisibility, DeduplicationRecord, Failure, QueueMessage, Receive, Redrive, Send, StoredMessage,
-    failure::Code,
+    Acknowledge, ChangeVisibility, DeduplicationRecord, Failure, Peek, QueueMessage, QueueOperation,
+    QueueResult, Receive, Redrive, Send, StoredMessage, failure::Code, queue_operation::Action,
 };
 
 use super::{
     Queue, Queues,
-    backlog::{Delivery, MESSAGE_BYTES, Message},
+    backlog::{Attempt, Delivery, MESSAGE_BYTES, Message},
     check::{self, DELAY_SECONDS, VISIBILITY_SECONDS},
     deduplication::ID_BYTES,
-    timer::{Timer, has_passed},
+    timer::Timer,
 };
 use crate::{
     auth::Access,
-    messaging::{Kind, Payload, Scope},
+    messaging::{Kind, Moment, Payload, Scope},
 };
 
-/// The limit on the timers and expiries that one tick handles, so that it does not delay other commands. The
-/// rest wait for the next tick.
-const MAX_TICK_STEPS: usize = 50_000;
-
 const MAX_REDRIVE: u32 = 1000;
+
+const DEFAULT_PEEK: u32 = 10;
+const MAX_PEEK: u32 = 100;
 
 impl Queues {
     pub(super) fn send(
@@ -53,15 +54,18 @@ impl Queues {
         if let Some((sequence, sent_ms)) = id.as_ref().and_then(|id| queue.deduplication.get(id)) {
             return Ok(sent(sequence, sent_ms));
         }
-        let (enqueued, sent_ms) = (scope.clock, scope.time_ms);
+        let (enqueued, sent_ms) = (scope.at.clock, scope.time_ms);
         let stored = StoredMessage { enqueued, sent_ms, content: Some(content), ..StoredMessage::default() };
         let payload = Payload::store(&stored);
-        scope.reserve(
-            MESSAGE_BYTES + payload.len() + id.as_ref().map_or(0, |id| ID_BYTES + id.len() as u64),
-        )?;
+        let bytes = MESSAGE_BYTES + payload.len() + id.as_ref().map_or(0, |id| ID_BYTES + id.len() as u64);
+        queue.reserve(bytes)?;
+        // A move cannot fail, so a full dead-letter queue stops the sends that would fill it further.
+        self.queues.get(settings.dead_letter_queue()).map_or(Ok(()), |target| target.reserve(0))?;
+        scope.reserve(bytes)?;
         let sequence = self.next_sequence();
         let delivery = Delivery { timer: Timer::set(enqueued, delay), ..Delivery::default() };
         self.edit(name, |queue| {
+            queue.totals.sent += u64::from(scope.at.is_revised);
             queue.backlog.insert(sequence, Message { payload, delivery });
             id.map(|id| queue.deduplication.insert(DeduplicationRecord { id, sequence, enqueued, sent_ms }));
         })?;
@@ -76,69 +80,126 @@ impl Queues {
     ) -> Result<Vec<QueueMessage>, Failure> {
         let queue = self.get(name)?;
         let (limit, seconds) = queue.receive_limits(receive)?;
+        let (sequences, is_retry) = queue.deliverable(receive.attempt, limit, scope.at);
+        if !is_retry {
+            self.end_attempt(name, receive.attempt)?;
+        }
         let mut messages = Vec::new();
-        for sequence in queue.backlog.next(limit) {
+        for sequence in sequences {
             let Some(mut message) = self.get(name)?.backlog.get(sequence) else { break };
-            if !scope.respond_with(message.payload.len()) {
+            if !(is_retry || scope.has_allowance()) || !scope.respond_with(message.payload.len()) {
                 break;
             }
             if message.delivery.receives == 0 {
                 message.delivery.first_received_ms = scope.time_ms;
             }
-            message.delivery.receives = message.delivery.receives.saturating_add(1);
-            let (stored, delivery) = (message.payload.load::<StoredMessage>(), message.delivery);
+            if !is_retry {
+                message.delivery.receives = message.delivery.receives.saturating_add(1);
+            }
+            if !is_retry && receive.attempt != 0 {
+                message.delivery.attempt = Attempt { id: receive.attempt, clock: scope.at.clock };
+            }
             messages.push(QueueMessage {
-                id: message_id(if stored.origin == 0 { sequence } else { stored.origin }, stored.sent_ms),
-                sequence,
-                content: stored.content,
-                receipt: receipt(sequence, &delivery),
-                receive_count: delivery.receives,
-                sent_ms: stored.sent_ms,
-                first_received_ms: delivery.first_received_ms,
-                source: stored.source,
+                receipt: receipt(sequence, &message.delivery),
+                ..present(sequence, &message)
             });
-            self.set_timer(name, sequence, message, Timer::set(scope.clock, seconds), scope.clock)?;
+            self.set_timer(name, sequence, message, Timer::set(scope.at.clock, seconds), scope.at)?;
+        }
+        if scope.at.is_revised && !is_retry {
+            self.edit(name, |queue| queue.totals.received += messages.len() as u64)?;
         }
         Ok(messages)
     }
 
-    pub(super) fn acknowledge(&mut self, name: &str, receipt: &str) -> Result<(), Failure> {
-        let (sequence, _) = self.get(name)?.redeem(receipt)?;
-        self.edit(name, |queue| drop(queue.backlog.remove(sequence)))
+    /// Counts what an operation would return towards the response, if it is a receive.
+    pub(crate) fn measure(&self, operation: &QueueOperation, scope: &Scope<'_>) {
+        if let (Some(Action::Receive(receive)), Ok(queue)) = (&operation.action, self.get(&operation.queue)) {
+            let (sequences, _) = queue.deliverable(receive.attempt, receive.limit.max(1) as usize, scope.at);
+            for message in sequences.into_iter().filter_map(|sequence| queue.backlog.get(sequence)) {
+                scope.respond_with(message.payload.len());
+            }
+        }
+    }
+
+    pub(super) fn acknowledge(
+        &mut self,
+        name: &str,
+        request: &Acknowledge,
+        at: Moment,
+    ) -> Result<(), Failure> {
+        let (sequence, message) = self.get(name)?.redeem(&request.receipt, request.accept_earlier)?;
+        if check::is_fifo(name) && receipt(sequence, &message.delivery) != request.receipt {
+            return Err(Code::Invalid.with("the receipt has expired: the message has been received again"));
+        }
+        self.end_attempt(name, message.delivery.attempt.id)?;
+        self.edit(name, |queue| {
+            queue.totals.acknowledged += u64::from(at.is_revised);
+            queue.backlog.remove(sequence);
+        })
     }
 
     pub(super) fn change_visibility(
         &mut self,
         name: &str,
         change: &ChangeVisibility,
-        clock: u64,
+        scope: &Scope<'_>,
     ) -> Result<(), Failure> {
         let seconds = check::within("visibility timeout", change.seconds, &VISIBILITY_SECONDS)?;
-        let (sequence, message) = self.get(name)?.redeem(&change.receipt)?;
-        if !message.delivery.is_in_flight() {
+        let (queue, at) = (self.get(name)?, scope.at);
+        let (sequence, mut message) = queue.redeem(&change.receipt, false)?;
+        if !message.delivery.is_in_flight() && !at.is_revised {
             return Err(Code::NotInFlight.with("the message's visibility timeout has ended"));
         }
-        self.set_timer(name, sequence, message, Timer::set(clock, seconds), clock)
+        let mut timer = Timer::set(at.clock, seconds);
+        let is_moved = timer.is_none() && self.dead_letter_queue(queue, &message).is_some();
+        if at.is_revised && is_moved && !scope.respond_with(message.payload.len()) {
+            // The request has copied enough. Ticks move the rest.
+            timer = Some(Timer::Running { deadline: at.clock });
+        }
+        self.end_attempt(name, mem::take(&mut message.delivery.attempt).id)?;
+        self.set_timer(name, sequence, message, timer, at)
     }
 
-    /// Hides a message until `timer` ends. Without a timer, it becomes ready or, if it was received too often,
-    /// a dead letter.
-    fn set_timer(
+    /// Keeps a repeated receive from returning only some of its messages, which could break a FIFO queue's order.
+    fn end_attempt(&mut self, name: &str, id: u64) -> Result<(), Failure> {
+        if id == 0 { Ok(()) } else { self.edit(name, |queue| queue.backlog.end_attempt(id)) }
+    }
+
+    /// Returns where a message goes instead of returning to `queue`, if it was received too often.
+    pub(super) fn dead_letter_queue<'a>(&self, queue: &'a Queue, message: &Message) -> Option<&'a str> {
+        let (settings, receives) = (queue.settings(), message.delivery.receives);
+        let target = settings.dead_letter_queue();
+        (receives >= settings.max_receives() && self.queues.get(target).is_some()).then_some(target)
+    }
+
+    /// Hides a message until `timer` ends. Without a timer, it becomes ready or a dead letter.
+    pub(super) fn set_timer(
         &mut self,
         name: &str,
         sequence: u64,
         mut message: Message,
         timer: Option<Timer>,
-        clock: u64,
+        at: Moment,
     ) -> Result<(), Failure> {
-        let settings = self.get(name)?.settings();
-        let target = settings.dead_letter_queue();
-        if timer.is_none() && message.delivery.receives >= settings.max_receives() && self.get(target).is_ok()
-        {
-            let target = target.to_owned();
-            return self.transfer(name, sequence, &target, name, clock);
+        (message.delivery.timer, message.delivery.position) = (timer, 0);
+        if timer.is_none() {
+            self.end_attempt(name, mem::take(&mut message.delivery.attempt).id)?;
+            if let Some(target) = self.dead_letter_queue(self.get(name)?, &message).map(str::to_owned) {
+                if at.is_revised {
+                    // A receive with a timeout of 0 has not stored its count yet.
+                    self.replace(name, sequence, message)?;
+                }
+                return self.transfer(name, sequence, &target, name, at);
+            }
+            // It goes behind the messages that are waiting, so that a job that keeps failing cannot starve them.
+            if at.is_revised && message.delivery.receives > 0 {
+                message.delivery.position = self.next_sequence();
+            }
         }
-        message.delivery.timer = timer;
+        self.replace(name, sequence, message)
+    }
+
+    fn replace(&mut self, name: &str, sequence: u64, message: Message) -> Result<(), Failure> {
         self.edit(name, |queue| {
             queue.backlog.remove(sequence);
             queue.backlog.insert(sequence, message);
@@ -152,18 +213,24 @@ impl Queues {
         sequence: u64,
         to: &str,
         source: &str,
-        clock: u64,
+        at: Moment,
     ) -> Result<(), Failure> {
         let Some(message) = self.edit(from, |queue| queue.backlog.remove(sequence))? else { return Ok(()) };
         let stored = message.payload.load::<StoredMessage>();
         let origin = if stored.origin == 0 { sequence } else { stored.origin };
         let payload =
-            Payload::store(&StoredMessage { enqueued: clock, origin, source: source.into(), ..stored });
+            Payload::store(&StoredMessage { enqueued: at.clock, origin, source: source.into(), ..stored });
         // A dead letter keeps its receive count.
         let delivery = if source.is_empty() { Delivery::default() } else { message.delivery };
-        let message = Message { payload, delivery: Delivery { timer: None, ..delivery } };
+        let message = Message {
+            payload,
+            delivery: Delivery { timer: None, position: 0, attempt: Attempt::default(), ..delivery },
+        };
         let sequence = self.next_sequence();
-        self.edit(to, |queue| queue.backlog.insert(sequence, message))
+        self.edit(to, |queue| {
+            queue.totals.sent += u64::from(at.is_revised);
+            queue.backlog.insert(sequence, message);
+        })
     }
 
     /// Moves available messages until one cannot be moved, and returns their number.
@@ -179,7 +246,7 @@ impl Queues {
         scope.spend(MESSAGE_BYTES * u64::from(limit))?;
         for sequence in self.get(name)?.backlog.next(limit as usize) {
             match self.destination(name, sequence, redrive, scope) {
-                Ok(to) => self.transfer(name, sequence, &to, "", scope.clock)?,
+                Ok(to) => self.transfer(name, sequence, &to, "", scope.at)?,
                 Err(failure) if moved == 0 => return Err(failure),
                 Err(_) => break,
             }
@@ -195,10 +262,11 @@ impl Queues {
         redrive: &Redrive,
         scope: &Scope<'_>,
     ) -> Result<String, Failure> {
-        let mut to = redrive.destination.clone();
+        let (mut to, mut bytes) = (redrive.destination.clone(), MESSAGE_BYTES);
         if let Some(Message { payload, .. }) = self.get(name)?.backlog.get(sequence) {
             // A move copies the payload, and updates several indexes.
             scope.spend(16 * MESSAGE_BYTES + payload.len())?;
+            bytes += payload.len();
             if to.is_empty() {
                 to = payload.load::<StoredMessage>().source;
             }
@@ -207,6 +275,7 @@ impl Queues {
             return Err(Code::Invalid.with("the next message is not a dead letter: name a destination"));
         }
         self.check_target(name, &to, scope)?;
+        self.get(&to)?.reserve(bytes)?;
         Ok(to)
     }
 
@@ -220,42 +289,6 @@ impl Queues {
         }
         self.get(to).map(drop)
     }
-
-    pub(crate) fn needs_ticks(&self) -> bool {
-        self.queues.iter().any(|(_, queue)| !queue.backlog.is_empty() || queue.deduplication.bytes() > 0)
-    }
-
-    /// Runs the timers after the replicated clock has advanced.
-    pub(crate) fn tick(&mut self, from: u64, to: u64) {
-        let is_due = |(_, queue): &&(_, std::sync::Arc<Queue>)| {
-            queue.backlog.due(from, to).or(queue.expired(to)).is_some() || queue.deduplication.has_expired(to)
-        };
-        let mut due: Vec<_> = self.queues.iter().filter(is_due).map(|(name, _)| name.clone()).collect();
-        // Take turns, so that a burst in one queue does not hold up the timers of the others.
-        let mut steps = 0;
-        while !due.is_empty() && steps < MAX_TICK_STEPS {
-            steps += due.len();
-            due.retain(|name| self.step(name, from, to) == Ok(true));
-        }
-    }
-
-    /// Handles one due timer or expiry, and returns whether there was one.
-    fn step(&mut self, name: &str, from: u64, to: u64) -> Result<bool, Failure> {
-        let queue = self.get(name)?;
-        if let Some(sequence) = queue.backlog.due(from, to)
-            && let Some(message) = queue.backlog.get(sequence)
-        {
-            let timer = message.delivery.timer.and_then(|timer| timer.advance(to));
-            self.set_timer(name, sequence, message, timer, to)?;
-        } else if let Some(sequence) = queue.expired(to) {
-            self.edit(name, |queue| queue.backlog.remove(sequence))?;
-        } else if queue.deduplication.has_expired(to) {
-            self.edit(name, |queue| queue.deduplication.forget_oldest())?;
-        } else {
-            return Ok(false);
-        }
-        Ok(true)
-    }
 }
 
 impl Queue {
@@ -266,22 +299,73 @@ impl Queue {
         Ok((limit as usize, check::within("visibility timeout", seconds, &VISIBILITY_SECONDS)?))
     }
 
-    /// Returns the message whose latest receipt this is.
-    fn redeem(&self, text: &str) -> Result<(u64, Message), Failure> {
-        let mut parts = text.split('-').map(|part| u64::from_str_radix(part, 16));
-        let [Some(Ok(sequence)), Some(Ok(1..)), Some(Ok(_)), None] = [(); 4].map(|()| parts.next()) else {
-            return Err(Code::InvalidReceipt.with("the receipt is not one that a receive returned"));
-        };
-        let message = self.backlog.get(sequence).filter(|it| receipt(sequence, &it.delivery) == text);
-        let stale = || Code::StaleReceipt.with("the message was deleted or has been received again");
-        Ok((sequence, message.ok_or_else(stale)?))
+    /// Returns the messages for a receive, and whether it repeats an earlier attempt.
+    fn deliverable(&self, attempt: u64, limit: usize, at: Moment) -> (Vec<u64>, bool) {
+        let held = Vec::from_iter(self.backlog.held_by(attempt, at.clock));
+        if held.is_empty() { (self.backlog.next(limit), false) } else { (held, true) }
     }
 
-    /// Returns the oldest ready message if its retention period has ended.
-    fn expired(&self, clock: u64) -> Option<u64> {
-        let (sequence, payload) = self.backlog.first_ready()?;
-        let enqueued = payload.load::<StoredMessage>().enqueued;
-        has_passed(enqueued, self.settings().retention_seconds(), clock).then_some(*sequence)
+    pub(super) fn peek(&self, peek: Peek, scope: &Scope<'_>) -> Result<QueueResult, Failure> {
+        let limit = if peek.limit == 0 { DEFAULT_PEEK } else { peek.limit };
+        let limit = check::within("limit", limit, &(1..=MAX_PEEK))? as usize;
+        let (mut next, mut messages) = (self.backlog.after(peek.after), Vec::new());
+        while let Some(sequence) = next
+            && let Some(message) = self.backlog.get(sequence)
+            && messages.len() < limit
+            && scope.has_allowance()
+            && scope.respond_with(message.payload.len())
+        {
+            messages.push(QueueMessage {
+                hidden: message.delivery.timer.is_some(),
+                ..present(sequence, &message)
+            });
+            next = self.backlog.after(sequence);
+        }
+        Ok(QueueResult { messages, more: next.is_some(), ..QueueResult::default() })
+    }
+
+    /// Checks that the queue's own limit allows `bytes` more.
+    fn reserve(&self, bytes: u64) -> Result<(), Failure> {
+        match self.settings().max_bytes {
+            Some(limit) if self.bytes() + bytes > limit => Err(Code::NoSpace.with(format!(
+                "the queue {} would exceed its limit of {limit} bytes: consume messages, or raise the limit",
+                self.definition.name
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the message whose latest receipt this is or, if `accepts_earlier`, whose receipt it ever was.
+    fn redeem(&self, text: &str, accepts_earlier: bool) -> Result<(u64, Message), Failure> {
+        let mut parts = text.split('-').map(|part| u64::from_str_radix(part, 16));
+        let [Some(Ok(sequence)), Some(Ok(count @ 1..)), Some(Ok(_)), None] = [(); 4].map(|()| parts.next())
+        else {
+            return Err(Code::InvalidReceipt.with("the receipt is not one that a receive returned"));
+        };
+        let is_meant = |Message { delivery, .. }: &Message| {
+            let earlier =
+                u32::try_from(count).ok().filter(|count| accepts_earlier && *count < delivery.receives);
+            receipt(sequence, &Delivery { receives: earlier.unwrap_or(delivery.receives), ..*delivery })
+                == text
+        };
+        let stale = || Code::StaleReceipt.with("the message was deleted or has been received again");
+        Ok((sequence, self.backlog.get(sequence).filter(is_meant).ok_or_else(stale)?))
+    }
+}
+
+/// Returns a message without a receipt.
+fn present(sequence: u64, Message { payload, delivery }: &Message) -> QueueMessage {
+    let stored = payload.load::<StoredMessage>();
+    QueueMessage {
+        id: message_id(if stored.origin == 0 { sequence } else { stored.origin }, stored.sent_ms),
+        sequence,
+        content: stored.content,
+        receipt: String::new(),
+        receive_count: delivery.receives,
+        sent_ms: stored.sent_ms,
+        first_received_ms: delivery.first_received_ms,
+        source: stored.source,
+        hidden: false,
     }
 }
 

@@ -1,10 +1,12 @@
-//! Task queues with the semantics of SQS. This module manages the queues, and `delivery` their messages.
+//! Task queues with the semantics of SQS. This module manages the queues, `delivery` their messages,
+//! and `tick` their timers.
 
 mod backlog;
 mod check;
 mod deduplication;
 mod delivery;
 mod snapshot;
+mod tick;
 mod timer;
 
 use std::{
@@ -14,8 +16,8 @@ use std::{
 
 use prost::Message as _;
 use quorate_coord_api::pb::messaging::{
-    Failure, ListQueues, QueueChange, QueueInfo, QueueOperation, QueueResult, QueueSettings, StoredMessage,
-    failure::Code, queue_operation::Action,
+    Failure, ListQueues, QueueChange, QueueInfo, QueueOperation, QueueResult, QueueSettings, QueueTotals,
+    StoredMessage, failure::Code, queue_operation::Action,
 };
 
 use super::{
@@ -50,6 +52,8 @@ struct Queue {
     definition_bytes: u64,
     backlog: Backlog,
     deduplication: Deduplication,
+    /// Counted from cluster version 4.
+    totals: QueueTotals,
 }
 
 impl Queue {
@@ -63,7 +67,7 @@ impl Queue {
 
     /// Describes the queue without its labels, which can be large.
     fn summarize(&self) -> QueueInfo {
-        let QueueInfo { name, settings, created_ms, modified_ms, .. } = &self.definition;
+        let QueueInfo { name, settings, created_ms, modified_ms, dead_letter_arn, .. } = &self.definition;
         let [ready, in_flight, delayed] = self.backlog.counts();
         QueueInfo {
             name: name.clone(),
@@ -77,6 +81,18 @@ impl Queue {
             in_flight,
             delayed,
             bytes: self.bytes(),
+            dead_letter_arn: dead_letter_arn.clone(),
+            totals: Some(self.totals).filter(|totals| *totals != QueueTotals::default()),
+        }
+    }
+
+    fn purge(&mut self, scope: &Scope<'_>) {
+        let garbage = &mut scope.garbage.borrow_mut();
+        self.backlog.discard(garbage);
+        self.backlog = Backlog::new(check::is_fifo(&self.definition.name));
+        if scope.at.is_revised {
+            self.deduplication.discard(garbage);
+            self.deduplication = Deduplication::default();
         }
     }
 }
@@ -110,11 +126,17 @@ impl Queues {
         let needs: &[Access] = match action {
             Action::List(list) => return self.list(name, list, scope).map(Some),
             Action::Describe(_) => &[Access::Read],
-            Action::Receive(_) | Action::Redrive(_) => &[Access::Read, Access::Write],
+            Action::Receive(_) | Action::Peek(_) | Action::Redrive(_) => &[Access::Read, Access::Write],
             _ => &[Access::Write],
         };
         check::name(name)?;
-        needs.iter().try_for_each(|access| scope.authorize(*access, Kind::Queue, name.as_bytes()))?;
+        // SQS clients look a queue up before they send to it.
+        if !(matches!(action, Action::Send(_) | Action::Describe(_))
+            && scope.is_producer(Kind::Send, name.as_bytes()))
+        {
+            needs.iter().try_for_each(|access| scope.authorize(*access, Kind::Queue, name.as_bytes()))?;
+        }
+        scope.begin_operation();
         Ok(match action {
             Action::Describe(_) => {
                 let queue = self.get(name)?;
@@ -131,8 +153,11 @@ impl Queues {
             Action::Receive(receive) => {
                 let queue = self.get(name)?;
                 queue.receive_limits(*receive)?;
-                (queue.backlog.available() == 0).then(QueueResult::default)
+                let is_empty = queue.backlog.available() == 0
+                    && queue.backlog.held_by(receive.attempt, scope.at.clock).next().is_none();
+                is_empty.then(QueueResult::default)
             }
+            Action::Peek(peek) => Some(self.get(name)?.peek(*peek, scope)?),
             _ => None,
         })
     }
@@ -151,18 +176,17 @@ impl Queues {
             Some(Action::Create(change)) => self.create(name, change, scope)?,
             Some(Action::Update(change)) => self.update(name, change, scope)?,
             Some(Action::Remove(_)) => {
+                self.edit(name, |queue| queue.purge(scope))?;
                 self.bytes -= self.get(name)?.bytes();
                 self.queues.remove(name);
             }
-            Some(Action::Purge(_)) => {
-                self.edit(name, |queue| queue.backlog = Backlog::new(check::is_fifo(name)))?;
-            }
+            Some(Action::Purge(_)) => self.edit(name, |queue| queue.purge(scope))?,
             Some(Action::Send(send)) => result.messages.push(self.send(name, send, scope)?),
             Some(Action::Receive(receive)) => result.messages = self.receive(name, *receive, scope)?,
-            Some(Action::Acknowledge(acknowledge)) => self.acknowledge(name, &acknowledge.receipt)?,
-            Some(Action::ChangeVisibility(change)) => self.change_visibility(name, change, scope.clock)?,
+            Some(Action::Acknowledge(acknowledge)) => self.acknowledge(name, acknowledge, scope.at)?,
+            Some(Action::ChangeVisibility(change)) => self.change_visibility(name, change, scope)?,
             Some(Action::Redrive(redrive)) => result.moved = self.redrive(name, redrive, scope)?,
-            Some(Action::Describe(_) | Action::List(_)) | None => {}
+            Some(Action::Describe(_) | Action::List(_) | Action::Peek(_)) | None => {}
         }
         Ok(result)
     }
@@ -175,7 +199,8 @@ impl Queues {
         for (name, queue) in self.queues.ascending(from).take_while(|(name, _)| name.starts_with(prefix)) {
             scope.spend(QUEUE_BYTES)?;
             let is_wanted = ["", queue.settings().dead_letter_queue()].contains(&&*list.dead_letter_queue);
-            if is_wanted && scope.authorize(Access::Read, Kind::Queue, name.as_bytes()).is_ok() {
+            let may_read = || scope.authorize(Access::Read, Kind::Queue, name.as_bytes()).is_ok();
+            if is_wanted && (may_read() || scope.is_producer(Kind::Send, name.as_bytes())) {
                 queues.push(queue.summarize());
             }
             if queues.len() == limit as usize {
@@ -228,7 +253,9 @@ impl Queues {
         let (name, definition_bytes) = (Arc::from(&*definition.name), cost(&definition));
         let (backlog, deduplication) = (Backlog::new(check::is_fifo(&name)), Deduplication::default());
         self.bytes += definition_bytes;
-        self.queues.insert(name, Arc::new(Queue { definition, definition_bytes, backlog, deduplication }));
+        let totals = QueueTotals::default();
+        self.queues
+            .insert(name, Arc::new(Queue { definition, definition_bytes, backlog, deduplication, totals }));
     }
 
     fn get(&self, name: &str) -> Result<&Queue, Failure> {

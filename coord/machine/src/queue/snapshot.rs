@@ -3,12 +3,12 @@
 use std::{iter::once, ops::Bound::Unbounded};
 
 use quorate_coord_api::pb::messaging::{
-    MessageRecord, QueueChange, QueueInfo, QueueRecord, StoredMessage, queue_record::Record,
+    MessageRecord, QueueChange, QueueInfo, QueueRecord, QueueTotals, StoredMessage, queue_record::Record,
 };
 
 use super::{
     Queues,
-    backlog::{Delivery, Message},
+    backlog::{Attempt, Delivery, Message},
     check,
 };
 use crate::messaging::Payload;
@@ -22,9 +22,16 @@ impl Queues {
                 receives: delivery.receives,
                 first_received_ms: delivery.first_received_ms,
                 timer: delivery.timer.map(Into::into),
+                position: delivery.position,
+                attempt: delivery.attempt.id,
+                attempted_at: delivery.attempt.clock,
             });
             let ids = queue.deduplication.records().map(Record::Deduplication);
-            once(Record::Queue(queue.definition.clone())).chain(messages.map(Record::Message)).chain(ids)
+            let totals = (queue.totals != QueueTotals::default()).then_some(Record::Totals(queue.totals));
+            once(Record::Queue(queue.definition.clone()))
+                .chain(totals)
+                .chain(messages.map(Record::Message))
+                .chain(ids)
         });
         let all = once(Record::LastSequence(self.last_sequence)).chain(queues);
         all.map(|record| QueueRecord { record: Some(record) })
@@ -42,9 +49,18 @@ impl Queues {
                 self.insert(queue);
             }
             Record::Message(record) if is_used(record.sequence) => {
-                let MessageRecord { sequence, stored, receives, first_received_ms, timer } = record;
+                let MessageRecord { sequence, stored, receives, first_received_ms, timer, position, .. } =
+                    record;
+                let attempt = Attempt { id: record.attempt, clock: record.attempted_at };
+                let is_valid = if timer.is_some() {
+                    position == 0
+                } else {
+                    attempt == Attempt::default() && position <= self.last_sequence
+                };
+                is_valid.then_some(())?;
                 let payload = Payload::restore::<StoredMessage>(&stored)?;
-                let delivery = Delivery { receives, first_received_ms, timer: timer.map(Into::into) };
+                let delivery =
+                    Delivery { receives, first_received_ms, timer: timer.map(Into::into), position, attempt };
                 let inserted = self.edit(&current?, |queue| {
                     let is_new = queue.backlog.get(sequence).is_none();
                     is_new.then(|| queue.backlog.insert(sequence, Message { payload, delivery }))
@@ -54,6 +70,11 @@ impl Queues {
             Record::Deduplication(record) if is_used(record.sequence) => {
                 self.edit(&current?, |queue| queue.deduplication.insert(record)).ok()??;
             }
+            Record::Totals(totals)
+                if (totals.sent | totals.received | totals.acknowledged) <= u64::MAX / 2 =>
+            {
+                self.edit(&current?, |queue| queue.totals = totals).ok()?;
+            }
             _ => return None,
         }
         Some(())
@@ -62,8 +83,8 @@ impl Queues {
 
 /// Returns whether creating a queue could have produced this definition.
 fn is_valid(queue: &QueueInfo) -> bool {
-    let QueueInfo { settings, tags, annotations, .. } = queue.clone();
+    let QueueInfo { settings, tags, annotations, dead_letter_arn, .. } = queue.clone();
     let blank = QueueInfo { settings: None, tags: Vec::new(), annotations: Vec::new(), ..queue.clone() };
-    let created = check::changed(&blank, &QueueChange { settings, tags, annotations });
+    let created = check::changed(&blank, &QueueChange { settings, tags, annotations, dead_letter_arn });
     check::name(&queue.name).is_ok() && created.as_ref() == Ok(queue)
 }

@@ -33,6 +33,10 @@ impl Timer {
         }
     }
 
+    pub(super) const fn deadline(self) -> Option<u64> {
+        if let Self::Running { deadline } = self { Some(deadline) } else { None }
+    }
+
     /// Returns what a due timer becomes at `clock`, or `None` if it ends.
     pub(super) fn advance(self, clock: u64) -> Option<Self> {
         let Self::Starting { seconds, .. } = self else { return None };
@@ -55,8 +59,8 @@ impl From<TimerRecord> for Timer {
     }
 }
 
-/// Returns whether `seconds` have certainly passed since the clock showed `since`. Each of the next two ticks
+/// Returns the clock at which `seconds` have certainly passed since it showed `since`. Each of the next two ticks
 /// may have counted earlier time.
-pub(super) fn has_passed(since: u64, seconds: u32, clock: u64) -> bool {
-    clock.saturating_sub(since) >= u64::from(seconds) * 1000 + 2 * crate::Ticker::MOST_MS
+pub(super) fn certainly_after(since: u64, seconds: u32) -> u64 {
+    since.saturating_add(u64::from(seconds) * 1000 + 2 * crate::Ticker::MOST_MS)
 }

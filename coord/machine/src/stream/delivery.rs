@@ -26,6 +26,9 @@ const DEFAULT_CLAIMS: u64 = 100;
 /// How many pending entries [`Stream::claim_idle`] examines for each that it may claim.
 const ATTEMPTS_PER_CLAIM: usize = 10;
 
+/// A read or claim that finds nothing records the consumer's attempt only this often, since that takes a log entry.
+const SEEN_INTERVAL_MS: u64 = 15_000;
+
 /// The changes to a group that one consumer's request has caused so far.
 struct Delivery<'a> {
     stream: &'a Stream,
@@ -78,7 +81,9 @@ impl<'a> Delivery<'a> {
             None if claim.force => 1,
             _ => return true,
         };
-        let Some(entry) = budget::load(scope, id, (!claim.ids_only).then_some(payload)) else { return false };
+        let is_allowed = self.result.entries.is_empty() || scope.has_allowance();
+        let entry = is_allowed.then(|| budget::load(scope, id, (!claim.ids_only).then_some(payload)));
+        let Some(entry) = entry.flatten() else { return false };
         let delivered_ms = match claim.delivered {
             Some(Delivered::IdleMs(idle)) => now.checked_sub(idle).unwrap_or(now),
             Some(Delivered::DeliveredMs(time)) => time.min(now),
@@ -95,7 +100,11 @@ impl<'a> Delivery<'a> {
     fn finish(self, registers: bool, overdraft: u64, scope: &Scope<'_>) -> Result<Plan, Failure> {
         let Self { group_name, group, consumer, is_new, is_active, last_delivered, pending, result, .. } =
             self;
-        if pending.is_empty() && last_delivered == group.last_delivered && !(is_new && registers) {
+        let is_recorded = match group.consumers.get(&*consumer) {
+            Some(known) => !scope.at.is_revised || known.seen_ms.abs_diff(scope.time_ms) < SEEN_INTERVAL_MS,
+            None => !registers,
+        };
+        if pending.is_empty() && last_delivered == group.last_delivered && is_recorded {
             return Ok(Plan::answer(result));
         }
         let added = pending.keys().filter(|id| group.pending.get(*id).is_none()).count() as u64;
@@ -123,7 +132,10 @@ impl Stream {
         scope: &Scope<'_>,
     ) -> Result<Plan, Failure> {
         let mut delivery = Delivery::new(self, &create.group, &create.consumer)?;
-        delivery.result.count = delivery.is_new.into();
+        if !delivery.is_new {
+            return Ok(Plan::answer(counted(0)));
+        }
+        delivery.result.count = 1;
         delivery.finish(true, overdraft, scope)
     }
 
@@ -160,7 +172,8 @@ impl Stream {
         let Some(consumer) = group.consumers.get(&*delivery.consumer) else { return Ok(()) };
         for (id, ()) in consumer.pending.ascending(Excluded(&after)).take(at_most(limit)) {
             let payload = self.entries.get(id);
-            let Some(entry) = budget::load(scope, *id, payload) else {
+            let Some(entry) = scope.has_allowance().then(|| budget::load(scope, *id, payload)).flatten()
+            else {
                 delivery.result.more = true;
                 // An empty result would say that nothing is pending.
                 return if delivery.result.entries.is_empty() { Err(budget::too_large()) } else { Ok(()) };

@@ -30,7 +30,13 @@ struct Cut {
 
 impl Stream {
     /// `creation` is the cost of creating the stream.
-    pub(super) fn append(&self, append: &Append, creation: u64, scope: &Scope<'_>) -> Result<Plan, Failure> {
+    pub(super) fn append(
+        &self,
+        name: &[u8],
+        append: &Append,
+        creation: u64,
+        scope: &Scope<'_>,
+    ) -> Result<Plan, Failure> {
         if !(1..=MAX_FIELDS).contains(&append.fields.len()) {
             return Err(Code::Invalid.with(format!("an entry must have from 1 to {MAX_FIELDS} fields")));
         }
@@ -43,7 +49,15 @@ impl Stream {
         let payload = Payload::store(&StoredEntry { fields: append.fields.clone() });
         let cut = self.cut(append.trim.as_ref(), Some((id, &payload)), scope)?;
         let added = creation + cost(&payload) + key.as_ref().map_or(0, Remembered::bytes);
-        scope.reserve(added.saturating_sub(cut.bytes))?;
+        let growth = added.saturating_sub(cut.bytes);
+        if self.max_bytes > 0 && growth > 0 && self.bytes(name) + growth > self.max_bytes {
+            let (name, limit) = (name.escape_ascii(), self.max_bytes);
+            let why = format!(
+                "the stream {name} would exceed its limit of {limit} bytes: trim it, or raise the limit"
+            );
+            return Err(Code::NoSpace.with(why));
+        }
+        scope.reserve(growth)?;
         Ok(Plan::edit(with_id(id), move |stream| {
             stream.insert(id, payload);
             stream.last_id = id;
@@ -127,13 +141,14 @@ impl Stream {
         let ids: BTreeSet<Id> =
             ids.iter().copied().map(pack).filter(|id| self.entries.get(id).is_some()).collect();
         let count = ids.len();
-        let delete = move |stream: &mut Self| {
-            for id in ids {
-                stream.entry_bytes -= stream.entries.remove(&id).map_or(0, |payload| cost(&payload));
-                stream.max_deleted_id = stream.max_deleted_id.max(id);
-            }
-        };
-        Plan::edit(counted(count), delete).only_if(count > 0)
+        Plan::edit(counted(count), move |stream| stream.remove_entries(ids)).only_if(count > 0)
+    }
+
+    pub(super) fn remove_entries(&mut self, ids: impl IntoIterator<Item = Id>) {
+        for id in ids {
+            self.entry_bytes -= self.entries.remove(&id).map_or(0, |payload| cost(&payload));
+            self.max_deleted_id = self.max_deleted_id.max(id);
+        }
     }
 
     /// The messages are those of XSETID, which Redis clients may match on.
@@ -179,7 +194,13 @@ impl Stream {
 
     /// The result's id is the last one returned, or else `after`.
     pub(super) fn read_after(&self, after: Id, limit: u64, scope: &Scope<'_>) -> StreamResult {
-        let result = load_all(self.entries.ascending(Excluded(&after)), limit, scope);
+        let mut is_cut = false;
+        let entries = self.entries.ascending(Excluded(&after)).take_while(|_| {
+            is_cut = !scope.has_allowance();
+            !is_cut
+        });
+        let mut result = load_all(entries, limit, scope);
+        result.more |= is_cut;
         StreamResult { id: result.entries.last().map_or(Some(unpack(after)), |entry| entry.id), ..result }
     }
 
@@ -204,6 +225,6 @@ pub(super) fn load_all<'a>(
     result
 }
 
-fn cost(payload: &Payload) -> u64 {
+pub(super) fn cost(payload: &Payload) -> u64 {
     ENTRY_BYTES + payload.len()
 }

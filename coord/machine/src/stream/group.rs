@@ -6,7 +6,10 @@ use quorate_coord_api::pb::messaging::{
 };
 
 use super::{Id, Name, Plan, Stream, budget, check_name, counted, pack};
-use crate::{messaging::Scope, tree::Tree};
+use crate::{
+    messaging::Scope,
+    tree::{Garbage, Tree},
+};
 
 pub(super) const MAX_GROUPS: usize = 1000;
 
@@ -49,6 +52,15 @@ impl Pending {
 impl Group {
     const fn delivery_bytes(&self) -> u64 {
         self.consumer_bytes + PENDING_BYTES * self.pending.len() as u64
+    }
+
+    /// Prepares for the group to be dropped.
+    pub(super) fn discard(&self, garbage: &mut Garbage) {
+        garbage.keep(&self.pending);
+        garbage.keep(&self.consumers);
+        if self.consumers.len() <= Garbage::FEW_ITEMS {
+            self.consumers.iter().for_each(|(_, consumer)| garbage.keep(&consumer.pending));
+        }
     }
 
     /// Records that a consumer was seen, creating it if necessary.

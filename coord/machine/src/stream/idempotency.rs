@@ -8,7 +8,7 @@ use quorate_coord_api::pb::messaging::{
 };
 
 use super::{Id, Name, Plan, check_name, pack, unpack};
-use crate::tree::Tree;
+use crate::tree::{Garbage, Tree};
 
 const DEFAULT: IdempotencySettings = IdempotencySettings { seconds: 100, keys: 100 };
 const MAX: IdempotencySettings = IdempotencySettings { seconds: 86_400, keys: 10_000 };
@@ -75,6 +75,13 @@ impl Keys {
 
     pub(super) const fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Prepares for the keys to be dropped.
+    pub(super) fn discard(&self, garbage: &mut Garbage) {
+        garbage.keep(&self.by_age);
+        garbage.keep(&self.by_key);
+        garbage.keep(&self.by_producer);
     }
 
     pub(super) const fn info(&self) -> IdempotencyInfo {

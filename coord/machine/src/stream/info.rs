@@ -97,6 +97,8 @@ impl Stream {
             entries_added: self.entries_added,
             max_deleted_id: Some(unpack(self.max_deleted_id)),
             idempotency: Some(self.keys.info()),
+            max_bytes: self.max_bytes,
+            expires_ms: self.expires_ms,
         }
     }
 
@@ -126,7 +128,10 @@ impl Stream {
         } else {
             load_all(self.entries.first().into_iter().chain(self.last_entry()), 0, scope)
         };
-        if result.more { Err(budget::too_large()) } else { Ok(StreamResult { streams, ..result }) }
+        if result.more && !(full && scope.at.is_revised) {
+            return Err(budget::too_large());
+        }
+        Ok(StreamResult { streams, ..result })
     }
 }
 

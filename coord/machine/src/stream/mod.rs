@@ -4,8 +4,11 @@
 //! [`Plan`] holds the result and the change, if there is one.
 
 mod budget;
+mod cursor;
 mod delivery;
+mod discard;
 mod entries;
+mod expiry;
 mod group;
 mod idempotency;
 mod info;
@@ -20,8 +23,9 @@ use quorate_coord_api::pb::messaging::{
 use super::{
     auth::Access,
     messaging::{Kind, Payload, Scope},
-    tree::Tree,
+    tree::{Garbage, Tree},
 };
+pub use cursor::EntryCursor;
 use group::Group;
 use idempotency::Keys;
 
@@ -49,6 +53,8 @@ pub(super) struct Streams {
     streams: Tree<Name, Arc<Stream>>,
     /// The order of creation, which gives scans a stable numeric cursor.
     by_serial: Tree<u64, Name>,
+    /// The streams that expire, by Unix time in milliseconds.
+    expiries: Tree<(u64, Name), ()>,
     /// Shared by all streams, so that a recreated stream repeats no signal.
     last_signal: u64,
     bytes: u64,
@@ -70,6 +76,10 @@ struct Stream {
     group_bytes: u64,
     delivery_bytes: u64,
     keys: Keys,
+    /// The stream's own size limit, or 0.
+    max_bytes: u64,
+    /// The Unix time at which it is deleted, or 0.
+    expires_ms: u64,
 }
 
 impl Stream {
@@ -126,7 +136,9 @@ impl Streams {
             let Plan { result, change } = self.plan(operation, scope)?;
             return Ok(change.is_none().then_some(result));
         };
-        let parts: Result<Option<_>, _> = each_part(batch, |part| self.query(part, scope)).collect();
+        // The parts after one that needs a change still count towards the size of the response.
+        let results = Vec::from_iter(each_part(batch, |part| self.query(part, scope)));
+        let parts: Result<Option<_>, _> = results.into_iter().collect();
         Ok(parts?.map(|parts| StreamResult { parts, ..StreamResult::default() }))
     }
 
@@ -147,6 +159,11 @@ impl Streams {
         let (name, Plan { result, change }) = (&*operation.stream, self.plan(operation, scope)?);
         match change {
             Some(Change::Edit(edit)) => {
+                if let Some(Action::RemoveGroup(group)) = &operation.action
+                    && let Some(group) = self.streams.get(name).and_then(|stream| stream.groups.get(&**group))
+                {
+                    group.discard(&mut scope.garbage.borrow_mut());
+                }
                 if self.streams.get(name).is_none() {
                     let serial = self.next_signal();
                     self.insert(name, Stream { serial, signal: serial, ..Stream::default() });
@@ -161,7 +178,7 @@ impl Streams {
                     edit(stream);
                 });
             }
-            Some(Change::Remove) => self.remove(name),
+            Some(Change::Remove) => self.remove(name, &mut scope.garbage.borrow_mut()),
             None => {}
         }
         Ok(result)
@@ -171,7 +188,12 @@ impl Streams {
         let name = &*operation.stream;
         let action = operation.action.as_ref().ok_or_else(|| Code::Invalid.with("the action is missing"))?;
         check_name("a stream's name", name)?;
-        needs(action).iter().try_for_each(|access| scope.authorize(*access, Kind::Stream, name))?;
+        // A trim would delete the entries of others, and a high id would keep them from appending.
+        let only_adds = matches!(action, Action::Append(it) if it.trim.is_none() && it.ms.is_none() && it.sequence.is_none());
+        if !(only_adds && scope.is_producer(Kind::Append, name)) {
+            needs(action).iter().try_for_each(|access| scope.authorize(*access, Kind::Stream, name))?;
+        }
+        scope.begin_operation();
 
         let (existing, empty) = (self.streams.get(name).map(|stream| &**stream), Stream::default());
         let (found, or_empty) = (existing.is_some(), existing.unwrap_or(&empty));
@@ -189,12 +211,20 @@ impl Streams {
         let overdraft = allowed.saturating_sub(self.delivery_bytes);
         Ok(match action {
             Action::Append(it) if it.only_if_exists && !found => Plan::answer(StreamResult::default()),
-            Action::Append(it) => or_empty.append(it, creation()?, scope)?,
+            Action::Append(it) => or_empty.append(name, it, creation()?, scope)?,
             Action::Range(it) => Plan::answer(StreamResult { found, ..or_empty.range(it, scope) }),
             Action::Read(it) => Plan::answer(or_empty.read(it, scope)),
-            Action::Length(_) => Plan::answer(StreamResult { found, ..counted(or_empty.entries.len()) }),
+            Action::Length(_) => Plan::answer(StreamResult { found, ..or_empty.length(scope) }),
             Action::Trim(it) => or_empty.trim(it, scope)?,
             Action::Delete(it) => or_empty.delete(&it.ids),
+            Action::Discard(it) => or_empty.discard(it, scope)?,
+            Action::Expire(it) => {
+                existing.map_or(Plan::answer(counted(0)), |stream| stream.expire(*it, scope))
+            }
+            &Action::SetMaxBytes(bytes) => {
+                scope.reserve(creation()?)?;
+                Plan::edit(StreamResult::default(), move |stream| stream.max_bytes = bytes)
+            }
             Action::SetLastId(it) => stream()?.set_last_id(it)?,
             Action::Configure(it) => stream()?.keys.configure(*it)?,
             Action::Remove(_) => {
@@ -226,14 +256,19 @@ impl Streams {
         let name = Name::from(name);
         self.bytes += stream.bytes(&name);
         self.by_serial.insert(stream.serial, name.clone());
+        self.move_expiry(&name, 0, stream.expires_ms);
         self.streams.insert(name, Arc::new(stream));
     }
 
-    fn remove(&mut self, name: &[u8]) {
+    fn remove(&mut self, name: &[u8], garbage: &mut Garbage) {
         if let Some(stream) = self.streams.remove(name) {
             self.bytes -= stream.bytes(name);
             self.delivery_bytes -= stream.delivery_bytes;
             self.by_serial.remove(&stream.serial);
+            self.move_expiry(name, stream.expires_ms, 0);
+            garbage.keep(&stream.entries);
+            stream.keys.discard(garbage);
+            stream.groups.iter().for_each(|(_, group)| group.discard(garbage));
         }
     }
 
@@ -242,9 +277,12 @@ impl Streams {
         let stream = Arc::make_mut(self.streams.get_mut(name)?);
         self.bytes -= stream.bytes(name);
         self.delivery_bytes -= stream.delivery_bytes;
+        let expired_ms = stream.expires_ms;
         let result = change(stream);
         self.bytes += stream.bytes(name);
         self.delivery_bytes += stream.delivery_bytes;
+        let expires_ms = stream.expires_ms;
+        self.move_expiry(name, expired_ms, expires_ms);
         Some(result)
     }
 

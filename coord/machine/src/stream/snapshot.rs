@@ -46,6 +46,8 @@ impl Streams {
             max_deleted_id: pack(header.max_deleted_id?),
             entries_added: header.entries_added,
             keys: Keys::restored(header.idempotency?, header.keys_added, header.duplicates)?,
+            max_bytes: header.max_bytes,
+            expires_ms: header.expires_ms,
             ..Stream::default()
         };
         let is_valid = is_next(&self.streams, &header.name)
@@ -70,6 +72,8 @@ impl Stream {
             idempotency: keys.settings,
             keys_added: keys.added,
             duplicates: keys.duplicates,
+            max_bytes: self.max_bytes,
+            expires_ms: self.expires_ms,
         };
         let entries =
             self.entries.iter().map(|(id, it)| EntryRecord { id: Some(unpack(*id)), stored: it.encoded() });

@@ -1,6 +1,7 @@
 //! A copy-on-write B+ tree with subtree counts (decision 40).
 
 mod cursor;
+mod garbage;
 mod map;
 mod write;
 
@@ -11,6 +12,7 @@ use std::{
 };
 
 pub(super) use cursor::Cursor;
+pub(super) use garbage::Garbage;
 pub(super) use map::Tree;
 
 /// What a leaf holds: a value that contains its own key.

@@ -1,7 +1,5 @@
 //! Prometheus's HTTP service discovery: one target group for each instance that the caller may read.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
 use quorate_coord_api::{
@@ -14,25 +12,10 @@ use serde_json::{Value, json};
 use tonic::{Code, Status, body::Body};
 
 use super::{basic_auth, record_malformed};
-use crate::{context::Context, http::pages::text, middleware::response_budget::ResponsePermit};
+use crate::{context::Context, http::pages::text};
 
 /// The path of Prometheus's HTTP service discovery.
 pub(crate) const PROMETHEUS_PATH: &str = "/discovery/prometheus";
-
-/// How long a large response waits for its share of the response budget.
-const BUDGET_WAIT: Duration = Duration::from_secs(2);
-
-/// A response body that counts against the response budget until it has been sent.
-struct Budgeted {
-    text: String,
-    _permit: Option<ResponsePermit>,
-}
-
-impl AsRef<[u8]> for Budgeted {
-    fn as_ref(&self) -> &[u8] {
-        self.text.as_bytes()
-    }
-}
 
 /// The query parameters.
 #[derive(Default)]
@@ -116,8 +99,7 @@ async fn targets(context: &Context, request: &Parts, filter: Filter) -> Result<B
     if is_complete {
         record_malformed(context, malformed);
     }
-    let permit = context.response_budget.hold(groups.len(), BUDGET_WAIT).await?;
-    Ok(Bytes::from_owner(Budgeted { text: groups, _permit: permit }))
+    context.response_budget.admit_body(groups.into()).await
 }
 
 fn group(instance: &Instance) -> Value {

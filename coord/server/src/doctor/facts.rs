@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use quorate_coord_api::pb::etcdserverpb::StatusResponse;
 
+use tonic::metadata::MetadataMap;
+
 use super::Scrape;
 
 /// The delay between the two status samples.
@@ -27,6 +29,8 @@ pub struct Facts {
     pub read: Result<Duration, String>,
     /// The member id and name of each alarm.
     pub alarms: Result<Vec<(u64, &'static str)>, String>,
+    /// The report of the node with the least room, if any has reported.
+    pub message_space: Option<MessageSpace>,
     pub scrapes: Vec<Scrape>,
     pub certificates: Vec<Certificate>,
 }
@@ -57,4 +61,28 @@ pub struct Certificate {
     pub name: String,
     /// The expiry time, in seconds since the Unix epoch.
     pub ends: i64,
+}
+
+/// The size of all queues and streams, and a node's quota for them, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MessageSpace {
+    pub used: u64,
+    pub quota: u64,
+}
+
+impl MessageSpace {
+    /// Response metadata of `Status`, as `USED/QUOTA`.
+    const METADATA: &str = "quorate-message-bytes";
+
+    pub(crate) fn write(self, metadata: &mut MetadataMap) {
+        if let Ok(value) = format!("{}/{}", self.used, self.quota).parse() {
+            metadata.insert(Self::METADATA, value);
+        }
+    }
+
+    /// Returns what a node has reported. etcd and earlier releases report nothing.
+    pub fn read(metadata: &MetadataMap) -> Option<Self> {
+        let (used, quota) = metadata.get(Self::METADATA)?.to_str().ok()?.split_once('/')?;
+        Some(Self { used: used.parse().ok()?, quota: quota.parse().ok()? })
+    }
 }

@@ -348,6 +348,14 @@ fn space(facts: &Facts, found: &mut Found) {
             );
         }
     }
+    if let Some(space) = facts.message_space.filter(|space| space.used > space.quota / 5 * 4) {
+        found.problem(
+            "room",
+            format!("queues and streams use {} of their {} quota", HumanBytes(space.used), HumanBytes(space.quota)),
+            "All sends and appends fail at the quota. Find the largest with `quorate queue list` and `quorate stream \
+             list`, drain or trim it, and give it a `limit`. Or raise --quota-message-bytes.",
+        );
+    }
 }
 
 fn snapshots(facts: &Facts, found: &mut Found) {
@@ -397,7 +405,7 @@ fn disks_and_clocks(facts: &Facts, found: &mut Found) {
             found.note(
                 "clock",
                 format!("the clock of {from} is {by:.0} s {way} the local clock"),
-                "The cluster does not depend on clocks agreeing, but certificates and log timestamps do. Is NTP running?",
+                "Certificates and log timestamps depend on it. So do the idle times of streams, if most clocks are wrong or the node has an --id. Is NTP running?",
             );
         }
     }
@@ -466,6 +474,7 @@ mod tests {
             ..Scrape::default()
         };
         Facts {
+            message_space: None,
             nodes: (1..=3).map(node).collect(),
             partial: false,
             diverged: false,

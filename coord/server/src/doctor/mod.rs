@@ -4,6 +4,6 @@ mod facts;
 mod findings;
 mod scrape;
 
-pub use facts::{Certificate, Facts, Node, PAUSE};
+pub use facts::{Certificate, Facts, MessageSpace, Node, PAUSE};
 pub use findings::{Finding, Level, of as evaluate};
 pub use scrape::{Scrape, buckets};

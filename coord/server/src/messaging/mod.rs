@@ -5,27 +5,41 @@
 
 mod poll;
 mod prepare;
+mod room;
 mod waiters;
+mod wall_clock;
 
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicU32, Ordering::Relaxed},
     },
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
-use quorate_coord_api::pb::{
-    command::Author,
-    messaging::{ExecuteRequest, ExecuteResponse, messaging_server},
+use prost::Message as _;
+use quorate::cluster::Survey;
+use quorate_coord_api::{
+    MESSAGING_FORMAT, REVISED_MESSAGING_FORMAT,
+    pb::{
+        command::Author,
+        messaging::{ExecuteRequest, ExecuteResponse, MessagingCommand, messaging_server},
+    },
 };
 use quorate_coord_machine::{self as machine, AuthError, KvError};
-use tokio::{sync::Semaphore, time::sleep};
+use tokio::{
+    sync::{Mutex, Semaphore},
+    time::sleep,
+};
 use tonic::{Request, Response, Status, async_trait};
 
 #[allow(unused_imports, reason = "the listeners that use these are optional")]
-pub(super) use self::prepare::{MAX_OPERATIONS, hex};
-use self::waiters::Waiters;
+pub(super) use self::{
+    prepare::{MAX_OPERATIONS, count_operations, hex},
+    room::{Room, SMALL_BYTES},
+    wall_clock::own_ms,
+};
+use self::{waiters::Waiters, wall_clock::WallClock};
 use super::{
     Limits,
     auth::caller::Caller,
@@ -36,42 +50,77 @@ use super::{
 /// The default message quota.
 pub(crate) const MESSAGE_QUOTA_BYTES: u64 = 1 << 30;
 
-/// How often a request looks again for cluster version 3, which a new cluster reaches just after it starts.
+/// How often a request looks again for the cluster version that it needs, which a new cluster reaches just after it starts.
 const UPGRADE_ATTEMPTS: u32 = 30;
 const UPGRADE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How many requests may run at once after they have waited.
 const MAX_WOKEN: usize = 256;
 
+/// How many large reads of streams may be in the log at once. Every write behind them waits until they are applied.
+const MAX_LARGE_PROPOSALS: usize = 2;
+
 /// A node's state for serving queues and streams.
 #[derive(Debug)]
 pub(super) struct Messaging {
     pub(super) quota_bytes: u64,
     pub(super) waiters: Arc<Waiters>,
+    pub(super) wall_clock: WallClock,
     waiting: Semaphore,
     woken: Semaphore,
-    /// Whether the cluster version is known to be high enough.
-    supported: AtomicBool,
+    /// Each large response in progress has a clone.
+    large_responses: Arc<()>,
+    large_proposals: Semaphore,
+    /// Lets one response wait for its turn to be built, so that those that exist are encoded first.
+    building: Mutex<()>,
+    /// A lower bound on the cluster version.
+    version: AtomicU32,
 }
 
 impl Messaging {
-    pub(super) fn new(quota_bytes: u64, limits: &Limits) -> Self {
-        let (waiters, waiting) = (Arc::default(), Semaphore::new(limits.streams));
+    pub(super) fn new(quota_bytes: u64, limits: &Limits, survey: Option<Survey>) -> Self {
         Self {
             quota_bytes,
-            waiters,
-            waiting,
+            waiters: Arc::default(),
+            wall_clock: WallClock::new(survey),
+            waiting: Semaphore::new(limits.streams),
             woken: Semaphore::new(MAX_WOKEN),
-            supported: AtomicBool::new(false),
+            large_responses: Arc::default(),
+            large_proposals: Semaphore::new(MAX_LARGE_PROPOSALS),
+            building: Mutex::new(()),
+            version: AtomicU32::new(0),
         }
     }
+
+    fn has_version(&self, version: u32) -> bool {
+        self.version.load(Relaxed) >= version
+    }
+}
+
+/// A response, with the room in which to encode it.
+#[derive(Default)]
+pub(super) struct Answer {
+    pub(super) response: ExecuteResponse,
+    pub(super) room: Room,
 }
 
 #[async_trait]
 impl messaging_server::Messaging for Context {
     async fn execute(&self, request: Request<ExecuteRequest>) -> Result<Response<ExecuteResponse>, Status> {
-        let response = self.execute_as(&self.caller(&request), request.into_inner()).await?;
-        self.response_budget.admit_applied(response).await
+        let (caller, has_keys) = (self.caller(&request), request.get_ref().keys.is_some());
+        let Answer { response, room } = self.execute_as(&caller, request.into_inner()).await?;
+        // No room was reserved for the keys that a small request reads.
+        if has_keys && !room.is_large() {
+            return self.response_budget.admit_applied(response).await;
+        }
+        // Many small entries take far more memory than their encoding.
+        let keeps_room = room.is_large() && !has_keys;
+        let permit = if keeps_room { room.into_permit() } else { self.settle(room, response.encoded_len()) };
+        let mut response = Response::new(response);
+        if let Some(permit) = permit {
+            response.extensions_mut().insert(permit);
+        }
+        Ok(response)
     }
 }
 
@@ -81,37 +130,56 @@ impl Context {
         &self,
         caller: &Caller,
         mut request: ExecuteRequest,
-    ) -> Result<ExecuteResponse, Status> {
+    ) -> Result<Answer, Status> {
         prepare::prepare(&mut request, &self.limits)?;
-        self.await_support().await?;
+        self.await_version(if request.is_revised() { REVISED_MESSAGING_FORMAT } else { MESSAGING_FORMAT })
+            .await?;
         let mut response = None;
-        if prepare::always_writes(&request) && !self.auth_was_enabled() {
+        if prepare::only_writes(&request) && !self.auth_was_enabled() {
             let _admitted = self.admit()?;
-            response = self.propose_messaging(Author::default(), request.clone()).await?;
+            response = self.propose_messaging(Author::default(), request.clone(), 0).await?;
         }
-        let mut response = match response {
-            Some(response) => response,
+        let mut answer = match response {
+            Some(response) => Answer { response, room: Room::default() },
             None => Box::pin(poll::run(self, caller, request)).await?,
         };
-        response.header = self.fill(response.header);
-        Ok(response)
+        answer.response.header = self.fill(answer.response.header);
+        Ok(answer)
     }
 
-    async fn await_support(&self) -> Result<(), Status> {
-        for _ in 0..UPGRADE_ATTEMPTS {
-            if self.messaging.supported.load(Relaxed) {
+    /// Returns whether the cluster has reached version 4. Until then, listeners must do without its options.
+    #[cfg(any(feature = "queue", feature = "stream"))]
+    pub(super) async fn is_revised(&self) -> Result<bool, Status> {
+        self.await_version(MESSAGING_FORMAT).await?;
+        if !self.messaging.has_version(REVISED_MESSAGING_FORMAT) {
+            self.read_version(true).await?;
+        }
+        Ok(self.messaging.has_version(REVISED_MESSAGING_FORMAT))
+    }
+
+    async fn await_version(&self, version: u32) -> Result<(), Status> {
+        for attempt in 0..UPGRADE_ATTEMPTS {
+            if self.messaging.has_version(version) {
                 return Ok(());
             }
-            if self.read(false, |machine| Ok(machine.supports_messaging())).await? {
-                self.messaging.supported.store(true, Relaxed);
-            } else {
+            if attempt > 0 {
                 sleep(UPGRADE_INTERVAL).await;
             }
+            self.read_version(false).await?;
         }
-        Err(Status::failed_precondition(
+        Err(Status::failed_precondition(if self.messaging.has_version(MESSAGING_FORMAT) {
+            "quorate: this operation is available once every member has run a release that has it: \
+             start, upgrade or remove the other members"
+        } else {
             "quorate: queues and streams are available once every member has run a release that has them: \
-             start, upgrade or remove the other members",
-        ))
+             start, upgrade or remove the other members"
+        }))
+    }
+
+    async fn read_version(&self, stale: bool) -> Result<(), Status> {
+        let version = Box::pin(self.read(stale, |machine| Ok(machine.version()))).await?;
+        self.messaging.version.fetch_max(version, Relaxed);
+        Ok(())
     }
 
     /// Returns `None` if the request had no effect because its author is missing or out of date.
@@ -119,8 +187,17 @@ impl Context {
         &self,
         author: Author,
         request: ExecuteRequest,
+        allowance: u64,
     ) -> Result<Option<ExecuteResponse>, Status> {
-        let command = request.into_command(author, unix_ms(), self.messaging.quota_bytes);
+        let command = MessagingCommand {
+            request: Some(request),
+            author: Some(author),
+            time_ms: self.messaging.wall_clock.now_ms().await,
+            quota_bytes: self.messaging.quota_bytes,
+            allowance_bytes: if self.messaging.has_version(REVISED_MESSAGING_FORMAT) { allowance } else { 0 },
+            ..MessagingCommand::default()
+        };
+        let command = command.into_payload();
         let reply = self.node.propose(command).await.map_err(|error| of_proposal(&error))?;
         if matches!(reply.result, Ok(machine::Response::TooLong)) {
             return Err(response_too_large());
@@ -130,10 +207,4 @@ impl Context {
             result => result.map(Some).map_err(|error| of_request(&error)),
         }
     }
-}
-
-/// Returns the Unix time in milliseconds.
-pub(super) fn unix_ms() -> u64 {
-    let elapsed = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }

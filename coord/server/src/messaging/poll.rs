@@ -1,6 +1,9 @@
 //! Tries a request on the local state, proposes it if necessary, and waits if it finds nothing.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use prost::Message as _;
 use quorate_coord_api::pb::{
@@ -11,7 +14,7 @@ use quorate_coord_api::pb::{
         stream_operation::Action as Stream,
     },
 };
-use quorate_coord_machine::{AuthError, MAX_ANSWER_BYTES, Machine};
+use quorate_coord_machine::{AuthError, MAX_ANSWER_BYTES, Machine, Rehearsal};
 use tokio::{
     sync::{MutexGuard, SemaphorePermit},
     time::{Instant, sleep_until},
@@ -19,12 +22,14 @@ use tokio::{
 use tonic::Status;
 
 use super::{
-    prepare, unix_ms,
-    waiters::{Consumers, Source},
+    Answer, Room, SMALL_BYTES, prepare,
+    room::MAX_BYTES,
+    waiters::{Claims, Consumers, Source, Supply},
 };
 use crate::{
     auth::caller::Caller,
     context::{Context, ReadOptions},
+    middleware::response_budget::MIN_COUNTED_BYTES,
     status::{of_request, stopped, too_many},
 };
 
@@ -34,13 +39,21 @@ const MAX_WAIT: Duration = Duration::from_secs(365 * 86_400);
 /// A waiting request counts against the limit once for each source, or for this many bytes.
 const BYTES_PER_PERMIT: usize = 1024;
 
+/// A small entry counts this many times its size in a request towards a response.
+const APPEND_EXPANSION: u64 = 16;
+
 /// What a request finds in the local state.
 struct Attempt {
     author: Author,
-    /// `None` if the request must be proposed.
-    response: Option<ExecuteResponse>,
+    rehearsal: Rehearsal,
     /// The signal of each source.
     seen: Vec<(Source, Option<u64>)>,
+}
+
+impl Attempt {
+    const fn must_propose(&self) -> bool {
+        self.rehearsal.response.is_none() && !self.rehearsal.is_too_large
+    }
 }
 
 /// One request in progress.
@@ -49,6 +62,7 @@ struct Poll<'a> {
     caller: &'a Caller,
     request: Arc<ExecuteRequest>,
     sources: Arc<[Source]>,
+    supplies: Vec<Supply>,
     deadline: Instant,
     /// The node's other requests for the same messages.
     rivals: Option<&'a Consumers>,
@@ -66,23 +80,19 @@ pub(super) async fn run(
     context: &Context,
     caller: &Caller,
     request: ExecuteRequest,
-) -> Result<ExecuteResponse, Status> {
+) -> Result<Answer, Status> {
     let sources: Arc<[Source]> = prepare::sources(&request).into();
-    let group = match only_target(&request) {
-        Some(Target::Queue(_)) => Some(&[][..]),
-        Some(Target::Stream(StreamOperation { action: Some(Stream::ReadGroup(read)), .. })) => {
-            Some(&*read.group)
-        }
-        _ => None,
-    };
-    let rivals =
-        sources.first().zip(group).map(|(source, group)| context.messaging.waiters.consumers(source, group));
+    let supplies = prepare::supplies(&request, &sources);
+    // A plain read must not wait behind others, since each of them gets every entry.
+    let only_takes = !supplies.is_empty() && supplies.len() == sources.len();
+    let rivals = only_takes.then(|| context.messaging.waiters.consumers(&supplies));
     let poll = Poll {
         context,
         caller,
         deadline: Instant::now() + Duration::from_millis(request.wait_ms).min(MAX_WAIT),
         request: Arc::new(request),
         sources,
+        supplies,
         rivals: rivals.as_deref(),
         turn: None,
         waiting: None,
@@ -93,26 +103,35 @@ pub(super) async fn run(
 }
 
 impl<'a> Poll<'a> {
-    async fn run(mut self) -> Result<ExecuteResponse, Status> {
+    async fn run(mut self) -> Result<Answer, Status> {
         let receive = match only_target(&self.request) {
             Some(Target::Queue(QueueOperation { action: Some(Queue::Receive(receive)), .. })) => {
                 self.rivals.zip(Some(u64::from(receive.limit.max(1))))
             }
             _ => None,
         };
-        let mut has_yielded = false;
+        let (mut has_yielded, mut claims) = (false, None::<Claims>);
         loop {
             let released = receive.map(|(rivals, _)| rivals.released.notified());
-            let Attempt { author, response, seen } = self.attempt().await?;
+            let Attempt { author, rehearsal, seen } = self.attempt().await?;
+            let Rehearsal { response, bytes, is_too_large } = rehearsal;
             if let Some(response) = response {
+                claims = None;
                 if self.is_final(&response)
                     || !self.wait(self.context.messaging.waiters.changed(&seen)).await?
                 {
-                    return Ok(response);
+                    self.turn = None;
+                    return Ok(Answer { response, room: self.context.small_room(bytes).await? });
                 }
                 continue;
             }
-            let available = seen.first().and_then(|(_, signal)| *signal).unwrap_or(u64::MAX);
+            // Requests that share only some of their supplies were all woken. The first one takes the message.
+            if self.waiting.is_some() && self.sources.len() > 1 && claims.is_none() {
+                claims = Some(self.context.messaging.waiters.claim(&self.supplies).await);
+                continue;
+            }
+            // A receive that repeats an attempt finds its messages even if none is available.
+            let available = seen.first().and_then(|(_, signal)| *signal).unwrap_or(u64::MAX).max(1);
             let reserved = receive.map(|(rivals, limit)| rivals.reserve(limit, available));
             let is_late = Instant::now() >= self.deadline;
             if let (Some(None), Some(released)) = (&reserved, released.filter(|_| !is_late || !has_yielded)) {
@@ -127,12 +146,46 @@ impl<'a> Poll<'a> {
             }
             // A reservation tells the next request whether anything is left. Without one, it must wait.
             self.turn.take_if(|_| receive.is_some());
-            match self.propose(author).await? {
-                Some(response) if self.is_final(&response) => return Ok(response),
+            // The size of the keys that a request reads is not known in advance.
+            let is_large = is_too_large || self.request.keys.is_some() && bytes >= MIN_COUNTED_BYTES as u64;
+            let (response, room) = if is_large {
+                Box::pin(self.run_large(author)).await?
+            } else {
+                let room = self.context.small_room(bytes).await?;
+                (self.propose(author, &room).await?, room)
+            };
+            match response {
+                Some(response) if self.is_final(&response) => return Ok(Answer { response, room }),
                 // Another node was faster, or the author was out of date.
                 _ => self.stale = false,
             }
         }
+    }
+
+    /// Waits for memory. Then answers the request from a clone of the state, or else proposes it.
+    async fn run_large(&self, author: Author) -> Result<(Option<ExecuteResponse>, Room), Status> {
+        let room = self.context.large_room(MAX_BYTES).await?;
+        // A receive has few messages, so applying it is quick whatever their size.
+        if let [Source::Queue(_)] = *self.sources {
+            return Ok((self.propose(author, &room).await?, room));
+        }
+        let mut response = None;
+        if self.is_current {
+            let _building = self.context.messaging.building.lock().await;
+            let clone = |machine: &Machine, author: &Author| Ok((machine.clone(), author.clone()));
+            let options = ReadOptions { stale: true, inline: true };
+            let (view, author) = self.context.read_as(self.caller, options, clone).await?;
+            let (request, allowance) = (self.request.clone(), room.allowance);
+            let time_ms = self.context.messaging.wall_clock.now_ms().await;
+            let query = move || view.query_within(&author, &request, time_ms, allowance);
+            response = room.run(query).await?.map_err(|error| of_request(&error))?;
+        }
+        if response.is_none() {
+            let proposals = &self.context.messaging.large_proposals;
+            let _proposing = proposals.acquire().await.map_err(|_never_closed| stopped())?;
+            response = self.propose(author, &room).await?;
+        }
+        Ok((response, room))
     }
 
     /// Returns whether the request ends with this response. If not, it will continue from there.
@@ -193,7 +246,7 @@ impl<'a> Poll<'a> {
             let attempt = self.read().await;
             self.is_current |= !self.stale;
             self.stale = self.is_current;
-            if self.is_current || matches!(attempt, Ok(Attempt { response: None, .. })) {
+            if self.is_current || attempt.as_ref().is_ok_and(Attempt::must_propose) {
                 return attempt;
             }
         }
@@ -202,23 +255,27 @@ impl<'a> Poll<'a> {
     async fn read(&self) -> Result<Attempt, Status> {
         let (request, sources) = (self.request.clone(), self.sources.clone());
         let inline = matches!(*sources, [Source::Queue(_)]) && request.keys.is_none();
-        let (limits, time_ms) = (self.context.limits, unix_ms());
+        let (limits, messaging) = (self.context.limits, self.context.messaging.clone());
+        let time_ms = messaging.wall_clock.now_ms().await;
         let read = move |machine: &Machine, author: &Author| {
             if let Some(keys) = &request.keys {
                 machine.may_txn(author, keys)?;
                 machine.check_ranges(keys, limits.txn_keys)?;
                 machine.check_answer(keys, limits.answer_bytes.min(MAX_ANSWER_BYTES))?;
             }
-            let response = machine.query_messaging(author, &request, time_ms)?;
+            messaging.version.fetch_max(machine.version(), Relaxed);
+            let rehearsal = machine.rehearse(author, &request, time_ms, SMALL_BYTES)?;
             let seen = sources.iter().map(|source| (source.clone(), source.signal(machine))).collect();
-            Ok(Attempt { author: author.clone(), response, seen })
+            Ok(Attempt { author: author.clone(), rehearsal, seen })
         };
         self.context.read_as(self.caller, ReadOptions { stale: self.stale, inline }, read).await
     }
 
-    async fn propose(&self, author: Author) -> Result<Option<ExecuteResponse>, Status> {
+    async fn propose(&self, author: Author, room: &Room) -> Result<Option<ExecuteResponse>, Status> {
         let _admitted = self.admit().await?;
-        let response = self.context.propose_messaging(author, (*self.request).clone()).await?;
+        // A read may also return what the same request appends.
+        let allowance = room.allowance + APPEND_EXPANSION * self.request.encoded_len() as u64;
+        let response = self.context.propose_messaging(author, (*self.request).clone(), allowance).await?;
         if response.is_none() && self.is_current && self.context.auth_was_enabled() {
             return Err(of_request(&AuthError::InvalidAuthToken.into()));
         }

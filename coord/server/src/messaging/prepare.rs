@@ -18,17 +18,17 @@ use ring::{
 };
 use tonic::Status;
 
-use super::waiters::Source;
+use super::waiters::{Source, Supply};
 use crate::{Limits, status::of_request};
 
-/// The limit on the operations on queues and streams in one request.
+/// The limit on the operations on queues and streams in one request, including the parts of batches.
 pub(crate) const MAX_OPERATIONS: usize = 4096;
 
 /// The state machine refuses longer names, so they are not worth a copy.
 const MAX_NAME_BYTES: usize = 1024;
 
 pub(super) fn prepare(request: &mut ExecuteRequest, limits: &Limits) -> Result<(), Status> {
-    if request.operations.len() > MAX_OPERATIONS {
+    if request.operations.iter().map(count).sum::<usize>() > MAX_OPERATIONS {
         return Err(of_request(&KvError::TooManyOps));
     }
     if let Some(keys) = &request.keys {
@@ -55,6 +55,15 @@ pub(super) fn prepare(request: &mut ExecuteRequest, limits: &Limits) -> Result<(
     Ok(())
 }
 
+fn count(operation: &Operation) -> usize {
+    if let Some(Target::Stream(operation)) = &operation.target { count_operations(operation) } else { 1 }
+}
+
+/// Returns what an operation counts against [`MAX_OPERATIONS`].
+pub(crate) fn count_operations(operation: &StreamOperation) -> usize {
+    if let Some(Stream::Batch(batch)) = &operation.action { batch.parts.len().max(1) } else { 1 }
+}
+
 /// Formats bytes as lowercase hexadecimal.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
@@ -70,14 +79,16 @@ fn random_hex<const BYTES: usize>() -> Result<String, Status> {
     Ok(hex(&bytes))
 }
 
-/// Returns whether the request writes in any state, so that trying to answer it locally is pointless.
-pub(super) fn always_writes(request: &ExecuteRequest) -> bool {
+/// Returns whether the request writes in any state and returns little, so that trying it locally is pointless.
+pub(super) fn only_writes(request: &ExecuteRequest) -> bool {
     let writes = |operation: &Operation| match &operation.target {
         Some(Target::Queue(it)) => matches!(it.action, Some(Queue::Send(_) | Queue::Acknowledge(_))),
         Some(Target::Stream(it)) => matches!(it.action, Some(Stream::Append(_) | Stream::Acknowledge(_))),
         _ => false,
     };
-    request.keys.is_none() && request.operations.iter().any(writes)
+    request.keys.is_none()
+        && request.operations.iter().any(writes)
+        && !request.operations.iter().any(Operation::may_return_much)
 }
 
 /// Returns what the request could wait for. Nothing, unless it only receives or reads new entries.
@@ -101,4 +112,19 @@ pub(super) fn sources(request: &ExecuteRequest) -> Vec<Source> {
         return Vec::new();
     }
     request.operations.iter().map(source).collect::<Option<_>>().unwrap_or_default()
+}
+
+/// Returns the queues and consumer groups from which a request takes messages, sorted and without duplicates.
+pub(super) fn supplies(request: &ExecuteRequest, sources: &[Source]) -> Vec<Supply> {
+    let supply = |(operation, source): (&Operation, &Source)| match operation.target.as_ref()? {
+        Target::Queue(_) => Some((source.clone(), Bytes::new())),
+        Target::Stream(StreamOperation { action: Some(Stream::ReadGroup(read)), .. }) => {
+            Some((source.clone(), Bytes::copy_from_slice(&read.group)))
+        }
+        _ => None,
+    };
+    let mut supplies = Vec::from_iter(request.operations.iter().zip(sources).filter_map(supply));
+    supplies.sort_unstable();
+    supplies.dedup();
+    supplies
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quorate_coord_machine::Machine;
 use quorate_runtime_tokio::Node;
 use tokio::{
-    sync::Notify,
+    sync::{Notify, OwnedMutexGuard},
     time::{Instant, sleep},
 };
 
@@ -23,6 +23,9 @@ pub(super) enum Source {
     Queue(Bytes),
     Stream(Bytes),
 }
+
+/// A queue, or a stream with the name of a consumer group. Each of its messages goes to one request.
+pub(super) type Supply = (Source, Bytes);
 
 impl Source {
     /// Returns a value that changes whenever a waiting request may have a result.
@@ -39,7 +42,7 @@ impl Source {
 pub(crate) struct Waiters {
     waiting: Mutex<Waiting>,
     added: Notify,
-    consumers: Mutex<HashMap<(Source, Bytes), Weak<Consumers>>>,
+    consumers: Mutex<HashMap<Vec<Supply>, Weak<Consumers>>>,
 }
 
 #[derive(Debug, Default)]
@@ -49,15 +52,20 @@ struct Waiting {
     last_id: u64,
 }
 
-/// Coordinates a node's requests on one queue or consumer group, so that one new message causes one proposal.
+/// Coordinates a node's requests on the same queues or consumer groups, so that one new message causes one proposal.
 #[derive(Debug, Default)]
 pub(super) struct Consumers {
     /// Held by the request that watches for messages. The others wait behind it, in order.
     pub(super) turn: tokio::sync::Mutex<()>,
+    /// Held during the proposal of a request that also waits for other queues or groups.
+    claim: Arc<tokio::sync::Mutex<()>>,
     /// The number of messages that proposals in flight ask for.
     reserved: Mutex<u64>,
     pub(super) released: Notify,
 }
+
+/// Ends the claims when it is dropped.
+pub(super) type Claims = Vec<(OwnedMutexGuard<()>, Arc<Consumers>)>;
 
 impl Consumers {
     /// Reserves `count` messages until the guard is dropped, unless all `available` ones are reserved.
@@ -74,18 +82,28 @@ impl Consumers {
 }
 
 impl Waiters {
-    /// Returns the consumers of a queue or of a stream's group, which exist while a request uses them.
-    pub(super) fn consumers(&self, source: &Source, group: &[u8]) -> Arc<Consumers> {
-        let (key, mut all) = ((source.clone(), Bytes::copy_from_slice(group)), lock(&self.consumers));
-        if let Some(consumers) = all.get(&key).and_then(Weak::upgrade) {
+    /// Returns the consumers of exactly these supplies, which exist while a request uses them.
+    pub(super) fn consumers(&self, supplies: &[Supply]) -> Arc<Consumers> {
+        let mut all = lock(&self.consumers);
+        if let Some(consumers) = all.get(supplies).and_then(Weak::upgrade) {
             return consumers;
         }
         if all.len() == all.capacity() {
             all.retain(|_, consumers| consumers.strong_count() > 0);
         }
         let consumers = Arc::default();
-        all.insert(key, Arc::downgrade(&consumers));
+        all.insert(supplies.into(), Arc::downgrade(&consumers));
         consumers
+    }
+
+    /// Waits until no other request has claimed any of these supplies, which must be sorted, and claims them.
+    pub(super) async fn claim(&self, supplies: &[Supply]) -> Claims {
+        let mut claims = Vec::new();
+        for supply in supplies.chunks(1) {
+            let consumers = self.consumers(supply);
+            claims.push((consumers.claim.clone().lock_owned().await, consumers));
+        }
+        claims
     }
 
     /// Waits until the signal of a source differs from the one given.

@@ -1,8 +1,9 @@
 //! Layers and resource budgets that apply to every service.
 //!
-//! A gRPC request passes through [`observe`], [`intake`] and [`require_leader`], in that order.
+//! A gRPC request passes through [`observe`], [`intake`], [`require_leader`] and [`encoding`], in that order.
 
 pub(super) mod deadline;
+pub(super) mod encoding;
 pub(super) mod intake;
 mod memory_budget;
 pub(super) mod observe;

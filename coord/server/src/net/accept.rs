@@ -1,8 +1,9 @@
 //! Accepts client connections and serves each one, with all its requests, in a single task.
 
-use std::{future::Future, pin::pin, time::Duration};
+use std::{future::Future, pin::pin, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use http::{Request, Response};
 use hyper::{body::Incoming as Received, rt::Executor as _, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -17,6 +18,7 @@ use super::{
     connection::{Connection, Incoming},
     http2::{self, Handlers},
 };
+use crate::middleware::response_budget::ResponsePermit;
 
 /// How long in-flight requests may continue after shutdown begins.
 pub(crate) const GRACE: Duration = Duration::from_secs(2);
@@ -97,6 +99,8 @@ async fn handle_connection(
         is = client.is_http2() => is?,
         () = &mut stop => return Ok(()),
     };
+    // HTTP/2 resets only the streams that hold budget.
+    let holds_budget = client.tolerate_stalls();
     if is_http2 {
         let about = (client.peer(), client.activity());
         return Ok(http2::serve(client, about, handlers, executor, stop).await?);
@@ -105,7 +109,10 @@ async fn handle_connection(
     let service = service_fn(move |request: Request<Received>| {
         let mut request = request.map(Body::new);
         peer.clone().describe(request.extensions_mut());
-        handlers.services.clone().call(request)
+        let holds_budget = holds_budget.clone();
+        handlers.services.clone().call(request).inspect_ok(move |response| {
+            holds_budget.store(response.extensions().get::<ResponsePermit>().is_some(), Relaxed);
+        })
     });
     let connection =
         http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(client), service);

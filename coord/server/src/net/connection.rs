@@ -13,7 +13,11 @@ use std::{
 };
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use futures_util::stream::{SelectAll, select_all};
+use futures_util::{
+    FutureExt as _,
+    future::BoxFuture,
+    stream::{SelectAll, select_all},
+};
 use metrics::{Counter, counter};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf},
@@ -30,7 +34,7 @@ use super::{
     handshake::{self, Warnings},
     listener::{Accepted, Listener, Socket, addresses},
 };
-use crate::{auth::ClientName, metrics::names};
+use crate::{auth::ClientName, metrics::names, middleware::response_budget::ResponseBudget};
 
 /// The time limit for the TLS handshake, and again for receiving as many bytes as [`PREFACE`] has.
 const HANDSHAKE: Duration = Duration::from_secs(10);
@@ -74,6 +78,12 @@ pub(crate) struct Connection {
     activity: Arc<AtomicBool>,
     received: Counter,
     sent: Counter,
+    /// Decides how long a write may be blocked.
+    budget: Option<ResponseBudget>,
+    /// If present, a write may be blocked without limit unless this is set.
+    holds_budget: Option<Arc<AtomicBool>>,
+    /// Present while a write is blocked.
+    stalled: Option<BoxFuture<'static, ()>>,
     /// Counts against the connection limit.
     _permit: OwnedSemaphorePermit,
 }
@@ -96,6 +106,9 @@ impl Connection {
             activity: Arc::default(),
             received,
             sent,
+            budget: None,
+            holds_budget: None,
+            stalled: None,
             _permit: permit,
         }
     }
@@ -149,6 +162,38 @@ impl Connection {
         self.activity.clone()
     }
 
+    /// Lets the client stall, except while the returned flag is set. A watch or a download may be read slowly.
+    pub(super) fn tolerate_stalls(&mut self) -> Arc<AtomicBool> {
+        self.holds_budget.get_or_insert_default().clone()
+    }
+
+    /// Passes on the outcome of a write, or fails if writes have been blocked for too long.
+    fn unless_stalled<T>(
+        &mut self,
+        written: Poll<io::Result<T>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<T>> {
+        let (Poll::Pending, Some(budget)) = (&written, &self.budget) else { return written };
+        if self.holds_budget.as_ref().is_some_and(|holds| !holds.load(Relaxed)) {
+            return written;
+        }
+        ready!(self.stalled.get_or_insert_with(|| budget.stalled().boxed()).poll_unpin(cx));
+        self.stalled = None;
+        budget.report_stalled(self.peer().address.remote_addr);
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not read")))
+    }
+
+    fn count_sent(
+        &mut self,
+        written: Poll<io::Result<usize>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<usize>> {
+        let written = ready!(self.unless_stalled(written, cx))?;
+        self.stalled = None;
+        self.sent.increment(written as u64);
+        Poll::Ready(Ok(written))
+    }
+
     fn io(self: Pin<&mut Self>) -> Pin<&mut dyn ReadWrite> {
         match &mut self.get_mut().io {
             Io::Plain(socket) => Pin::new(socket),
@@ -192,9 +237,8 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let written = ready!(self.as_mut().io().poll_write(cx, bytes))?;
-        self.sent.increment(written as u64);
-        Poll::Ready(Ok(written))
+        let written = self.as_mut().io().poll_write(cx, bytes);
+        self.count_sent(written, cx)
     }
 
     fn poll_write_vectored(
@@ -203,14 +247,13 @@ impl AsyncWrite for Connection {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let io = self.as_mut().io();
-        let written = ready!(match slices {
+        let written = match slices {
             // Typical for small responses. `send` goes straight to the socket; `writev` goes through the file
             // system layer.
             [one] => io.poll_write(cx, one),
             _ => io.poll_write_vectored(cx, slices),
-        })?;
-        self.sent.increment(written as u64);
-        Poll::Ready(Ok(written))
+        };
+        self.count_sent(written, cx)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -220,12 +263,14 @@ impl AsyncWrite for Connection {
         }
     }
 
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.io().poll_flush(cx)
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = self.as_mut().io().poll_flush(cx);
+        self.unless_stalled(flushed, cx)
     }
 
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.io().poll_shutdown(cx)
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let closed = self.as_mut().io().poll_shutdown(cx);
+        self.unless_stalled(closed, cx)
     }
 }
 
@@ -241,6 +286,7 @@ pub(crate) struct Incoming {
     handshakes: JoinSet<io::Result<Connection>>,
     warnings: Arc<Warnings>,
     pause: Option<Pin<Box<Sleep>>>,
+    budget: Option<ResponseBudget>,
 }
 
 impl Incoming {
@@ -253,7 +299,13 @@ impl Incoming {
             handshakes: JoinSet::new(),
             warnings: Arc::default(),
             pause: None,
+            budget: None,
         }
+    }
+
+    /// Makes a write fail once its client has [stalled](ResponseBudget::stalled).
+    pub(crate) fn closing_stalled(self, budget: &ResponseBudget) -> Self {
+        Self { budget: Some(budget.clone()), ..self }
     }
 
     /// Stops offering HTTP/2 in TLS handshakes.
@@ -268,7 +320,9 @@ impl Stream for Incoming {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Connection>> {
         loop {
             match self.handshakes.poll_join_next(cx) {
-                Poll::Ready(Some(Ok(Ok(client)))) => return Poll::Ready(Some(client)),
+                Poll::Ready(Some(Ok(Ok(client)))) => {
+                    return Poll::Ready(Some(Connection { budget: self.budget.clone(), ..client }));
+                }
                 Poll::Ready(Some(Ok(Err(error)))) => {
                     debug!(%error, "client TLS handshake failed");
                     continue;
@@ -295,7 +349,7 @@ impl Stream for Incoming {
                     match tls {
                         None => {
                             let client = Connection::new(Io::Plain(socket), ClientName::default(), permit);
-                            return Poll::Ready(Some(client));
+                            return Poll::Ready(Some(Connection { budget: self.budget.clone(), ..client }));
                         }
                         Some(tls) => {
                             let (acceptor, warnings) = (tls.acceptor(self.http2), self.warnings.clone());

@@ -29,7 +29,10 @@ use tonic::Status;
 use tracing::debug;
 
 use super::{accept::Services, connection::Peer, kv_fast_path::KvFastPath};
-use crate::{MAX_STREAMS, middleware::intake::HEAD};
+use crate::{
+    MAX_STREAMS,
+    middleware::{intake::HEAD, response_budget::ResponsePermit},
+};
 
 /// The longest idle time before a client is pinged, and the time that it has to reply. Responses queued for a
 /// dead client use up budget that other clients need.
@@ -168,7 +171,7 @@ async fn call_services(
     if let Some(len) = body.size_hint().exact().filter(|len| *len > 0) {
         head.headers.entry(header::CONTENT_LENGTH).or_insert(len.into());
     }
-    let mut body = pin!(body);
+    let (mut body, permit) = (pin!(body), head.extensions.remove::<ResponsePermit>());
     let ended = body.is_end_stream();
     let mut sends = respond.send_response(Response::from_parts(head, ()), ended)?;
     if ended {
@@ -190,7 +193,7 @@ async fn call_services(
         match frame.into_data() {
             Ok(data) => {
                 let ends = body.is_end_stream();
-                send(&mut sends, data, ends).await?;
+                send(&mut sends, data, ends, permit.as_ref()).await?;
                 if ends {
                     return Ok(());
                 }
@@ -216,18 +219,34 @@ pub(crate) async fn unless_reset<A: Future>(
     .await
 }
 
-/// Sends `data` as soon as the stream has any send capacity.
-pub(crate) async fn send(to: &mut SendStream<Bytes>, data: Bytes, ends: bool) -> Result<(), h2::Error> {
+/// Sends `data` as soon as the stream has any send capacity. If the response holds budget and the client stalls,
+/// resets the stream.
+pub(crate) async fn send(
+    to: &mut SendStream<Bytes>,
+    data: Bytes,
+    ends: bool,
+    permit: Option<&ResponsePermit>,
+) -> Result<(), h2::Error> {
     if !data.is_empty() {
         to.reserve_capacity(1);
+        let mut stalled = None;
         while to.capacity() == 0 {
-            // `poll_capacity` returns `None` when the client resets the stream.
-            poll_fn(|context| to.poll_capacity(context))
-                .await
-                .unwrap_or_else(|| Err(Reason::CANCEL.into()))?;
+            let capacity = poll_fn(|context| {
+                if let Some(budget) = permit.map(ResponsePermit::budget)
+                    && stalled.get_or_insert_with(|| budget.stalled().boxed()).poll_unpin(context).is_ready()
+                {
+                    budget.report_stalled(None);
+                    to.send_reset(Reason::CANCEL);
+                    return Poll::Ready(None);
+                }
+                to.poll_capacity(context)
+            });
+            // `poll_capacity` also returns `None` when the client resets the stream.
+            capacity.await.unwrap_or_else(|| Err(Reason::CANCEL.into()))?;
         }
     }
-    to.send_data(data, ends)
+    // A blocked connection keeps its chunk even after a reset, and a slice would keep the whole response.
+    to.send_data(if permit.is_some() { Bytes::copy_from_slice(&data) } else { data }, ends)
 }
 
 /// A request body that releases flow control capacity as it is read.
@@ -269,7 +288,7 @@ mod tests {
     use crate::{
         ClientName, Limits,
         context::Context as Served,
-        middleware::{intake::Intake, observe::ObserveLayer},
+        middleware::{intake::Intake, observe::ObserveLayer, response_budget::ResponseBudget},
     };
 
     /// Serves one in-memory connection, and returns the client's end.
@@ -395,6 +414,19 @@ mod tests {
         }
         assert_eq!(client.flush().await, Ok(()));
         context.node.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn a_blocked_connection_does_not_keep_a_whole_response_in_memory() {
+        let (near, _unread) = duplex(1024);
+        let (mut client, connection) = handshake(near).await.unwrap();
+        tokio::spawn(connection);
+        let request = Request::post("http://localhost/").body(()).unwrap();
+        let (_response, mut stream) = client.send_request(request, false).unwrap();
+        let response = Bytes::from(vec![7; 1 << 20]);
+        let permit = ResponseBudget::new(&Limits::default()).empty_share();
+        send(&mut stream, response.slice(..8 << 10), false, Some(&permit)).await.unwrap();
+        assert!(response.is_unique());
     }
 
     #[tokio::test(start_paused = true)]

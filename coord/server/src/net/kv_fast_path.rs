@@ -53,7 +53,7 @@ pub(crate) enum Method {
 /// An encoded gRPC message. A large one holds response budget until it is sent.
 struct Reply {
     message: Bytes,
-    _held: Option<ResponsePermit>,
+    held: Option<ResponsePermit>,
 }
 
 impl Reply {
@@ -67,7 +67,7 @@ impl Reply {
             sends.send_data(self.message, false)?;
         } else {
             while !self.message.is_empty() {
-                send(&mut sends, next_chunk(&mut self.message), false).await?;
+                send(&mut sends, next_chunk(&mut self.message), false, self.held.as_ref()).await?;
             }
         }
         let mut trailers = HeaderMap::with_capacity(1);
@@ -196,7 +196,7 @@ fn write(answer: tonic::Response<impl Message>, len: usize) -> Reply {
     message.put_u8(0);
     message.put_u32(len as u32);
     answer.encode_raw(&mut message);
-    Reply { message: message.freeze(), _held: extensions.remove() }
+    Reply { message: message.freeze(), held: extensions.remove() }
 }
 
 #[cfg(test)]

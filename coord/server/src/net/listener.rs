@@ -38,7 +38,7 @@ impl Listener {
             Self::Tcp(listener, tls) => TcpIncoming::from(listener)
                 .with_nodelay(Some(true))
                 .with_keepalive(Some(KEEPALIVE))
-                .map(move |stream| Ok((Either::Left(stream?), tls.clone())))
+                .map(move |stream| Ok((Either::Left(limit_unsent(stream?)), tls.clone())))
                 .boxed(),
             Self::Unix(listener, tls) => UnixListenerStream::new(listener)
                 .map(move |stream| Ok((Either::Right(stream?), tls.clone())))
@@ -48,6 +48,14 @@ impl Listener {
             }
         }
     }
+}
+
+/// Keeps the kernel from taking megabytes for a client that does not read. That memory would be outside every
+/// budget, and a slow reader would look stalled until much of it has drained.
+fn limit_unsent(stream: TcpStream) -> TcpStream {
+    #[cfg(target_os = "linux")]
+    let _best_effort = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(128 << 10);
+    stream
 }
 
 /// Returns the addresses of a connection. A Unix socket has none.

@@ -3,6 +3,7 @@
 use std::{
     io,
     net::{SocketAddr, UdpSocket},
+    ops::RangeInclusive,
     time::Duration,
 };
 
@@ -12,9 +13,19 @@ use crate::discovery::{Dns, Domain};
 /// The minimum of `dns-max-stale`, in seconds.
 const MIN_MAX_STALE: u64 = 2;
 
+/// From the size that every client accepts to the largest datagram.
+const UDP_BYTES: RangeInclusive<u16> = 512..=65_507;
+
 pub(super) fn validate(settings: &Settings) -> Result {
     if settings.listen_dns.is_some_and(|address| address.port() == 0) {
         return Err(Error::new("listen-dns: give a port other than 0, because UDP and TCP share it"));
+    }
+    if !UDP_BYTES.contains(&settings.dns_max_udp_bytes) {
+        return Err(Error::new(format!(
+            "dns-max-udp-bytes: must be from {} to {}",
+            UDP_BYTES.start(),
+            UDP_BYTES.end()
+        )));
     }
     domain(settings)?;
     max_stale(settings).map(drop)
@@ -39,6 +50,7 @@ pub(super) struct ReservedDns {
     tcp: Reserved,
     domain: Domain,
     max_stale: Duration,
+    max_udp_bytes: u16,
 }
 
 impl ReservedDns {
@@ -49,13 +61,19 @@ impl ReservedDns {
         // make them wait.
         drop(UdpSocket::bind(address).context(cannot_listen(address))?);
         let tcp = Reserved::new("DNS", protocols::dns_url(settings).as_slice())?;
-        Ok(Some(Self { address, tcp, domain: domain(settings)?, max_stale: max_stale(settings)? }))
+        Ok(Some(Self {
+            address,
+            tcp,
+            domain: domain(settings)?,
+            max_stale: max_stale(settings)?,
+            max_udp_bytes: settings.dns_max_udp_bytes,
+        }))
     }
 
     pub(super) fn listen(self) -> Result<Dns> {
-        let Self { address, tcp, domain, max_stale } = self;
+        let Self { address, tcp, domain, max_stale, max_udp_bytes } = self;
         let udp = bind(address).context(cannot_listen(address))?;
-        Ok(Dns { udp, tcp: tcp.listen(None)?.0, domain, max_stale })
+        Ok(Dns { udp, tcp: tcp.listen(None)?.0, domain, max_stale, max_udp_bytes })
     }
 }
 

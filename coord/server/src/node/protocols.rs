@@ -1,5 +1,7 @@
 //! The sockets of the SQS, RESP and DNS listeners.
 
+use std::sync::Arc;
+
 use quorate_coord_api::support::discovery::check_prefix;
 
 #[cfg(feature = "dns")]
@@ -39,6 +41,7 @@ pub(super) fn dns_url(settings: &Settings) -> Option<ListenUrl> {
 pub(super) struct ReservedProtocols {
     sqs: Reserved,
     resp: Reserved,
+    advertise_resp: Option<Arc<str>>,
     #[cfg(feature = "dns")]
     dns: Option<ReservedDns>,
 }
@@ -50,6 +53,7 @@ impl ReservedProtocols {
         Ok(Self {
             sqs: Reserved::new("SQS clients", sqs.as_slice())?,
             resp: Reserved::new("Redis clients", resp.as_slice())?,
+            advertise_resp: settings.advertise_resp.as_deref().map(Arc::from),
             #[cfg(feature = "dns")]
             dns: ReservedDns::new(settings)?,
         })
@@ -60,6 +64,11 @@ impl ReservedProtocols {
         let dns = self.dns.map(ReservedDns::listen).transpose()?;
         #[cfg(not(feature = "dns"))]
         let dns = None;
-        Ok(Protocols { sqs: self.sqs.listen(tls)?.0, resp: self.resp.listen(tls)?.0, dns })
+        Ok(Protocols {
+            sqs: self.sqs.listen(tls)?.0,
+            resp: self.resp.listen(tls)?.0,
+            advertise_resp: self.advertise_resp,
+            dns,
+        })
     }
 }

@@ -267,6 +267,7 @@ impl Process<'_> {
             protocols,
             hosts: settings.hosts(),
             transport: member.transport(),
+            survey: Some(member.survey()),
         }
     }
 }

@@ -11,6 +11,7 @@ use super::{
     command::Command,
     execute::refusal,
     reply::{Protocol, Reply, quoted},
+    sentinel::{self, Sentinel},
 };
 use crate::{auth::caller::Caller, context::Context, net::connection::Peer};
 
@@ -32,6 +33,7 @@ pub(super) enum Control {
     SetName(String),
     SetLibrary(String),
     SetLibraryVersion(String),
+    Sentinel(sentinel::Query),
 }
 
 pub(super) struct Login {
@@ -44,6 +46,9 @@ pub(super) struct Client {
     pub(super) protocol: Protocol,
     id: u64,
     address: Option<SocketAddr>,
+    /// Where the client can reach this node.
+    server: Arc<str>,
+    pub(super) sentinel: Arc<Sentinel>,
     user: Option<Arc<str>>,
     name: String,
     library: String,
@@ -51,11 +56,15 @@ pub(super) struct Client {
 }
 
 impl Client {
-    pub(super) fn new(id: u64, peer: &Peer) -> Self {
+    pub(super) fn new(id: u64, peer: &Peer, sentinel: Arc<Sentinel>) -> Self {
         let (name, library, library_version) = Default::default();
         let (caller, user) = (Caller::new(&HeaderMap::new(), Some(&peer.name)), peer.name.0.clone());
         let (protocol, address) = (Protocol::Resp2, peer.address.remote_addr);
-        Self { caller, protocol, id, address, user, name, library, library_version }
+        let local =
+            peer.address.local_addr.map(|local| SocketAddr::new(local.ip().to_canonical(), local.port()));
+        let server =
+            sentinel.advertised.clone().or_else(|| Some(local?.to_string().into())).unwrap_or_default();
+        Self { caller, protocol, id, address, server, sentinel, user, name, library, library_version }
     }
 
     pub(super) async fn control(&mut self, context: &Context, control: Control) -> Parsed<Reply> {
@@ -71,6 +80,9 @@ impl Client {
                 return Ok(self.greeting());
             }
             Control::Auth(login) => self.log_in(context, login).await?,
+            Control::Sentinel(query) => {
+                return sentinel::answer(context, &self.sentinel, query, &self.server).await;
+            }
             Control::Id => return Ok(Reply::Integer(self.id)),
             Control::Describe => return Ok(self.describe()),
             Control::GetName if self.name.is_empty() => return Ok(Reply::Nil),

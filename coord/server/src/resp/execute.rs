@@ -1,30 +1,33 @@
 //! Runs operations on the cluster, including those that block or take several requests.
 
-use std::time::Duration;
+use std::{io, time::Duration};
 
-use bytes::BytesMut;
-use quorate_coord_api::pb::messaging::{
-    ExecuteRequest, Failure, Operation, Outcome, Read, StreamOperation, StreamResult, failure,
-    operation::Target, outcome::Result as Done, stream_operation::Action,
+use quorate_coord_api::pb::{
+    command::Author,
+    messaging::{
+        ExecuteRequest, Failure, Operation, Outcome, Read, ReadRange, StreamOperation, StreamResult, failure,
+        operation::Target, outcome::Result as Done, stream_operation::Action,
+    },
 };
-use quorate_coord_machine::AuthError;
-use tokio::time::Instant;
+use quorate_coord_machine::{AuthError, EntryCursor, Machine};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, timeout},
+};
 use tonic::{Code, Status};
 
-use super::{
-    client::Client,
-    render::{self, Render, Shape},
-    reply::Reply,
-    session::Close,
-    wire::Wire,
-};
+use super::{client::Client, render::Render, reply::Reply, session::Close, wire::Wire};
 use crate::{
-    context::Context,
+    context::{Context, ReadOptions},
+    messaging::{Answer, Room, SMALL_BYTES},
     status::{self, Cause},
 };
 
-/// The limit on a reply that is collected from several requests.
-const MAX_REPLY_BYTES: usize = 64 << 20;
+/// How much of a long range is encoded at a time, at most.
+const PART_BYTES: usize = 1 << 20;
+
+/// How long a client may take to read a range, in units of `request-seconds`. The range keeps deleted entries in memory.
+const RANGE_TIMEOUTS: u32 = 10;
 
 /// How long a blocked read waits for a leader.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -38,49 +41,114 @@ pub(super) struct Executor<'a> {
 
 impl Executor<'_> {
     /// Runs independent operations in one step.
-    pub(super) async fn run(self, operations: Vec<Operation>) -> Result<Vec<Outcome>, Status> {
+    async fn run(self, operations: Vec<Operation>) -> Result<Answer, Status> {
         if operations.is_empty() {
-            return Ok(Vec::new());
+            return Ok(Answer::default());
         }
         let request = ExecuteRequest { operations, independent: true, ..ExecuteRequest::default() };
-        Ok(self.context.execute_as(&self.client.caller, request).await?.outcomes)
+        self.context.execute_as(&self.client.caller, request).await
     }
 
-    async fn run_one(self, operation: &StreamOperation) -> Result<Result<StreamResult, Failure>, Status> {
-        Ok(stream_result(self.run(vec![wrap(operation.clone())]).await?.pop()))
+    /// Runs the commands of a transaction. As in Redis, they fail on their own, but are refused together.
+    pub(super) async fn run_transaction(self, operations: Vec<Operation>) -> Result<Answer, Status> {
+        if operations.is_empty() {
+            return Ok(Answer::default());
+        }
+        let refuse_whole = self.context.is_revised().await?;
+        let request =
+            ExecuteRequest { operations, independent: true, refuse_whole, ..ExecuteRequest::default() };
+        self.context.execute_as(&self.client.caller, request).await
     }
 
-    /// Repeats an operation that stopped early with `result`, until it is complete.
-    pub(super) async fn complete(
+    /// Runs pipelined operations. If `last` is given, it is the last of them, and is repeated until it is complete.
+    pub(super) async fn run_pipeline(
         self,
-        mut operation: StreamOperation,
-        mut result: StreamResult,
+        operations: Vec<Operation>,
+        mut last: Option<StreamOperation>,
+    ) -> Result<Answer, Status> {
+        let (mut answer, mut done) = (self.run(operations).await?, 0);
+        while let Some(operation) = &mut last
+            && let Some(Outcome { result: Some(Done::Stream(result)) }) = answer.response.outcomes.last_mut()
+        {
+            let is_complete = !(result.more && advance(operation, result));
+            done += result.count;
+            if is_complete {
+                (result.count, result.more) = (done, false);
+                break;
+            }
+            answer.room = Room::default();
+            // Part of the work is done, so an error would be misleading.
+            let mut next =
+                Box::pin(self.run(vec![wrap(operation.clone())])).await.map_err(|_| status::timed_out())?;
+            *result = stream_result(next.response.outcomes.pop()).unwrap_or_default();
+            answer.room = next.room;
+        }
+        Ok(answer)
+    }
+
+    /// Sends a range of any length, from one version of the stream. A long one is encoded as the client reads it.
+    pub(super) async fn send_range(
+        self,
+        range: ReadRange,
         render: &Render,
         wire: &mut Wire,
-    ) -> Result<Reply, Close> {
-        let is_list = matches!(render.shape, Shape::Entries | Shape::Pending);
-        let (mut count, mut items, mut encoded) = (0, 0, BytesMut::new());
+    ) -> Result<(), Close> {
+        let (protocol, stream) = (self.client.protocol, render.stream.clone());
+        let open = move |machine: &Machine, author: &Author| machine.stream_entries(author, &stream, &range);
+        let open = async {
+            let _admitted = self.context.admit()?;
+            self.context.read_as(&self.client.caller, ReadOptions { stale: false, inline: false }, open).await
+        };
+        let opened = wire.sending(open).await?.map_err(|status| refusal(&status));
+        let mut cursor = match opened.and_then(|cursor| cursor.map_err(|failure| render.failure(&failure))) {
+            Ok(cursor) => Some(cursor),
+            Err(reply) => {
+                wire.push(&reply, protocol);
+                return Ok(());
+            }
+        };
+        let sent = self.send_parts(&mut cursor, wire).await;
+        if let Some(rest) = cursor {
+            // This may free a whole stream.
+            spawn_blocking(move || drop(rest));
+        }
+        sent
+    }
+
+    /// Sends entries until `cursor` is `None`.
+    async fn send_parts(self, cursor: &mut Option<EntryCursor>, wire: &mut Wire) -> Result<(), Close> {
+        let protocol = self.client.protocol;
+        let is_long = cursor.as_ref().is_some_and(|cursor| cursor.bytes(SMALL_BYTES) > SMALL_BYTES);
+        let mut header = cursor.as_ref().map(|cursor| Reply::ArrayOf(cursor.left()));
+        let mut patience = Duration::from_secs(self.context.limits.request_seconds as u64) * RANGE_TIMEOUTS;
         loop {
-            let more = result.more && advance(&mut operation, &result);
-            count += result.count;
-            for item in render::items(result) {
-                item.encode(self.client.protocol, &mut encoded);
-                items += 1;
-            }
-            if encoded.len() > MAX_REPLY_BYTES {
-                return Ok(render::too_large());
-            }
-            if !more {
-                return Ok(if is_list { Reply::Encoded(items, encoded) } else { Reply::Integer(count) });
-            }
-            wire.make_room(encoded.len()).await?;
-            result = match self.run_one(&operation).await {
-                Ok(Ok(result)) => result,
-                Ok(Err(failure)) => return Ok(render.failure(&failure)),
-                Err(status) if is_list => return Ok(refusal(&status)),
-                // Part of the deletion is done, so an error would be misleading.
-                Err(_) => return Err(Close::Unknown),
+            let room = if is_long {
+                wire.sending(self.context.large_room(PART_BYTES)).await?
+            } else {
+                Ok(Room::default())
             };
+            let room = match (room, &header) {
+                (Ok(room), _) => room,
+                (Err(status), Some(_)) => {
+                    wire.push(&refusal(&status), protocol);
+                    return Ok(());
+                }
+                (Err(_), None) => return Err(Close::Unknown),
+            };
+            let (header, rest, bytes) = (header.take(), cursor.take(), room.allowance.max(SMALL_BYTES));
+            let encode = move |output: &mut _| {
+                let mut rest = rest?;
+                let entries = rest.take(bytes).into_iter().map(Reply::Entry);
+                header.into_iter().chain(entries).for_each(|reply| reply.encode(protocol, output));
+                (rest.left() > 0).then_some(rest)
+            };
+            *cursor = wire.push_with(room, encode).await?;
+            if cursor.is_none() {
+                return Ok(());
+            }
+            let start = Instant::now();
+            timeout(patience, wire.drain()).await.map_err(io::Error::from)??;
+            patience = patience.saturating_sub(start.elapsed());
         }
     }
 
@@ -89,15 +157,15 @@ impl Executor<'_> {
     pub(super) async fn block(
         self,
         mut operation: StreamOperation,
-        render: &Render,
         block_ms: u64,
-    ) -> Result<Reply, Close> {
+    ) -> Result<(Result<StreamResult, Failure>, Room), Status> {
         let (start, mut retrying_since) = (Instant::now(), Instant::now());
         let timeout = Duration::from_millis(if block_ms == 0 { u64::MAX } else { block_ms });
+        let is_history = |part: &StreamOperation| matches!(&part.action, Some(Action::ReadGroup(it)) if it.pending_after.is_some());
+        let may_wait =
+            matches!(&operation.action, Some(Action::Batch(batch)) if !batch.parts.iter().any(is_history));
         loop {
-            let result = match self.run_one(&operation).await {
-                Ok(Ok(result)) => result,
-                Ok(Err(failure)) => return Ok(render.failure(&failure)),
+            let Answer { mut response, room } = match self.run(vec![wrap(operation.clone())]).await {
                 Err(status)
                     if Cause::of(&status) == Some(Cause::NoLeader)
                         && start.elapsed() < timeout
@@ -105,27 +173,32 @@ impl Executor<'_> {
                 {
                     continue;
                 }
-                Err(status) => return refusal_or_close(&status),
+                answer => answer?,
             };
-            let operations = pin_positions(&mut operation, &result.parts);
-            let (reply, wait) = (render.success(result), timeout.saturating_sub(start.elapsed()));
-            if !matches!(reply, Reply::NilArray) || wait.is_zero() {
-                return Ok(reply);
-            }
+            let (outcome, wait) =
+                (stream_result(response.outcomes.pop()), timeout.saturating_sub(start.elapsed()));
+            let parts = match &outcome {
+                Ok(found)
+                    if may_wait && !wait.is_zero() && found.parts.iter().all(|it| it.entries.is_empty()) =>
+                {
+                    &found.parts
+                }
+                _ => return Ok((outcome, room)),
+            };
+            drop(room);
+            let operations = pin_positions(&mut operation, parts);
             let wait_ms = wait.as_micros().div_ceil(1000).try_into().unwrap_or(u64::MAX);
             let request = ExecuteRequest { operations, wait_ms, ..ExecuteRequest::default() };
             match self.context.execute_as(&self.client.caller, request).await {
-                Ok(response) if response.succeeded => {
+                Ok(Answer { response, room }) if response.succeeded => {
                     let parts = response.outcomes.into_iter().map(|outcome| stream_result(Some(outcome)));
                     let parts = parts.collect::<Result<_, _>>();
-                    return Ok(
-                        render.outcome(parts.map(|parts| StreamResult { parts, ..Default::default() }))
-                    );
+                    return Ok((parts.map(|parts| StreamResult { parts, ..Default::default() }), room));
                 }
                 // Nothing has changed. The next attempt reports the failure, or waits for a leader.
                 Ok(_) => {}
                 Err(status) if Cause::of(&status) == Some(Cause::NoLeader) => {}
-                Err(status) => return refusal_or_close(&status),
+                Err(status) => return Err(status),
             }
             retrying_since = Instant::now();
         }
@@ -134,8 +207,8 @@ impl Executor<'_> {
 
 /// Returns whether an operation can stop early and be repeated for the rest.
 pub(super) const fn may_stop_early(operation: &StreamOperation) -> bool {
-    use Action::{ListPending, Range, RemoveConsumer, Trim};
-    matches!(operation.action, Some(Range(_) | ListPending(_) | Trim(_) | RemoveConsumer(_)))
+    use Action::{ListPending, RemoveConsumer, Trim};
+    matches!(operation.action, Some(ListPending(_) | Trim(_) | RemoveConsumer(_)))
 }
 
 /// Returns whether an operation can use up the response budget, which the operations of a request share.
@@ -147,23 +220,20 @@ pub(super) const fn may_be_large(operation: &StreamOperation) -> bool {
     )
 }
 
-/// Makes an operation continue after `result`. Returns `false` if it has reached its limit.
+/// Makes an operation continue after `result`. Returns `false` if it has done enough.
 fn advance(operation: &mut StreamOperation, result: &StreamResult) -> bool {
-    let (limit, done) = match &mut operation.action {
-        Some(Action::Range(range)) => {
-            *if range.reverse { &mut range.last } else { &mut range.first } = result.id;
-            (&mut range.limit, result.entries.len() as u64)
-        }
+    match &mut operation.action {
+        // An empty list would say that nothing is pending. Any other is a page, after which the client continues.
         Some(Action::ListPending(list)) => {
             list.first = result.id;
-            (&mut list.limit, result.pending.len() as u64)
+            result.pending.is_empty()
         }
-        Some(Action::Trim(trim)) => (&mut trim.limit, result.count),
-        _ => return true,
-    };
-    let is_unlimited = *limit == 0;
-    *limit = limit.saturating_sub(done);
-    is_unlimited || *limit > 0
+        Some(Action::Trim(trim)) if trim.limit > 0 => {
+            trim.limit = trim.limit.saturating_sub(result.count);
+            trim.limit > 0
+        }
+        _ => true,
+    }
 }
 
 /// Replaces `$` and `+` with the positions at which the reads found nothing. Returns the separate reads.

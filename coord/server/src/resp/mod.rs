@@ -12,26 +12,27 @@ mod glob;
 mod render;
 mod reply;
 mod request;
+mod sentinel;
 mod session;
 mod translate;
 mod wire;
 
-use std::pin::pin;
+use std::{pin::pin, sync::Arc};
 
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 
-use self::{
-    client::Client,
-    session::Session,
-    wire::{Budgets, Wire},
-};
-use super::{Listener, context::Context, net::connection::Incoming};
+use self::{client::Client, sentinel::Sentinel, session::Session, wire::Wire};
+use super::{Listener, context::Context, middleware::intake::Intake, net::connection::Incoming};
 
-/// Serves clients until shutdown begins and their requests have ended.
-pub(super) async fn serve(context: Context, listeners: Vec<Listener>) {
-    let mut incoming = Incoming::new(listeners, context.limits.connections).http1_only();
-    let (budgets, mut stopping) = (Budgets::new(&context.limits), pin!(context.stopping()));
+/// Serves clients until shutdown begins and their requests have ended. `advertised` is the address that
+/// SENTINEL reports, if not the one at which each client has reached the node.
+pub(super) async fn serve(context: Context, listeners: Vec<Listener>, advertised: Option<Arc<str>>) {
+    let mut incoming = Incoming::new(listeners, context.limits.connections)
+        .http1_only()
+        .closing_stalled(&context.response_budget);
+    let (intake, mut stopping) = (Intake::new(&context.limits), pin!(context.stopping()));
+    let sentinel = Sentinel::new(advertised);
     let (mut sessions, mut last_id) = (JoinSet::new(), 0);
     loop {
         tokio::select! {
@@ -40,8 +41,8 @@ pub(super) async fn serve(context: Context, listeners: Vec<Listener>) {
             Some(mut connection) = incoming.next() => {
                 connection.expect_no_preface();
                 last_id += 1;
-                let client = Client::new(last_id, &connection.peer());
-                let wire = Wire::new(connection, &budgets, context.limits.message_bytes());
+                let client = Client::new(last_id, &connection.peer(), sentinel.clone());
+                let wire = Wire::new(connection, &intake, &context);
                 sessions.spawn(Session::new(context.clone(), client, wire).run());
             }
         }

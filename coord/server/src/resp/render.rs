@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_coord_api::pb::messaging::{
-    ConsumerInfo, EntryId, Failure, GroupInfo, PendingEntry, StreamEntry, StreamInfo, StreamResult,
-    failure::Code,
+    ConsumerInfo, Discarded, EntryId, Failure, GroupInfo, PendingEntry, StreamEntry, StreamInfo,
+    StreamResult, failure::Code,
 };
 
 use super::{
@@ -51,6 +51,9 @@ pub(super) enum Shape {
     Groups,
     Consumers,
     Deleted,
+    Discarded,
+    /// The time to live, in units of this many milliseconds.
+    TimeToLive(u64),
     Existing,
     Type,
     Scan {
@@ -95,6 +98,16 @@ impl Render {
                 Reply::array(result.consumers.into_iter().map(|it| consumer_info(it, result.now_ms)))
             }
             Shape::Deleted => Integer(result.parts.iter().map(|part| part.count).sum()),
+            Shape::Discarded => Reply::array(result.discarded().map(|discarded| match discarded {
+                Discarded::NotFound => Reply::Signed(-1),
+                Discarded::Deleted => Integer(1),
+                Discarded::StillReferenced => Integer(2),
+            })),
+            Shape::TimeToLive(_) if !result.found => Reply::Signed(-2),
+            Shape::TimeToLive(_) if result.expires_ms == 0 => Reply::Signed(-1),
+            Shape::TimeToLive(unit) => {
+                Integer(result.expires_ms.saturating_sub(result.now_ms).saturating_add(unit / 2) / unit)
+            }
             Shape::Existing => Integer(result.parts.iter().map(|part| u64::from(part.found)).sum()),
             Shape::Type => Reply::Status(if result.found { "stream" } else { "none" }),
             Shape::Scan { pattern } => {
@@ -106,8 +119,7 @@ impl Render {
     }
 
     pub(super) fn failure(&self, failure: &Failure) -> Reply {
-        let in_batch = failure.message.strip_prefix("part ").and_then(|rest| rest.split_once(": "));
-        let (part, message) = in_batch.unwrap_or(("", &failure.message));
+        let (part, message) = split_part(failure);
         let (stream, group) = (quoted(&self.stream), quoted(&self.group));
         match (failure.code(), &self.shape) {
             (Code::NotFound | Code::NoGroup, Shape::Acknowledged) => Integer(0),
@@ -131,19 +143,40 @@ impl Render {
             (Code::IdTooSmall, Shape::Added) => {
                 Reply::error("The ID specified in XADD is equal or smaller than the target stream top item")
             }
-            (Code::PermissionDenied, _) => Reply::Error(format!("NOPERM {message}")),
-            (Code::NoSpace, _) => Reply::Error(format!("OOM {message}")),
-            _ => Reply::error(message),
+            (code, _) => Reply::Error(format!("{} {message}", error_code(code))),
         }
     }
 }
 
-pub(super) fn too_large() -> Reply {
-    Reply::error("the reply is too large: use a smaller COUNT, or split the pipeline or transaction")
+/// Returns the index of the part of a batch that has failed, or an empty string, and the rest of the message.
+fn split_part(failure: &Failure) -> (&str, &str) {
+    failure
+        .message
+        .strip_prefix("part ")
+        .and_then(|rest| rest.split_once(": "))
+        .unwrap_or(("", &failure.message))
+}
+
+const fn error_code(code: Code) -> &'static str {
+    match code {
+        Code::PermissionDenied => "NOPERM",
+        Code::NoSpace => "OOM",
+        _ => "ERR",
+    }
+}
+
+/// Returns the reply to a transaction that a failure has undone.
+pub(super) fn aborted(failure: &Failure) -> Reply {
+    let (code, (_, message)) = (error_code(failure.code()), split_part(failure));
+    Reply::Error(format!("EXECABORT Transaction discarded because of: {code} {message}"))
+}
+
+fn too_large() -> Reply {
+    Reply::error("the reply is too large: use a smaller COUNT, or split the transaction")
 }
 
 /// Returns the items of a range or of a list of pending entries.
-pub(super) fn items(result: StreamResult) -> impl Iterator<Item = Reply> {
+fn items(result: StreamResult) -> impl Iterator<Item = Reply> {
     let pending = result.pending.into_iter().map(move |it| {
         let idle = result.now_ms.saturating_sub(it.delivered_ms);
         Reply::array([id(it.id), Bulk(it.consumer), Integer(idle), Integer(it.deliveries)])
@@ -240,7 +273,7 @@ fn consumer_info(consumer: ConsumerInfo, now_ms: u64) -> Reply {
         ("name", Bulk(consumer.name)),
         ("pending", Integer(consumer.pending)),
         ("idle", since(consumer.seen_ms)),
-        ("inactive", consumer.active_ms.map_or(Reply::MinusOne, since)),
+        ("inactive", consumer.active_ms.map_or(Reply::Signed(-1), since)),
     ])
 }
 
@@ -248,7 +281,7 @@ fn full_consumer_info(consumer: ConsumerInfo) -> Reply {
     Reply::Map(vec![
         ("name", Bulk(consumer.name)),
         ("seen-time", Integer(consumer.seen_ms)),
-        ("active-time", consumer.active_ms.map_or(Reply::MinusOne, Integer)),
+        ("active-time", consumer.active_ms.map_or(Reply::Signed(-1), Integer)),
         ("pel-count", Integer(consumer.pending)),
         ("pending", pending_details(consumer.pending_entries, false)),
     ])

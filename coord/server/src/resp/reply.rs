@@ -18,7 +18,7 @@ pub(super) enum Reply {
     /// Starts with the error code.
     Error(String),
     Integer(u64),
-    MinusOne,
+    Signed(i64),
     Bulk(Bytes),
     /// Text for people to read.
     Verbatim(String),
@@ -31,8 +31,8 @@ pub(super) enum Reply {
     Map(Vec<(&'static str, Reply)>),
     /// A map by stream. In RESP2, an array of pairs.
     Streams(Vec<(Bytes, Reply)>),
-    /// An array of this many items, which are already encoded.
-    Encoded(usize, BytesMut),
+    /// The start of an array of this many items.
+    ArrayOf(usize),
 }
 
 impl Reply {
@@ -58,7 +58,7 @@ impl Reply {
             // A line break would let an argument forge the next reply.
             Self::Error(text) => line(b'-', text.replace(char::is_control, " ").as_bytes(), out),
             Self::Integer(number) => header(b':', (*number).min(i64::MAX as u64), out),
-            Self::MinusOne => out.put_slice(b":-1\r\n"),
+            Self::Signed(number) => line(b':', number.to_string().as_bytes(), out),
             Self::Bulk(bytes) => string(b'$', &[bytes], out),
             Self::Verbatim(text) if resp3 => string(b'=', &[b"txt:", text.as_bytes()], out),
             Self::Verbatim(text) => string(b'$', &[text.as_bytes()], out),
@@ -102,10 +102,7 @@ impl Reply {
                     value.encode(protocol, out);
                 }
             }
-            Self::Encoded(count, items) => {
-                header(b'*', *count as u64, out);
-                out.put_slice(items);
-            }
+            Self::ArrayOf(count) => header(b'*', *count as u64, out),
         }
     }
 }

@@ -3,19 +3,22 @@
 use std::{io, mem, pin::pin};
 
 use prost::Message as _;
-use quorate_coord_api::pb::messaging::{Operation, StreamOperation};
+use quorate_coord_api::pb::messaging::{Operation, Outcome, StreamOperation, stream_operation::Action};
 use tracing::debug;
 
 use super::{
     client::Client,
     command::{self, Call, Command},
     execute::{Executor, may_be_large, may_stop_early, refusal_or_close, stream_result, wrap},
-    render::Render,
+    render::{self, Render},
     reply::Reply,
     request::Request,
     wire::Wire,
 };
-use crate::{context::Context, messaging::MAX_OPERATIONS};
+use crate::{
+    context::Context,
+    messaging::{Answer, MAX_OPERATIONS, Room, count_operations},
+};
 
 /// An upper bound on what an operation adds to an encoded request besides its own bytes.
 const FRAMING_BYTES: usize = 16;
@@ -49,7 +52,25 @@ struct Batch {
     slots: Vec<Slot>,
     /// One for each [`Slot::Call`].
     operations: Vec<Operation>,
+    size: Size,
+}
+
+/// What commands count against the limits of a request.
+#[derive(Clone, Copy, Default)]
+struct Size {
+    operations: usize,
     bytes: usize,
+}
+
+impl Size {
+    const CONSTANT: Self = Self { operations: 1, bytes: 0 };
+
+    fn of(call: &Call) -> Self {
+        Self {
+            operations: count_operations(&call.operation),
+            bytes: call.operation.encoded_len() + FRAMING_BYTES,
+        }
+    }
 }
 
 enum Slot {
@@ -58,15 +79,32 @@ enum Slot {
 }
 
 impl Batch {
-    fn has_room(&self, bytes: usize, context: &Context) -> bool {
-        self.slots.len() < MAX_OPERATIONS && self.bytes + bytes <= context.limits.request_bytes
+    const fn has_room(&self, size: Size, context: &Context) -> bool {
+        self.size.operations + size.operations <= MAX_OPERATIONS
+            && self.size.bytes + size.bytes <= context.limits.request_bytes
     }
 
-    fn push(&mut self, call: Call, bytes: usize) {
+    fn push(&mut self, call: Call, size: Size) {
         self.slots.push(Slot::Call(call.render));
         self.operations.push(wrap(call.operation));
-        self.bytes += bytes;
+        self.size.operations += size.operations;
+        self.size.bytes += size.bytes;
     }
+
+    fn push_constant(&mut self, reply: Reply) {
+        self.slots.push(Slot::Constant(reply));
+        self.size.operations += 1;
+    }
+}
+
+/// Returns the reply of each command. `outcomes` has one for each call, or the reply that refuses them all.
+fn replies(slots: Vec<Slot>, outcomes: Result<Vec<Outcome>, Reply>) -> impl Iterator<Item = Reply> {
+    let mut outcomes = outcomes.map(Vec::into_iter);
+    slots.into_iter().map(move |slot| match (slot, &mut outcomes) {
+        (Slot::Constant(reply), _) => reply,
+        (Slot::Call(_), Err(refusal)) => refusal.clone(),
+        (Slot::Call(render), Ok(outcomes)) => render.outcome(stream_result(outcomes.next())),
+    })
 }
 
 struct Transaction {
@@ -102,12 +140,12 @@ impl Session {
     }
 
     async fn serve(&mut self) -> Result<(), Close> {
-        let mut stopping = pin!(self.context.stopping());
+        let mut stopping = pin!(self.context.ended(self.client.sentinel.has_clients()));
         loop {
             let queued = self.transaction.as_ref().map_or(0, |transaction| transaction.held);
             tokio::select! {
                 biased;
-                () = &mut stopping => return Ok(()),
+                _reason = &mut stopping => return Ok(()),
                 more = self.wire.receive(queued) => if !more? { return Ok(()) },
             }
             while let Some(request) = self.wire.next_request().transpose() {
@@ -137,21 +175,23 @@ impl Session {
             return Box::pin(self.handle_in_transaction(command)).await;
         }
         match command.unwrap_or_else(Command::Constant) {
-            Command::Call(call @ Call { block_ms: None, .. }) => {
-                let bytes = call.operation.encoded_len() + FRAMING_BYTES;
-                if !self.pipeline.has_room(bytes, &self.context) {
+            Command::Call(call @ Call { block_ms: None, .. })
+                if !matches!(call.operation.action, Some(Action::Range(_))) =>
+            {
+                let size = Size::of(&call);
+                if !self.pipeline.has_room(size, &self.context) {
                     self.flush(None).await?;
                 }
                 // Later commands must see its whole effect, so it ends the batch.
                 let last = may_stop_early(&call.operation).then(|| call.operation.clone());
                 let ends_batch = last.is_some() || may_be_large(&call.operation);
-                self.pipeline.push(call, bytes);
+                self.pipeline.push(call, size);
                 if ends_batch {
                     self.flush(last).await?;
                 }
             }
-            Command::Constant(reply) if self.pipeline.has_room(0, &self.context) => {
-                self.pipeline.slots.push(Slot::Constant(reply));
+            Command::Constant(reply) if self.pipeline.has_room(Size::CONSTANT, &self.context) => {
+                self.pipeline.push_constant(reply);
             }
             command => Box::pin(self.handle_alone(command)).await?,
         }
@@ -162,19 +202,13 @@ impl Session {
     async fn handle_alone(&mut self, command: Command) -> Result<(), Close> {
         self.flush(None).await?;
         let reply = match command {
-            Command::Call(Call { operation, render, block_ms }) => {
-                let executor = Executor { context: &self.context, client: &self.client };
-                tokio::select! {
-                    // A reader that has left must not take entries from its group.
-                    biased;
-                    left = self.wire.disconnected() => return Err(left.map_or_else(Close::Io, |()| Close::Done)),
-                    reply = executor.block(operation, &render, block_ms.unwrap_or(0)) => reply?,
-                }
-            }
+            Command::Call(call) => return self.call_alone(call).await,
             Command::Constant(reply) => reply,
-            Command::Control(control) => {
-                self.client.control(&self.context, control).await.unwrap_or_else(|error| error)
-            }
+            Command::Control(control) => self
+                .wire
+                .sending(self.client.control(&self.context, control))
+                .await?
+                .unwrap_or_else(|error| error),
             Command::Multi => {
                 self.transaction = Some(Transaction { batch: Some(Batch::default()), held: 0 });
                 Reply::OK
@@ -184,13 +218,38 @@ impl Session {
             Command::Quit => return self.quit(),
         };
         self.reply(&reply);
-        Ok(self.wire.make_room(0).await?)
+        Ok(self.wire.make_room().await?)
+    }
+
+    /// Runs a range or a blocking read.
+    async fn call_alone(&mut self, Call { operation, render, block_ms }: Call) -> Result<(), Close> {
+        let (executor, protocol) =
+            (Executor { context: &self.context, client: &self.client }, self.client.protocol);
+        if let Some(Action::Range(range)) = operation.action {
+            executor.send_range(range, &render, &mut self.wire).await?;
+            return Ok(self.wire.make_room().await?);
+        }
+        let found = tokio::select! {
+            // A reader that has left must not take entries from its group.
+            biased;
+            left = self.wire.disconnected() => return Err(left.map_or_else(Close::Io, |()| Close::Done)),
+            found = executor.block(operation, block_ms.unwrap_or(0)) => found,
+        };
+        match found {
+            Ok((outcome, room)) => {
+                self.wire
+                    .push_with(room, move |output| render.outcome(outcome).encode(protocol, output))
+                    .await?;
+            }
+            Err(status) => self.reply(&refusal_or_close(&status)?),
+        }
+        Ok(self.wire.make_room().await?)
     }
 
     async fn handle_in_transaction(&mut self, command: Result<Command, Reply>) -> Result<(), Close> {
         let reply = match command {
             Ok(Command::Exec) => match self.transaction.take().and_then(|transaction| transaction.batch) {
-                Some(batch) => self.exec(batch).await?,
+                Some(batch) => return self.exec(batch).await,
                 None => Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()),
             },
             Ok(Command::Discard) => {
@@ -205,69 +264,68 @@ impl Session {
             }),
         };
         self.reply(&reply);
-        Ok(self.wire.make_room(0).await?)
+        Ok(self.wire.make_room().await?)
     }
 
     /// Adds a command to the transaction. A blocking read does not block there.
     fn queue(&mut self, command: Command) -> Result<Reply, Reply> {
-        let bytes = match &command {
-            Command::Call(call) => call.operation.encoded_len() + FRAMING_BYTES,
-            Command::Constant(_) => 0,
+        let size = match &command {
+            Command::Call(call) => Size::of(call),
+            Command::Constant(_) => Size::CONSTANT,
             _ => return Err(Reply::error("Command not allowed inside a transaction")),
         };
         if let Some(Transaction { batch: Some(batch), held }) = &mut self.transaction {
-            if !batch.has_room(bytes, &self.context) || *held > MAX_QUEUED_BYTES {
+            if !batch.has_room(size, &self.context) || *held > MAX_QUEUED_BYTES {
                 return Err(Reply::error(format!(
                     "the transaction is too large: the limits are {MAX_OPERATIONS} commands and {} bytes",
                     self.context.limits.request_bytes
                 )));
             }
             match command {
-                Command::Call(call) => batch.push(call, bytes),
-                Command::Constant(reply) => batch.slots.push(Slot::Constant(reply)),
+                Command::Call(call) => batch.push(call, size),
+                Command::Constant(reply) => batch.push_constant(reply),
                 _ => {}
             }
         }
         Ok(Reply::Status("QUEUED"))
     }
 
-    async fn exec(&mut self, Batch { slots, operations, .. }: Batch) -> Result<Reply, Close> {
-        let executor = Executor { context: &self.context, client: &self.client };
-        let mut outcomes = match executor.run(operations).await {
-            Ok(outcomes) => outcomes.into_iter(),
-            Err(status) => return refusal_or_close(&status),
-        };
-        Ok(Reply::array(slots.into_iter().map(|slot| match slot {
-            Slot::Constant(reply) => reply,
-            Slot::Call(render) => render.outcome(stream_result(outcomes.next())),
-        })))
+    async fn exec(&mut self, Batch { slots, operations, .. }: Batch) -> Result<(), Close> {
+        let (executor, protocol) =
+            (Executor { context: &self.context, client: &self.client }, self.client.protocol);
+        match self.wire.sending(executor.run_transaction(operations)).await? {
+            Ok(Answer { response, room }) => {
+                let refusal = response
+                    .outcomes
+                    .last()
+                    .and_then(Outcome::failure)
+                    .filter(|_| !response.succeeded)
+                    .cloned();
+                let reply = move || match refusal {
+                    Some(failure) => render::aborted(&failure),
+                    None => Reply::array(replies(slots, Ok(response.outcomes))),
+                };
+                self.wire.push_with(room, move |output| reply().encode(protocol, output)).await?;
+            }
+            Err(status) => self.reply(&refusal_or_close(&status)?),
+        }
+        Ok(self.wire.make_room().await?)
     }
 
     /// Runs the pipelined commands and adds their replies. `last` is the last one's operation, if that may
     /// have to be repeated.
-    async fn flush(&mut self, mut last: Option<StreamOperation>) -> Result<(), Close> {
+    async fn flush(&mut self, last: Option<StreamOperation>) -> Result<(), Close> {
         let Batch { slots, operations, .. } = mem::take(&mut self.pipeline);
-        let executor = Executor { context: &self.context, client: &self.client };
-        let mut outcomes = match executor.run(operations).await {
-            Ok(outcomes) => Ok(outcomes.into_iter()),
-            Err(status) => Err(refusal_or_close(&status)?),
+        let (executor, protocol) =
+            (Executor { context: &self.context, client: &self.client }, self.client.protocol);
+        let (outcomes, room) = match self.wire.sending(executor.run_pipeline(operations, last)).await? {
+            Ok(Answer { response, room }) => (Ok(response.outcomes), room),
+            Err(status) => (Err(refusal_or_close(&status)?), Room::default()),
         };
-        for slot in slots {
-            let reply = match (slot, &mut outcomes) {
-                (Slot::Constant(reply), _) => reply,
-                (Slot::Call(_), Err(refusal)) => refusal.clone(),
-                (Slot::Call(render), Ok(outcomes)) => {
-                    match (stream_result(outcomes.next()), last.take_if(|_| outcomes.len() == 0)) {
-                        (Ok(result), Some(operation)) if result.more => {
-                            Box::pin(executor.complete(operation, result, &render, &mut self.wire)).await?
-                        }
-                        (outcome, _) => render.outcome(outcome),
-                    }
-                }
-            };
-            self.wire.push(&reply, self.client.protocol);
-        }
-        Ok(self.wire.make_room(0).await?)
+        let encode =
+            move |output: &mut _| replies(slots, outcomes).for_each(|reply| reply.encode(protocol, output));
+        self.wire.push_with(room, encode).await?;
+        Ok(self.wire.make_room().await?)
     }
 
     fn reply(&mut self, reply: &Reply) {

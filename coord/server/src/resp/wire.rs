@@ -1,11 +1,12 @@
 //! A connection's input and output buffers.
 //!
 //! A client may send a whole pipeline before it reads, so the server keeps reading while it cannot write.
-//! Large buffers count against budgets that all connections share. A connection is closed if it holds one and
-//! makes no progress for `request-seconds`, or has made none for the longest time when the budget runs out.
+//! Large output counts against the node's response budget. Large input counts against a budget that all
+//! connections share: one is closed if it makes no progress for `request-seconds`, or has made none for the longest
+//! time when that budget runs out.
 
 use std::{
-    future::{Future as _, poll_fn},
+    future::poll_fn,
     io, mem,
     pin::{Pin, pin},
     task::{Context, Poll, ready},
@@ -23,8 +24,12 @@ use super::{
     request::{Parser, ProtocolError, Request},
 };
 use crate::{
-    Limits,
-    middleware::intake::{Intake, PendingMessage},
+    context::Context as Served,
+    messaging::Room,
+    middleware::{
+        intake::{Intake, PendingMessage},
+        response_budget::ResponsePermit,
+    },
     net::connection::Connection,
 };
 
@@ -39,56 +44,28 @@ const BATCH_BYTES: usize = 256 << 10;
 /// Replies wait for the rest of their batch until there is this much output.
 const FLUSH_BYTES: usize = 64 << 10;
 
-/// No further command runs while there is more output than this.
+/// No further command runs while there is more output than this, or than [`FLUSH_BYTES`] if memory is short.
 const MAX_OUTPUT_BYTES: usize = 16 << 20;
 
 /// How long a closing connection's input is discarded. Unread input would reset the connection, and the
 /// client could lose the last reply.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// The memory budgets of one listener.
-pub(super) struct Budgets {
-    input: Intake,
-    output: Intake,
-}
-
-impl Budgets {
-    pub(super) fn new(limits: &Limits) -> Self {
-        Self { input: Intake::new(limits), output: Intake::new(limits) }
-    }
-}
-
+#[derive(Default)]
 struct Buffer {
     bytes: BytesMut,
     /// The greatest length since the memory was last released.
     peak: usize,
-    /// Bytes that are held elsewhere and count against the same budget.
-    extra: usize,
-    progressed: bool,
-    share: PendingMessage,
 }
 
 impl Buffer {
-    fn new(budget: &Intake) -> Self {
-        Self { bytes: BytesMut::new(), peak: 0, extra: 0, progressed: false, share: budget.pending() }
-    }
-
-    /// Updates the buffer's share of the budget. Fails if it has timed out or been evicted.
-    fn account(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+    /// Releases the memory if little of it is in use, and returns how much is held.
+    fn trim(&mut self) -> usize {
         self.peak = self.peak.max(self.bytes.len());
         if self.peak > SMALL_BYTES && self.bytes.len() <= SMALL_BYTES / 2 {
             (self.bytes, self.peak) = (BytesMut::from(&self.bytes[..]), self.bytes.len());
         }
-        let held = self.peak + self.extra;
-        if mem::take(&mut self.progressed) || held <= SMALL_BYTES {
-            self.share.end();
-        }
-        if held > SMALL_BYTES
-            && let Poll::Ready(refusal) = self.share.poll_refused(held, cx)
-        {
-            return Err(io::Error::new(io::ErrorKind::QuotaExceeded, refusal.message()));
-        }
-        Ok(())
+        self.peak
     }
 }
 
@@ -96,7 +73,13 @@ pub(super) struct Wire {
     connection: Connection,
     parser: Parser,
     input: Buffer,
+    input_share: PendingMessage,
+    /// The memory of a transaction's queued commands, which counts as input.
+    queued: usize,
+    /// A request has been parsed, or output sent, since the input was last accounted for.
+    has_progressed: bool,
     output: Buffer,
+    output_share: ResponsePermit,
     is_flushed: bool,
     /// Input has arrived since the parser last asked for more.
     has_unparsed: bool,
@@ -105,16 +88,26 @@ pub(super) struct Wire {
 }
 
 impl Wire {
-    pub(super) fn new(connection: Connection, budgets: &Budgets, max_request_bytes: usize) -> Self {
-        let (input, output) = (Buffer::new(&budgets.input), Buffer::new(&budgets.output));
-        let parser = Parser::new(max_request_bytes);
-        Self { connection, parser, input, output, is_flushed: true, has_unparsed: false, has_ended: false }
+    pub(super) fn new(connection: Connection, intake: &Intake, context: &Served) -> Self {
+        Self {
+            connection,
+            parser: Parser::new(context.limits.message_bytes()),
+            input: Buffer::default(),
+            input_share: intake.pending(),
+            queued: 0,
+            has_progressed: false,
+            output: Buffer::default(),
+            output_share: context.response_budget.empty_share(),
+            is_flushed: true,
+            has_unparsed: false,
+            has_ended: false,
+        }
     }
 
     /// Returns the next request that has been received.
     pub(super) fn next_request(&mut self) -> Result<Option<Request>, ProtocolError> {
         let request = self.parser.next(&mut self.input.bytes)?;
-        self.input.progressed |= request.is_some();
+        self.has_progressed |= request.is_some();
         self.has_unparsed = request.is_some();
         Ok(request)
     }
@@ -122,13 +115,37 @@ impl Wire {
     /// Adds a reply to the output.
     pub(super) fn push(&mut self, reply: &Reply, protocol: Protocol) {
         reply.encode(protocol, &mut self.output.bytes);
-        self.output.peak = self.output.peak.max(self.output.bytes.len());
+    }
+
+    /// Adds the replies that `encode` writes, and takes over their share of the budget.
+    pub(super) async fn push_with<T: Send + 'static>(
+        &mut self,
+        room: Room,
+        encode: impl FnOnce(&mut BytesMut) -> T + Send + 'static,
+    ) -> io::Result<T> {
+        let mut output = mem::take(&mut self.output.bytes);
+        let encoded = room.run(move || (encode(&mut output), output)).await.map_err(io::Error::other)?;
+        self.output.bytes = encoded.1;
+        self.account_output();
+        Ok(encoded.0)
+    }
+
+    /// Sends output until `work` is done. Otherwise that could wait for budget that this connection holds.
+    pub(super) async fn sending<T>(&mut self, work: impl Future<Output = T>) -> io::Result<T> {
+        let mut work = pin!(work);
+        poll_fn(|cx| {
+            if self.output.peak > SMALL_BYTES {
+                let _sent = self.poll_send(cx)?;
+            }
+            work.as_mut().poll(cx).map(Ok)
+        })
+        .await
     }
 
     /// Sends output until more input has arrived. Returns `false` at the end of the input. `queued` is the
     /// memory that earlier requests still hold.
     pub(super) async fn receive(&mut self, queued: usize) -> io::Result<bool> {
-        self.input.extra = queued;
+        self.queued = queued;
         let before = self.input.bytes.len();
         poll_fn(|cx| {
             let _sent = self.poll_send(cx)?;
@@ -142,15 +159,24 @@ impl Wire {
         .await
     }
 
-    /// Waits until there is room for more output. `building` is the size of a reply that is not yet pushed.
-    pub(super) async fn make_room(&mut self, building: usize) -> io::Result<()> {
-        self.output.extra = building;
-        if self.output.bytes.len() + building < FLUSH_BYTES && self.input.peak <= SMALL_BYTES {
+    /// Waits until there is room for the replies of more commands.
+    pub(super) async fn make_room(&mut self) -> io::Result<()> {
+        self.send_until(if self.output_share.budget().is_ample() { MAX_OUTPUT_BYTES } else { FLUSH_BYTES })
+            .await
+    }
+
+    /// Waits until nearly all output is sent.
+    pub(super) async fn drain(&mut self) -> io::Result<()> {
+        self.send_until(0).await
+    }
+
+    async fn send_until(&mut self, most: usize) -> io::Result<()> {
+        if self.output.bytes.len() < FLUSH_BYTES && self.input.peak <= SMALL_BYTES {
             return Ok(());
         }
         poll_fn(|cx| {
             let _sent = self.poll_send(cx)?;
-            let is_full = self.output.bytes.len() > MAX_OUTPUT_BYTES;
+            let is_full = self.output.bytes.len() > most;
             self.read_up_to(if is_full { usize::MAX } else { 0 }, cx)?;
             if is_full { Poll::Pending } else { Poll::Ready(Ok(())) }
         })
@@ -160,7 +186,7 @@ impl Wire {
     /// Sends output and buffers input until the client disconnects.
     pub(super) async fn disconnected(&mut self) -> io::Result<()> {
         // A transaction in the same input may have ended since `receive`.
-        self.input.extra = 0;
+        self.queued = 0;
         poll_fn(|cx| {
             let _sent = self.poll_send(cx)?;
             self.read_up_to(usize::MAX, cx)?;
@@ -171,8 +197,8 @@ impl Wire {
 
     /// Sends the remaining output, discards the input and closes the connection.
     pub(super) async fn close(mut self) -> io::Result<()> {
-        (self.input.bytes, self.output.extra) = (BytesMut::new(), 0);
-        self.input.share.end();
+        self.input.bytes = BytesMut::new();
+        self.input_share.end();
         poll_fn(|cx| {
             let _ended = self.poll_discard(cx);
             self.poll_send(cx)
@@ -197,13 +223,32 @@ impl Wire {
     /// Reads what has arrived, until the input has `limit` bytes.
     fn read_up_to(&mut self, limit: usize, cx: &mut Context<'_>) -> io::Result<()> {
         loop {
-            self.input.account(cx)?;
+            self.account_input(cx)?;
             let length = self.input.bytes.len();
             let room = length.clamp(MIN_READ_BYTES, BATCH_BYTES);
             if self.has_ended || length >= limit || self.poll_read(room, cx)?.is_pending() {
                 return Ok(());
             }
         }
+    }
+
+    /// Updates the input's share of its budget. Fails if it has timed out or been evicted.
+    fn account_input(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let held = self.input.trim() + self.queued;
+        if mem::take(&mut self.has_progressed) || held <= SMALL_BYTES {
+            self.input_share.end();
+        }
+        if held > SMALL_BYTES
+            && let Poll::Ready(refusal) = self.input_share.poll_refused(held, cx)
+        {
+            return Err(io::Error::new(io::ErrorKind::QuotaExceeded, refusal.message()));
+        }
+        Ok(())
+    }
+
+    fn account_output(&mut self) {
+        let held = self.output.trim();
+        self.output_share.resize(if held > SMALL_BYTES { held } else { 0 });
     }
 
     fn poll_read(&mut self, room: usize, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -220,8 +265,9 @@ impl Wire {
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.output.trim();
         let sent = self.poll_write(cx)?;
-        self.output.account(cx)?;
+        self.account_output();
         sent.map(Ok)
     }
 
@@ -231,7 +277,7 @@ impl Wire {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.output.bytes.advance(written),
             }
-            (self.is_flushed, self.output.progressed) = (false, true);
+            (self.is_flushed, self.has_progressed) = (false, true);
         }
         if !self.is_flushed {
             ready!(Pin::new(&mut self.connection).poll_flush(cx))?;

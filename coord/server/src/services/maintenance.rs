@@ -47,8 +47,10 @@ impl Maintenance for Context {
         if self.is_current() {
             self.require_user(&request).await?;
         }
-        let read = |machine: &Machine| (machine.revision(), machine.bytes(), machine.alarms().to_vec());
-        let (revision, bytes, alarms) = self.read_local(read).await?;
+        let read = |machine: &Machine| {
+            (machine.revision(), machine.bytes(), machine.alarms().to_vec(), machine.message_bytes())
+        };
+        let (revision, bytes, alarms, used) = self.read_local(read).await?;
         let node = self.node.status().await.map_err(|_| stopped())?;
         let (raft, id) = (&node.raft, self.node.id());
         // `etcdctl endpoint status` of etcd 3.6 divides by the size.
@@ -68,6 +70,8 @@ impl Maintenance for Context {
             db_size_quota: i64::try_from(self.cluster.quota_bytes).unwrap_or(0),
         });
         self.expiries.write(response.metadata_mut());
+        crate::doctor::MessageSpace { used, quota: self.messaging.quota_bytes }
+            .write(response.metadata_mut());
         contacts::write(&node, self.transport.upgrade().as_deref(), response.metadata_mut());
         Ok(response)
     }

@@ -1,11 +1,13 @@
 //! The actions that the listener serves.
 
+use bytes::Bytes;
+
 use super::{
     batch::{Batch, Kind},
     error::{Code, Result},
     queues::{self, Management},
     receive::Receive,
-    session::{Json, Session},
+    session::Session,
 };
 
 pub(super) struct Action {
@@ -47,15 +49,13 @@ pub(super) const ACTIONS: &[Action] = &[
 ];
 
 impl Action {
-    /// Finds the action that an `X-Amz-Target` header names.
-    pub(super) fn find(target: &str) -> Result<&'static Self> {
-        let name = target.strip_prefix("AmazonSQS.").unwrap_or_default();
+    pub(super) fn find(name: &str) -> Result<&'static Self> {
         ACTIONS.iter().find(|action| action.name == name).ok_or_else(|| match name {
             "AddPermission" | "RemovePermission" => Code::UnsupportedOperation
                 .with(format!("{name} is not supported: grant a role access to the key quorate/queues/NAME")),
             "ListMessageMoveTasks" | "CancelMessageMoveTask" => Code::UnsupportedOperation
                 .with(format!("{name} is not supported: StartMessageMoveTask returns when the move is done")),
-            _ => Code::InvalidAction.with(format!("X-Amz-Target {target:?} is not an SQS action")),
+            _ => Code::InvalidAction.with(format!("{name:?} is not an SQS action")),
         })
     }
 
@@ -74,7 +74,7 @@ pub(super) enum Request {
 }
 
 impl Request {
-    pub(super) async fn run(self, session: &Session<'_>) -> Result<Json> {
+    pub(super) async fn run(self, session: &Session<'_>) -> Result<Bytes> {
         match self {
             Self::Batch(batch) => batch.run(session).await,
             Self::Receive(receive) => receive.run(session).await,

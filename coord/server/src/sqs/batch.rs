@@ -1,7 +1,6 @@
 //! Sends and deletes messages and changes their visibility. A single action is a batch of one.
 
-use std::time::Duration;
-
+use bytes::Bytes;
 use quorate_coord_api::pb::messaging::{
     self, Acknowledge, ChangeVisibility, Content, failure, queue_operation::Action,
 };
@@ -12,7 +11,7 @@ use super::{
     error::{Code, Error, Result},
     input::{self, required, within},
     names,
-    session::{Json, Session, json},
+    session::Session,
 };
 use crate::status::mismatch;
 
@@ -126,6 +125,7 @@ impl Batch {
                     batch.actions.push(action);
                     batch.pending.push(Success { id: Some(id), ..success });
                 }
+                Err(error) if batch.is_atomic() => return Err(error),
                 Err(error) => batch.failed.push(Failed::new(id, error)),
             }
         }
@@ -136,9 +136,22 @@ impl Batch {
         Ok(batch)
     }
 
-    pub(super) async fn run(self, session: &Session<'_>) -> Result<Json> {
-        let Self { kind, queue, actions, pending, failed } = self;
-        let results = session.run_all(&queue, actions, Duration::ZERO).await?;
+    /// Returns whether the entries fail together. Otherwise a FIFO queue would have a gap in its order.
+    fn is_atomic(&self) -> bool {
+        self.kind == Kind::Send && names::is_fifo(&self.queue)
+    }
+
+    pub(super) async fn run(self, session: &Session<'_>) -> Result<Bytes> {
+        let independent = !self.is_atomic();
+        let Self { kind, queue, mut actions, pending, failed } = self;
+        for action in &mut actions {
+            if let Action::Send(messaging::Send { content: Some(content), .. }) = action
+                && content.trace_header.is_empty()
+            {
+                session.trace_header.clone_into(&mut content.trace_header);
+            }
+        }
+        let results = session.run_all(&queue, actions, independent).await?;
         if results.len() != pending.len() {
             return Err(mismatch().into());
         }
@@ -152,7 +165,7 @@ impl Batch {
                             names::is_fifo(&queue).then(|| content::sequence_number(sent.sequence));
                     }
                 }
-                // As in SQS, a delete with an old receipt succeeds and deletes nothing.
+                // As in SQS, deleting a message that is gone succeeds.
                 Err(failure) if kind == Kind::Delete && failure.code() == failure::Code::StaleReceipt => {}
                 Err(failure) => {
                     let error = Error::from(failure);
@@ -163,11 +176,11 @@ impl Batch {
                 }
             }
             if success.id.is_none() {
-                return json(&success);
+                return session.respond(success).await;
             }
             response.successful.push(success);
         }
-        json(&response)
+        session.respond(response).await
     }
 }
 
@@ -204,9 +217,10 @@ impl Entry {
     fn prepare(self, kind: Kind) -> Result<(Action, Success)> {
         let action = match kind {
             Kind::Send => return self.prepare_send(),
-            Kind::Delete => {
-                Action::Acknowledge(Acknowledge { receipt: required("ReceiptHandle", self.receipt_handle)? })
-            }
+            Kind::Delete => Action::Acknowledge(Acknowledge {
+                receipt: required("ReceiptHandle", self.receipt_handle)?,
+                accept_earlier: true,
+            }),
             Kind::ChangeVisibility => Action::ChangeVisibility(ChangeVisibility {
                 receipt: required("ReceiptHandle", self.receipt_handle)?,
                 seconds: required("VisibilityTimeout", input::visibility_timeout(self.visibility_timeout)?)?,

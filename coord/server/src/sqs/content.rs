@@ -71,14 +71,26 @@ fn is_binary(attribute: &Attribute) -> bool {
     attribute.r#type.starts_with("Binary")
 }
 
+pub(super) const fn is_xml_char(char: char) -> bool {
+    matches!(char, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..)
+}
+
+/// Replaces the characters of a native message's attribute that XML cannot carry. Call it before the checksum.
+pub(super) fn fit_to_xml(attribute: &mut Attribute) {
+    let fit = |text: &str| text.replace(|char| !is_xml_char(char), "\u{fffd}");
+    (attribute.name, attribute.r#type) = (fit(&attribute.name), fit(&attribute.r#type));
+    if !is_binary(attribute) {
+        attribute.value = fit(&String::from_utf8_lossy(&attribute.value)).into();
+    }
+}
+
 /// Checks that text has only the characters that SQS allows, which are those of XML.
 pub(super) fn check_text(what: &str, text: &str) -> Result<()> {
     // The fold has no branch, so the common case is fast. U+FFFE and U+FFFF start with 0xEF.
     if !text.bytes().fold(false, |any, byte| any | (byte < b' ') | (byte == 0xef)) {
         return Ok(());
     }
-    let is_allowed = |it: &char| matches!(it, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..);
-    text.chars().find(|it| !is_allowed(it)).map_or(Ok(()), |found| {
+    text.chars().find(|it| !is_xml_char(*it)).map_or(Ok(()), |found| {
         let why = format!("{what} contains U+{:04X}, which SQS does not allow: use base64", u32::from(found));
         Err(Code::InvalidMessageContents.with(why))
     })
@@ -100,11 +112,11 @@ pub(super) fn parse_system_attributes(mut attributes: Attributes) -> Result<Opti
 }
 
 fn check_name(name: &str) -> Result<()> {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    let is_allowed = |char: char| char.is_alphanumeric() || matches!(char, '-' | '_');
     let is_reserved =
         |(first, _): (&str, &str)| ["aws", "amazon"].iter().any(|it| first.eq_ignore_ascii_case(it));
     if name.len() <= MAX_NAME_BYTES
-        && name.split('.').all(|part| !part.is_empty() && part.bytes().all(is_allowed))
+        && name.split('.').all(|part| !part.is_empty() && part.chars().all(is_allowed))
         && !name.split_once('.').is_some_and(is_reserved)
     {
         return Ok(());
@@ -132,7 +144,8 @@ impl AttributeValue {
                 return Err(invalid("is not a number"));
             }
             ("String" | "Number", Some(text), None) => {
-                check_text("an attribute's value", &text)?;
+                check_text("an attribute's value", &text)
+                    .map_err(|it| Code::InvalidParameterValue.with(it.message))?;
                 Bytes::from(text)
             }
             ("Binary", None, Some(text)) => {

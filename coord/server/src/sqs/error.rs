@@ -34,6 +34,7 @@ pub(super) enum Code {
     InvalidClientTokenId,
     InvalidMessageContents,
     InvalidParameterValue,
+    MalformedQueryString,
     MessageNotInflight,
     MissingAuthenticationToken,
     MissingParameter,
@@ -95,6 +96,10 @@ impl Code {
 
     pub(super) fn is_senders_fault(self) -> bool {
         self.status().is_client_error()
+    }
+
+    pub(super) fn fault(self) -> &'static str {
+        if self.is_senders_fault() { "Sender" } else { "Receiver" }
     }
 }
 

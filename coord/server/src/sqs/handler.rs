@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use http::{
     HeaderName, HeaderValue, Method, Request, Response,
-    header::{CONTENT_TYPE, HOST},
+    header::{AUTHORIZATION, CONTENT_TYPE, HOST, ORIGIN},
     request::Parts,
     uri::Authority,
 };
@@ -26,17 +26,19 @@ use super::{
     action::{Action, RECEIVE},
     batch::MAX_PAYLOAD_BYTES,
     error::{Code, Error, Result},
+    form,
     names::Origin,
-    session::{Json, Session, empty_json},
+    session::{Format, Session},
     signature::{anonymous, authenticate},
+    xml,
 };
 use crate::{
     Limits,
     context::Context,
-    messaging::unix_ms,
-    middleware::{intake::Intake, response_budget::ResponsePermit},
+    messaging::own_ms,
+    middleware::intake::Intake,
     net::connection::Peer,
-    status::{Cause, timed_out, too_many},
+    status::{Cause, too_many},
 };
 
 /// JSON may spell one byte of a message with six, as in `\u003c`.
@@ -50,13 +52,14 @@ const RUNNING_BYTES: usize = 128 << 20;
 const PATIENCE: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a response waits for its share of the response budget.
-const BUDGET_WAIT: Duration = Duration::from_secs(2);
+/// The limit on a message's trace header. A longer `X-Amzn-Trace-Id` is ignored.
+const MAX_TRACE_BYTES: usize = 1024;
 
 /// The longest DNS name with a port.
 const MAX_HOST_BYTES: usize = 261;
 
 const TARGET: HeaderName = HeaderName::from_static("x-amz-target");
+const TRACE_ID: HeaderName = HeaderName::from_static("x-amzn-trace-id");
 const QUERY_ERROR: HeaderName = HeaderName::from_static("x-amzn-query-error");
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
 
@@ -73,22 +76,14 @@ pub(super) struct Handler {
 struct Call<'a> {
     action: &'static Action,
     head: &'a Parts,
+    /// The body as it was signed.
     body: &'a [u8],
+    /// The parameters.
+    json: &'a [u8],
+    format: Format,
     peer: &'a Peer,
     origin: Origin<'a>,
     started: Instant,
-}
-
-/// A response body with its share of the response budget.
-struct Budgeted {
-    json: Json,
-    _permit: Option<ResponsePermit>,
-}
-
-impl AsRef<[u8]> for Budgeted {
-    fn as_ref(&self) -> &[u8] {
-        &self.json
-    }
 }
 
 impl Handler {
@@ -99,22 +94,28 @@ impl Handler {
             context,
             tls,
             running_bytes: Semaphore::new(RUNNING_BYTES),
-            next_request_id: AtomicU64::new(unix_ms() << 20),
+            next_request_id: AtomicU64::new(own_ms() << 20),
         }
     }
 
     pub(super) async fn respond(&self, request: Request<Incoming>, peer: &Peer) -> Response<Full<Bytes>> {
-        let mut response = match self.handle(request, peer).await {
+        let request_id = self.next_request_id.fetch_add(1, Relaxed);
+        let is_json = request.headers().contains_key(TARGET);
+        let mut response = match self.handle(request, peer, request_id).await {
             Ok(body) => Response::new(Full::new(body)),
-            Err(error) => error_response(&error),
+            Err(error) if is_json => json_error(&error),
+            Err(error) => with_status(xml::error(&error, request_id), &error),
         };
         let headers = response.headers_mut();
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-amz-json-1.0"));
-        headers.insert(REQUEST_ID, self.next_request_id.fetch_add(1, Relaxed).into());
+        headers.insert(
+            CONTENT_TYPE,
+            HeaderValue::from_static(if is_json { "application/x-amz-json-1.0" } else { "text/xml" }),
+        );
+        headers.insert(REQUEST_ID, request_id.into());
         response
     }
 
-    async fn handle(&self, request: Request<Incoming>, peer: &Peer) -> Result<Bytes> {
+    async fn handle(&self, request: Request<Incoming>, peer: &Peer, request_id: u64) -> Result<Bytes> {
         let (head, body) = request.into_parts();
         // Read the body even if the headers are wrong, so that the connection stays usable.
         let body = self.receive(body).await?;
@@ -122,8 +123,14 @@ impl Handler {
         if is_foreign && !self.context.has_auth().await {
             return Err(Code::AccessDenied.with(crate::FOREIGN_HOST));
         }
-        let action = find_action(&head)?;
-        let running = self.running_bytes.try_acquire_many(body.len() as u32).map_err(|_full| too_many())?;
+        let _running = self.running_bytes.try_acquire_many(body.len() as u32).map_err(|_full| too_many())?;
+        let (action, json, format) = if let Some(target) = head.headers.get(TARGET) {
+            (json_action(&head, target)?, body.clone(), Format::Json)
+        } else {
+            let (name, json) = form::parse(form_of(&head, &body)?, head.uri.path())?;
+            let action = Action::find(&name)?;
+            (action, json.into(), Format::Xml { action: action.name, request_id })
+        };
         let local;
         let host = if let Some(host) = host(&head) {
             host
@@ -133,11 +140,17 @@ impl Handler {
         };
         let tls = self.tls || head.headers.get("x-forwarded-proto").is_some_and(|scheme| scheme == "https");
         let origin = Origin { tls, host };
-        let call = Call { action, head: &head, body: &body, peer, origin, started: Instant::now() };
-        let json = self.run_patiently(&call).await?;
-        drop((body, running));
-        let permit = self.context.response_budget.hold(json.len(), BUDGET_WAIT).await;
-        Ok(Bytes::from_owner(Budgeted { json, _permit: permit.map_err(|_full| timed_out())? }))
+        let call = Call {
+            action,
+            head: &head,
+            body: &body,
+            json: &json,
+            format,
+            peer,
+            origin,
+            started: Instant::now(),
+        };
+        self.run_patiently(&call).await
     }
 
     async fn receive(&self, body: Incoming) -> Result<Bytes> {
@@ -154,7 +167,7 @@ impl Handler {
     }
 
     /// Runs the request, and hides a change of leader if the action is repeatable.
-    async fn run_patiently(&self, call: &Call<'_>) -> Result<Json> {
+    async fn run_patiently(&self, call: &Call<'_>) -> Result<Bytes> {
         let mut first_failure = None;
         loop {
             let error = match self.run(call).await {
@@ -168,7 +181,7 @@ impl Handler {
                 () = sleep(RETRY_INTERVAL) => {}
                 // Shutdown ends a long poll early. That is no error: a receive may always return nothing.
                 () = self.context.stopping() => {
-                    return if call.action.name == RECEIVE { Ok(empty_json()) } else { Err(error) };
+                    return if call.action.name == RECEIVE { Ok(call.format.encode(&json!({}))?.into()) } else { Err(error) };
                 }
             }
         }
@@ -176,8 +189,10 @@ impl Handler {
 
     /// While authentication seems to be disabled, skips the read that identifies the caller. If it has been
     /// enabled since, the state machine refuses the anonymous request, which then runs again.
-    async fn run(&self, call: &Call<'_>) -> Result<Json> {
+    async fn run(&self, call: &Call<'_>) -> Result<Bytes> {
         let context = &self.context;
+        let trace_header = call.head.headers.get(TRACE_ID).filter(|header| header.len() <= MAX_TRACE_BYTES);
+        let trace_header = trace_header.and_then(|header| header.to_str().ok()).unwrap_or_default();
         let mut identify = context.auth_was_enabled();
         loop {
             let caller = if identify {
@@ -185,8 +200,9 @@ impl Handler {
             } else {
                 anonymous()
             };
-            let session = Session { context, caller, origin: &call.origin, started: call.started };
-            match (call.action.parse)(call.body)?.run(&session).await {
+            let Call { format, started, .. } = *call;
+            let session = Session { context, caller, origin: &call.origin, format, trace_header, started };
+            match (call.action.parse)(call.json)?.run(&session).await {
                 Err(Error {
                     code: Code::MissingAuthenticationToken | Code::InvalidClientTokenId, ..
                 }) if !identify => {
@@ -198,14 +214,31 @@ impl Handler {
     }
 }
 
-fn find_action(head: &Parts) -> Result<&'static Action> {
-    let Some(target) = head.headers.get(TARGET).filter(|_| head.method == Method::POST) else {
-        return Err(Code::UnsupportedOperation.with(
-            "this port serves only the SQS JSON protocol, a POST with an X-Amz-Target header: \
-             if your SDK uses the query protocol, upgrade it",
-        ));
-    };
-    Action::find(&String::from_utf8_lossy(target.as_bytes()))
+fn json_action(head: &Parts, target: &HeaderValue) -> Result<&'static Action> {
+    if head.method != Method::POST {
+        return Err(Code::UnsupportedOperation.with("a request with an X-Amz-Target header must be a POST"));
+    }
+    let target = String::from_utf8_lossy(target.as_bytes());
+    let wrong = || Code::InvalidAction.with(format!("X-Amz-Target {target:?} is not an SQS action"));
+    Action::find(target.strip_prefix("AmazonSQS.").ok_or_else(wrong)?)
+}
+
+/// Returns the form of a request in the query protocol.
+///
+/// Any web page can make its visitors' browsers submit a form or load a URL. The POST then has an `Origin`, and
+/// neither has a signature.
+fn form_of<'a>(head: &'a Parts, body: &'a [u8]) -> Result<&'a [u8]> {
+    let is_signed = head.headers.get(AUTHORIZATION).is_some_and(|it| it.as_bytes().starts_with(b"AWS4-"));
+    match head.method {
+        Method::POST if !is_signed && head.headers.contains_key(ORIGIN) => {
+            Err(Code::AccessDenied.with("a request from a web page must be signed"))
+        }
+        Method::POST if !body.is_empty() => Ok(body),
+        Method::POST => Ok(head.uri.query().unwrap_or_default().as_bytes()),
+        Method::GET if is_signed => Ok(head.uri.query().unwrap_or_default().as_bytes()),
+        _ => Err(Code::UnsupportedOperation
+            .with("this port serves the SQS API: send a POST, or a GET with a signature in its Authorization header")),
+    }
 }
 
 /// Returns the `Host` header if it can be part of a URL.
@@ -215,13 +248,17 @@ fn host(head: &Parts) -> Option<&str> {
 }
 
 /// Only the body has the message, which may quote the request.
-fn error_response(Error { code, message }: &Error) -> Response<Full<Bytes>> {
+fn json_error(error @ Error { code, message }: &Error) -> Response<Full<Bytes>> {
     let body = json!({"__type": format!("com.amazonaws.sqs#{code:?}"), "message": message});
-    let mut response = Response::new(Full::from(body.to_string()));
-    *response.status_mut() = code.status();
-    let fault = if code.is_senders_fault() { "Sender" } else { "Receiver" };
-    if let Ok(value) = HeaderValue::try_from(format!("{};{fault}", code.query_code())) {
+    let mut response = with_status(body.to_string().into(), error);
+    if let Ok(value) = HeaderValue::try_from(format!("{};{}", code.query_code(), code.fault())) {
         response.headers_mut().insert(QUERY_ERROR, value);
     }
+    response
+}
+
+fn with_status(body: Vec<u8>, error: &Error) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::from(body));
+    *response.status_mut() = error.code.status();
     response
 }

@@ -10,7 +10,7 @@ use super::error::{Code, Result};
 const MAX_DEPTH: usize = 16;
 
 /// A full batch has fewer than 1,000 values. Each parsed value takes far more memory than its text.
-const MAX_VALUES: usize = 2048;
+pub(super) const MAX_VALUES: usize = 2048;
 
 /// Parses a JSON object. As in SQS, unknown fields are ignored.
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {

@@ -1,12 +1,14 @@
-//! The SQS listener: the AWS JSON protocol over HTTP/1.1.
+//! The SQS listener: the AWS JSON and query protocols over HTTP/1.1.
 //!
 //! [`handler`] receives a request, [`signature`] identifies its caller, and [`action`] validates it and turns
-//! it into queue operations, which a [`session`] runs.
+//! it into queue operations, which a [`session`] runs. All of them work on JSON: [`form`] converts the requests
+//! of the query protocol, and [`xml`] its responses.
 
 mod action;
 mod batch;
 mod content;
 mod error;
+mod form;
 mod handler;
 mod input;
 mod names;
@@ -15,6 +17,7 @@ mod queues;
 mod receive;
 mod session;
 mod signature;
+mod xml;
 
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
@@ -37,7 +40,9 @@ const BUFFER_BYTES: usize = 32 << 10;
 /// Serves clients until shutdown begins and their requests have ended.
 pub(super) async fn serve(context: Context, listeners: Vec<Listener>) {
     let tls = listeners.iter().any(|listener| matches!(listener, Listener::Tcp(_, Some(_))));
-    let mut incoming = Incoming::new(listeners, context.limits.connections).http1_only();
+    let mut incoming = Incoming::new(listeners, context.limits.connections)
+        .http1_only()
+        .closing_stalled(&context.response_budget);
     let mut stopping = pin!(context.stopping());
     let handler = Arc::new(Handler::new(context, tls));
     let mut connections = JoinSet::new();
@@ -83,11 +88,12 @@ async fn serve_connection(client: Connection, handler: Arc<Handler>) {
     }
 }
 
-/// Parses arbitrary input as the body of every action, and as the headers of a signature.
+/// Parses arbitrary input as the body of every action, as a form, and as the headers of a signature.
 #[cfg(feature = "fuzz")]
 pub fn fuzz(bytes: &[u8]) {
     for action in action::ACTIONS {
         drop((action.parse)(bytes));
     }
+    drop(form::parse(bytes, "/"));
     signature::fuzz(bytes);
 }

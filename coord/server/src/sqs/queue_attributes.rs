@@ -24,6 +24,9 @@ const ANNOTATIONS: [&str; 6] = [
 const FIFO_ONLY: [&str; 4] =
     ["FifoQueue", "ContentBasedDeduplication", "DeduplicationScope", "FifoThroughputLimit"];
 
+/// The attribute for a queue's size limit, which SQS does not have.
+const MAX_BYTES: &str = "MaximumQueueSize";
+
 const MAX_REDRIVE_POLICY_BYTES: usize = 1024;
 
 pub(super) type Map = BTreeMap<String, String>;
@@ -41,6 +44,7 @@ pub(super) fn parse_new(queue: &str, mut attributes: Map) -> Result<QueueChange>
 /// Converts attributes to a change. The state machine checks the ranges.
 pub(super) fn parse(queue: &str, attributes: Map) -> Result<QueueChange> {
     let (mut settings, mut annotations) = (QueueSettings::default(), Vec::new());
+    let mut dead_letter_arn = String::new();
     for (name, value) in attributes {
         let number = || value.parse::<u32>().map(Some).map_err(|_| invalid(&name, "a whole number in range"));
         match &*name {
@@ -49,11 +53,16 @@ pub(super) fn parse(queue: &str, attributes: Map) -> Result<QueueChange> {
                     Code::InvalidAttributeName.with(format!("only a FIFO queue has the attribute {name}"))
                 );
             }
+            "FifoQueue" if boolean(&name, &value)? => {}
+            "FifoQueue" => return Err(invalid(&name, "true, because a queue's type cannot change")),
             "VisibilityTimeout" => settings.visibility_seconds = number()?,
             "DelaySeconds" => settings.delay_seconds = number()?,
             "MessageRetentionPeriod" => settings.retention_seconds = number()?,
             "MaximumMessageSize" => settings.max_message_bytes = number()?,
             "ReceiveMessageWaitTimeSeconds" => settings.wait_seconds = number()?,
+            MAX_BYTES => {
+                settings.max_bytes = Some(value.parse().map_err(|_| invalid(&name, "a number of bytes"))?);
+            }
             "ContentBasedDeduplication" => settings.content_deduplication = Some(boolean(&name, &value)?),
             "DeduplicationScope" if matches!(&*value, "queue" | "messageGroup") => {
                 settings.group_deduplication = Some(value == "messageGroup");
@@ -62,7 +71,11 @@ pub(super) fn parse(queue: &str, attributes: Map) -> Result<QueueChange> {
             "RedrivePolicy" if value.is_empty() => settings.dead_letter_queue = Some(String::new()),
             "RedrivePolicy" => {
                 let expected = "JSON with a queue's ARN as deadLetterTargetArn, and a maxReceiveCount";
-                let (target, count) = redrive_policy(&value).ok_or_else(|| invalid(&name, expected))?;
+                let malformed = || Code::InvalidParameterValue.with(invalid(&name, expected).message);
+                let (arn, count) = redrive_policy(&value).ok_or_else(malformed)?;
+                let target = names::from_arn(&arn).ok_or_else(malformed)?;
+                // Provisioning tools expect to read back the region and the account that they wrote.
+                dead_letter_arn = if arn == names::arn(&target) { String::new() } else { arn };
                 (settings.dead_letter_queue, settings.max_receives) = (Some(target), Some(count));
             }
             _ if ANNOTATIONS.contains(&&*name) => {
@@ -71,10 +84,10 @@ pub(super) fn parse(queue: &str, attributes: Map) -> Result<QueueChange> {
             _ => return Err(Code::InvalidAttributeName.with(format!("cannot set the attribute {name:?}"))),
         }
     }
-    Ok(QueueChange { settings: Some(settings), tags: Vec::new(), annotations })
+    Ok(QueueChange { settings: Some(settings), tags: Vec::new(), annotations, dead_letter_arn })
 }
 
-/// Returns the dead-letter queue and the receive count, which may be a number or a string.
+/// Returns the dead-letter queue's ARN and the receive count, which may be a number or a string.
 fn redrive_policy(text: &str) -> Option<(String, u32)> {
     let text = Some(text).filter(|text| text.len() <= MAX_REDRIVE_POLICY_BYTES)?;
     let policy: Value = serde_json::from_str(text).ok()?;
@@ -83,7 +96,7 @@ fn redrive_policy(text: &str) -> Option<(String, u32)> {
         Some(Value::String(count)) => count.parse().ok()?,
         Some(count) => count.as_u64()?.try_into().ok()?,
     };
-    Some((names::from_arn(policy.get("deadLetterTargetArn")?.as_str()?)?, count))
+    Some((policy.get("deadLetterTargetArn")?.as_str()?.to_owned(), count))
 }
 
 fn boolean(name: &str, value: &str) -> Result<bool> {
@@ -124,13 +137,15 @@ fn all(queue: QueueInfo) -> BTreeMap<&'static str, Option<String>> {
         ("ReceiveMessageWaitTimeSeconds", settings.wait_seconds().into()),
     ];
     let policy = Some(settings.dead_letter_queue()).filter(|target| !target.is_empty()).map(|target| {
-        json!({"deadLetterTargetArn": names::arn(target), "maxReceiveCount": settings.max_receives()})
-            .to_string()
+        let arn =
+            Some(queue.dead_letter_arn).filter(|arn| !arn.is_empty()).unwrap_or_else(|| names::arn(target));
+        json!({"deadLetterTargetArn": arn, "maxReceiveCount": settings.max_receives()}).to_string()
     });
     let if_fifo = |value: &str| names::is_fifo(&queue.name).then(|| value.to_owned());
     let texts = [
         ("QueueArn", Some(names::arn(&queue.name))),
         ("RedrivePolicy", policy),
+        (MAX_BYTES, settings.max_bytes.map(|bytes| bytes.to_string())),
         ("FifoQueue", if_fifo("true")),
         ("ContentBasedDeduplication", if_fifo(&settings.content_deduplication().to_string())),
         (

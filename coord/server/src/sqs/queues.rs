@@ -1,5 +1,6 @@
 //! The actions that manage queues.
 
+use bytes::Bytes;
 use quorate_coord_api::pb::messaging::{
     Empty, Label, ListQueues, QueueChange, Redrive, queue_operation::Action,
 };
@@ -11,7 +12,7 @@ use super::{
     input::{parse, required, within},
     names,
     queue_attributes::{self, Map},
-    session::{self, Json, Session},
+    session::Session,
 };
 
 /// The most queues that one operation lists, and the most messages that one moves.
@@ -151,7 +152,7 @@ pub(super) fn start_move(body: &[u8]) -> Result<Management> {
 }
 
 impl Management {
-    pub(super) async fn run(self, session: &Session<'_>) -> Result<Json> {
+    pub(super) async fn run(self, session: &Session<'_>) -> Result<Bytes> {
         let Self { queue, task } = self;
         let response = match task {
             Task::Create(change) => {
@@ -184,7 +185,7 @@ impl Management {
                 // This list is a required field, so it stays even if it is empty.
                 let mut response = without_empty_fields(json!({"NextToken": next}));
                 response["queueUrls"] = urls.into();
-                return session::json(&response);
+                return session.respond(response).await;
             }
             Task::Move { destination } => {
                 let moved =
@@ -195,7 +196,7 @@ impl Management {
                 json!({"TaskHandle": format!("moved-{moved}")})
             }
         };
-        session::json(&without_empty_fields(response))
+        session.respond(without_empty_fields(response)).await
     }
 }
 

@@ -3,18 +3,21 @@
 use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
 use quorate_coord_api::pb::messaging::{self, Attribute, Content, QueueMessage, queue_operation::Action};
+use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use super::{
     content::{self, AttributeValue, Attributes, Checksum},
-    error::Result,
+    error::{Code, Result},
     input::{self, within},
     names,
-    session::{Json, Session, json},
+    session::{Format, Session},
 };
+use crate::messaging::Room;
 
-/// The message attribute that marks a body as base64. JSON cannot carry a native body that is not UTF-8.
+/// The message attribute that marks a body as base64. JSON and XML cannot carry every native body.
 const ENCODING: &str = "quorate.encoding";
 
 #[derive(Deserialize)]
@@ -28,6 +31,7 @@ struct Parameters {
     max_number_of_messages: Option<i64>,
     visibility_timeout: Option<i64>,
     wait_time_seconds: Option<i64>,
+    receive_request_attempt_id: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -65,11 +69,14 @@ impl Receive {
     pub(super) fn parse(body: &[u8]) -> Result<Self> {
         let given: Parameters = input::parse(body)?;
         let system_attributes = [given.attribute_names, given.message_system_attribute_names];
+        let queue = names::from_url(&given.queue_url)?;
+        let attempt = given.receive_request_attempt_id.filter(|_| names::is_fifo(&queue));
         Ok(Self {
-            queue: names::from_url(&given.queue_url)?,
+            queue,
             action: messaging::Receive {
                 limit: within("MaxNumberOfMessages", given.max_number_of_messages, 1..=10)?.unwrap_or(1),
                 visibility_seconds: input::visibility_timeout(given.visibility_timeout)?,
+                attempt: attempt.as_deref().map_or(Ok(0), attempt_number)?,
             },
             wait_seconds: within("WaitTimeSeconds", given.wait_time_seconds, 0..=20)?,
             system_attributes: system_attributes.into_iter().flatten().flatten().collect(),
@@ -77,28 +84,40 @@ impl Receive {
         })
     }
 
-    pub(super) async fn run(self, session: &Session<'_>) -> Result<Json> {
-        let mut messages = self.receive(session, self.wait_seconds.unwrap_or(0)).await?;
+    pub(super) async fn run(self, session: &Session<'_>) -> Result<Bytes> {
+        let (mut messages, mut room) = self.receive(session, self.wait_seconds.unwrap_or(0)).await?;
         // The queue's default wait matters only if it is empty, so a busy queue is never asked for it.
         if messages.is_empty() && self.wait_seconds.is_none() {
+            room = Room::default();
             let seconds = session.describe(&self.queue).await?.settings.unwrap_or_default().wait_seconds();
             if seconds > 0 {
-                messages = self.receive(session, seconds).await?;
+                (messages, room) = self.receive(session, seconds).await?;
             }
         }
-        let messages = messages.iter().filter_map(|it| Some(self.present(it, it.content.as_ref()?)));
-        json(&Response { messages: messages.collect() })
+        let format = session.format;
+        let encode = move || {
+            let messages =
+                messages.iter().filter_map(|it| Some(self.present(it, it.content.as_ref()?, format)));
+            format.encode(&Response { messages: messages.collect() })
+        };
+        let body = room.run(encode).await??;
+        Ok(match session.context.settle(room, body.len()) {
+            Some(permit) => permit.attach(body),
+            None => body.into(),
+        })
     }
 
-    async fn receive(&self, session: &Session<'_>, wait_seconds: u32) -> Result<Vec<QueueMessage>> {
+    async fn receive(&self, session: &Session<'_>, wait_seconds: u32) -> Result<(Vec<QueueMessage>, Room)> {
         let wait = Duration::from_secs(wait_seconds.into());
-        Ok(session.wait_for(&self.queue, Action::Receive(self.action), wait).await?.messages)
+        let (result, room) = session.wait_for(&self.queue, Action::Receive(self.action), wait).await?;
+        Ok((result.messages, room))
     }
 
-    fn present<'a>(&self, message: &'a QueueMessage, content: &'a Content) -> Message<'a> {
+    fn present<'a>(&self, message: &'a QueueMessage, content: &'a Content, format: Format) -> Message<'a> {
         let mut attributes = content.attributes.clone();
-        let body = str::from_utf8(&content.body).map_or_else(
-            |_binary| {
+        let fits = |text: &&str| matches!(format, Format::Json) || text.chars().all(content::is_xml_char);
+        let body = str::from_utf8(&content.body).ok().filter(fits).map_or_else(
+            || {
                 attributes.retain(|attribute| attribute.name != ENCODING);
                 attributes.push(Attribute {
                     name: ENCODING.into(),
@@ -111,6 +130,9 @@ impl Receive {
         );
         attributes
             .retain(|attribute| self.attributes.iter().any(|pattern| selects(pattern, &attribute.name)));
+        if !matches!(format, Format::Json) {
+            attributes.iter_mut().for_each(content::fit_to_xml);
+        }
         attributes.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         Message {
             message_id: &message.id,
@@ -143,6 +165,18 @@ impl Receive {
         let is_wanted = |name: &str| self.system_attributes.iter().any(|it| it == "All" || it == name);
         all.into_iter().filter(|(name, value)| !value.is_empty() && is_wanted(name)).collect()
     }
+}
+
+/// Turns a `ReceiveRequestAttemptId` into a number other than 0.
+fn attempt_number(id: &str) -> Result<u64> {
+    if !(1..=128).contains(&id.len()) || !id.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let why = "a ReceiveRequestAttemptId has 1 to 128 ASCII letters, digits or punctuation marks";
+        return Err(Code::InvalidParameterValue.with(why));
+    }
+    Ok(digest(&SHA256, id.as_bytes())
+        .as_ref()
+        .first_chunk()
+        .map_or(1, |bytes| u64::from_le_bytes(*bytes).max(1)))
 }
 
 /// A pattern is a name, a prefix followed by `.*`, or `All`.

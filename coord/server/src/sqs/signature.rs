@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use http::{HeaderMap, header::AUTHORIZATION, request::Parts};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use quorate_coord_machine::Machine;
 use ring::{
     digest::{SHA256, digest},
@@ -22,7 +23,8 @@ const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 /// How far a signature's time may be from the server's, as in AWS.
 const MAX_SKEW: Duration = Duration::from_secs(15 * 60);
 
-/// If these were not signed, a captured request could be sent to another host or as another action.
+/// If these were not signed, a captured request could be sent to another host or as another action. The query
+/// protocol has no `x-amz-target`, and names the action in the signed form.
 const MUST_SIGN: [&str; 2] = ["host", "x-amz-target"];
 
 pub(super) fn anonymous() -> Caller {
@@ -102,10 +104,13 @@ impl<'a> Signature<'a> {
             ));
         }
         let signed_headers = field("SignedHeaders")?;
+        let is_covered = |name: &str| {
+            signed_headers.split(';').any(|it| it == name) || name != "host" && !headers.contains_key(name)
+        };
         // Without duplicates, the canonical request is no larger than the request.
         if !signed_headers.split(';').is_sorted_by(|a, b| a < b)
             || signed_headers.bytes().any(|byte| byte.is_ascii_uppercase())
-            || !MUST_SIGN.iter().all(|name| signed_headers.split(';').any(|signed| signed == *name))
+            || !MUST_SIGN.into_iter().all(is_covered)
         {
             return Err(incomplete(
                 "SignedHeaders must be sorted, in lower case, and include host and x-amz-target",
@@ -149,7 +154,8 @@ impl<'a> Signature<'a> {
             }
         }
         let query = head.uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
-        let mut query: Vec<_> = query.map(|pair| pair.split_once('=').unwrap_or((pair, ""))).collect();
+        let query = query.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        let mut query: Vec<_> = query.map(|(name, value)| (canonical(name), canonical(value))).collect();
         query.sort_unstable();
         let query: Vec<_> = query.iter().map(|(name, value)| format!("{name}={value}")).collect();
         text.extend(format!("\n{}\n", query.join("&")).bytes());
@@ -161,6 +167,13 @@ impl<'a> Signature<'a> {
         text.extend(format!("\n{}\n{}", self.signed_headers, sha256(body)).bytes());
         text
     }
+}
+
+/// Returns a name or a value of the query in the encoding that is signed, which clients need not send.
+fn canonical(text: &str) -> String {
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+    let bytes = Vec::from_iter(percent_decode_str(&text.replace('+', " ")));
+    percent_encode(&bytes, ESCAPED).to_string()
 }
 
 fn collapse_spaces(value: &[u8]) -> Vec<u8> {
@@ -196,5 +209,15 @@ pub(super) fn fuzz(bytes: &[u8]) {
     if let Ok(signature) = Signature::parse(&head.headers) {
         let verified = signature.verify(b"secret", &head, bytes, signature.time);
         assert!(verified.is_err(), "a signature cannot be part of the body that it signs");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn every_spelling_of_a_query_value_is_signed_alike() {
+        for sent in ["a+b:%c3%a9~", "a%20b%3A%C3%A9%7E"] {
+            assert_eq!(super::canonical(sent), "a%20b%3A%C3%A9~");
+        }
     }
 }

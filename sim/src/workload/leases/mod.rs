@@ -34,9 +34,7 @@ pub(super) struct Clock(Ticker);
 impl BackgroundTask for Clock {
     fn next(&mut self, term: Term, machine: &dyn Replica, now: Instant) -> Option<Bytes> {
         let store = machine.machine().downcast_ref::<Coord>()?.store();
-        if !store.needs_ticks() {
-            return None;
-        }
-        self.0.next(term, store.now(), now.0).map(|tick| Command::Tick(tick).encode())
+        let tick = self.0.next_every(store.tick_interval_ms()?, term, store.now(), now.0).ok()?;
+        Some(Command::Tick(tick).encode())
     }
 }

@@ -1,7 +1,7 @@
 //! Checks the guarantees of queues, streams and transactions against the committed log and true time.
 //!
 //! - **queue**: no message is lost or duplicated. None is received before its delay or visibility timeout has
-//!   passed, so no two consumers hold it. A FIFO group is delivered in order, to one consumer at a time. Under
+//!   passed, so no two consumers hold it. No message of a FIFO group overtakes one that is not deleted. Under
 //!   a stable leader, every timeout ends.
 //! - **stream**: ids increase, entries stay in order, and a group receives each entry once.
 //! - **transaction**: a task has one result if it was acknowledged, and otherwise none.

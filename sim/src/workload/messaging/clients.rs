@@ -45,6 +45,11 @@ impl Workers {
         let name = format!("n{}", self.drawn - random.below(3).min(self.drawn));
         let operation = match (random.below(20), random.pick(&self.received)) {
             (0..=5, Some((queue, message))) => return finish(queue, message),
+            // As an SQS client deletes a message.
+            (6, Some((queue, message))) if random.chance(0.3) => on_queue(
+                queue,
+                Queue::Acknowledge(Acknowledge { receipt: message.receipt.clone(), accept_earlier: true }),
+            ),
             (6, Some((queue, message))) => on_queue(
                 queue,
                 Queue::ChangeVisibility(ChangeVisibility { receipt: message.receipt.clone(), seconds }),
@@ -80,8 +85,11 @@ impl Workers {
                 }))
             }
             _ => {
-                let receive =
-                    Receive { limit: random.between(1, 3) as u32, visibility_seconds: Some(seconds) };
+                let receive = Receive {
+                    limit: random.between(1, 3) as u32,
+                    visibility_seconds: Some(seconds),
+                    attempt: 0,
+                };
                 on_queue(QUEUES[random.below(3) as usize], Queue::Receive(receive))
             }
         };
@@ -97,7 +105,10 @@ fn event(value: String) -> Append {
 fn finish(queue: &str, message: &QueueMessage) -> ExecuteRequest {
     let put = PutRequest { key: result_key(&message.id), ..PutRequest::default() };
     let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
-    let acknowledge = on_queue(queue, Queue::Acknowledge(Acknowledge { receipt: message.receipt.clone() }));
+    let acknowledge = on_queue(
+        queue,
+        Queue::Acknowledge(Acknowledge { receipt: message.receipt.clone(), accept_earlier: false }),
+    );
     let operations = [on_stream(Stream::Append(event(message.id.clone()))), acknowledge];
     ExecuteRequest { keys: Some(TxnRequest { success, ..TxnRequest::default() }), ..request(operations) }
 }

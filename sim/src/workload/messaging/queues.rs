@@ -25,7 +25,8 @@ struct Message {
     /// Empty outside the FIFO queue.
     group: String,
     order: u64,
-    receipt: String,
+    /// The latest is last.
+    receipts: Vec<String>,
     /// No consumer may receive the message before this time.
     hidden_until: u64,
 }
@@ -51,12 +52,12 @@ impl Queues {
                 self.receive(&result.messages, after(now, receive.visibility_seconds()), now)
             }
             Action::Acknowledge(acknowledge) => {
-                let id = self.holder(&acknowledge.receipt)?;
+                let id = self.holder(&acknowledge.receipt, acknowledge.accept_earlier && queue != FIFO)?;
                 self.messages.remove(&id);
                 Ok(())
             }
             Action::ChangeVisibility(change) => {
-                let id = self.holder(&change.receipt)?;
+                let id = self.holder(&change.receipt, false)?;
                 self.messages
                     .entry(id)
                     .and_modify(|message| message.hidden_until = after(now, change.seconds));
@@ -73,14 +74,17 @@ impl Queues {
             Action::ChangeVisibility(change) => &change.receipt,
             _ => return Err(Broken("queue", format!("{action:?} failed: {why}"))),
         };
-        let held = self.messages.values().any(|it| it.receipt == *receipt && now < it.hidden_until);
+        let held =
+            self.messages.values().any(|it| it.receipts.last() == Some(receipt) && now < it.hidden_until);
         ensure!(!held, "queue", "the current receipt {receipt} was refused: {why}");
         Ok(())
     }
 
-    fn holder(&self, receipt: &str) -> Result<String, Broken> {
-        let id =
-            self.messages.iter().find(|(_, message)| message.receipt == receipt).map(|(id, _)| id.clone());
+    fn holder(&self, receipt: &String, accepts_earlier: bool) -> Result<String, Broken> {
+        let holds = |it: &Message| {
+            it.receipts.last() == Some(receipt) || accepts_earlier && it.receipts.contains(receipt)
+        };
+        let id = self.messages.iter().find(|(_, message)| holds(message)).map(|(id, _)| id.clone());
         id.ok_or_else(|| Broken("queue", format!("the stale receipt {receipt} was accepted")))
     }
 
@@ -99,7 +103,7 @@ impl Queues {
             body: content.body,
             group: content.group,
             order: self.sent,
-            receipt: String::new(),
+            receipts: Vec::new(),
             hidden_until: after(now, send.delay_seconds()),
         };
         ensure!(
@@ -125,12 +129,12 @@ impl Queues {
             for (other, member) in group {
                 let precedes = batch[..at].iter().any(|earlier| earlier.id == *other);
                 ensure!(precedes || member.order >= message.order, "queue", "{id} overtook {other}");
-                ensure!(member.hidden_until <= now, "queue", "{id} was received while {other} was in flight");
             }
         }
         for received in batch {
             self.messages.entry(received.id.clone()).and_modify(|message| {
-                (message.receipt, message.hidden_until) = (received.receipt.clone(), hidden_until);
+                message.receipts.push(received.receipt.clone());
+                message.hidden_until = hidden_until;
             });
         }
         Ok(())

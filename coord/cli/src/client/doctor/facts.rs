@@ -8,7 +8,7 @@ use quorate_coord_api::pb::etcdserverpb::{
 use quorate_coord_client::{Call, Client, Endpoint, Get};
 use quorate_coord_server::{
     contacts,
-    doctor::{Facts, Node, PAUSE},
+    doctor::{Facts, MessageSpace, Node, PAUSE},
 };
 use tokio::time::sleep;
 use tonic::{Request, Response, Status, transport::Channel};
@@ -114,6 +114,10 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
         foreign_endpoints: Vec::new(),
         read,
         alarms,
+        message_space: reports
+            .iter()
+            .filter_map(|it| it.message_space)
+            .min_by_key(|it| it.quota.saturating_sub(it.used)),
         scrapes: metrics::ask(&places, wanted).await,
         certificates: certificates::collect(common, &places, &answering).await,
     };
@@ -137,6 +141,7 @@ const NOT_QUERIED: &str = "not queried";
 struct Report {
     status: StatusResponse,
     contacts: Option<Vec<u64>>,
+    message_space: Option<MessageSpace>,
 }
 
 impl Report {
@@ -168,6 +173,7 @@ impl Call for ContactsRequest {
     async fn send(channel: Channel, request: Request<Self>) -> Result<Response<Report>, Status> {
         let response = StatusRequest::send(channel, request.map(|Self| StatusRequest {})).await?;
         let contacts = contacts::read(response.metadata());
-        Ok(response.map(|status| Report { status, contacts }))
+        let message_space = MessageSpace::read(response.metadata());
+        Ok(response.map(|status| Report { status, contacts, message_space }))
     }
 }

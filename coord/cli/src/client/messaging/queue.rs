@@ -26,6 +26,7 @@ Examples:
   quorate queue work jobs -- ./handle      run a command for each message
   quorate queue receive jobs --wait 20     print a receipt and a body
   quorate queue ack jobs RECEIPT
+  quorate queue peek jobs                  look at messages without receiving them
   quorate queue create mail --dead-letter-queue failed --max-receives 3
   quorate queue redrive failed             return dead letters to their queues";
 
@@ -57,6 +58,14 @@ enum Action {
     Send(SendArgs),
     /// Receive messages, and print each one's receipt and then its body
     Receive(ReceiveArgs),
+    /// Show the oldest messages without receiving them
+    Peek {
+        /// Queue name
+        name: String,
+        /// Maximum number of messages
+        #[arg(long, value_name = "N", default_value = "10", value_parser = clap::value_parser!(u32).range(1..))]
+        limit: u32,
+    },
     /// Delete a received message
     Ack {
         /// Queue name
@@ -73,6 +82,13 @@ enum Action {
         /// Destination [default: the queue that each message came from]
         #[arg(long, value_name = "QUEUE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         to: Option<String>,
+    },
+    /// Set the size at which a queue refuses messages
+    Limit {
+        /// Queue name
+        name: String,
+        /// Size in bytes, or 0 for no limit
+        bytes: u64,
     },
     /// Delete all messages of a queue
     Purge {
@@ -105,6 +121,9 @@ struct CreateArgs {
     /// How often a message is delivered before it becomes a dead letter
     #[arg(long, value_name = "N", default_value = "10", requires = "dead_letter_queue")]
     max_receives: u32,
+    /// Size at which the queue refuses messages [default: only the quota of all queues and streams]
+    #[arg(long, value_name = "BYTES")]
+    max_bytes: Option<u64>,
     /// In a FIFO queue, deduplicate messages by their body
     #[arg(long)]
     content_deduplication: bool,
@@ -163,6 +182,10 @@ impl QueueCommand {
             Action::Ack { name, receipt } => {
                 client.queue(name).acknowledge(quorate_coord_api::support::input::trim(&receipt)).await?;
             }
+            Action::Limit { name, bytes } => {
+                client.queue(name).update(QueueSettings::new().max_bytes(bytes)).await?;
+            }
+            Action::Peek { name, limit } => return peek(&client.queue(name), limit, json).await,
             Action::Purge { name } => client.queue(name).purge().await?,
             Action::Delete { name } => client.queue(name).remove().await?,
             Action::List { prefix } => {
@@ -202,6 +225,9 @@ impl CreateArgs {
         if let Some(queue) = &self.dead_letter_queue {
             settings = settings.dead_letters(queue, self.max_receives);
         }
+        if let Some(bytes) = self.max_bytes {
+            settings = settings.max_bytes(bytes);
+        }
         if self.content_deduplication { settings.content_deduplication(true) } else { settings }
     }
 }
@@ -237,6 +263,20 @@ impl ReceiveArgs {
             }
         }
         Ok(())
+    }
+}
+
+/// Prints one line for each message.
+async fn peek(queue: &Queue, mut left: u32, json: bool) -> Result {
+    let mut after = 0;
+    loop {
+        let page = queue.peek(after, left).await?;
+        let text: String = page.iter().map(|peeked| show::peeked(peeked, json)).collect();
+        match page.last() {
+            Some(last) if output::try_print(text.as_bytes())? => after = last.sequence,
+            _ => return Ok(()),
+        }
+        left = left.saturating_sub(page.len() as u32);
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use quorate_coord_client::messaging::{Delivery, Entry, GroupInfo, QueueInfo, StreamInfo};
+use quorate_coord_client::messaging::{Delivery, Entry, GroupInfo, Peeked, QueueInfo, StreamInfo};
 use serde_json::{Value, json};
 
 use crate::{
@@ -45,6 +45,7 @@ pub(super) fn queue(queue: &QueueInfo) -> String {
         ("delayed", queue.delayed.to_string()),
         ("oldest", age(queue.oldest)),
         ("size", bytes(queue.bytes)),
+        ("size limit", queue.max_bytes.map_or_else(none, bytes)),
         ("visibility", duration(queue.visibility)),
         ("delay", duration(queue.delay)),
         ("retention", duration(queue.retention)),
@@ -61,6 +62,7 @@ pub(crate) fn queue_json(queue: &QueueInfo) -> Value {
         "delayed": queue.delayed,
         "oldest_sent_ms": queue.oldest.map(unix_ms),
         "bytes": queue.bytes,
+        "max_bytes": queue.max_bytes,
         "visibility_seconds": queue.visibility.as_secs(),
         "delay_seconds": queue.delay.as_secs(),
         "retention_seconds": queue.retention.as_secs(),
@@ -83,6 +85,23 @@ pub(super) fn delivery_json(delivery: &Delivery) -> Value {
     with_bytes(object, "body", &delivery.body)
 }
 
+/// Returns a line with a message's id, state, receive count, age and body.
+pub(super) fn peeked(Peeked { is_hidden, message, .. }: &Peeked, json: bool) -> String {
+    let state = match (is_hidden, message.receive_count) {
+        (false, _) => "ready",
+        (true, 0) => "delayed",
+        (true, _) => "in-flight",
+    };
+    if json {
+        let mut object = delivery_json(message);
+        object["state"] = state.into();
+        object.as_object_mut().map(|fields| fields.remove("receipt"));
+        return format!("{object}\n");
+    }
+    let (id, age) = (escape(&message.id), age(Some(message.sent)).replace(' ', ""));
+    format!("{id} {state} receives={} age={age} {}\n", message.receive_count, escape(&message.body))
+}
+
 pub(super) fn streams(streams: &[StreamInfo]) -> String {
     let mut rows = vec![["NAME", "LENGTH", "LAST ID", "GROUPS", "SIZE"].map(str::to_owned)];
     rows.extend(streams.iter().map(|stream| {
@@ -99,6 +118,13 @@ pub(super) fn stream(stream: &StreamInfo) -> String {
         ("first id", stream.first_id.map_or_else(none, |id| id.to_string())),
         ("last id", stream.last_id.to_string()),
         ("size", bytes(stream.bytes)),
+        ("size limit", stream.max_bytes.map_or_else(none, bytes)),
+        (
+            "expires in",
+            stream
+                .expires
+                .map_or_else(none, |at| duration(at.duration_since(SystemTime::now()).unwrap_or_default())),
+        ),
     ]);
     if stream.groups.is_empty() {
         return text;
@@ -126,6 +152,8 @@ pub(crate) fn stream_json(stream: &StreamInfo) -> Value {
         "first_id": stream.first_id.map(|id| id.to_string()),
         "last_id": stream.last_id.to_string(),
         "bytes": stream.bytes,
+        "max_bytes": stream.max_bytes,
+        "expires_ms": stream.expires.map(unix_ms),
         "groups": stream.groups.iter().map(group).collect::<Value>(),
     });
     with_bytes(object, "name", &stream.name)

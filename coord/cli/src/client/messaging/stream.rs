@@ -82,6 +82,13 @@ enum Action {
         #[arg(long, value_name = "ID", group = "keep", value_parser = entry_id)]
         min_id: Option<EntryId>,
     },
+    /// Set the size at which a stream refuses entries, creating it if necessary
+    Limit {
+        /// Stream name
+        name: OsString,
+        /// Size in bytes, or 0 for no limit
+        bytes: u64,
+    },
     /// Delete a stream, and print 1 if it existed or 0
     Delete {
         /// Stream name
@@ -150,6 +157,10 @@ impl StreamCommand {
                     None => stream(name).trim_before(min_id.unwrap_or_default()).await?,
                 };
                 show::value(json, "deleted", deleted)
+            }
+            Action::Limit { name, bytes } => {
+                stream(name).set_max_bytes(bytes).await?;
+                show::ok(json)
             }
             Action::Delete { name, group } => {
                 let existed = match group {

@@ -49,6 +49,8 @@ Examples:
 /// The shortest default visibility timeout. It leaves time for an election between two extensions.
 const MIN_DEFAULT_VISIBILITY: Duration = Duration::from_secs(15);
 
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Work {
@@ -57,9 +59,9 @@ pub(super) struct Work {
     /// How long a message stays hidden after this worker dies [default: the queue's timeout, at least 15]
     #[arg(long, value_name = "SECONDS", value_parser = visibility)]
     visibility: Option<Duration>,
-    /// How long a message stays hidden after the command fails
-    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = hidden_for)]
-    retry_delay: Duration,
+    /// How long a message stays hidden after the command fails [default: 1, doubled at each failure up to 5m]
+    #[arg(long, value_name = "SECONDS", value_parser = hidden_for)]
+    retry_delay: Option<Duration>,
     /// Exit after one message, with the command's exit code, or 4 if the message was lost
     #[arg(long)]
     once: bool,
@@ -76,6 +78,11 @@ fn hidden_for(text: &str) -> Result<Duration, String> {
 fn visibility(text: &str) -> Result<Duration, String> {
     let time = hidden_for(text)?;
     if time < Duration::from_secs(1) { Err("must be at least 1 second".to_owned()) } else { Ok(time) }
+}
+
+/// Returns how long a message stays hidden after its delivery number `count` has failed.
+fn backoff(count: u32) -> Duration {
+    Duration::from_secs(2_u64.saturating_pow(count.saturating_sub(1))).min(MAX_BACKOFF)
 }
 
 /// How the command for one message ended.
@@ -99,7 +106,8 @@ impl Work {
             };
             let result = match self.handle(&mut held, &mut shutdown).await {
                 Ok(End::Exited(status)) => {
-                    let delay = (!status.success()).then_some(self.retry_delay);
+                    let delay = self.retry_delay.unwrap_or_else(|| backoff(held.delivery.receive_count));
+                    let delay = (!status.success()).then_some(delay);
                     if !status.success() {
                         held.warn(&format!("the command failed ({status})"));
                     }
@@ -267,5 +275,18 @@ impl Shutdown {
             eprintln!("finishing the current message; signal again to stop now");
         }
         self.signals.next().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_retry_delay_doubles_up_to_five_minutes() {
+        assert_eq!(
+            [1, 2, 3, 9, 10, u32::MAX].map(|count| backoff(count).as_secs()),
+            [1, 2, 4, 256, 300, 300]
+        );
     }
 }

@@ -10,7 +10,7 @@ use hickory_proto::op::{Message, MessageType};
 
 use super::{
     index::Index,
-    reply::{MAX_UDP, Transport},
+    reply::Transport,
     zone::{Domain, Zone},
 };
 
@@ -26,7 +26,11 @@ static ZONE: LazyLock<Zone> = LazyLock::new(|| {
         let value = format!(r#"{{"Addr":"{host}:80","Tags":["t{}"]}}"#, n % 50);
         index.set(&format!("s/web/{n}").into(), Some(&value.into()));
     }
-    let zone = Zone::new(Domain::parse("q").expect("the domain is valid"), Duration::MAX);
+    let zone = Zone::new(
+        Domain::parse("q").expect("the domain is valid"),
+        Duration::MAX,
+        Some([127, 0, 0, 1].into()),
+    );
     zone.write().index = index;
     zone.write().current_at = Some(Instant::now());
     zone
@@ -38,7 +42,7 @@ static ZONE: LazyLock<Zone> = LazyLock::new(|| {
 /// If a response is invalid, too large or itself answered, or a removed instance leaves a trace.
 pub fn fuzz(bytes: &[u8]) {
     let mut answer = Vec::new();
-    for (transport, limit) in [(Transport::Udp, MAX_UDP), (Transport::Tcp, u16::MAX)] {
+    for (transport, limit) in [(Transport::Udp(4096), 4096), (Transport::Tcp, u16::MAX)] {
         if ZONE.answer(bytes, transport, &mut answer) {
             let response = Message::from_vec(&answer).expect("the response is valid");
             assert_eq!((response.message_type, &answer[..2]), (MessageType::Response, &bytes[..2]));
@@ -70,7 +74,7 @@ mod tests {
             message.metadata.id = 1;
             message.add_query(Query::query(Name::from_ascii(name).unwrap(), kind)).set_edns(Edns::new());
             let (query, mut answer) = (message.to_vec().unwrap(), Vec::new());
-            assert!(ZONE.answer(&query, Transport::Udp, &mut answer));
+            assert!(ZONE.answer(&query, Transport::Udp(4096), &mut answer));
             assert!(!Message::from_vec(&answer).unwrap().answers.is_empty(), "{name}");
             samples.push(query);
         }

@@ -51,15 +51,17 @@ pub(crate) struct Dns {
     pub(crate) domain: Domain,
     /// The age of the local state beyond which queries fail.
     pub(crate) max_stale: Duration,
+    pub(crate) max_udp_bytes: u16,
 }
 
 impl Dns {
     /// Answers queries until shutdown begins.
     pub(crate) async fn serve(self, context: Context) {
-        let zone = Arc::new(Zone::new(self.domain, self.max_stale));
+        let address = self.udp.local_addr().ok().map(|local| local.ip()).filter(|ip| !ip.is_unspecified());
+        let zone = Arc::new(Zone::new(self.domain, self.max_stale, address));
         let mut tasks = JoinSet::new();
         tasks.spawn(follow::run(context.clone(), zone.clone()));
-        tasks.spawn(serve_udp(self.udp, zone.clone()));
+        tasks.spawn(serve_udp(self.udp, zone.clone(), self.max_udp_bytes));
         tasks.spawn(serve_tcp(Incoming::new(self.tcp, MAX_CONNECTIONS), zone));
         context.stopping().await;
         // A node that replaces itself binds the port again, so wait until the sockets are closed.
@@ -67,12 +69,12 @@ impl Dns {
     }
 }
 
-async fn serve_udp(socket: UdpSocket, zone: Arc<Zone>) {
+async fn serve_udp(socket: UdpSocket, zone: Arc<Zone>, max_bytes: u16) {
     let (mut query, mut answer) = (vec![0; MAX_QUERY], Vec::new());
     loop {
         match socket.recv_from(&mut query).await {
             Ok((length, client)) => {
-                if zone.answer(&query[..length], Transport::Udp, &mut answer)
+                if zone.answer(&query[..length], Transport::Udp(max_bytes), &mut answer)
                     && let Err(error) = socket.send_to(&answer, client).await
                 {
                     debug!(%error, %client, "failed to send a DNS answer");

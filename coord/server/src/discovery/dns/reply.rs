@@ -17,9 +17,11 @@ use quorate_coord_api::support::discovery::Host;
 /// The size of the header, which is also the offset of the question's name.
 const HEADER: usize = 12;
 
-/// The size limits of a UDP response without EDNS, and with it. The latter avoids IP fragmentation.
+/// The size limit of a UDP response without EDNS.
 const PLAIN_UDP: u16 = 512;
-pub(super) const MAX_UDP: u16 = 1232;
+
+/// The size of queries that the server announces. It avoids IP fragmentation.
+const OWN_BUFFER: u16 = 1232;
 
 /// The size of an OPT record without options.
 const OPT: usize = 11;
@@ -27,16 +29,22 @@ const OPT: usize = 11;
 /// The number of records in a truncated response. They serve clients that do not retry over TCP.
 const TRUNCATED: u16 = 8;
 
-/// The number of SRV targets whose addresses are added. The limit also keeps their names within reach of a
-/// compression pointer.
-const MAX_GLUE: usize = 32;
+/// The number of SRV targets whose addresses are added, which is more than 8 KiB can hold.
+const MAX_GLUE: usize = 256;
+
+/// The highest offset that a compression pointer can reach.
+const MAX_POINTER: usize = 0x3fff;
+
+/// The label of the name server below the domain, with its length.
+const NAME_SERVER: &[u8] = b"\x02ns";
 
 /// The TTL of every record and of negative answers. Resolvers must not cache, or removals would be late.
 const TTL: u32 = 0;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Transport {
-    Udp,
+    /// With the server's limit on the size of a response.
+    Udp(u16),
     Tcp,
 }
 
@@ -64,7 +72,7 @@ impl<'a> Reply<'a> {
         let counts = HeaderCounts { queries: question.is_some().into(), ..HeaderCounts::default() };
         out.extend_from_slice(question.as_deref().unwrap_or_default());
         let size = match transport {
-            Transport::Udp => edns.map_or(PLAIN_UDP, Edns::max_payload).clamp(PLAIN_UDP, MAX_UDP),
+            Transport::Udp(most) => edns.map_or(PLAIN_UDP, Edns::max_payload).min(most).max(PLAIN_UDP),
             Transport::Tcp => u16::MAX,
         };
         let limit = usize::from(size) - edns.map_or(0, |_| OPT);
@@ -99,6 +107,7 @@ impl<'a> Reply<'a> {
                 out.put_u16(*port);
                 if let Host::Ip(ip) = host
                     && is_early
+                    && out.len() <= MAX_POINTER
                     && glue.iter().all(|(known, _)| known != ip)
                 {
                     glue.push((*ip, out.len()));
@@ -108,11 +117,26 @@ impl<'a> Reply<'a> {
         });
         let end = self.out.len();
         for (ip, name) in glue.into_iter().filter(|(_, name)| *name < end) {
-            let added = match ip {
-                IpAddr::V4(ip) => self.address(name, &ip.octets()),
-                IpAddr::V6(ip) => self.address(name, &ip.octets()),
-            };
-            self.header.counts.additionals += u16::from(added);
+            self.glue(name, ip);
+        }
+    }
+
+    /// Answers with a CNAME record. `target` writes the name.
+    pub(super) fn alias(&mut self, target: impl FnOnce(&mut Vec<u8>)) {
+        self.answers([target], |reply, target| reply.record(HEADER, RecordType::CNAME, target));
+    }
+
+    /// Answers with the NS record, and adds the server's address. The question must be for the domain itself.
+    pub(super) fn name_server(&mut self, address: Option<IpAddr>) {
+        let mut name = 0;
+        let added = self.record(HEADER, RecordType::NS, |out| {
+            name = out.len();
+            out.put_slice(NAME_SERVER);
+            out.put_u16(pointer(HEADER));
+        });
+        self.header.counts.answers += u16::from(added);
+        if let Some(address) = address.filter(|_| added) {
+            self.glue(name, address);
         }
     }
 
@@ -132,7 +156,7 @@ impl<'a> Reply<'a> {
         if let Some(edns) = self.edns {
             self.out.put_u8(0);
             self.out.put_u16(RecordType::OPT.into());
-            self.out.put_u16(MAX_UDP);
+            self.out.put_u16(OWN_BUFFER);
             // The extended code, version 0, the DO flag as in the query (RFC 3225), and no options.
             self.out.put_slice(&[code.high(), 0, u8::from(edns.flags().dnssec_ok) << 7, 0, 0, 0]);
             self.header.counts.additionals += 1;
@@ -148,7 +172,7 @@ impl<'a> Reply<'a> {
         let mut short = self.out.len();
         for item in all {
             if !add(self, item) {
-                if self.transport == Transport::Udp {
+                if self.transport != Transport::Tcp {
                     self.out.truncate(short);
                     self.header.counts.answers = self.header.counts.answers.min(TRUNCATED);
                     self.header.metadata.truncation = true;
@@ -162,6 +186,15 @@ impl<'a> Reply<'a> {
         }
     }
 
+    /// Adds the address of the name at offset `name`, if it fits.
+    fn glue(&mut self, name: usize, ip: IpAddr) {
+        let added = match ip {
+            IpAddr::V4(ip) => self.address(name, &ip.octets()),
+            IpAddr::V6(ip) => self.address(name, &ip.octets()),
+        };
+        self.header.counts.additionals += u16::from(added);
+    }
+
     fn address(&mut self, name: usize, octets: &[u8]) -> bool {
         let kind = if octets.len() == 4 { RecordType::A } else { RecordType::AAAA };
         self.record(name, kind, |out| out.put_slice(octets))
@@ -169,7 +202,7 @@ impl<'a> Reply<'a> {
 
     fn soa(&mut self, domain: usize) -> bool {
         self.record(domain, RecordType::SOA, |out| {
-            for label in [&b"\x02ns"[..], b"\x0ahostmaster"] {
+            for label in [NAME_SERVER, b"\x0ahostmaster"] {
                 out.put_slice(label);
                 out.put_u16(pointer(domain));
             }

@@ -63,6 +63,8 @@ impl Domain {
 pub(super) struct Zone {
     domain: Domain,
     pub(super) max_stale: Duration,
+    /// The address of this server, unless it listens on all.
+    address: Option<IpAddr>,
     contents: RwLock<Contents>,
     queries: [(ResponseCode, Counter); CODES.len()],
 }
@@ -85,10 +87,10 @@ enum Owner<'a> {
 
 impl Zone {
     /// Creates a zone that fails every query until it is filled and confirmed.
-    pub(super) fn new(domain: Domain, max_stale: Duration) -> Self {
+    pub(super) fn new(domain: Domain, max_stale: Duration, address: Option<IpAddr>) -> Self {
         let contents = RwLock::new(Contents { index: Index::new("".into()), current_at: None });
         let queries = CODES.map(|(code, name)| (code, counter!(DNS_QUERIES.name, "rcode" => name)));
-        Self { domain, max_stale, contents, queries }
+        Self { domain, max_stale, address, contents, queries }
     }
 
     pub(super) fn read(&self) -> RwLockReadGuard<'_, Contents> {
@@ -137,9 +139,13 @@ impl Zone {
         if contents.current_at.is_none_or(|time| time.elapsed() > self.max_stale) {
             return ResponseCode::ServFail;
         }
-        let owner = find(&contents.index, local);
+        let owner = match local {
+            [b"ns"] => Some(self.address.map_or(Owner::Branch, Owner::Address)),
+            _ => find(&contents.index, local),
+        };
         match (&owner, query.query_type) {
             (Some(Owner::Apex), RecordType::SOA | RecordType::ANY) => reply.soa_answer(),
+            (Some(Owner::Apex), RecordType::NS) => reply.name_server(self.address),
             (Some(Owner::Instances(group)), kind) => self.add_instances(group, kind, reply),
             (Some(Owner::Address(IpAddr::V4(ip))), RecordType::A | RecordType::ANY) => {
                 reply.addresses([&ip.octets()]);
@@ -157,6 +163,14 @@ impl Zone {
 
     fn add_instances(&self, group: &Group, kind: RecordType, reply: &mut Reply<'_>) {
         match kind {
+            // A name has one alias at most, and no addresses beside it.
+            RecordType::A | RecordType::AAAA | RecordType::CNAME
+                if group.v4.is_empty() && group.v6.is_empty() =>
+            {
+                if let Some((host, _)) = group.targets.shuffled().next() {
+                    reply.alias(|out| self.write_target(host, out));
+                }
+            }
             RecordType::A => reply.addresses(group.v4.shuffled()),
             RecordType::AAAA => reply.addresses(group.v6.shuffled()),
             // ANY may be answered with one type (RFC 8482), and every instance has an SRV record.

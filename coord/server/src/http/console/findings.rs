@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::{members::survey, node, rpc};
 use crate::{
-    doctor::{self, Certificate, Facts, Finding, Node, PAUSE, Scrape},
+    doctor::{self, Certificate, Facts, Finding, MessageSpace, Node, PAUSE, Scrape},
     expiry::Expiries,
     http::pages::Pages,
 };
@@ -73,6 +73,7 @@ async fn gather(pages: &Pages, request: &Parts) -> Result<Facts, Status> {
         read,
         alarms: Ok(alarms.iter().map(|it| (it.member_id, it.alarm().as_str_name())).collect()),
         scrapes: node::metrics(pages).await.map(|text| Scrape::parse(this, &text)).into_iter().collect(),
+        message_space: MessageSpace::read(status.metadata()),
         certificates,
     })
 }

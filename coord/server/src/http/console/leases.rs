@@ -44,6 +44,7 @@ pub(super) async fn leases(context: &Context, request: &Parts) -> Result<Value, 
                 "granted": lease.granted,
                 "remaining": lease.remaining,
                 "keyCount": lease.keys.len(),
+                "mayRevoke": machine.may_hold_lease(author, id).is_ok(),
                 "keys": keys,
             }))
         }))

@@ -136,8 +136,15 @@ where
     } else {
         let answer = grpc.client_streaming(request, path, codec).await?;
         // Keep the response budget reserved until the JSON has been sent.
-        let held = answer.extensions().get::<ResponsePermit>().cloned();
-        Ok(respond(StatusCode::OK, Text { rest: write(answer.into_inner()).await?, _held: held }))
+        let (_metadata, answer, mut extensions) = answer.into_parts();
+        let held = extensions.remove::<ResponsePermit>();
+        let rest = write(answer, held.as_ref()).await?;
+        let mut response = respond(StatusCode::OK, Text { rest: rest.clone(), _held: held.clone() });
+        if let Some(held) = held {
+            held.resize(rest.len());
+            response.extensions_mut().insert(held);
+        }
+        Ok(response)
     }
 }
 
@@ -230,10 +237,14 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
     MetadataMap::from_headers(metadata)
 }
 
-async fn write(answer: RawMessage) -> Result<Bytes, Status> {
+async fn write(answer: RawMessage, permit: Option<&ResponsePermit>) -> Result<Bytes, Status> {
     let write = |answer: RawMessage| json::of_message(&answer.read()?);
     if answer.len() < OFFLOAD_BYTES {
         return write(answer);
+    }
+    // The conversion takes many times the memory of the response.
+    if let Some(permit) = permit {
+        return permit.in_turn(move || write(answer)).await?;
     }
     let written = spawn_blocking(move || write(answer)).await;
     written.map_err(|error| Status::internal(format!("quorate: {error}")))?

@@ -140,7 +140,7 @@ settings! {
         limit_answer_bytes: usize = "268435456", one("BYTES", values::number::<usize>), key = "limits.answer-bytes";
         /// Size of a request, up to 3 MiB
         limit_request_bytes: usize = "1572864", one("BYTES", values::number::<usize>), key = "limits.request-bytes";
-        /// Time to receive a whole request
+        /// Time to receive a whole request, and for a client to read some of a response
         limit_request_seconds: usize = "30", one("SECONDS", values::number::<usize>), key = "limits.request-seconds";
         /// Comparisons or operations in a transaction
         limit_txn_ops: usize = "128", one("COUNT", values::number::<usize>), key = "limits.txn-ops";
@@ -179,6 +179,8 @@ settings! {
         listen_sqs: Option<SocketAddr>, one("IP:PORT", values::listen_address);
         /// Serve streams over the Redis protocol at this address, with TLS if the client port has it
         listen_resp: Option<SocketAddr>, one("IP:PORT", values::listen_address);
+        /// Address that SENTINEL gives Redis clients, if they reach this node through NAT or by name
+        advertise_resp: Option<String>, one("HOST:PORT", values::peer), needs = &["listen_resp"];
         /// Size of all queues and streams at which new messages are refused; 0 selects the default
         quota_message_bytes: u64 = "1073741824", one("BYTES", values::number::<u64>);
         /// Serve service discovery over DNS at this address, on UDP and TCP
@@ -187,6 +189,8 @@ settings! {
         dns_domain: String = "quorate", one("DOMAIN", values::text);
         /// How long DNS keeps answering after the node has lost contact with a quorum
         dns_max_stale: u64 = "3600", one("SECONDS", values::number::<u64>);
+        /// Largest DNS answer over UDP, for a client whose EDNS buffer is that large
+        dns_max_udp_bytes: u16 = "8192", one("BYTES", values::number::<u16>);
         /// Prefix of the keys that hold service instances
         service_prefix: String = "services/", one("PREFIX", values::exact);
     }

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_coord_api::pb::messaging::{
-    Append, DeleteEntries, Empty, Field, IdempotencySettings, InspectStream, ReadRange, SetLastId, Trim,
-    stream_operation::Action, trim::Keep,
+    Append, DeleteEntries, DiscardEntries, Empty, Field, IdempotencySettings, InspectStream, ReadRange,
+    SetLastId, Trim, discard_entries::References, stream_operation::Action, trim::Keep,
 };
 use ring::digest::{Context, SHA256};
 
@@ -148,6 +148,32 @@ pub(in crate::resp) fn length(arguments: &mut Arguments<'_>) -> Parsed<Command> 
 
 pub(in crate::resp) fn delete(arguments: &mut Arguments<'_>) -> Parsed<Command> {
     call(arguments.bytes()?, Action::Delete(DeleteEntries { ids: arguments.ids()? }), Shape::Count)
+}
+
+/// XDELEX, or XACKDEL.
+pub(in crate::resp) fn discard(arguments: &mut Arguments<'_>, acknowledges: bool) -> Parsed<Command> {
+    const BAD_COUNT: &str = "Number of IDs must be a positive integer";
+    const MODES: [(&str, References); 3] =
+        [("KEEPREF", References::Keep), ("DELREF", References::Delete), ("ACKED", References::Respect)];
+    let (stream, group) = (arguments.bytes()?, acknowledges.then(|| arguments.bytes()).transpose()?);
+    let (mut references, mut ids) = (None, None);
+    while !arguments.is_empty() {
+        if references.is_none()
+            && let Some((_, mode)) = MODES.into_iter().find(|(name, _)| arguments.option(name, 0))
+        {
+            references = Some(mode);
+        } else if arguments.option("IDS", 1) {
+            let count = arguments.clamped(BAD_COUNT)?.try_into().unwrap_or(usize::MAX);
+            ensure(count > 0, BAD_COUNT)?;
+            ids = arguments.0.split_off(..count);
+            ensure(ids.is_some(), "The `numids` parameter must match the number of arguments")?;
+        } else {
+            return Err(syntax_error());
+        }
+    }
+    let ids = Arguments(ids.ok_or_else(|| Reply::error("IDS option is required"))?).ids()?;
+    let references = references.unwrap_or_default().into();
+    call(stream, Action::Discard(DiscardEntries { ids, references, group }), Shape::Discarded)
 }
 
 pub(in crate::resp) fn set_id(arguments: &mut Arguments<'_>) -> Parsed<Command> {

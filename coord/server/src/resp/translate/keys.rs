@@ -1,14 +1,15 @@
 //! The general commands on keys. Every key is a stream.
 
 use bytes::Bytes;
-use quorate_coord_api::pb::messaging::{Empty, ScanStreams, stream_operation::Action};
+use quorate_coord_api::pb::messaging::{Empty, Expire, ScanStreams, stream_operation::Action};
 
 use super::{batch, call, operation};
+use crate::messaging::own_ms;
 use crate::resp::{
     arguments::{Arguments, NOT_AN_INTEGER, Parsed, ensure, id_part, syntax_error},
     command::Command,
     render::Shape,
-    reply::Reply,
+    reply::{Reply, quoted},
 };
 
 const DEFAULT_SCAN_COUNT: u64 = 10;
@@ -29,6 +30,42 @@ pub(in crate::resp) fn exists(arguments: &mut Arguments<'_>) -> Parsed<Command> 
 
 pub(in crate::resp) fn kind(arguments: &mut Arguments<'_>) -> Parsed<Command> {
     call(arguments.bytes()?, Action::Length(Empty {}), Shape::Type)
+}
+
+/// EXPIRE or PEXPIRE, whose time is in units of `unit_ms`.
+pub(in crate::resp) fn expire(arguments: &mut Arguments<'_>, name: &str, unit_ms: i64) -> Parsed<Command> {
+    let (stream, mut time) = (arguments.bytes()?, Arguments(arguments.0.split_off(..1).unwrap_or_default()));
+    let mut given = [false; 4];
+    while !arguments.is_empty() {
+        let Some(option) = ["NX", "XX", "GT", "LT"].iter().position(|option| arguments.option(option, 0))
+        else {
+            let option = arguments.next()?;
+            return Err(Reply::error(format!("Unsupported option {}", quoted(option).trim_matches('\''))));
+        };
+        given[option] = true;
+    }
+    let [nx, xx, gt, lt] = given;
+    ensure(!(nx && (xx || gt || lt)), "NX and XX, GT or LT options at the same time are not compatible")?;
+    ensure(!(gt && lt), "GT and LT options at the same time are not compatible")?;
+    let after_ms =
+        time.integer()?.checked_mul(unit_ms).filter(|ms| ms.checked_add_unsigned(own_ms()).is_some());
+    let after_ms =
+        after_ms.ok_or_else(|| Reply::error(format!("invalid expire time in '{name}' command")))?;
+    let (if_expiring, if_later) = ((nx || xx).then_some(xx), (gt || lt).then_some(gt));
+    let after_ms = Some(after_ms.try_into().unwrap_or(0));
+    call(stream, Action::Expire(Expire { after_ms, if_expiring, if_later }), Shape::Count)
+}
+
+pub(in crate::resp) fn persist(arguments: &mut Arguments<'_>) -> Parsed<Command> {
+    call(
+        arguments.bytes()?,
+        Action::Expire(Expire { if_expiring: Some(true), ..Expire::default() }),
+        Shape::Count,
+    )
+}
+
+pub(in crate::resp) fn time_to_live(arguments: &mut Arguments<'_>, unit_ms: u64) -> Parsed<Command> {
+    call(arguments.bytes()?, Action::Length(Empty {}), Shape::TimeToLive(unit_ms))
 }
 
 pub(in crate::resp) fn scan(arguments: &mut Arguments<'_>) -> Parsed<Command> {

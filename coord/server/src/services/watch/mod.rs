@@ -66,7 +66,7 @@ impl Watches {
             readers,
             free,
             ranges,
-            response_budget: ResponseBudget::new(limits.answer_bytes),
+            response_budget: ResponseBudget::new(limits),
         }
     }
 

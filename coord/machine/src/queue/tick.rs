@@ -1,0 +1,131 @@
+//! What ticks do to queues, and when the next one is needed (decision 44).
+
+use std::sync::Arc;
+
+use quorate_coord_api::pb::messaging::Failure;
+
+use super::{Queue, Queues, timer::certainly_after};
+use crate::{Ticker, messaging::Moment};
+
+/// The interval between ticks while timers wait to start or end in quick succession. A timer is late by at most
+/// four of these.
+const SHORT_MS: u64 = 40;
+
+/// The interval between ticks while nothing is about to happen.
+const LONG_MS: u64 = 10_000;
+
+/// The interval between ticks while one has left work undone.
+const AT_ONCE_MS: u64 = 1;
+
+/// The limit on the timers and expiries that one tick handles, so that it does not delay other commands. The
+/// rest wait for the next tick.
+const MAX_STEPS: u64 = 1000;
+const MAX_STEPS_UNREVISED: u64 = 50_000;
+
+/// Moving a dead letter counts as one more step for each this many bytes.
+const BYTES_PER_STEP: u64 = 4096;
+
+/// The part of a `StoredMessage` that every tick reads.
+#[derive(prost::Message)]
+struct Enqueued {
+    #[prost(uint64, tag = "1")]
+    enqueued: u64,
+}
+
+impl Queues {
+    /// Returns how long after `at` the next tick is needed, if one is.
+    pub(crate) fn tick_interval_ms(&self, at: Moment) -> Option<u64> {
+        let interval = self.queues.iter().filter_map(|(_, queue)| queue.tick_interval_ms(at)).min()?;
+        Some(interval.min(if at.is_revised { LONG_MS } else { Ticker::EVERY_MS }))
+    }
+
+    /// Runs the timers after the replicated clock has advanced.
+    pub(crate) fn tick(&mut self, from: u64, to: Moment) {
+        if to.is_revised && to.clock - from > Ticker::MOST_MS {
+            // An id that is new since the last tick may have arrived at the very end of this long one.
+            for name in self.names(|queue| queue.deduplication.seen_at(from).next().is_some()) {
+                let _exists =
+                    self.edit(&name, |queue| queue.deduplication.postpone(from, to.clock - Ticker::MOST_MS));
+            }
+        }
+        let mut due = self.names(|queue| {
+            queue.backlog.due(from, to.clock).is_some()
+                || queue.next_expiry(to).is_some_and(|at| at <= to.clock)
+        });
+        // Take turns, so that a burst in one queue does not hold up the timers of the others.
+        if to.is_revised && !due.is_empty() {
+            let first = to.clock % due.len() as u64;
+            due.rotate_left(first as usize);
+        }
+        let (mut steps, most) = (0, if to.is_revised { MAX_STEPS } else { MAX_STEPS_UNREVISED });
+        while !due.is_empty() && steps < most {
+            due.retain(|name| {
+                if to.is_revised && steps >= most {
+                    return false;
+                }
+                let copied = self.step(name, from, to).ok().flatten();
+                steps += 1 + copied.filter(|_| to.is_revised).unwrap_or(0) / BYTES_PER_STEP;
+                copied.is_some()
+            });
+        }
+    }
+
+    fn names(&self, is_wanted: impl Fn(&Queue) -> bool) -> Vec<Arc<str>> {
+        self.queues.iter().filter(|(_, queue)| is_wanted(queue)).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Handles one due timer or expiry. If there was one, returns how many bytes that has copied.
+    fn step(&mut self, name: &str, from: u64, to: Moment) -> Result<Option<u64>, Failure> {
+        let (queue, mut copied) = (self.get(name)?, 0);
+        if let Some(sequence) = queue.backlog.due(from, to.clock)
+            && let Some(message) = queue.backlog.get(sequence)
+        {
+            let timer = message.delivery.timer.and_then(|timer| timer.advance(to.clock));
+            if timer.is_none() && self.dead_letter_queue(queue, &message).is_some() {
+                copied = message.payload.len();
+            }
+            self.set_timer(name, sequence, message, timer, to)?;
+        } else if let Some((sequence, _)) = queue.retention_end(to).filter(|(_, end)| *end <= to.clock) {
+            self.edit(name, |queue| queue.backlog.remove(sequence))?;
+        } else if queue.deduplication.next_expiry().is_some_and(|at| at <= to.clock) {
+            self.edit(name, |queue| queue.deduplication.forget_oldest())?;
+        } else {
+            return Ok(None);
+        }
+        Ok(Some(copied))
+    }
+}
+
+impl Queue {
+    fn tick_interval_ms(&self, at: Moment) -> Option<u64> {
+        let starting = match self.backlog.starting() as u64 {
+            0 => None,
+            1..=MAX_STEPS => Some(SHORT_MS),
+            _ => Some(AT_ONCE_MS),
+        };
+        // A change of leader loses the time since the last tick, so keep that small beside what is left.
+        let running = self.backlog.next_deadline().map(|deadline| match deadline.saturating_sub(at.clock) {
+            0 => AT_ONCE_MS,
+            left => left.clamp(SHORT_MS, Ticker::EVERY_MS.max(left / 10)),
+        });
+        let expiry = self.next_expiry(at).map(|expiry| match expiry.saturating_sub(at.clock) {
+            0 => AT_ONCE_MS,
+            left => left.max(Ticker::EVERY_MS),
+        });
+        // A long tick would postpone the expiry of a new id.
+        let new_id = self.deduplication.seen_at(at.clock).next().map(|_| Ticker::EVERY_MS);
+        [starting, running, expiry, new_id].into_iter().flatten().min()
+    }
+
+    /// Returns the clock at which a message or a deduplication id expires next.
+    fn next_expiry(&self, at: Moment) -> Option<u64> {
+        self.retention_end(at).map(|(_, end)| end).into_iter().chain(self.deduplication.next_expiry()).min()
+    }
+
+    /// Returns the oldest ready message, and the clock at which its retention period has certainly ended.
+    fn retention_end(&self, at: Moment) -> Option<(u64, u64)> {
+        let (sequence, payload) = self.backlog.first_ready()?;
+        let end = certainly_after(payload.load::<Enqueued>().enqueued, self.settings().retention_seconds());
+        Some((*sequence, end.saturating_add(if at.is_revised { LONG_MS } else { 0 })))
+    }
+}
