@@ -167,7 +167,7 @@ withCluster(one, "one node", () => {
   test("dead letters are shown, redriven and purged", async () => {
     /** @type {(action: object) => object} */
     const jobs = (action) => ({ queue: { queue: "jobs", ...action } });
-    const send = jobs({ send: { content: { body: base64("x") } } });
+    const send = jobs({ send: { content: { body: base64(SCRIPT) } } });
     const create = jobs({ create: { settings: { dead_letter_queue: "failed", max_receives: 1 } } });
     await one.execute({ queue: { queue: "failed", create: {} } }, create, send, send);
     await visit(one, "queues");
@@ -175,6 +175,13 @@ withCluster(one, "one node", () => {
       await one.execute(jobs({ receive: { limit: 10, visibility_seconds: 0 } }));
       assert.equal(await page.getByText("2in failed").count(), 1);
     });
+    await page.getByRole("link", { name: "jobs", exact: true }).click();
+    const deadLetters = page.getByRole("region", { name: "Dead letters in failed" });
+    await deadLetters.locator("summary").first().click();
+    await sees(page, "From jobs");
+    assert.deepEqual(await deadLetters.locator("pre").allTextContents(), [SCRIPT, SCRIPT]);
+    assert.equal(await page.locator("main script, main img").count(), 0);
+    await page.goBack();
     await button(page, "Redrive…").click();
     await button(dialog, "Redrive").click();
     await seesColumn(page, 2, ["0", "2"]);
@@ -193,6 +200,12 @@ withCluster(one, "one node", () => {
     await visit(one, "streams");
     await seesColumn(page, 1, [SCRIPT]);
     await seesColumn(page, 5, [String.raw`\xffLag 21 pending, 1 consumer`]);
+    await page.locator("tbody a").click();
+    await sees(page, /1 pending, idle for \d+ s/);
+    await eventually(async () => assert.equal(await page.getByText("a = b").count(), 3));
+    await one.execute(append);
+    await sees(page, "4 in total");
+    assert.equal(await page.locator("h1").textContent(), SCRIPT);
   });
 
   test("the charts show requests", async () => {
@@ -266,8 +279,7 @@ withCluster(three, "three nodes with authentication", () => {
     await sees(page, "No access");
     await visit(three, "key?key=motd");
     await editorHolds("old");
-    await button(page, "Save").click();
-    await sees(page, "Permission denied");
+    await sees(page, "Your roles do not let you change this key.");
   });
 
   test("an edit survives the end of a session", async () => {

@@ -10,8 +10,10 @@ import { keysPage } from "./pages/keys.js";
 import { leasesPage } from "./pages/leases.js";
 import { locksPage } from "./pages/locks.js";
 import { overviewPage } from "./pages/overview.js";
+import { queuePage } from "./pages/queue.js";
 import { queuesPage } from "./pages/queues.js";
 import { servicesPage } from "./pages/services.js";
+import { streamPage } from "./pages/stream.js";
 import { streamsPage } from "./pages/streams.js";
 import { setUpTheme } from "./theme.js";
 import { View } from "./view.js";
@@ -26,7 +28,9 @@ const PAGES = [
   { path: "locks", label: "Locks and elections", open: locksPage },
   { path: "services", label: "Services", open: servicesPage },
   { path: "queues", label: "Queues", open: queuesPage },
+  { path: "queue", section: "queues", open: queuePage },
   { path: "streams", label: "Streams", open: streamsPage },
+  { path: "stream", section: "streams", open: streamPage },
 ];
 
 /** @type {View | null} */

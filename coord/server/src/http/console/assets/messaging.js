@@ -1,6 +1,7 @@
 // Runs operations on queues and streams.
 
 import { call } from "./api.js";
+import { rounded } from "./format.js";
 
 /** The most items that one operation lists or moves. */
 export const BATCH = 1000;
@@ -36,5 +37,23 @@ export async function listAll(target) {
     // A short batch is not the end, because responses are also limited in bytes.
     if (!batch.length) return all;
     all.push(...batch);
+  }
+}
+
+/** Turns counters into rates, from one load of a page to the next. */
+export class Rates {
+  /** @type {Map<string, { value: number, at: number }>} */
+  #last = new Map();
+
+  /**
+   * @param {string} name
+   * @param {number | string | undefined} counter
+   * @returns {string}
+   */
+  of(name, counter) {
+    const [before, now] = [this.#last.get(name), { value: Number(counter ?? 0), at: performance.now() }];
+    this.#last.set(name, now);
+    if (!before || now.value < before.value || now.at === before.at) return "–";
+    return `${rounded((1000 * (now.value - before.value)) / (now.at - before.at))}/s`;
   }
 }

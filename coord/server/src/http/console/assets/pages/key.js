@@ -1,5 +1,6 @@
 // Shows, edits, creates and deletes one key. Every change is a compare-and-swap.
 
+import { mayWrite, refreshAccess } from "../access.js";
 import { fromEscaped, preview, toEscaped, toPlainText } from "../bytes.js";
 import { confirmed } from "../dialog.js";
 import { h, update } from "../dom.js";
@@ -83,7 +84,7 @@ class KeyPage {
     );
     this.form.hidden = true;
     this.load = view.loader(
-      () => get(key),
+      async () => (await Promise.all([get(key), refreshAccess()]))[0],
       (entry) => this.received(entry),
     );
     this.loadHistory = view.loader(
@@ -129,6 +130,7 @@ class KeyPage {
       current ? facts(current) : notice("info", "This key does not exist. Saving creates it."),
     );
     update(this.conflict, outdated && conflict(current));
+    if (!mayWrite(this.key)) return update(this.actions, muted("Your roles do not let you change this key."));
     update(
       this.actions,
       button("Save", () => view.act(() => this.save(this.draft.base)), { class: "primary" }),
@@ -190,7 +192,7 @@ class KeyPage {
       count(entry.modified),
       h("code", {}, preview(entry.value)),
       size(entry.value.length),
-      index ? button("Copy to editor", () => this.copy(entry)) : muted("Current"),
+      index ? mayWrite(this.key) && button("Copy to editor", () => this.copy(entry)) : muted("Current"),
     ]);
     const older = () => {
       this.depth += HISTORY_STEP;

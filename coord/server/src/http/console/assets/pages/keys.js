@@ -1,6 +1,6 @@
 // Browses keys by prefix. Pages start at a key, not at an offset, and values are not loaded.
 
-import { readable } from "../access.js";
+import { mayWriteSome, readable } from "../access.js";
 import { explain } from "../api.js";
 import { fromEscaped, toEscaped } from "../bytes.js";
 import { h, update } from "../dom.js";
@@ -25,12 +25,15 @@ export function keysPage(view) {
   let from = view.parameter("from");
   const limit = h("select", {}, ...PAGE_SIZES.map((it) => h("option", {}, String(it))));
   const [children, list] = [h("nav", { class: "row", "aria-label": "Prefixes" }), placeholder()];
-  view.show("Keys", breadcrumbs(prefix), toolbar(prefix, limit), children, list);
+  const create = row();
+  view.show("Keys", breadcrumbs(prefix), toolbar(prefix, limit, create), children, list);
 
   /** @type {Span[] | null} */
   let known = null;
   const refreshSpans = async () => {
     known = await readable(prefix);
+    const link = h("a", { class: "button primary", href: address("key", { prefix }) }, "New key");
+    update(create, mayWriteSome(prefix) && link);
     return known;
   };
   const currentSpans = async () => known ?? (await refreshSpans());
@@ -130,9 +133,10 @@ export function breadcrumbs(path) {
 /**
  * @param {Bytes} prefix
  * @param {HTMLSelectElement} limit
+ * @param {HTMLElement} actions
  * @returns {HTMLElement}
  */
-function toolbar(prefix, limit) {
+function toolbar(prefix, limit, actions) {
   const input = h("input", {
     class: "code",
     "aria-label": "Prefix",
@@ -147,7 +151,7 @@ function toolbar(prefix, limit) {
     input,
     h("button", {}, "Browse"),
     row(h("label", { class: "row" }, muted("Page size"), limit)),
-    h("a", { class: "button primary", href: address("key", { prefix }) }, "New key"),
+    actions,
   );
   form.onsubmit = (event) => {
     event.preventDefault();

@@ -9,7 +9,7 @@ import { placeholder } from "../view.js";
 import { button, empty, keyLink, muted, Paging, row } from "../widgets.js";
 
 /** @import { View } from "../view.js" */
-/** @typedef {{ id: string, granted: number, remaining: number, keyCount: number, keys: string[] }} Lease */
+/** @typedef {{ id: string, granted: number, remaining: number, keyCount: number, keys: string[], mayRevoke: boolean }} Lease */
 
 /** @param {View} view */
 export function leasesPage(view) {
@@ -38,7 +38,7 @@ export function leasesPage(view) {
         h("progress", { value: lease.remaining, max: lease.granted, "aria-label": "Time left" }),
         `${duration(lease.remaining)} of ${duration(lease.granted)}`,
       ),
-      button("Revoke…", () => view.act(() => revoke(lease)), { class: "danger" }),
+      lease.mayRevoke && button("Revoke…", () => view.act(() => revoke(lease)), { class: "danger" }),
     ]);
     update(list, paging.page(["Lease", "Keys", "Time left", ">Action"], rows, skipped, total));
   });

@@ -5,12 +5,15 @@ import { h, update } from "../dom.js";
 import { count, plural, size } from "../format.js";
 import { listAll } from "../messaging.js";
 import { placeholder } from "../view.js";
-import { badge, code, empty, muted, Paging, row } from "../widgets.js";
+import { address, badge, code, empty, muted, Paging, row } from "../widgets.js";
 
 /** @import { View } from "../view.js" */
 /** @typedef {{ ms?: string, sequence?: string }} EntryId */
 /** @typedef {{ name?: string, consumers?: string, pending?: string, lag?: string }} Group */
 /** @typedef {{ name?: string, length?: string, bytes?: string, last_id?: EntryId, groups?: Group[] }} Stream */
+
+/** @type {(id: EntryId | undefined) => string} */
+export const entryId = (id) => `${id?.ms ?? 0}-${id?.sequence ?? 0}`;
 
 /** @param {View} view */
 export function streamsPage(view) {
@@ -30,10 +33,10 @@ export function streamsPage(view) {
       ["Stream", ">Entries", ">Size", "Last ID", "Consumer groups"],
       streams,
       (stream) => [
-        h("strong", {}, code(fromBase64(stream.name))),
+        h("a", { href: address("stream", { name: fromBase64(stream.name) }) }, code(fromBase64(stream.name))),
         count(stream.length),
         size(stream.bytes),
-        h("code", {}, `${stream.last_id?.ms ?? 0}-${stream.last_id?.sequence ?? 0}`),
+        h("code", {}, entryId(stream.last_id)),
         stream.groups ? h("div", { class: "lines" }, ...stream.groups.map(group)) : muted("None"),
       ],
     );
