@@ -4,18 +4,21 @@ Usage: python3 coord/tests/compat/rolling_upgrade.py OLD_BINARY NEW_BINARY
 
 In both mixed clusters an old and a new node each take the lead, send a snapshot to a follower of the other
 version, and are then killed. After every step, each node must hold every acknowledged write
-at the revision it was acknowledged with.
+at the revision it was acknowledged with, and all nodes must have the same hash of their whole state, which includes
+busy queues and a stream.
 """
 
 import base64
+import contextlib
 import signal
 import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
-from harness import TIMEOUT_SECONDS, Quorate, ask, running, wait_until
+from harness import TIMEOUT_SECONDS, Quorate, ask, expect, running, wait_until
 
 NODES = range(3)
 SNAPSHOT_ENTRIES = 100
@@ -23,6 +26,19 @@ SNAPSHOT_ENTRIES = 100
 
 def encode(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
+
+
+def execute(port: int, *operations: dict[str, Any]) -> list[dict[str, Any]]:
+    """Returns the outcomes of independent queue and stream operations, or none if the request has failed."""
+    return (ask(port, "/v3/messaging/execute", operations=operations, independent=True) or {}).get("outcomes", [])
+
+
+def on_queue(name: str, **action: object) -> dict[str, Any]:
+    return {"queue": {"queue": name, **action}}
+
+
+def on_stream(**action: object) -> dict[str, Any]:
+    return {"stream": {"stream": encode("events"), **action}}
 
 
 class MixedCluster(Quorate):
@@ -33,6 +49,8 @@ class MixedCluster(Quorate):
         self.binaries = [self.program for _ in NODES]
         # Key, value and revision of the writes that each node acknowledged.
         self.acknowledged: list[list[tuple[str, str, str]]] = [[] for _ in NODES]
+        # A node's writer holds its lock during each step.
+        self.steps = [threading.Lock() for _ in NODES]
 
     def command(self, node: int) -> list[str | Path]:
         snapshots = [f"--snapshot-entries={SNAPSHOT_ENTRIES}", "--snapshot-keep=10"]
@@ -43,8 +61,50 @@ class MixedCluster(Quorate):
         while not stop.wait(0.02):
             count += 1
             key, value = encode(f"load/{node}/{count}"), encode(f"value {node} {count}")
-            if reply := ask(self.ports[node], "/v3/kv/put", key=key, value=value):
-                self.acknowledged[node].append((key, value, reply["header"]["revision"]))
+            with self.steps[node]:
+                if reply := ask(self.ports[node], "/v3/kv/put", key=key, value=value):
+                    self.acknowledged[node].append((key, value, reply["header"]["revision"]))
+                if count % 2:
+                    self.use_messaging(node, count // 2)
+
+    def create_messaging(self) -> None:
+        operations = [on_stream(create_group={"group": encode("g"), "create_stream": True})]
+        for kind in ("", ".fifo"):
+            settings = {"dead_letter_queue": f"dead{kind}", "max_receives": 2, "visibility_seconds": 1}
+            operations += [on_queue(f"dead{kind}", create={}), on_queue(f"jobs{kind}", create={"settings": settings})]
+        wait_until("the queues are created", lambda: execute(self.ports[0], *operations))
+
+    def use_messaging(self, node: int, count: int) -> None:
+        """Of every three messages received, one is deleted, one is released and one times out."""
+        port, body = self.ports[node], encode(f"{node} {count}")
+        for name, order in (("jobs", {}), ("jobs.fifo", {"group": str(count % 20), "deduplication_id": body})):
+            send = on_queue(name, send={"content": {"body": body, **order}})
+            for outcome in execute(port, send, on_queue(name, receive={"limit": 3}))[1:]:
+                messages = outcome.get("queue", {}).get("messages", [])
+                endings = zip(messages, ("acknowledge", "change_visibility"), strict=False)
+                execute(port, *(on_queue(name, **{end: {"receipt": it["receipt"]}}) for it, end in endings))
+        append = on_stream(append={"fields": [{"name": body, "value": body}], "trim": {"max_length": 100}})
+        execute(port, append, on_stream(read_group={"group": encode("g"), "consumer": encode(str(node))}))
+
+    def check_hashes(self, step: str) -> None:
+        def agree() -> bool:
+            hashes = {(ask(port, "/v3/maintenance/hash") or {}).get("hash") for port in self.ports}
+            return len(hashes) == 1 and None not in hashes
+
+        with contextlib.ExitStack() as paused:
+            for lock in self.steps:
+                paused.enter_context(lock)
+            wait_until(f"{step.strip()}: the nodes have the same state", agree)
+
+    def accepts_stream_limit(self) -> bool:
+        """A limit needs cluster version 4."""
+        return any("stream" in outcome for outcome in execute(self.ports[0], on_stream(set_max_bytes=1 << 20)))
+
+    def check_messaging_was_used(self) -> None:
+        describe = [on_queue(name, describe={}) for name in ("dead", "dead.fifo")]
+        *dead, events = execute(self.ports[0], *describe, on_stream(length={}))
+        expect("there are dead letters", ["ready" in it["queue"]["queues"][0] for it in dead], [True, True])
+        expect("the stream's length", events["stream"]["count"], "100")
 
     def wait_for_writes(self, node: int, count: int) -> None:
         goal = len(self.acknowledged[node]) + count
@@ -104,6 +164,7 @@ class MixedCluster(Quorate):
         for node in NODES:
             self.wait_for_writes(node, 20)
         self.check_writes(step)
+        self.check_hashes(step)
 
 
 class ManualCluster(MixedCluster):
@@ -124,6 +185,7 @@ class ManualCluster(MixedCluster):
 
 
 def upgrade(cluster: MixedCluster, binary: str) -> None:
+    cluster.create_messaging()
     cluster.check("before the upgrade")
     for node, how in zip(NODES, (signal.SIGTERM, signal.SIGKILL, signal.SIGTERM), strict=True):
         cluster.binaries[node] = binary
@@ -138,6 +200,10 @@ def upgrade(cluster: MixedCluster, binary: str) -> None:
             cluster.check(f"  {version} leader, follower killed")
             cluster.restart(leader, signal.SIGKILL)
             cluster.check(f"  {version} leader killed")
+        expect("a mixed cluster accepts a new command", cluster.accepts_stream_limit(), False)
+    cluster.check_messaging_was_used()
+    wait_until("the cluster accepts a new command", cluster.accepts_stream_limit)
+    cluster.check("the cluster version has risen")
 
 
 def main(old: str, new: str) -> None:
