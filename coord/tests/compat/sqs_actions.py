@@ -153,12 +153,15 @@ def batches(sqs: Any) -> None:
     release = [entry | {"VisibilityTimeout": 0} for entry in (wrong, *first)]
     expect("a batch release", outcome(queue.change_message_visibility_batch(Entries=release)), (ids, failed))
     old = {"ReceiptHandle": first[0]["ReceiptHandle"], "VisibilityTimeout": 5}
-    expect("a released message", error_of(queue.change_message_visibility, **old), "MessageNotInflight")
+    queue.change_message_visibility(**old)
+    expect("a late extension hides the message", queue.counts(), [7, 1, 0])
+    queue.change_message_visibility(**old | {"VisibilityTimeout": 0})
     second = [{"Id": it["Body"], "ReceiptHandle": it["ReceiptHandle"]} for it in queue.receive()]
     expect("an old receipt", error_of(queue.change_message_visibility, **old), "InvalidParameterValue")
     queue.delete_message(ReceiptHandle=old["ReceiptHandle"])
-    expect("an old receipt deletes nothing", queue.counts(), [0, 8, 0])
-    expect("a batch delete", outcome(queue.delete_message_batch(Entries=[wrong, *second])), (ids, failed))
+    expect("an old receipt deletes the message", queue.counts(), [0, 7, 0])
+    returned = ids[1:] + ids[:1]
+    expect("a batch delete", outcome(queue.delete_message_batch(Entries=[wrong, *second])), (returned, failed))
     expect("the counts after it", queue.counts(), [0, 0, 0])
 
 
