@@ -30,7 +30,13 @@ const PAGE_ROWS = 20;
 export function queuePage(view) {
   const name = view.query.get("name") ?? "";
   const [summary, messages, deadLetters] = [placeholder(), h("div"), h("div")];
-  view.show(visible(name), "A queue. Looking at its messages does not receive them.", summary, messages, deadLetters);
+  view.show(
+    visible(name),
+    "A queue. Looking at its messages does not receive them.",
+    summary,
+    messages,
+    deadLetters,
+  );
   const rates = new Rates();
   /** @type {Set<string>} The queues whose messages are shown. */
   const shown = new Set();
@@ -57,7 +63,12 @@ export function queuePage(view) {
       shown.clear();
       return load();
     };
-    update(summary, statistics(queue, rates), settings(queue, sources), actions(view, queue, sources, reload));
+    update(
+      summary,
+      statistics(queue, rates),
+      settings(queue, sources),
+      actions(view, queue, sources, reload),
+    );
     const target = queue.settings?.dead_letter_queue;
     showOnce("Messages", name, messages);
     showOnce(`Dead letters in ${target}`, target, deadLetters);
@@ -101,7 +112,13 @@ function settings({ name, bytes, settings = {} }, sources) {
     ["Dead letters go to", dead_letter_queue ? row(queueLink(dead_letter_queue), after) : muted("No queue")],
     ["Dead letters come from", sources.length > 0 && row(...sources.map((source) => queueLink(source.name)))],
   ];
-  return card("Settings", table(["Setting", "Value"], rows.filter(([, value]) => value)));
+  return card(
+    "Settings",
+    table(
+      ["Setting", "Value"],
+      rows.filter(([, value]) => value),
+    ),
+  );
 }
 
 /**
@@ -112,14 +129,22 @@ function settings({ name, bytes, settings = {} }, sources) {
  * @param {HTMLElement} into
  */
 function showMessages(view, title, queue, into) {
-  if (!mayReceive(queue)) return update(into, card(title, empty("No access", "Your roles do not let you receive these.")));
+  if (!mayReceive(queue))
+    return update(into, card(title, empty("No access", "Your roles do not let you receive these.")));
   /** @type {(after: string) => Promise<{ messages?: Message[], more?: boolean }>} */
   const fetchPage = (after) => execute("queue", { queue, peek: { after, limit: PAGE_ROWS } });
   const load = view.loader(fetchPage, ({ messages = [], more }) => {
     const columns = ["Body", "State", ">Receives", ">Age"];
     const list = messages.length ? table(columns, messages.map(cells)) : empty("No messages");
     const next = more && button("Next", () => load(messages[messages.length - 1].sequence));
-    const footer = h("nav", { class: "pager" }, row(button("Reload", () => load("0")), next));
+    const footer = h(
+      "nav",
+      { class: "pager" },
+      row(
+        button("Reload", () => load("0")),
+        next,
+      ),
+    );
     update(into, card(title, list, footer));
   });
   load("0");
@@ -131,8 +156,15 @@ function showMessages(view, title, queue, into) {
  */
 function cells({ id, content = {}, receive_count = 0, sent_ms, source, hidden }) {
   const body = fromBase64(content.body);
-  const attributes = (content.attributes ?? []).map((it) => `${visible(it.name)}: ${preview(fromBase64(it.value))}`);
-  const facts = [`Id ${id}`, content.group && `Group ${content.group}`, source && `From ${source}`, ...attributes];
+  const attributes = (content.attributes ?? []).map(
+    (it) => `${visible(it.name)}: ${preview(fromBase64(it.value))}`,
+  );
+  const facts = [
+    `Id ${id}`,
+    content.group && `Group ${content.group}`,
+    source && `From ${source}`,
+    ...attributes,
+  ];
   const details = h(
     "details",
     {},

@@ -38,7 +38,9 @@ export function streamPage(view) {
     const { streams } = await execute("stream", { stream, describe: {} });
     const groups = (streams[0].groups ?? []).slice(0, MAX_SHOWN);
     /** @type {Members[]} */
-    const members = await Promise.all(groups.map((it) => execute("stream", { stream, describe_group: it.name ?? "" })));
+    const members = await Promise.all(
+      groups.map((it) => execute("stream", { stream, describe_group: it.name ?? "" })),
+    );
     return { info: streams[0], members };
   };
   const load = view.loader(fetchStream, ({ info, members }) => {
@@ -49,17 +51,23 @@ export function streamPage(view) {
       count(group.pending),
       consumers(group, members[at] ?? {}),
     ]);
-    const groups = rows.length ? table(["Group", ">Read", ">Lag", ">Pending", "Consumers"], rows) : empty("No groups");
+    const groups = rows.length
+      ? table(["Group", ">Read", ">Lag", ">Pending", "Consumers"], rows)
+      : empty("No groups");
     update(summary, statistics(info, rates), card("Consumer groups", groups));
   });
   view.poll(2000, load);
 
   /** @type {(last?: EntryId) => Promise<{ entries?: Entry[], more?: boolean, id?: EntryId }>} */
-  const fetchEntries = (last) => execute("stream", { stream, range: { last, limit: PAGE_ROWS + 1, reverse: true } });
+  const fetchEntries = (last) =>
+    execute("stream", { stream, range: { last, limit: PAGE_ROWS + 1, reverse: true } });
   const loadEntries = view.loader(fetchEntries, ({ entries: found = [], more, id }) => {
     const rows = found.slice(0, PAGE_ROWS).map((entry) => [h("code", {}, entryId(entry.id)), fields(entry)]);
     const next = found[PAGE_ROWS]?.id ?? (more && id);
-    const footer = row(button("Newest", () => loadEntries()), next && button("Older", () => loadEntries(next)));
+    const footer = row(
+      button("Newest", () => loadEntries()),
+      next && button("Older", () => loadEntries(next)),
+    );
     const list = rows.length ? table(["ID", "Fields"], rows) : empty("No entries");
     update(entries, card("Entries", list, h("nav", { class: "pager" }, footer)));
   });
@@ -72,7 +80,9 @@ export function streamPage(view) {
  * @returns {HTMLElement}
  */
 function statistics({ length, bytes, max_bytes, entries_added, expires_ms, idempotency }, rates) {
-  const expiry = expires_ms ? `Expires in ${duration((Number(expires_ms) - Date.now()) / 1000)}` : "Does not expire";
+  const expiry = expires_ms
+    ? `Expires in ${duration((Number(expires_ms) - Date.now()) / 1000)}`
+    : "Does not expire";
   const { seconds = 0, keys } = idempotency?.settings ?? {};
   return h(
     "div",
@@ -102,10 +112,20 @@ function consumers(group, { consumers = [], now_ms }) {
  * @returns {HTMLElement}
  */
 function fields({ fields = [] }) {
-  const texts = fields.slice(0, MAX_SHOWN).map((it) => [it.name, it.value].map(fromBase64).map(preview).join(" = "));
-  return listed(texts.map((text) => h("code", {}, text)), fields.length);
+  const texts = fields
+    .slice(0, MAX_SHOWN)
+    .map((it) => [it.name, it.value].map(fromBase64).map(preview).join(" = "));
+  return listed(
+    texts.map((text) => h("code", {}, text)),
+    fields.length,
+  );
 }
 
 /** @type {(lines: HTMLElement[], total: number) => HTMLElement} */
 const listed = (lines, total) =>
-  h("div", { class: "lines" }, ...lines, total > lines.length && muted(`and ${count(total - lines.length)} more`));
+  h(
+    "div",
+    { class: "lines" },
+    ...lines,
+    total > lines.length && muted(`and ${count(total - lines.length)} more`),
+  );
