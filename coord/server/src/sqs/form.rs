@@ -14,6 +14,9 @@ use super::{
 /// The name of a valid parameter has 7 parts at most.
 const MAX_DEPTH: usize = 8;
 
+/// How many bytes of JSON a byte of a value can become.
+pub(super) const EXPANSION: usize = 2;
+
 const NUMBERS: [&str; 6] = [
     "DelaySeconds",
     "MaxNumberOfMessages",
@@ -33,6 +36,10 @@ type Fields = Map<String, Value>;
 
 /// Returns the action's name and the JSON. `path` is the request's, which older clients set to the queue's URL.
 pub(super) fn parse(form: &[u8], path: &str) -> Result<(String, Vec<u8>)> {
+    // JSON would spell each with six bytes.
+    if form.iter().any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace()) {
+        return Err(malformed("a control character is not percent-encoded"));
+    }
     let mut fields = Fields::new();
     for (count, pair) in form.split(|byte| *byte == b'&').filter(|pair| !pair.is_empty()).enumerate() {
         if count == MAX_VALUES {
@@ -82,10 +89,12 @@ fn insert(mut fields: &mut Fields, name: &str, value: String) -> Result<()> {
 fn convert(fields: Fields) -> Result<Fields> {
     let mut json = Fields::new();
     for (name, value) in fields {
-        if let Some((_, key)) = MAPS.iter().find(|(map, _)| *map == name) {
+        // Some SDKs use the plural.
+        let singular = name.trim_end_matches('s');
+        if let Some((map, key)) = MAPS.iter().find(|(map, _)| *map == singular) {
             let pairs = members(value).into_iter().map(|member| pair(&name, key, member));
-            json.insert(format!("{name}s"), pairs.collect::<Result<Fields>>()?.into());
-        } else if let Some(list) = LISTS.iter().find(|list| **list == name.trim_end_matches('s')) {
+            json.insert(format!("{map}s"), pairs.collect::<Result<Fields>>()?.into());
+        } else if let Some(list) = LISTS.iter().find(|list| **list == singular) {
             json.insert(format!("{list}s"), members(value).into());
         } else if name.ends_with("BatchRequestEntry") {
             let entries = members(value).into_iter().map(|entry| convert(object(entry)).map(Value::Object));
@@ -146,6 +155,23 @@ mod tests {
             "Entries": [{"DelaySeconds": 5, "MessageAttributes": {"n": {"DataType": "t"}}}],
         });
         assert_eq!((&*action, serde_json::from_slice::<Value>(&body).unwrap()), ("A", expected));
+    }
+
+    #[test]
+    fn a_map_may_have_a_plural_name() {
+        let (_, body) = parse(b"Action=A&Tags.1.Key=k&Tags.1.Value=v", "/").unwrap();
+        assert_eq!(serde_json::from_slice::<Value>(&body).unwrap()["Tags"], json!({"k": "v"}));
+    }
+
+    #[test]
+    fn no_byte_grows_beyond_what_is_budgeted() {
+        for byte in 0..=u8::MAX {
+            for spelling in [vec![byte], format!("%{byte:02x}").into()] {
+                let form = [b"Action=A&X=", &*spelling.repeat(100)].concat();
+                let json = parse(&form, "/").map_or(0, |(_, json)| json.len());
+                assert!(json <= EXPANSION * form.len(), "{spelling:?}");
+            }
+        }
     }
 
     #[test]

@@ -123,7 +123,9 @@ impl Handler {
         if is_foreign && !self.context.has_auth().await {
             return Err(Code::AccessDenied.with(crate::FOREIGN_HOST));
         }
-        let _running = self.running_bytes.try_acquire_many(body.len() as u32).map_err(|_full| too_many())?;
+        // A form is kept beside its JSON.
+        let bytes = body.len() * if head.headers.contains_key(TARGET) { 1 } else { 1 + form::EXPANSION };
+        let _running = self.running_bytes.try_acquire_many(bytes as u32).map_err(|_full| too_many())?;
         let (action, json, format) = if let Some(target) = head.headers.get(TARGET) {
             (json_action(&head, target)?, body.clone(), Format::Json)
         } else {
