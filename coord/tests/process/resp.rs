@@ -334,6 +334,19 @@ async fn an_entry_costs_one_read_however_many_workers_wait_for_it() {
 }
 
 #[tokio::test]
+async fn pipelined_deletes_do_not_share_a_limit_on_their_work() {
+    let cluster = start("").await;
+    let mut client = Client::new(&cluster.nodes[0]);
+    client.send(String::from_iter((0..1000).map(|n| format!("XGROUP CREATE s g{n} 0 MKSTREAM\r\n"))));
+    assert!((0..1000).all(|_| client.reply() == "+OK"));
+    // Each id is looked up in every group, so a command takes a fifth of the limit.
+    client.send(format!("XDELEX s DELREF IDS 100{}\r\n", " 1".repeat(100)).repeat(6));
+    for _ in 0..6 {
+        assert_eq!(client.reply(), format!("[{}]", [":-1"; 100].join(" ")));
+    }
+}
+
+#[tokio::test]
 async fn a_stream_expires_also_after_a_restart() {
     let mut cluster = start("").await;
     let mut client = Client::new(&cluster.nodes[0]);

@@ -5,8 +5,9 @@ use std::{io, time::Duration};
 use quorate_coord_api::pb::{
     command::Author,
     messaging::{
-        ExecuteRequest, Failure, Operation, Outcome, Read, ReadRange, StreamOperation, StreamResult, failure,
-        operation::Target, outcome::Result as Done, stream_operation::Action,
+        ExecuteRequest, Failure, Operation, Outcome, Read, ReadRange, StreamOperation, StreamResult,
+        discard_entries::References, failure, operation::Target, outcome::Result as Done,
+        stream_operation::Action,
     },
 };
 use quorate_coord_machine::{AuthError, EntryCursor, Machine};
@@ -212,12 +213,14 @@ pub(super) const fn may_stop_early(operation: &StreamOperation) -> bool {
 }
 
 /// Returns whether an operation can use up the response budget, which the operations of a request share.
-pub(super) const fn may_be_large(operation: &StreamOperation) -> bool {
-    use Action::{Batch, Claim, ClaimIdle, DescribeGroup, Inspect, Scan};
-    matches!(
-        operation.action,
-        Some(Batch(_) | Claim(_) | ClaimIdle(_) | DescribeGroup(_) | Inspect(_) | Scan(_))
-    )
+pub(super) fn may_be_large(operation: &StreamOperation) -> bool {
+    use Action::{Batch, Claim, ClaimIdle, DescribeGroup, Discard, Inspect, Scan};
+    match &operation.action {
+        Some(Batch(_) | Claim(_) | ClaimIdle(_) | DescribeGroup(_) | Inspect(_) | Scan(_)) => true,
+        // It looks each id up in every group.
+        Some(Discard(discard)) => discard.references() != References::Keep,
+        _ => false,
+    }
 }
 
 /// Makes an operation continue after `result`. Returns `false` if it has done enough.
