@@ -4,7 +4,7 @@ use quorate_coord::{
     machine::KvError,
     pb::messaging::{
         Acknowledge, Empty, ExecuteRequest, Peek, QueueChange, QueueMessage, QueueSettings, Receive, Redrive,
-        failure::Code, queue_operation::Action,
+        failure::Code, outcome::Result as Done, queue_operation::Action,
     },
 };
 use quorate_core::StateMachine as _;
@@ -93,6 +93,21 @@ fn a_late_extension_succeeds_unless_another_consumer_has_the_message() {
 }
 
 #[test]
+fn a_late_extension_fails_if_another_consumer_has_the_fifo_group() {
+    for (is_taken, expected) in [(false, Ok(())), (true, Err(Code::NotInFlight))] {
+        let mut replica = holding(4, "q.fifo", &["a1", "a2"]);
+        let late = replica.receive("q.fifo", 2, 1);
+        replica.tick(3, 1000);
+        if is_taken {
+            assert_eq!(bodies(&replica.receive("q.fifo", 1, 30)), "a1");
+        } else {
+            replica.run("q.fifo", hide(&late[0], 30)).unwrap();
+        }
+        assert_eq!(replica.run("q.fifo", hide(&late[1], 30)).map(drop), expected);
+    }
+}
+
+#[test]
 fn a_purge_forgets_deduplication_ids() {
     for (version, expected) in [(4, "a1"), (3, "")] {
         let mut replica = holding(version, "q.fifo", &["a1"]);
@@ -176,6 +191,17 @@ fn a_peek_shows_all_messages_in_order_and_changes_nothing() {
     let rest = replica.run("q", Action::Peek(Peek { after: page.messages[1].sequence, limit: 0 })).unwrap();
     assert_eq!((&*bodies(&rest.messages), rest.more), ("fresh", false));
     assert!(before == replica.machine);
+}
+
+#[test]
+fn the_peeks_of_one_request_return_a_bounded_number_of_messages() {
+    let mut replica = holding(4, "q", &["x"; 100]);
+    let peeks = vec![on("q", Action::Peek(Peek { after: 0, limit: 100 })); 400];
+    let found = replica.execute(request(peeks)).unwrap().outcomes.into_iter().map(|it| match it.result {
+        Some(Done::Queue(page)) => page.messages.len(),
+        other => panic!("{other:?}"),
+    });
+    assert!((100..=16_384).contains(&found.sum::<usize>()));
 }
 
 #[test]

@@ -441,6 +441,15 @@ fn roles_govern_streams() {
     let batch = Action::Batch(StreamBatch { parts: vec![on("none", Action::Remove(Empty {}))] });
     assert_eq!(streams.run("both", batch), Err(Code::PermissionDenied));
 
+    // A producer is not told to ask for the right to purge.
+    for (request, key) in [
+        (request(vec![on("read", add(append("v")))]), "quorate/append/read"),
+        (queues::request([queues::on("other", queues::send("a"))]), "quorate/send/other"),
+    ] {
+        let refusal = format!("{:?}", streams.replica.execute(request));
+        assert!(refusal.contains(key), "{refusal}");
+    }
+
     let allowed = [queues::send("a"), Queue::Describe(Empty {}), Queue::List(Default::default())];
     let denied = [
         Queue::Purge(Empty {}),

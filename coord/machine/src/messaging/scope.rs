@@ -27,6 +27,18 @@ pub(crate) enum Kind {
     Append,
 }
 
+impl Kind {
+    fn key(self, name: &[u8]) -> Vec<u8> {
+        let prefix: &[u8] = match self {
+            Self::Queue => b"quorate/queues/",
+            Self::Stream => b"quorate/streams/",
+            Self::Send => b"quorate/send/",
+            Self::Append => b"quorate/append/",
+        };
+        [prefix, name].concat()
+    }
+}
+
 /// A point in the log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moment {
@@ -81,13 +93,7 @@ impl<'a> Scope<'a> {
         if !self.auth.is_enabled() {
             return Ok(());
         }
-        let prefix: &[u8] = match kind {
-            Kind::Queue => b"quorate/queues/",
-            Kind::Stream => b"quorate/streams/",
-            Kind::Send => b"quorate/send/",
-            Kind::Append => b"quorate/append/",
-        };
-        let key = [prefix, name].concat();
+        let key = kind.key(name);
         self.auth.may(self.author, access, &key, &[]).map_err(|_| {
             let access = if matches!(access, Access::Read) { "read" } else { "write" };
             let key = key.escape_ascii();
@@ -98,6 +104,20 @@ impl<'a> Scope<'a> {
     /// Returns whether the caller has the permission to produce only. `kind` is [`Kind::Send`] or [`Kind::Append`].
     pub(crate) fn is_producer(&self, kind: Kind, name: &[u8]) -> bool {
         self.at.is_revised && self.authorize(Access::Write, kind, name).is_ok()
+    }
+
+    /// Checks a send or an append, which write access as a `producer` or to the `whole` object allows.
+    pub(crate) fn authorize_producer(&self, producer: Kind, whole: Kind, name: &[u8]) -> Result<(), Failure> {
+        if self.is_producer(producer, name) {
+            return Ok(());
+        }
+        self.authorize(Access::Write, whole, name).map_err(|mut failure| {
+            if self.at.is_revised {
+                let key = producer.key(name);
+                failure.message = format!("{}, or only to {}", failure.message, key.escape_ascii());
+            }
+            failure
+        })
     }
 
     /// Checks that the quota allows `bytes` more. Operations that drain a backlog must not call this.

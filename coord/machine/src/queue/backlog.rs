@@ -254,6 +254,12 @@ impl Backlog {
         Some(Message { payload, delivery })
     }
 
+    /// Returns whether the first message of a FIFO group is in flight, and has been received without this one.
+    pub(super) fn has_lost_group(&self, Message { payload, delivery }: &Message) -> bool {
+        let head = self.groups.as_ref().and_then(|_| self.head(group_of(payload)));
+        head.is_some_and(|(_, head)| head.is_in_flight() && head.receives > delivery.receives)
+    }
+
     /// Returns the position and the delivery state of a group's first message.
     fn head(&self, group: u64) -> Option<(u64, Delivery)> {
         let sequence = of(&self.groups.as_ref()?.members, group).next()?;

@@ -24,6 +24,9 @@ const MAX_REDRIVE: u32 = 1000;
 const DEFAULT_PEEK: u32 = 10;
 const MAX_PEEK: u32 = 100;
 
+/// Roughly the memory of a peeked message besides its payload.
+const PEEKED_BYTES: u64 = 512;
+
 impl Queues {
     pub(super) fn send(
         &mut self,
@@ -60,7 +63,9 @@ impl Queues {
         let bytes = MESSAGE_BYTES + payload.len() + id.as_ref().map_or(0, |id| ID_BYTES + id.len() as u64);
         queue.reserve(bytes)?;
         // A move cannot fail, so a full dead-letter queue stops the sends that would fill it further.
-        self.queues.get(settings.dead_letter_queue()).map_or(Ok(()), |target| target.reserve(0))?;
+        if let Some(Err(full)) = self.queues.get(settings.dead_letter_queue()).map(|it| it.reserve(0)) {
+            return Err(Code::NoSpace.with(format!("the dead-letter queue is full: {}", full.message)));
+        }
         scope.reserve(bytes)?;
         let sequence = self.next_sequence();
         let delivery = Delivery { timer: Timer::set(enqueued, delay), ..Delivery::default() };
@@ -147,7 +152,8 @@ impl Queues {
         let seconds = check::within("visibility timeout", change.seconds, &VISIBILITY_SECONDS)?;
         let (queue, at) = (self.get(name)?, scope.at);
         let (sequence, mut message) = queue.redeem(&change.receipt, false)?;
-        if !message.delivery.is_in_flight() && !at.is_revised {
+        let may_be_late = || at.is_revised && !queue.backlog.has_lost_group(&message);
+        if !message.delivery.is_in_flight() && !may_be_late() {
             return Err(Code::NotInFlight.with("the message's visibility timeout has ended"));
         }
         let mut timer = Timer::set(at.clock, seconds);
@@ -313,7 +319,7 @@ impl Queue {
             && let Some(message) = self.backlog.get(sequence)
             && messages.len() < limit
             && scope.has_allowance()
-            && scope.respond_with(message.payload.len())
+            && scope.respond_with(PEEKED_BYTES + message.payload.len())
         {
             messages.push(QueueMessage {
                 hidden: message.delivery.timer.is_some(),
@@ -326,10 +332,11 @@ impl Queue {
 
     /// Checks that the queue's own limit allows `bytes` more.
     fn reserve(&self, bytes: u64) -> Result<(), Failure> {
+        let (name, needed) = (&self.definition.name, self.bytes() + bytes);
         match self.settings().max_bytes {
-            Some(limit) if self.bytes() + bytes > limit => Err(Code::NoSpace.with(format!(
-                "the queue {} would exceed its limit of {limit} bytes: consume messages, or raise the limit",
-                self.definition.name
+            Some(limit) if needed > limit => Err(Code::NoSpace.with(format!(
+                "the queue {name} would exceed its limit of {limit} bytes: consume messages, or raise the limit \
+                 to at least {needed}"
             ))),
             _ => Ok(()),
         }

@@ -130,11 +130,13 @@ impl Queues {
             _ => &[Access::Write],
         };
         check::name(name)?;
-        // SQS clients look a queue up before they send to it.
-        if !(matches!(action, Action::Send(_) | Action::Describe(_))
-            && scope.is_producer(Kind::Send, name.as_bytes()))
-        {
-            needs.iter().try_for_each(|access| scope.authorize(*access, Kind::Queue, name.as_bytes()))?;
+        match action {
+            Action::Send(_) => scope.authorize_producer(Kind::Send, Kind::Queue, name.as_bytes())?,
+            // SQS clients look a queue up before they send to it.
+            Action::Describe(_) if scope.is_producer(Kind::Send, name.as_bytes()) => {}
+            _ => {
+                needs.iter().try_for_each(|access| scope.authorize(*access, Kind::Queue, name.as_bytes()))?;
+            }
         }
         scope.begin_operation();
         Ok(match action {

@@ -51,9 +51,10 @@ impl Stream {
         let added = creation + cost(&payload) + key.as_ref().map_or(0, Remembered::bytes);
         let growth = added.saturating_sub(cut.bytes);
         if self.max_bytes > 0 && growth > 0 && self.bytes(name) + growth > self.max_bytes {
-            let (name, limit) = (name.escape_ascii(), self.max_bytes);
+            let (needed, name, limit) = (self.bytes(name) + growth, name.escape_ascii(), self.max_bytes);
             let why = format!(
-                "the stream {name} would exceed its limit of {limit} bytes: trim it, or raise the limit"
+                "the stream {name} would exceed its limit of {limit} bytes: trim it, or raise the limit to at \
+                 least {needed}"
             );
             return Err(Code::NoSpace.with(why));
         }

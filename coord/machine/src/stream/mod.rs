@@ -190,7 +190,9 @@ impl Streams {
         check_name("a stream's name", name)?;
         // A trim would delete the entries of others, and a high id would keep them from appending.
         let only_adds = matches!(action, Action::Append(it) if it.trim.is_none() && it.ms.is_none() && it.sequence.is_none());
-        if !(only_adds && scope.is_producer(Kind::Append, name)) {
+        if only_adds {
+            scope.authorize_producer(Kind::Append, Kind::Stream, name)?;
+        } else {
             needs(action).iter().try_for_each(|access| scope.authorize(*access, Kind::Stream, name))?;
         }
         scope.begin_operation();
