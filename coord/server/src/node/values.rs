@@ -164,6 +164,12 @@ pub fn peer(text: &str) -> Result<String, String> {
     Ok(address.to_owned())
 }
 
+/// Parses the address at which Redis clients reach a node.
+pub(super) fn host_and_port(text: &str) -> Result<String, String> {
+    peer(text)
+        .map_err(|_| "expected IP:PORT, [IPv6]:PORT or NAME:PORT, with a port from 1 to 65535".to_owned())
+}
+
 /// Parses an address to listen on. A scheme is refused because it would not decide whether TLS is used.
 pub(super) fn listen_address(text: &str) -> Result<SocketAddr, String> {
     input::trim(text).parse().map_err(|_| {

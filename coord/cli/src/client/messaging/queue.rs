@@ -288,7 +288,9 @@ async fn redrive(queue: &Queue, to: Option<&str>) -> Result<u64> {
             Ok(0) => return Ok(moved),
             Ok(more) => moved += u64::from(more),
             Err(error) if moved == 0 => return Err(error.into()),
-            Err(error) => return Err(Failure::from(error).with_advice(&format!("{moved} were moved before"))),
+            Err(error) => {
+                return Err(Failure::from(error).with_advice(&format!("Messages moved so far: {moved}")));
+            }
         }
     }
 }

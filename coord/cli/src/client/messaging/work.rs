@@ -108,8 +108,10 @@ impl Work {
                 Ok(End::Exited(status)) => {
                     let delay = self.retry_delay.unwrap_or_else(|| backoff(held.delivery.receive_count));
                     let delay = (!status.success()).then_some(delay);
-                    if !status.success() {
-                        held.warn(&format!("the command failed ({status})"));
+                    if let Some(delay) = delay {
+                        let (attempt, delay) =
+                            (held.delivery.receive_count, humantime::format_duration(delay));
+                        held.warn(&format!("the command failed ({status}) at attempt {attempt}; the message returns in {delay}"));
                     }
                     tokio::select! {
                         () = held.settle(delay) => child::ended(status),

@@ -180,7 +180,7 @@ settings! {
         /// Serve streams over the Redis protocol at this address, with TLS if the client port has it
         listen_resp: Option<SocketAddr>, one("IP:PORT", values::listen_address);
         /// Address that SENTINEL gives Redis clients, if they reach this node through NAT or by name
-        advertise_resp: Option<String>, one("HOST:PORT", values::peer), needs = &["listen_resp"];
+        advertise_resp: Option<String>, one("HOST:PORT", values::host_and_port), needs = &["listen_resp"];
         /// Size of all queues and streams at which new messages are refused; 0 selects the default
         quota_message_bytes: u64 = "1073741824", one("BYTES", values::number::<u64>);
         /// Serve service discovery over DNS at this address, on UDP and TCP
