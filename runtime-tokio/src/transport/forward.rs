@@ -93,11 +93,10 @@ pub(crate) fn decode_request(mut request: Bytes) -> Result<(Bytes, Option<TraceC
 
 /// Encodes a proposal's outcome as a response.
 pub(crate) fn encode_answer(answer: Result<Bytes, Refusal>) -> Bytes {
-    let mut bytes = BytesMut::new();
+    let mut bytes = BytesMut::with_capacity(2 + answer.as_ref().map_or(0, Bytes::len));
     bytes.put_u8(VERSION);
     match answer {
         Ok(reply) => {
-            bytes.reserve(1 + reply.len());
             bytes.put_u8(0);
             bytes.put_slice(&reply);
         }

@@ -42,6 +42,9 @@ const BYTES_PER_PERMIT: usize = 1024;
 /// A small entry counts this many times its size in a request towards a response.
 const APPEND_EXPANSION: u64 = 16;
 
+/// Trying a read of this many entries costs less than waking the apply thread for it.
+const FEW_ENTRIES: u64 = 16;
+
 /// What a request finds in the local state.
 struct Attempt {
     author: Author,
@@ -254,7 +257,9 @@ impl<'a> Poll<'a> {
 
     async fn read(&self) -> Result<Attempt, Status> {
         let (request, sources) = (self.request.clone(), self.sources.clone());
-        let inline = matches!(*sources, [Source::Queue(_)]) && request.keys.is_none();
+        let inline = request.keys.is_none()
+            && (matches!(*sources, [Source::Queue(_)])
+                || only_target(&request).is_some_and(takes_few_entries));
         let (limits, messaging) = (self.context.limits, self.context.messaging.clone());
         let time_ms = messaging.wall_clock.now_ms().await;
         let read = move |machine: &Machine, author: &Author| {
@@ -280,6 +285,23 @@ impl<'a> Poll<'a> {
             return Err(of_request(&AuthError::InvalidAuthToken.into()));
         }
         Ok(response)
+    }
+}
+
+/// Returns whether the operation takes at most [`FEW_ENTRIES`] new entries from one consumer group.
+fn takes_few_entries(target: &Target) -> bool {
+    let is_brief = |operation: &StreamOperation| match &operation.action {
+        Some(Stream::ReadGroup(read)) => {
+            read.pending_after.is_none() && (1..=FEW_ENTRIES).contains(&read.limit)
+        }
+        _ => false,
+    };
+    match target {
+        Target::Stream(StreamOperation { action: Some(Stream::Batch(batch)), .. }) => {
+            matches!(&batch.parts[..], [part] if is_brief(part))
+        }
+        Target::Stream(operation) => is_brief(operation),
+        _ => false,
     }
 }
 

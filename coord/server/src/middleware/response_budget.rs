@@ -261,11 +261,12 @@ impl ResponsePermit {
 
 impl Share {
     fn resize(&self, bytes: usize) {
-        let before = self.bytes.swap(bytes, SeqCst);
-        if before != bytes {
-            self.budget.pool(bytes).used.fetch_add(bytes, SeqCst);
-            self.budget.pool(before).release(before);
+        if self.bytes.load(SeqCst) == bytes {
+            return;
         }
+        let before = self.bytes.swap(bytes, SeqCst);
+        self.budget.pool(bytes).used.fetch_add(bytes, SeqCst);
+        self.budget.pool(before).release(before);
     }
 }
 

@@ -315,10 +315,14 @@ impl Session {
     /// Runs the pipelined commands and adds their replies. `last` is the last one's operation, if that may
     /// have to be repeated.
     async fn flush(&mut self, last: Option<StreamOperation>) -> Result<(), Close> {
+        if self.pipeline.slots.is_empty() {
+            return Ok(());
+        }
         let Batch { slots, operations, .. } = mem::take(&mut self.pipeline);
         let (executor, protocol) =
             (Executor { context: &self.context, client: &self.client }, self.client.protocol);
-        let (outcomes, room) = match self.wire.sending(executor.run_pipeline(operations, last)).await? {
+        // Pinned here, because the future is large and `sending` would copy it.
+        let (outcomes, room) = match self.wire.sending(pin!(executor.run_pipeline(operations, last))).await? {
             Ok(Answer { response, room }) => (Ok(response.outcomes), room),
             Err(status) => (Err(refusal_or_close(&status)?), Room::default()),
         };
