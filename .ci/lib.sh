@@ -99,5 +99,6 @@ isolated() {
     need ip iproute2
     need bwrap bubblewrap
     "${unshare[@]}" true || skip "user and network namespaces are not available"
-    "${unshare[@]}" sh -c 'ip link set lo up && exec "$@"' sh "$@"
+    # Process ids repeat in each run, and faketime names its shared memory after them.
+    "${unshare[@]}" sh -c 'mount -t tmpfs none /dev/shm && ip link set lo up && exec "$@"' sh "$@"
 }
