@@ -75,13 +75,14 @@ class MixedCluster(Quorate):
         wait_until("the queues are created", lambda: execute(self.ports[0], *operations))
 
     def use_messaging(self, node: int, count: int) -> None:
-        """Of every three messages received, one is deleted, one is released and one times out."""
+        """Of every three messages, one is deleted. The others are always released or time out, and become dead letters."""
         port, body = self.ports[node], encode(f"{node} {count}")
         for name, order in (("jobs", {}), ("jobs.fifo", {"group": str(count % 20), "deduplication_id": body})):
             send = on_queue(name, send={"content": {"body": body, **order}})
             for outcome in execute(port, send, on_queue(name, receive={"limit": 3}))[1:]:
                 messages = outcome.get("queue", {}).get("messages", [])
-                endings = zip(messages, ("acknowledge", "change_visibility"), strict=False)
+                fates = [(it, int(base64.b64decode(it["content"]["body"]).split()[1]) % 3) for it in messages]
+                endings = [(it, ("acknowledge", "change_visibility")[fate]) for it, fate in fates if fate < 2]
                 execute(port, *(on_queue(name, **{end: {"receipt": it["receipt"]}}) for it, end in endings))
         append = on_stream(append={"fields": [{"name": body, "value": body}], "trim": {"max_length": 100}})
         execute(port, append, on_stream(read_group={"group": encode("g"), "consumer": encode(str(node))}))
