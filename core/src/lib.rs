@@ -90,6 +90,7 @@
 //! * A node that its own log has never listed as a member may have been wiped. With a [`driver::Screen`], it votes only
 //!   if a majority of the voters that it knows would grant the candidate a pre-vote.
 //! * With a [`driver::FirstVote`], the first election after a start does not wait for a timeout.
+//! * With a [`driver::Failover`], neither does the election after the leader's process has ended.
 //!
 //! # Out of scope
 //!

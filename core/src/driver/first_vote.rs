@@ -9,10 +9,8 @@
 
 use core::time::Duration;
 
-use crate::{
-    GroupId, Instant, Membership, NodeId, Raft, Term,
-    quorum::{VoteOutcome, vote_outcome},
-};
+use super::turns::turn;
+use crate::{Instant, NodeId, Raft, Term};
 
 /// Schedules this node's early campaigns.
 #[derive(Debug)]
@@ -68,44 +66,12 @@ impl FirstVote {
     }
 }
 
-/// Returns how many reachable voters campaign before `me`, or `None` if `me` is not a voter or cannot reach a
-/// quorum. The order starts at a different voter in each group, which spreads the leaders over the nodes.
-fn turn(
-    membership: &Membership,
-    group: GroupId,
-    me: NodeId,
-    reachable: impl Fn(NodeId) -> bool,
-) -> Option<u64> {
-    if vote_outcome(membership, |id| reachable(id).then_some(true)) != VoteOutcome::Won {
-        return None;
-    }
-    let voters = membership.voters();
-    let first = usize::try_from(group.0.checked_rem(voters.len() as u64)?).ok()?;
-    let (before, from) = voters.split_at_checked(first)?;
-    let position = from.iter().chain(before).filter(|id| reachable(**id)).position(|id| *id == me)?;
-    Some(position as u64)
-}
-
 #[cfg(test)]
 mod tests {
     use alloc::vec::Vec;
 
     use super::*;
-    use crate::{Body, Config, Incarnation, Index, Input, Message, Recovered};
-
-    /// Returns the turns of nodes 1 to 4, of which 1 to 3 are voters.
-    fn turns(group: u64, reachable: &[u64]) -> [Option<u64>; 4] {
-        let membership = Membership::of_voters([1, 2, 3].map(NodeId));
-        [1, 2, 3, 4].map(|me| turn(&membership, GroupId(group), NodeId(me), |id| reachable.contains(&id.0)))
-    }
-
-    #[test]
-    fn the_order_of_voters_rotates_by_group() {
-        assert_eq!(turns(0, &[1, 2, 3]), [Some(0), Some(1), Some(2), None]);
-        assert_eq!(turns(1, &[1, 2, 3]), [Some(2), Some(0), Some(1), None]);
-        assert_eq!(turns(3, &[1, 2, 3]), turns(0, &[1, 2, 3]));
-        assert_eq!(turns(0, &[2, 3]), [None, Some(0), Some(1), None], "unreachable voters are skipped");
-    }
+    use crate::{Body, Config, Incarnation, Index, Input, Membership, Message, Recovered};
 
     /// Starts a node of a three-voter group in term 5.
     fn start(config: Config) -> (FirstVote, Raft) {
@@ -156,10 +122,5 @@ mod tests {
         assert!(!campaigns(|config| config.pre_vote = false, false));
         assert!(!campaigns(|config| config.check_quorum = false, false));
         assert!(!campaigns(|config| config.priority = 1, false));
-    }
-
-    #[test]
-    fn nobody_campaigns_without_a_quorum() {
-        assert_eq!([turns(0, &[1]), turns(0, &[3]), turns(0, &[])], [[None; 4]; 3]);
     }
 }

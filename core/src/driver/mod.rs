@@ -6,6 +6,7 @@
 //! | [`History`] | Compares two nodes' runs when they connect | A wiped or rolled-back node votes again under its id |
 //! | [`SnapshotRules`] | Decides from a [`SnapshotSchedule`] when to take a snapshot, and how much of the log to keep | |
 //! | [`FirstVote`] | Starts the first election early | A new cluster waits for an election timeout |
+//! | [`Failover`] | Replaces a leader whose process has ended | Writes pause for an election timeout |
 //! | [`DiskHealth`] | Detects a leader whose store has stalled | It stays the leader, if writes run on another thread |
 //!
 //! They are not part of `Raft`, because they need what only a driver knows: its connections, its store's metadata and
@@ -13,17 +14,20 @@
 
 mod commit_hint;
 mod disk_health;
+mod failover;
 mod first_vote;
 mod history;
 mod mismatch;
 mod regression;
 mod screen;
 mod snapshots;
+mod turns;
 mod vote_gate;
 
 use core::time::Duration;
 
 pub use disk_health::DiskHealth;
+pub use failover::Failover;
 pub use first_vote::FirstVote;
 pub use history::{History, Position};
 pub use mismatch::StateMismatch;
