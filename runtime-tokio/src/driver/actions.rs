@@ -52,7 +52,7 @@ impl<S: StateMachine> Driver<S> {
                 Action::Resolve { tokens, outcome } => self.resolve(tokens, outcome),
                 Action::Event(event) => {
                     events::report(self.shared.id(), self.shared.group, &self.shared.meter, &event);
-                    self.snapshots.event(&event);
+                    self.snapshots.event(&event, self.raft.commit());
                     if matches!(event, Event::Membership { .. }) {
                         self.sync_unreachable();
                     }
@@ -133,7 +133,7 @@ impl<S: StateMachine> Driver<S> {
                 }
             }
             SnapshotEvent::Sent { id, arrived } => {
-                self.snapshots.sent(id, arrived);
+                self.snapshots.sent(id, arrived, self.raft.commit());
                 self.step(Input::SnapshotSent { id, arrived: arrived.is_some() });
             }
             SnapshotEvent::Restored { at, bytes } => self.snapshots.restored(at, bytes),

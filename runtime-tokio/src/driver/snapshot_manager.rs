@@ -57,9 +57,8 @@ pub(crate) struct SnapshotManager {
     /// The state machine cannot restore snapshots, so the log is never compacted.
     keep_log: bool,
     sends: BTreeMap<SendId, Sending>,
-    /// Peers that have received a snapshot, with the index that they have reached. The log after it is kept
-    /// until they catch up.
-    catching_up: BTreeMap<NodeId, Index>,
+    /// Peers that have received a snapshot. The log that they need is kept until they catch up.
+    catching_up: BTreeMap<NodeId, CatchUp>,
     /// More of the log may be ready for compaction.
     check_compaction: bool,
     /// The outstanding compaction write. The next piece waits for it, because the store would merge the two
@@ -88,6 +87,16 @@ struct Sending {
     /// The lowest index at which the sent snapshot may end. The log after it must be kept.
     from: Index,
     task: AbortHandle,
+}
+
+/// The progress of a peer that replays the log after a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct CatchUp {
+    /// The index that it has reached.
+    at: Index,
+    /// The commit index when its snapshot arrived. Until it gets there, the next snapshot must not remove the entries
+    /// that it is replaying, or it would need a second transfer.
+    until: Index,
 }
 
 impl Drop for Sending {
@@ -170,7 +179,7 @@ impl SnapshotManager {
         }
     }
 
-    pub(super) fn event(&mut self, event: &Event) {
+    pub(super) fn event(&mut self, event: &Event, commit: Index) {
         match event {
             Event::Compacted { base } => self.log.compacted(base.index),
             Event::Installed { last } => {
@@ -190,7 +199,7 @@ impl SnapshotManager {
             // The peer has the snapshot. Its acknowledgement can arrive before the transfer task ends.
             Event::Peer { id, mode: Mode::Replicate } => {
                 if let Some(sending) = self.sends.values().find(|sending| sending.to == *id) {
-                    self.catching_up.insert(*id, sending.from);
+                    self.catching_up.insert(*id, CatchUp { at: sending.from, until: commit });
                 }
                 self.cancel_sends(|sending| sending.to == *id);
             }
@@ -306,9 +315,9 @@ impl SnapshotManager {
     }
 
     /// Records the end of a transfer. `arrived` is the last index of the snapshot that the peer now has.
-    pub(super) fn sent(&mut self, id: SendId, arrived: Option<Index>) {
+    pub(super) fn sent(&mut self, id: SendId, arrived: Option<Index>, commit: Index) {
         if let Some((sending, at)) = self.sends.remove(&id).zip(arrived) {
-            self.catching_up.insert(sending.to, at);
+            self.catching_up.insert(sending.to, CatchUp { at, until: commit });
         }
         self.check_compaction = true;
     }
@@ -359,8 +368,10 @@ impl SnapshotManager {
     /// Whether a follower that received a snapshot no longer needs the entries that were kept for it.
     fn follower_caught_up(&self, raft: &Raft) -> bool {
         let Self { policy, log, catching_up, .. } = self;
-        let mut peers = raft.progress().filter(|peer| catching_up.contains_key(&peer.id));
-        !catching_up.is_empty() && peers.any(|peer| peer.match_index >= policy.base(log, None))
+        let mut peers =
+            raft.progress().filter_map(|peer| Some((peer.match_index, catching_up.get(&peer.id)?)));
+        !catching_up.is_empty()
+            && peers.any(|(at, catch_up)| at >= policy.base(log, None).max(catch_up.until))
     }
 
     /// Returns the indexes after which the log is needed by peers that are receiving a snapshot or catching
@@ -369,14 +380,18 @@ impl SnapshotManager {
         let Self { policy, log, sends, catching_up, .. } = self;
         if !catching_up.is_empty() {
             let (status, base) = (raft.status(), policy.base(log, None));
-            catching_up.retain(|id, at| {
+            catching_up.retain(|id, CatchUp { at, until }| {
                 let Some(peer) = status.peers.iter().find(|peer| peer.id == *id) else { return false };
                 let known = peer.match_index;
                 *at = if peer.mode == Mode::Replicate { known } else { known.max(*at) };
-                *at < base
+                *at < base.max(*until)
             });
         }
-        sends.values().map(|sending| sending.from).chain(catching_up.values().copied()).collect()
+        sends
+            .values()
+            .map(|sending| sending.from)
+            .chain(catching_up.values().map(|catch_up| catch_up.at))
+            .collect()
     }
 
     /// Spawns a task that sends a snapshot to a peer. Returns `false` if there is no transport.
@@ -507,7 +522,7 @@ async fn freeze_and_write<S: StateMachine>(
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::Store as _;
+    use quorate_core::{Action, Body, Config, Incarnation, Membership, Message, Store as _};
 
     use super::*;
     use crate::{
@@ -548,11 +563,41 @@ mod tests {
     async fn keeps_the_log_for_a_peer_that_acknowledges_before_the_transfer_ends() {
         let catching_up = |mode| {
             let mut manager = sending();
-            manager.event(&Event::Peer { id: NodeId(2), mode });
+            manager.event(&Event::Peer { id: NodeId(2), mode }, Index(150));
             assert!(manager.sends.is_empty(), "nobody waits for the transfer");
             manager.catching_up
         };
-        assert_eq!(catching_up(Mode::Replicate), BTreeMap::from([(NodeId(2), Index(100))]));
+        assert_eq!(
+            catching_up(Mode::Replicate),
+            BTreeMap::from([(NodeId(2), CatchUp { at: Index(100), until: Index(150) })])
+        );
         assert_eq!(catching_up(Mode::Probe), BTreeMap::new());
+    }
+
+    #[tokio::test]
+    async fn keeps_the_log_for_a_peer_that_has_the_newest_snapshot_but_not_the_entries_after_it() {
+        let membership = Membership::of_voters([NodeId(1), NodeId(2)]);
+        let recovered = Recovered::fresh(Incarnation(1), membership);
+        let mut raft = Raft::new(Config::new(NodeId(1)), recovered, Instant(0)).unwrap();
+        raft.step(Instant(0), Input::Campaign).unwrap();
+        while let Some(action) = raft.poll() {
+            let reply = |term, body| Input::Receive { from: NodeId(2), message: Message { term, body } };
+            let input = match action {
+                Action::Write(write) => Input::Persisted(write.into_receipt()),
+                Action::Send { message: Message { term, body: Body::PreVote { id, .. } }, .. } => {
+                    reply(term, Body::PreVoteReply { id, granted: true })
+                }
+                Action::Send { message: Message { term, body: Body::Vote { commit, .. } }, .. } => {
+                    reply(term, Body::VoteReply { granted: true, commit })
+                }
+                _ => continue,
+            };
+            raft.step(Instant(0), input).unwrap();
+        }
+        for (arrived, needed) in [(100, vec![Index(100)]), (150, vec![])] {
+            let mut manager = sending();
+            manager.sent(SendId::default(), Some(Index(arrived)), Index(150));
+            assert_eq!(manager.needed(&raft), needed);
+        }
     }
 }
