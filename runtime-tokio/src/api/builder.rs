@@ -59,6 +59,7 @@ pub struct Builder<S> {
     feed_bytes: usize,
     compare_state_every: Option<NonZeroU64>,
     stamp: Option<Stamp>,
+    leader_preference: u8,
     /// The validation error from [`Builder::with_config`], reported at start.
     config_error: Option<NodeConfigError>,
     machine: PhantomData<fn(S)>,
@@ -100,6 +101,7 @@ impl<S: StateMachine> Builder<S> {
             feed_bytes: DEFAULT_FEED_BYTES,
             compare_state_every: None,
             stamp: None,
+            leader_preference: 0,
             config_error: None,
             machine: PhantomData,
             #[cfg(feature = "record")]
@@ -206,9 +208,16 @@ impl<S: StateMachine> Builder<S> {
     }
 
     /// Sets the election priority (`Config::priority`), which decides who campaigns first when the leader is
-    /// lost. Default 255, the highest.
+    /// lost. Default 255, the highest. To make leadership return to a node, use [`Builder::leader_preference`].
     pub const fn priority(mut self, priority: u8) -> Self {
         self.config.priority = priority;
+        self
+    }
+
+    /// Makes this voter take over from a leader with a lower preference, once it has been up to date for ten election
+    /// timeouts. The wait doubles after each attempt. Default 0, which never takes over.
+    pub const fn leader_preference(mut self, preference: u8) -> Self {
+        self.leader_preference = preference;
         self
     }
 
@@ -514,6 +523,9 @@ impl<S: StateMachine> Builder<S> {
         // Checked after the group is open, so that a concurrent fence cannot miss it.
         if let Some(why) = host.shared.verifier.fenced() {
             shared.inbox.stop(StopReason::Storage(why.to_string().into()));
+        }
+        if self.leader_preference > 0 {
+            shared.prefer(self.leader_preference, raft.config().election_timeout);
         }
         let driver = Driver::new(Parts {
             guard,

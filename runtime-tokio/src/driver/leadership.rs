@@ -2,7 +2,7 @@
 
 use std::{fmt::Display, time::Duration};
 
-use quorate_core::{Input, Instant, NodeId, Rejected, RoleKind, StateMachine};
+use quorate_core::{Input, Instant, NodeId, Rejected, RoleKind, StateMachine, driver::Failover};
 use tracing::{debug, error, warn};
 
 use super::Driver;
@@ -28,11 +28,16 @@ pub(super) enum Handover {
 }
 
 impl<S: StateMachine> Driver<S> {
-    pub(super) fn poll_first_vote(&mut self) {
+    /// Campaigns without waiting for the election timeout: after a start, or after the leader's process has ended.
+    pub(super) fn campaign_early(&mut self) {
         if self.stopping.is_some() {
             self.first_vote.cancel();
+            self.failover = Failover::default();
         }
-        if self.first_vote.poll(&self.raft, self.now, |peer| !self.unreachable.contains(&peer)) {
+        let is_reachable = |peer| !self.unreachable.contains(&peer);
+        let after_start = self.first_vote.poll(&self.raft, self.now, is_reachable);
+        let after_failure = self.failover.poll(&self.raft, self.now, is_reachable);
+        if after_start || after_failure {
             self.step(Input::Campaign);
             self.run_actions();
         }

@@ -46,7 +46,7 @@ use std::{
 
 use quorate_core::{
     Index, Input, Instant, NodeId, ReadKind, Reason, Rejected, StateMachine, Token,
-    driver::{DiskHealth, FirstVote, Screen},
+    driver::{DiskHealth, Failover, FirstVote, Screen},
 };
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
@@ -73,7 +73,7 @@ use crate::{
     request::{
         Shared,
         hold::Hold,
-        inbox::{DriverStatus, Inbox, Reachability, Work},
+        inbox::{DriverStatus, Inbox, Work},
         pending::Responder,
     },
     snapshot::AnyReader,
@@ -126,6 +126,7 @@ pub(crate) struct Driver<S: StateMachine> {
     /// On a host with several groups, heartbeats are due at multiples of this, in µs.
     heartbeat_grid: u64,
     first_vote: FirstVote,
+    failover: Failover,
     screen: Screen,
     /// The time of the last drain of the inbox.
     now: Instant,
@@ -176,6 +177,7 @@ impl<S: StateMachine> Driver<S> {
                 &parts.raft,
                 Duration::from_micros(heartbeat_grid.saturating_mul(GRID_POINTS)),
             ),
+            failover: Failover::default(),
             guard: parts.guard,
             raft: parts.raft,
             shared: parts.shared,
@@ -213,7 +215,7 @@ impl<S: StateMachine> Driver<S> {
         self.run_actions();
         let why = loop {
             self.advance_handover();
-            self.poll_first_vote();
+            self.campaign_early();
             self.publish();
             if let Some(why) = self.finished() {
                 break why;
@@ -270,6 +272,7 @@ impl<S: StateMachine> Driver<S> {
             self.disk.deadline(self.raft.role()),
             snapshot,
             self.first_vote.deadline(),
+            self.failover.deadline(),
             self.screen.deadline(),
         ];
         self.deadline().into_iter().chain(others.into_iter().flatten()).min()
@@ -339,12 +342,7 @@ impl<S: StateMachine> Driver<S> {
         // transport's report or the next message marks the peer as reachable again. A late report of a
         // reconnect is harmless too, since any message from the peer has the same effect.
         for (peer, change) in std::mem::take(&mut work.reachability) {
-            if change != Reachability::Reachable {
-                self.peer_unreachable(peer);
-            }
-            if change != Reachability::Unreachable {
-                self.peer_reachable(peer);
-            }
+            self.reachability_changed(peer, change);
         }
         // Skip proposals whose callers have gone.
         work.proposals.retain(|proposed| !proposed.answer.is_closed());

@@ -1,10 +1,10 @@
 //! Passes messages and changes of reachability to the core.
 
-use quorate_core::{Index, Input, Message, NodeId, PeerStatus, Rejected, StateMachine};
+use quorate_core::{Body, Index, Input, Message, NodeId, PeerStatus, Rejected, StateMachine, Term};
 use tracing::{debug, warn};
 
 use super::{Driver, leadership::Handover};
-use crate::{host, types::status::count};
+use crate::{host, request::inbox::Reachability, types::status::count};
 
 impl<S: StateMachine> Driver<S> {
     /// On a leader, returns the peers that have responded within an election timeout.
@@ -23,10 +23,25 @@ impl<S: StateMachine> Driver<S> {
             self.peer_reachable(from);
         }
         self.shared.meter.received(message.class());
+        if matches!(message.body, Body::PreVote { .. }) {
+            self.check_leader(from, message.term);
+        }
         if let Some((from, message)) = self.screen(from, message)
             && let Err(rejected) = self.raft.step(self.now, Input::Receive { from, message })
         {
             self.refused(from, &rejected);
+        }
+    }
+
+    /// Handles a pre-vote as a sign that the leader may be gone, since this node would otherwise withhold its vote.
+    fn check_leader(&mut self, candidate: NodeId, term: Term) {
+        let Some(leader) = self.raft.leader().filter(|leader| *leader != self.shared.id()) else { return };
+        if candidate == leader && term == self.raft.term() {
+            // It no longer leads. It may have restarted before its closed port was noticed.
+            self.step(Input::ForgetLeader);
+        } else if let Some(transport) = &self.shared.host.transport {
+            // An idle follower sends the leader nothing, so it would not notice by itself.
+            transport.probe(leader);
         }
     }
 
@@ -87,7 +102,22 @@ impl<S: StateMachine> Driver<S> {
         }
     }
 
-    pub(super) fn peer_unreachable(&mut self, peer: NodeId) {
+    pub(super) fn reachability_changed(&mut self, peer: NodeId, change: Reachability) {
+        if change != Reachability::Reachable {
+            self.peer_unreachable(peer);
+        }
+        match change {
+            Reachability::Unreachable => {}
+            Reachability::Ended => {
+                if self.failover.ended(&self.raft, self.now, peer) {
+                    self.step(Input::ForgetLeader);
+                }
+            }
+            Reachability::Reachable | Reachability::Reconnected => self.peer_reachable(peer),
+        }
+    }
+
+    fn peer_unreachable(&mut self, peer: NodeId) {
         self.unreachable.insert(peer);
         self.step(Input::Unreachable { peer });
         let handover = self.stopping.as_ref().map(|stopping| stopping.handover);
@@ -96,7 +126,8 @@ impl<S: StateMachine> Driver<S> {
         }
     }
 
-    pub(super) fn peer_reachable(&mut self, peer: NodeId) {
+    fn peer_reachable(&mut self, peer: NodeId) {
+        self.failover.heard(peer);
         self.unreachable.remove(&peer);
         self.step(Input::Reachable { peer });
     }

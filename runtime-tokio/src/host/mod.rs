@@ -423,6 +423,8 @@ pub(crate) trait GroupHandle: Send + Sync {
     fn receive(&self, from: NodeId, message: Message);
     /// Reports that a peer is unreachable.
     fn unreachable(&self, peer: NodeId);
+    /// Reports that a peer's process has ended.
+    fn ended(&self, _peer: NodeId) {}
     /// Reports that a peer is reachable.
     fn reachable(&self, peer: NodeId);
     /// Delivers a forwarded request.

@@ -183,6 +183,13 @@ impl Inbound for Dispatcher {
         }
     }
 
+    fn ended(&self, peer: NodeId) {
+        let Some(host) = self.0.upgrade() else { return };
+        for handle in host.groups.set_unreachable(peer, true) {
+            handle.ended(peer);
+        }
+    }
+
     fn reachable(&self, peer: NodeId) {
         let Some(host) = self.0.upgrade() else { return };
         for handle in host.groups.set_unreachable(peer, false) {

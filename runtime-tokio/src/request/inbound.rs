@@ -7,7 +7,7 @@ use quorate_core::{Body, Input, Message, NodeId, StateMachine};
 use tokio::{sync::oneshot, time::Instant};
 use tracing::{Instrument as _, debug, warn};
 
-use super::Shared;
+use super::{Shared, inbox::Reachability, preference};
 use crate::{
     divergence::{Report, accepted},
     host::GroupHandle,
@@ -39,11 +39,15 @@ impl<S: StateMachine> GroupHandle for Shared<S> {
     }
 
     fn unreachable(&self, peer: NodeId) {
-        self.inbox.set_unreachable(peer, true);
+        self.inbox.set_reachability(peer, Reachability::Unreachable);
+    }
+
+    fn ended(&self, peer: NodeId) {
+        self.inbox.set_reachability(peer, Reachability::Ended);
     }
 
     fn reachable(&self, peer: NodeId) {
-        self.inbox.set_unreachable(peer, false);
+        self.inbox.set_reachability(peer, Reachability::Reachable);
     }
 
     fn forwarded(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<Result<Bytes, ForwardError>> {
@@ -54,6 +58,10 @@ impl<S: StateMachine> GroupHandle for Shared<S> {
                     .detector
                     .get()
                     .map_or_else(accepted, |detector| detector.take(from, &request)));
+            }
+            if let Some(preference) = preference::decode_claim(&request) {
+                // Boxed to keep the future of a forwarded proposal small.
+                return Ok(forward::encode_answer(Box::pin(self.answer_claim(from, preference)).await));
             }
             let answer = match forward::decode_request(request) {
                 Ok((command, trace)) => {

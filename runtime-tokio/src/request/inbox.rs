@@ -90,9 +90,22 @@ pub(crate) struct Depth {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Reachability {
     Unreachable,
+    /// The peer is unreachable because its process has ended.
+    Ended,
     Reachable,
     /// The connection was lost and restored. The peer may have restarted and lost its leadership.
     Reconnected,
+}
+
+impl Reachability {
+    /// Combines this change with a later one.
+    const fn then(self, later: Self) -> Self {
+        match (self, later) {
+            (Self::Ended, Self::Unreachable) => Self::Ended,
+            (Self::Unreachable | Self::Ended | Self::Reconnected, Self::Reachable) => Self::Reconnected,
+            _ => later,
+        }
+    }
 }
 
 /// The contents of the inbox.
@@ -274,15 +287,11 @@ impl<S: StateMachine> Inbox<S> {
     }
 
     /// Records that the transport has lost or regained a peer.
-    pub(crate) fn set_unreachable(&self, peer: NodeId, unreachable: bool) {
+    pub(crate) fn set_reachability(&self, peer: NodeId, change: Reachability) {
         let mut state = self.lock();
         if !state.finished {
-            let reachability = match state.work.reachability.get(&peer) {
-                _ if unreachable => Reachability::Unreachable,
-                Some(Reachability::Unreachable | Reachability::Reconnected) => Reachability::Reconnected,
-                Some(Reachability::Reachable) | None => Reachability::Reachable,
-            };
-            state.work.reachability.insert(peer, reachability);
+            let pending = state.work.reachability.entry(peer).or_insert(change);
+            *pending = pending.then(change);
             wake(state);
         }
     }
@@ -650,18 +659,21 @@ mod tests {
 
     #[test]
     fn a_disconnect_is_reported_after_a_reconnect() {
-        let reachability = |events: &[bool]| {
+        use Reachability::{Ended, Reachable, Reconnected, Unreachable};
+        let reachability = |events: &[Reachability]| {
             let inbox = inbox();
-            events.iter().for_each(|unreachable| inbox.set_unreachable(NodeId(2), *unreachable));
+            events.iter().for_each(|change| inbox.set_reachability(NodeId(2), *change));
             inbox.lock().work.reachability[&NodeId(2)]
         };
-        assert_eq!(reachability(&[true]), Reachability::Unreachable);
-        assert_eq!(reachability(&[false]), Reachability::Reachable);
-        assert_eq!(reachability(&[false, false]), Reachability::Reachable);
-        assert_eq!(reachability(&[false, true]), Reachability::Unreachable);
-        assert_eq!(reachability(&[true, false]), Reachability::Reconnected);
-        assert_eq!(reachability(&[true, false, false]), Reachability::Reconnected);
-        assert_eq!(reachability(&[true, false, true]), Reachability::Unreachable);
+        assert_eq!(reachability(&[Unreachable]), Unreachable);
+        assert_eq!(reachability(&[Reachable]), Reachable);
+        assert_eq!(reachability(&[Reachable, Reachable]), Reachable);
+        assert_eq!(reachability(&[Reachable, Unreachable]), Unreachable);
+        assert_eq!(reachability(&[Unreachable, Reachable]), Reconnected);
+        assert_eq!(reachability(&[Unreachable, Reachable, Reachable]), Reconnected);
+        assert_eq!(reachability(&[Unreachable, Reachable, Unreachable]), Unreachable);
+        assert_eq!(reachability(&[Unreachable, Ended, Unreachable]), Ended);
+        assert_eq!(reachability(&[Unreachable, Ended, Reachable]), Reconnected);
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! | `propose` | routes a proposal: to the local driver, or forwarded to the leader |
 //! | `read`, `admin`, `snapshots` | submit reads, admin requests and snapshot requests |
 //! | `inbound` | accepts messages, forwarded proposals and streams from peers |
+//! | `preference` | claims leadership for a preferred node, and answers such claims |
 //! | `retry` | backoff between attempts |
 //! | `admission`, `permit` | overload protection |
 //! | `inbox`, `hold`, `pending` | the queue that the driver drains, and the requests in it |
@@ -21,6 +22,7 @@ mod inbound;
 pub(crate) mod inbox;
 pub(crate) mod pending;
 mod permit;
+mod preference;
 mod propose;
 mod read;
 mod retry;

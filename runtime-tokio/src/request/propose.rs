@@ -12,7 +12,9 @@ use tokio::{
 };
 use tracing::{Instrument as _, warn};
 
-use super::{Shared, admission::Arrival, pending::Responder, permit::Permit, retry::Attempts};
+use super::{
+    Shared, admission::Arrival, inbox::Reachability, pending::Responder, permit::Permit, retry::Attempts,
+};
 use crate::{
     telemetry::{metrics::Failure, trace::Request},
     transport::{ForwardError, forward},
@@ -177,7 +179,7 @@ impl<S: StateMachine> Shared<S> {
             Ok(Ok(answer)) => answer,
             Ok(Err(error @ ForwardError::NotDelivered { .. })) => {
                 // In a quiescent group, nothing else would notice that the leader is gone.
-                self.inbox.set_unreachable(leader, true);
+                self.inbox.set_reachability(leader, Reachability::Unreachable);
                 return Err(Failed::NotDelivered(error.to_string()));
             }
             // The leader is reachable but overloaded, so do not retry.

@@ -55,6 +55,8 @@ pub(crate) struct Shared<S: StateMachine> {
     pub(crate) detector: OnceLock<Arc<DivergenceDetector>>,
     /// Set before the group receives traffic, if at all.
     pub(crate) stamp: OnceLock<Stamp>,
+    /// See [`Builder::leader_preference`](crate::Builder::leader_preference). Set at startup, unless it is 0.
+    pub(super) preference: OnceLock<u8>,
     /// What `detector` has found.
     pub(crate) findings: Findings,
     /// Recently applied entries, for feeds.
@@ -104,6 +106,7 @@ impl<S: StateMachine> Shared<S> {
             admission: Admission::new(request_timeout),
             detector: OnceLock::new(),
             stamp: OnceLock::new(),
+            preference: OnceLock::new(),
             findings: Findings::default(),
             // The apply worker sets the start index once it has restored the state.
             recent: Arc::new(Recent::new(Index(0), feed_bytes, NodeLog::new(shared.clone()))),

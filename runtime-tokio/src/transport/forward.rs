@@ -12,7 +12,8 @@
 //! | | `5` (unknown), text |
 //!
 //! Request kind `3` is a report of state hashes; see `divergence`. Kind `4` is a checkpoint of the sender's
-//! run history; see [`History`](quorate_core::driver::History).
+//! run history; see [`History`](quorate_core::driver::History). Kind `5` claims leadership; see
+//! `request::preference`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_core::NodeId;
@@ -33,6 +34,8 @@ pub(crate) enum Kind {
     Report = 3,
     /// A position in the sender's run history. The host handles it, whatever group it names.
     Checkpoint = 4,
+    /// A follower's claim to leadership.
+    Claim = 5,
 }
 
 impl Kind {
@@ -84,8 +87,8 @@ pub(crate) fn decode_request(mut request: Bytes) -> Result<(Bytes, Option<TraceC
             let trace = TraceContext::from_bytes(trace).ok_or(DecodeError::Trace)?;
             Ok((request.split_off(TraceContext::BYTES), Some(trace)))
         }
-        // Reports and checkpoints are dispatched before this point.
-        Some(Kind::Report | Kind::Checkpoint) | None => {
+        // Reports, checkpoints and claims are dispatched before this point.
+        Some(Kind::Report | Kind::Checkpoint | Kind::Claim) | None => {
             Err(DecodeError::Kind(kind, "1 (propose), 2 (propose in a trace) and 3 (report)"))
         }
     }

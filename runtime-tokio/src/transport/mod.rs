@@ -51,6 +51,10 @@ pub trait Transport: Debug + Send + Sync + 'static {
         })
     }
 
+    /// Asks the transport to check now whether the process of `peer` has [ended](Inbound::ended), because another node
+    /// suspects that. Never blocks, and does nothing by default.
+    fn probe(&self, _peer: NodeId) {}
+
     /// Closes all connections and stops receiving.
     fn shutdown(&self) -> BoxFuture<()>;
 }
@@ -66,6 +70,13 @@ pub trait Inbound: Send + Sync + 'static {
     ///
     /// Never blocks, and does nothing by default. A transport that can't detect this need not call it.
     fn unreachable(&self, _peer: NodeId) {}
+
+    /// Reports evidence that the process of `peer` has ended, such as a closed port. Call this after
+    /// [`Inbound::unreachable`], and not for a timeout. If `peer` was the leader, its followers then elect another
+    /// without waiting for the election timeout. A false report causes an election only if a majority makes it.
+    ///
+    /// Never blocks, and does nothing by default. A transport that can't detect this need not call it.
+    fn ended(&self, _peer: NodeId) {}
 
     /// Reports that `peer` is reachable, for the first time or again. A message from the peer implies the
     /// same. Never blocks, and does nothing by default. A transport that can't detect this need not call it.

@@ -126,7 +126,7 @@ fn the_driver_hears_of_all_that_is_put_in() {
             },
             |inbox| assert_eq!(inbox.snapshot(oneshot::channel().0), Ok(())),
             |inbox| inbox.snapshot_event(SnapshotEvent::Restored { at: Index(1), bytes: 0 }),
-            |inbox| inbox.set_unreachable(NodeId(2), true),
+            |inbox| inbox.set_reachability(NodeId(2), Reachability::Unreachable),
             |inbox| {
                 let body = Body::TimeoutNow;
                 assert!(inbox.receive(NodeId(2), Message { term: quorate_core::Term(1), body }));

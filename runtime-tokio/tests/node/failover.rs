@@ -1,0 +1,155 @@
+//! Reports that the leader's process has ended.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_core::{Config, GroupId, Message, NodeId, Term};
+use quorate_runtime_tokio::{BoxFuture, ForwardError, Inbound, Transport};
+use tokio::time::sleep;
+
+use crate::support::{Cluster, LONG, until, within};
+
+/// No test waits this long, so every election has another cause.
+const NEVER: Duration = Duration::from_secs(3600);
+
+const HEARTBEAT: Duration = Duration::from_millis(400);
+
+fn timing(config: &mut Config) {
+    config.election_timeout = NEVER;
+    config.heartbeat_interval = HEARTBEAT;
+}
+
+/// A transport through which the test makes reports.
+struct Reporter {
+    inner: Arc<dyn Transport>,
+    inbound: OnceLock<Arc<dyn Inbound>>,
+    /// Whether a probe finds the peer's process ended.
+    confirms: AtomicBool,
+}
+
+impl Reporter {
+    fn report(&self, peer: NodeId) {
+        let inbound = self.inbound.get().unwrap();
+        inbound.unreachable(peer);
+        inbound.ended(peer);
+    }
+}
+
+impl fmt::Debug for Reporter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.fmt(f)
+    }
+}
+
+impl Transport for Reporter {
+    fn start(&self, inbound: Arc<dyn Inbound>) {
+        self.inner.start(self.inbound.get_or_init(|| inbound).clone());
+    }
+
+    fn send(&self, group: GroupId, to: NodeId, message: Message) {
+        self.inner.send(group, to, message);
+    }
+
+    fn forward(&self, group: GroupId, to: NodeId, request: Bytes) -> BoxFuture<Result<Bytes, ForwardError>> {
+        self.inner.forward(group, to, request)
+    }
+
+    fn probe(&self, peer: NodeId) {
+        if self.confirms.load(Relaxed) {
+            self.report(peer);
+        }
+    }
+
+    fn shutdown(&self) -> BoxFuture<()> {
+        self.inner.shutdown()
+    }
+}
+
+struct Reporting {
+    cluster: Cluster,
+    reporters: BTreeMap<NodeId, Arc<Reporter>>,
+    leader: NodeId,
+    followers: Vec<NodeId>,
+    term: Term,
+}
+
+async fn start(nodes: u64) -> Reporting {
+    let (mut cluster, mut reporters) = (Cluster::of(nodes), BTreeMap::new());
+    for id in cluster.ids() {
+        let inner = cluster.network.transport(id);
+        let reporter =
+            Arc::new(Reporter { inner, inbound: OnceLock::new(), confirms: AtomicBool::new(false) });
+        reporters.insert(id, reporter.clone());
+        cluster.start_over(id, reporter, |builder| builder.config(timing).request_timeout(LONG)).await;
+    }
+    within(cluster.node(cluster.leader().await).propose("before")).await.unwrap();
+    cluster.converged().await;
+    let leader = cluster.leader().await;
+    let term = cluster.node(leader).leadership().borrow().term;
+    Reporting { followers: cluster.others(leader), cluster, reporters, leader, term }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn followers_replace_an_ended_leader_without_a_timeout() {
+    for nodes in [3, 5] {
+        let Reporting { cluster, reporters, leader, followers, .. } = start(nodes).await;
+        cluster.network.isolate(leader);
+        for follower in &followers {
+            reporters[follower].report(leader);
+        }
+        within(cluster.node(followers[0]).propose("after")).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_candidate_makes_the_others_probe_the_leader() {
+    let Reporting { cluster, reporters, leader, followers, .. } = start(3).await;
+    cluster.network.isolate(leader);
+    reporters[&followers[0]].confirms.store(true, Relaxed);
+    reporters[&followers[1]].report(leader);
+    within(cluster.node(followers[1]).propose("after")).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_false_report_causes_no_election() {
+    let Reporting { cluster, reporters, leader, followers, term } = start(3).await;
+    let mistaken = cluster.node(followers[0]);
+    cluster.network.cut_one_way(leader, mistaken.id());
+    reporters[&mistaken.id()].report(leader);
+    until(|| mistaken.leadership().borrow().leader.is_none().then_some(())).await;
+    // Its log is up to date, so only the others' contact with the leader stops it during these turns.
+    sleep(Duration::from_millis(300)).await;
+    cluster.network.heal();
+    within(mistaken.propose("after")).await.unwrap();
+    assert_eq!((cluster.leader().await, mistaken.leadership().borrow().term), (leader, term));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_disks_do_not_prevent_the_election() {
+    let Reporting { cluster, reporters, leader, followers, term } = start(3).await;
+    cluster.network.isolate(leader);
+    for follower in &followers {
+        cluster.stores[follower].set_commit_time(HEARTBEAT * 3 / 4);
+        reporters[follower].report(leader);
+    }
+    within(cluster.node(followers[0]).propose("after")).await.unwrap();
+    assert!(cluster.node(followers[0]).leadership().borrow().term.0 <= term.0 + 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_restarts_unnoticed_needs_no_timeout() {
+    let Reporting { mut cluster, leader, .. } = start(3).await;
+    cluster.network.isolate(leader);
+    within(cluster.node(leader).shutdown()).await;
+    cluster.network.heal();
+    cluster.start_node(leader, |builder| builder.config(timing)).await;
+    within(cluster.node(leader).propose("after")).await.unwrap();
+}

@@ -1,0 +1,53 @@
+//! `Builder::leader_preference`.
+
+use quorate_core::NodeId;
+use tokio::time::{Instant, sleep};
+
+use crate::support::{Cluster, ELECTION, until, within};
+
+async fn start(preferences: [u8; 3]) -> Cluster {
+    let mut cluster = Cluster::of(3);
+    for (id, preference) in cluster.ids().into_iter().zip(preferences) {
+        cluster.start_node(id, |builder| builder.leader_preference(preference)).await;
+    }
+    cluster
+}
+
+async fn until_leads(cluster: &Cluster, id: NodeId) {
+    until(|| (cluster.node(id).leadership().borrow().leader == Some(id)).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_preferred_node_takes_over_and_waits_longer_the_next_time() {
+    let began = Instant::now();
+    let cluster = start([0, 0, 1]).await;
+    until_leads(&cluster, NodeId(3)).await;
+    assert!(began.elapsed() >= ELECTION * 10);
+
+    let began = Instant::now();
+    within(cluster.node(NodeId(3)).transfer_leadership(Some(NodeId(1)))).await.unwrap();
+    until(|| (cluster.node(NodeId(3)).leadership().borrow().leader == Some(NodeId(1))).then_some(())).await;
+    until_leads(&cluster, NodeId(3)).await;
+    assert!(began.elapsed() >= ELECTION * 20);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_equal_preference_moves_nothing() {
+    let cluster = start([7, 7, 7]).await;
+    let leader = cluster.leader().await;
+    sleep(ELECTION * 14).await;
+    assert_eq!(cluster.leader().await, leader);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_cannot_keep_up_does_not_take_over() {
+    let cluster = start([0, 0, 1]).await;
+    let leader = cluster.node(cluster.leader().await);
+    cluster.stores[&NodeId(3)].set_commit_time(ELECTION * 2);
+    let (began, term) = (Instant::now(), leader.leadership().borrow().term);
+    while began.elapsed() < ELECTION * 26 {
+        within(leader.propose("load")).await.unwrap();
+        sleep(ELECTION / 4).await;
+    }
+    assert_eq!(leader.leadership().borrow().term, term);
+}
