@@ -57,15 +57,19 @@
 //!
 //! # Connections
 //! Two nodes share one connection, which either may dial. If both dial at once, the connection dialled by the
-//! lower id is kept. While disconnected, both redial with jittered exponential backoff of up to one second.
+//! lower id is kept. While disconnected, both redial with jittered exponential backoff of up to one second. Every
+//! third unanswered attempt comes from a fresh port, in case a NAT or firewall has a stale entry for the listen port.
+//!
 //! The loss of a peer is detected as follows:
 //!
 //! | Event | Detected by | Delay |
 //! | --- | --- | --- |
 //! | Graceful shutdown | The peer closes the connection | None |
-//! | The process exits but its host is up | The host reports the port as closed, if the peer is known to listen there ([`Limits::probe`]) | Up to [`Limits::keep_alive`] until an acknowledgement is due, plus three quarters of it |
+//! | The process exits but its host is up | The host reports the port as closed, if the peer is known to listen there ([`Limits::probe`]) | On Linux, 10 ms and two round trips after the next packet to the peer. Elsewhere, up to three quarters of [`Limits::keep_alive`] after it |
 //! | Restart | A stateless reset in reply to a packet of the old connection, or a new connection from the peer | None |
 //! | The host or network fails, or the process is suspended | Idle timeout | [`Limits::idle_timeout`] |
+//!
+//! The first two events are also reported as [`Inbound::ended`](quorate_runtime_tokio::Inbound::ended).
 //!
 //! The stateless reset key is derived from the private key at startup. After a restart with a different
 //! private key, only the other mechanisms apply. [`Credentials::from_secrets`] always generates a new key.

@@ -18,6 +18,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     config::limits::Limits,
+    connection::socket::Sockets,
     pki::{advice, keys::Subject},
     protocol::{
         code::{Code, alert},
@@ -39,6 +40,7 @@ pub(crate) type Handler = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
 
 pub(crate) struct Listener {
     pub(crate) local: SocketAddr,
+    pub(crate) sockets: Sockets,
     pub(crate) limits: Limits,
     pub(crate) versions: Versions,
     pub(crate) runtime: Handle,
@@ -62,14 +64,15 @@ pub(crate) struct Listener {
 
 impl Listener {
     pub(crate) fn new(
-        (endpoint, local): (Endpoint, SocketAddr),
+        (endpoint, sockets): (Endpoint, Sockets),
         tls: Tls,
         limits: Limits,
         versions: Versions,
         runtime: Handle,
     ) -> Arc<Self> {
         Arc::new(Self {
-            local,
+            local: sockets.local,
+            sockets,
             versions,
             runtime,
             stop: CancellationToken::new(),

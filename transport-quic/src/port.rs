@@ -21,7 +21,8 @@ use crate::{
     connection::{
         accept,
         call::{self, CallError},
-        revalidate, socket,
+        revalidate,
+        socket::Sockets,
     },
     listener::Listener,
     pki::{PkiError, credentials::Credentials, names::ClusterId},
@@ -81,10 +82,9 @@ impl PeerPort {
         let versions = Versions::all();
         let (tls, server) = Tls::new(&credentials.keys, credentials.subject, &limits, &versions)?;
         let failed = |error| BindError::Listen { listen, error };
-        let (endpoint, socket) =
-            socket::open(listen, limits.socket_buffer, &credentials.keys, server).map_err(failed)?;
-        let local = endpoint.local_addr().map_err(failed)?;
-        let listener = Listener::new((endpoint.clone(), local), tls, limits, versions, runtime);
+        let (sockets, endpoint, socket) =
+            Sockets::listen(listen, limits.socket_buffer, &credentials.keys, server).map_err(failed)?;
+        let listener = Listener::new((endpoint.clone(), sockets), tls, limits, versions, runtime);
         listener.tasks.spawn(accept::accept(listener.clone(), endpoint));
         Ok(Self(Arc::new(Owner { listener, socket: Mutex::new(Some(socket)) })))
     }

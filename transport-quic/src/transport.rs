@@ -18,7 +18,7 @@ use tracing::info;
 use crate::{
     bulk,
     config::{address::PeerAddress, limits::LimitsError, options::Options},
-    connection::{accept, dial, revalidate, socket},
+    connection::{accept, dial, probe, revalidate, socket::Sockets},
     listener::Listener,
     peer::Peer,
     pki::{Identity, PkiError},
@@ -104,10 +104,9 @@ impl QuicTransport {
             return Err(TooManyPeers { found: peers.len(), limit: limits.peers }.into());
         }
         let failed = |error| BindError::Listen { listen, error };
-        let (endpoint, _) =
-            socket::open(listen, limits.socket_buffer, &identity.keys, server).map_err(failed)?;
-        let local = endpoint.local_addr().map_err(failed)?;
-        let listener = Listener::new((endpoint, local), tls, limits, versions, runtime);
+        let (sockets, endpoint, _) =
+            Sockets::listen(listen, limits.socket_buffer, &identity.keys, server).map_err(failed)?;
+        let listener = Listener::new((endpoint, sockets), tls, limits, versions, runtime);
         Ok(Self { shared: Shared::new(&listener, (cluster, id), resolver, allow, peers), port: None })
     }
 
@@ -115,6 +114,13 @@ impl QuicTransport {
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.shared.listener.local
+    }
+
+    /// Returns the size of the socket's buffers, which the operating system may have made smaller than
+    /// [`Limits::socket_buffer`](crate::Limits::socket_buffer).
+    #[must_use]
+    pub fn socket_buffer(&self) -> usize {
+        self.shared.listener.sockets.buffer
     }
 
     /// Replaces this node's certificate, key and trusted authorities without a restart. The change applies to
@@ -198,9 +204,12 @@ impl QuicTransport {
     pub fn stats(&self) -> Stats {
         let shared = &self.shared;
         let endpoint = shared.listener.endpoint();
+        let peers = shared.all_peers();
+        let on_own_ports =
+            peers.iter().filter_map(|peer| peer.link()).filter(|link| link.has_own_port).count();
         Stats {
-            peers: shared.all_peers().iter().map(|peer| peer.stats()).collect(),
-            open_connections: endpoint.as_ref().map_or(0, Endpoint::open_connections),
+            peers: peers.iter().map(|peer| peer.stats()).collect(),
+            open_connections: endpoint.as_ref().map_or(0, Endpoint::open_connections) + on_own_ports,
             handshakes: shared.listener.admission.in_progress(),
             unroutable: shared.unroutable.count(),
             refused: shared.listener.refusals.stats(),
@@ -265,6 +274,12 @@ impl Transport for QuicTransport {
                 None => Err(ForwardError::NotDelivered { to, why: "the peer's address is unknown".into() }),
             }
         })
+    }
+
+    fn probe(&self, peer: NodeId) {
+        if let Some(link) = self.shared.peer(peer).and_then(|peer| peer.link()) {
+            probe::ping(&link);
+        }
     }
 
     fn shutdown(&self) -> BoxFuture<()> {

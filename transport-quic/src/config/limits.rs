@@ -53,9 +53,10 @@ pub struct Limits {
     /// The keep-alive interval of an idle connection. Must be less than half of `idle_timeout`, so that one
     /// lost packet does not close the connection.
     pub keep_alive: Duration,
-    /// Whether to probe a peer's port when an acknowledgement is overdue. A closed port means that the peer's
-    /// process has exited, and the connection is then closed. Only addresses that this node dialled or that
-    /// are in the address book are probed. Disable this behind a firewall that rejects non-QUIC datagrams.
+    /// Whether to watch for a peer's port being closed, and to probe it when an acknowledgement is overdue. A closed
+    /// port means that the peer's process has ended, so the connection is closed and a leader is replaced at once. Only
+    /// addresses that this node dialled or that are in the address book are probed. Disable this behind a firewall that
+    /// rejects non-QUIC datagrams.
     pub probe: bool,
     /// The interval at which the certificates of connected peers are revalidated.
     pub recheck: Duration,
@@ -65,7 +66,7 @@ pub struct Limits {
     /// open that many), so that blocked streams leave room for the others. That is 48 MiB by default.
     pub stream_window: u32,
     /// The requested size of the UDP socket's buffers. The operating system may grant less, in which case
-    /// bursts cause packet loss and retransmission.
+    /// bursts cause packet loss and retransmission, and a warning is logged.
     pub socket_buffer: usize,
     /// The maximum number of concurrent incoming handshakes; at least 4. Above half of it, source addresses
     /// must be validated first. A quarter is reserved for addresses in the address book.

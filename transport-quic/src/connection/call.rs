@@ -27,6 +27,9 @@ const MAX_BYTES: usize = 64 << 10;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a call waits for an answer at the listen port before it also dials from a fresh one.
+const FRESH_PORT_DELAY: Duration = Duration::from_millis(500);
+
 /// The pause before redialling a node that has too many handshakes in progress.
 const CROWDED_PAUSE: Duration = Duration::from_millis(25);
 
@@ -105,8 +108,14 @@ async fn connect(listener: &Listener, address: &PeerAddress) -> Result<Connectio
         listener.endpoint().clone().ok_or_else(|| failed(address, "this node's port is closed"))?;
     let config = listener.tls().client(address, vec![CALL_PROTOCOL.to_vec()]);
     let config = config.map_err(|err| failed(address, &err.to_string()))?;
-    let mut attempts: FuturesUnordered<_> =
-        candidates.into_iter().map(|to| dial(listener, &endpoint, &config, address, to)).collect();
+    let (endpoint, config) = (&endpoint, &config);
+    let attempt = |to| async move {
+        tokio::select! {
+            dialled = dial(listener, endpoint, config, address, to) => dialled,
+            Some(connection) = dial_from_fresh_port(listener, config, address, to) => Ok(connection),
+        }
+    };
+    let mut attempts: FuturesUnordered<_> = candidates.into_iter().map(attempt).collect();
     let until = Instant::now() + CONNECT_TIMEOUT;
     let mut error = unreachable(address, "no answer; check that the node runs and that UDP is not blocked");
     while let Ok(Some(attempt)) = timeout_at(until, attempts.next()).await {
@@ -117,6 +126,16 @@ async fn connect(listener: &Listener, address: &PeerAddress) -> Result<Connectio
         }
     }
     Err(error)
+}
+
+async fn dial_from_fresh_port(
+    listener: &Listener,
+    config: &ClientConfig,
+    address: &PeerAddress,
+    to: SocketAddr,
+) -> Option<Connection> {
+    sleep(FRESH_PORT_DELAY).await;
+    dial(listener, &listener.sockets.fresh_port().ok()?, config, address, to).await.ok()
 }
 
 async fn dial(

@@ -1,13 +1,14 @@
 //! Keeps a peer connected by dialling it with exponential backoff.
 
 use std::{
+    future::pending,
     hash::{BuildHasher as _, RandomState},
     net::SocketAddr,
     sync::Arc,
     time::Duration,
 };
 
-use quinn::{Connection, Endpoint};
+use quinn::{Connection, ConnectionError, Endpoint};
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
@@ -33,6 +34,7 @@ pub(crate) fn start(shared: &Arc<Shared>, endpoint: &Endpoint, peer: &Arc<Peer>)
             peer: peer.clone(),
             lookups: Lookups::default(),
             last: None,
+            unanswered: 0,
         };
         shared.tasks.spawn(dialler.keep_connected());
     }
@@ -45,7 +47,13 @@ struct Dialler {
     lookups: Lookups,
     /// The last address that worked, which is tried first.
     last: Option<SocketAddr>,
+    /// The attempts since the last connection in which an address did not answer.
+    unanswered: u32,
 }
+
+/// While a peer does not answer, one attempt in this many comes from a fresh port. The others use the listen port,
+/// which may be the only one that a firewall admits.
+const FRESH_PORT_EVERY: u32 = 3;
 
 const CONNECT_FAILED: &str = "can't connect to the peer";
 
@@ -65,6 +73,9 @@ impl Dialler {
         let mut backoff = Backoff::new(&self.shared.limits);
         let mut address_changes = peer.address();
         loop {
+            if peer.link().is_some() {
+                self.unanswered = 0;
+            }
             peer.disconnected().await;
             if peer.take_healthy() {
                 backoff.reset();
@@ -110,19 +121,36 @@ impl Dialler {
             );
             self.peer.warn(address, CONNECT_FAILED, &why);
         }
+        let fresh = self.fresh_port();
+        let endpoint = fresh.as_ref().unwrap_or(&self.endpoint);
+        let mut is_unanswered = false;
         for candidate in addresses {
-            let dialled = timeout(self.shared.limits.dial_timeout, self.dial(address, candidate)).await;
+            let dialled =
+                timeout(self.shared.limits.dial_timeout, self.dial(endpoint, address, candidate)).await;
             match dialled {
                 Ok(Some(link)) => {
-                    if self.adopt(link).await {
+                    if self.adopt(Link { has_own_port: fresh.is_some(), ..link }).await {
                         self.last = Some(candidate);
                         return;
                     }
                 }
                 Ok(None) => {}
-                Err(_) => debug!(peer = %self.peer.id, address = %candidate, "no answer"),
+                Err(_) => {
+                    is_unanswered = true;
+                    debug!(peer = %self.peer.id, address = %candidate, "no answer");
+                }
             }
         }
+        self.unanswered = self.unanswered.wrapping_add(u32::from(is_unanswered || fresh.is_some()));
+    }
+
+    /// Opens a fresh port if the next attempt should use one.
+    fn fresh_port(&self) -> Option<Endpoint> {
+        if self.unanswered % FRESH_PORT_EVERY != FRESH_PORT_EVERY - 1 {
+            return None;
+        }
+        let opened = self.shared.listener.sockets.fresh_port();
+        opened.inspect_err(|err| debug!(peer = %self.peer.id, "can't open a port to dial from: {err}")).ok()
     }
 
     /// Uses the connection, and returns `false` if the other side does not confirm that it is the peer.
@@ -152,7 +180,7 @@ impl Dialler {
     }
 
     /// Makes one connection attempt to one of the socket addresses of `named`.
-    async fn dial(&self, named: &PeerAddress, address: SocketAddr) -> Option<Link> {
+    async fn dial(&self, endpoint: &Endpoint, named: &PeerAddress, address: SocketAddr) -> Option<Link> {
         let (shared, peer) = (&*self.shared, &*self.peer);
         let name = if shared.listener.uses_claims() {
             claim::server_name(shared.cluster, shared.id, peer.id)
@@ -161,7 +189,7 @@ impl Dialler {
         };
         let config = shared.listener.tls().client(named, shared.versions.protocols());
         let config = config.inspect_err(|err| peer.warn(&address, CONNECT_FAILED, err)).ok()?;
-        let connecting = self.endpoint.connect_with(config, address, &name);
+        let connecting = endpoint.connect_with(config, address, &name);
         let connecting = match connecting {
             Ok(connecting) => connecting,
             Err(err) => {
@@ -171,6 +199,8 @@ impl Dialler {
         };
         let connection = match connecting.await {
             Ok(connection) => connection,
+            // The idle timeout also ends a handshake. Leave that to the caller's timeout, which counts it.
+            Err(ConnectionError::TimedOut) => return pending().await,
             Err(err) => {
                 match Cause::of(&err) {
                     Cause::Us | Cause::Peer => {

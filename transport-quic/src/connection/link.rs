@@ -102,7 +102,7 @@ async fn run(shared: Arc<Shared>, peer: Arc<Peer>, link: Arc<Link>, inbound: Arc
         }
     }
     if shared.limits.probe {
-        tasks.spawn(probe::watch(peer.clone(), link.clone(), shared.limits.keep_alive));
+        tasks.spawn(probe::watch(shared.clone(), peer.clone(), link.clone()));
     }
     let why = tokio::select! {
         why = link.connection.closed() => why,
@@ -132,7 +132,14 @@ async fn run(shared: Arc<Shared>, peer: Arc<Peer>, link: Arc<Link>, inbound: Arc
     // events, so that groups that quiesced based on the peer's state wake up.
     if peer.link().is_some() {
         inbound.reachable(peer.id);
+    } else if has_peer_ended(&link, &why) {
+        inbound.ended(peer.id);
     }
+}
+
+/// Returns whether the connection ended with the peer's process or transport, rather than with the path to it.
+fn has_peer_ended(link: &Link, why: &ConnectionError) -> bool {
+    link.peer_ended.load(Relaxed) || is_closed_with(why, Code::Shutdown)
 }
 
 async fn write(peer: &Peer, link: &Link, class: Class) -> Result<(), WriteError> {

@@ -10,6 +10,6 @@ mod claim;
 pub(crate) mod dial;
 mod greeting;
 mod link;
-mod probe;
+pub(crate) mod probe;
 pub(crate) mod revalidate;
 pub(crate) mod socket;

@@ -5,7 +5,7 @@ mod queue;
 
 use std::{
     fmt::Display,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -88,6 +88,10 @@ pub(crate) struct Link {
     /// The negotiated transport version.
     pub(crate) version: u8,
     pub(crate) since: Instant,
+    /// Whether this node dialled from a temporary port instead of its listen port.
+    pub(crate) has_own_port: bool,
+    /// Whether the connection was closed because the peer's port is closed.
+    pub(crate) peer_ended: AtomicBool,
     /// Limits the requests in flight.
     pub(crate) limiter: ConcurrencyLimiter,
     /// Pending short requests.
@@ -108,6 +112,8 @@ impl Link {
             dialled_by,
             version,
             since: Instant::now(),
+            has_own_port: false,
+            peer_ended: AtomicBool::new(false),
             limiter: ConcurrencyLimiter::new(limits.forwards, limits.forwards_waiting),
             calls: Calls::default(),
             has_calls_stream: AtomicBool::new(false),
@@ -189,6 +195,12 @@ impl Peer {
     pub(crate) fn listens_at(&self, address: SocketAddr) -> bool {
         let resolved = self.resolved.lock().unwrap_or_else(PoisonError::into_inner);
         resolved.iter().any(|&known| canonical(known) == canonical(address))
+    }
+
+    /// Returns the peer's address on `host`, according to the address book.
+    pub(crate) fn address_on(&self, host: IpAddr) -> Option<SocketAddr> {
+        let resolved = self.resolved.lock().unwrap_or_else(PoisonError::into_inner);
+        resolved.iter().copied().find(|known| known.ip().to_canonical() == host.to_canonical())
     }
 
     /// Returns whether the peer's address includes a host name, possibly unresolved, with this port.

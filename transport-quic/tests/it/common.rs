@@ -140,6 +140,8 @@ pub(crate) struct Inbox {
     pub(crate) open: AtomicBool,
     pub(crate) requests: watch::Sender<usize>,
     touch: Mutex<Vec<Touch>>,
+    /// The peers whose process was reported as ended.
+    pub(crate) ended: Mutex<Vec<NodeId>>,
     /// Streams that were opened and that nobody has taken yet.
     streams: Mutex<VecDeque<(GroupId, NodeId, BoxStream)>>,
 }
@@ -153,6 +155,7 @@ impl Inbox {
             open: AtomicBool::new(false),
             requests: watch::Sender::new(0),
             touch: Mutex::default(),
+            ended: Mutex::default(),
             streams: Mutex::default(),
         }
     }
@@ -212,6 +215,10 @@ impl Inbound for Inbox {
 
     fn unreachable(&self, peer: NodeId) {
         self.touch.lock().unwrap().push(Touch::Lost(peer));
+    }
+
+    fn ended(&self, peer: NodeId) {
+        self.ended.lock().unwrap().push(peer);
     }
 
     fn reachable(&self, peer: NodeId) {

@@ -1,16 +1,20 @@
 //! Connection lifecycle: one per pair, reconnection after a restart, and none after shutdown.
 
-use std::{net::UdpSocket, time::Duration};
+use std::{
+    net::{SocketAddr, UdpSocket},
+    sync::Arc,
+    time::Duration,
+};
 
 use quorate_core::NodeId;
 use quorate_runtime_tokio::Transport as _;
-use quorate_transport_quic::Options;
+use quorate_transport_quic::{Credentials, Options, PeerPort, Secret};
 use tokio::runtime::Runtime;
 
 use crate::common::{
     Cluster, Node,
     Touch::{Lost, Made},
-    eventually, logged, met, within,
+    eventually, logged, met, warned, within,
 };
 
 /// A node in a runtime of its own, so that it can be killed: its tasks end at once, nobody is told.
@@ -169,6 +173,7 @@ async fn a_peer_that_stops_says_so_and_its_port_is_free_again() {
     eventually("the farewell is logged", || !logged(&["the peer is shutting down", &from]).is_empty()).await;
     eventually("it is disconnected", || !a.peer(b.id).connected).await;
     eventually("the node is told", || a.inbox.touch().last() == Some(&Lost(b.id))).await;
+    eventually("its end is reported", || *a.inbox.ended.lock().unwrap() == [b.id]).await;
     eventually("the port is free", || UdpSocket::bind(address).is_ok()).await;
     let requests = a.transport.forward(crate::common::GROUP, b.id, "x".into()).await;
     assert!(requests.is_err());
@@ -191,6 +196,8 @@ async fn a_silent_peer_is_given_up() {
     eventually("the silent peer is given up", || !a.peer(NodeId(2)).connected).await;
     eventually("the node is told", || a.inbox.lost().len() > lost).await;
     assert_eq!(a.inbox.lost().last(), Some(&NodeId(2)));
+    within("it stops", a.transport.shutdown()).await;
+    assert_eq!(*a.inbox.ended.lock().unwrap(), [], "a timeout does not show that the process has ended");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -210,6 +217,97 @@ async fn a_process_that_has_ended_is_noticed_by_its_closed_port() {
     assert_eq!(a.peer(NodeId(2)).found_ended, 1);
     let b = cluster.start(2);
     a.exchanges_with(&b).await;
+}
+
+/// Returns a node that sends no keep-alives and has no timeout, after its peer, node 2, was killed.
+async fn idle_beside_a_killed_peer() -> Node {
+    let cluster = Cluster::of(2);
+    let patient = |mut options: Options| {
+        options.limits.idle_timeout = Duration::from_secs(3600);
+        options.limits.keep_alive = Duration::from_secs(1000);
+        options
+    };
+    let b = Killable::start(&patient(deaf(&cluster, 2)));
+    let a = Node::start(&patient(cluster.options(1)));
+    met(&[&a, &b.node]).await;
+    a.transport.probe(b.node.id);
+    // Lets the last acknowledgements arrive.
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    assert_eq!(*a.inbox.ended.lock().unwrap(), [], "a probe of a live peer reports nothing");
+    assert_eq!(b.node.peer(a.id).violations, 0);
+    b.kill();
+    a
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_requested_probe_finds_an_ended_process() {
+    let a = idle_beside_a_killed_peer().await;
+    a.transport.probe(NodeId(2));
+    eventually("its end is reported", || *a.inbox.ended.lock().unwrap() == [NodeId(2)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_to_an_ended_process_fails_without_a_timeout() {
+    let a = idle_beside_a_killed_peer().await;
+    let error = a.transport.forward(crate::common::GROUP, NodeId(2), "x".into()).await.unwrap_err();
+    assert_eq!(a.peer(NodeId(2)).found_ended, 1, "{error}");
+    eventually("its end is reported", || *a.inbox.ended.lock().unwrap() == [NodeId(2)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stale_entry_for_the_listen_port_does_not_keep_nodes_apart() {
+    let cluster = Cluster::of(2);
+    let b = Node::start(&deaf(&cluster, 2));
+    let mut options = cluster.options(1);
+    options.peers = vec![(b.id, nat_that_swallows(options.listen, b.address()).await.into())];
+    options.limits.idle_timeout = Duration::from_secs(1);
+    let a = Node::start(&options);
+    met(&[&a, &b]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stale_entry_for_the_listen_port_does_not_fail_calls() {
+    let credentials = Credentials::from_secrets(&[Secret::generate().unwrap()]).unwrap();
+    let [a, b] = [(); 2].map(|()| PeerPort::bind("127.0.0.1:0".parse().unwrap(), &credentials).unwrap());
+    b.serve(Arc::new(|request| Box::pin(async move { request })));
+    let nat = nat_that_swallows(a.local_addr(), b.local_addr()).await.into();
+    within("a call succeeds", async { while a.call(&nat, "hello".into()).await.is_err() {} }).await;
+}
+
+/// Relays datagrams between `target` and its latest client, except those from `swallowed`. Returns its address.
+async fn nat_that_swallows(swallowed: SocketAddr, target: SocketAddr) -> SocketAddr {
+    let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let address = socket.local_addr().unwrap();
+    tokio::spawn(async move {
+        let (mut buffer, mut client) = (vec![0; 65_536], None);
+        while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
+            if from != swallowed && from != target {
+                client = Some(from);
+            }
+            if let Some(client) = client.filter(|_| from != swallowed) {
+                drop(socket.send_to(&buffer[..len], if from == target { client } else { target }).await);
+            }
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn small_socket_buffers_are_reported() {
+    let mut options = Cluster::of(1).options(1);
+    options.limits.socket_buffer = 64 << 10;
+    let granted = Node::start(&options);
+    assert_eq!(granted.transport.socket_buffer(), 64 << 10);
+    assert_eq!(logged(&["UDP buffers", "instead of 65536"]), [""; 0]);
+
+    let mut options = Cluster::of(1).options(1);
+    options.limits.socket_buffer = 2_000_000_000;
+    let capped = Node::start(&options);
+    warned(&[&format!(
+        "the UDP buffers have {} bytes instead of 2000000000",
+        capped.transport.socket_buffer()
+    )])
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
