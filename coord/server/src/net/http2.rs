@@ -107,13 +107,14 @@ pub(crate) async fn serve(
     })
     .await
     {
-        let (request, respond) = request?;
+        let (mut request, respond) = request?;
         match KvFastPath::method(&request) {
             Some(method) => {
                 let answer = handlers.fast_path.clone().answer(method, &peer.name, request, respond);
                 executor.execute(answer.map(log_failure));
             }
             None => {
+                request.extensions_mut().insert(executor.clone());
                 let answer = call_services(handlers.services.clone(), peer.clone(), request, respond);
                 executor.execute(answer.map(log_failure));
             }

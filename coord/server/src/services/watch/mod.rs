@@ -9,6 +9,7 @@ mod dispatcher;
 mod follow;
 mod history;
 mod index;
+mod input;
 mod queue;
 mod respond;
 mod session;
@@ -19,7 +20,11 @@ use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
-use quorate_coord_api::pb::etcdserverpb::{WatchRequest, WatchResponse, watch_server::Watch};
+use hyper::rt::Executor as _;
+use quorate_coord_api::{
+    pb::etcdserverpb::{WatchRequest, WatchResponse, watch_server::Watch},
+    support::executor::ConnectionExecutor,
+};
 use quorate_coord_machine::Machine;
 use quorate_runtime_tokio::Node;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -103,7 +108,13 @@ impl Watch for Context {
         let (over, caller) = (self.stream_end(request.metadata()), self.caller(&request));
         let permit = self.watches.admit()?;
         let (out, batches) = mpsc::channel(MAX_QUEUED);
-        tokio::spawn(Session::new(self.clone(), caller, request.into_inner(), out, permit).run(over));
+        let executor = request.extensions().get::<ConnectionExecutor>().cloned();
+        let session = Session::new(self.clone(), caller, request.into_inner(), out, permit, over).run();
+        match executor {
+            // The events of all streams of a connection then leave in one write.
+            Some(executor) => executor.execute(session),
+            None => drop(tokio::spawn(session)),
+        }
         // tonic encodes the responses that are ready into one buffer, so a batch leaves in few writes.
         let batches = ResponseStream::new(batches).map_ok(|batch| stream::iter(batch).map(Ok::<_, Status>));
         Ok(Response::new(batches.try_flatten().boxed()))

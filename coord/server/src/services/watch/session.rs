@@ -3,9 +3,7 @@
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     future::Future,
-    pin::pin,
     sync::Arc,
-    task::{self, Poll, Waker},
     time::Duration,
 };
 
@@ -23,7 +21,6 @@ use quorate_coord_machine::{KvError, Machine};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     task::yield_now,
-    time::{Instant, Interval, MissedTickBehavior, interval_at},
 };
 use tonic::{Status, Streaming};
 
@@ -32,6 +29,7 @@ use super::{
     dispatcher::Watch,
     history::{self, Part},
     index::Scope,
+    input::{Input, Inputs},
     queue::{Notification, NotificationQueue},
     respond::{WatchOptions, responses},
 };
@@ -60,9 +58,7 @@ type Result<T = ()> = std::result::Result<T, Closed>;
 pub(super) struct Session {
     context: Context,
     caller: Caller,
-    requests: Streaming<WatchRequest>,
-    /// The next request, if it has been read ahead. An inner `None` is the end of the requests.
-    peeked: Option<std::result::Result<Option<WatchRequest>, Status>>,
+    inputs: Inputs,
     out: mpsc::Sender<Outgoing>,
     /// Small responses that are not yet in `out`, and their approximate size. Empty between notifications.
     batch: Vec<WatchResponse>,
@@ -109,18 +105,26 @@ enum ProgressReason {
 }
 
 impl Session {
+    /// `over` resolves to the final status if the server ends the stream.
     pub(super) fn new(
         context: Context,
         caller: Caller,
         requests: Streaming<WatchRequest>,
         out: mpsc::Sender<Outgoing>,
         permit: OwnedSemaphorePermit,
+        over: impl Future<Output = Status> + Send + 'static,
     ) -> Self {
+        let client = out.clone();
+        let end = async move {
+            tokio::select! {
+                status = over => Some(status),
+                () = client.closed() => None,
+            }
+        };
         Self {
+            inputs: Inputs::new(requests, context.watch_progress, end),
             context,
             caller,
-            requests,
-            peeked: None,
             out,
             batch: Vec::new(),
             batch_bytes: 0,
@@ -135,51 +139,35 @@ impl Session {
         }
     }
 
-    /// Serves the stream until the client disconnects or `over` resolves to the final status.
-    pub(super) async fn run(mut self, over: impl Future<Output = Status> + Send) {
-        let mut over = std::pin::pin!(over);
-        let mut reports = every(self.context.watch_progress);
-        // A client may close its request stream and keep reading.
-        let mut requests_open = true;
-        let out = self.out.clone();
+    /// Serves the stream until it ends.
+    pub(super) async fn run(mut self) {
+        if let Some(status) = self.serve_until_end().await {
+            let _gone = self.out.send((Err(status), None)).await;
+        }
+    }
+
+    /// Returns the final status, unless the client has disconnected or has been sent one.
+    async fn serve_until_end(&mut self) -> Option<Status> {
         // A watch starts at the current revision, which must not come from the state that the node started
         // with.
         tokio::select! {
-            status = &mut over => {
-                let _gone = out.send((Err(status), None)).await;
-                return;
-            }
-            () = out.closed() => return,
+            status = self.inputs.end() => return status,
             () = self.context.until_current() => {}
         }
         loop {
-            let done = tokio::select! {
-                status = &mut over => {
-                    let _gone = out.send((Err(status), None)).await;
-                    return;
-                }
-                () = out.closed() => return,
-                request = next(&mut self.peeked, &mut self.requests), if requests_open => match request {
-                    Ok(Some(request)) => {
+            let served = tokio::select! {
+                input = self.inputs.next() => match input {
+                    Input::End(status) => return status,
+                    Input::Request(request) => {
                         // Buffered requests are ready at once, and each may take long to decompress.
                         yield_now().await;
                         self.serve(request).await
                     }
-                    Ok(None) => {
-                        requests_open = false;
-                        Ok(())
-                    }
-                    Err(status) => {
-                        let _gone = out.send((Err(status), None)).await;
-                        return;
-                    }
+                    Input::Report => self.request_progress(ProgressReason::Report).await,
                 },
                 notification = self.queue.next() => self.handle(notification).await,
-                _ = reports.tick() => self.request_progress(ProgressReason::Report).await,
             };
-            if done.is_err() {
-                return;
-            }
+            served.ok()?;
         }
     }
 
@@ -269,19 +257,6 @@ impl Session {
         }
     }
 
-    /// Returns whether another request is waiting.
-    fn has_request(&mut self) -> bool {
-        if self.peeked.is_none() {
-            let next = pin!(self.requests.message()).poll(&mut task::Context::from_waker(Waker::noop()));
-            self.peeked = match next {
-                Poll::Ready(next) => Some(next),
-                Poll::Pending => None,
-            };
-        }
-        // The end of the requests is not urgent.
-        matches!(self.peeked, Some(Ok(Some(_)) | Err(_)))
-    }
-
     /// Allocates the next id, counting from 0 and skipping ids that the client chose.
     fn free_id(&mut self) -> i64 {
         while self.ids.contains_key(&self.next_id) {
@@ -359,7 +334,7 @@ impl Session {
                         self.flush().await?;
                         next = upto.saturating_add(1);
                         // The request may cancel this watch, so serve it before sending the rest.
-                        if self.has_request() {
+                        if self.inputs.has_request() {
                             break;
                         }
                     }
@@ -477,21 +452,4 @@ impl Drop for Session {
     fn drop(&mut self) {
         self.context.watches.dispatcher.unregister_later(self.watches.keys().copied().collect());
     }
-}
-
-/// Returns the client's next request.
-async fn next(
-    peeked: &mut Option<std::result::Result<Option<WatchRequest>, Status>>,
-    requests: &mut Streaming<WatchRequest>,
-) -> std::result::Result<Option<WatchRequest>, Status> {
-    match peeked.take() {
-        Some(request) => request,
-        None => requests.message().await,
-    }
-}
-
-fn every(period: Duration) -> Interval {
-    let mut interval = interval_at(Instant::now() + period, period);
-    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    interval
 }
