@@ -61,6 +61,7 @@ pub fn builder(dir: impl Into<PathBuf>) -> Builder {
         client_urls: Vec::new(),
         join_only: false,
         max_learners: 1,
+        priority: 0,
         propose_timeout: Duration::from_secs(30),
         max_command_bytes: None,
         stop_on_divergence: true,
@@ -89,6 +90,7 @@ pub struct Builder {
     client_urls: Vec<String>,
     join_only: bool,
     max_learners: usize,
+    priority: u8,
     propose_timeout: Duration,
     max_command_bytes: Option<usize>,
     stop_on_divergence: bool,
@@ -169,7 +171,15 @@ impl Builder {
         self
     }
 
-    /// Sets the election timeout. The cluster recovers from a failed leader in one to two of them. Default 1 s.
+    /// Makes this node take over from a leader with a lower priority, once it has been up to date for ten election
+    /// timeouts. The wait doubles after each attempt. Default 0, which never takes over.
+    pub const fn priority(mut self, priority: u8) -> Self {
+        self.priority = priority;
+        self
+    }
+
+    /// Sets the election timeout. The cluster replaces a leader that has gone silent in one to two of them, and one
+    /// whose process has ended at once. Default 1 s.
     pub const fn election_timeout(mut self, timeout: Duration) -> Self {
         self.config.election_timeout = timeout;
         self
@@ -346,6 +356,7 @@ impl Builder {
         tune: impl FnOnce(runtime::Builder<M>) -> runtime::Builder<M>,
     ) -> Result<Member<M>> {
         let settings = self.settings(M::VERSION).map_err(Error::Config)?;
+        let tune = |builder: runtime::Builder<M>| tune(builder.leader_preference(self.priority));
         cluster::manual::start(manual, self.dir, settings, machine, tune).await
     }
 
@@ -436,7 +447,7 @@ impl Builder {
         self,
         version: u32,
         new: impl FnMut(Option<Checkpoint>) -> Result<M>,
-        tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M>,
+        mut tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M>,
     ) -> Result<Member<M>> {
         let settings = self.settings(version).map_err(Error::Config)?;
         let environment = match (self.environment, self.rig) {
@@ -452,6 +463,7 @@ impl Builder {
                     .await?
             }
         };
+        let tune = |builder: runtime::Builder<M>| tune(builder.leader_preference(self.priority));
         cluster::start(settings, environment, new, tune).await
     }
 

@@ -61,10 +61,10 @@ def free_ports(nodes: int) -> int:
 UNUSED = iter(range(20_000 + os.getpid() % 100 * 100, 32_768))
 
 
-def fetch(port: int, *request: Any) -> Any:
+def fetch(port: int, *request: Any, timeout: float = 60) -> Any:
     """Sends an HTTP request. Returns the JSON response, or None unless the status is 200."""
     try:
-        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=timeout)) as connection:
             connection.request(*request)
             response = connection.getresponse()
             return json.loads(response.read()) if response.status == 200 else None

@@ -12,6 +12,7 @@ mod discovery;
 mod escaping;
 mod etcd_data;
 mod etcd_flags;
+mod failover;
 mod firewall;
 mod identity;
 mod input;

@@ -1,4 +1,4 @@
-//! `Node::while_leader`.
+//! `Node::while_leader` and `Builder::priority`.
 
 use std::{future::pending, time::Duration};
 
@@ -65,4 +65,19 @@ async fn a_task_is_repeated_until_it_succeeds() {
     }));
     sleep(Duration::from_secs(60)).await;
     assert_eq!(numbers(cluster.node(0)).await, [1, 2, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leadership_returns_to_the_node_with_the_highest_priority() {
+    let start =
+        |builder: quorate::Builder, position| builder.priority([0, 1, 2][position]).start(Diary::default());
+    let mut cluster = Cluster::start_with(3, start).await.unwrap();
+    sleep(Duration::from_secs(30)).await;
+    assert_eq!(cluster.leader().await, 2);
+    cluster.stop(2).await;
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(cluster.leader().await, 1);
+    cluster.restart([2]).await.unwrap();
+    sleep(Duration::from_secs(30)).await;
+    assert_eq!(cluster.leader().await, 2);
 }

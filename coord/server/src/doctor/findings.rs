@@ -65,6 +65,7 @@ pub fn of(facts: &Facts) -> Vec<Finding> {
     let mut found = Found::default();
     reachable(facts, &mut found);
     peers(facts, &mut found);
+    socket_buffers(facts, &mut found);
     agreement(facts, &mut found);
     lag(facts, &mut found);
     contents(facts, &mut found);
@@ -215,6 +216,24 @@ fn peers(facts: &Facts, found: &mut Found) {
             "peers",
             format!("{} answers over TCP, but is cut off from its peers, which use UDP{at}", describe(node)),
             "A firewall probably blocks UDP. Open each member's peer port for UDP (2380 by default), in both directions. If it is open, check the nodes' logs for a wrong address, secret or certificate.",
+        );
+    }
+}
+
+fn socket_buffers(facts: &Facts, found: &mut Found) {
+    let wanted = quorate_transport_quic::Limits::default().socket_buffer as u64;
+    for node in &facts.scrapes {
+        let Some(granted) = node.socket_buffer.filter(|granted| *granted < wanted) else { continue };
+        found.note(
+            "buffers",
+            format!(
+                "{} has UDP buffers of {} instead of {}",
+                node.from,
+                HumanBytes(granted),
+                HumanBytes(wanted)
+            ),
+            "Bursts can lose packets, which slows large writes. On a Linux host, run `sysctl -w \
+             net.core.rmem_max=4194304 net.core.wmem_max=4194304` and restart the node.",
         );
     }
 }
@@ -494,6 +513,16 @@ mod tests {
         change(&mut facts);
         let all = of(&facts).into_iter().filter(|finding| finding.level != Level::Ok);
         all.map(|finding| (finding.level, finding.check)).collect()
+    }
+
+    #[test]
+    fn small_socket_buffers_are_noted() {
+        let with = |bytes: u32| {
+            let page = format!("quorate_transport_socket_buffer_bytes{{node=\"1\"}} {bytes}\n");
+            found(|facts| facts.scrapes[0] = Scrape::parse("n1:2381".into(), &page))
+        };
+        assert_eq!(with(212_992), [(Level::Note, "buffers")]);
+        assert_eq!(with(4_194_304), []);
     }
 
     fn now(facts: &mut Facts, node: usize) -> &mut StatusResponse {

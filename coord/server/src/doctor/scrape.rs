@@ -2,7 +2,7 @@
 
 use quorate_runtime_tokio::metrics::names::{SNAPSHOT_REPAIRS, SNAPSHOTS_DAMAGED};
 
-use crate::metrics::names::PEER_CONNECTED;
+use crate::metrics::names::{PEER_CONNECTED, SOCKET_BUFFER};
 
 /// The commit latency histogram, which has the same name in etcd and quorate.
 const COMMIT: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{";
@@ -21,6 +21,8 @@ pub struct Scrape {
     pub damaged: bool,
     /// The node's id, once for each of its peers, and whether that peer is connected.
     pub connections: Vec<(u64, bool)>,
+    /// The size of the peer socket's buffers, in bytes.
+    pub socket_buffer: Option<u64>,
 }
 
 impl Scrape {
@@ -33,6 +35,7 @@ impl Scrape {
             repairs: sum(text, SNAPSHOT_REPAIRS.name),
             damaged: sum(text, SNAPSHOTS_DAMAGED.name) > 0.0,
             connections: connections(text),
+            socket_buffer: Some(sum(text, SOCKET_BUFFER.name) as u64).filter(|bytes| *bytes > 0),
         }
     }
 }

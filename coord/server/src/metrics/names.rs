@@ -93,6 +93,8 @@ metrics! {
         "Bytes of messages queued for the peer.";
     OPEN_CONNECTIONS = "quorate_transport_open_connections", Gauge, Count, ["node"],
         "Open peer connections, including those that are closing.";
+    SOCKET_BUFFER = "quorate_transport_socket_buffer_bytes", Gauge, Bytes, ["node"],
+        "Size of the peer socket's buffers, as granted by the operating system.";
     UNROUTABLE = "quorate_transport_unroutable_total", Counter, Count, ["node"],
         "Messages to nodes with no known address.";
     REFUSED = "quorate_transport_refused_total", Counter, Count, ["node"],

@@ -2,16 +2,17 @@
 
 use metrics::{Label, counter, gauge, histogram};
 use quorate_core::NodeId;
-use quorate_transport_quic::{ClassStats, PeerStats, Stats};
+use quorate_transport_quic::{ClassStats, PeerStats, QuicTransport, Stats};
 
 use super::names;
 
 /// Records the current statistics.
-pub(super) fn record(node: NodeId, stats: &Stats) {
+pub(super) fn record(node: NodeId, transport: &QuicTransport) {
     let Stats { peers, open_connections, unroutable, refused, handshakes: _, outdated: _, disallowed: _ } =
-        stats;
+        &transport.stats();
     let labels = vec![Label::new("node", node.0.to_string())];
     gauge!(names::OPEN_CONNECTIONS.name, labels.clone()).set(*open_connections as f64);
+    gauge!(names::SOCKET_BUFFER.name, labels.clone()).set(transport.socket_buffer() as f64);
     counter!(names::UNROUTABLE.name, labels.clone()).absolute(*unroutable);
     counter!(names::REFUSED.name, labels.clone()).absolute(refused.total());
     for peer in peers {

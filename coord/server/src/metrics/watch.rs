@@ -47,7 +47,7 @@ pub fn watch(node: Node<Machine>, transport: Option<Arc<QuicTransport>>) -> Watc
             #[cfg(target_os = "linux")]
             super::process::record();
             if let Some(transport) = &transport {
-                peers::record(node.id(), &transport.stats());
+                peers::record(node.id(), transport);
             }
             let sample = |machine: &Machine| {
                 (machine.revision(), machine.bytes(), machine.message_bytes(), Sample::of(machine))

@@ -278,6 +278,7 @@ impl Settings {
     pub(in crate::node) fn configure(&self, builder: Builder<Machine>) -> Builder<Machine> {
         let builder = builder
             .config(|config| self.apply_timing(config))
+            .leader_preference(self.priority)
             .snapshots(self.snapshot_policy())
             .snapshot_limits(self.snapshot_limits())
             .max_snapshot_speedup(self.max_snapshot_speedup())

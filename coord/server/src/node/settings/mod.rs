@@ -90,6 +90,8 @@ settings! {
         election_timeout: Duration = "1000", one("MS", values::milliseconds);
         /// Time between a leader's heartbeats [default: a fifth of the election timeout]
         heartbeat_interval: Option<Duration>, one("MS", values::milliseconds);
+        /// Take over from a leader with a lower priority, once this node has stayed healthy; from 0 to 255
+        priority: u8 = "0", one("NUMBER", values::number::<u8>);
         /// Maximum number of learners, excluding new voters that are still catching up
         max_learners: usize = "1", one("COUNT", values::number::<usize>);
     }
