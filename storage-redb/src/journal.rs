@@ -28,7 +28,7 @@ use std::{
     sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
 };
 
-use quorate_core::{GroupId, HardState, Index, Run, Term, Write};
+use quorate_core::{GroupId, HardState, Index, NodeId, Run, Term, Write};
 use redb::{Database, Durability, StorageBackend};
 
 use crate::{
@@ -96,9 +96,13 @@ impl Tail {
 }
 
 impl Journal {
-    /// Returns an empty journal of `len` bytes.
-    pub(crate) fn new(len: u32) -> Self {
-        Self { len: u64::from(len), at: 0, tail: Tail::default() }
+    /// Returns an empty journal that uses most of `len` bytes, depending on the node.
+    ///
+    /// Replicas write the same entries. With equal capacities they would all checkpoint at the same commit, and no
+    /// majority could acknowledge it sooner.
+    pub(crate) fn new(len: u32, node: NodeId) -> Self {
+        let unused = u64::from(len / 32).saturating_mul(node.0.saturating_sub(1) % 8);
+        Self { len: u64::from(len).saturating_sub(unused), at: 0, tail: Tail::default() }
     }
 
     pub(crate) const fn tail(&self) -> &Tail {
@@ -368,4 +372,18 @@ pub(crate) fn checkpoint_replayed(
         }
     }
     txn.commit().map_err(|error| failed(error.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn replicas_fill_their_journals_at_different_commits() {
+        let capacities: BTreeSet<u64> = (1..=8).map(|node| Journal::new(1 << 20, NodeId(node)).len).collect();
+        assert_eq!(capacities.len(), 8);
+        assert!(capacities.iter().all(|len| (3 << 18..=1 << 20).contains(len)), "{capacities:?}");
+    }
 }
