@@ -13,7 +13,7 @@ use quorate_hosts::{
     faults::Kind,
     sandbox::{self, Refused},
     scenario::{
-        Common, Report, nemesis, overload, rolling,
+        Common, Report, failover, nemesis, overload, rolling,
         slow::{self, Trouble},
         snapshot,
     },
@@ -74,6 +74,15 @@ enum Scenario {
         /// Inject only this kind of fault; may be repeated
         #[arg(long, value_enum)]
         only: Vec<Kind>,
+    },
+    /// Make one follower report the leader dead, under load and packet loss; then kill the leader
+    Failover {
+        /// Duration of the false reports, in seconds
+        #[arg(long, default_value = "1800")]
+        seconds: u64,
+        /// Number of kills
+        #[arg(long, default_value = "20")]
+        kills: usize,
     },
     /// Restart each node in turn, under load
     Rolling {
@@ -201,6 +210,10 @@ async fn run(args: Args) -> Result<bool> {
                 only,
             };
             show(&nemesis::run(&options).await?, args.json)
+        }
+        Scenario::Failover { seconds, kills } => {
+            let options = failover::Options { common, duration: Duration::from_secs(seconds), kills };
+            show(&failover::run(&options).await?, args.json)
         }
         Scenario::Rolling { rounds, clients } => {
             show(&rolling::run(&rolling::Options { common, rounds, clients }).await?, args.json)

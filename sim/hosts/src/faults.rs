@@ -89,10 +89,10 @@ impl Kind {
     }
 }
 
-const CUT: Link = Link { cut: true, loss: 0.0, delay: Duration::ZERO };
-const LATE: Link = Link { cut: false, loss: 0.0, delay: Duration::from_millis(200) };
-const LOSSY: Link = Link { cut: false, loss: 0.05, delay: Duration::ZERO };
-const BAD: Link = Link { cut: false, loss: 0.05, delay: Duration::from_millis(200) };
+const CUT: Link = Link { cut: true, rejects: false, loss: 0.0, delay: Duration::ZERO };
+const LATE: Link = Link { cut: false, rejects: false, loss: 0.0, delay: Duration::from_millis(200) };
+const LOSSY: Link = Link { cut: false, rejects: false, loss: 0.05, delay: Duration::ZERO };
+const BAD: Link = Link { cut: false, rejects: false, loss: 0.05, delay: Duration::from_millis(200) };
 
 /// How long links that flap are as they are.
 const FLAP: Duration = Duration::from_millis(400);

@@ -14,6 +14,7 @@ pub mod cluster;
 #[cfg(target_os = "linux")]
 pub mod faults;
 pub mod history;
+mod icmp;
 pub mod judge;
 #[cfg(target_os = "linux")]
 pub mod load;

@@ -23,7 +23,10 @@ use quorate_sim::workload::Random;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tun_rs::{DeviceBuilder, SyncDevice};
 
-use crate::sandbox::{inside, namespace, namespace_file, run};
+use crate::{
+    icmp::port_unreachable,
+    sandbox::{inside, namespace, namespace_file, run},
+};
 
 const MTU: usize = 1_500;
 
@@ -37,6 +40,8 @@ const INTERFACE: &str = "wire";
 pub struct Link {
     /// Nothing comes through.
     pub cut: bool,
+    /// While cut, it answers with "port unreachable", as a firewall's REJECT rule does.
+    pub rejects: bool,
     /// How much of it gets lost: from 0 to 1.
     pub loss: f64,
     /// How much later it arrives. The order stays.
@@ -190,6 +195,9 @@ impl Shared {
             let link = self.links()[from][to];
             if link.cut {
                 self.cut.fetch_add(1, Relaxed);
+                if link.rejects {
+                    self.pass(from, &port_unreachable(Net::address(to), Net::address(from), packet));
+                }
             } else if link.loss > 0.0 && random.chance(link.loss) {
                 self.lost.fetch_add(1, Relaxed);
             } else if link.delay.is_zero() {

@@ -58,6 +58,14 @@ fn five_nodes_too() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
+fn false_reports_of_a_dead_leader_cause_no_election() {
+    let Some(found) = run(&["failover", "--seconds", "15", "--kills", "2"]) else { return };
+    assert!(found["false_reports"].as_u64().unwrap() > 0 && found["elections"] == 0, "{found}");
+    assert_eq!(found["pauses_ms"].as_array().unwrap().len(), 2, "{found}");
+}
+
+#[test]
 fn a_rolling_restart_fails_no_request_but_those_that_can_be_sent_again() {
     let Some(found) = run(&["rolling", "--rounds", "1"]) else { return };
     assert_eq!(found["restarts"], 3);

@@ -24,6 +24,9 @@ fn a_seed_gives_the_same_digest_on_any_thread() {
     {
         assert!(first.counts[count] > 0, "no {}", count.name());
     }
+    for name in ["true reports of an ended process", "false reports of an ended process"] {
+        assert!(first.counts.iter().any(|(found, count)| found == name && count > 0), "no {name}");
+    }
 }
 
 /// Each seed found a bug: see `REGRESSIONS.md`.

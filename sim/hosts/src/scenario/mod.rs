@@ -1,6 +1,7 @@
 //! The scenarios and their pass criteria.
 
 pub mod compare;
+pub mod failover;
 pub(crate) mod machine;
 pub mod nemesis;
 pub mod overload;

@@ -41,7 +41,7 @@ pub const BEARABLE: [Trouble; 4] =
 const STOPPED: Duration = Duration::from_millis(300);
 const RUNS: Duration = Duration::from_millis(100);
 
-const LATE: Link = Link { cut: false, loss: 0.0, delay: Duration::from_millis(50) };
+const LATE: Link = Link { cut: false, rejects: false, loss: 0.0, delay: Duration::from_millis(50) };
 const SLOW_SYNC: Duration = Duration::from_millis(100);
 
 const LEADER_DISK: &str = "slow disk, the leader's";

@@ -100,7 +100,6 @@ impl Run {
         lock(&self.state).counts[count] += amount;
     }
 
-    #[cfg(feature = "embed")]
     pub(crate) fn add_named(&self, name: &'static str, amount: u64) {
         lock(&self.state).counts.add_named(name, amount);
     }

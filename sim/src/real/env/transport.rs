@@ -2,7 +2,8 @@
 //!
 //! Every two started transports keep a connection, which begins with the runtime's handshake. Messages travel on
 //! it in their wire encoding, and may be lost, duplicated, reordered or truncated. Forwarded requests and streams
-//! are reliable until the connection breaks.
+//! are reliable until the connection breaks. When it does, the peer's process may be reported as ended, even if it
+//! has not.
 
 use std::{
     collections::BTreeMap,
@@ -31,6 +32,10 @@ const IDLE: Duration = Duration::from_millis(1500);
 
 /// The bytes that a stream carries at a time.
 const WINDOW: usize = 32 << 10;
+
+/// The chance that the loss of a connection is reported as the end of the peer's process: if it has ended, and if not.
+const TRUE_REPORT_CHANCE: f64 = 0.8;
+const FALSE_REPORT_CHANCE: f64 = 0.4;
 
 /// The transports of all hosts.
 pub(crate) struct Transports {
@@ -201,7 +206,21 @@ impl Transports {
             lock(&self.state).connections.remove(&side.key());
             if side.local.endpoint.is_up() {
                 side.local.inbound.unreachable(side.remote.endpoint.id);
+                self.maybe_report_end(&side);
             }
+        }
+    }
+
+    fn maybe_report_end(&self, side: &Side) {
+        let (local, remote) = (&side.local.endpoint, &side.remote.endpoint);
+        let (chance, count) = match remote.is_up() {
+            true => (FALSE_REPORT_CHANCE, "false reports of an ended process"),
+            false => (TRUE_REPORT_CHANCE, "true reports of an ended process"),
+        };
+        if lock(&self.state).rng.chance(chance) {
+            self.run.note(|| format!("n{} reports that n{} has ended", local.id, remote.id));
+            self.run.add_named(count, 1);
+            side.local.inbound.ended(remote.id);
         }
     }
 

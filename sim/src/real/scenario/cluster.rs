@@ -333,6 +333,7 @@ impl Cluster {
             .group(group_id(group))
             .config(|config| *config = plan.config.clone())
             .request_timeout(plan.config.election_timeout * 2)
+            .leader_preference(if plan.prefers_leader { member.id.0 as u8 } else { 0 })
             .snapshots(plan.snapshots.clone())
             .snapshot_scrub_interval(Duration::from_secs(4))
             .compare_state_every(NonZeroU64::MIN.saturating_add(31));

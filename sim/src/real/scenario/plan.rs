@@ -39,6 +39,8 @@ pub(super) struct Plan {
     pub(super) transfers: SnapshotLimits,
     /// Bytes added to each snapshot, so that a transfer has many chunks.
     pub(super) padding: usize,
+    /// Whether leadership is drawn to the node with the highest id.
+    pub(super) prefers_leader: bool,
 }
 
 /// Something that the operator does to the membership, one at a time.
@@ -169,6 +171,7 @@ impl Plan {
                 ..SnapshotLimits::default()
             },
             padding,
+            prefers_leader: rng.chance(0.2) && mixed && with(Without::Transfers),
         }
     }
 }
