@@ -170,9 +170,9 @@ def main(parser: argparse.ArgumentParser, rows: Sequence[Row], optional: Sequenc
     parser.add_argument("--quorate", help="the binary to measure (default: a release build)")
     parser.add_argument("--clients", help="the load generator (default: a build of benches/clients, which needs protoc)")
     parser.add_argument("--scale", type=float, default=1, help="factor for the amounts of data")
-    parser.add_argument("--seconds", type=float, default=3, help="length of a round")
-    parser.add_argument("--rounds", type=int, default=3, help="rounds of each repeatable load")
-    parser.add_argument("--timeout", type=int, default=600, help="seconds after which a row fails")
+    parser.add_argument("--seconds", type=float, default=5, help="length of a round")
+    parser.add_argument("--rounds", type=int, default=5, help="rounds of each repeatable load")
+    parser.add_argument("--timeout", type=int, default=1200, help="seconds after which a row fails")
     args = parser.parse_args()
     if unknown := set(args.rows) - set(named):
         parser.error(f"unknown rows: {', '.join(sorted(unknown))}; see --help")
