@@ -46,7 +46,8 @@ async fn a_node_that_cannot_keep_up_does_not_take_over() {
     cluster.stores[&NodeId(3)].set_commit_time(ELECTION * 2);
     let (began, term) = (Instant::now(), leader.leadership().borrow().term);
     while began.elapsed() < ELECTION * 26 {
-        within(leader.propose("load")).await.unwrap();
+        // A transfer would refuse this, even if it then failed.
+        within(leader.try_propose("load")).await.unwrap();
         sleep(ELECTION / 4).await;
     }
     assert_eq!(leader.leadership().borrow().term, term);
