@@ -143,7 +143,7 @@ impl UdpPoller for Poller {
 async fn read_errors(io: Arc<UdpSocket>, bounces: Arc<Bounces>) {
     while io.async_io(Interest::ERROR, || read_error(&io, &bounces)).await.is_ok() {}
     // The runtime is shutting down.
-    std::future::pending().await
+    std::future::pending::<()>().await;
 }
 
 fn read_error(io: &UdpSocket, bounces: &Bounces) -> io::Result<()> {
