@@ -29,12 +29,15 @@ pub(super) async fn ask(nodes: &[Endpoint], wanted: &[Endpoint]) -> Vec<Scrape> 
         for port in [Some(node.port()).filter(|_| !node.is_tls()), node.port().checked_add(2)] {
             candidates.extend(get(node.host(), port.unwrap_or(0)).await);
         }
-        // A node without metrics may still send a `Date` header.
-        scrapes.extend(
-            candidates.into_iter().max_by_key(|scrape| (scrape.commit.is_some(), scrape.ahead.is_some())),
-        );
+        scrapes.extend(most_complete(candidates));
     }
     scrapes
+}
+
+/// Prefers the first of equal candidates, because the second port may belong to another node.
+fn most_complete(candidates: Vec<Scrape>) -> Option<Scrape> {
+    // A node without metrics may still send a `Date` header.
+    candidates.into_iter().rev().max_by_key(|scrape| (scrape.commit.is_some(), scrape.ahead.is_some()))
 }
 
 async fn get(host: &str, port: u16) -> Option<Scrape> {
@@ -70,6 +73,14 @@ fn ahead(date: &str) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_client_port_is_preferred_if_it_has_metrics() {
+        let scrape = |from: &str, commit| Scrape { from: from.into(), commit, ..Scrape::default() };
+        let chosen = |own| most_complete(vec![scrape("own", own), scrape("next", Some(0.1))]).unwrap().from;
+        assert_eq!(chosen(Some(0.1)), "own");
+        assert_eq!(chosen(None), "next");
+    }
 
     #[test]
     fn clocks_are_compared_to_the_second() {
