@@ -39,7 +39,6 @@ const CALLS: usize = 64;
 pub(crate) type Handler = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
 
 pub(crate) struct Listener {
-    pub(crate) local: SocketAddr,
     pub(crate) sockets: Sockets,
     pub(crate) limits: Limits,
     pub(crate) versions: Versions,
@@ -71,7 +70,6 @@ impl Listener {
         runtime: Handle,
     ) -> Arc<Self> {
         Arc::new(Self {
-            local: sockets.local,
             sockets,
             versions,
             runtime,

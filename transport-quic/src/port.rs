@@ -92,7 +92,7 @@ impl PeerPort {
     /// Returns the listen address, with the assigned port if port 0 was requested.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
-        self.0.listener.local
+        self.0.listener.sockets.local
     }
 
     /// Answers calls with `handler` from now on, replacing any earlier handler. Requests and responses are at
@@ -135,7 +135,7 @@ impl PeerPort {
         let (tls, server) =
             Tls::new(&credentials.keys, credentials.subject, &listener.limits, &listener.versions)?;
         listener.set_tls(tls, server);
-        info!(address = %listener.local, "replaced this node's credentials");
+        info!(address = %listener.sockets.local, "replaced this node's credentials");
         if let Some(node) = listener.node() {
             revalidate::check_all(&node);
         }
@@ -155,7 +155,7 @@ impl PeerPort {
         let until = Instant::now() + RELEASE_TIMEOUT;
         while socket.as_ref().is_some_and(|socket| Arc::strong_count(socket) > 1) {
             if Instant::now() >= until {
-                warn!(address = %listener.local, "the port stays bound until its streams are dropped");
+                warn!(address = %listener.sockets.local, "the port stays bound until its streams are dropped");
                 break;
             }
             sleep(Duration::from_millis(2)).await;

@@ -113,7 +113,7 @@ impl QuicTransport {
     /// Returns the listen address, with the assigned port if port 0 was requested.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
-        self.shared.listener.local
+        self.shared.listener.sockets.local
     }
 
     /// Returns the size of the socket's buffers, which the operating system may have made smaller than
@@ -234,7 +234,7 @@ impl Transport for QuicTransport {
         if before.is_some() {
             return;
         }
-        info!(node = %shared.id, cluster = %shared.cluster, address = %shared.listener.local, "listening for peers");
+        info!(node = %shared.id, cluster = %shared.cluster, address = %shared.listener.sockets.local, "listening for peers");
         let _within = shared.listener.runtime.enter();
         if self.port.is_none() {
             shared.listener.tasks.spawn(accept::accept(shared.listener.clone(), endpoint.clone()));
@@ -311,7 +311,7 @@ impl fmt::Debug for QuicTransport {
         f.debug_struct("QuicTransport")
             .field("id", &self.shared.id)
             .field("cluster", &self.shared.cluster)
-            .field("local", &self.shared.listener.local)
+            .field("local", &self.shared.listener.sockets.local)
             .finish_non_exhaustive()
     }
 }

@@ -99,9 +99,9 @@ async fn exchange(listener: Arc<Listener>, address: PeerAddress, request: Bytes)
 async fn connect(listener: &Listener, address: &PeerAddress) -> Result<Connection, CallError> {
     let found = Lookups::default().resolve(address, &Resolver::default(), LOOKUP_TIMEOUT).await;
     let found = found.map_err(|err| unreachable(address, &err.to_string()))?;
-    let candidates = reachable(found, listener.local);
+    let candidates = reachable(found, listener.sockets.local);
     if candidates.is_empty() {
-        let why = format!("it has no address of the same IP version as {}", listener.local);
+        let why = format!("it has no address of the same IP version as {}", listener.sockets.local);
         return Err(unreachable(address, &why));
     }
     let endpoint =

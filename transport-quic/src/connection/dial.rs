@@ -113,7 +113,7 @@ impl Dialler {
         self.peer.resolved_to(addresses.clone());
         // Try the last working address first, then follow the resolver's order.
         addresses.sort_by_key(|&candidate| Some(candidate) != self.last);
-        let local = self.shared.listener.local;
+        let local = self.shared.listener.sockets.local;
         let addresses = reachable(addresses, local);
         if addresses.is_empty() {
             let why = format!(

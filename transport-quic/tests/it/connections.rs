@@ -254,6 +254,19 @@ async fn a_request_to_an_ended_process_fails_without_a_timeout() {
     eventually("its end is reported", || *a.inbox.ended.lock().unwrap() == [NodeId(2)]).await;
 }
 
+/// The port is bound again before a periodic probe is due, so only the error of the connection's own packet tells.
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_bounced_packet_reveals_an_ended_process() {
+    let a = idle_beside_a_killed_peer().await;
+    let peer = || a.peer(NodeId(2));
+    let (before, address) = (peer().sent_packets, peer().connection.unwrap().address);
+    a.transport.probe(NodeId(2));
+    eventually("a packet is sent", || peer().sent_packets > before).await;
+    let _silent = UdpSocket::bind(address).unwrap();
+    eventually("its end is reported", || *a.inbox.ended.lock().unwrap() == [NodeId(2)]).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stale_entry_for_the_listen_port_does_not_keep_nodes_apart() {
     let cluster = Cluster::of(2);
