@@ -159,7 +159,7 @@ impl Context {
             tokio::select! {
                 // A dropped sender also means that the server has stopped.
                 _ = stopping.wait_for(|stopping| *stopping) => status::stopped(),
-                () = leaderless(&mut leadership), if required => status::no_leader(),
+                () = leaderless(&mut leadership, LEADERLESS), if required => status::no_leader(),
             }
         }
     }
@@ -295,11 +295,11 @@ async fn on_view<R: Send + 'static>(
     task.await.map_err(|_panicked| status::stopped())?.map_err(|error| status::of_request(&error))
 }
 
-/// Waits until there has been no leader for [`LEADERLESS`].
-async fn leaderless(leadership: &mut watch::Receiver<Leadership>) {
+/// Waits until there has been no leader for `duration`, or the node has stopped.
+pub(super) async fn leaderless(leadership: &mut watch::Receiver<Leadership>, duration: Duration) {
     loop {
         let lost = leadership.wait_for(|now| now.leader.is_none()).await.map(drop);
-        let found = timeout(LEADERLESS, leadership.wait_for(|now| now.leader.is_some())).await.map(drop);
+        let found = timeout(duration, leadership.wait_for(|now| now.leader.is_some())).await.map(drop);
         if lost.is_err() || found.is_err() {
             return;
         }

@@ -7,10 +7,12 @@ use quorate_coord::{
     pb::{
         etcdserverpb::{
             CompactionRequest, DeleteRangeRequest, RequestOp, TxnRequest, WatchCancelRequest,
-            WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse, request_op::Request as Op,
-            watch_client::WatchClient, watch_create_request::FilterType, watch_request::RequestUnion,
+            WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse, lease_client::LeaseClient,
+            request_op::Request as Op, watch_client::WatchClient, watch_create_request::FilterType,
+            watch_request::RequestUnion,
         },
         mvccpb::{Event, event::EventType},
+        v3electionpb::{LeaderRequest, election_client::ElectionClient},
     },
     server::{Limits, MAX_MESSAGE_BYTES, Options},
 };
@@ -416,6 +418,36 @@ async fn a_stream_ends_with_the_server_and_if_asked_without_a_leader() {
     assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: server stopped"));
     stopping.await.unwrap();
     assert!(nodes[&2].kv().await.range(get("a")).await.is_ok());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn streams_that_require_a_leader_can_be_opened_during_an_election() {
+    fn requiring_leader<T>(message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+        request
+    }
+    let (network, nodes) = start(3).await;
+    leader(&nodes).await;
+    let served = &nodes[&1];
+    served.kv().await.put(put("a", "before")).await.unwrap();
+    let channel = served.channel().await;
+    network.isolate(quorate_core::NodeId(1));
+    within(served.node.until(|progress| progress.leadership.leader.is_none())).await.unwrap();
+
+    let mut stream = Stream::try_open(served, true).await.unwrap();
+    let (_renewals, receiver) = mpsc::channel(1);
+    let mut leases = LeaseClient::new(channel.clone());
+    leases.lease_keep_alive(requiring_leader(ReceiverStream::new(receiver))).await.unwrap();
+    let mut elections = ElectionClient::new(channel);
+    let observe = elections.observe(requiring_leader(LeaderRequest { name: "name".into() }));
+    within(observe).await.unwrap();
+    network.heal();
+    leader(&nodes).await;
+
+    stream.watch(on("a", "")).await;
+    served.kv().await.put(put("a", "after")).await.unwrap();
+    assert_eq!(stream.next().await.events.len(), 1);
 }
 
 /// The small responses are batched, and the large ones between them are not.
