@@ -2,7 +2,7 @@
 //! leader, so that it can try another node.
 //!
 //! Streams may still be opened during an election. The clients of a leader that crashes reconnect at just that time,
-//! and treat the error as final: kube-apiserver ends all its watches, and etcd's client stops renewing its leases.
+//! and may treat the error as final: kube-apiserver ends its own clients' watches.
 
 use std::{
     future::{Ready, ready},
