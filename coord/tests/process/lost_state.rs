@@ -106,6 +106,7 @@ async fn loses_nothing(affected: &[u64], lagging: &[u64], current: &[u64]) {
     cluster.nodes.iter().for_each(|node| copy(&node.data(), &node.dir.join("latest")));
 
     let faults = [&["--bootstrap"][..], &["--join"], &[]];
+    let mut has_warned = false;
     for (flags, order) in faults.into_iter().cartesian_product(orders(&[affected, lagging, current])) {
         println!("{flags:?}, started as {order:?}");
         let (mut suspects, mut witnessed) = (Vec::new(), false);
@@ -126,9 +127,10 @@ async fn loses_nothing(affected: &[u64], lagging: &[u64], current: &[u64]) {
             for id in suspects.extract_if(.., |_| witnessed) {
                 let why = format!("node {id} has lost state");
                 assert_refused(cluster.node(id), &why).await;
+                // Not every time: a node can read a peer's greeting and stop before it has sent its own.
                 let warning = format!("refusing a peer: {why}");
-                let warned = |node: &mut Node| node.runs() && node.log_text().contains(&warning);
-                until(&warning, LONG, async || cluster.nodes.iter_mut().any(warned)).await;
+                has_warned |=
+                    cluster.nodes.iter_mut().any(|it| it.runs() && it.log_text().contains(&warning));
             }
         }
         if intact.len() == 1 {
@@ -141,6 +143,7 @@ async fn loses_nothing(affected: &[u64], lagging: &[u64], current: &[u64]) {
         }
         intact.iter().for_each(|id| cluster.node(*id).kill());
     }
+    assert!(has_warned, "no intact node has logged a refusal");
 }
 
 #[tokio::test]
