@@ -169,7 +169,7 @@ pub use config::{Config, ConfigError};
 pub use entry::{Batch, BlockError, ENTRY_HEADER, Entry, EntryKind, EntryRef, EntryRefs, Run};
 pub use input::{Input, LoadId, Loaded, Proposal, ReadKind, Rejected, Resource, SendId};
 pub use loss::Loss;
-pub use machine::{Frozen, RestoreUnsupported, Sink, Source, StateError, StateMachine};
+pub use machine::{Frozen, PendingCheckpoint, RestoreUnsupported, Sink, Source, StateError, StateMachine};
 pub use membership::{Membership, MembershipError, MembershipParts};
 pub use message::{Body, Claims, Class, Malformed, Message, RequestId};
 pub use raft::{Raft, Reason, StartError};

@@ -1,6 +1,6 @@
 //! The application's state machine. Drivers call these traits; the protocol itself never does.
 
-use alloc::boxed::Box;
+use alloc::{boxed::Box, vec::Vec};
 use bytes::Bytes;
 use core::{error::Error, fmt};
 
@@ -8,6 +8,9 @@ use crate::{Entry, LogId, Membership};
 
 /// An error from flushing, writing or restoring a state machine's state.
 pub type StateError = Box<dyn Error + Send + Sync>;
+
+/// Makes a [checkpoint](StateMachine::begin_checkpoint) durable. It runs on another thread, and may block.
+pub type PendingCheckpoint = Box<dyn FnOnce() -> Result<(), StateError> + Send>;
 
 /// The error of the default [`StateMachine::restore`], which leaves the state unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -71,6 +74,36 @@ pub trait StateMachine: Send + 'static {
     /// rebuilt from a snapshot and the log.
     fn applied(&self) -> LogId {
         LogId::ZERO
+    }
+
+    /// Returns the `data` of the last durable [checkpoint](StateMachine::begin_checkpoint), which is empty before the
+    /// first. This is called at startup. The default, `None`, means that the state machine takes no checkpoints.
+    fn checkpoint_data(&self) -> Option<Bytes> {
+        None
+    }
+
+    /// Starts to save the current state, `at` and `data` in one transaction. After a restart,
+    /// [`StateMachine::applied`] returns that `at`, and the storage must hold no later change.
+    ///
+    /// `at` may be an entry that the state machine has not seen, such as a no-op. `data` is the state of the wrappers
+    /// around it, such as the table of client sessions, so each wrapper adds its own and forwards the call.
+    ///
+    /// If [`StateMachine::checkpoint_data`] returns `Some`, a driver calls this about once a second, and compacts the
+    /// log behind a [marker](crate::SnapshotInfo::MARKER) instead of a snapshot. It applies further entries while the
+    /// result runs. It starts no other checkpoint and no restore meanwhile, and drops a result that a restore has made
+    /// obsolete. It calls [`StateMachine::freeze`] only before the next entry.
+    ///
+    /// `None`, the default, postpones the checkpoint.
+    ///
+    /// # Errors
+    /// If the storage failed. The node then stops, as it does if the result fails.
+    fn begin_checkpoint(
+        &mut self,
+        at: LogId,
+        data: Vec<u8>,
+    ) -> Result<Option<PendingCheckpoint>, StateError> {
+        let _ = (at, data);
+        Ok(None)
     }
 
     /// Called after each batch of entries, so that a state machine with its own storage can commit them
@@ -171,7 +204,7 @@ pub trait Source {
     fn read(&mut self, out: &mut [u8]) -> Result<usize, StateError>;
 }
 
-impl Sink for alloc::vec::Vec<u8> {
+impl Sink for Vec<u8> {
     fn put(&mut self, bytes: &[u8]) -> Result<(), StateError> {
         self.extend_from_slice(bytes);
         Ok(())
@@ -191,8 +224,6 @@ impl Source for &[u8] {
 
 #[cfg(test)]
 mod tests {
-    use alloc::vec::Vec;
-
     use super::*;
     use crate::{EntryKind, Index, Term};
 

@@ -359,6 +359,22 @@ pub struct SnapshotInfo {
     pub checksum: u32,
 }
 
+impl SnapshotInfo {
+    /// The data of a *marker*: a snapshot that only records that the state machine's own storage has a
+    /// [checkpoint](crate::StateMachine::begin_checkpoint) after its entry. It lets the log be compacted, and must
+    /// never be sent or restored.
+    pub const MARKER: &[u8] = b"quorate marker 1: the state machine's own storage has the state\n";
+
+    /// The CRC-32C of [`SnapshotInfo::MARKER`].
+    const MARKER_CHECKSUM: u32 = 0xe774_ab4c;
+
+    /// Returns whether the data has the length and checksum of a [marker](SnapshotInfo::MARKER).
+    #[must_use]
+    pub const fn is_marker(&self) -> bool {
+        self.bytes == Self::MARKER.len() as u64 && self.checksum == Self::MARKER_CHECKSUM
+    }
+}
+
 /// Stages a snapshot.
 ///
 /// Dropping the writer of a received snapshot keeps at least what [`SnapshotWriter::sync`] made durable, so

@@ -1,6 +1,6 @@
 //! The [`Sessions`] wrapper around a state machine.
 
-use alloc::boxed::Box;
+use alloc::{boxed::Box, vec::Vec};
 
 use bytes::Bytes;
 
@@ -8,7 +8,7 @@ use super::{
     table::{Limits, LimitsError, Lookup, Table, mix},
     wire::{Command, Reply},
 };
-use crate::{Entry, Frozen, LogId, Membership, Sink, Source, StateError, StateMachine};
+use crate::{Entry, Frozen, LogId, Membership, PendingCheckpoint, Sink, Source, StateError, StateMachine};
 
 /// Wraps a state machine so that each retried command is applied once. See the [module](super).
 ///
@@ -18,16 +18,17 @@ use crate::{Entry, Frozen, LogId, Membership, Sink, Source, StateError, StateMac
 pub struct Sessions<M> {
     machine: M,
     table: Table,
+    /// Whether the table is saved in the state machine's checkpoints.
+    checkpoints: bool,
 }
 
 /// An error from [`Sessions::new`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SessionsError {
-    /// The state machine is durable. It could get ahead of the in-memory session table and apply a retry
-    /// again.
+    /// The state machine is durable, and has no checkpoint with a session table. It could apply a retry again.
     #[error(
         "sessions require an in-memory state machine, but this one persists its own state (applied up to \
-         {applied}): the in-memory session table would lag behind it"
+         {applied}) without the session table: implement `begin_checkpoint` and `checkpoint_data`"
     )]
     Durable {
         /// The last entry that it reports as applied.
@@ -39,19 +40,23 @@ pub enum SessionsError {
 }
 
 impl<M: StateMachine> Sessions<M> {
-    /// Wraps a fresh state machine. No sessions are open yet.
+    /// Wraps a fresh state machine, or one that resumes from a [checkpoint](StateMachine::begin_checkpoint) with its
+    /// sessions and their limits.
     ///
     /// # Errors
-    /// If the state machine is durable, or a limit is out of range.
+    /// If the state machine is durable without such a checkpoint, or a limit is out of range.
     pub fn new(machine: M, limits: Limits) -> Result<Self, SessionsError> {
         limits.validate()?;
-        let sessions = Self { machine, table: Table::new(limits) };
-        sessions.check_memory()?;
-        Ok(sessions)
+        let data = machine.checkpoint_data();
+        let saved = data.as_ref().and_then(|data| Table::read(&mut &data[..]).ok());
+        if saved.is_none() {
+            Self::check_memory(&machine)?;
+        }
+        Ok(Self { machine, table: saved.unwrap_or_else(|| Table::new(limits)), checkpoints: data.is_some() })
     }
 
-    fn check_memory(&self) -> Result<(), SessionsError> {
-        match self.machine.applied() {
+    fn check_memory(machine: &M) -> Result<(), SessionsError> {
+        match machine.applied() {
             LogId::ZERO => Ok(()),
             applied => Err(SessionsError::Durable { applied }),
         }
@@ -151,10 +156,31 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         self.machine.applied()
     }
 
+    fn checkpoint_data(&self) -> Option<Bytes> {
+        let data = self.machine.checkpoint_data()?;
+        let mut rest = &data[..];
+        // There is no table before the first checkpoint.
+        Some(Table::read(&mut rest).map_or_else(|_| Bytes::new(), |_| data.slice_ref(rest)))
+    }
+
+    fn begin_checkpoint(
+        &mut self,
+        at: LogId,
+        data: Vec<u8>,
+    ) -> Result<Option<PendingCheckpoint>, StateError> {
+        let mut all = Vec::new();
+        self.table.write(&mut all)?;
+        all.extend(data);
+        self.machine.begin_checkpoint(at, all)
+    }
+
     fn flush(&mut self) -> Result<(), StateError> {
         self.machine.flush()?;
-        // Fail now: at the next start, the table's contents would already be lost.
-        Ok(self.check_memory()?)
+        if !self.checkpoints {
+            // Fail now: at the next start, the table's contents would already be lost.
+            Self::check_memory(&self.machine)?;
+        }
+        Ok(())
     }
 
     fn is_tidy(&self) -> bool {

@@ -52,10 +52,10 @@
 //!
 //! # Limitations
 //!
-//! * **The state machine must be in memory.** The table is rebuilt from a snapshot and the log. A state machine
-//!   with its own storage could be ahead of the table after a restart, and would apply a retry again.
-//!   [`Sessions::new`] therefore rejects a machine that reports [applied](crate::StateMachine::applied) entries,
-//!   and [`flush`](crate::StateMachine::flush) fails as soon as the machine starts to report any.
+//! * **A state machine with its own storage must take [checkpoints](crate::StateMachine::begin_checkpoint)**, which
+//!   hold the table. Otherwise it could be ahead of the table after a restart, and would apply a retry again.
+//!   [`Sessions::new`] rejects any other machine that reports [applied](crate::StateMachine::applied) entries, and
+//!   [`flush`](crate::StateMachine::flush) fails as soon as one starts to report any.
 //! * **Reads** change nothing and need no session.
 //! * **Concurrent commands** of one session may be applied in any order.
 

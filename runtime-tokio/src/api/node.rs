@@ -139,15 +139,13 @@ impl<S: StateMachine> Node<S> {
     /// See [`FreezeError`].
     #[doc(alias = "point_in_time_snapshot")]
     pub async fn freeze(&self) -> Result<(Snapshot, Box<dyn Frozen>), FreezeError> {
-        let freeze = |machine: &S, at: &Snapshot| machine.freeze().map(|frozen| (at.clone(), frozen));
-        let frozen = self.shared().read(freeze, Consistency::Linearizable, false).await?;
-        frozen.ok_or(FreezeError::Unsupported)
+        self.shared().freeze(Consistency::Linearizable).await?.ok_or(FreezeError::Unsupported)
     }
 
     /// Takes a snapshot of everything this node has applied, and returns its log position once it is durable.
     /// The log is then compacted according to the policy ([`Builder::snapshots`]). If nothing was applied
     /// since the last snapshot, returns that one. Works on any node. A process takes one snapshot at a time,
-    /// so this may wait for other groups.
+    /// so this may wait for other groups. It writes the whole state, also that of a state machine with checkpoints.
     ///
     /// # Errors
     /// See [`SnapshotError`]. Cancelling the call does not cancel the snapshot.

@@ -118,7 +118,10 @@ impl<S: StateMachine> Driver<S> {
         if self.snapshots.take_compaction_check(&self.raft) {
             self.compact();
         }
-        self.snapshots.poll(&self.shared, self.now, self.applied);
+        self.snapshots.poll(&self.shared, &self.raft, self.now, self.applied);
+        if let Some(freezes) = self.snapshots.checkpoints().and_then(|it| it.poll(self.now, self.applied)) {
+            self.submit_job(Job::Checkpoint(freezes), false);
+        }
     }
 
     pub(super) fn snapshot_event(&mut self, event: SnapshotEvent) {
@@ -140,6 +143,16 @@ impl<S: StateMachine> Driver<S> {
             SnapshotEvent::Damaged => self.snapshots.damaged(self.now, &self.shared.meter),
             SnapshotEvent::FellBack => self.snapshots.fell_back(),
             SnapshotEvent::Scrubbed => self.snapshots.scrubbed(),
+            SnapshotEvent::Checkpointed(at) => {
+                if let Some(checkpoints) = self.snapshots.checkpoints() {
+                    checkpoints.finished(at);
+                }
+            }
+            SnapshotEvent::Freeze(answer) => {
+                if let Some(checkpoints) = self.snapshots.checkpoints() {
+                    checkpoints.freeze(answer);
+                }
+            }
         }
     }
 

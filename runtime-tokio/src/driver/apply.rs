@@ -24,7 +24,7 @@ use quorate_core::{
 };
 use tokio::sync::oneshot;
 
-use super::restore_check;
+use super::{checkpoints::Checkpointer, restore_check};
 use crate::{
     divergence::DivergenceDetector,
     exec::{serial::Worker, thread::Alive},
@@ -32,7 +32,7 @@ use crate::{
         Shared,
         pending::{PendingRead, Responder},
     },
-    snapshot::{AnyReader, AnySnapshots, AnySource, SnapshotEvent},
+    snapshot::{AnyReader, AnySnapshots, AnySource, FreezeResponder, SnapshotEvent},
     telemetry::metrics::{SnapshotKind, SnapshotMeter},
     types::{
         error::{StartError, StopReason, chain, panic_message},
@@ -65,6 +65,8 @@ pub(crate) enum Job<S: StateMachine> {
         /// The store to open it from otherwise.
         store: Arc<dyn AnySnapshots>,
     },
+    /// Begin a checkpoint, and freeze the state there for these callers.
+    Checkpoint(Vec<FreezeResponder>),
     /// Run a read, after all earlier jobs.
     Read(Box<dyn PendingRead<S>>),
     /// Run one step of deferred cleanup. The driver queues it, so it runs behind the work that has arrived
@@ -103,7 +105,9 @@ pub(crate) struct Applier<S: StateMachine> {
     unflushed: bool,
     /// A [`Job::Cleanup`] has been requested and has not run yet.
     cleanup_queued: bool,
-    _alive: Alive,
+    /// `None` until the first checkpoint.
+    checkpointer: Option<Checkpointer>,
+    alive: Alive,
 }
 
 /// While the queue is not empty, progress is reported after this many jobs.
@@ -125,7 +129,9 @@ impl<S: StateMachine> Worker<Job<S>> for Applier<S> {
         match job {
             Job::Apply { entries, .. } => self.are_inline(entries),
             Job::Read(read) => read.is_inline(),
-            Job::Applied(_) | Job::Start(_) | Job::Restore { .. } | Job::Cleanup => false,
+            Job::Applied(_) | Job::Start(_) | Job::Restore { .. } | Job::Checkpoint(_) | Job::Cleanup => {
+                false
+            }
         }
     }
 }
@@ -160,7 +166,8 @@ impl<S: StateMachine> Applier<S> {
             unreported: 0,
             unflushed: false,
             cleanup_queued: false,
-            _alive: alive,
+            checkpointer: None,
+            alive,
         }
     }
 
@@ -175,7 +182,10 @@ impl<S: StateMachine> Applier<S> {
             let Some(job) = jobs.pop_front() else { break };
             match job {
                 Job::Applied(answer) => {
-                    let applied = catch_unwind(AssertUnwindSafe(|| self.machine.applied()));
+                    let applied = catch_unwind(AssertUnwindSafe(|| {
+                        self.shared.checkpoints.store(self.machine.checkpoint_data().is_some(), Relaxed);
+                        self.machine.applied()
+                    }));
                     let applied = applied.inspect(|applied| self.at.last = *applied);
                     let _gone = answer.send(applied.map_err(|panic| panicked(&*panic)));
                 }
@@ -183,6 +193,7 @@ impl<S: StateMachine> Applier<S> {
                 Job::Read(read) => read.run(&self.machine, &self.at),
                 Job::Apply { entries, waiting, submitted } => self.apply(&entries, waiting, submitted)?,
                 Job::Restore { snapshot, opened, store } => self.restore(*snapshot, opened, &*store)?,
+                Job::Checkpoint(freezes) => self.checkpoint(freezes)?,
                 Job::Cleanup => {
                     self.cleanup_queued = false;
                     // A command or a restore may have done the cleanup already.
@@ -236,7 +247,12 @@ impl<S: StateMachine> Applier<S> {
             return Ok(Started { at, cannot_restore: None });
         }
         let base = Snapshot { last: recovered.base, membership: recovered.base_membership.clone() };
-        if recovered.base.index == Index(0) {
+        if self.shared.takes_checkpoints() {
+            if snapshot.as_ref().is_some_and(|reader| reader.info().is_marker()) {
+                // The log is complete, or else the repair would have replaced the marker.
+                return Ok(Started { at: base, cannot_restore: None });
+            }
+        } else if recovered.base.index == Index(0) {
             let cannot_restore = restore_check::run(&mut self.machine).map_err(failed)?;
             if cannot_restore.is_some() {
                 // The log is complete, so no snapshot is needed.
@@ -287,6 +303,22 @@ impl<S: StateMachine> Applier<S> {
         if self.unreported == REPORT_EVERY { self.report() } else { ControlFlow::Continue(()) }
     }
 
+    fn checkpoint(&mut self, freezes: Vec<FreezeResponder>) -> ControlFlow<()> {
+        if self.quit.load(Relaxed) {
+            return ControlFlow::Break(());
+        }
+        let checkpointer = self.checkpointer.get_or_insert_default();
+        if let Err(error) =
+            checkpointer.begin(&mut self.machine, self.at.last, &self.shared, self.alive.clone())
+        {
+            return self.fail(&error);
+        }
+        for answer in freezes {
+            let _gone = answer.send(Shared::freeze_now(&self.machine, &self.at));
+        }
+        ControlFlow::Continue(())
+    }
+
     /// Replaces the state with a snapshot from the leader.
     fn restore(
         &mut self,
@@ -297,6 +329,7 @@ impl<S: StateMachine> Applier<S> {
         if self.quit.load(Relaxed) {
             return ControlFlow::Break(());
         }
+        self.checkpointer.as_ref().inspect(|checkpointer| checkpointer.cancel());
         let (group, at) = (self.shared.group, snapshot.last);
         let restored = match opened.map_or_else(|| store.open(group, at), |reader| Ok(Some(reader))) {
             Ok(Some(reader)) => {

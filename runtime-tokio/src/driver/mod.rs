@@ -13,6 +13,7 @@
 //! | `waiters`, `reads`, `admin` | track proposals, reads and admin requests until they have an outcome |
 //! | `apply` | the worker that owns the state machine |
 //! | `snapshot_manager`, `repair` | trigger snapshots, log compaction and sends; replace damaged snapshots |
+//! | `checkpoints`, `markers` | take the place of snapshots, for a state machine with its own storage |
 //! | `timer`, `shutdown` | wake the driver; publish its end |
 //! | `events`, `recorded` | feed logs, metrics and the flight recorder |
 
@@ -20,8 +21,10 @@ mod actions;
 mod admin;
 pub(crate) mod apply;
 mod batching;
+mod checkpoints;
 mod events;
 mod leadership;
+mod markers;
 mod peers;
 mod reads;
 pub(crate) mod recorded;
@@ -266,7 +269,7 @@ impl<S: StateMachine> Driver<S> {
             true => stopping.until.min(self.now.plus(FORWARD_POLL_INTERVAL)),
             false => stopping.until,
         });
-        let snapshot = self.snapshots.wake_at(self.now);
+        let snapshot = self.snapshots.wake_at(self.now, self.applied);
         let others = [
             until,
             self.disk.deadline(self.raft.role()),

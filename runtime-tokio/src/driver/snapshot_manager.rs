@@ -9,14 +9,18 @@ use std::{
 };
 
 use quorate_core::{
-    Event, Index, Input, Instant, Mode, NodeId, Raft, Rebase, Recovered, SendId, SendSnapshot, Snapshot,
-    StateMachine, Write, WriteSeq,
+    Body, Event, Frozen, Index, Input, Instant, Mode, NodeId, Raft, Rebase, Recovered, SendId, SendSnapshot,
+    Snapshot, StateMachine, Write, WriteSeq,
     driver::{SnapshotRules, SnapshotSchedule},
 };
-use tokio::task::AbortHandle;
+use tokio::{task::AbortHandle, time::sleep};
 use tracing::{debug, info, warn};
 
-use super::repair::Repairs;
+use super::{
+    checkpoints::CheckpointSchedule,
+    markers::{Marker, Markers},
+    repair::Repairs,
+};
 use crate::{
     exec::thread::Alive,
     host,
@@ -67,6 +71,16 @@ pub(crate) struct SnapshotManager {
     repairs: Repairs,
     /// Take a snapshot as soon as anything was applied, whatever the policy says.
     refresh: bool,
+    /// Present if the state machine takes checkpoints.
+    markers: Option<Box<Markers>>,
+}
+
+/// Why a snapshot is taken.
+enum Cause {
+    Automatic,
+    Requested,
+    /// It is a marker at this position.
+    Marker(Snapshot),
 }
 
 /// A snapshot in progress. Dropping it cancels the write.
@@ -115,8 +129,16 @@ impl SnapshotManager {
         snapshot_bytes: u64,
     ) -> Self {
         let snapshot = recovered.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.last.index);
+        let mut rules = policy.rules();
+        let markers = shared.takes_checkpoints().then(|| {
+            Markers::adapt(&mut rules);
+            let mut markers = Box::<Markers>::default();
+            markers.published(snapshot_bytes);
+            markers
+        });
         Self {
-            policy: policy.rules(),
+            policy: rules,
+            markers,
             min_pause: policy.min_pause,
             log: SnapshotSchedule::new(recovered.base.index, snapshot, snapshot_bytes, recovered.applied),
             scheduler: shared.host.scheduler.clone(),
@@ -155,6 +177,13 @@ impl SnapshotManager {
 
     pub(super) fn submitted(&mut self, last: Index, bytes: usize) {
         self.log.submitted(last, bytes as u64);
+        if let Some(checkpoints) = self.checkpoints() {
+            checkpoints.submitted(bytes as u64);
+        }
+    }
+
+    pub(super) fn checkpoints(&mut self) -> Option<&mut CheckpointSchedule> {
+        self.markers.as_mut().map(|markers| &mut markers.checkpoints)
     }
 
     pub(super) fn applied(&mut self, up_to: Index) {
@@ -222,13 +251,14 @@ impl SnapshotManager {
         self.check_compaction |= self.sends.len() < before;
     }
 
-    /// Returns when the next snapshot, repair or scrub is due.
-    pub(super) fn wake_at(&self, now: Instant) -> Option<Instant> {
+    /// Returns when the next snapshot, checkpoint, repair or scrub is due.
+    pub(super) fn wake_at(&self, now: Instant, applied: Index) -> Option<Instant> {
         let waits = self.taking.is_none() && !self.unsupported;
         let due = self.policy.due_at(&self.log).filter(|_| waits);
         let due = due.map(|due| Instant(u64::try_from(due.as_micros()).unwrap_or(u64::MAX)));
+        let checkpoint = self.markers.as_ref().and_then(|markers| markers.checkpoints.due_at(applied));
         // `poll` has already handled what is due now.
-        [due, self.repairs.repair_due(), self.repairs.scrub_due()]
+        [due, checkpoint, self.repairs.repair_due(), self.repairs.scrub_due()]
             .into_iter()
             .flatten()
             .filter(|due| *due > now)
@@ -245,7 +275,13 @@ impl SnapshotManager {
     }
 
     /// Starts a scrub or a snapshot if one is due or was requested.
-    pub(super) fn poll<S: StateMachine>(&mut self, shared: &Arc<Shared<S>>, now: Instant, applied: Index) {
+    pub(super) fn poll<S: StateMachine>(
+        &mut self,
+        shared: &Arc<Shared<S>>,
+        raft: &Raft,
+        now: Instant,
+        applied: Index,
+    ) {
         if self.log.snapshot() > Index(0) {
             self.repairs.poll_scrub(now, shared, &self.store);
         }
@@ -253,25 +289,48 @@ impl SnapshotManager {
             return;
         }
         let elapsed = Duration::from_micros(now.0);
+        let is_sending = !self.sends.is_empty() && self.markers.as_ref().is_some_and(|it| it.is_newest_full);
+        if is_sending && self.rules().due_at(&self.log).is_none() {
+            // No marker replaces the snapshot while it is being sent, or between two attempts.
+            self.log.attempted(elapsed, self.min_pause.max(RETRY * 5));
+        }
         let due = !self.unsupported && self.policy.due_at(&self.log).is_some_and(|due| due <= elapsed);
         let repair = !self.unsupported && self.repairs.repair_due().is_some_and(|due| due <= now);
         let refresh = applied > self.log.snapshot() && std::mem::take(&mut self.refresh);
-        if due || repair || refresh || !self.requested.is_empty() {
-            self.log.attempted(elapsed, self.min_pause);
-            self.take_snapshot(shared);
-        }
+        let cause = match &self.markers {
+            _ if !self.requested.is_empty() => Cause::Requested,
+            _ if !(due || repair || refresh) => return,
+            None => Cause::Automatic,
+            Some(markers) => {
+                match markers.position(raft).map(|at| (at.last.index.cmp(&self.log.snapshot()), at)) {
+                    Some((Greater, at)) => Cause::Marker(at),
+                    Some((Equal, at)) if repair => Cause::Marker(at),
+                    // No marker can replace a damaged snapshot of the last entry.
+                    _ if repair && markers.checkpoints.durable() >= applied => Cause::Requested,
+                    _ => return,
+                }
+            }
+        };
+        self.log.attempted(elapsed, self.min_pause);
+        self.take_snapshot(shared, cause);
     }
 
-    fn take_snapshot<S: StateMachine>(&mut self, shared: &Arc<Shared<S>>) {
+    /// Returns the rules that apply now.
+    fn rules(&self) -> SnapshotRules {
+        let is_transferring = !self.sends.is_empty() || !self.catching_up.is_empty();
+        let markers = self.markers.as_ref().filter(|_| is_transferring);
+        markers.map_or(self.policy, |markers| markers.during_transfer(self.policy))
+    }
+
+    fn take_snapshot<S: StateMachine>(&mut self, shared: &Arc<Shared<S>>, cause: Cause) {
         let cancel = Cancel::default();
         let answers = std::mem::take(&mut self.requested);
-        let requested = !answers.is_empty();
         self.taking = Some(Taking { cancel: cancel.clone(), requested: answers });
         let (scheduler, store, alive) = (self.scheduler.clone(), self.store.clone(), self.alive.clone());
         let newest = Newest { index: self.log.snapshot(), suspect: self.repairs.begin() };
         let (runtime, shared) = (&shared.host.runtime, shared.clone());
         drop(runtime.spawn(async move {
-            let taken = freeze_and_write(&shared, requested, scheduler, store, newest, cancel, alive).await;
+            let taken = freeze_and_write(&shared, cause, scheduler, store, newest, cancel, alive).await;
             shared.inbox.snapshot_event(SnapshotEvent::Taken(taken));
         }));
     }
@@ -292,8 +351,15 @@ impl SnapshotManager {
         }
         match taken {
             Ok(Taken { last, bytes: Some(bytes) }) => {
-                info!(%node, %group, at = %last, bytes, "snapshot taken");
                 self.log.published(last.index, *bytes);
+                if let Some(markers) = &mut self.markers {
+                    markers.published(*bytes);
+                    // A peer may be about to fetch it.
+                    self.log.attempted(Duration::from_micros(now.0), self.min_pause);
+                }
+                if self.markers.as_ref().is_none_or(|markers| markers.is_newest_full) {
+                    info!(%node, %group, at = %last, bytes, "snapshot taken");
+                }
             }
             Ok(Taken { bytes: None, .. }) => {}
             Err(SnapshotError::Unsupported) => {
@@ -324,6 +390,9 @@ impl SnapshotManager {
 
     pub(super) fn restored(&mut self, at: Index, bytes: u64) {
         self.log.restored(at, bytes);
+        if let Some(markers) = &mut self.markers {
+            markers.published(bytes);
+        }
     }
 
     pub(super) fn damaged(&mut self, now: Instant, meter: &Meter) {
@@ -352,13 +421,22 @@ impl SnapshotManager {
             // After a crash, these entries and an older snapshot may be the only way to rebuild the state.
             return None;
         }
-        if self.log.snapshot() > applied {
+        // An old copy of the state machine's storage may be behind a marker.
+        let durable = self.checkpoints().map_or(applied, |checkpoints| checkpoints.durable());
+        if self.log.snapshot() > applied.min(durable) {
             // The snapshot was taken before the apply worker reported its progress. Retry after the report.
             self.check_compaction = true;
             return None;
         }
-        let needed = self.needed(raft);
-        let Self { policy, log, .. } = self;
+        let mut needed = self.needed(raft);
+        if self.markers.is_some() {
+            // Markers are frequent, and a peer that falls behind the log costs a copy of the whole state.
+            let (base, positions) = (self.log.base(), raft.progress().map(|peer| peer.match_index));
+            // A new leader does not know how far a peer is that has stopped.
+            let positions = positions.map(|at| if at == Index(0) { base } else { at });
+            needed.extend(positions.filter(|at| *at >= base));
+        }
+        let (policy, log) = (self.rules(), &mut self.log);
         let piece = policy.next_piece(log, policy.base(log, needed));
         log.cutting(piece.is_some());
         let base = piece.unwrap_or(log.base());
@@ -402,7 +480,7 @@ impl SnapshotManager {
         send: SendSnapshot,
     ) -> bool {
         let at = match &send.message.body {
-            quorate_core::Body::InstallSnapshot { snapshot } => snapshot.last.index,
+            Body::InstallSnapshot { snapshot } => snapshot.last.index,
             _ => Index(0),
         };
         let Some(connector) = self.connector.clone() else { return false };
@@ -416,7 +494,9 @@ impl SnapshotManager {
         helpers.sort_by_key(|peer| {
             (status.membership.is_voter(peer.id), peer.inflight_bytes, std::cmp::Reverse(peer.match_index))
         });
-        let outgoing = OutgoingSnapshot {
+        let full =
+            self.markers.as_ref().map(|markers| markers.full_snapshot(shared, self.store.clone(), least));
+        let mut outgoing = OutgoingSnapshot {
             scheduler: self.scheduler.clone(),
             meter: shared.meter.clone(),
             id: shared.id(),
@@ -430,6 +510,17 @@ impl SnapshotManager {
         };
         let (runtime, shared, id) = (&shared.host.runtime, shared.clone(), send.id);
         let task = runtime.spawn(async move {
+            if let Some(full) = full {
+                // The core's snapshot may be a marker.
+                match full.await {
+                    Ok(snapshot) => outgoing.message.body = Body::InstallSnapshot { snapshot: Box::new(snapshot) },
+                    Err(error) => {
+                        info!(node = %outgoing.id, group = %outgoing.group, %error, "snapshot could not be sent");
+                        sleep(RETRY).await;
+                        return shared.inbox.snapshot_event(SnapshotEvent::Sent { id, arrived: None });
+                    }
+                }
+            }
             let arrived = outgoing.run().await.ok();
             shared.inbox.snapshot_event(SnapshotEvent::Sent { id, arrived });
         });
@@ -438,6 +529,9 @@ impl SnapshotManager {
         true
     }
 }
+
+/// The pause after a transfer found no snapshot to send. The core retries as soon as it is told.
+const RETRY: Duration = Duration::from_secs(1);
 
 /// An automatic snapshot waits for the state machine for this many request timeouts.
 const TIMEOUT_FACTOR: u32 = 20;
@@ -452,7 +546,7 @@ struct Newest {
 /// Waits for the host's permit, freezes the state and writes it on a low-priority thread.
 async fn freeze_and_write<S: StateMachine>(
     shared: &Arc<Shared<S>>,
-    requested: bool,
+    cause: Cause,
     scheduler: Arc<SnapshotScheduler>,
     store: Arc<dyn AnySnapshots>,
     newest: Newest,
@@ -470,7 +564,7 @@ async fn freeze_and_write<S: StateMachine>(
             failed(error.to_string())
         }
     };
-    if !requested {
+    if matches!(cause, Cause::Automatic) {
         // Wait for a lagging state machine before taking the permit, which other groups also need.
         shared.read_internal(TIMEOUT_FACTOR, |_, _| ()).await.map_err(no_state)?;
     }
@@ -479,12 +573,11 @@ async fn freeze_and_write<S: StateMachine>(
         stopped = shared.until_stopped() => return Err(stopped.into()),
         permit = scheduler.taking.clone().acquire_owned() => permit.map_err(|closed| failed(closed.to_string()))?,
     };
-    let freeze = |machine: &S, at: &Snapshot| machine.freeze().map(|frozen| (at.clone(), frozen));
-    let frozen = if requested {
-        shared.read(freeze, Consistency::Stale, false).await
-    } else {
+    let frozen = match cause {
+        Cause::Requested => shared.freeze(Consistency::Stale).await,
         // Bypass the limit on reads, so that busy readers cannot make the log grow without bound.
-        shared.read_internal(1, freeze).await
+        Cause::Automatic => shared.read_internal(1, Shared::freeze_now).await,
+        Cause::Marker(at) => Ok(Some((at, Box::new(Marker) as Box<dyn Frozen>))),
     };
     let (snapshot, frozen) = frozen.map_err(no_state)?.ok_or(SnapshotError::Unsupported)?;
     let last = snapshot.last;
@@ -522,7 +615,7 @@ async fn freeze_and_write<S: StateMachine>(
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Action, Body, Config, Incarnation, Membership, Message, Store as _};
+    use quorate_core::{Action, Config, Incarnation, Membership, Message, Store as _};
 
     use super::*;
     use crate::{
@@ -555,6 +648,7 @@ mod tests {
             repairs: Repairs::default(),
             refresh: false,
             compacting: None,
+            markers: None,
         }
     }
 

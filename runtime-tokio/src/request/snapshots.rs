@@ -5,16 +5,19 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{Body, GroupId, Index, LogId, Message, NodeId, StateMachine, Term};
+use quorate_core::{Body, GroupId, Index, LogId, Message, NodeId, Snapshot, StateMachine, Term};
 use tokio::{sync::oneshot, time::timeout};
 use tracing::warn;
 
 use super::Shared;
 use crate::{
-    snapshot::{AnySnapshots, Connector, Recipient, SnapshotEvent, monitor},
+    snapshot::{AnySnapshots, Connector, FrozenAt, Recipient, SnapshotEvent, monitor},
     telemetry::metrics::RepairSource,
     transport::{BoxFuture, BoxStream, ForwardError, Transport},
-    types::error::{Refusal, SnapshotError},
+    types::{
+        consistency::Consistency,
+        error::{ReadError, Refusal, SnapshotError},
+    },
 };
 
 /// How long `snapshot_for` waits for the state machine. The peer asks again if this is not enough.
@@ -25,6 +28,23 @@ impl<S: StateMachine> Shared<S> {
     pub(crate) fn connector(&self) -> Option<Arc<dyn Connector>> {
         let transport = self.host.transport.clone()?;
         Some(Arc::new(GroupConnector { transport, group: self.group }))
+    }
+
+    /// Freezes a state that is at least as recent as `consistency` requires.
+    pub(crate) async fn freeze(&self, consistency: Consistency) -> Result<FrozenAt, ReadError> {
+        if !self.takes_checkpoints() {
+            return self.read(Self::freeze_now, consistency, false).await;
+        }
+        if consistency != Consistency::Stale {
+            self.read(|_, _| (), consistency, false).await?;
+        }
+        let (answer, frozen) = oneshot::channel();
+        self.inbox.snapshot_event(SnapshotEvent::Freeze(answer));
+        frozen.await.map_err(|_dropped| ReadError::Stopped(self.why()))
+    }
+
+    pub(crate) fn freeze_now(machine: &S, at: &Snapshot) -> FrozenAt {
+        machine.freeze().map(|frozen| (at.clone(), frozen))
     }
 
     /// Implements [`Node::snapshot`](crate::Node::snapshot).

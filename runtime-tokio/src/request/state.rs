@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -67,6 +67,8 @@ pub(crate) struct Shared<S: StateMachine> {
     pub(super) forwarding: Arc<AtomicUsize>,
     /// The applied index, as last reported to the core.
     pub(crate) applied: AtomicU64,
+    /// Whether the state machine takes checkpoints. Set at startup.
+    pub(crate) checkpoints: AtomicBool,
     /// Set once all of the node's threads have ended.
     pub(crate) ended: watch::Sender<bool>,
     pub(super) request_timeout: Duration,
@@ -113,6 +115,7 @@ impl<S: StateMachine> Shared<S> {
             reads: Arc::default(),
             forwarding: Arc::default(),
             applied: AtomicU64::new(0),
+            checkpoints: AtomicBool::new(false),
             ended: watch::Sender::new(false),
             request_timeout,
             #[cfg(feature = "record")]
@@ -122,6 +125,10 @@ impl<S: StateMachine> Shared<S> {
 
     pub(crate) fn id(&self) -> NodeId {
         self.host.id
+    }
+
+    pub(crate) fn takes_checkpoints(&self) -> bool {
+        self.checkpoints.load(Relaxed)
     }
 
     /// Returns whether a local caller's command is being forwarded or is waiting for a leader.

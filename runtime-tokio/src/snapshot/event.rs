@@ -1,6 +1,7 @@
 //! The notifications that snapshot tasks send to the driver.
 
-use quorate_core::{Index, LogId, SendId};
+use quorate_core::{Frozen, Index, LogId, SendId, Snapshot};
+use tokio::sync::oneshot;
 
 use crate::types::error::SnapshotError;
 
@@ -18,7 +19,16 @@ pub(crate) enum SnapshotEvent {
     FellBack,
     /// A scrub has finished.
     Scrubbed,
+    /// A checkpoint has ended. Holds its index, unless nothing new is durable.
+    Checkpointed(Option<Index>),
+    /// The state must be frozen at the next checkpoint.
+    Freeze(FreezeResponder),
 }
+
+/// A frozen state and its position, or `None` if the state machine takes no snapshots.
+pub(crate) type FrozenAt = Option<(Snapshot, Box<dyn Frozen>)>;
+
+pub(crate) type FreezeResponder = oneshot::Sender<FrozenAt>;
 
 /// A durable snapshot.
 pub(crate) struct Taken {

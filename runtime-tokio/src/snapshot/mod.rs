@@ -26,7 +26,7 @@ mod throttle;
 pub(crate) mod transfer;
 
 pub(crate) use erased::{AnyReader, AnySnapshots, AnySource};
-pub(crate) use event::{SnapshotEvent, Taken};
+pub(crate) use event::{FreezeResponder, FrozenAt, SnapshotEvent, Taken};
 pub use progress::{SnapshotActivity, SnapshotCounts, SnapshotProgress};
 pub(crate) use scheduler::SnapshotScheduler;
 pub use source::SnapshotSource;

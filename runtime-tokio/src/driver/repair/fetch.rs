@@ -63,7 +63,9 @@ impl<S: StateMachine> Fetcher<S> {
         let membership = recovered.memberships.last().map_or(&recovered.base_membership, |(_, last)| last);
         let peers =
             Mutex::new(membership.members().iter().copied().filter(|id| *id != shared.id()).collect());
-        let (base, term) = (recovered.base, recovered.hard_state.term);
+        // The store would refuse a snapshot from before its marker.
+        let base = recovered.snapshot.as_ref().map_or(recovered.base, |marker| marker.last);
+        let term = recovered.hard_state.term;
         let (streams, incoming) = mpsc::channel(BACKLOG);
         (Arc::new(Self { shared, base, term, peers, streams, stop: watch::Sender::new(None) }), incoming)
     }
@@ -73,7 +75,10 @@ impl<S: StateMachine> Fetcher<S> {
         let mut stop = self.stop.subscribe();
         match stop.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()) {
             Some(StopReason::Shutdown) | None => StartError::HostClosed,
-            Some(why) => StartError::Store(why.to_string().into()),
+            // The caller can tell lost state by the error's type.
+            Some(why) => StartError::Store(
+                self.shared.host.verifier.fenced().map_or(why.to_string().into(), Into::into),
+            ),
         }
     }
 

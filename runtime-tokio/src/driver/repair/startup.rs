@@ -26,14 +26,18 @@ const MAX_FETCHES: usize = 3;
 #[error(
     "no intact snapshot covers the log, which starts after {base} ({damage}), and none could be fetched \
      ({reason}). The term, vote and log are intact: keep the data directory. Start a member that has the \
-     data, then start this node again. If no member has it, put back a copy of the snapshot file or, as a \
+     data, then start this node again. If no member has it, put back a copy of {what} or, as a \
      last resort, restore a backup into a new directory"
 )]
 struct Unrepairable {
     base: LogId,
     damage: String,
     reason: String,
+    what: &'static str,
 }
+
+/// The damage if the state machine needs a snapshot, and the store has only a marker.
+const LOST_STATE: &str = "the state machine's own storage is missing, damaged or older than the log";
 
 impl<S: StateMachine> Shared<S> {
     /// Opens the snapshot to start from, repairing it first if needed, and updates `recovered` to match.
@@ -56,9 +60,13 @@ impl<S: StateMachine> Shared<S> {
             let restores = applied == Index(0) || applied < recovered.base.index;
             let last = recovered.snapshot.as_ref().map(|snapshot| snapshot.last);
             let reader = self.open_checked(last, restores, &mut damaged).await?;
+            let is_marker =
+                self.takes_checkpoints() && reader.as_ref().is_some_and(|it| it.info().is_marker());
+            let is_lost = is_marker && restores && recovered.base != LogId::ZERO;
+            damaged.extend(last.filter(|_| is_lost).map(|last| (last, LOST_STATE.to_owned())));
             if reader.is_none() && last.is_some() {
                 *recovered = self.reopen(self.clone()).await?.recovered;
-            } else if reader.is_some() || recovered.base == LogId::ZERO {
+            } else if (reader.is_some() && !is_lost) || recovered.base == LogId::ZERO {
                 let from = last.map_or(Index(0), |last| last.index);
                 if fetches > 0 {
                     self.report_repair(RepairSource::Peer);
@@ -175,5 +183,6 @@ fn base_of(recovered: &Recovered) -> Snapshot {
 
 fn unrepairable(recovered: &Recovered, damaged: &[(LogId, String)], reason: String) -> StartError {
     let damage = damaged.first().map_or("the snapshot is missing", |(_, damage)| damage).to_owned();
-    StartError::Store(Box::new(Unrepairable { base: recovered.base, damage, reason }))
+    let what = if damage == LOST_STATE { "that storage" } else { "the snapshot file" };
+    StartError::Store(Box::new(Unrepairable { base: recovered.base, damage, reason, what }))
 }

@@ -109,7 +109,7 @@ impl ServeContext {
         // vouch for them.
         let info = listed.into_iter().rev().find(|info| {
             let last = info.snapshot.last;
-            (least..=applied).contains(&last.index) && last.term <= term
+            (least..=applied).contains(&last.index) && last.term <= term && !info.is_marker()
         });
         let Some(info) = info else {
             let why = format!("the node has no snapshot at or after index {least}");

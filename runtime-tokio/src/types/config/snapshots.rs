@@ -11,6 +11,10 @@ use super::text;
 pub(crate) const MAX_CHUNK: usize = 1 << 20;
 
 /// Controls when a node takes automatic snapshots and how much of the log it keeps.
+///
+/// A state machine with [checkpoints](quorate_core::StateMachine::begin_checkpoint) gets a marker every `min_pause`
+/// instead, whatever `entries`, `bytes` and `size_percent` are. Its leader holds up to `hold_bytes` of log for any
+/// follower that lags, and up to four times the state's size for one that receives a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(
     feature = "serde",
