@@ -41,7 +41,7 @@
 //! Each snapshot is a file beside the database (`docs/decisions/0011-snapshot-files.md`). It is written
 //! concurrently with log commits, and renamed into place once it is complete and durable. An interrupted
 //! transfer resumes where it stopped. [`Options::keep_snapshots`] sets how many are retained; the one that
-//! the log depends on always is.
+//! the log depends on always is. Another store can use these files through [`SnapshotFiles`].
 //!
 //! # Maintenance
 //!
@@ -96,5 +96,5 @@ pub use inspect::{GroupInspection, Inspection, Inspector, SnapshotInspection};
 pub use offline::Forced;
 pub use options::{Identity, Options};
 pub use quorate_core::Reclaimed;
-pub use snapshots::{RedbSnapshotReader, RedbSnapshotWriter, RedbSnapshots};
+pub use snapshots::{RedbSnapshotReader, RedbSnapshotWriter, RedbSnapshots, SnapshotFiles};
 pub use store::RedbStore;

@@ -3,8 +3,8 @@
 use std::{error::Error, fmt};
 
 use quorate_core::{
-    GroupId, Load, Loaded, LogId, LogReader, Membership, Recovered, Snapshot, SnapshotInfo, SnapshotReader,
-    SnapshotWriter, Snapshots, Store, Write,
+    GroupId, Index, Load, Loaded, LogId, LogReader, Membership, Recovered, Snapshot, SnapshotInfo,
+    SnapshotReader, SnapshotWriter, Snapshots, Store, Write,
 };
 
 /// An error reported by a store.
@@ -40,6 +40,12 @@ pub(super) trait AnyStore<'a> {
     fn recover_many(&mut self, groups: &[GroupId]) -> Result<Vec<Recovered>, Trouble>;
     fn commit(&mut self, writes: &[Write]) -> Result<(), Trouble>;
     fn settle(&mut self) -> Result<(), Trouble>;
+    fn recover_for_repair(&mut self, group: GroupId) -> Result<Recovered, Trouble>;
+    fn set_commit_hint(&mut self, group: GroupId, index: Index);
+    fn commit_hint(&self, group: GroupId) -> Index;
+    fn metadata(&self) -> Option<Vec<u8>>;
+    fn set_metadata(&mut self, metadata: &[u8]) -> Result<(), Trouble>;
+    fn origin(&self) -> Option<(GroupId, u64)>;
     fn reader(&self) -> Box<dyn AnyReader + 'a>;
     fn snapshots(&self) -> Box<dyn AnySnapshots<'a> + 'a>;
 }
@@ -54,6 +60,7 @@ pub(super) trait AnySnapshots<'a>: Send {
     fn take(&self, group: GroupId, snapshot: &Snapshot) -> Result<Box<dyn AnyWriter + 'a>, Trouble>;
     fn receive(&self, group: GroupId, info: &SnapshotInfo) -> Result<Box<dyn AnyWriter + 'a>, Trouble>;
     fn open(&self, group: GroupId, last: LogId) -> Result<Option<Box<dyn AnySource + 'a>>, Trouble>;
+    fn quarantine_damaged(&self, group: GroupId, suspect: LogId) -> Result<Vec<(LogId, String)>, Trouble>;
 }
 
 pub(super) trait AnyWriter: Send {
@@ -154,6 +161,32 @@ impl<'a, S: Store> AnyStore<'a> for Erased<'a, S, S::Error> {
         self.tell(result)
     }
 
+    fn recover_for_repair(&mut self, group: GroupId) -> Result<Recovered, Trouble> {
+        let result = self.it.recover_for_repair(group);
+        self.tell(result)
+    }
+
+    fn set_commit_hint(&mut self, group: GroupId, index: Index) {
+        self.it.set_commit_hint(group, index);
+    }
+
+    fn commit_hint(&self, group: GroupId) -> Index {
+        self.it.commit_hint(group)
+    }
+
+    fn metadata(&self) -> Option<Vec<u8>> {
+        self.it.metadata()
+    }
+
+    fn set_metadata(&mut self, metadata: &[u8]) -> Result<(), Trouble> {
+        let result = self.it.set_metadata(metadata);
+        self.tell(result)
+    }
+
+    fn origin(&self) -> Option<(GroupId, u64)> {
+        self.it.origin()
+    }
+
     fn reader(&self) -> Box<dyn AnyReader + 'a> {
         Box::new(self.like(self.it.reader()))
     }
@@ -176,6 +209,10 @@ impl<R: LogReader> AnyReader for Erased<'_, R, R::Error> {
 impl<'a, S: Snapshots> AnySnapshots<'a> for Erased<'a, S, S::Error> {
     fn list(&self, group: GroupId) -> Result<Vec<SnapshotInfo>, Trouble> {
         self.tell(self.it.list(group))
+    }
+
+    fn quarantine_damaged(&self, group: GroupId, suspect: LogId) -> Result<Vec<(LogId, String)>, Trouble> {
+        self.tell(self.it.quarantine_damaged(group, Some(suspect)))
     }
 
     fn take(&self, group: GroupId, snapshot: &Snapshot) -> Result<Box<dyn AnyWriter + 'a>, Trouble> {

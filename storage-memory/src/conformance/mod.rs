@@ -4,8 +4,8 @@
 //! injection. Then call [`all`], which checks:
 //!
 //! * the contract without faults: round trips against a model, incarnations, invalid writes, truncation,
-//!   compaction, snapshot installation, groups, sizes, concurrent readers, snapshots, and Raft nodes on the
-//!   store;
+//!   compaction, snapshot installation, groups, sizes, concurrent readers, snapshots, metadata, commit hints,
+//!   and Raft nodes on the store;
 //! * crashes after every I/O operation of random workloads ([`crash_points`]);
 //! * transient and permanent errors of every operation, and a full disk ([`io_errors`], [`full_disk`]);
 //! * corrupted bytes ([`notices_damage`]).
@@ -35,6 +35,7 @@ mod errors;
 mod groups;
 mod harness;
 mod killed;
+mod lost_state;
 mod model;
 mod plan;
 mod readers;
@@ -59,6 +60,9 @@ pub use groups::{
 };
 pub use harness::{Closures, Harness, Setup, Started};
 pub use killed::{check_killed, work};
+pub use lost_state::{
+    keeps_commit_hints, keeps_metadata, metadata_crash_points, repairs_nothing_that_is_sound,
+};
 pub use readers::{loads_what_is_asked_for, reads_beside_the_writer};
 pub use rng::Rng;
 pub use staging::{

@@ -33,6 +33,7 @@ pub fn all<H: Harness>(harness: &H) -> Summary {
     without_faults(harness);
     super::leaves_nothing_behind(harness);
     super::leaves_nothing_of_removed_groups(harness);
+    super::metadata_crash_points(harness);
     let mut crashes = Report::default();
     for seed in (0..).step_by(4) {
         if crashes.points >= POINTS {
@@ -89,6 +90,9 @@ pub fn checks<S: Setup>() -> Vec<Check<S>> {
         ("removes_what_is_staged", super::removes_what_is_staged),
         ("recovers_many", super::recovers_many),
         ("refuses_one_group_alone", super::refuses_one_group_alone),
+        ("keeps_metadata", super::keeps_metadata),
+        ("keeps_commit_hints", super::keeps_commit_hints),
+        ("repairs_nothing_that_is_sound", super::repairs_nothing_that_is_sound),
         ("follows_a_leader", super::follows_a_leader),
         ("agrees_in_a_cluster", super::agrees_in_a_cluster),
     ]

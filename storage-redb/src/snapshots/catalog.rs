@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard},
 };
 
-use quorate_core::{GroupId, Index, LogId, SnapshotInfo, Term};
+use quorate_core::{GroupId, Index, LogId, Snapshot, SnapshotInfo, Term};
 
 use super::{Name, RedbSnapshotReader, Stage, in_store};
 use crate::{
@@ -24,6 +24,8 @@ pub(crate) struct Catalog {
     pub(crate) directory: Arc<dyn Directory>,
     pub(crate) poison: Poison,
     pub(crate) identity: Identity,
+    /// See [`RedbStore::former_clusters`](crate::RedbStore::former_clusters).
+    pub(crate) formerly: Vec<u128>,
     /// The number of snapshots to retain per group.
     keep: usize,
     groups: Mutex<BTreeMap<GroupId, Group>>,
@@ -107,8 +109,16 @@ impl Catalog {
         }
         let keep = keep.max(1);
         let open = RwLock::new(true);
-        let catalog =
-            Self { directory, poison, identity: owner.identity, keep, groups: Mutex::new(groups), open };
+        let formerly = owner.formerly.into_iter().filter(|cluster| *cluster != 0).collect();
+        let catalog = Self {
+            directory,
+            poison,
+            identity: owner.identity,
+            formerly,
+            keep,
+            groups: Mutex::new(groups),
+            open,
+        };
         let ids: Vec<GroupId> = catalog.lock().keys().copied().collect();
         ids.into_iter().for_each(|id| catalog.prune(id));
         Ok(Arc::new(catalog))
@@ -177,6 +187,21 @@ impl Catalog {
         let groups = self.lock();
         let published = groups.get(&id).into_iter().flat_map(|group| group.published.iter().rev());
         published.map(|((index, term), found)| (LogId::new(*term, *index), found.clone())).collect()
+    }
+
+    /// Returns the newest snapshot of an entry that `is_in_log`. With `repair`, damaged ones are skipped.
+    pub(crate) fn newest(
+        &self,
+        id: GroupId,
+        repair: bool,
+        is_in_log: impl Fn(LogId) -> bool,
+    ) -> Result<Option<Snapshot>, Error> {
+        let mut published =
+            self.newest_first(id).into_iter().filter(|(_, found)| !repair || found.info.is_ok());
+        let Some((last, found)) = published.find(|(last, _)| is_in_log(*last)) else { return Ok(None) };
+        // Do not fall back from a damaged snapshot: the previous one may be too old for the log, and the disk
+        // is faulty.
+        found.info.map(|info| Some(info.snapshot)).map_err(|_| self.damage(id, last))
     }
 
     /// Returns whether a usable snapshot exists at exactly this entry.
@@ -453,7 +478,7 @@ pub(crate) fn resumable(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_core::{Membership, NodeId, Snapshot};
+    use quorate_core::{Membership, NodeId};
 
     fn group(base: u64, found: &[(u64, Origin)]) -> Group {
         let published = found.iter().map(|(index, origin)| {

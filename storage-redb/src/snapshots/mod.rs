@@ -12,6 +12,7 @@
 //! | `GROUP-snapshot.damaged` | the latest damaged snapshot that was replaced; never read |
 
 mod catalog;
+mod files;
 mod names;
 mod writer;
 
@@ -22,6 +23,7 @@ use quorate_core::{GroupId, LogId, Snapshot, SnapshotInfo, SnapshotReader, Snaps
 use crate::{ArchiveReader, Damage, Error};
 
 pub(crate) use catalog::{Catalog, Origin, foreign};
+pub use files::SnapshotFiles;
 pub(crate) use names::{Name, Stage};
 pub use writer::RedbSnapshotWriter;
 pub(crate) use writer::SPARE;

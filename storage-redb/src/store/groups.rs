@@ -122,17 +122,11 @@ impl RedbStore {
         log: &Scanned,
         repair: bool,
     ) -> Result<Option<Snapshot>, Error> {
-        let mut published =
-            self.catalog.newest_first(group).into_iter().filter(|(_, found)| !repair || found.info.is_ok());
-        let Some((id, found)) = published.find(|(id, _)| log.holds(base.id, last, *id)) else {
-            return if repair || base.id == LogId::ZERO {
-                Ok(None)
-            } else {
+        match self.catalog.newest(group, repair, |id| log.holds(base.id, last, id))? {
+            None if !repair && base.id != LogId::ZERO => {
                 Err(recovery::no_snapshot(&self.file, group, base.id))
-            };
-        };
-        // Do not fall back from a damaged snapshot: the previous one may be too old for the log, and the disk
-        // is faulty.
-        found.info.map(|info| Some(info.snapshot)).map_err(|_| self.catalog.damage(group, id))
+            }
+            found => Ok(found),
+        }
     }
 }

@@ -207,6 +207,12 @@ impl RedbStore {
         self.identity
     }
 
+    /// Returns the last few clusters that [`RedbStore::force_single`] has taken the store out of, newest first.
+    #[must_use]
+    pub fn former_clusters(&self) -> &[u128] {
+        &self.catalog.formerly
+    }
+
     /// Returns the removed groups in ascending order. They cannot be created again.
     pub fn removed(&self) -> impl Iterator<Item = GroupId> + '_ {
         self.removed.iter().copied()

@@ -245,7 +245,7 @@ pub(crate) fn open_on(
 
 /// Deletes incomplete snapshots, because opening needs space for the journal's checkpoint and a new
 /// incarnation. Resumable transfers are deleted only if the disk is nearly full.
-fn make_room(directory: &dyn Directory, owner: Owner) -> Result<(), Error> {
+pub(crate) fn make_room(directory: &dyn Directory, owner: Owner) -> Result<(), Error> {
     let names = directory.list().map_err(|source| Error::Io { doing: "looking for snapshots", source })?;
     let needed = SPARE.saturating_add(owner.journal.into());
     for name in names.iter().filter_map(|name| Name::parse(name)) {

@@ -24,6 +24,7 @@ fn it_keeps_the_contract() {
     }
     conformance::leaves_nothing_behind(&usual());
     conformance::leaves_nothing_of_removed_groups(&usual());
+    conformance::metadata_crash_points(&usual());
 }
 
 #[test]
