@@ -1,6 +1,7 @@
 //! [`Builder`]: a node's settings, and the calls that start it.
 
 use std::{
+    future::ready,
     net::SocketAddr,
     path::PathBuf,
     sync::{Arc, Mutex, PoisonError},
@@ -8,14 +9,14 @@ use std::{
 };
 
 use quorate_core::StateMachine;
-use quorate_runtime_tokio::{self as runtime, NodeConfig};
+use quorate_runtime_tokio::{self as runtime, NodeConfig, SnapshotLimits};
 
 use crate::{
     Credentials, Error, Health, Machine, Node, Plain, Replica, Replicate, Result,
     app::outlet::{Observer, Outlet},
     backup::Schedule,
     cluster::{
-        self, Checkpoint, Member, Settings,
+        self, Member, Seat, Settings,
         address::Address,
         environment::{Clock, Environment, Network},
         system,
@@ -23,7 +24,7 @@ use crate::{
     guard::Policy,
     members::Registry,
     node::Options,
-    replica::{AppHooks, MAX_APP_VERSION, Monitor},
+    replica::{AppHooks, MAX_APP_VERSION, Monitor, PROTOCOL, Release},
     service::{Service, envelope, events::Publisher},
     submit::{Limits, entry_overhead},
 };
@@ -39,6 +40,20 @@ const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Log entries between two comparisons of the replicas' state hashes.
 const COMPARE_EVERY: u64 = 10_000;
+
+/// How much faster than its rate a state on disk may be sent, while proposals stay fast.
+const SNAPSHOT_SPEEDUP: u32 = 16;
+
+/// A state machine for a [`Replica`], with the hooks of a typed one.
+pub(crate) type Parts<S> = (<S as Replicate>::Machine, Option<AppHooks<<S as Replicate>::Machine>>);
+
+/// Where a node keeps its state.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Residence {
+    /// With the hash of the initial state.
+    Memory(Option<u64>),
+    Disk,
+}
 
 /// Starts one durable node without peers, which keeps its data in `dir`. To grow it later, start it with
 /// [`builder()`] instead.
@@ -68,6 +83,7 @@ pub fn builder(dir: impl Into<PathBuf>) -> Builder {
         verify_snapshots: true,
         config: NodeConfig { state_hash_every: Some(COMPARE_EVERY), ..NodeConfig::default() },
         event_buffer: 8192,
+        table_cache_bytes: 32 << 20,
         backups: None,
         restore: None,
         health: Health::new(),
@@ -97,6 +113,7 @@ pub struct Builder {
     verify_snapshots: bool,
     config: NodeConfig,
     event_buffer: usize,
+    pub(crate) table_cache_bytes: usize,
     backups: Option<Schedule>,
     restore: Option<PathBuf>,
     health: Health,
@@ -224,6 +241,13 @@ impl Builder {
         self
     }
 
+    /// Sets how much memory caches the pages of [tables](crate::tables), besides the operating system's cache. Default
+    /// 32 MiB.
+    pub const fn table_cache_bytes(mut self, bytes: usize) -> Self {
+        self.table_cache_bytes = bytes;
+        self
+    }
+
     /// Writes a [backup](Node::backup) to `dir` every `interval`, from 1 s to 366 days, and keeps this node's newest
     /// `keep`. The schedule continues across restarts. The start fails if `dir` cannot be created.
     ///
@@ -296,27 +320,22 @@ impl Builder {
         app: A,
         observer: Option<Arc<dyn Observer<A>>>,
     ) -> Result<Node<A>> {
-        const {
-            assert!(
-                A::VERSION >= 1 && A::VERSION <= MAX_APP_VERSION,
-                "`VERSION` must be from 1 to 16,777,216"
-            );
-        }
         let mut machine = Machine::new(app);
         machine.snapshots.verify = self.verify_snapshots;
         machine.snapshots.store_hash = true;
         machine.snapshots.enforce_hash = self.stop_on_divergence;
-        let new = move |monitor: &Arc<Monitor>, events: &Publisher<A::Event>| {
+        let residence = Residence::Memory(machine.state_hash());
+        let new = move |_, monitor: &Arc<Monitor>, events: &Publisher<A::Event>| {
             let outlet =
                 Outlet { events: events.clone(), monitor: monitor.clone(), observer: observer.clone() };
-            (machine.clone().connected_to(outlet), Some(AppHooks::new()))
+            ready(Ok((machine.clone().connected_to(outlet), Some(AppHooks::new()))))
         };
-        self.start_tracked(new).await
+        self.start_tracked(Ok(residence), new).await
     }
 
     /// **Advanced.** Like [`Builder::start`], for a hand-written state machine. `new` returns an empty one, and is
-    /// called again if the node has to replace its data. The machine must keep its state in memory, because
-    /// [sessions](quorate_core::sessions) require that.
+    /// called again if the node has to replace its data. The machine must keep its state in memory; for one on disk,
+    /// see [`Builder::start_engine`].
     ///
     /// It has no versions and no recorded initial state. To roll out another `state_hash`, turn off
     /// [`stop_on_divergence`](Builder::stop_on_divergence) until all nodes have it.
@@ -324,7 +343,9 @@ impl Builder {
     /// # Errors
     /// As [`Builder::start`].
     pub async fn start_machine<M: StateMachine>(self, mut new: impl FnMut() -> M) -> Result<Node<Plain<M>>> {
-        self.start_tracked(move |_, _| (new(), None)).await
+        let residence =
+            Replica::new(new(), None, Arc::default()).map(|it| Residence::Memory(it.machine().state_hash()));
+        self.start_tracked(residence, move |_, _, _| ready(Ok((new(), None)))).await
     }
 
     /// **Advanced.** Starts a state machine that holds the [member list](crate::members) itself, without sessions.
@@ -343,7 +364,7 @@ impl Builder {
         if self.backups.is_some() {
             return Err(Error::Config("`start_member` does not support scheduled backups".into()));
         }
-        self.launch(M::VERSION, |_| Ok(new()), tune).await
+        self.launch(M::VERSION, |_| ready(Ok(new())), tune).await
     }
 
     /// Like [`Builder::start_member`], with an identity that the operator has assigned. The addresses and credentials
@@ -360,18 +381,27 @@ impl Builder {
         cluster::manual::start(manual, self.dir, settings, machine, tune).await
     }
 
-    async fn start_tracked<S: Replicate>(
+    pub(crate) async fn start_tracked<S: Replicate, F: Future<Output = Result<Parts<S>>>>(
         mut self,
-        new: impl FnMut(&Arc<Monitor>, &Publisher<S::Event>) -> (S::Machine, Option<AppHooks<S::Machine>>),
+        residence: Result<Residence>,
+        new: impl FnMut(Seat, &Arc<Monitor>, &Publisher<S::Event>) -> F,
     ) -> Result<Node<S>> {
+        const {
+            assert!(
+                S::RELEASE >= 1 && S::RELEASE <= MAX_APP_VERSION,
+                "`VERSION` must be from 1 to 16,777,216"
+            );
+        }
         self.health = self.health.for_start();
-        self.health().track(self.start_node(new)).await
+        self.health().track(self.start_node(residence, new)).await
     }
 
-    async fn start_node<S: Replicate>(
+    async fn start_node<S: Replicate, F: Future<Output = Result<Parts<S>>>>(
         mut self,
-        mut new: impl FnMut(&Arc<Monitor>, &Publisher<S::Event>) -> (S::Machine, Option<AppHooks<S::Machine>>),
+        residence: Result<Residence>,
+        new: impl FnMut(Seat, &Arc<Monitor>, &Publisher<S::Event>) -> F,
     ) -> Result<Node<S>> {
+        let residence = residence?;
         let limits = self.limits(S::TAKES_ENVELOPES).map_err(Error::Config)?;
         let event_buffer = self.event_buffer;
         if !(1..=MAX_EVENT_BUFFER).contains(&event_buffer) {
@@ -383,14 +413,19 @@ impl Builder {
             backups.validate()?;
             backups.create_dir()?;
         }
-        let mut new = move |monitor: &Arc<Monitor>, events: &Publisher<S::Event>| {
-            let (machine, app) = new(monitor, events);
-            Replica::new(machine, app, monitor.clone()).map_err(|error| Error::Config(error.to_string()))
+        let version = Release { protocol: PROTOCOL, app: S::RELEASE }.pack();
+        let initial_hash = match residence {
+            Residence::Memory(hash) => hash,
+            Residence::Disk => None,
         };
-        let (version, initial_hash) = new(&Arc::default(), &Publisher::new(1))
-            .map(|replica| (replica.supported_version(), replica.machine().state_hash()))?;
-        if initial_hash.is_none() {
+        if residence == Residence::Memory(None) {
             self.config.state_hash_every = None;
+        }
+        let rates = &mut self.config.snapshot_limits;
+        let is_accelerated = residence == Residence::Disk && *rates == SnapshotLimits::default();
+        if is_accelerated {
+            // A peer waits for every snapshot, and the database cannot reuse its space meanwhile.
+            rates.take_rate = None;
         }
         let stops = self.stop_on_divergence;
         let compares = self.config.state_hash_every.is_some();
@@ -402,11 +437,16 @@ impl Builder {
             let monitor = Arc::<Monitor>::default();
             // Only a service with a context has events.
             let events = Publisher::new(if S::TAKES_ENVELOPES { event_buffer } else { 1 });
-            let new = |checkpoint| {
-                let mut new = new.lock().unwrap_or_else(PoisonError::into_inner);
-                Ok(new(&monitor, &events)?.expecting(checkpoint, stops))
+            let new = |seat: Seat| {
+                let (checkpoint, monitor) = (seat.checkpoint, monitor.clone());
+                let parts = new.lock().unwrap_or_else(PoisonError::into_inner)(seat, &monitor, &events);
+                async move {
+                    let (machine, app) = parts.await?;
+                    Ok(Replica::new(machine, app, monitor)?.expecting(checkpoint, stops))
+                }
             };
             let tune = |builder: runtime::Builder<_>| {
+                let builder = builder.max_snapshot_speedup(if is_accelerated { SNAPSHOT_SPEEDUP } else { 1 });
                 let monitor = monitor.clone();
                 // The commands of a hand-written state machine may look like envelopes.
                 match S::TAKES_BATCHES {
@@ -443,10 +483,10 @@ impl Builder {
         Ok(Limits { timeout: self.propose_timeout.min(YEAR), command_bytes, entry_bytes })
     }
 
-    async fn launch<M: Registry>(
+    async fn launch<M: Registry, F: Future<Output = Result<M>>>(
         self,
         version: u32,
-        new: impl FnMut(Option<Checkpoint>) -> Result<M>,
+        new: impl FnMut(Seat) -> F,
         mut tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M>,
     ) -> Result<Member<M>> {
         let settings = self.settings(version).map_err(Error::Config)?;
@@ -464,7 +504,8 @@ impl Builder {
             }
         };
         let tune = |builder: runtime::Builder<M>| tune(builder.leader_preference(self.priority));
-        cluster::start(settings, environment, new, tune).await
+        // Unoptimized callers would copy this large future several times on their stacks.
+        Box::pin(cluster::start(settings, environment, new, tune)).await
     }
 
     fn settings(&self, version: u32) -> Result<Settings, String> {

@@ -41,7 +41,7 @@ pub enum Error {
         /// The cluster's version.
         current: u32,
     },
-    /// A command could not be encoded and decoded again as the same value, so nothing was proposed.
+    /// A command, or a row that it wrote, could not be encoded and decoded again as the same value. It had no effect.
     #[error(transparent)]
     Encode(CodecError),
     /// The command was applied, but its reply could not be encoded and decoded again as the same value.
@@ -66,6 +66,12 @@ const JOIN_OTHER: &str = "It has accepted no write. Start it again, and it joins
 const CHOOSE_CLUSTER: &str = "No data was changed. To keep the peer's cluster, start this node with an empty \
     directory. To keep this node's, start the other cluster's nodes with empty directories. To keep both, remove the \
     nodes of each from the other's peer lists and members";
+
+const REMOVE_CAUSE: &str = "Remove the cause, and start the node again. If the disk can no longer read that directory, \
+    move it away first, and the node gets the state from a peer";
+
+const REPLACE_STATE: &str = "Check the disk, and start the node again: it keeps the damaged files, and gets the state \
+    from a peer. A node without peers needs a backup";
 
 /// Why a node has stopped.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -165,6 +171,21 @@ pub enum Stopped {
         node: NodeId,
         /// The entry after which the states were compared.
         index: Index,
+    },
+    /// The database that holds a state [on disk](crate::engine) has failed.
+    #[error(
+        "the state in {dir} {}: {why}. {}",
+        if *.is_damaged { "is damaged" } else { "cannot be used" },
+        if *.is_damaged { REPLACE_STATE } else { REMOVE_CAUSE }
+    )]
+    #[non_exhaustive]
+    Engine {
+        /// The database's directory.
+        dir: String,
+        /// The error.
+        why: String,
+        /// Whether the next start sets the database aside, and gets another from the log or a peer.
+        is_damaged: bool,
     },
     /// The node was shut down, or its storage or state machine failed.
     #[error(transparent)]

@@ -121,6 +121,7 @@ impl<M: StateMachine> Guard<M> {
             biased;
             _ = self.raft.stopped() => {}
             () = self.stop_if_outvoted(), if self.policy.stops => {}
+            () = self.monitor.must_stop.notified() => self.raft.shutdown().await,
             () = self.check_forever() => {}
             () = self.drive_timers() => {}
             () = sealer.keep_surveying(self.policy.tick), if sealer.uses_context => {}
@@ -146,7 +147,7 @@ impl<M: StateMachine> Guard<M> {
 
     /// Records the hash of the current state, so that the next start can verify its replay up to here.
     pub(crate) async fn checkpoint(&self) {
-        if self.read_slowly(Replica::checkpoint).await.is_some() {
+        if self.read_slowly(Replica::record_hash).await.is_some() {
             self.save().await;
         }
     }

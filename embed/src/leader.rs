@@ -7,9 +7,13 @@ use quorate_core::Term;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use crate::{Node, Stopped, app::Formats, guard::Guard, service::Service};
+use crate::{
+    Node, Stopped,
+    app::{Formats, run::Typed},
+    guard::Guard,
+};
 
-impl<S: Service> Node<S> {
+impl<S: Typed> Node<S> {
     /// Runs `task` each time that this node becomes the leader, and cancels it when that leadership ends. Returns once
     /// the node has stopped. Call it on every node, usually in `tokio::spawn`.
     ///

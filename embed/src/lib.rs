@@ -38,6 +38,7 @@
 //! | --- | --- |
 //! | Read the time, draw random numbers, set durable timers, emit events | [`Context`](service::Context) |
 //! | Do without those, and learn the rules for every state | [`App`] |
+//! | Keep a state that is larger than memory on disk | [`tables`], or [`engine`] for your own database |
 //! | Follow the events, from a consistent read | [`Node::subscribe_from`] |
 //! | Run a task on the leader alone | [`Node::while_leader`] |
 //! | Answer health checks | [`Builder::health`] |
@@ -92,14 +93,14 @@
 //!
 //! # Limits
 //!
-//! The state is held in memory. The peer port is UDP. A cluster of two cannot replace a node, because the other
+//! A service's state is held in memory. The peer port is UDP. A cluster of two cannot replace a node, because the other
 //! one is no quorum.
 //!
 //! # Advanced
 //!
 //! An application needs none of the items that are marked as advanced. [`members`], [`cluster`] and [`Replica`] are the
-//! layers beneath [`Node`], for a server with a hand-written state machine. For several Raft groups in one process, a
-//! state machine with its own storage, or your own transport or store, use [`runtime`].
+//! layers beneath [`Node`], for a server with a hand-written state machine. For several Raft groups in one process, or
+//! your own transport or store, use [`runtime`].
 #![cfg_attr(not(feature = "testing"), allow(rustdoc::broken_intra_doc_links))]
 
 #[cfg(feature = "node")]
@@ -110,6 +111,8 @@ pub mod backup;
 mod builder;
 #[cfg(feature = "node")]
 pub mod cluster;
+#[cfg(feature = "node")]
+pub mod engine;
 #[cfg(feature = "node")]
 mod error;
 #[cfg(feature = "node")]
@@ -133,12 +136,14 @@ pub mod service;
 pub mod simulation;
 #[cfg(feature = "node")]
 mod submit;
+#[cfg(feature = "node")]
+pub mod tables;
 #[cfg(feature = "testing")]
 pub mod testing;
 
 #[cfg(feature = "node")]
 pub use {
-    app::{App, CodecError, Machine, decode, encode},
+    app::{App, CodecError, Machine, decode, encode, run::Typed},
     builder::{Builder, builder, open},
     error::{Error, Result, Stopped},
     health::{Health, Role, Status},

@@ -22,7 +22,8 @@ use crate::{
         control::{Client, UpdateError},
     },
     replica::{Monitor, Release},
-    service::{Events, Service, events::Topic, sealer::Sealer},
+    replicate::Reading,
+    service::{Events, events::Topic, sealer::Sealer},
     submit::{Limits, Submitter},
 };
 
@@ -68,7 +69,7 @@ pub struct MemberInfo {
     pub address: Option<String>,
     /// `false` for a learner.
     pub is_voter: bool,
-    /// The [`VERSION`](Service::VERSION) that the member last started with, or `None` until it has started.
+    /// The [`VERSION`](crate::App::VERSION) that the member last started with, or `None` until it has started.
     pub version: Option<u32>,
 }
 
@@ -136,7 +137,7 @@ impl<S: Replicate> Node<S> {
 
     /// Replicates `command` to a majority's disks, applies it exactly once, and returns the reply. Retries
     /// across leader changes and lost messages until the [timeout](crate::Builder::propose_timeout). Concurrent
-    /// commands are applied in any order, and those of a [`Service`] may share a log entry.
+    /// commands are applied in any order, and those of a [`Service`](crate::service::Service) may share a log entry.
     ///
     /// If the call is cancelled while the command waits for a leader, the command is dropped. If it has been sent,
     /// it may still be applied.
@@ -162,7 +163,8 @@ impl<S: Replicate> Node<S> {
     }
 
     /// Runs `read` on a state that includes every command that any node acknowledged before this call.
-    /// Commands wait while it runs, so it should copy what it needs and return.
+    /// Commands wait while it runs, so it should copy what it needs and return. On [tables](crate::tables) they do
+    /// not wait.
     ///
     /// # Errors
     /// If the cluster has no quorum, the node has stopped, or `read` panics.
@@ -170,10 +172,7 @@ impl<S: Replicate> Node<S> {
         &self,
         read: impl FnOnce(&S::State) -> R + Send + 'static,
     ) -> Result<R> {
-        match self.raft().read(|replica| read(S::state(replica.machine()))).await {
-            Ok(value) => Ok(value),
-            Err(error) => Err(self.explain(error).await),
-        }
+        self.finish(self.raft().read(|replica| S::begin_read(replica.machine(), read)).await).await
     }
 
     /// Like [`Node::read`], but on this node's current state, which may be stale. Needs no quorum.
@@ -184,10 +183,7 @@ impl<S: Replicate> Node<S> {
         &self,
         read: impl FnOnce(&S::State) -> R + Send + 'static,
     ) -> Result<R> {
-        match self.raft().read_stale(|replica| read(S::state(replica.machine()))).await {
-            Ok(value) => Ok(value),
-            Err(error) => Err(self.explain(error).await),
-        }
+        self.finish(self.raft().read_stale(|replica| S::begin_read(replica.machine(), read)).await).await
     }
 
     /// Returns this node's id.
@@ -362,6 +358,13 @@ impl<S: Replicate> Node<S> {
         }
     }
 
+    async fn finish<R>(&self, begun: Result<Reading<R>, runtime::ReadError>) -> Result<R> {
+        match begun {
+            Ok(reading) => reading.finish().await,
+            Err(error) => Err(self.explain(error).await),
+        }
+    }
+
     /// Replaces the runtime's reason for stopping with the cluster's, which may be a removal.
     async fn explain(&self, error: impl Into<Error>) -> Error {
         match error.into() {
@@ -369,9 +372,7 @@ impl<S: Replicate> Node<S> {
             error => error,
         }
     }
-}
 
-impl<S: Service> Node<S> {
     /// Subscribes to the [events](crate::service::Context::emit) of the commands that this node applies from now on.
     /// All nodes emit the same events in the same order, each when it applies the command.
     ///
@@ -387,10 +388,14 @@ impl<S: Service> Node<S> {
     /// As [`Node::read`].
     pub async fn subscribe_from<R: Send + 'static>(
         &self,
-        read: impl FnOnce(&S) -> R + Send + 'static,
+        read: impl FnOnce(&S::State) -> R + Send + 'static,
     ) -> Result<(R, Events<S::Event>)> {
         let topic = self.inner.events.clone();
-        self.read(move |state| (read(state), Events::of(&topic))).await
+        let begin = move |replica: &Replica<_>| (S::begin_read(replica.machine(), read), Events::of(&topic));
+        match self.raft().read(begin).await {
+            Ok((reading, events)) => Ok((reading.finish().await?, events)),
+            Err(error) => Err(self.explain(error).await),
+        }
     }
 }
 

@@ -4,6 +4,7 @@ use std::{convert::Infallible, marker::PhantomData};
 
 use bytes::Bytes;
 use quorate_core::StateMachine;
+use quorate_runtime_tokio::BoxFuture;
 
 use crate::{
     Error, Machine, Result,
@@ -11,8 +12,8 @@ use crate::{
     service::Service,
 };
 
-/// What a [`Node`](crate::Node) can replicate: any [`Service`] or [`App`](crate::App), or a [`Plain`] state machine.
-/// This trait is sealed.
+/// What a [`Node`](crate::Node) can replicate: any [`Service`] or [`App`](crate::App), a state
+/// [on disk](crate::engine::OnDisk), or a [`Plain`] state machine. This trait is sealed.
 pub trait Replicate: sealed::Sealed + 'static {
     /// What [`Node::propose`](crate::Node::propose) takes.
     type Command;
@@ -39,6 +40,31 @@ pub trait Replicate: sealed::Sealed + 'static {
     fn decode(reply: Bytes) -> Result<Self::Reply>;
     #[doc(hidden)]
     fn state(machine: &Self::Machine) -> &Self::State;
+
+    /// Runs `read` on the current state, at once or on another thread.
+    #[doc(hidden)]
+    fn begin_read<R: Send + 'static>(
+        machine: &Self::Machine,
+        read: impl FnOnce(&Self::State) -> R + Send + 'static,
+    ) -> Reading<R> {
+        Reading::Done(read(Self::state(machine)))
+    }
+}
+
+/// A read that has begun.
+#[expect(missing_debug_implementations, reason = "it is not exported")]
+pub enum Reading<R> {
+    Done(R),
+    Running(BoxFuture<Result<R>>),
+}
+
+impl<R> Reading<R> {
+    pub(crate) async fn finish(self) -> Result<R> {
+        match self {
+            Self::Done(value) => Ok(value),
+            Self::Running(result) => result.await,
+        }
+    }
 }
 
 /// **Advanced.** Marks the [`Node`](crate::Node) of a hand-written [`StateMachine`]. See
@@ -50,6 +76,7 @@ mod sealed {
     pub trait Sealed {}
     impl<A: super::Service> Sealed for A {}
     impl<M> Sealed for super::Plain<M> {}
+    impl<E> Sealed for crate::engine::OnDisk<E> {}
 }
 
 impl<A: Service> Replicate for A {

@@ -3,26 +3,49 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_core::Entry;
+use quorate_core::{Entry, StateError};
 use serde::{Serialize, de::DeserializeOwned};
 
 pub use crate::app::outlet::{Cause, Effect, Observer};
 use crate::{
     CodecError, Machine,
     app::{Formats, outlet::Outlet},
+    cluster::environment::StateDir,
+    engine::DiskMachine,
     service::{
         Service,
         envelope::{Envelope, Stamp},
         events::Publisher,
     },
+    tables::{Rows, TableService, Tables},
 };
 
 /// Returns a machine at `version` that belongs to no node, and reports to `observer`.
 pub fn machine<S: Service>(state: S, version: u32, observer: Arc<dyn Observer<S>>) -> Machine<S> {
     let outlet = Outlet { events: Publisher::new(1), monitor: Arc::default(), observer: Some(observer) };
     let mut machine = Machine::new(state).connected_to(outlet);
-    machine.version = version;
+    machine.executor.version = version;
     machine
+}
+
+/// Like [`machine`], for tables in the empty directory `dir`.
+///
+/// # Errors
+/// If the directory fails.
+pub fn tables<S: TableService>(
+    dir: Arc<dyn StateDir>,
+    version: u32,
+    observer: Arc<dyn Observer<Tables<S>>>,
+) -> Result<DiskMachine<Rows<S>>, StateError> {
+    let outlet = Outlet { events: Publisher::new(1), monitor: Arc::default(), observer: Some(observer) };
+    let mut machine = DiskMachine::standalone(dir, &|dir| Rows::open(dir.clone(), 1 << 20), outlet)?;
+    machine.executor.version = version;
+    Ok(machine)
+}
+
+/// Like [`migrate`], for tables.
+pub fn migrate_tables<S: TableService>(machine: &mut DiskMachine<Rows<S>>, entry: &Entry, version: u32) {
+    machine.migrate(entry.id, Envelope::open(&entry.payload).0, machine.executor.version + 1..=version);
 }
 
 /// Returns the entry that a leader appends at `time`, in µs since the Unix epoch. An empty command makes it a tick.
@@ -33,7 +56,7 @@ pub fn stamped(command: &[u8], time: u64, seed: u64) -> Bytes {
 
 /// Migrates a machine that belongs to no node to `version`, in the log entry `entry`.
 pub fn migrate<S: Service>(machine: &mut Machine<S>, entry: &Entry, version: u32) {
-    machine.migrate(entry.id, Envelope::open(&entry.payload).0, machine.version + 1..=version);
+    machine.migrate(entry.id, Envelope::open(&entry.payload).0, machine.executor.version + 1..=version);
 }
 
 /// Checks that `state` would survive a snapshot.

@@ -29,6 +29,9 @@ const TAGGED: u8 = 2;
 /// Starts the text that takes the place of a reply that could not be encoded.
 const FAILURE: u8 = 0xfc;
 
+/// Starts the text that takes the place of the reply to a command that had no effect.
+const REFUSAL: u8 = 0xf8;
+
 /// Most commands fit into this many bytes without a reallocation.
 const COMMAND_CAPACITY: usize = 512;
 
@@ -183,6 +186,17 @@ pub(super) fn write_failure(why: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(why.as_bytes());
 }
 
+/// Appends the reply to a command that had no effect, because it wrote a value that cannot be encoded.
+pub(super) fn write_refusal(why: &str, out: &mut Vec<u8>) {
+    out.push(REFUSAL);
+    out.extend_from_slice(why.as_bytes());
+}
+
+/// Returns the reason, if `reply` is from [`write_refusal`].
+pub(crate) fn refusal_in(reply: &[u8]) -> Option<CodecError> {
+    reply.strip_prefix(&[REFUSAL]).map(|why| unencodable(String::from_utf8_lossy(why)))
+}
+
 /// serde does not show which variant of an untagged enum it serializes, but the outermost one can be seen.
 fn is_same_variant<T>(a: &T, b: &T) -> bool {
     discriminant(a) == discriminant(b) || type_path::<T>() == type_path::<Cow<'_, str>>()
@@ -279,7 +293,7 @@ fn unencodable(why: impl Display) -> CodecError {
     CodecError::Encode(printable(why))
 }
 
-fn printable(message: impl Display) -> String {
+pub(crate) fn printable(message: impl Display) -> String {
     let replace = |c: char| if c.is_control() { '\u{fffd}' } else { c };
     message.to_string().chars().take(MESSAGE_CHARS).map(replace).collect()
 }

@@ -55,7 +55,7 @@ pub(crate) const fn scramble(x: u64) -> u64 {
 }
 
 #[inline]
-pub(super) fn mix_bytes(state: u64, bytes: &[u8]) -> u64 {
+pub(crate) fn mix_bytes(state: u64, bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<8>();
     let state = words.iter().fold(state, |state, word| mix(state, u64::from_le_bytes(*word)));
     let last = rest.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));

@@ -2,19 +2,21 @@
 
 pub(crate) mod batch;
 mod codec;
+pub(crate) mod executor;
 mod fingerprint;
 pub(crate) mod hash;
 mod machine;
 pub(crate) mod outlet;
-mod run;
+pub(crate) mod run;
 mod snapshot;
+pub(crate) mod stream;
 mod tagged;
 mod walk;
 
 use serde::{Serialize, de::DeserializeOwned};
 
 pub use codec::{CodecError, decode, encode};
-pub(crate) use codec::{Formats, encode_command, write_command};
+pub(crate) use codec::{Formats, encode_command, printable, refusal_in, write_command};
 pub use machine::Machine;
 pub(crate) use snapshot::has_arbitrary_hash;
 
@@ -209,6 +211,8 @@ pub(crate) use snapshot::has_arbitrary_hash;
 /// - Each hash covers the whole state. The timers above slow down, so that they spend at most 1% of the time on
 ///   it, but there is also a hash every 10,000 entries. Override [`state_hash`](App::state_hash) to maintain it
 ///   incrementally or to disable the checks.
+///
+/// [Tables](crate::tables) have neither cost.
 pub trait App: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// A request to change the state.
     type Command: Serialize + DeserializeOwned;

@@ -4,19 +4,16 @@ use std::{any::Any, fmt, panic::AssertUnwindSafe, sync::Arc};
 
 use quorate_core::LogId;
 
-use crate::{
-    replica::Monitor,
-    service::{Service, events::Publisher},
-};
+use crate::{Replicate, replica::Monitor, service::events::Publisher};
 
-pub(crate) struct Outlet<S: Service> {
+pub(crate) struct Outlet<S: Replicate> {
     pub(crate) events: Publisher<S::Event>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) observer: Option<Arc<dyn Observer<S>>>,
 }
 
 /// Sees every step of one replica, for the simulator.
-pub trait Observer<S: Service>: Send + Sync {
+pub trait Observer<S: Replicate>: Send + Sync {
     /// Called before a step. The steps of each log entry are numbered from 0.
     fn before(&self, entry: LogId, step: usize, cause: Cause<'_, S>);
     /// Called after the step, unless it has panicked.
@@ -25,7 +22,7 @@ pub trait Observer<S: Service>: Send + Sync {
 
 /// Why a state changes.
 #[derive(Debug)]
-pub enum Cause<'a, S: Service> {
+pub enum Cause<'a, S: Replicate> {
     /// A client has proposed this command.
     Command(&'a S::Command),
     /// A timer with this command has fired.
@@ -35,17 +32,19 @@ pub enum Cause<'a, S: Service> {
 }
 
 /// The result of a step.
-#[derive(Debug)]
-pub struct Effect<'a, S: Service> {
+#[expect(missing_debug_implementations, reason = "the state need not have one")]
+pub struct Effect<'a, S: Replicate> {
     /// The new state.
-    pub state: &'a S,
+    pub state: &'a S::State,
+    /// Its hash.
+    pub hash: Option<u64>,
     /// The reply, unless the step was a migration.
     pub reply: Option<&'a S::Reply>,
     /// The emitted events.
     pub events: &'a [S::Event],
     /// The hash of the pending timers.
     pub timers: u64,
-    /// Why a command could not be scheduled.
+    /// Why the step was refused, or could not schedule a command.
     pub failure: Option<&'a str>,
 }
 
@@ -55,11 +54,11 @@ pub(super) struct Socket(Option<AssertUnwindSafe<Box<dyn Any + Send + Sync>>>);
 impl Socket {
     pub(super) const EMPTY: Self = Self(None);
 
-    pub(super) fn new<S: Service>(outlet: Outlet<S>) -> Self {
+    pub(super) fn new<S: Replicate>(outlet: Outlet<S>) -> Self {
         Self(Some(AssertUnwindSafe(Box::new(outlet))))
     }
 
-    pub(super) fn outlet<S: Service>(&self) -> Option<&Outlet<S>> {
+    pub(super) fn outlet<S: Replicate>(&self) -> Option<&Outlet<S>> {
         self.0.as_ref()?.0.downcast_ref()
     }
 }

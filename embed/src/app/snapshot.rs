@@ -1,7 +1,7 @@
 //! Writes and reads the snapshot of a [`Service`]: its [`Timeline`], optionally [`HASHED`] and its state hash as 8
 //! little-endian bytes, and its [encoding](super::codec).
 
-use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufRead as _, BufReader, Read};
 
 use bytes::Bytes;
 use quorate_core::{Frozen, Sink, Source, StateError};
@@ -11,6 +11,7 @@ use super::{
     CodecError,
     codec::{self, Decoded, Formats},
     fingerprint::Fingerprint,
+    stream::{BUFFER_BYTES, Stream, stream},
 };
 use crate::{
     Stopped,
@@ -19,9 +20,6 @@ use crate::{
 
 /// No format version has this value.
 const HASHED: u8 = 0xfb;
-
-/// The size of the buffer between serde and a snapshot.
-const BUFFER_BYTES: usize = 64 * 1024;
 
 /// The fewest and the most copies that [`varies`] decodes, and their total size in between. Two copies of a map with
 /// two entries have the same order half of the time.
@@ -69,21 +67,6 @@ impl<A: Service> Frozen for FrozenApp<A> {
         }
         bytes.chunks(BUFFER_BYTES).try_for_each(|chunk| out.put(chunk))
     }
-}
-
-/// Lets `write` fill `out` without holding all the bytes in memory.
-fn stream(
-    out: &mut dyn Sink,
-    write: impl FnOnce(&mut BufWriter<&mut Stream<&mut dyn Sink>>) -> Result<(), StateError>,
-) -> Result<(), StateError> {
-    let mut stream = Stream { inner: out, error: None };
-    let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, &mut stream);
-    let written = write(&mut buffered);
-    let flushed = buffered.flush();
-    drop(buffered);
-    stream.finish()?;
-    written?;
-    Ok(flushed?)
 }
 
 /// Encodes `app`, and checks that the bytes decode as an equal state. Returns them and the state's hash.
@@ -134,7 +117,7 @@ pub(super) fn restore<A: Service>(
     source: &mut dyn Source,
     options: SnapshotOptions,
 ) -> Result<(A, Timeline), StateError> {
-    let mut stream = Stream { inner: source, error: None };
+    let mut stream = Stream::new(source);
     let mut input = BufReader::with_capacity(BUFFER_BYTES, &mut stream);
     let timeline = Timeline::read(&mut input);
     let stored = read_hash(&mut input);
@@ -166,43 +149,4 @@ fn read_hash(input: &mut BufReader<impl Read>) -> io::Result<Option<u64>> {
     let mut hash = [0; 8];
     input.read_exact(&mut hash)?;
     Ok(Some(u64::from_le_bytes(hash)))
-}
-
-/// Adapts a [`Sink`] or [`Source`] to `std::io`. It keeps the first error, so that a storage failure is not
-/// reported as a problem with the application's types.
-struct Stream<T> {
-    inner: T,
-    error: Option<StateError>,
-}
-
-impl<T> Stream<T> {
-    fn call(&mut self, call: impl FnOnce(&mut T) -> Result<usize, StateError>) -> io::Result<usize> {
-        if self.error.is_none() {
-            match call(&mut self.inner) {
-                Ok(len) => return Ok(len),
-                Err(error) => self.error = Some(error),
-            }
-        }
-        Err(io::ErrorKind::Other.into())
-    }
-
-    fn finish(self) -> Result<(), StateError> {
-        self.error.map_or(Ok(()), Err)
-    }
-}
-
-impl<S: Source + ?Sized> Read for Stream<&mut S> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        self.call(|source| Source::read(&mut **source, out))
-    }
-}
-
-impl<S: Sink + ?Sized> Write for Stream<&mut S> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.call(|sink| sink.put(bytes).map(|()| bytes.len()))
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }

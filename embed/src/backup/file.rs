@@ -77,7 +77,8 @@ pub fn write_archive(out: impl Write, header: &ArchiveHeader, state: &dyn Frozen
 /// Returns whether a backup or snapshot holds the state of a [`Node`](crate::Node), and not the server's.
 pub fn is_application(reader: &mut ArchiveReader) -> bool {
     let mut start = [0; MAGIC.len()];
-    reader.read_at(0, &mut start).is_ok() && start == *MAGIC
+    // The server writes no markers.
+    reader.info().is_marker() || (reader.read_at(0, &mut start).is_ok() && start == *MAGIC)
 }
 
 /// A backup whose checksums have been verified.

@@ -3,7 +3,9 @@
 use std::{fmt, path::PathBuf};
 
 use bytes::Bytes;
-use quorate_core::{EntryKind, Load, LoadId, Loaded, LogId, LogReader as _, Membership, NodeId, Run};
+use quorate_core::{
+    EntryKind, Load, LoadId, Loaded, LogId, LogReader as _, Membership, NodeId, Run, SnapshotInfo,
+};
 use quorate_storage_redb::{self as storage, Forced, GroupInspection, Identity, Inspector, RedbStore};
 use quorate_transport_quic::ClusterId;
 
@@ -11,6 +13,7 @@ use super::file::is_application;
 use crate::{
     Error, Result,
     cluster::{environment::Random as _, system::SystemRandom},
+    engine::has_state,
     replica::{Control, is_own_entry},
 };
 
@@ -69,6 +72,13 @@ impl Recovery {
             return Err(at(&format_args!(
                 "node {node} is already the only member of its cluster: just start it"
             )));
+        }
+        let newest = group.snapshots.iter().rev().filter(|it| it.published).find_map(|it| it.info.as_ref());
+        if group.base != LogId::ZERO && newest.is_some_and(SnapshotInfo::is_marker) && !has_state(&dir) {
+            return Err(at(
+                &"the node's state on disk is missing or damaged, and its log is no longer complete: nothing \
+                was changed. Use another surviving node, or restore a backup",
+            ));
         }
         let is_application = holds_application(&inspector, group).map_err(|error| at(&error))?;
         Ok(Self {

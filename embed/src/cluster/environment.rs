@@ -1,12 +1,13 @@
 //! The network, disk and clock of a node, as traits that the simulator implements. Not a stable interface.
 
-use std::{fmt::Debug, io, sync::Arc, time::Duration};
+use std::{any::Any, fmt::Debug, io, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_core::{Membership, NodeId};
 use quorate_runtime_tokio::BoxFuture;
 use quorate_storage_redb::{self as storage, ArchiveReader, Identity, RedbStore};
 use quorate_transport_quic::{Credentials, PeerAddress};
+use redb::StorageBackend;
 
 use crate::members::PeerControl;
 
@@ -62,8 +63,30 @@ pub trait Disk: Debug + Send + Sync + 'static {
     }
     /// Opens the store.
     fn open(&self, identity: Identity) -> BoxFuture<Result<RedbStore, storage::Error>>;
+    /// Returns the subdirectory for a state on disk, if there can be one. [`Disk::create`] moves it out of the way too.
+    fn state(&self) -> Option<Arc<dyn StateDir>> {
+        None
+    }
     /// Releases the directory, after any call that is still running.
     fn close(&self) -> BoxFuture<()>;
+}
+
+/// The directory of an [engine](crate::engine). Its calls block, and their changes are durable on return.
+pub trait StateDir: Debug + Send + Sync + 'static {
+    /// Returns its path.
+    fn path(&self) -> &Path;
+    /// Creates it if necessary, and locks it until the result is dropped.
+    fn lock(&self) -> io::Result<Box<dyn Any + Send + Sync>>;
+    /// Returns the names of its files.
+    fn list(&self) -> io::Result<Vec<String>>;
+    /// Opens a file, and creates it if necessary.
+    fn open(&self, name: &str) -> io::Result<Box<dyn StorageBackend>>;
+    /// Removes a file.
+    fn remove(&self, name: &str) -> io::Result<()>;
+    /// Takes all files away at once. With `keep`, they replace those that were kept before.
+    fn discard(&self, keep: bool) -> io::Result<()>;
+    /// Runs `job` on a thread that may block.
+    fn spawn(&self, job: Box<dyn FnOnce() + Send>);
 }
 
 /// A source of random numbers.

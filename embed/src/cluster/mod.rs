@@ -17,7 +17,7 @@
 //! | `member`, `patrol` | The running node, and its checks on its peers |
 //! | `survey` | Asks the other members for their clocks and commit indexes |
 //! | `protocol`, `state`, `address` | Messages, the node file, and peer addresses |
-//! | `environment`, `system` | The network and disk as traits, and their real implementation |
+//! | `environment`, `system`, `state_dir` | The network and disk as traits, and their real implementation |
 
 pub(crate) mod address;
 mod decide;
@@ -36,6 +36,7 @@ mod rival;
 mod sponsor;
 mod start;
 mod state;
+pub(crate) mod state_dir;
 mod survey;
 pub(crate) mod system;
 
@@ -53,7 +54,7 @@ pub use manual::{FirstStart, Manual};
 pub use member::Member;
 pub(crate) use member::{NodeFile, REMINDER};
 pub(crate) use protocol::JOIN_TIMEOUT;
-pub(crate) use start::start;
+pub(crate) use start::{Seat, start};
 pub(crate) use state::Checkpoint;
 #[doc(hidden)]
 pub use survey::Survey;

@@ -41,7 +41,7 @@ pub(super) async fn run<M: Registry>(
     transport: Option<&dyn PeerControl>,
     controllers: &Controllers,
 ) -> Stopped {
-    let (Some(transport), Some(own)) = (transport, &presence.settings.advertise) else {
+    let (Some(transport), Some(_)) = (transport, &presence.settings.advertise) else {
         return std::future::pending().await;
     };
     let (cluster, mut warnings) = (presence.state().cluster, Warnings::new());
@@ -71,15 +71,8 @@ pub(super) async fn run<M: Registry>(
         }
         warnings.log(presence, view.as_deref(), &answers);
 
-        // A peer that knows this id at another address belongs to a copy of this cluster, or to its original.
-        answers.retain(|(_, status)| {
-            status.as_ref().is_ok_and(|status| {
-                let known = status.members.iter().find(|it| it.id == state.id && !it.peer_urls.is_empty());
-                status.cluster == cluster && (has_moved || known.is_none_or(|known| own.belongs_to(known)))
-            })
-        });
-        if let Some(reason) = superseded(raft.id(), own, &answers) {
-            return stop(presence, reason.clone(), |state| state.lost |= reason.is_lost_state()).await;
+        if let Some(reason) = stop_if_superseded(presence, &mut answers).await {
+            return reason;
         }
         if leader(raft).is_none() {
             let hints = hints(&state, &answers);
@@ -87,6 +80,21 @@ pub(super) async fn run<M: Registry>(
         }
         sleep_until(next).await;
     }
+}
+
+/// Keeps the answers from this node's cluster. If they show that it is no member any more, records and returns why.
+pub(super) async fn stop_if_superseded(presence: &Presence, answers: &mut Vec<Answer>) -> Option<Stopped> {
+    let (own, state, has_moved) =
+        (presence.settings.advertise.as_ref()?, presence.state(), presence.lock().has_moved);
+    // A peer that knows this id at another address belongs to a copy of this cluster, or to its original.
+    answers.retain(|(_, status)| {
+        status.as_ref().is_ok_and(|status| {
+            let known = status.members.iter().find(|it| it.id == state.id && !it.peer_urls.is_empty());
+            status.cluster == state.cluster && (has_moved || known.is_none_or(|known| own.belongs_to(known)))
+        })
+    });
+    let reason = superseded(NodeId(state.id), own, answers)?;
+    Some(stop(presence, reason.clone(), |state| state.lost |= reason.is_lost_state()).await)
 }
 
 async fn stop(presence: &Presence, reason: Stopped, record: impl FnOnce(&mut State)) -> Stopped {

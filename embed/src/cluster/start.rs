@@ -11,8 +11,8 @@ use super::{
     Checkpoint, Member, Settings,
     address::Address,
     enter::enter,
-    environment::Environment,
-    moved,
+    environment::{Disk, Environment},
+    moved, patrol,
     presence::{Phase, Presence},
     restore, rival,
     state::State,
@@ -22,6 +22,30 @@ use crate::{
     backup::Verified,
     members::{PeerControl, Registry, addresses},
 };
+
+/// Where a new state machine will run.
+pub(crate) struct Seat {
+    pub(crate) disk: Arc<dyn Disk>,
+    /// The store's identity, and those that it had before a recovery. Empty if the machine only tries a backup.
+    pub(crate) identities: Vec<Identity>,
+    /// What the node's previous run has recorded.
+    pub(crate) checkpoint: Option<Checkpoint>,
+}
+
+impl Seat {
+    fn of(presence: &Presence, store: Option<&RedbStore>) -> Self {
+        let identities = store.into_iter().flat_map(|store| {
+            let former =
+                store.former_clusters().iter().map(|&cluster| Identity { cluster, ..store.identity() });
+            [store.identity()].into_iter().chain(former)
+        });
+        Self {
+            disk: presence.environment.disk.clone(),
+            identities: identities.collect(),
+            checkpoint: store.and(presence.state().checkpoint),
+        }
+    }
+}
 
 /// What the data directory holds.
 enum Found {
@@ -62,6 +86,9 @@ impl Loss {
                 _ => Self::in_store(error.downcast_ref()?)?.cause,
             },
             StartError::NoSnapshot { at } => format!("the snapshot at {at} is missing"),
+            StartError::Foreign { applied, .. } => {
+                format!("the log lacks entry {applied}, which the state has applied")
+            }
             StartError::Core(error) => format!("the stored state is invalid: {error}"),
             _ => return None,
         };
@@ -69,10 +96,10 @@ impl Loss {
     }
 }
 
-pub(crate) async fn start<M: Registry>(
+pub(crate) async fn start<M: Registry, F: Future<Output = Result<M>>>(
     settings: Settings,
     environment: Environment,
-    new: impl FnMut(Option<Checkpoint>) -> Result<M>,
+    new: impl FnMut(Seat) -> F,
     tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M>,
 ) -> Result<Member<M>> {
     let presence = Presence::load(settings, environment).await?;
@@ -86,9 +113,9 @@ pub(crate) async fn start<M: Registry>(
     })
 }
 
-async fn run<M: Registry>(
+async fn run<M: Registry, F: Future<Output = Result<M>>>(
     presence: &Arc<Presence>,
-    mut new: impl FnMut(Option<Checkpoint>) -> Result<M>,
+    mut new: impl FnMut(Seat) -> F,
     mut tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M>,
 ) -> Result<Member<M>> {
     let (dir, mut replaced) = (presence.environment.disk.describe(), false);
@@ -108,8 +135,13 @@ async fn run<M: Registry>(
         }
         match backup.take() {
             Some(backup) if !is_empty => restore::check_origin(presence, &backup)?,
-            Some(backup) if restore::create(presence, &backup, new(None)?).await? => continue,
-            Some(_) | None => {}
+            Some(backup) => {
+                let machine = new(Seat::of(presence, None)).await?;
+                if restore::create(presence, &backup, machine).await? {
+                    continue;
+                }
+            }
+            None => {}
         }
         presence.reset();
         moved::refuse_known_copy(&presence.settings, &presence.state())?;
@@ -120,7 +152,8 @@ async fn run<M: Registry>(
                 presence.set_phase(Phase::Member(None));
                 moved::until_vacated(presence).await?;
                 let (builder, transport) = prepare(presence);
-                let machine = new(presence.state().checkpoint)?;
+                let seat = Seat::of(presence, Some(&store));
+                let machine = new(seat).await?;
                 match tune(builder.store(*store)).start(machine).await {
                     Ok(raft) => {
                         let Some(planned) = rival::settle(presence, &raft).await.transpose() else {
@@ -137,9 +170,19 @@ async fn run<M: Registry>(
                              and the cluster's secret"
                         )));
                     }
-                    Err(error) => {
-                        Some(Loss::at_start(&error).ok_or_else(|| Error::Start(format!("{dir}: {error}")))?)
-                    }
+                    Err(error) => match Loss::at_start(&error) {
+                        Some(loss) => Some(loss),
+                        None => {
+                            // Peers provide no snapshot to a node that they have removed or replaced.
+                            let is_store = matches!(error, StartError::Store(_));
+                            let mut answers =
+                                presence.probe(presence.contacts().into_iter().filter(|_| is_store)).await;
+                            let stopped = patrol::stop_if_superseded(presence, &mut answers).await;
+                            return Err(
+                                stopped.map_or_else(|| Error::Start(format!("{dir}: {error}")), Error::from)
+                            );
+                        }
+                    },
                 }
             }
         };

@@ -25,7 +25,8 @@ use tracing::warn;
 
 use super::{
     address::Address,
-    environment::{Clock, Disk, Environment, Handler, Network, Random},
+    environment::{Clock, Disk, Environment, Handler, Network, Random, StateDir},
+    state_dir::{self, Subdirectory},
 };
 use crate::{Error, Result, members::PeerControl};
 
@@ -210,7 +211,11 @@ impl Disk for Directory {
     fn create(&self, identity: Identity, membership: Membership) -> BoxFuture<Result<(), storage::Error>> {
         self.run(move |dir, _| {
             let aside = dir.join(format!("{FORMER_DATA}{}", identity.node));
-            if RedbStore::set_aside(dir, &aside)? {
+            // The state goes first: one that outlived its store would belong to no node.
+            let doing = "moving the former state aside";
+            let had_state =
+                state_dir::set_aside(dir, &aside).map_err(|source| storage::Error::Io { doing, source })?;
+            if RedbStore::set_aside(dir, &aside)? || had_state {
                 warn!("moved the former data to {}; delete it once the cluster is healthy", aside.display());
             }
             RedbStore::create(dir, identity, &[(GroupId::default(), membership)])?.close()
@@ -242,6 +247,10 @@ impl Disk for Directory {
     fn open(&self, identity: Identity) -> BoxFuture<Result<RedbStore, storage::Error>> {
         let options = storage::Options::default().cache_bytes(STORE_CACHE);
         self.run(move |dir, _| RedbStore::open_with(options, dir, identity))
+    }
+
+    fn state(&self) -> Option<Arc<dyn StateDir>> {
+        Some(Arc::new(Subdirectory::of(&self.path)))
     }
 
     fn close(&self) -> BoxFuture<()> {

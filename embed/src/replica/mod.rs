@@ -3,6 +3,7 @@
 //! A member update or its reply is [`MEMBERS`] followed by a protobuf message. Apart from those and the
 //! [`control`] entries, everything belongs to the sessions.
 
+mod checkpoint;
 mod control;
 mod monitor;
 mod release;
@@ -13,16 +14,17 @@ use std::{ops::RangeInclusive, sync::Arc};
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_core::{
-    Entry, Frozen, Index, LogId, Membership, Source, StateError, StateMachine,
-    sessions::{self, Limits, Sessions, SessionsError},
+    Entry, Frozen, Index, LogId, Membership, PendingCheckpoint, Source, StateError, StateMachine,
+    sessions::{self, Limits, Sessions},
 };
 use tokio::time::Instant;
 use tracing::error;
 
 use crate::{
-    CodecError, Machine, Stopped,
+    CodecError, Error, Machine, Stopped,
     app::{Formats, has_arbitrary_hash},
     cluster::Checkpoint,
+    engine::{DiskMachine, Engine},
     members::{MemberList, MembershipError, Receipt, Registry, Update},
     service::{Service, envelope::Envelope},
 };
@@ -68,6 +70,8 @@ pub struct Replica<M> {
     has_writes: bool,
     /// The cluster of the member list in the last restored snapshot.
     restored_from: Option<u64>,
+    /// How many checkpoints have waited for the replay to be verified.
+    postponed: u8,
 }
 
 /// The parts of a [`Service`] that [`StateMachine`] does not offer.
@@ -90,8 +94,21 @@ impl<A: Service> AppHooks<Machine<A>> {
             has_arbitrary_hash: |machine| has_arbitrary_hash(machine.app()),
             configure: |machine, formats, version| {
                 machine.snapshots.formats = formats;
-                machine.version = version;
+                machine.executor.version = version;
             },
+        }
+    }
+}
+
+impl<E: Engine> AppHooks<DiskMachine<E>> {
+    pub(crate) const fn on_disk() -> Self {
+        Self {
+            version: E::VERSION,
+            migrate: DiskMachine::migrate,
+            // Every replica begins with an empty database.
+            export: |_| Ok(Bytes::new()),
+            has_arbitrary_hash: |_| false,
+            configure: |machine, _, version| machine.executor.version = version,
         }
     }
 }
@@ -124,14 +141,10 @@ struct MembersReply {
 }
 
 impl<M: StateMachine> Replica<M> {
-    pub(crate) fn new(
-        machine: M,
-        app: Option<AppHooks<M>>,
-        monitor: Arc<Monitor>,
-    ) -> Result<Self, SessionsError> {
+    pub(crate) fn new(machine: M, app: Option<AppHooks<M>>, monitor: Arc<Monitor>) -> Result<Self, Error> {
         let mut replica = Self {
             members: MemberList::new(),
-            sessions: Sessions::new(machine, LIMITS)?,
+            sessions: Sessions::new(machine, LIMITS).map_err(|error| Error::Config(error.to_string()))?,
             recorded: None,
             pieces: Vec::new(),
             app,
@@ -142,13 +155,19 @@ impl<M: StateMachine> Replica<M> {
             error: None,
             has_writes: false,
             restored_from: None,
+            postponed: 0,
         };
+        replica.resume().map_err(|error| match error.downcast::<Stopped>() {
+            Ok(stopped) => Error::Stopped(*stopped),
+            Err(error) => Error::Start(format!("cannot read the state's checkpoint: {error}")),
+        })?;
         replica.publish(Index(1));
         Ok(replica)
     }
 
     /// Makes the replica check its replay against the checkpoint of the node's previous run.
     pub(crate) fn expecting(mut self, checkpoint: Option<Checkpoint>, enforce: bool) -> Self {
+        let checkpoint = checkpoint.filter(|checkpoint| checkpoint.index > self.applied().index.0);
         self.expected = checkpoint.map(|checkpoint| Expected { checkpoint, enforce });
         self.monitor.set_replaying(self.expected.is_some());
         self
@@ -161,7 +180,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Hashes the application's state, and passes the hash to the monitor for the node file.
-    pub(crate) fn checkpoint(&self) -> Option<u64> {
+    pub(crate) fn record_hash(&self) -> Option<u64> {
         let began = Instant::now();
         let hash = self.machine().state_hash();
         let mut hashed = self.monitor.hashed();
@@ -275,6 +294,26 @@ impl<M: StateMachine> StateMachine for Replica<M> {
         self.applied_entry(id);
     }
 
+    fn applied(&self) -> LogId {
+        self.sessions.applied()
+    }
+
+    /// Nothing wraps a replica, so there is no data to keep.
+    fn checkpoint_data(&self) -> Option<Bytes> {
+        self.sessions.checkpoint_data().map(|_| Bytes::new())
+    }
+
+    fn begin_checkpoint(
+        &mut self,
+        at: LogId,
+        data: Vec<u8>,
+    ) -> Result<Option<PendingCheckpoint>, StateError> {
+        if !data.is_empty() {
+            return Err("a replica cannot keep the checkpoint data of a wrapper".into());
+        }
+        self.save(at)
+    }
+
     fn flush(&mut self) -> Result<(), StateError> {
         self.sessions.flush()
     }
@@ -288,7 +327,7 @@ impl<M: StateMachine> StateMachine for Replica<M> {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        let state = self.checkpoint()?;
+        let state = self.record_hash()?;
         let members = u64::from(crc32c::crc32c(&self.members.encode_to_vec()));
         if self.all_run_this_protocol() {
             Some(state ^ members ^ (u64::from(self.version()) << 32))

@@ -12,6 +12,7 @@ use std::{
 };
 
 use quorate_core::Index;
+use tokio::sync::Notify;
 
 use crate::{Stopped, app::Formats, cluster::Checkpoint, service::ticker::Stopwatch};
 
@@ -25,6 +26,8 @@ pub(crate) struct Monitor {
     replaying: AtomicBool,
     hashed: Mutex<Hashed>,
     fault: OnceLock<Stopped>,
+    /// Notified after a fault that the apply thread may not have seen.
+    pub(crate) must_stop: Notify,
     pub(crate) stopwatch: Stopwatch,
 }
 

@@ -5,7 +5,7 @@
 //! crate.
 
 use prost::Message;
-use quorate_core::{Frozen, Sink, Source, StateError, StateMachine};
+use quorate_core::{Frozen, Sink, SnapshotInfo, Source, StateError, StateMachine};
 
 use super::{Replica, control::Recorded};
 use crate::{Stopped, members::MemberList};
@@ -19,7 +19,7 @@ const MAX_MESSAGE_BYTES: u32 = 16 << 20;
 impl<M: StateMachine> Replica<M> {
     pub(super) fn freeze_all(&self) -> Option<Box<dyn Frozen>> {
         let sessions = self.sessions.freeze()?;
-        if self.monitor.is_replaying() {
+        if self.is_unverified() {
             return Some(Box::new(Postponed("the replay of the log has not been verified yet")));
         }
         if !self.pieces.is_empty() {
@@ -29,8 +29,20 @@ impl<M: StateMachine> Replica<M> {
     }
 
     pub(super) fn restore_all(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
+        self.read_head(state)?;
+        self.sessions.restore(state)
+    }
+
+    pub(super) fn read_head(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
         let mut header = [0; 5];
         let complete = state.read(&mut header)? == header.len();
+        if SnapshotInfo::MARKER.starts_with(&header) {
+            return Err(
+                "it is only a marker, and the state is in the directory `state` of the node that wrote it; \
+                start that node with `start_tables` or `start_engine`"
+                    .into(),
+            );
+        }
         let [magic @ .., version] = header;
         if !complete || magic != *MAGIC {
             return Err("not a snapshot of a `quorate::Node`".into());
@@ -49,12 +61,12 @@ impl<M: StateMachine> Replica<M> {
         if cluster > release {
             return Err(Stopped::Outdated { cluster, release }.into());
         }
-        self.sessions.restore(state)
+        Ok(())
     }
 }
 
 /// Returns `None` if the message is damaged.
-fn read_message<T: Message + Default>(state: &mut dyn Source) -> Result<Option<T>, StateError> {
+pub(super) fn read_message<T: Message + Default>(state: &mut dyn Source) -> Result<Option<T>, StateError> {
     let mut length = [0; 4];
     if state.read(&mut length)? < length.len() {
         return Ok(None);
@@ -65,7 +77,18 @@ fn read_message<T: Message + Default>(state: &mut dyn Source) -> Result<Option<T
     Ok(T::decode(&*bytes).ok().filter(|_| complete))
 }
 
-fn write_message(message: &impl Message, out: &mut dyn Sink) -> Result<(), StateError> {
+pub(super) fn write_head(
+    members: &MemberList,
+    recorded: Option<Recorded>,
+    out: &mut dyn Sink,
+) -> Result<(), StateError> {
+    out.put(MAGIC)?;
+    out.put(&[if recorded.is_some() { 2 } else { 1 }])?;
+    write_message(members, out)?;
+    recorded.map_or(Ok(()), |recorded| write_message(&recorded, out))
+}
+
+pub(super) fn write_message(message: &impl Message, out: &mut dyn Sink) -> Result<(), StateError> {
     let bytes = message.encode_to_vec();
     out.put(&u32::try_from(bytes.len())?.to_le_bytes())?;
     out.put(&bytes)
@@ -79,12 +102,7 @@ struct FrozenReplica {
 
 impl Frozen for FrozenReplica {
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
-        out.put(MAGIC)?;
-        out.put(&[if self.recorded.is_some() { 2 } else { 1 }])?;
-        write_message(&self.members, out)?;
-        if let Some(recorded) = &self.recorded {
-            write_message(recorded, out)?;
-        }
+        write_head(&self.members, self.recorded, out)?;
         self.sessions.write(out)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{
     fmt,
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -30,7 +31,12 @@ pub struct Context<S: Replicate> {
     random: u64,
     /// Reused for encoding scheduled commands.
     buffer: Vec<u8>,
+    /// While a command may still be rolled back: the timers that it has set, and those that it has cancelled.
+    undo: Option<Vec<TimerChange>>,
 }
+
+/// A timer, and its command if it was cancelled.
+type TimerChange = (TimerId, Option<Arc<[u8]>>);
 
 impl<S: Replicate> Context<S> {
     pub(crate) const fn new(timeline: Timeline, entry: LogId, seed: u64, version: u32) -> Self {
@@ -43,7 +49,26 @@ impl<S: Replicate> Context<S> {
             index: entry.index,
             random,
             buffer: Vec::new(),
+            undo: None,
         }
+    }
+
+    /// Begins a step that [`Context::end`] can roll back.
+    pub(crate) fn begin(&mut self) {
+        self.undo = Some(Vec::new());
+    }
+
+    /// Ends the step. Unless it is kept, its timers and events are undone.
+    pub(crate) fn end(&mut self, is_kept: bool) {
+        let Some(undo) = self.undo.take().filter(|_| !is_kept) else { return };
+        for (id, cancelled) in undo.into_iter().rev() {
+            match cancelled {
+                Some(command) => self.timeline.set(id, &command),
+                None => drop(self.timeline.cancel(id)),
+            }
+        }
+        self.events.clear();
+        self.failure = None;
     }
 
     /// Returns the time at which the leader accepted the command. It never goes back.
@@ -103,12 +128,19 @@ impl<S: Replicate> Context<S> {
             Ok(()) => self.timeline.set(id, &self.buffer),
             Err(error) => self.failure = Some(format!("a scheduled command was dropped: {error}")),
         }
+        if let Some(undo) = &mut self.undo {
+            undo.push((id, None));
+        }
         id
     }
 
     /// Cancels a timer. Returns `false` if it has already fired or been cancelled.
     pub fn cancel(&mut self, timer: TimerId) -> bool {
-        self.timeline.cancel(timer).is_some()
+        let Some(command) = self.timeline.cancel(timer) else { return false };
+        if let Some(undo) = &mut self.undo {
+            undo.push((timer, Some(command)));
+        }
+        true
     }
 }
 

@@ -178,6 +178,9 @@ impl Transport for Endpoint {
     }
 
     fn shutdown(&self) -> BoxFuture<()> {
+        if let Some(port) = self.port.switch.lock().ports.get_mut(&self.port.position) {
+            port.member.take_if(|member| *member == (self.cluster, self.id));
+        }
         self.inner.shutdown()
     }
 }

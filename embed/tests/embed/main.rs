@@ -19,5 +19,6 @@ mod seats;
 mod shapes;
 mod single;
 mod support;
+mod tables;
 mod upgrade;
 mod values;

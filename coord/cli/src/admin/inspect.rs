@@ -223,8 +223,13 @@ impl<'a> Group<'a> {
         line("members", format!("{}, since index {}", members(membership), self.membership_at()));
         for snapshot in &self.store.snapshots {
             let bytes = bytes_text(snapshot.file_bytes);
-            let is =
-                if snapshot.published { "" } else { ", incomplete (being staged when the node stopped)" };
+            let is = match &snapshot.info {
+                _ if !snapshot.published => ", incomplete (being staged when the node stopped)",
+                Some(info) if info.is_marker() => {
+                    ", a marker (the state is in `state`, which is not checked)"
+                }
+                _ => "",
+            };
             line("snapshot", format!("at {}, {bytes}{is}, {}", log_id(snapshot.last), snapshot.file));
         }
         if let Some(state) = &self.state {

@@ -1,0 +1,180 @@
+//! Verifies every page that redb reads. redb checks its own checksums only in a repair, which reads the whole file.
+//!
+//! Before every [`GROUP`] pages, the file has one with their checksums. redb never overwrites a committed page, and
+//! syncs before it changes its header, so a crash cannot separate such a page from its checksum. The header is
+//! overwritten in place, which a failed write can interrupt. It therefore has two copies, each in a sector that ends with
+//! its checksum.
+
+use std::{
+    collections::BTreeMap,
+    io::{self, ErrorKind},
+    mem,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use redb::StorageBackend;
+
+const PAGE: u64 = 4096;
+const GROUP: u64 = PAGE / 4;
+
+const SECTOR: usize = 512;
+
+/// The part of a sector that redb's header may use.
+const HEADER: usize = SECTOR - 4;
+
+/// redb writes its pages in no order. Up to this many are collected and sorted, so that the disk can merge neighbours.
+const MAX_PENDING: usize = 4096;
+
+/// The file is synced after this many pages, because a write to the log waits for all data of a concurrent sync.
+const SYNC_EVERY: usize = 256;
+
+#[derive(Debug)]
+pub(super) struct CheckedFile {
+    file: Box<dyn StorageBackend>,
+    /// The pages that have yet to be written, by number.
+    pending: Mutex<BTreeMap<u64, Vec<u8>>>,
+}
+
+impl CheckedFile {
+    pub(super) const fn new(file: Box<dyn StorageBackend>) -> Self {
+        Self { file, pending: Mutex::new(BTreeMap::new()) }
+    }
+
+    fn pending(&self) -> MutexGuard<'_, BTreeMap<u64, Vec<u8>>> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Writes the pending pages and their checksums. They are uncommitted, so no other thread reads them meanwhile.
+    fn flush(&self) -> io::Result<()> {
+        let pending = Vec::from_iter(mem::take(&mut *self.pending()));
+        for (number, pages) in pending.chunks(SYNC_EVERY).enumerate() {
+            if number > 0 {
+                self.file.sync_data()?;
+            }
+            for group in pages.chunk_by(|(a, _), (b, _)| a / GROUP == b / GROUP) {
+                let (first, last) = (group[0].0, group[group.len() - 1].0);
+                let mut sums = vec![[0; 4]; (last - first + 1) as usize];
+                self.read_at(checksum_position(first), sums.as_flattened_mut())?;
+                for (page, bytes) in group {
+                    sums[(page - first) as usize] = checksum(*page, bytes);
+                    self.file.write(position(*page), bytes)?;
+                }
+                self.file.write(checksum_position(first), sums.as_flattened())?;
+            }
+        }
+        Ok(())
+    }
+
+    fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        // Any other error may pass, as that of a network volume does.
+        self.file.read(offset, out).map_err(|error| match error.kind() {
+            ErrorKind::UnexpectedEof => damage(format!("the tables' file ends before byte {offset}")),
+            _ => error,
+        })
+    }
+
+    /// Returns the number and the contents of the first intact copy of the header, which is zero in a new file.
+    fn header(&self) -> io::Result<(usize, Vec<u8>)> {
+        let mut copies = [0; 2 * SECTOR];
+        self.read_at(position(0), &mut copies)?;
+        let is_intact = |copy: &[u8]| copy[HEADER..] == checksum(0, &copy[..HEADER]);
+        match copies.chunks(SECTOR).position(is_intact) {
+            Some(copy) => Ok((copy, copies[copy * SECTOR..][..HEADER].to_vec())),
+            None if copies == [0; 2 * SECTOR] => Ok((0, vec![0; HEADER])),
+            None => Err(damage("the header of the tables' file has a wrong checksum".into())),
+        }
+    }
+}
+
+/// Returns the offset of a page in the file.
+const fn position(page: u64) -> u64 {
+    (page + page / GROUP + 1) * PAGE
+}
+
+const fn checksum_position(page: u64) -> u64 {
+    page / GROUP * (GROUP + 1) * PAGE + page % GROUP * 4
+}
+
+/// It includes the page's number, which reveals a page in the wrong place.
+fn checksum(page: u64, bytes: &[u8]) -> [u8; 4] {
+    crc32c::crc32c_append(page as u32, bytes).to_le_bytes()
+}
+
+fn damage(what: String) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, what)
+}
+
+/// Returns the first of the whole pages at `offset`, or `None` for a part of the header.
+fn first_page(offset: u64, len: usize) -> io::Result<Option<u64>> {
+    if offset.saturating_add(len as u64) <= HEADER as u64 {
+        Ok(None)
+    } else if offset > 0 && offset.is_multiple_of(PAGE) && (len as u64).is_multiple_of(PAGE) {
+        Ok(Some(offset / PAGE))
+    } else {
+        Err(io::Error::other(format!("redb has accessed {len} bytes at {offset}, which are not whole pages")))
+    }
+}
+
+impl StorageBackend for CheckedFile {
+    fn len(&self) -> io::Result<u64> {
+        let pages = self.file.len()? / PAGE;
+        Ok((pages - pages.div_ceil(GROUP + 1)) * PAGE)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        let pages = len.div_ceil(PAGE);
+        self.pending().split_off(&pages);
+        self.file.set_len((pages + pages.div_ceil(GROUP)) * PAGE)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        let Some(first) = first_page(offset, out.len())? else {
+            out.copy_from_slice(&self.header()?.1[offset as usize..][..out.len()]);
+            return Ok(());
+        };
+        for (page, bytes) in (first..).zip(out.chunks_mut(PAGE as usize)) {
+            if let Some(pending) = self.pending().get(&page) {
+                bytes.copy_from_slice(pending);
+                continue;
+            }
+            let mut expected = [0; 4];
+            self.read_at(position(page), bytes)?;
+            self.read_at(checksum_position(page), &mut expected)?;
+            if checksum(page, bytes) != expected {
+                return Err(damage(format!(
+                    "the page at byte {} of the tables' file has a wrong checksum",
+                    position(page)
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        let Some(first) = first_page(offset, data.len())? else {
+            self.flush()?;
+            let (intact, mut header) = self.header()?;
+            header[offset as usize..][..data.len()].copy_from_slice(data);
+            header.extend(checksum(0, &header));
+            // The intact copy goes last, so that there always is one.
+            let write = |copy: usize| self.file.write(position(0) + (copy * SECTOR) as u64, &header);
+            return write(1 - intact).and_then(|()| write(intact));
+        };
+        for (page, bytes) in (first..).zip(data.chunks(PAGE as usize)) {
+            self.pending().insert(page, bytes.to_vec());
+            if self.pending().len() >= MAX_PENDING {
+                self.flush()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.flush()?;
+        self.file.sync_data()
+    }
+
+    fn close(&self) -> io::Result<()> {
+        self.file.close()
+    }
+}

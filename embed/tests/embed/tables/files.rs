@@ -1,0 +1,144 @@
+//! Tables whose files are lost, damaged, outdated or another node's.
+
+use std::{fs, path::Path};
+
+use quorate::{Error, Stopped, backup::Recovery};
+
+use super::{Command, Journal, append, cluster, count, eager, open, until_compacted};
+use crate::support::copy_dir;
+
+/// Flips a bit in every copy of the rows' text.
+fn damage_rows(dir: &Path) {
+    let path = dir.join("state/tables");
+    let mut bytes = fs::read(&path).unwrap();
+    bytes.chunks_mut(64).filter(|chunk| *chunk == [b'x'; 64]).for_each(|chunk| chunk[0] ^= 1);
+    fs::write(path, bytes).unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_cluster_replaces_a_state_that_is_missing_outdated_or_truncated() {
+    let mut cluster = cluster(3).await;
+    let (id, state, old) = (cluster.node(0).id(), cluster.dir(0).join("state"), tempfile::tempdir().unwrap());
+    until_compacted(cluster.node(0)).await;
+    cluster.stop(0).await;
+    copy_dir(&state, old.path());
+    cluster.restart([0]).await.unwrap();
+    let truncate =
+        |len| fs::File::options().write(true).open(state.join("tables")).unwrap().set_len(len).unwrap();
+    let mishaps: [&dyn Fn(); 4] =
+        [&|| fs::remove_dir_all(&state).unwrap(), &|| copy_dir(old.path(), &state), &|| truncate(0), &|| {
+            truncate(12 << 10)
+        }];
+    for (rows, mishap) in (1..).zip(mishaps) {
+        append(cluster.node(0), 1).await;
+        for position in [1, 2, 0] {
+            until_compacted(cluster.node(position)).await;
+        }
+        // Every node's newest snapshot is then a marker at the end of its log.
+        tokio::time::sleep(std::time::Duration::from_secs(30)).await;
+        cluster.stop(0).await;
+        mishap();
+        cluster.restart([0]).await.unwrap();
+        assert_eq!((cluster.node(0).id(), cluster.node(0).read(count).await.unwrap()), (id, rows));
+    }
+    assert!(cluster.dir(0).join("state.damaged/tables").exists());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_row_stops_the_node_and_reaches_no_caller() {
+    let mut cluster = cluster(3).await;
+    append(cluster.node(0), 50).await;
+    for is_read in [true, false] {
+        until_compacted(cluster.node(0)).await;
+        // The next command frees the rows that the checkpoint has written.
+        append(cluster.node(0), 0).await;
+        cluster.node(0).read(|_| ()).await.unwrap();
+        damage_rows(&cluster.dir(0));
+        let node = cluster.node(0);
+        if is_read {
+            assert!(matches!(node.read(count).await, Err(Error::Stopped(Stopped::Engine { .. }))));
+        } else if let Ok(reply) = node.propose(Command::Append(0)).await {
+            assert_eq!(reply, Ok(50), "the leader's reply");
+        }
+        assert!(matches!(node.stopped().await, Stopped::Engine { is_damaged: true, .. }));
+        cluster.restart([0]).await.unwrap();
+        assert_eq!(cluster.node(0).read(count).await.unwrap(), 50);
+    }
+}
+
+#[tokio::test]
+async fn a_node_without_peers_needs_a_backup() {
+    let root = tempfile::tempdir().unwrap();
+    let [dir, restored, backup] = ["data", "restored", "backup"].map(|name| root.path().join(name));
+    let node = open::<Journal>(&dir).await.unwrap();
+    append(&node, 50).await;
+    node.backup(&backup).await.unwrap();
+    until_compacted(&node).await;
+    damage_rows(&dir);
+    let error = node.backup(root.path().join("bad")).await.unwrap_err().to_string();
+    assert!(error.contains("is damaged"), "{error}");
+    node.stopped().await;
+    node.shutdown().await;
+    for _ in 0..2 {
+        let error = open::<Journal>(&dir).await.unwrap_err().to_string();
+        assert!(error.contains("own storage is missing") && error.contains("restore a backup"), "{error}");
+        assert!(fs::metadata(dir.join("state.damaged/tables")).unwrap().len() > 50_000);
+    }
+    assert_eq!(fs::read_dir(dir.join("state.damaged")).unwrap().count(), 1, "it cannot be moved back");
+    for rows in [51, 52] {
+        let node =
+            eager(quorate::builder(&restored)).restore(&backup).start_tables::<Journal>().await.unwrap();
+        assert_eq!(append(&node, 1).await, rows);
+        until_compacted(&node).await;
+        node.shutdown().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_state_of_another_node_is_refused() {
+    let mut cluster = cluster(3).await;
+    until_compacted(cluster.node(1)).await;
+    cluster.stop(0).await;
+    cluster.stop(1).await;
+    copy_dir(&cluster.dir(1).join("state"), &cluster.dir(0).join("state"));
+    let error = cluster.restart([0]).await.unwrap_err().to_string();
+    assert!(error.contains("the state of another node"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_whose_log_is_older_than_its_state_replaces_itself() {
+    let mut cluster = cluster(3).await;
+    let (id, dir, old) = (cluster.node(0).id(), cluster.dir(0), tempfile::tempdir().unwrap());
+    cluster.stop(0).await;
+    copy_dir(&dir, old.path());
+    cluster.restart([0]).await.unwrap();
+    append(cluster.node(0), 3).await;
+    until_compacted(cluster.node(0)).await;
+    cluster.stop(0).await;
+    fs::rename(dir.join("state"), cluster.dir(9)).unwrap();
+    copy_dir(old.path(), &dir);
+    fs::rename(cluster.dir(9), dir.join("state")).unwrap();
+    cluster.restart([0]).await.unwrap();
+    let node = cluster.node(0);
+    assert_ne!(node.id(), id);
+    assert_eq!(node.read(count).await.unwrap(), 3);
+    assert!(dir.join(format!("before-node-{}/state/tables", node.id())).exists());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_survivor_is_recovered_only_with_its_state() {
+    let mut cluster = cluster(3).await;
+    append(cluster.node(0), 3).await;
+    for position in 0..3 {
+        until_compacted(cluster.node(position)).await;
+    }
+    for position in 0..3 {
+        cluster.stop(position).await;
+    }
+    fs::remove_dir_all(cluster.dir(1).join("state")).unwrap();
+    let error = Recovery::inspect(cluster.dir(1)).unwrap_err().to_string();
+    assert!(error.contains("state on disk is missing"), "{error}");
+    Recovery::inspect(cluster.dir(0)).unwrap().force_single().unwrap();
+    tokio::time::resume();
+    assert_eq!(append(&open(&cluster.dir(0)).await.unwrap(), 1).await, 4);
+}

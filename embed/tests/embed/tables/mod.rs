@@ -1,0 +1,282 @@
+//! Tables: commands, reads and upgrades here, and lost or misplaced files in `files`.
+
+mod example;
+mod files;
+
+use std::{path::Path, sync::mpsc, time::Duration};
+
+use quorate::{
+    Builder, Error, Node, Stopped,
+    service::{Context, TimerId},
+    tables::{Table, TableService, Tables, Tx, View},
+    testing::Cluster,
+};
+use serde::{Deserialize, Serialize};
+use tokio::{sync::oneshot, time::sleep};
+
+use crate::support::{Counter, until, within};
+
+const ROWS: Table<u64, String> = Table::new("rows");
+const TIMERS: Table<(), TimerId> = Table::new("timers");
+const LOSSY: Table<u8, Lossy> = Table::new("lossy");
+
+#[derive(Default, Serialize, Deserialize)]
+struct Lossy {
+    #[serde(skip_deserializing)]
+    field: u8,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Command {
+    /// Appends this many rows of 1 KB, and returns the number of rows.
+    Append(u64),
+    /// Replaces the timer with one that appends a row after 5 s.
+    Later,
+    Lossy,
+    /// Applies these commands, and then returns an error.
+    Refuse(Vec<Command>),
+}
+
+/// `STEP` stands for a change of behaviour.
+struct Journal<const VERSION: u32 = 1, const STEP: u64 = 1>;
+
+impl<const VERSION: u32, const STEP: u64> TableService for Journal<VERSION, STEP> {
+    type Command = Command;
+    type Reply = u64;
+    type Error = ();
+    type Event = u64;
+    const VERSION: u32 = VERSION;
+
+    fn apply(tx: &mut Tx, command: Command, cx: &mut Context<Tables<Self>>) -> Result<u64, ()> {
+        match command {
+            Command::Append(count) => {
+                for _ in 0..count {
+                    tx.insert(ROWS, last(tx) + STEP, "x".repeat(1000));
+                }
+                cx.emit(last(tx));
+            }
+            Command::Later => {
+                tx.get(TIMERS, ()).map(|timer| cx.cancel(timer));
+                tx.insert(TIMERS, (), cx.schedule(Duration::from_secs(5), Command::Append(1)));
+            }
+            Command::Lossy => {
+                tx.remove(ROWS, 1);
+                tx.insert(LOSSY, 0, Lossy { field: 1 });
+            }
+            Command::Refuse(commands) => {
+                commands.into_iter().try_for_each(|command| Self::apply(tx, command, cx).map(drop))?;
+                return Err(());
+            }
+        }
+        Ok(last(tx))
+    }
+
+    fn migrate(tx: &mut Tx, _: u32, _: &mut Context<Tables<Self>>) {
+        tx.insert(ROWS, last(tx) + 100, String::new());
+    }
+}
+
+type JournalNode = Node<Tables<Journal>>;
+
+fn last(view: &View) -> u64 {
+    view.iter(ROWS).next_back().map_or(0, |(key, _)| key)
+}
+
+fn count(view: &View) -> usize {
+    view.iter(ROWS).count()
+}
+
+/// Keeps no log behind a marker, and caches no page.
+fn eager(builder: Builder) -> Builder {
+    builder.table_cache_bytes(0).config(|config| {
+        config.snapshots.min_pause = Duration::from_millis(100);
+        config.snapshots.keep_entries = 0;
+    })
+}
+
+async fn open<S: TableService>(dir: &Path) -> quorate::Result<Node<Tables<S>>> {
+    within(eager(quorate::builder(dir)).start_tables()).await
+}
+
+async fn cluster(nodes: usize) -> Cluster<Tables<Journal>> {
+    Cluster::start_with(nodes, |builder, _| eager(builder).start_tables()).await.unwrap()
+}
+
+async fn append(node: &JournalNode, rows: u64) -> u64 {
+    node.propose(Command::Append(rows)).await.unwrap().unwrap()
+}
+
+/// Waits until the log no longer has any command that has been applied so far.
+async fn until_compacted(node: &JournalNode) {
+    node.read(|_| ()).await.unwrap();
+    let applied = node.raft().progress().borrow().applied;
+    append(node, 0).await;
+    append(node, 0).await;
+    until(async || node.raft().status().await.unwrap().raft.base.index >= applied).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_command_leaves_no_row_timer_or_event() {
+    let cluster = cluster(1).await;
+    let (node, mut events) = (cluster.node(0), cluster.node(0).subscribe());
+    node.propose(Command::Later).await.unwrap().unwrap();
+    let refused = Command::Refuse(vec![Command::Append(7), Command::Later, Command::Later]);
+    assert_eq!(node.propose(refused).await.unwrap(), Err(()));
+    sleep(Duration::from_secs(20)).await;
+    assert_eq!(append(node, 1).await, 2);
+    assert_eq!([events.next().await, events.next().await], [Some(Ok(1)), Some(Ok(2))]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_value_of_the_wrong_type_fails_only_its_own_call() {
+    let cluster = cluster(1).await;
+    let node = cluster.node(0);
+    append(node, 1).await;
+    let error = node.propose(Command::Lossy).await.unwrap_err();
+    assert!(matches!(&error, Error::Encode(why) if why.to_string().contains("lossy[")), "{error}");
+    for result in [
+        node.read(|view| view.get(Table::<u64, bool>::new("rows"), 1).is_some()).await,
+        node.read(|view| view.iter(Table::<u8, String>::new("rows")).next().is_some()).await,
+    ] {
+        assert!(matches!(&result, Err(Error::Refused(why)) if why.contains("rows[")), "{result:?}");
+    }
+    assert!(
+        matches!(node.read(|_| panic!("oops")).await, Err::<(), _>(Error::Refused(why)) if why.contains("oops"))
+    );
+    assert_eq!(node.read(count).await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn a_long_scan_sees_one_state_and_holds_up_no_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = open::<Journal>(dir.path()).await.unwrap();
+    append(&node, 10).await;
+    let ((began, has_begun), (resume, paused)) = (oneshot::channel(), mpsc::channel());
+    let scan = node.read(move |view| {
+        let mut rows = view.iter(ROWS);
+        began.send(rows.next()).unwrap();
+        paused.recv_timeout(Duration::from_secs(60)).map(|()| rows.count())
+    });
+    let writes = async {
+        has_begun.await.unwrap();
+        append(&node, 10).await;
+        until_compacted(&node).await;
+        resume.send(()).unwrap();
+    };
+    assert_eq!(tokio::join!(scan, writes).0.unwrap(), Ok(9));
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarts_keep_rows_and_timers_without_a_snapshot() {
+    let mut cluster = cluster(3).await;
+    append(cluster.node(0), 100).await;
+    cluster.node(0).propose(Command::Later).await.unwrap().unwrap();
+    for position in 0..3 {
+        until_compacted(cluster.node(position)).await;
+        assert!(cluster.node(position).raft().snapshot_counts().taken_bytes < 10_000);
+    }
+    append(cluster.node(0), 1).await;
+    for _ in 0..2 {
+        cluster.restart(0..3).await.unwrap();
+    }
+    sleep(Duration::from_secs(20)).await;
+    for position in 0..3 {
+        assert_eq!(cluster.node(position).read(count).await.unwrap(), 102);
+        assert_eq!(cluster.node(position).raft().snapshot_counts().received, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_was_down_gets_the_log_and_no_snapshot() {
+    let mut cluster = cluster(3).await;
+    for was_leader in [false, true] {
+        until_compacted(cluster.node(cluster.leader().await)).await;
+        let stopped = (cluster.leader().await + usize::from(!was_leader)) % 3;
+        cluster.stop(stopped).await;
+        let mut rows = 0;
+        for _ in 0..10 {
+            rows = append(cluster.node((stopped + 1) % 3), 1).await;
+            sleep(Duration::from_secs(1)).await;
+        }
+        cluster.restart([stopped]).await.unwrap();
+        assert_eq!(cluster.node(stopped).read(last).await.unwrap(), rows);
+        assert_eq!(cluster.node(stopped).raft().snapshot_counts().received, 0, "{was_leader}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_slow_snapshot_is_enough_while_writes_go_on() {
+    let slow = |builder: Builder, _| {
+        let builder = eager(builder).config(|config| {
+            config.snapshots.hold_bytes = 100;
+            config.snapshot_limits.chunk_bytes = 4 << 10;
+            config.snapshot_limits.send_rate = (20 << 10).try_into().ok();
+        });
+        builder.start_tables::<Journal>()
+    };
+    let mut cluster = Cluster::start_with(3, slow).await.unwrap();
+    let position = cluster.leader().await;
+    let (leader, follower) = (cluster.node(position).clone(), (position + 1) % 3);
+    append(&leader, 200).await;
+    until_compacted(&leader).await;
+    cluster.stop(follower).await;
+    std::fs::remove_dir_all(cluster.dir(follower)).unwrap();
+    let write = async {
+        let mut taken_at_first = None;
+        loop {
+            append(&leader, 0).await;
+            let counts = leader.raft().snapshot_counts();
+            if counts.sent_bytes > 0 && counts.sent == 0 {
+                assert_eq!(
+                    *taken_at_first.get_or_insert(counts.taken),
+                    counts.taken,
+                    "a marker during the transfer"
+                );
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::select! {
+        started = cluster.restart([follower]) => started.unwrap(),
+        () = write => {}
+    }
+    assert_eq!(cluster.node(follower).read(count).await.unwrap(), 200);
+    assert_eq!(cluster.node(follower).raft().snapshot_counts().received, 1);
+}
+
+#[tokio::test]
+async fn upgrades_migrate_once_and_a_forgotten_version_changes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = quorate::builder(dir.path()).start_tables::<Journal>().await.unwrap();
+    append(&node, 1).await;
+    node.shutdown().await;
+    // A checkpoint may have followed the command, which must be replayed.
+    std::fs::remove_dir_all(dir.path().join("state")).unwrap();
+    for _ in 0..2 {
+        let changed = open::<Journal<1, 2>>(dir.path()).await;
+        assert!(matches!(changed, Err(Error::Stopped(Stopped::StateChanged { .. }))), "{changed:?}");
+    }
+    for _ in 0..2 {
+        let node = open::<Journal<2>>(dir.path()).await.unwrap();
+        assert_eq!((node.version(), node.read(last).await.unwrap()), (2, 101));
+        node.raft().snapshot().await.unwrap();
+        node.shutdown().await;
+    }
+    let outdated = open::<Journal>(dir.path()).await;
+    assert!(matches!(outdated, Err(Error::Stopped(Stopped::Outdated { .. }))), "{outdated:?}");
+}
+
+#[tokio::test]
+async fn tables_and_a_state_in_memory_refuse_each_others_data() {
+    let (tables, memory) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let node = open::<Journal>(tables.path()).await.unwrap();
+    until_compacted(&node).await;
+    node.shutdown().await;
+    let error = quorate::open(tables.path(), Counter(0)).await.unwrap_err().to_string();
+    assert!(error.contains("`start_tables`"), "{error}");
+
+    quorate::open(memory.path(), Counter(7)).await.unwrap().shutdown().await;
+    let error = open::<Journal>(memory.path()).await.unwrap_err().to_string();
+    assert!(error.contains("a state in memory"), "{error}");
+    assert_eq!(quorate::open(memory.path(), Counter(7)).await.unwrap().propose(1).await.unwrap(), 8);
+}
