@@ -99,6 +99,20 @@ class Store:
         return None
 
 
+class Embed:
+    """The tests of the `quorate` crate. One whose name contains the mutant's `test` must fail."""
+
+    def judges(self, mutant: Mutant) -> bool:
+        return "test" in mutant.header
+
+    def cargo(self, mutants: Sequence[Mutant]) -> list[str]:
+        return ["test", "--no-run", "-p", "quorate", "--lib", "--test", "embed"]
+
+    def failure(self, build: Build, mutant: Mutant) -> str | None:
+        test = mutant.header["test"]
+        return failed_test(build, "quorate" if "tests::" in test else "embed", (test,), seconds=240)
+
+
 @functools.cache
 def violation(build: Build, flags: tuple[str, ...], seeds: int) -> str | None:
     """Runs the simulator, and returns the first violation."""
@@ -124,7 +138,8 @@ class Simulator:
 
     def cargo(self, mutants: Sequence[Mutant]) -> list[str]:
         used = {mutant.header.get(key) for mutant in mutants for key in ("stack", "workload")}
-        needs = {"real": {"real"}, "coord": {"coord", "leases", "messaging"}, "embed": {"formation", "upgrade", "timers"}}
+        embed = {"formation", "upgrade", "timers", "tables"}
+        needs = {"real": {"real"}, "coord": {"coord", "leases", "messaging"}, "embed": embed}
         features = ",".join(feature for feature, values in needs.items() if used & values)
         return ["build", "--release", "-p", "quorate-sim", "--no-default-features", "--features", features]
 

@@ -128,13 +128,31 @@ impl Builder {
     where
         S: quorate::service::Service<Command: fmt::Debug, Reply: fmt::Debug, Event: fmt::Debug> + fmt::Debug,
     {
+        crate::AppBuilder::in_memory(new, self.app_settings())
+    }
+
+    /// Like [`Builder::app`], for a [`TableService`](quorate::tables::TableService) or
+    /// [`TableApp`](quorate::tables::TableApp). Its tables are on the simulated disks.
+    pub fn tables<S>(self) -> crate::AppBuilder<quorate::tables::Tables<S>>
+    where
+        S: quorate::tables::TableService<
+                Command: fmt::Debug,
+                Reply: fmt::Debug,
+                Error: fmt::Debug,
+                Event: fmt::Debug,
+            >,
+    {
+        crate::AppBuilder::in_tables(self.app_settings())
+    }
+
+    fn app_settings(self) -> crate::real::AppSettings {
         let is_mixed = self.has_machine()
             || self.workload.is_some()
             || self.custom.checker.is_some()
             || self.options.config.is_some();
         let mistake = is_mixed
             .then_some("`app` cannot follow `machine`, `commands`, `workload`, `checker` or `config`");
-        crate::AppBuilder::new(new, self.options, self.seeds, self.jobs, mistake)
+        crate::real::AppSettings { options: self.options, seeds: self.seeds, jobs: self.jobs, mistake }
     }
 }
 

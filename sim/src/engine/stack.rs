@@ -29,7 +29,8 @@ impl Stack {
     /// # Errors
     /// Names the first option that it does not support.
     pub fn check(self, options: &Options) -> Result<(), Unsupported> {
-        let formation = matches!(options.workload.as_deref(), Some("formation" | "upgrade" | "timers"));
+        let formation =
+            matches!(options.workload.as_deref(), Some("formation" | "upgrade" | "timers" | "tables"));
         let why = if self == Self::Model && formation {
             "is the only one with the formation, upgrade and timers workloads; add --stack real"
         } else if self == Self::Model {

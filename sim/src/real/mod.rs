@@ -16,7 +16,7 @@ mod scenario;
 #[cfg(feature = "embed")]
 pub use formation::service::AppBuilder;
 #[cfg(feature = "embed")]
-pub(crate) use formation::service::Application;
+pub(crate) use formation::service::{Application, Settings as AppSettings};
 
 use crate::{Options, Report, Trace, Violation, workload::custom::Custom};
 
@@ -26,6 +26,7 @@ pub(crate) fn run(options: &Options, custom: &Custom, trace: Trace) -> (Result<R
     match (&custom.application, options.workload.as_deref()) {
         (Some(application), _) => return formation::service::run(options, trace, |_| application.clone()),
         (None, Some("timers")) => return formation::service::run(options, trace, formation::service::alarms),
+        (None, Some("tables")) => return formation::service::run(options, trace, formation::service::ledger),
         (None, Some("formation" | "upgrade")) => return formation::run(options, trace),
         (None, _) => {}
     }

@@ -78,6 +78,12 @@ fn timers_are_reproducible_and_reach_their_paths() {
 }
 
 #[test]
+fn tables_are_reproducible_and_reach_their_paths() {
+    let counts = ["tables deleted or rolled back", "damaged tables found", Count::Crashes.name()];
+    check_workload("tables", Options::new(0), 6, counts);
+}
+
+#[test]
 fn tracing_does_not_change_a_run() {
     let options = Options { nodes: Some(3), duration: Some(2_000_000), ..Options::new(1) };
     let (traced, Trace::Lines(lines)) = Stack::Real.run_traced(&options, Trace::Lines(Vec::new())) else {

@@ -59,7 +59,7 @@ pub(super) struct DataDir {
 }
 
 impl DataDir {
-    fn mount(&self) -> impl Directory {
+    pub(super) fn mount(&self) -> impl Directory {
         self.server.drive.mount(&self.process)
     }
 
@@ -197,6 +197,10 @@ impl environment::Disk for DataDir {
             }
             Ok(store)
         })
+    }
+
+    fn state(&self) -> Option<Arc<dyn environment::StateDir>> {
+        Some(Arc::new(self.clone()))
     }
 
     fn close(&self) -> BoxFuture<()> {

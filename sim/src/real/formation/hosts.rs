@@ -7,7 +7,7 @@ use quorate_runtime_tokio::{BoxFuture, StopReason};
 use quorate_storage_memory::conformance::Disk;
 
 use super::{
-    DEFEATS, OLD_COPIES, OUTDATED,
+    DEFEATS, OLD_COPIES, OUTDATED, STATES_LOST,
     bank::Ledger,
     disk::{DataDir, delete_store, node_file},
     history::{Directory, History, NodeKey},
@@ -19,6 +19,7 @@ use super::{
     releases::Release,
     rollout::Rollout,
     splits::{self, Archive},
+    state_dir::with_state_of,
 };
 use crate::{
     real::env::{Flag, Gate, Nemesis, Network, Process, Run, Server, Transports, lock, sleep},
@@ -66,6 +67,8 @@ pub(super) struct HostState {
     pub(super) peers: Vec<String>,
     /// What happens to the disk before the next start.
     pub(super) mishap: Option<Mishap>,
+    /// Whether a bit of its tables was flipped.
+    pub(super) may_be_damaged: bool,
     /// The node, once its start has returned.
     pub(super) running: Option<Running>,
 }
@@ -75,6 +78,8 @@ pub(super) enum Mishap {
     LoseStore,
     OldCopy(Backup),
     Restore(Arc<Archive>),
+    /// The tables are replaced by those on this disk, if it has any.
+    OtherTables(Disk),
 }
 
 /// A copy of a data directory.
@@ -234,10 +239,18 @@ impl World {
             Mishap::OldCopy(backup) if operator::is_detectable(self, slot, &backup) => {
                 self.run.note(|| format!("slot {slot} is rolled back to {} µs", backup.taken));
                 self.run.add_named(OLD_COPIES, 1);
-                host.server.drive.restore(&backup.disk);
+                let keeps_tables = self.plan.victim.is_some() && backup.taken.is_multiple_of(2);
+                let mixed = keeps_tables.then(|| with_state_of(&backup.disk, &host.server.drive.copy()));
+                host.server.drive.restore(&mixed.unwrap_or(Ok(backup.disk)).expect("a copy has no faults"));
                 lock(&self.history).restore(slot, backup.directory);
             }
             Mishap::OldCopy(_) => {}
+            Mishap::OtherTables(other) => {
+                self.run.note(|| format!("slot {slot} loses its tables"));
+                self.run.add_named(STATES_LOST, 1);
+                let mixed = with_state_of(&host.server.drive.copy(), &other);
+                host.server.drive.restore(&mixed.expect("a copy has no faults"));
+            }
             Mishap::Restore(archive) => splits::install(self, slot, &archive),
         }
     }
@@ -303,6 +316,7 @@ impl World {
             .peers(peers)
             .election_timeout(self.plan.election_timeout)
             .event_buffer(self.plan.event_buffer)
+            .table_cache_bytes(self.plan.table_cache)
             .config(|config| config.snapshots = self.plan.snapshots.clone())
             .environment(Environment {
                 network: Some(Arc::new(port)),
@@ -336,6 +350,14 @@ impl World {
             // A node without peers has nobody to ask for a new id.
             Error::Start(_) if is_lost && lock(&self.hosts[slot].state).peers.len() <= 1 => {
                 self.lists_all.set();
+            }
+            Error::Stopped(Stopped::Engine { is_damaged: true, .. })
+                if lock(&self.hosts[slot].state).may_be_damaged => {}
+            // The error says to move the tables away. They are from before or after a self-replacement.
+            Error::Start(why)
+                if self.plan.victim == Some(slot) && why.contains("the state of another node") =>
+            {
+                lock(&self.hosts[slot].state).mishap.get_or_insert(Mishap::OtherTables(Disk::new()));
             }
             Error::Stopped(Stopped::Outdated { .. }) => self.outdated(slot, &what),
             Error::Start(why) if why.contains("the cluster has switched") => self.outdated(slot, &what),

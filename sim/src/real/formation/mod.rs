@@ -6,6 +6,7 @@
 //! | `plan` | draws the run's settings |
 //! | `hosts` | starts a node on each server, and restarts it whenever it stops |
 //! | `disk`, `port` | a node's data directory and peer port |
+//! | `state_dir` | the directory of its tables |
 //! | `node` | a node of any application |
 //! | `history` | follows what the disks hold, and checks clusters, ids and removals |
 //! | `releases`, `bank` | the application; its clients and their checks |
@@ -13,7 +14,7 @@
 //! | `operator` | loses data, moves hosts, and repairs only what the nodes cannot |
 //! | `lab` | runs copies of the hosts' directories at other addresses |
 //! | `splits` | omits peers and restores backups, and checks that one cluster remains |
-//! | `service` | runs a user's service, or the `timers` workload, on the same hosts |
+//! | `service` | runs a user's service, or the `timers` or `tables` workload, on the same hosts |
 //! | `logs` | copies the nodes' log messages into the trace |
 
 mod bank;
@@ -30,6 +31,7 @@ mod releases;
 mod rollout;
 pub(crate) mod service;
 mod splits;
+mod state_dir;
 
 use std::{sync::Arc, time::Duration};
 
@@ -59,6 +61,8 @@ const SWITCHES: &str = "versions switched during faults";
 const ROLLBACKS: &str = "hosts rolled back";
 const OUTDATED: &str = "old releases refused";
 const TOO_EARLY: &str = "commands before their version";
+const STATES_LOST: &str = "tables deleted or rolled back";
+const STATES_DAMAGED: &str = "damaged tables found";
 
 /// How long the recovery may take once the faults have stopped.
 const PATIENCE: Duration = Duration::from_secs(120);

@@ -2,7 +2,7 @@
 
 use std::{any::Any, ops::Deref, pin::Pin, sync::Arc};
 
-use quorate::{Error, MemberInfo, Node, NodeId, Stopped, service::Service};
+use quorate::{Error, MemberInfo, Node, NodeId, Stopped, Typed};
 use quorate_core::{Frozen, Snapshot};
 use quorate_runtime_tokio::NodeStatus;
 
@@ -12,15 +12,15 @@ type Call<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub(super) struct AnyNode(Arc<dyn Handle>);
 
 impl AnyNode {
-    pub(super) fn new<S: Service>(node: Node<S>) -> Self {
+    pub(super) fn new<S: Typed>(node: Node<S>) -> Self {
         Self(Arc::new(node))
     }
 
-    pub(super) fn is<S: Service>(&self) -> bool {
+    pub(super) fn is<S: Typed>(&self) -> bool {
         (&*self.0 as &dyn Any).is::<Node<S>>()
     }
 
-    pub(super) fn typed<S: Service>(&self) -> &Node<S> {
+    pub(super) fn typed<S: Typed>(&self) -> &Node<S> {
         (&*self.0 as &dyn Any).downcast_ref().expect("the caller knows the node's release")
     }
 }
@@ -46,7 +46,7 @@ pub(super) trait Handle: Any + Send + Sync {
     fn shutdown(&self) -> Call<'_, ()>;
 }
 
-impl<S: Service> Handle for Node<S> {
+impl<S: Typed> Handle for Node<S> {
     fn id(&self) -> NodeId {
         self.id()
     }

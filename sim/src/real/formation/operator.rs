@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use quorate::MemberInfo;
+use quorate_storage_memory::conformance::Disk;
 
 use super::{
     LEFTOVERS, MOVES, RESETS,
@@ -31,6 +32,7 @@ pub(super) async fn make_trouble(world: Arc<World>) {
     run.spawn(watch_promotions(world.clone()));
     while !plan.troubles.is_empty() && run.during_faults(rng.exponential(plan.trouble_interval)).await {
         let (trouble, slot) = (rng.pick(&plan.troubles), rng.index(world.hosts.len()));
+        let slot = plan.victim.filter(|_| trouble != Trouble::LongCut).unwrap_or(slot);
         run.spawn(cause(world.clone(), trouble, slot));
     }
 }
@@ -41,6 +43,19 @@ async fn cause(world: Arc<World>, trouble: Trouble, slot: usize) {
     match trouble {
         Trouble::Wipe => lose(&world, slot, Mishap::Wipe, &mut rng),
         Trouble::LoseStore => lose(&world, slot, Mishap::LoseStore, &mut rng),
+        Trouble::LoseTables => lose(&world, slot, Mishap::OtherTables(Disk::new()), &mut rng),
+        Trouble::OldTables => {
+            let copy = host.server.drive.copy();
+            if run.during_faults(rng.below(6_000_000)).await {
+                lose(&world, slot, Mishap::OtherTables(copy), &mut rng);
+            }
+        }
+        Trouble::RotTables => {
+            lock(&host.state).may_be_damaged = true;
+            for _ in 0..rng.between(1, 8) {
+                host.server.drive.rot("/tables");
+            }
+        }
         Trouble::WipeAll => {
             for slot in rng.sample(world.hosts.len(), world.hosts.len()) {
                 if run.during_faults(rng.magnitude(1_000, 1_000_000)).await {

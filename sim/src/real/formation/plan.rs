@@ -45,6 +45,9 @@ pub(super) struct Plan {
     pub(super) snapshots: SnapshotPolicy,
     pub(super) event_buffer: usize,
     pub(super) wrong_clock: Option<WrongClock>,
+    pub(super) table_cache: usize,
+    /// The only host that loses data, if tables can be lost. The history does not know whether they are intact.
+    pub(super) victim: Option<usize>,
 }
 
 /// A host whose wall clock is off by a day.
@@ -78,6 +81,12 @@ pub(super) enum Trouble {
     Regroup,
     /// Wipes every host, and restores one of two backups on some.
     Restore,
+    /// Deletes the tables and keeps the store.
+    LoseTables,
+    /// Copies the tables, and restores the copy later.
+    OldTables,
+    /// Flips a bit in the tables' file.
+    RotTables,
 }
 
 impl Trouble {
@@ -166,6 +175,8 @@ impl Plan {
             },
             event_buffer: 1,
             wrong_clock: None,
+            table_cache: 0,
+            victim: None,
         }
     }
 
@@ -193,5 +204,26 @@ impl Plan {
                 .then(|| WrongClock { slot: rng.index(founders), is_fast: rng.chance(0.7) }),
             ..plan
         }
+    }
+
+    /// Adds the settings and troubles for a service that has tables.
+    pub(super) fn with_tables(mut self, options: &Options) -> Self {
+        let rng = &mut Rng::new(options.seed, Purpose::Disk);
+        self.table_cache = rng.pick(&[0, 32 << 10, 32 << 20]);
+        self.snapshots.automatic = !options.without.contains(&Without::Snapshots);
+        self.snapshots.hold_bytes = rng.pick(&[0, 1 << 10, 1 << 30]);
+        let loses = !matches!(options.profile, Profile::Calm | Profile::Network)
+            && !options.without.contains(&Without::Rot);
+        if loses && self.founders >= 3 && rng.chance(0.6) {
+            self.victim = Some(rng.index(self.founders));
+            self.trouble_interval = 3_000_000;
+            self.troubles.extend([
+                Trouble::LoseTables,
+                Trouble::OldTables,
+                Trouble::RotTables,
+                Trouble::OldCopy,
+            ]);
+        }
+        self
     }
 }

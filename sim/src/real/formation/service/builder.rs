@@ -7,12 +7,17 @@ use std::{
     time::Duration,
 };
 
-use quorate::{Node, service::Service};
+use quorate::{
+    Node, Typed,
+    service::Service,
+    tables::{TableService, Tables},
+};
 
 use super::{
     Application,
     fuzz::fuzz,
     journal::COMMANDS,
+    kind::{InMemory, InTables},
     program::{AnyProgram, Condition, Program, Routine, while_leader},
 };
 use crate::{
@@ -24,7 +29,8 @@ use crate::{
 const DEFAULT_SEEDS: Range<u64> = 0..20;
 
 /// Simulates a service of the `quorate` crate, with your own async code on real [`Node`]s. Get it from
-/// [`Builder::app`](crate::Builder::app).
+/// [`Builder::app`](crate::Builder::app), or from [`Builder::tables`](crate::Builder::tables), whose conditions see a
+/// [`View`](quorate::tables::View).
 ///
 /// ```
 /// # use serde::{Deserialize, Serialize};
@@ -57,7 +63,8 @@ const DEFAULT_SEEDS: Range<u64> = 0..20;
 ///
 /// Each seed forms a cluster of the code that ships, on simulated disks and connections in virtual time. For 15 s it
 /// injects partitions, crashes, slow and failing disks, lost data directories and a wrong wall clock, with frequent
-/// snapshots and small [event buffers](quorate::Builder::event_buffer). Then the cluster must recover.
+/// snapshots and small [event buffers](quorate::Builder::event_buffer). Tables are also deleted, rolled back and
+/// damaged. Then the cluster must recover.
 ///
 /// | Failure | Cause |
 /// | --- | --- |
@@ -72,39 +79,87 @@ const DEFAULT_SEEDS: Range<u64> = 0..20;
 /// I/O, and uses `biased;` in every `select!`. Seeds run in parallel, so closures must not share mutable state. A panic
 /// in a task that your code spawns is noticed only if it awaits the task. Virtual time passes only while all tasks wait,
 /// so a loop that polls must sleep. States are compared by their `state_hash`.
-#[derive(Clone)]
 #[must_use = "nothing runs before `run` or `fuzz` is called"]
-pub struct AppBuilder<S: Service> {
+pub struct AppBuilder<S: Typed> {
     program: Program<S>,
     /// The release before [`AppBuilder::upgrade_to`].
     previous: Option<Arc<dyn AnyProgram>>,
     /// Its conditions, which apply unless this release has its own.
     inherited_invariants: Vec<Condition<S>>,
     inherited_outcomes: Vec<Condition<S>>,
-    options: Options,
-    seeds: Range<u64>,
-    jobs: usize,
-    mistake: Option<&'static str>,
+    settings: Settings,
+}
+
+/// What does not depend on the service's types.
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    pub(crate) options: Options,
+    pub(crate) seeds: Option<Range<u64>>,
+    pub(crate) jobs: usize,
+    pub(crate) mistake: Option<&'static str>,
 }
 
 impl<S: Service<Command: Debug, Reply: Debug, Event: Debug> + Debug> AppBuilder<S> {
-    pub(crate) fn new(
-        new: impl Fn() -> S + Send + Sync + 'static,
-        options: Options,
-        seeds: Option<Range<u64>>,
-        jobs: usize,
-        mistake: Option<&'static str>,
-    ) -> Self {
-        let seeds = seeds.unwrap_or(DEFAULT_SEEDS);
+    pub(crate) fn in_memory(new: impl Fn() -> S + Send + Sync + 'static, settings: Settings) -> Self {
+        Self::new(Program::new(InMemory(new)), settings)
+    }
+
+    /// Adds a second release. After a third of the faults, nodes are upgraded to it and rolled back at random, and in
+    /// the end all run it. Until the cluster switches, both releases must compute the same states.
+    ///
+    /// The clients and tasks that were added so far run only on nodes of the first release, so add those of the second
+    /// after this call. The earlier conditions also apply to each of its states that can be decoded as the first
+    /// release's type, unless you add new conditions of the same kind.
+    pub fn upgrade_to<T>(self, new: impl Fn() -> T + Send + Sync + 'static) -> AppBuilder<T>
+    where
+        T: Service<Command: Debug, Reply: Debug, Event: Debug> + Debug,
+    {
+        self.followed_by(Program::new(InMemory(new)), inherit::<S, T>)
+    }
+}
+
+impl<S: TableService<Command: Debug, Reply: Debug, Error: Debug, Event: Debug>> AppBuilder<Tables<S>> {
+    pub(crate) fn in_tables(settings: Settings) -> Self {
+        Self::new(Program::new(InTables), settings)
+    }
+
+    /// Like [`AppBuilder::upgrade_to`], for tables.
+    pub fn upgrade_to_tables<T>(self) -> AppBuilder<Tables<T>>
+    where
+        T: TableService<Command: Debug, Reply: Debug, Error: Debug, Event: Debug>,
+    {
+        self.followed_by(Program::new(InTables), Clone::clone)
+    }
+}
+
+impl<S: Typed<Command: Debug, Reply: Debug, Event: Debug, State: Debug>> AppBuilder<S> {
+    const fn new(program: Program<S>, settings: Settings) -> Self {
         Self {
-            program: Program::new(new),
+            program,
             previous: None,
             inherited_invariants: Vec::new(),
             inherited_outcomes: Vec::new(),
-            options,
-            seeds,
-            jobs,
-            mistake,
+            settings,
+        }
+    }
+
+    fn followed_by<T: Typed>(
+        self,
+        next: Program<T>,
+        inherit: fn(&Condition<S>) -> Condition<T>,
+    ) -> AppBuilder<T> {
+        let Self { program, previous, mut settings, .. } = self;
+        let is_downgrade = T::RELEASE < S::RELEASE;
+        settings.mistake = settings
+            .mistake
+            .or(previous.map(|_| "`upgrade_to` was called twice: simulate each upgrade on its own"))
+            .or(is_downgrade.then_some("the release of `upgrade_to` has a lower `VERSION` than the first"));
+        AppBuilder {
+            program: next,
+            inherited_invariants: program.invariants.iter().map(inherit).collect(),
+            inherited_outcomes: program.outcomes.iter().map(inherit).collect(),
+            previous: Some(Arc::new(program)),
+            settings,
         }
     }
 
@@ -112,7 +167,7 @@ impl<S: Service<Command: Debug, Reply: Debug, Event: Debug> + Debug> AppBuilder<
     pub fn invariant(
         mut self,
         name: impl Into<String>,
-        holds: impl Fn(&S) -> bool + Send + Sync + 'static,
+        holds: impl Fn(&S::State) -> bool + Send + Sync + 'static,
     ) -> Self {
         self.program.invariants.push((name.into(), Arc::new(holds)));
         self
@@ -122,7 +177,7 @@ impl<S: Service<Command: Debug, Reply: Debug, Event: Debug> + Debug> AppBuilder<
     pub fn eventually(
         mut self,
         name: impl Into<String>,
-        holds: impl Fn(&S) -> bool + Send + Sync + 'static,
+        holds: impl Fn(&S::State) -> bool + Send + Sync + 'static,
     ) -> Self {
         self.program.outcomes.push((name.into(), Arc::new(holds)));
         self
@@ -171,67 +226,40 @@ impl<S: Service<Command: Debug, Reply: Debug, Event: Debug> + Debug> AppBuilder<
         })
     }
 
-    /// Adds a second release. After a third of the faults, nodes are upgraded to it and rolled back at random, and in
-    /// the end all run it. Until the cluster switches, both releases must compute the same states.
-    ///
-    /// The clients and tasks that were added so far run only on nodes of the first release, so add those of the second
-    /// after this call. The earlier conditions also apply to each of its states that can be decoded as the first
-    /// release's type, unless you add new conditions of the same kind.
-    pub fn upgrade_to<T>(self, new: impl Fn() -> T + Send + Sync + 'static) -> AppBuilder<T>
-    where
-        T: Service<Command: Debug, Reply: Debug, Event: Debug> + Debug,
-    {
-        let Self { program, previous, options, seeds, jobs, mistake, .. } = self;
-        let is_downgrade = T::VERSION < S::VERSION;
-        let mistake = mistake
-            .or(previous.map(|_| "`upgrade_to` was called twice: simulate each upgrade on its own"))
-            .or(is_downgrade.then_some("the release of `upgrade_to` has a lower `VERSION` than the first"));
-        AppBuilder {
-            program: Program::new(new),
-            inherited_invariants: program.invariants.iter().map(inherit).collect(),
-            inherited_outcomes: program.outcomes.iter().map(inherit).collect(),
-            previous: Some(Arc::new(program)),
-            options,
-            seeds,
-            jobs,
-            mistake,
-        }
-    }
-
     /// Sets the range of seeds to run. The default, `0..20`, suits an unoptimized build. With `--release`, run
     /// hundreds.
     pub fn seeds(mut self, seeds: Range<u64>) -> Self {
-        self.seeds = seeds;
+        self.settings.seeds = Some(seeds);
         self
     }
 
     /// Sets the length of each run's fault phase, in virtual time. The default is 15 s.
     pub fn duration(mut self, duration: Duration) -> Self {
-        self.options.duration = Some(duration.as_micros() as u64);
+        self.settings.options.duration = Some(duration.as_micros() as u64);
         self
     }
 
     /// Sets the number of nodes, clamped to 1 to 9. The default is 3.
     pub fn nodes(mut self, nodes: usize) -> Self {
-        self.options.nodes = Some(nodes.clamp(1, 9));
+        self.settings.options.nodes = Some(nodes.clamp(1, 9));
         self
     }
 
     /// Sets the fault profile.
     pub fn profile(mut self, profile: Profile) -> Self {
-        self.options.profile = profile;
+        self.settings.options.profile = profile;
         self
     }
 
     /// Disables the given kinds of faults.
     pub fn without(mut self, kinds: impl IntoIterator<Item = Without>) -> Self {
-        self.options.without.extend(kinds);
+        self.settings.options.without.extend(kinds);
         self
     }
 
     /// Sets the number of threads. The default is one per core.
     pub fn jobs(mut self, jobs: usize) -> Self {
-        self.jobs = jobs.max(1);
+        self.settings.jobs = jobs.max(1);
         self
     }
 
@@ -247,18 +275,20 @@ impl<S: Service<Command: Debug, Reply: Debug, Event: Debug> + Debug> AppBuilder<
                 "the service has no workload: call `client` or `commands` after `app`",
             ));
         }
-        if self.seeds.is_empty() {
+        let seeds = self.settings.seeds.clone().unwrap_or(DEFAULT_SEEDS);
+        if seeds.is_empty() {
             return Err(Failure::refused("the range of seeds is empty"));
         }
-        Stack::Real.check(&self.options).map_err(|why| Failure::refused(&why.to_string()))?;
+        Stack::Real.check(&self.settings.options).map_err(|why| Failure::refused(&why.to_string()))?;
         let custom = Custom { stack: Stack::Real, application: Some(application), ..Custom::default() };
-        let summary = run_seeds_with(self.seeds, &self.options, &custom, self.jobs, || true, |_| {});
+        let summary =
+            run_seeds_with(seeds, &self.settings.options, &custom, self.settings.jobs, || true, |_| {});
         match summary.violation.clone() {
             None if !summary.counts.iter().any(|(name, count)| name == COMMANDS && count > 0) => Err(
                 Failure::refused("no command was applied in any run: check the errors that the clients get"),
             ),
             None => Ok(summary),
-            Some(violation) => Err(Failure::seeded(violation, self.options, custom)),
+            Some(violation) => Err(Failure::seeded(violation, self.settings.options, custom)),
         }
     }
 
@@ -277,7 +307,7 @@ impl<S: Service<Command: Debug, Reply: Debug, Event: Debug> + Debug> AppBuilder<
     }
 
     pub(super) fn application(&self) -> Result<Application, Box<Failure>> {
-        if let Some(mistake) = self.mistake {
+        if let Some(mistake) = self.settings.mistake {
             return Err(Failure::refused(mistake));
         }
         let mut last = self.program.clone();
@@ -302,18 +332,27 @@ fn inherit<S: Service, T: Service>((name, holds): &Condition<S>) -> Condition<T>
     (name.clone(), Arc::new(move |state| as_first(state).is_none_or(|state| holds(&state))))
 }
 
-fn routine<S: Service, F>(routine: impl Fn(Node<S>, Random) -> F + Send + Sync + 'static) -> Routine<S>
+fn routine<S: Typed, F>(routine: impl Fn(Node<S>, Random) -> F + Send + Sync + 'static) -> Routine<S>
 where
     F: Future<Output = quorate::Result<()>> + Send + 'static,
 {
     Arc::new(move |node, rng| Box::pin(routine(node, rng)))
 }
 
-impl<S: Service> Debug for AppBuilder<S> {
+impl<S: Typed> Clone for AppBuilder<S> {
+    fn clone(&self) -> Self {
+        Self {
+            program: self.program.clone(),
+            previous: self.previous.clone(),
+            inherited_invariants: self.inherited_invariants.clone(),
+            inherited_outcomes: self.inherited_outcomes.clone(),
+            settings: self.settings.clone(),
+        }
+    }
+}
+
+impl<S: Typed> Debug for AppBuilder<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AppBuilder")
-            .field("options", &self.options)
-            .field("seeds", &self.seeds)
-            .finish_non_exhaustive()
+        f.debug_tuple("AppBuilder").field(&self.settings).finish()
     }
 }

@@ -4,7 +4,13 @@
 
 use std::sync::Arc;
 
-use quorate::{Machine, service::Service, simulation};
+use quorate::{
+    Machine, Replicate,
+    engine::DiskMachine,
+    service::Service,
+    simulation,
+    tables::{Rows, TableService, Tables},
+};
 use quorate_core::{Entry, EntryKind, Index, LogId, StateError, StateMachine, Term};
 
 use super::{
@@ -22,31 +28,60 @@ use crate::{
 pub(super) trait Replica {
     /// Applies `entry`, as a migration if a version is given.
     fn execute(&mut self, entry: &Entry, migration: Option<u32>) -> Verdict;
-    fn save(&self) -> Result<Vec<u8>, StateError>;
+    fn save(&mut self) -> Result<Vec<u8>, StateError>;
     fn load(&mut self, snapshot: &[u8]) -> Result<(), StateError>;
 }
 
 impl<S: Service> Replica for Machine<S> {
     fn execute(&mut self, entry: &Entry, migration: Option<u32>) -> Verdict {
-        if let Some(version) = migration {
-            simulation::migrate(self, entry, version);
-        } else if let Err(error @ quorate::CodecError::Encode(_)) =
-            quorate::decode::<S::Reply>(&self.apply(entry))
-        {
-            return Err(Broken("encoding", format!("a reply would not reach its caller: {error}")));
-        }
-        self.apply_error().map_or(Ok(()), |error| Err(Broken("encoding", text::error(&*error))))
+        execute::<S>(self, entry, migration, simulation::migrate)
     }
 
-    fn save(&self) -> Result<Vec<u8>, StateError> {
-        let mut bytes = Vec::new();
-        self.freeze().ok_or("the replica has stopped")?.write(&mut bytes)?;
-        Ok(bytes)
+    fn save(&mut self) -> Result<Vec<u8>, StateError> {
+        serialize(self)
     }
 
     fn load(&mut self, mut snapshot: &[u8]) -> Result<(), StateError> {
         self.restore(&mut snapshot)
     }
+}
+
+impl<S: TableService> Replica for DiskMachine<Rows<S>> {
+    fn execute(&mut self, entry: &Entry, migration: Option<u32>) -> Verdict {
+        execute::<Tables<S>>(self, entry, migration, simulation::migrate_tables)
+    }
+
+    fn save(&mut self) -> Result<Vec<u8>, StateError> {
+        self.begin_checkpoint(LogId::ZERO, Vec::new())?.map_or(Ok(()), |finish| finish())?;
+        serialize(self)
+    }
+
+    fn load(&mut self, mut snapshot: &[u8]) -> Result<(), StateError> {
+        self.restore(&mut snapshot)
+    }
+}
+
+fn execute<S: Replicate>(
+    machine: &mut S::Machine,
+    entry: &Entry,
+    migration: Option<u32>,
+    migrate: fn(&mut S::Machine, &Entry, u32),
+) -> Verdict {
+    if let Some(version) = migration {
+        migrate(machine, entry, version);
+    } else if let reply = machine.apply(entry).into()
+        && !reply.is_empty()
+        && let Err(error) = S::decode(reply)
+    {
+        return Err(Broken("encoding", format!("a reply would not reach its caller: {error}")));
+    }
+    machine.apply_error().map_or(Ok(()), |error| Err(Broken("encoding", text::error(&*error))))
+}
+
+fn serialize(machine: &impl StateMachine) -> Result<Vec<u8>, StateError> {
+    let mut bytes = Vec::new();
+    machine.freeze().ok_or("the replica has stopped")?.write(&mut bytes)?;
+    Ok(bytes)
 }
 
 pub(super) fn fuzz(application: &Application, bytes: &[u8]) -> Result<Counts, Box<Failure>> {
@@ -84,7 +119,7 @@ impl<'a> Pair<'a> {
         let time = START.as_micros() as u64;
         let (replicas, initial, log) = (Vec::new(), Vec::new(), Vec::new());
         let mut pair = Self { application, journal, replicas, initial, log, version: 1, time, commands: 0 };
-        let reference = pair.create(0, Release::First, 1);
+        let mut reference = pair.create(0, Release::First, 1);
         pair.initial = reference.save().map_err(|error| unusable(&error))?;
         let second = pair.restored(1, Release::First, 1, &pair.initial)?;
         pair.replicas = vec![(Release::First, reference), (Release::First, second)];

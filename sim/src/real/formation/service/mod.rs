@@ -1,17 +1,21 @@
-//! Runs a service of the `quorate` crate in its own types: a user's, or the `timers` workload.
+//! Runs a service of the `quorate` crate in its own types: a user's, or a built-in workload.
 //!
 //! | module | job |
 //! | --- | --- |
 //! | `builder` | the public interface |
 //! | `program` | one release of the service, with its clients, tasks and invariants |
+//! | `kind` | what differs between a state in memory and tables |
 //! | `journal` | records every step, compares the replicas, and explains a failure |
 //! | `fuzz` | drives two replicas from arbitrary bytes, without a cluster |
 //! | `timers` | the built-in service, which checks timers, events and fences |
+//! | `tables` | the built-in service that checks tables |
 
 mod builder;
 mod fuzz;
 mod journal;
+mod kind;
 mod program;
+mod tables;
 mod timers;
 
 use std::sync::{Arc, OnceLock};
@@ -36,7 +40,8 @@ use journal::Journal;
 use program::{AnyProgram, Site};
 
 pub use builder::AppBuilder;
-pub(in crate::real) use timers::alarms;
+pub(crate) use builder::Settings;
+pub(in crate::real) use {tables::ledger, timers::alarms};
 
 /// The number of clients that run at once.
 const CLIENTS: usize = 3;
@@ -69,6 +74,7 @@ pub(in crate::real) fn run(
     let (result, trace) = simulate(options.seed, trace, |run| {
         let application = application(&run);
         let plan = Plan::for_service(options, application.second.is_some());
+        let plan = if application.first.is_on_disk() { plan.with_tables(options) } else { plan };
         let journal = journal.get_or_init(|| Journal::new(Some(run.clone()))).clone();
         play(run, plan, application, journal)
     });

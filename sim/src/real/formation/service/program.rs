@@ -10,8 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate::{
-    Builder, Error, Node,
-    service::Service,
+    Builder, Error, Node, Replicate, Typed,
     simulation::{self, Cause, Effect, Observer},
 };
 use quorate_core::LogId;
@@ -22,6 +21,7 @@ use super::{
     super::{node::AnyNode, releases::Release},
     fuzz::Replica,
     journal::{Hashes, Journal, Step, Witness, hash_printed, shown},
+    kind::Kind,
 };
 use crate::{
     check::violation::Broken,
@@ -38,18 +38,17 @@ const TASK_PAUSE: u64 = 200_000;
 const SNAPSHOT_CHECK_EVERY: usize = 8;
 
 /// A service whose types can be printed.
-pub(super) trait Printable: Service<Command: Debug, Reply: Debug, Event: Debug> + Debug {}
+pub(super) trait Printable: Typed<Command: Debug, Reply: Debug, Event: Debug, State: Debug> {}
 
-impl<S: Service<Command: Debug, Reply: Debug, Event: Debug> + Debug> Printable for S {}
+impl<S: Typed<Command: Debug, Reply: Debug, Event: Debug, State: Debug>> Printable for S {}
 
 pub(super) type Outcome = BoxFuture<quorate::Result<()>>;
 pub(super) type Routine<S> = Arc<dyn Fn(Node<S>, Random) -> Outcome + Send + Sync>;
-pub(super) type Condition<S> = (String, Arc<dyn Fn(&S) -> bool + Send + Sync>);
-pub(super) type Generator<S> = Arc<dyn Fn(&mut Random) -> <S as Service>::Command + Send + Sync>;
+pub(super) type Condition<S> = (String, Arc<dyn Fn(&<S as Replicate>::State) -> bool + Send + Sync>);
+pub(super) type Generator<S> = Arc<dyn Fn(&mut Random) -> <S as Replicate>::Command + Send + Sync>;
 
-#[derive(Clone)]
-pub(super) struct Program<S: Service> {
-    pub(super) new: Arc<dyn Fn() -> S + Send + Sync>,
+pub(super) struct Program<S: Typed> {
+    kind: Arc<dyn Kind<S>>,
     pub(super) invariants: Vec<Condition<S>>,
     pub(super) outcomes: Vec<Condition<S>>,
     pub(super) clients: Vec<Routine<S>>,
@@ -70,6 +69,7 @@ pub(super) struct Site {
 /// A [`Program`] of any type.
 pub(super) trait AnyProgram: Send + Sync {
     fn version(&self) -> u32;
+    fn is_on_disk(&self) -> bool;
     fn has_clients_or_tasks(&self) -> bool;
     fn has_commands(&self) -> bool;
     /// Starts a node, and its tasks.
@@ -84,10 +84,10 @@ pub(super) trait AnyProgram: Send + Sync {
     fn command(&self, version: u32, rng: &mut Random) -> Result<Option<Bytes>, Broken>;
 }
 
-impl<S: Service> Program<S> {
-    pub(super) fn new(new: impl Fn() -> S + Send + Sync + 'static) -> Self {
+impl<S: Typed> Program<S> {
+    pub(super) fn new(kind: impl Kind<S> + 'static) -> Self {
         Self {
-            new: Arc::new(new),
+            kind: Arc::new(kind),
             invariants: Vec::new(),
             outcomes: Vec::new(),
             clients: Vec::new(),
@@ -97,9 +97,26 @@ impl<S: Service> Program<S> {
     }
 }
 
+impl<S: Typed> Clone for Program<S> {
+    fn clone(&self) -> Self {
+        Self {
+            kind: self.kind.clone(),
+            invariants: self.invariants.clone(),
+            outcomes: self.outcomes.clone(),
+            clients: self.clients.clone(),
+            tasks: self.tasks.clone(),
+            commands: self.commands.clone(),
+        }
+    }
+}
+
 impl<S: Printable> AnyProgram for Program<S> {
     fn version(&self) -> u32 {
-        S::VERSION
+        S::RELEASE
+    }
+
+    fn is_on_disk(&self) -> bool {
+        self.kind.is_on_disk()
     }
 
     fn has_clients_or_tasks(&self) -> bool {
@@ -115,7 +132,7 @@ impl<S: Printable> AnyProgram for Program<S> {
             let witness = Witness { node: site.slot + 1, release: site.release };
             let watcher =
                 Watcher::new(self.clone(), witness, site.journal.clone(), Some(site.process.clone()));
-            let node = builder.start_observed((self.new)(), Some(watcher)).await?;
+            let node = self.kind.start(builder, watcher).await?;
             for task in &self.tasks {
                 let (process, task) =
                     (site.process.clone(), run_task(task.clone(), node.clone(), site.clone()));
@@ -133,7 +150,7 @@ impl<S: Printable> AnyProgram for Program<S> {
 
     fn unmet(&self, node: &AnyNode) -> BoxFuture<Option<String>> {
         let (node, outcomes) = (node.typed::<S>().clone(), self.outcomes.clone());
-        let first_unmet = move |state: &S| {
+        let first_unmet = move |state: &S::State| {
             let (name, _) = outcomes.iter().find(|(_, holds)| !holds(state))?;
             Some(format!("{}\n  state: {}", printable(name), shown(state)))
         };
@@ -141,7 +158,7 @@ impl<S: Printable> AnyProgram for Program<S> {
     }
 
     fn replica(self: Arc<Self>, version: u32, witness: Witness, journal: Arc<Journal>) -> Box<dyn Replica> {
-        Box::new(simulation::machine((self.new)(), version, Watcher::new(self, witness, journal, None)))
+        self.kind.replica(version, Watcher::new(self.clone(), witness, journal, None))
     }
 
     fn command(&self, version: u32, rng: &mut Random) -> Result<Option<Bytes>, Broken> {
@@ -155,7 +172,7 @@ impl<S: Printable> AnyProgram for Program<S> {
 }
 
 /// Runs a task until it succeeds.
-async fn run_task<S: Service>(task: Routine<S>, node: Node<S>, site: Site) {
+async fn run_task<S: Typed>(task: Routine<S>, node: Node<S>, site: Site) {
     let label = format!("a task of node {}", site.slot + 1);
     let mut rng = site.run.rng(Purpose::Clients);
     loop {
@@ -168,7 +185,7 @@ async fn run_task<S: Service>(task: Routine<S>, node: Node<S>, site: Site) {
 }
 
 /// Runs `task` while `node` leads. Returns the first error that no fault explains, which the node would only log.
-pub(super) async fn while_leader<S: Service>(
+pub(super) async fn while_leader<S: Typed>(
     node: Node<S>,
     task: Routine<S>,
     mut rng: Random,
@@ -224,7 +241,7 @@ pub(super) async fn supervise(run: &Run, label: &str, mut routine: Outcome) -> b
 }
 
 /// Checks the invariants after each step of one replica, and reports the step to the journal.
-struct Watcher<S: Service> {
+struct Watcher<S: Typed> {
     program: Arc<Program<S>>,
     witness: Witness,
     journal: Arc<Journal>,
@@ -256,7 +273,7 @@ impl<S: Printable> Watcher<S> {
         if let Some(failure) = effect.failure {
             return Some(Broken("encoding", failure.to_owned()));
         }
-        let error = checks_snapshot.then(|| simulation::check_snapshot(effect.state).err())??;
+        let error = checks_snapshot.then(|| self.program.kind.check_snapshot(effect.state).err())??;
         Some(Broken("encoding", format!("the state would not survive a snapshot: {error}")))
     }
 }
@@ -290,14 +307,14 @@ impl<S: Printable> Observer<S> for Watcher<S> {
         let problem = self.problem(&effect, checks_snapshot);
         let events = effect.events.iter().map(|event| format!("{event:?}"));
         let output = hash_printed(events.chain([format!("{:?}", effect.reply)]));
-        let hashes = Hashes { state: effect.state.state_hash(), timers: effect.timers, output };
+        let hashes = Hashes { state: effect.hash, timers: effect.timers, output };
         let is_command = effect.reply.is_some();
         let step = Step {
             witness: self.witness,
             text,
             is_command,
             hashes,
-            state: Some(Box::new(effect.state.clone())),
+            state: Some(self.program.kind.copy(effect.state)),
         };
         self.journal.finish(entry, number, step, problem);
     }
