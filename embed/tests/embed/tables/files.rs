@@ -27,7 +27,7 @@ async fn an_idle_cluster_replaces_a_state_that_is_missing_outdated_or_truncated(
         |len| fs::File::options().write(true).open(state.join("tables")).unwrap().set_len(len).unwrap();
     let mishaps: [&dyn Fn(); 4] =
         [&|| fs::remove_dir_all(&state).unwrap(), &|| copy_dir(old.path(), &state), &|| truncate(0), &|| {
-            truncate(12 << 10)
+            truncate(12 << 10);
         }];
     for (rows, mishap) in (1..).zip(mishaps) {
         append(cluster.node(0), 1).await;
