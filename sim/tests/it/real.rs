@@ -80,7 +80,7 @@ fn timers_are_reproducible_and_reach_their_paths() {
 #[test]
 fn tables_are_reproducible_and_reach_their_paths() {
     let counts = ["tables deleted or rolled back", "damaged tables found", Count::Crashes.name()];
-    check_workload("tables", Options::new(0), 6, counts);
+    check_workload("tables", Options::new(0), 11, counts);
 }
 
 #[test]
