@@ -76,7 +76,7 @@ pub(super) struct Checkpointer {
 }
 
 impl Checkpointer {
-    /// Begins a checkpoint at `at`. The driver is told when it has ended.
+    /// Begins a checkpoint at `at`. Its completion is sent to the driver as an event.
     pub(super) fn begin<S: StateMachine>(
         &mut self,
         machine: &mut S,

@@ -530,7 +530,7 @@ impl SnapshotManager {
     }
 }
 
-/// The pause after a transfer found no snapshot to send. The core retries as soon as it is told.
+/// The delay before reporting that no snapshot could be sent, because the core retries immediately.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// An automatic snapshot waits for the state machine for this many request timeouts.
