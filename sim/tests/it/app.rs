@@ -1,11 +1,16 @@
 //! Simulations of a service in its own types. `.ci/seats` plants the mistakes that need faults in a whole example.
 
 use std::{
+    fmt::Debug,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
-use quorate::service::{Context, Service};
+use quorate::{
+    Typed,
+    service::{Context, Service},
+    tables::{Table, TableService, Tables, Tx},
+};
 use quorate_sim::{AppBuilder, Count, Failure, Simulation, workload::Random};
 use serde::{Deserialize, Serialize};
 
@@ -55,7 +60,10 @@ fn till() -> AppBuilder<Till<1>> {
 }
 
 /// Returns the failures of a run and of a fuzz input.
-fn failures<const RELEASE: u32>(builder: AppBuilder<Till<RELEASE>>) -> [Box<Failure>; 2] {
+fn failures<S>(builder: AppBuilder<S>) -> [Box<Failure>; 2]
+where
+    S: Typed<Command: Debug, Reply: Debug, Event: Debug, State: Debug>,
+{
     [builder.fuzz(&input()).unwrap_err(), builder.run().unwrap_err()]
 }
 
@@ -151,5 +159,57 @@ fn a_simulation_that_would_check_nothing_is_refused() {
         (idle.seeds(0..1).run().map(drop), "no command was applied"),
     ] {
         assert_reports(&result.unwrap_err(), "setup", &[expected]);
+    }
+}
+
+const TOTALS: Table<u32, u64> = Table::new("totals");
+
+/// Keeps a total for each version. With `HASTY`, release 2 uses its own before the switch.
+struct Book<const RELEASE: u32, const HASTY: bool = false>;
+
+impl<const RELEASE: u32, const HASTY: bool> TableService for Book<RELEASE, HASTY> {
+    type Command = u64;
+    type Reply = u64;
+    type Error = ();
+    type Event = ();
+    const VERSION: u32 = RELEASE;
+
+    fn apply(tx: &mut Tx, amount: u64, cx: &mut Context<Tables<Self>>) -> Result<u64, ()> {
+        let version = if HASTY { RELEASE } else { cx.version() };
+        let total = tx.get(TOTALS, version).unwrap_or(0) + amount;
+        tx.insert(TOTALS, version, total);
+        Ok(total)
+    }
+
+    fn migrate(tx: &mut Tx, version: u32, _: &mut Context<Tables<Self>>) {
+        if version == 2 {
+            tx.remove(TOTALS, 1);
+        }
+    }
+}
+
+fn book() -> AppBuilder<Tables<Book<1>>> {
+    Simulation::builder().seeds(0..2).duration(Duration::from_secs(4)).tables().commands(|_| 5)
+}
+
+#[test]
+fn a_correct_upgrade_of_tables_passes() {
+    let builder = book()
+        .invariant("one total", |view| view.iter(TOTALS).count() <= 1)
+        .upgrade_to_tables::<Book<2>>()
+        .commands(|_| 1)
+        .eventually("the migration has run", |view| !view.contains_key(TOTALS, 1));
+    assert!(builder.fuzz(&input()).unwrap()[Count::Acknowledged] > 300);
+    assert_eq!(builder.run().unwrap().runs, 2);
+}
+
+#[test]
+fn tables_are_checked_across_an_upgrade() {
+    let first = book().invariant("only the first total", |view| !view.contains_key(TOTALS, 2));
+    for failure in failures(first.upgrade_to_tables::<Book<2>>().commands(|_| 1)) {
+        assert_reports(&failure, "invariant", &["only the first total", "totals"]);
+    }
+    for failure in failures(book().upgrade_to_tables::<Book<2, true>>()) {
+        assert_reports(&failure, "version", &["raise `VERSION`", "(upgraded): 5 ->"]);
     }
 }
