@@ -32,7 +32,9 @@ pub(super) fn may_contact(
     address: &Address,
 ) -> bool {
     let is_avoided = || state.avoided.iter().any(|member| member.id == id && address.belongs_to(member));
-    settings.peers.contains(address) || !(has_moved || is_avoided())
+    // The member that this node has replaced stays in its list until it has caught up.
+    let is_replaced = id != state.id && settings.advertise.as_ref() == Some(address);
+    !is_replaced && (settings.peers.contains(address) || !(has_moved || is_avoided()))
 }
 
 /// Stores the current member list. Until the list has this node's new address, the unlisted members in it become
@@ -140,6 +142,14 @@ mod tests {
         remember(&settings, &mut state, false, members(&["x:1", "y:1", "z:1", "d:1", "w:1"]));
         assert!(allows(&state, 3, "z:1") && allows(&state, 5, "w:1"));
         assert!(!allows(&state, 2, "b:1") && !allows(&state, 3, "c:1") && !allows(&state, 4, "d:1"));
+    }
+
+    #[test]
+    fn a_node_does_not_dial_its_predecessor_at_its_own_address() {
+        let (settings, state) = (Settings::for_test("a:1", "a:1,b:1"), State { id: 4, ..copy_of_node_1() });
+        let allows =
+            |id, address| may_contact(&settings, &state, false, id, &Address::parse(address).unwrap());
+        assert!(!allows(1, "a:1") && allows(2, "b:1"));
     }
 
     #[test]
