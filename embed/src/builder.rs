@@ -83,7 +83,7 @@ pub fn builder(dir: impl Into<PathBuf>) -> Builder {
         verify_snapshots: true,
         config: NodeConfig { state_hash_every: Some(COMPARE_EVERY), ..NodeConfig::default() },
         event_buffer: 8192,
-        table_cache_bytes: 32 << 20,
+        table_cache_bytes: 8 << 20,
         backups: None,
         restore: None,
         health: Health::new(),
@@ -242,7 +242,7 @@ impl Builder {
     }
 
     /// Sets how much memory caches the pages of [tables](crate::tables), besides the operating system's cache. Default
-    /// 32 MiB.
+    /// 8 MiB.
     pub const fn table_cache_bytes(mut self, bytes: usize) -> Self {
         self.table_cache_bytes = bytes;
         self

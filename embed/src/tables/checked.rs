@@ -33,15 +33,21 @@ pub(super) struct CheckedFile {
     file: Box<dyn StorageBackend>,
     /// The pages that have yet to be written, by number.
     pending: Mutex<BTreeMap<u64, Vec<u8>>>,
+    /// The buffers of written pages. If they were freed, the allocator would keep a set for every checkpoint thread.
+    spare: Mutex<Vec<Vec<u8>>>,
 }
 
 impl CheckedFile {
     pub(super) const fn new(file: Box<dyn StorageBackend>) -> Self {
-        Self { file, pending: Mutex::new(BTreeMap::new()) }
+        Self { file, pending: Mutex::new(BTreeMap::new()), spare: Mutex::new(Vec::new()) }
     }
 
     fn pending(&self) -> MutexGuard<'_, BTreeMap<u64, Vec<u8>>> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn spare(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
+        self.spare.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Writes the pending pages and their checksums. They are uncommitted, so no other thread reads them meanwhile.
@@ -62,6 +68,7 @@ impl CheckedFile {
                 self.file.write(checksum_position(first), sums.as_flattened())?;
             }
         }
+        self.spare().extend(pending.into_iter().map(|(_, buffer)| buffer));
         Ok(())
     }
 
@@ -161,7 +168,9 @@ impl StorageBackend for CheckedFile {
             return write(1 - intact).and_then(|()| write(intact));
         };
         for (page, bytes) in (first..).zip(data.chunks(PAGE as usize)) {
-            self.pending().insert(page, bytes.to_vec());
+            let mut buffer = self.spare().pop().unwrap_or_default();
+            bytes.clone_into(&mut buffer);
+            self.pending().insert(page, buffer);
             if self.pending().len() >= MAX_PENDING {
                 self.flush()?;
             }

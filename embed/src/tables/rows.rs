@@ -34,6 +34,9 @@ const EXPORT: &[u8; 5] = b"QTBL\x01";
 /// How much of a snapshot is committed at a time.
 const IMPORT_BYTES: usize = 8 << 20;
 
+/// Between checkpoints, commands are paced only beyond this backlog, which small commands with many writes can reach.
+const UNPACED_BYTES: usize = 12 << 20;
+
 /// The result of a checkpoint: its rows, and how long it took to write.
 type Written = OnceLock<(Arc<StoredRows>, Duration)>;
 
@@ -92,7 +95,7 @@ impl<S: TableService> Rows<S> {
         cx.begin();
         let result = self.tx.run(|tx| command(tx, cx));
         cx.end(matches!(result, Ok(Ok(_))));
-        if self.sealed_bytes > 0
+        if (self.sealed_bytes > 0 || before > UNPACED_BYTES)
             && let Some(pause) = self.pace.pause(before, self.tx.unsealed_bytes.saturating_sub(before))
         {
             sleep(pause);
