@@ -162,7 +162,8 @@ impl Open {
 
 /// The retry state of one command.
 struct Attempts {
-    waited: Duration,
+    began: Instant,
+    timeout: Duration,
     deadline: Instant,
     pause: Duration,
     last: String,
@@ -494,8 +495,13 @@ impl Attempts {
     fn new(timeout: Duration) -> Self {
         let pause = Duration::from_millis(1);
         let last = "another task is registering the session".to_owned();
-        let deadline = Instant::now() + timeout.min(Self::FOR_EVER);
-        Self { waited: timeout, deadline, pause, last, fail_fast: false }
+        let began = Instant::now();
+        Self { began, timeout, deadline: began + timeout.min(Self::FOR_EVER), pause, last, fail_fast: false }
+    }
+
+    /// Returns the time spent so far, or the timeout if no time remains for another attempt.
+    fn waited(&self) -> Duration {
+        if Instant::now() + self.pause >= self.deadline { self.timeout } else { self.began.elapsed() }
     }
 
     /// Waits before the next attempt. Returns `false` if no time remains for one.
@@ -511,13 +517,13 @@ impl Attempts {
 
     fn failed<E: std::error::Error>(&self, maybe_applied: bool) -> SessionError<E> {
         if maybe_applied {
-            return SessionError::Unknown { waited: self.waited, last: self.last.clone() };
+            return SessionError::Unknown { waited: self.waited(), last: self.last.clone() };
         }
         self.not_applied()
     }
 
     fn not_applied<E: std::error::Error>(&self) -> SessionError<E> {
-        SessionError::NotApplied { waited: self.waited, last: self.last.clone() }
+        SessionError::NotApplied { waited: self.waited(), last: self.last.clone() }
     }
 }
 

@@ -287,3 +287,13 @@ async fn a_client_may_wait_for_ever() {
     assert_eq!(client.propose("a").await.unwrap(), "a#1");
     assert!(client.close().await.is_ok());
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_early_failure_reports_the_time_spent_and_not_the_timeout() {
+    let line = Line::new(small());
+    let client = line.client().timeout(Duration::MAX);
+    client.register().await.unwrap();
+    line.script(&[Fate::Unheard, Fate::Hopeless]);
+    let error = client.propose("a").await.unwrap_err();
+    assert!(matches!(error, SessionError::Unknown { waited, .. } if waited.as_secs() == 0), "{error}");
+}
