@@ -6,10 +6,11 @@
 //! its checksum.
 
 use std::{
+    cell::Cell,
     collections::BTreeMap,
     io::{self, ErrorKind},
     mem,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use redb::StorageBackend;
@@ -28,31 +29,58 @@ const MAX_PENDING: usize = 4096;
 /// The file is synced after this many pages, because a write to the log waits for all data of a concurrent sync.
 const SYNC_EVERY: usize = 256;
 
+thread_local! {
+    static IS_WRITER: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs a write transaction. redb's readers also write pages, to make room in its cache, but must not wait for the disk.
+pub(super) fn as_writer<T>(transaction: impl FnOnce() -> T) -> T {
+    IS_WRITER.set(true);
+    let result = transaction();
+    IS_WRITER.set(false);
+    result
+}
+
 #[derive(Debug)]
 pub(super) struct CheckedFile {
     file: Box<dyn StorageBackend>,
-    /// The pages that have yet to be written, by number.
-    pending: Mutex<BTreeMap<u64, Vec<u8>>>,
+    pages: Mutex<Pages>,
+}
+
+/// The pages that are not in the file yet, by number.
+#[derive(Default, Debug)]
+struct Pages {
+    pending: BTreeMap<u64, Vec<u8>>,
+    /// Those that the writer is writing.
+    flushing: Arc<Vec<(u64, Vec<u8>)>>,
     /// The buffers of written pages. If they were freed, the allocator would keep a set for every checkpoint thread.
-    spare: Mutex<Vec<Vec<u8>>>,
+    spare: Vec<Vec<u8>>,
+}
+
+impl Pages {
+    fn get(&self, page: u64) -> Option<&Vec<u8>> {
+        let flushing =
+            || self.flushing.binary_search_by_key(&page, |it| it.0).ok().map(|at| &self.flushing[at].1);
+        self.pending.get(&page).or_else(flushing)
+    }
 }
 
 impl CheckedFile {
-    pub(super) const fn new(file: Box<dyn StorageBackend>) -> Self {
-        Self { file, pending: Mutex::new(BTreeMap::new()), spare: Mutex::new(Vec::new()) }
+    pub(super) fn new(file: Box<dyn StorageBackend>) -> Self {
+        Self { file, pages: Mutex::default() }
     }
 
-    fn pending(&self) -> MutexGuard<'_, BTreeMap<u64, Vec<u8>>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    fn pages(&self) -> MutexGuard<'_, Pages> {
+        self.pages.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn spare(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
-        self.spare.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Writes the pending pages and their checksums. They are uncommitted, so no other thread reads them meanwhile.
+    /// Writes the pending pages and their checksums. Only one thread at a time does, because redb has one writer.
     fn flush(&self) -> io::Result<()> {
-        let pending = Vec::from_iter(mem::take(&mut *self.pending()));
+        let pending = {
+            let pages = &mut *self.pages();
+            pages.flushing = Arc::new(Vec::from_iter(mem::take(&mut pages.pending)));
+            pages.flushing.clone()
+        };
         for (number, pages) in pending.chunks(SYNC_EVERY).enumerate() {
             if number > 0 {
                 self.file.sync_data()?;
@@ -68,7 +96,9 @@ impl CheckedFile {
                 self.file.write(checksum_position(first), sums.as_flattened())?;
             }
         }
-        self.spare().extend(pending.into_iter().map(|(_, buffer)| buffer));
+        let pages = &mut *self.pages();
+        pages.flushing = Arc::default();
+        pages.spare.extend(Arc::unwrap_or_clone(pending).into_iter().map(|(_, buffer)| buffer));
         Ok(())
     }
 
@@ -130,7 +160,7 @@ impl StorageBackend for CheckedFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let pages = len.div_ceil(PAGE);
-        self.pending().split_off(&pages);
+        self.pages().pending.split_off(&pages);
         self.file.set_len((pages + pages.div_ceil(GROUP)) * PAGE)
     }
 
@@ -140,7 +170,7 @@ impl StorageBackend for CheckedFile {
             return Ok(());
         };
         for (page, bytes) in (first..).zip(out.chunks_mut(PAGE as usize)) {
-            if let Some(pending) = self.pending().get(&page) {
+            if let Some(pending) = self.pages().get(page) {
                 bytes.copy_from_slice(pending);
                 continue;
             }
@@ -168,10 +198,12 @@ impl StorageBackend for CheckedFile {
             return write(1 - intact).and_then(|()| write(intact));
         };
         for (page, bytes) in (first..).zip(data.chunks(PAGE as usize)) {
-            let mut buffer = self.spare().pop().unwrap_or_default();
+            let mut pages = self.pages();
+            let mut buffer = pages.spare.pop().unwrap_or_default();
             bytes.clone_into(&mut buffer);
-            self.pending().insert(page, buffer);
-            if self.pending().len() >= MAX_PENDING {
+            pages.pending.insert(page, buffer);
+            if pages.pending.len() >= MAX_PENDING && IS_WRITER.get() {
+                drop(pages);
                 self.flush()?;
             }
         }
@@ -185,5 +217,59 @@ impl StorageBackend for CheckedFile {
 
     fn close(&self) -> io::Result<()> {
         self.file.close()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::Barrier, thread};
+
+    use redb::backends::InMemoryBackend;
+
+    use super::*;
+
+    /// Each sync waits twice at the barrier.
+    #[derive(Debug)]
+    struct Slow(InMemoryBackend, Arc<Barrier>);
+
+    impl StorageBackend for Slow {
+        fn len(&self) -> io::Result<u64> {
+            self.0.len()
+        }
+
+        fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+            self.0.read(offset, out)
+        }
+
+        fn set_len(&self, len: u64) -> io::Result<()> {
+            self.0.set_len(len)
+        }
+
+        fn sync_data(&self) -> io::Result<()> {
+            assert!(IS_WRITER.get(), "a reader waits for the disk");
+            self.1.wait();
+            self.1.wait();
+            Err(ErrorKind::Interrupted.into())
+        }
+
+        fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+            self.0.write(offset, data)
+        }
+    }
+
+    #[test]
+    fn only_the_writer_flushes_and_its_pages_stay_readable_meanwhile() {
+        let (barrier, last) = (Arc::new(Barrier::new(2)), MAX_PENDING as u64 * PAGE);
+        let file = CheckedFile::new(Box::new(Slow(InMemoryBackend::new(), barrier.clone())));
+        file.set_len(last + PAGE).unwrap();
+        file.write(PAGE, &vec![7; last as usize]).unwrap();
+        let mut page = [0; PAGE as usize];
+        let read = thread::scope(|scope| {
+            scope.spawn(|| as_writer(|| file.write(PAGE, &[8; PAGE as usize])));
+            barrier.wait();
+            (file.read(last, &mut page), barrier.wait()).0
+        });
+        read.unwrap();
+        assert_eq!(page, [7; PAGE as usize]);
     }
 }

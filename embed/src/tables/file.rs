@@ -8,7 +8,10 @@ use std::{io::ErrorKind, sync::Arc};
 use quorate_core::StateError;
 use redb::{Database, ReadOnlyTable, ReadableDatabase as _, TableDefinition, TableError, WriteTransaction};
 
-use super::{checked::CheckedFile, view::Layer};
+use super::{
+    checked::{CheckedFile, as_writer},
+    view::Layer,
+};
 use crate::{
     cluster::environment::StateDir,
     engine::{Damaged, Rejected},
@@ -72,9 +75,11 @@ impl TableFile {
         &self,
         change: impl FnOnce(&mut WriteTransaction) -> Result<(), redb::Error>,
     ) -> Result<(), StateError> {
-        let mut transaction = self.0.begin_write().map_err(failure)?;
-        change(&mut transaction).map_err(failure)?;
-        transaction.commit().map_err(failure)
+        as_writer(|| {
+            let mut transaction = self.0.begin_write().map_err(failure)?;
+            change(&mut transaction).map_err(failure)?;
+            transaction.commit().map_err(failure)
+        })
     }
 
     fn table<K: redb::Key>(
