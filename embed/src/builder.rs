@@ -84,6 +84,7 @@ pub fn builder(dir: impl Into<PathBuf>) -> Builder {
         config: NodeConfig { state_hash_every: Some(COMPARE_EVERY), ..NodeConfig::default() },
         event_buffer: 8192,
         table_cache_bytes: 8 << 20,
+        has_engine: false,
         backups: None,
         restore: None,
         health: Health::new(),
@@ -114,6 +115,7 @@ pub struct Builder {
     config: NodeConfig,
     event_buffer: usize,
     pub(crate) table_cache_bytes: usize,
+    has_engine: bool,
     backups: Option<Schedule>,
     restore: Option<PathBuf>,
     health: Health,
@@ -421,8 +423,9 @@ impl Builder {
         if residence == Residence::Memory(None) {
             self.config.state_hash_every = None;
         }
+        self.has_engine = residence == Residence::Disk;
         let rates = &mut self.config.snapshot_limits;
-        let is_accelerated = residence == Residence::Disk && *rates == SnapshotLimits::default();
+        let is_accelerated = self.has_engine && *rates == SnapshotLimits::default();
         if is_accelerated {
             // A peer waits for every snapshot, and the database cannot reuse its space meanwhile.
             rates.take_rate = None;
@@ -495,12 +498,12 @@ impl Builder {
             (None, Some((network, clock))) => Environment {
                 network: Some(network),
                 clock,
-                ..system::environment(self.dir, None, None, None).await?
+                ..system::environment(self.dir, self.has_engine, None, None, None).await?
             },
             (None, None) => {
                 let credentials = self.credentials.transpose().map_err(Error::Config)?;
-                system::environment(self.dir, settings.advertise.as_ref(), self.listen, credentials.as_ref())
-                    .await?
+                let (advertise, credentials) = (settings.advertise.as_ref(), credentials.as_ref());
+                system::environment(self.dir, self.has_engine, advertise, self.listen, credentials).await?
             }
         };
         let tune = |builder: runtime::Builder<M>| tune(builder.leader_preference(self.priority));

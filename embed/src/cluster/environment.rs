@@ -67,6 +67,10 @@ pub trait Disk: Debug + Send + Sync + 'static {
     fn state(&self) -> Option<Arc<dyn StateDir>> {
         None
     }
+    /// Returns whether that subdirectory holds a state.
+    fn has_state(&self) -> bool {
+        false
+    }
     /// Releases the directory, after any call that is still running.
     fn close(&self) -> BoxFuture<()>;
 }

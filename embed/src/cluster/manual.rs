@@ -64,7 +64,7 @@ pub(crate) async fn start<M: Registry>(
         return Err(explain(&dir, &storage::Error::Missing { dir: dir.clone() }));
     }
     let presence =
-        Presence::load(settings, system::environment(dir.clone(), None, None, None).await?).await?;
+        Presence::load(settings, system::environment(dir.clone(), false, None, None, None).await?).await?;
     // Opening can take seconds, during which the transport must keep answering peers.
     let path = dir.clone();
     let opened = spawn_blocking(move || {

@@ -262,6 +262,11 @@ async fn open(presence: &Presence) -> Result<Found> {
             return Ok(Found::Lost(Loss::new(cause, "Start with an empty directory")));
         }
         Some(_) => {}
+        None if state.is_empty() && disk.has_state() => {
+            let cause = "only the subdirectory `state` is left, which cannot be used without the store";
+            let advice = "Put the other files back, or start with an empty directory and restore a backup";
+            return Ok(Found::Lost(Loss::new(cause, advice)));
+        }
         None if state.is_empty() => return Ok(Found::Nothing),
         None => {
             let cause = "the node has run before, but its store is gone";

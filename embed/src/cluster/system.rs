@@ -28,7 +28,7 @@ use super::{
     environment::{Clock, Disk, Environment, Handler, Network, Random, StateDir},
     state_dir::{self, Subdirectory},
 };
-use crate::{Error, Result, members::PeerControl};
+use crate::{Error, Result, engine::has_state, members::PeerControl};
 
 const NODE_FILE: &str = "quorate.node";
 
@@ -58,6 +58,7 @@ pub(crate) fn credentials(secrets: &str) -> Result<Credentials, String> {
 /// Binds the port and locks the directory. The directory is created last, so a bad setting leaves nothing behind.
 pub(crate) async fn environment(
     dir: PathBuf,
+    has_engine: bool,
     advertise: Option<&Address>,
     listen: Option<SocketAddr>,
     credentials: Option<&Credentials>,
@@ -85,7 +86,7 @@ pub(crate) async fn environment(
         }
     };
     let lock = lock(&dir).map_err(|error| Error::Start(format!("{}: {error}", dir.display())))?;
-    let disk = Directory { path: dir.into(), lock: Arc::new(Mutex::new(Some(lock))) };
+    let disk = Directory { path: dir.into(), has_engine, lock: Arc::new(Mutex::new(Some(lock))) };
     Ok(Environment {
         network,
         disk: Arc::new(disk),
@@ -157,6 +158,8 @@ impl Network for PeerPort {
 #[derive(Debug)]
 struct Directory {
     path: Arc<Path>,
+    /// Whether the subdirectory `state` is the node's. Otherwise it may be the application's.
+    has_engine: bool,
     /// The locked directory, or `None` once it is released. The mutex orders the jobs.
     lock: Arc<Mutex<Option<DirectoryLock>>>,
 }
@@ -209,12 +212,14 @@ impl Disk for Directory {
     }
 
     fn create(&self, identity: Identity, membership: Membership) -> BoxFuture<Result<(), storage::Error>> {
+        let has_engine = self.has_engine;
         self.run(move |dir, _| {
             let aside = dir.join(format!("{FORMER_DATA}{}", identity.node));
             // The state goes first: one that outlived its store would belong to no node.
             let doing = "moving the former state aside";
-            let had_state =
-                state_dir::set_aside(dir, &aside).map_err(|source| storage::Error::Io { doing, source })?;
+            let had_state = has_engine
+                && state_dir::set_aside(dir, &aside)
+                    .map_err(|source| storage::Error::Io { doing, source })?;
             if RedbStore::set_aside(dir, &aside)? || had_state {
                 warn!("moved the former data to {}; delete it once the cluster is healthy", aside.display());
             }
@@ -251,6 +256,10 @@ impl Disk for Directory {
 
     fn state(&self) -> Option<Arc<dyn StateDir>> {
         Some(Arc::new(Subdirectory::of(&self.path)))
+    }
+
+    fn has_state(&self) -> bool {
+        self.has_engine && has_state(&self.path)
     }
 
     fn close(&self) -> BoxFuture<()> {

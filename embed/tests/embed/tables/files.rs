@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use quorate::{Error, Stopped, backup::Recovery};
 
 use super::{Command, Journal, append, cluster, count, eager, open, until_compacted};
-use crate::support::copy_dir;
+use crate::support::{Counter, copy_dir};
 
 /// Flips a bit in every copy of the rows' text.
 fn damage_rows(dir: &Path) {
@@ -92,6 +92,26 @@ async fn a_node_without_peers_needs_a_backup() {
         until_compacted(&node).await;
         node.shutdown().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_state_without_its_store_joins_a_cluster_but_forms_none() {
+    let (mut cluster, alone) = (cluster(3).await, tempfile::tempdir().unwrap());
+    append(cluster.node(0), 3).await;
+    until_compacted(cluster.node(0)).await;
+    cluster.stop(0).await;
+    copy_dir(&cluster.dir(0).join("state"), &alone.path().join("state"));
+    fs::remove_dir_all(cluster.dir(0)).unwrap();
+    fs::create_dir(cluster.dir(0)).unwrap();
+    copy_dir(&alone.path().join("state"), &cluster.dir(0).join("state"));
+    cluster.restart([0]).await.unwrap();
+    assert_eq!(cluster.node(0).read(count).await.unwrap(), 3);
+
+    let error = open::<Journal>(alone.path()).await.unwrap_err().to_string();
+    assert!(error.contains("only the subdirectory `state`"), "{error}");
+    // For a state in memory, it is a directory of the application.
+    quorate::open(alone.path(), Counter(7)).await.unwrap().shutdown().await;
+    assert!(alone.path().join("state/tables").exists());
 }
 
 #[tokio::test(start_paused = true)]
