@@ -12,6 +12,13 @@ use crate::{Instant, NodeId, Raft, Term};
 /// The turns per heartbeat interval. With the default interval a turn takes 10 ms, which is enough for a pre-vote.
 const TURNS_PER_HEARTBEAT: u64 = 20;
 
+/// Each election makes the turns this many times as long. One that fails had turns too short to prevent a split vote,
+/// or too little time for its disk writes.
+const BACKOFF: u64 = 4;
+
+/// The turns that an election gets for its two disk writes. For the first election, that is a heartbeat interval.
+const TURNS_PER_ELECTION: u64 = 5;
+
 /// Schedules this node's campaigns after a report that the leader's process has ended.
 ///
 /// It does nothing with [lease reads](crate::Config::lease_reads), because a lease relies on the followers' timeouts.
@@ -26,8 +33,8 @@ struct Outage {
     leader: NodeId,
     /// The term that the leader led.
     term: Term,
-    /// Whether an election has begun since.
-    is_electing: bool,
+    /// How many elections have begun since.
+    elections: u32,
     /// The time between this node's last two campaigns, in µs.
     pause: u64,
     /// `None` while no quorum is reachable.
@@ -48,7 +55,7 @@ impl Failover {
         // By then, even followers that got no report have stopped withholding their votes.
         let until = now.plus(micros(config.election_timeout).saturating_mul(2));
         self.outage =
-            Some(Outage { leader: peer, term: raft.term(), is_electing: false, pause: 0, next: None, until });
+            Some(Outage { leader: peer, term: raft.term(), elections: 0, pause: 0, next: None, until });
         true
     }
 
@@ -65,10 +72,7 @@ impl Failover {
 
     /// Returns `true` if the driver should now step [`Input::Campaign`](crate::Input::Campaign).
     pub fn poll(&mut self, raft: &Raft, now: Instant, is_reachable: impl Fn(NodeId) -> bool) -> bool {
-        // The turns may interrupt one election, in case its vote is split. A second one may just have slow disks.
-        let is_second_election = |outage: &Outage| raft.term().0.saturating_sub(outage.term.0) > 1;
-        self.outage
-            .take_if(|outage| raft.leader().is_some() || outage.until <= now || is_second_election(outage));
+        self.outage.take_if(|outage| raft.leader().is_some() || outage.until <= now);
         let Some(outage) = &mut self.outage else { return false };
         let config = raft.config();
         let reachable = |peer| peer == config.id || peer != outage.leader && is_reachable(peer);
@@ -77,15 +81,15 @@ impl Failover {
             return false;
         };
         let heartbeat = micros(config.heartbeat_interval);
-        let stagger = heartbeat / TURNS_PER_HEARTBEAT;
+        let elections = u32::try_from(raft.term().0.saturating_sub(outage.term.0)).unwrap_or(u32::MAX);
+        let stagger = (heartbeat / TURNS_PER_HEARTBEAT).saturating_mul(BACKOFF.saturating_pow(elections));
         let round = stagger.saturating_mul(raft.membership().voters().len() as u64);
         // A node with a lower priority lets the others go first.
         let patience = if config.priority == u8::MAX { 0 } else { round };
-        let first = now.plus(stagger.saturating_mul(turn)).plus(patience);
-        if raft.term() > outage.term && !outage.is_electing {
-            // Give the election time for its two disk writes.
-            outage.is_electing = true;
-            outage.next = Some(first.plus(heartbeat));
+        let first = now.plus(stagger.saturating_mul(turn)).plus(patience).min(outage.until);
+        if elections > outage.elections {
+            outage.elections = elections;
+            outage.next = Some(first.plus(stagger.saturating_mul(TURNS_PER_ELECTION)).min(outage.until));
         }
         let due = *outage.next.get_or_insert(first) <= now;
         if due {
@@ -107,6 +111,7 @@ mod tests {
 
     const LEADER: NodeId = NodeId(1);
     const HEARTBEAT: Body = Body::Heartbeat { commit: Index(0), round: 1, quiesce: false };
+    const VOTE: Body = Body::Vote { last: LogId::ZERO, commit: LogId::ZERO, transfer: false };
 
     struct Follower {
         raft: Raft,
@@ -171,14 +176,24 @@ mod tests {
     }
 
     #[test]
-    fn the_first_election_gets_a_heartbeat_interval_and_the_second_is_not_interrupted() {
+    fn each_election_gets_more_time_and_longer_turns() {
+        for (id, expected) in [(2, [200, 800, 3200]), (3, [240, 960, 3840])] {
+            let mut follower = Follower::new(id, |config| config.election_timeout *= 10);
+            assert!(follower.report(LEADER));
+            let waits = [6, 7, 8].map(|term| {
+                follower.receive(NodeId(5 - id), term, VOTE);
+                follower.campaigns(0..4000)[0]
+            });
+            assert_eq!(waits, expected);
+        }
+    }
+
+    #[test]
+    fn a_distant_term_leaves_the_election_to_the_timers() {
         let mut follower = Follower::reported(3);
-        assert_eq!(follower.campaigns(0..5), []);
-        let vote = Body::Vote { last: LogId::ZERO, commit: LogId::ZERO, transfer: false };
-        follower.receive(NodeId(2), 6, vote.clone());
-        assert_eq!(follower.campaigns(5..240), [215]);
-        follower.receive(NodeId(2), 7, vote);
-        assert_eq!(follower.campaigns(240..2000), []);
+        follower.receive(NodeId(2), 1 << 40, VOTE);
+        assert_eq!(follower.campaigns(0..2000), []);
+        assert_eq!(follower.failover.deadline(), Some(Instant(2_000_000)));
     }
 
     #[test]
