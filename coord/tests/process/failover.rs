@@ -10,19 +10,29 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_is_replaced_without_an_election_timeout() {
-    let mut cluster =
-        Cluster::make(3).run(&["--election-timeout", "10m", "--heartbeat-interval", "200"]).await;
+    let mut cluster = Cluster::start(3).await;
+    // The first election may need a timeout, so the nodes get the long one afterwards.
+    for id in 1..=3 {
+        cluster.node(id).stop("TERM");
+        restart_with_a_long_timeout(&mut cluster, id).await;
+    }
     for _ in 0..3 {
         let leader = cluster.wait_for_leader().await;
-        let mut follower = cluster.node(leader % 3 + 1).kv();
-        let put = PutRequest { key: "key".into(), ..PutRequest::default() };
-        follower.put(put.clone()).await.unwrap();
         cluster.node(leader).kill();
-        until("a write succeeds", LIMIT, async || follower.put(put.clone()).await.is_ok()).await;
-        cluster.node(leader).start_with(&["--election-timeout", "10m", "--heartbeat-interval", "200"]);
-        let mut restarted = cluster.node(leader).kv();
-        until("it has caught up", LIMIT, async || restarted.put(put.clone()).await.is_ok()).await;
+        write_through(&mut cluster, leader % 3 + 1).await;
+        restart_with_a_long_timeout(&mut cluster, leader).await;
     }
+}
+
+async fn restart_with_a_long_timeout(cluster: &mut Cluster, id: u64) {
+    cluster.node(id).start_with(&["--election-timeout", "10m", "--heartbeat-interval", "200"]);
+    write_through(cluster, id).await;
+}
+
+async fn write_through(cluster: &mut Cluster, id: u64) {
+    let mut kv = cluster.node(id).kv();
+    let put = PutRequest { key: "key".into(), ..PutRequest::default() };
+    until("a write succeeds", LIMIT, async || kv.put(put.clone()).await.is_ok()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
