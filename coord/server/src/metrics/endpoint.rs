@@ -1,6 +1,7 @@
 //! The Prometheus scrape endpoint.
 
 use std::{
+    collections::BTreeSet,
     io,
     net::{self, SocketAddr},
     sync::{Arc, Mutex, PoisonError},
@@ -34,7 +35,7 @@ pub struct Endpoint {
 pub struct Page {
     handle: PrometheusHandle,
     /// The labels of former node ids, whose series are left out. The recorder cannot delete series.
-    retired: Arc<Mutex<Vec<String>>>,
+    retired: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl Page {
@@ -50,15 +51,14 @@ impl Page {
         text.split_inclusive('\n').filter(|line| !retired.iter().any(|label| line.contains(label))).collect()
     }
 
-    /// Stops reporting the series of a node id that this process no longer uses.
-    pub(crate) fn retire(&self, node: u64) {
-        self.retired.lock().unwrap_or_else(PoisonError::into_inner).push(format!("node=\"{node}\""));
-    }
-
-    /// Reports the series of a node id again. Another cluster can assign the same id.
-    pub(crate) fn resume(&self, node: u64) {
-        let label = format!("node=\"{node}\"");
-        self.retired.lock().unwrap_or_else(PoisonError::into_inner).retain(|retired| *retired != label);
+    /// Stops reporting the series of every node id that has been recorded so far, except `current`.
+    ///
+    /// The caller need not know the former ids: a start can use one and give it up before it returns.
+    pub(crate) fn retire_except(&self, current: Option<u64>) {
+        let text = self.handle.render();
+        let ids = text.split("node=\"").skip(1).filter_map(|rest| rest.split_once('"')?.0.parse().ok());
+        let former = ids.filter(|id: &u64| Some(*id) != current).map(|id| format!("node=\"{id}\""));
+        *self.retired.lock().unwrap_or_else(PoisonError::into_inner) = former.collect();
     }
 
     /// Installs the global metrics recorder. Must be called inside a tokio runtime.
@@ -140,4 +140,29 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let listener = net::TcpListener::bind(address)?;
     listener.set_nonblocking(true)?;
     TcpListener::from_std(listener)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_current_node_id_and_later_ones_are_reported() {
+        let recorder = PrometheusBuilder::new().build_recorder();
+        let page = Page { handle: recorder.handle(), retired: Arc::default() };
+        let record = |id: u64| {
+            metrics::with_local_recorder(&recorder, || gauge!("up", "node" => id.to_string()).set(1))
+        };
+        let reported = || [3, 4, 33].map(|id| page.render().contains(&format!("up{{node=\"{id}\"}}")));
+        record(3);
+        page.retire_except(None);
+        record(4);
+        record(33);
+        assert_eq!(reported(), [false, true, true]);
+        page.retire_except(Some(33));
+        assert_eq!(reported(), [false, false, true]);
+        // Another cluster can assign a former id.
+        page.retire_except(Some(3));
+        assert_eq!(reported(), [true, false, false]);
+    }
 }

@@ -60,9 +60,13 @@ pub async fn run(settings: &Settings) -> Result {
     let limits = connections(settings.limits());
     let process = Process { settings, starter, reserved, stop, dumps, tls, page, limits, expiries, monitor };
     let process = Mutex::new(process);
-    restarting(|| async { process.lock().await.run_member().await })
-        .await
-        .map_err(|error| explain(settings, &error))
+    let attempt = || async {
+        let mut process = process.lock().await;
+        let result = process.run_member().await;
+        process.page.iter().for_each(|page| page.retire_except(None));
+        result
+    };
+    restarting(attempt).await.map_err(|error| explain(settings, &error))
 }
 
 fn explain(settings: &Settings, error: &quorate::Error) -> Error {
@@ -161,13 +165,11 @@ impl Process<'_> {
             return is_ready.map(drop);
         }
         let id = member.raft().id();
-        self.page.iter().for_each(|page| page.resume(id.0));
+        self.page.iter().for_each(|page| page.retire_except(Some(id.0)));
         let served = self.serve_clients(&member, reserved).await;
         member.shutdown().await;
         info!(node = %id, "stopped");
-        let Some(stopped) = served.map_err(failed)? else { return Ok(()) };
-        self.page.iter().for_each(|page| page.retire(id.0));
-        Err(stopped.into())
+        served.map_err(failed)?.map_or(Ok(()), |stopped| Err(stopped.into()))
     }
 
     /// Returns why the member has stopped, or `None` if the process is asked to.
