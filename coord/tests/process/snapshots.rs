@@ -99,7 +99,8 @@ async fn a_node_that_was_away_until_its_entries_were_compacted_comes_back_by_a_s
     cluster.nodes[leader].kill();
     cluster.wait_for_leader().await;
     put(&cluster.nodes[away], 600..620).await;
-    assert_eq!(count(&cluster.nodes[away]).await, Some(620));
+    // The leader's reply to a forwarded write can arrive before the follower has applied it.
+    until("no write is lost", LIMIT, async || count(&cluster.nodes[away]).await == Some(620)).await;
 }
 
 /// Starts a cluster that serves metrics and takes its first snapshots after 40 entries.
