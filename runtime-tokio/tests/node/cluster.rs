@@ -10,7 +10,9 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{GroupId, Index, Message, NodeId};
-use quorate_runtime_tokio::{BoxFuture, ForwardError, Inbound, Node, ProposeError, ReadError, Transport};
+use quorate_runtime_tokio::{
+    BoxFuture, ForwardError, Host, Inbound, Node, ProposeError, ReadError, Transport,
+};
 
 use crate::support::{Cluster, ELECTION, GROUP, Place, Words, until, within};
 
@@ -36,23 +38,21 @@ async fn every_node_takes_proposals_and_reads_what_was_acknowledged() {
     }
 }
 
-#[tokio::test]
+/// In real time, two nodes can split the vote before the third has started, and then wait for the timeout.
+#[tokio::test(start_paused = true)]
 async fn a_cluster_that_starts_elects_at_once_and_waits_for_no_timeout() {
     let mut cluster = Cluster::of(3);
     let never = |config: &mut quorate_core::Config| config.election_timeout = Duration::from_secs(3_600);
-    for id in cluster.ids() {
-        cluster.start_node(id, |builder| builder.config(never)).await;
+    for (word, place) in [("first start", 1), ("second start", 2)] {
+        for id in cluster.ids() {
+            let host = Host::builder(id).in_virtual_time(|_| Duration::from_millis(1));
+            let host = host.transport(cluster.network.transport(id));
+            cluster.start_node(id, |builder| builder.virtual_host(host).config(never)).await;
+        }
+        cluster.leader().await;
+        assert_eq!(within(cluster.node(NodeId(1)).propose(word)).await, Ok(Place(place)));
+        cluster.shutdown().await;
     }
-    cluster.leader().await;
-    assert_eq!(within(cluster.node(NodeId(1)).propose("a")).await, Ok(Place(1)));
-    cluster.shutdown().await;
-    // And again, with what it has.
-    for id in cluster.ids() {
-        cluster.start_node(id, |builder| builder.config(never)).await;
-    }
-    cluster.leader().await;
-    assert_eq!(within(cluster.node(NodeId(1)).propose("b")).await, Ok(Place(2)));
-    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -284,7 +284,7 @@ async fn what_the_transport_never_brings_to_the_leader_is_too_big() {
         let transport = Arc::new(Busy(cluster.network.transport(id), asked.clone()));
         cluster.start_over(id, transport, |builder| builder.config(never)).await;
     }
-    let leader = cluster.leader().await;
+    let leader = cluster.first_leader().await;
     for id in cluster.others(leader) {
         let proposed = within(cluster.node(id).propose("x".repeat(2000))).await;
         assert!(matches!(proposed, Err(ProposeError::TooBig { bound: 1000, .. })), "{proposed:?}");

@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use quorate_core::{Config, GroupId, Message, NodeId, Term};
 use quorate_runtime_tokio::{BoxFuture, ForwardError, Inbound, Transport};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::support::{Cluster, LONG, until, within};
 
@@ -90,11 +90,7 @@ async fn start(nodes: u64) -> Reporting {
         reporters.insert(id, reporter.clone());
         cluster.start_over(id, reporter, |builder| builder.config(timing).request_timeout(LONG)).await;
     }
-    // No timeout would resolve a split vote at the start.
-    while timeout(HEARTBEAT * 5, cluster.leader()).await.is_err() {
-        within(cluster.node(NodeId(1)).campaign()).await.unwrap();
-    }
-    within(cluster.node(cluster.leader().await).propose("before")).await.unwrap();
+    within(cluster.node(cluster.first_leader().await).propose("before")).await.unwrap();
     cluster.converged().await;
     let leader = cluster.leader().await;
     let term = cluster.node(leader).leadership().borrow().term;

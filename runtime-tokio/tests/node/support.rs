@@ -192,6 +192,14 @@ impl Cluster {
         self.leader_of(&self.ids()).await
     }
 
+    /// Like [`Cluster::leader`], where no election timeout would resolve a split vote at the start.
+    pub(crate) async fn first_leader(&self) -> NodeId {
+        while timeout(ELECTION * 5, self.leader()).await.is_err() {
+            within(self.node(NodeId(1)).campaign()).await.unwrap();
+        }
+        self.leader().await
+    }
+
     /// Everyone but `id`.
     pub(crate) fn others(&self, id: NodeId) -> Vec<NodeId> {
         self.ids().into_iter().filter(|other| *other != id).collect()
