@@ -151,7 +151,7 @@ mod tests {
         let recorder = PrometheusBuilder::new().build_recorder();
         let page = Page { handle: recorder.handle(), retired: Arc::default() };
         let record = |id: u64| {
-            metrics::with_local_recorder(&recorder, || gauge!("up", "node" => id.to_string()).set(1))
+            metrics::with_local_recorder(&recorder, || gauge!("up", "node" => id.to_string()).set(1));
         };
         let reported = || [3, 4, 33].map(|id| page.render().contains(&format!("up{{node=\"{id}\"}}")));
         record(3);
