@@ -48,6 +48,19 @@ pub(crate) fn run_seeds_with(
     go_on: impl Fn() -> bool + Sync,
     progress: impl Fn(&Result<Report, Violation>) + Sync,
 ) -> Summary {
+    let run = |seed| run_with(&Options { seed, ..template.clone() }, custom);
+    summarise(run_each(seeds, jobs, go_on, run, progress))
+}
+
+/// Calls `run` for each seed on `jobs` threads, until one fails or `go_on` returns `false`. Returns the results in
+/// seed order.
+pub(crate) fn run_each<T: Send>(
+    seeds: Range<u64>,
+    jobs: usize,
+    go_on: impl Fn() -> bool + Sync,
+    run: impl Fn(u64) -> Result<T, Violation> + Sync,
+    progress: impl Fn(&Result<T, Violation>) + Sync,
+) -> Vec<(u64, Result<T, Violation>)> {
     let next = AtomicU64::new(seeds.start);
     let stop = AtomicBool::new(false);
     let results = Mutex::new(Vec::new());
@@ -57,7 +70,7 @@ pub(crate) fn run_seeds_with(
             if !seeds.contains(&seed) {
                 return;
             }
-            let result = run_with(&Options { seed, ..template.clone() }, custom);
+            let result = run(seed);
             progress(&result);
             stop.fetch_or(result.is_err(), Ordering::Relaxed);
             if let Ok(mut results) = results.lock() {
@@ -70,11 +83,12 @@ pub(crate) fn run_seeds_with(
             scope.spawn(work);
         }
     });
-    summarise(results.into_inner().unwrap_or_default())
+    let mut results = results.into_inner().unwrap_or_default();
+    results.sort_unstable_by_key(|(seed, _)| *seed);
+    results
 }
 
-fn summarise(mut results: Vec<(u64, Result<Report, Violation>)>) -> Summary {
-    results.sort_unstable_by_key(|(seed, _)| *seed);
+fn summarise(results: Vec<(u64, Result<Report, Violation>)>) -> Summary {
     let mut summary = Summary { runs: results.len() as u64, ..Summary::default() };
     for (_, result) in results {
         match result {

@@ -6,17 +6,12 @@ use std::{
     io::{self, BufWriter, IsTerminal, Write, stderr},
     ops::Range,
     path::Path,
-    sync::{
-        Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
-    thread,
 };
 
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::{Held, export_steps, run_against_spec};
-use crate::{Options, Violation};
+use crate::{Options, Violation, engine::runner::run_each};
 
 /// The combined result of checking many runs against the specification.
 #[derive(Clone, Debug, Default, serde::Serialize)]
@@ -40,28 +35,8 @@ pub fn hold_seeds(
     jobs: usize,
     progress: impl Fn(&Result<Held, Violation>) + Sync,
 ) -> Totals {
-    let (next, stop, results) = (AtomicU64::new(seeds.start), AtomicBool::new(false), Mutex::new(Vec::new()));
-    let work = || {
-        while !stop.load(Ordering::Relaxed) {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if !seeds.contains(&seed) {
-                return;
-            }
-            let result = run_against_spec(&Options { seed, ..template.clone() });
-            progress(&result);
-            stop.fetch_or(result.is_err(), Ordering::Relaxed);
-            if let Ok(mut results) = results.lock() {
-                results.push((seed, result));
-            }
-        }
-    };
-    thread::scope(|scope| {
-        for _ in 0..jobs.max(1) {
-            scope.spawn(work);
-        }
-    });
-    let mut results = results.into_inner().unwrap_or_default();
-    results.sort_unstable_by_key(|(seed, _)| *seed);
+    let run = |seed| run_against_spec(&Options { seed, ..template.clone() });
+    let results = run_each(seeds, jobs, || true, run, progress);
     let mut totals = Totals { runs: results.len() as u64, ..Totals::default() };
     for (_, result) in results {
         match result {
