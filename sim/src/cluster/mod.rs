@@ -46,6 +46,7 @@ use machines::Reference;
 pub(crate) use machines::{Answered, Query};
 use screen::Screened;
 pub(crate) use snapshots::SnapshotTransfer;
+pub(crate) use step::as_write;
 use user::UserNodes;
 
 /// The cluster's initial configuration: everything needed to replay a list of operations.

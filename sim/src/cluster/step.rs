@@ -334,7 +334,7 @@ fn check_refusal(slot: usize, rejected: &Rejected, asked: &Asked, actions: &[Act
     Ok(())
 }
 
-const fn as_write(action: &Action) -> Option<&Write> {
+pub(crate) const fn as_write(action: &Action) -> Option<&Write> {
     match action {
         Action::Write(write) => Some(write),
         Action::Send { .. }

@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     check::violation::{Broken, Verdict, ensure},
+    cluster::as_write,
     report::observer::{Observation, Observer, Step, Stimulus},
 };
 
@@ -450,13 +451,6 @@ fn as_send(action: &Action) -> Option<(u64, &Message)> {
         | Action::Load(_)
         | Action::Resolve { .. }
         | Action::Event(_) => None,
-    }
-}
-
-const fn as_write(action: &Action) -> Option<&Write> {
-    match action {
-        Action::Write(write) => Some(write),
-        _ => None,
     }
 }
 

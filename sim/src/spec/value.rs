@@ -3,7 +3,7 @@
 use quorate_core::{Body, LogId, Membership, Message, NodeId, RequestId, RoleKind};
 use tla_eval::Value;
 
-use super::log::entries_of;
+use super::{log::entries_of, translate::send_action};
 
 pub(super) fn int(number: u64) -> Value {
     // A correct node's terms and indexes are below 2^63.
@@ -51,22 +51,8 @@ pub(super) const fn role_name(role: RoleKind) -> &'static str {
 }
 
 /// Returns the specification's name for a message type.
-pub(super) const fn type_of(body: &Body) -> &'static str {
-    match body {
-        Body::PreVote { .. } => "PreVote",
-        Body::PreVoteReply { .. } => "PreVoteReply",
-        Body::Vote { .. } => "Vote",
-        Body::VoteReply { .. } => "VoteReply",
-        Body::Append { .. } => "Append",
-        Body::Appended { .. } => "Appended",
-        Body::Heartbeat { .. } | Body::Commit { .. } => "Commit",
-        Body::TimeoutNow => "TimeoutNow",
-        Body::InstallSnapshot { .. } => "Snapshot",
-        Body::Conflict { .. }
-        | Body::HeartbeatReply { .. }
-        | Body::ReadIndex { .. }
-        | Body::ReadIndexReply { .. } => "Other",
-    }
+fn type_of(body: &Body) -> &'static str {
+    send_action(body).trim_start_matches("Send")
 }
 
 /// A message, without what the specification leaves out.

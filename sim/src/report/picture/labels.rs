@@ -8,29 +8,14 @@ use quorate_core::{
     Write,
 };
 
-use crate::report::observer::Stimulus;
+use crate::{cluster::op::Kind, report::observer::Stimulus};
 
 /// Labels are truncated to this many bytes, to keep the page small.
 const LONGEST: usize = 600;
 
 /// Returns the name of a message's kind.
-pub(crate) const fn kind(message: &Message) -> &'static str {
-    match &message.body {
-        Body::PreVote { .. } => "PreVote",
-        Body::PreVoteReply { .. } => "PreVoteReply",
-        Body::Vote { .. } => "Vote",
-        Body::VoteReply { .. } => "VoteReply",
-        Body::Append { .. } => "Append",
-        Body::Appended { .. } => "Appended",
-        Body::Conflict { .. } => "Conflict",
-        Body::Heartbeat { .. } => "Heartbeat",
-        Body::HeartbeatReply { .. } => "HeartbeatReply",
-        Body::Commit { .. } => "Commit",
-        Body::ReadIndex { .. } => "ReadIndex",
-        Body::ReadIndexReply { .. } => "ReadIndexReply",
-        Body::TimeoutNow => "TimeoutNow",
-        Body::InstallSnapshot { .. } => "InstallSnapshot",
-    }
+pub(crate) fn kind(message: &Message) -> String {
+    format!("{:?}", Kind::of(&message.body))
 }
 
 /// Describes a message's fields other than its kind and term.

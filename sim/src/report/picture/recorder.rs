@@ -61,7 +61,7 @@ pub(crate) struct DrawnMessage {
     #[serde(rename = "o")]
     to: u64,
     #[serde(rename = "k")]
-    kind: &'static str,
+    kind: String,
     #[serde(rename = "t")]
     term: u64,
     #[serde(rename = "l")]
