@@ -17,12 +17,7 @@ use std::{
 use anyhow::{Chain, Result};
 use bytes::Bytes;
 use quorate_coord::pb::{
-    etcdserverpb::{
-        Compare, PutRequest, RangeRequest, RequestOp, ResponseOp, TxnRequest,
-        compare::{CompareResult, CompareTarget, TargetUnion},
-        kv_client::KvClient,
-        request_op, response_op,
-    },
+    etcdserverpb::{Compare, PutRequest, RangeRequest, TxnRequest, kv_client::KvClient},
     mvccpb::KeyValue,
 };
 use quorate_sim::workload::Random;
@@ -317,34 +312,18 @@ async fn cas(
     expected: u64,
     value: u64,
 ) -> Result<(Outcome, i64), Status> {
-    let (target, union) = match expected {
-        0 => (CompareTarget::Version, TargetUnion::Version(0)),
-        _ => (CompareTarget::Value, TargetUnion::Value(text(expected))),
+    let compare = match expected {
+        0 => Compare::version(name(key)).equals(0),
+        _ => Compare::value(name(key)).equals(text(expected)),
     };
-    let compare = Compare {
-        result: CompareResult::Equal.into(),
-        target: target.into(),
-        key: name(key),
-        target_union: Some(union),
-        ..Compare::default()
-    };
-    let write = request_op::Request::RequestPut(put_request(key, value));
-    let read = request_op::Request::RequestRange(RangeRequest { key: name(key), ..RangeRequest::default() });
-    let txn = TxnRequest {
-        compare: vec![compare],
-        success: vec![RequestOp { request: Some(write) }],
-        failure: vec![RequestOp { request: Some(read) }],
-    };
+    let txn =
+        TxnRequest::new().when(compare).then(put_request(key, value)).otherwise(RangeRequest::key(name(key)));
     let answer = connection.txn(txn).await?.into_inner();
     let revision = answer.header.map_or(0, |header| header.revision);
-    let before = match answer.responses.first() {
-        Some(ResponseOp { response: Some(response_op::Response::ResponsePut(put)) }) => {
-            value_of(put.prev_kv.as_ref())?
-        }
-        Some(ResponseOp { response: Some(response_op::Response::ResponseRange(range)) }) => {
-            value_of(range.kvs.first())?
-        }
-        other => return Err(Status::internal(format!("unexpected response: {other:?}"))),
+    let before = match (answer.put(0), answer.get(0)) {
+        (Some(put), _) => value_of(put.prev_kv.as_ref())?,
+        (_, Some(range)) => value_of(range.kvs.first())?,
+        _ => return Err(Status::internal(format!("unexpected response: {:?}", answer.responses.first()))),
     };
     Ok((Outcome::Compared { equal: answer.succeeded, before }, revision))
 }

@@ -12,11 +12,8 @@ use quorate_coord::{
         command::LeaseRenewal,
         etcdserverpb::{
             CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
-            PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
-            compare::{CompareResult, CompareTarget, TargetUnion},
-            range_request::{SortOrder, SortTarget},
-            request_op::Request,
-            response_op::Response as Done,
+            PutRequest, RangeRequest, RangeResponse, ResponseOp, TxnRequest, TxnResponse,
+            range_request::SortTarget, response_op::Response as Done,
         },
         mvccpb::KeyValue,
     },
@@ -86,25 +83,12 @@ impl LockClient {
     /// Returns a request for the oldest key under the lock's prefix.
     fn holder(&self) -> RangeRequest {
         let name = LOCKS[self.lock];
-        RangeRequest {
-            key: format!("{name}/").into(),
-            range_end: format!("{name}0").into(),
-            sort_order: SortOrder::Ascend.into(),
-            sort_target: SortTarget::Create.into(),
-            limit: 1,
-            ..RangeRequest::default()
-        }
+        RangeRequest::range(format!("{name}/"), format!("{name}0")).ascending(SortTarget::Create).limit(1)
     }
 
     /// Returns a comparison on the create revision of the client's key, where 0 means that it is absent.
     fn since(&self, revision: i64) -> Compare {
-        Compare {
-            result: CompareResult::Equal.into(),
-            target: CompareTarget::Create.into(),
-            key: self.key(),
-            target_union: Some(TargetUnion::CreateRevision(revision)),
-            ..Compare::default()
-        }
+        Compare::create_revision(self.key()).equals(revision)
     }
 
     fn next_step(&self, random: &mut Random) -> Step {
@@ -127,14 +111,9 @@ impl LockClient {
             }
             Step::Renew => Command::LeaseRenew(LeaseRenewal { ids: vec![self.lease] }),
             Step::Acquire | Step::Look => {
-                let put = PutRequest { key: key.clone(), lease: self.lease, ..PutRequest::default() };
-                let get = RangeRequest { key, ..RangeRequest::default() };
-                let ops = |first| [first, Request::RequestRange(self.holder())].map(op).to_vec();
-                Command::Txn(TxnRequest {
-                    compare: vec![self.since(0)],
-                    success: ops(Request::RequestPut(put)),
-                    failure: ops(Request::RequestRange(get)),
-                })
+                let put = PutRequest::new(key.clone(), "").lease(self.lease);
+                let txn = TxnRequest::new().when(self.since(0)).then(put).then(self.holder());
+                Command::Txn(txn.otherwise(RangeRequest::key(key)).otherwise(self.holder()))
             }
             Step::Guarded => {
                 // Write to the lock key itself, like an election's proclaim, or to another key.
@@ -145,12 +124,9 @@ impl LockClient {
                     lease: if own { self.lease } else { 0 },
                     ..PutRequest::default()
                 };
-                let (compare, success) = (vec![self.since(self.token)], vec![op(Request::RequestPut(put))]);
-                Command::Txn(TxnRequest { compare, success, failure: Vec::new() })
+                Command::Txn(TxnRequest::new().when(self.since(self.token)).then(put))
             }
-            Step::Release => {
-                Command::DeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() })
-            }
+            Step::Release => Command::DeleteRange(DeleteRangeRequest::key(key)),
             Step::Revoke => Command::LeaseRevoke(LeaseRevokeRequest { id: self.lease }),
         }
     }
@@ -200,10 +176,6 @@ fn created(kvs: &[KeyValue]) -> Option<i64> {
     kvs.first().map(|kv| kv.create_revision)
 }
 
-fn op(request: Request) -> RequestOp {
-    RequestOp { request: Some(request) }
-}
-
 impl LockClients {
     pub(super) const fn new(load: CoordLoad) -> Self {
         Self { all: Vec::new(), load, leases: Vec::new(), revision: 1 }
@@ -231,8 +203,7 @@ impl LockClients {
                 let mut keys = [0, 1, 2, 3, 4, 5];
                 random.shuffle(&mut keys);
                 let puts = keys[..3].iter().map(|n| bound(*n, 0));
-                let success = puts.map(|put| op(Request::RequestPut(put))).collect();
-                Command::Txn(TxnRequest { success, ..TxnRequest::default() })
+                Command::Txn(puts.fold(TxnRequest::new(), TxnRequest::then))
             }
             15 => Command::LeaseRevoke(LeaseRevokeRequest { id: any(random) }),
             16..=18 => {
