@@ -51,28 +51,6 @@ pub enum Kind {
     KillInBadWeather,
 }
 
-/// All of them.
-pub const KINDS: [Kind; 18] = [
-    Kind::IsolateLeader,
-    Kind::IsolateFollower,
-    Kind::Halves,
-    Kind::CutPair,
-    Kind::LeaderMute,
-    Kind::LeaderDeaf,
-    Kind::FollowerMute,
-    Kind::FollowerDeaf,
-    Kind::Delay,
-    Kind::Loss,
-    Kind::DelayAndLoss,
-    Kind::Flapping,
-    Kind::StopLeader,
-    Kind::StopFollower,
-    Kind::KillLeader,
-    Kind::KillFollower,
-    Kind::KillAll,
-    Kind::KillInBadWeather,
-];
-
 impl Kind {
     /// Returns whether the leader stays connected to a majority with no packet delayed or lost. If so, it
     /// should not be deposed.
@@ -114,7 +92,7 @@ impl Bag {
     /// The next kind, and how long it lasts.
     pub fn next(&mut self, least: Duration, most: Duration) -> (Kind, Duration) {
         if self.kinds.is_empty() {
-            self.kinds = KINDS.to_vec();
+            self.kinds = Kind::value_variants().to_vec();
             self.random.shuffle(&mut self.kinds);
         }
         let millis = self.random.below((most.saturating_sub(least)).as_millis() as u64 + 1);
@@ -221,9 +199,10 @@ mod tests {
     fn every_kind_comes_before_any_comes_again() {
         let mut bag = Bag::new(7);
         let [least, most] = [4, 9].map(Duration::from_secs);
+        let kinds = Kind::value_variants();
         for _round in 0..3 {
-            let drawn: Vec<_> = KINDS.iter().map(|_| bag.next(least, most)).collect();
-            assert!(KINDS.iter().all(|kind| drawn.iter().any(|(drawn, _)| drawn == kind)), "{drawn:?}");
+            let drawn: Vec<_> = kinds.iter().map(|_| bag.next(least, most)).collect();
+            assert!(kinds.iter().all(|kind| drawn.iter().any(|(drawn, _)| drawn == kind)), "{drawn:?}");
             assert!(drawn.iter().all(|(_, lasts)| (least..=most).contains(lasts)));
         }
         let again: Vec<_> = (0..5).map(|_| Bag::new(7).next(least, most)).collect();

@@ -96,14 +96,17 @@ pub struct Span {
 /// The answered requests that ended from `from` on and before `to`.
 #[must_use]
 pub fn span(ops: &[Op], from: Duration, to: Duration) -> Span {
-    let within = ops.iter().filter(|op| op.is_ok() && (from..to).contains(&op.ended));
-    let mut took: Vec<Duration> = within.map(Op::took).collect();
+    span_of(ops.iter().filter(|op| (from..to).contains(&op.ended)), to.saturating_sub(from).as_secs_f64())
+}
+
+/// The answered ones among requests that were made over `seconds`.
+pub(crate) fn span_of<'a>(ops: impl Iterator<Item = &'a Op>, seconds: f64) -> Span {
+    let mut took: Vec<Duration> = ops.filter(|op| op.is_ok()).map(Op::took).collect();
     took.sort_unstable();
     let quantile = |q: f64| {
         let place = ((took.len() as f64 * q) as usize).min(took.len().saturating_sub(1));
         took.get(place).map_or(0.0, |took| took.as_secs_f64() * 1e3)
     };
-    let seconds = to.saturating_sub(from).as_secs_f64();
     let per_second = if seconds > 0.0 { took.len() as f64 / seconds } else { 0.0 };
     Span { per_second, p50_ms: quantile(0.5), p99_ms: quantile(0.99) }
 }

@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use crate::history::{Op, Span};
+use crate::history::{Op, Span, span_of};
 
 /// By how much the slowest requests may be slower while something is wrong.
 pub(crate) const MOST: f64 = 3.0;
@@ -67,18 +67,8 @@ fn whole(ops: &[Op], windows: &[Window]) -> Span {
     let within = |op: &&Op| {
         windows.iter().any(|window| window.from <= op.invoked && (window.from..window.to).contains(&op.ended))
     };
-    let mut took: Vec<Duration> = ops.iter().filter(|op| op.is_ok()).filter(within).map(Op::took).collect();
-    took.sort_unstable();
-    let quantile = |q: f64| {
-        let place = ((took.len() as f64 * q) as usize).min(took.len().saturating_sub(1));
-        took.get(place).map_or(0.0, |took| took.as_secs_f64() * 1e3)
-    };
-    let seconds: f64 = windows.iter().map(|window| (window.to - window.from).as_secs_f64()).sum();
-    Span {
-        per_second: took.len() as f64 / seconds.max(f64::MIN_POSITIVE),
-        p50_ms: quantile(0.5),
-        p99_ms: quantile(0.99),
-    }
+    let seconds = windows.iter().map(|window| (window.to - window.from).as_secs_f64()).sum();
+    span_of(ops.iter().filter(within), seconds)
 }
 
 impl Compared {
