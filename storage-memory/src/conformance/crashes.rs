@@ -164,11 +164,7 @@ fn crash_plan(maker: &dyn Maker, plan: &Plan, one_in: u64) -> Report {
     let seed = plan.seed;
     let disk = Disk::new();
     disk.record();
-    let mut run = Run::on_disk(maker, plan, &disk)
-        .unwrap_or_else(|error| panic!("seed {seed}: a store can't be made on an empty disk: {error}"));
-    if let Err((step, stop)) = run.all(plan) {
-        panic!("seed {seed}, {}, without any fault: {stop}", plan.tell(step));
-    }
+    let mut run = Run::clean(maker, plan, &disk);
     disk.freeze();
     let incarnations = std::mem::take(&mut run.incarnations);
     drop(run);

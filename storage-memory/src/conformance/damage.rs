@@ -54,11 +54,7 @@ fn rot(maker: &dyn Maker, seed: u64, flips: u64) -> Rot {
     // End the workload with a commit.
     let plan = plan.cut(newest + 1);
     let disk = Disk::new();
-    let mut run = Run::on_disk(maker, &plan, &disk)
-        .unwrap_or_else(|error| panic!("seed {seed}: a store can't be made on an empty disk: {error}"));
-    if let Err((step, stop)) = run.all(&plan) {
-        panic!("seed {seed}, {}, without any fault: {stop}", plan.tell(step));
-    }
+    let run = Run::clean(maker, &plan, &disk);
     let image = disk.copy();
     drop(run);
     let mut rng = Rng::new(seed ^ 0x0B17_F11B);

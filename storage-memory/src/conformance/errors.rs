@@ -67,7 +67,7 @@ pub fn group_io_errors<H: Harness>(harness: &H, seeds: std::ops::Range<u64>, com
 
 fn each_fails(maker: &dyn Maker, plan: &Plan) -> Faults {
     let mut faults = Faults::default();
-    for at in 0..count(maker, plan) {
+    for at in 0..clean(maker, plan).count() {
         for for_good in [false, true] {
             let fault = Fault { at, for_good, kind: io::ErrorKind::Other };
             faults = faults.add(Failing { maker, plan, limit: Limit::Fault(fault) }.run());
@@ -91,10 +91,10 @@ pub fn full_disk<H: Harness>(harness: &H, seeds: std::ops::Range<u64>, commits: 
         let plan = Plan::new(seed, commits);
         let mut faults = Faults::default();
         let mut run = |limit| faults = faults.add(Failing { maker: harness, plan: &plan, limit }.run());
-        for at in 0..count(harness, &plan) {
+        for at in 0..clean(harness, &plan).count() {
             run(Limit::Fault(Fault { at, for_good: true, kind: io::ErrorKind::StorageFull }));
         }
-        let most = most_used(harness, &plan);
+        let most = clean(harness, &plan).used();
         for part in 0..40 {
             run(Limit::Room(most * part / 40));
         }
@@ -102,26 +102,11 @@ pub fn full_disk<H: Harness>(harness: &H, seeds: std::ops::Range<u64>, commits: 
     })
 }
 
-/// Returns the number of I/O operations in a workload without faults.
-fn count(maker: &dyn Maker, plan: &Plan) -> u64 {
+/// Returns the disk after a workload without faults.
+fn clean(maker: &dyn Maker, plan: &Plan) -> Disk {
     let disk = Disk::new();
-    clean(maker, plan, &disk);
-    disk.count()
-}
-
-fn most_used(maker: &dyn Maker, plan: &Plan) -> u64 {
-    let disk = Disk::new();
-    clean(maker, plan, &disk);
-    disk.used()
-}
-
-fn clean(maker: &dyn Maker, plan: &Plan, disk: &Disk) {
-    let seed = plan.seed;
-    let mut run = Run::on_disk(maker, plan, disk)
-        .unwrap_or_else(|error| panic!("seed {seed}: a store can't be made on an empty disk: {error}"));
-    if let Err((step, stop)) = run.all(plan) {
-        panic!("seed {seed}, {}, without any fault: {stop}", plan.tell(step));
-    }
+    drop(Run::clean(maker, plan, &disk));
+    disk
 }
 
 #[derive(Clone, Copy, Debug)]

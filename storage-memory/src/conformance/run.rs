@@ -72,6 +72,17 @@ impl<'a> Run<'a> {
         Ok(Self { disk: Some(disk.clone()), ..Self::new(store, reopen, maker.slack(), false) })
     }
 
+    /// Runs all of `plan` with a store on `disk`, which has no faults, and panics if that fails.
+    pub(super) fn clean(maker: &'a dyn Maker, plan: &Plan, disk: &Disk) -> Self {
+        let seed = plan.seed;
+        let mut run = Self::on_disk(maker, plan, disk)
+            .unwrap_or_else(|error| panic!("seed {seed}: a store can't be made on an empty disk: {error}"));
+        if let Err((step, stop)) = run.all(plan) {
+            panic!("seed {seed}, {}, without any fault: {stop}", plan.tell(step));
+        }
+        run
+    }
+
     /// Creates a run with a store in its own location.
     pub(super) fn in_place(setup: &'a dyn Setup, plan: &Plan) -> Self {
         let (store, reopen) = setup.start(&plan.groups).into_parts();
