@@ -71,8 +71,8 @@ impl Backup {
             cluster_id::show_wide(header.identity.cluster),
             header.identity.node,
             members(&header.snapshot.membership),
-            bytes_text(*bytes),
-            bytes_text(info.bytes),
+            size(*bytes),
+            size(info.bytes),
         );
         for forced in recoveries {
             text.push_str(&format!("RECOVERED  {}\n", recovery(forced)));
@@ -221,9 +221,4 @@ pub(crate) fn recovery_json(recovery: &ForcedRecovery) -> Value {
         "learners": ids(&recovery.learners),
         "last": { "term": recovery.last_term, "index": recovery.last_index },
     })
-}
-
-/// Formats a byte count with a unit.
-pub(crate) fn bytes_text(bytes: u64) -> String {
-    size(i64::try_from(bytes).unwrap_or(i64::MAX))
 }

@@ -13,7 +13,7 @@ use quorate_storage_redb::{
 use serde_json::{Value, json};
 
 use super::{
-    archive::{self, Backup, bytes_text, log_id, log_id_json, members, members_json},
+    archive::{self, Backup, log_id, log_id_json, members, members_json},
     etcd::{self, TokenKey},
     messaging::Summary,
 };
@@ -120,7 +120,7 @@ fn print_application_backup(path: &Path, mut reader: ArchiveReader, json: bool) 
         "{}: a backup of an application\nlog id     {}\ncluster    {cluster}\nstate      {}\nchecksums  OK\n",
         escape_path(path),
         log_id(info.snapshot.last),
-        bytes_text(info.bytes),
+        client::size(info.bytes),
     );
     client::print(text.as_bytes())
 }
@@ -210,7 +210,7 @@ impl<'a> Group<'a> {
         let mut text = format!("\ngroup {group}\n");
         let mut line = |what: &str, rest: String| text.push_str(&format!("  {what:<10} {}\n", escape(rest)));
         let after = if *base == LogId::ZERO { String::new() } else { format!(" after {}", log_id(*base)) };
-        line("log", format!("{entries} entries{after}, {}", bytes_text(*log_bytes)));
+        line("log", format!("{entries} entries{after}, {}", client::size(*log_bytes)));
         line("last", log_id(*last));
         let vote = hard_state.vote.map_or("none".to_owned(), |vote| format!("for node {vote}"));
         line("term", format!("{}, vote {vote}", hard_state.term));
@@ -222,7 +222,7 @@ impl<'a> Group<'a> {
         line("starts", incarnation.to_string());
         line("members", format!("{}, since index {}", members(membership), self.membership_at()));
         for snapshot in &self.store.snapshots {
-            let bytes = bytes_text(snapshot.file_bytes);
+            let bytes = client::size(snapshot.file_bytes);
             let is = match &snapshot.info {
                 _ if !snapshot.published => ", incomplete (being staged when the node stopped)",
                 Some(info) if info.is_marker() => {
@@ -310,7 +310,7 @@ fn store_text(found: &Inspection, groups: &[Group<'_>], problem: Option<&str>) -
         "\n  {:<10} {file}\n  {:<10} {}, format {format}, newest commit {newest_commit}\n",
         "file",
         "size",
-        bytes_text(*bytes),
+        client::size(*bytes),
     ));
     groups.iter().for_each(|group| text.push_str(&group.text()));
     text.push_str(if problem.is_none() { "\nchecksums: OK\n" } else { "\nDAMAGED\n" });

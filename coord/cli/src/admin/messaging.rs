@@ -10,9 +10,11 @@ use quorate_coord_client::messaging::{QueueInfo, StreamInfo};
 use quorate_coord_machine::Machine;
 use serde_json::{Value, json};
 
-use super::archive::bytes_text;
 use crate::{
-    client::show::{queue_json, stream_json, with_bytes},
+    client::{
+        show::{queue_json, stream_json, with_bytes},
+        size,
+    },
     escape::escape,
 };
 
@@ -53,10 +55,10 @@ impl Summary {
         let mut lines = Vec::new();
         for QueueInfo { name, ready, in_flight, delayed, bytes, .. } in &self.queues {
             let counts = format!("{ready} ready, {in_flight} in flight, {delayed} delayed");
-            lines.push(("queue", format!("{}: {counts}, {}", escape(name), bytes_text(*bytes))));
+            lines.push(("queue", format!("{}: {counts}, {}", escape(name), size(*bytes))));
         }
         for StreamInfo { name, length, last_id, bytes, groups, .. } in &self.streams {
-            let (name, bytes) = (escape(name), bytes_text(*bytes));
+            let (name, bytes) = (escape(name), size(*bytes));
             lines.push(("stream", format!("{name}: length {length}, last id {last_id}, {bytes}")));
             lines.extend(groups.iter().map(|group| {
                 let counts = format!("{} pending, lag {}", group.pending, group.lag);

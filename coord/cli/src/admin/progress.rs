@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _, Read, Seek, SeekFrom, Write};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::archive::bytes_text;
+use crate::client::size;
 
 /// The least number of bytes between two reports, so that small files cause none.
 const MIN_STEP: u64 = 4 << 20;
@@ -36,7 +36,7 @@ impl<F> Progress<F> {
         if let Some(bar) = &self.bar {
             bar.set_position(self.done);
         } else if self.done / step > before / step {
-            let (done, total) = (bytes_text(self.done), bytes_text(self.total));
+            let (done, total) = (size(self.done), size(self.total));
             let _closed = writeln!(io::stderr(), "{}: {done} of {total}", self.what);
         }
         bytes

@@ -243,7 +243,7 @@ pub(crate) fn run(args: Args) -> Result {
             io::stderr(),
             "warning: the state takes {}, so the node will refuse writes unless it is started with a larger \
              --quota-backend-bytes",
-            archive::bytes_text(machine.bytes())
+            client::size(machine.bytes())
         );
     }
     if json {

@@ -71,8 +71,13 @@ impl GuardCommand {
 pub(super) struct Guard(Child);
 
 impl Guard {
-    /// Starts a watchdog that stops `target` if this process is killed.
-    pub(super) fn over(target: Target, grace: Duration) -> io::Result<Self> {
+    /// Starts a watchdog that stops `target` if this process is killed. Warns if that fails.
+    pub(super) fn over(target: Option<Target>, grace: Duration) -> Option<Self> {
+        let warn = |error| eprintln!("warning: the command will keep running if quorate is killed: {error}");
+        Self::spawn(target?, grace).map_err(warn).ok()
+    }
+
+    fn spawn(target: Target, grace: Duration) -> io::Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg(GUARD).arg(target.pid().to_string()).arg("--grace-ms").arg(grace.as_millis().to_string());
         if target.group() {

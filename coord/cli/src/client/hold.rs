@@ -212,11 +212,7 @@ impl Hold {
                 target.send(signal);
             }
         };
-        let mut guard = target.and_then(|target| {
-            let unguarded =
-                |error| eprintln!("warning: the command will keep running if quorate is killed: {error}");
-            Guard::over(target, grace).map_err(unguarded).ok()
-        });
+        let mut guard = Guard::over(target, grace);
         // Safety margin for SIGKILL to take effect, even on a busy machine.
         let moment = self.ttl / 10;
         let mut stopping = false;

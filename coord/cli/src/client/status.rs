@@ -101,7 +101,8 @@ fn status_json(endpoint: &Endpoint, answer: &Asked<StatusResponse>) -> Value {
 }
 
 /// Formats a byte count with a unit.
-pub(crate) fn size(bytes: i64) -> String {
+pub(crate) fn size(bytes: impl TryInto<i64>) -> String {
+    let bytes: i64 = bytes.try_into().unwrap_or(i64::MAX);
     let kib = bytes as f64 / 1024.0;
     match bytes {
         ..1024 => format!("{bytes} B"),
@@ -140,6 +141,6 @@ mod tests {
 
     #[test]
     fn sizes_are_readable() {
-        assert_eq!([500, 1536, 3 << 20, 5 << 30].map(size), ["500 B", "1.5 KiB", "3.0 MiB", "5.0 GiB"]);
+        assert_eq!([500_i64, 1536, 3 << 20, 5 << 30].map(size), ["500 B", "1.5 KiB", "3.0 MiB", "5.0 GiB"]);
     }
 }

@@ -21,7 +21,7 @@ use super::{
     archive::{self, SECTOR, SHA},
     progress::Progress,
 };
-use crate::{Failure, Result, escape::escape, failure::Context as _};
+use crate::{Failure, Result, client::size, escape::escape, failure::Context as _};
 
 /// Fails if `dir` is an etcd data directory without a store of ours. Call it before creating a store, or
 /// reporting that there is none: an empty store next to etcd's data would look like data loss.
@@ -175,7 +175,7 @@ impl Summary {
              checksums  {}\n",
             archive::compacted(self.compacted),
             if self.auth_enabled { "enabled" } else { "disabled" },
-            archive::bytes_text(self.bytes),
+            size(self.bytes),
             if self.has_checksum { "OK" } else { "none; the structure is intact" },
         )
     }

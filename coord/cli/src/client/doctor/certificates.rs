@@ -2,11 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_coord_api::pb::etcdserverpb::StatusRequest;
-use quorate_coord_client::{Call, Client, Endpoint};
+use quorate_coord_client::{Client, Endpoint};
 use quorate_coord_server::{
     doctor::Certificate,
-    expiry::{self, Expiries, Purpose},
+    expiry::{self, Purpose},
 };
 use quorate_transport_quic::pki::read_pem;
 use rustls::{
@@ -17,8 +16,8 @@ use rustls::{
 };
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
-use tonic::{Request, Response, Status, transport::Channel};
 
+use super::facts::ReportRequest;
 use crate::client::{Common, nodes};
 
 /// Timeout for a TLS handshake.
@@ -37,10 +36,10 @@ pub(super) async fn collect(
         let name = format!("certificate of {flag}");
         found.extend(expiry::of_pem(&pem).map(|ends| Certificate { name, ends }));
     }
-    let mut answers = nodes::ask_all(answering, &ExpiryRequest).await;
+    let mut answers = nodes::ask_all(answering, &ReportRequest).await;
     for node in all {
         let answer = answers.extract_if(.., |(at, _)| at == node).next();
-        let mut expiries = answer.and_then(|(_, answer)| answer.ok()).unwrap_or_default();
+        let mut expiries = answer.and_then(|(_, report)| Some(report.ok()?.expiries)).unwrap_or_default();
         // A handshake also works with etcd, and with a node whose certificate has already expired.
         if node.is_tls()
             && expiries.iter().all(|(purpose, _)| *purpose != Purpose::Client)
@@ -53,23 +52,6 @@ pub(super) async fn collect(
         }
     }
     found
-}
-
-/// A `Status` request that returns the expiry times in the response's metadata.
-#[derive(Clone)]
-struct ExpiryRequest;
-
-impl Call for ExpiryRequest {
-    type Answer = Vec<(Purpose, i64)>;
-
-    fn only_reads(&self) -> bool {
-        true
-    }
-
-    async fn send(channel: Channel, request: Request<Self>) -> Result<Response<Self::Answer>, Status> {
-        let response = StatusRequest::send(channel, request.map(|Self| StatusRequest {})).await?;
-        Ok(Response::new(Expiries::read(response.metadata())))
-    }
 }
 
 /// Returns the earliest expiry time in the chain that a node presents.

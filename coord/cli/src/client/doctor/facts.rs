@@ -9,6 +9,7 @@ use quorate_coord_client::{Call, Client, Endpoint, Get};
 use quorate_coord_server::{
     contacts,
     doctor::{Facts, MessageSpace, Node, PAUSE},
+    expiry::{Expiries, Purpose},
 };
 use tokio::time::sleep;
 use tonic::{Request, Response, Status, transport::Channel};
@@ -73,7 +74,7 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
         answer.alarms.into_iter().map(|alarm| (alarm.member_id, maintenance::name(alarm))).collect()
     });
     sleep(PAUSE).await;
-    let second = nodes::ask_all(&answering, &ContactsRequest).await;
+    let second = nodes::ask_all(&answering, &ReportRequest).await;
     let reports: Vec<&Report> = second.iter().filter_map(|(_, report)| report.as_ref().ok()).collect();
     let revision = reports.iter().map(|report| report.status.header.unwrap_or_default().revision).min();
     let hashes = nodes::ask_all(&answering, &HashKvRequest { revision: revision.unwrap_or_default() }).await;
@@ -138,10 +139,11 @@ const NOT_QUERIED: &str = "not queried";
 
 /// A node's status, and the peers that it hears from.
 #[derive(Clone)]
-struct Report {
+pub(super) struct Report {
     status: StatusResponse,
     contacts: Option<Vec<u64>>,
     message_space: Option<MessageSpace>,
+    pub(super) expiries: Vec<(Purpose, i64)>,
 }
 
 impl Report {
@@ -159,11 +161,11 @@ impl Report {
     }
 }
 
-/// A `Status` request that also returns the contacts in the response's metadata.
+/// A `Status` request that also returns what the node reports in the response's metadata.
 #[derive(Clone)]
-struct ContactsRequest;
+pub(super) struct ReportRequest;
 
-impl Call for ContactsRequest {
+impl Call for ReportRequest {
     type Answer = Report;
 
     fn only_reads(&self) -> bool {
@@ -174,6 +176,7 @@ impl Call for ContactsRequest {
         let response = StatusRequest::send(channel, request.map(|Self| StatusRequest {})).await?;
         let contacts = contacts::read(response.metadata());
         let message_space = MessageSpace::read(response.metadata());
-        Ok(response.map(|status| Report { status, contacts, message_space }))
+        let expiries = Expiries::read(response.metadata());
+        Ok(response.map(|status| Report { status, contacts, message_space, expiries }))
     }
 }

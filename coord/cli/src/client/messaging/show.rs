@@ -31,7 +31,7 @@ pub(super) fn queues(queues: &[QueueInfo]) -> String {
     rows.extend(queues.iter().map(|queue| {
         let [ready, in_flight, delayed] =
             [queue.ready, queue.in_flight, queue.delayed].map(|n| n.to_string());
-        [queue.name.clone(), ready, in_flight, delayed, age(queue.oldest), bytes(queue.bytes)]
+        [queue.name.clone(), ready, in_flight, delayed, age(queue.oldest), size(queue.bytes)]
     }));
     table(&rows)
 }
@@ -44,8 +44,8 @@ pub(super) fn queue(queue: &QueueInfo) -> String {
         ("in flight", queue.in_flight.to_string()),
         ("delayed", queue.delayed.to_string()),
         ("oldest", age(queue.oldest)),
-        ("size", bytes(queue.bytes)),
-        ("size limit", queue.max_bytes.map_or_else(none, bytes)),
+        ("size", size(queue.bytes)),
+        ("size limit", queue.max_bytes.map_or_else(none, size)),
         ("visibility", duration(queue.visibility)),
         ("delay", duration(queue.delay)),
         ("retention", duration(queue.retention)),
@@ -106,7 +106,7 @@ pub(super) fn streams(streams: &[StreamInfo]) -> String {
     let mut rows = vec![["NAME", "LENGTH", "LAST ID", "GROUPS", "SIZE"].map(str::to_owned)];
     rows.extend(streams.iter().map(|stream| {
         let (length, groups) = (stream.length.to_string(), stream.groups.len().to_string());
-        [escape(&stream.name), length, stream.last_id.to_string(), groups, bytes(stream.bytes)]
+        [escape(&stream.name), length, stream.last_id.to_string(), groups, size(stream.bytes)]
     }));
     table(&rows)
 }
@@ -117,8 +117,8 @@ pub(super) fn stream(stream: &StreamInfo) -> String {
         ("length", stream.length.to_string()),
         ("first id", stream.first_id.map_or_else(none, |id| id.to_string())),
         ("last id", stream.last_id.to_string()),
-        ("size", bytes(stream.bytes)),
-        ("size limit", stream.max_bytes.map_or_else(none, bytes)),
+        ("size", size(stream.bytes)),
+        ("size limit", stream.max_bytes.map_or_else(none, size)),
         (
             "expires in",
             stream
@@ -189,10 +189,6 @@ fn fields<const N: usize>(fields: [(&str, String); N]) -> String {
 
 fn none() -> String {
     "-".to_owned()
-}
-
-fn bytes(bytes: u64) -> String {
-    size(i64::try_from(bytes).unwrap_or(i64::MAX))
 }
 
 fn duration(time: Duration) -> String {

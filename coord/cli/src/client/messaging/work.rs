@@ -142,11 +142,7 @@ impl Work {
         // The command need not read its stdin.
         let _input = AbortOnDropHandle::new(tokio::spawn(async move { stdin?.write_all(&body).await.ok() }));
         let (target, grace) = (Target::of(&child, true), held.visibility / 4);
-        let mut guard = target.and_then(|target| {
-            let unguarded =
-                |error| eprintln!("warning: the command will keep running if quorate is killed: {error}");
-            Guard::over(target, grace).map_err(unguarded).ok()
-        });
+        let mut guard = Guard::over(target, grace);
         let end = tokio::select! {
             biased;
             status = child.wait() => return status.map(End::Exited).context("can't wait for the command"),

@@ -202,10 +202,7 @@ impl Service {
         let child = Command::new(program).args(args).process_group(0).kill_on_drop(true).spawn();
         let child = child.map_err(|error| child::not_run(program, &error))?;
         let target = Target::of(&child, true);
-        let unguarded =
-            |error| eprintln!("warning: the command will keep running if quorate is killed: {error}");
-        let guard = target.and_then(|target| Guard::over(target, GRACE).map_err(unguarded).ok());
-        Ok(Self { child, target, _guard: guard })
+        Ok(Self { child, target, _guard: Guard::over(target, GRACE) })
     }
 
     fn send(&self, signal: Signal) {
