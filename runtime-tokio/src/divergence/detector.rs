@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeSet,
     mem,
-    sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, Once, Weak},
     time::Duration,
 };
 
@@ -15,7 +15,7 @@ use tracing::{error, warn};
 
 use super::{Agreement, Comparison, Divergence, Origin, Report, Stride, accepted};
 use crate::{
-    host,
+    host::{self, lock},
     telemetry::metrics::Meter,
     transport::{BoxFuture, ForwardError, forward},
     types::error::Refusal,
@@ -87,7 +87,7 @@ impl DivergenceDetector {
 
     /// Compares the local `hash` at `index` and reports it to all peers. Never blocks.
     fn own(self: &Arc<Self>, index: Index, hash: u64) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let found = state.comparison.own(index, hash);
         let idle = state.mark_all_behind();
         self.publish(state, &found);
@@ -111,14 +111,14 @@ impl DivergenceDetector {
 
     /// Updates the members.
     pub(crate) fn members(&self, members: Vec<NodeId>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.comparison.members(members.iter().copied());
         state.others = others(self.host.id, members);
     }
 
     /// Notes that the state was restored from a snapshot at `to`.
     pub(crate) fn restored(&self, to: Index, members: Vec<NodeId>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.comparison.restored(to);
         self.publish(state, &[]);
         self.members(members);
@@ -126,14 +126,14 @@ impl DivergenceDetector {
 
     /// Stops sending reports.
     pub(crate) fn stop(&self) {
-        self.lock().stopped = true;
+        lock(&self.state).stopped = true;
     }
 
     /// Handles a peer's [report](Report::is_report), and returns the response.
     pub(crate) fn take(&self, from: NodeId, request: &[u8]) -> Bytes {
         match Report::decode(request) {
             Ok(report) => {
-                let mut state = self.lock();
+                let mut state = lock(&self.state);
                 let found = state.comparison.report(from, &report);
                 self.publish(state, found.as_slice());
                 accepted()
@@ -176,7 +176,7 @@ impl DivergenceDetector {
 
     /// Starts sending the newest report to `to`. Returns `None` if that peer is up to date.
     fn next(&self, to: NodeId) -> Option<BoxFuture<Result<Bytes, ForwardError>>> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let transport = self.host.transport.as_ref().filter(|_| !state.stopped);
         if let Some(transport) = transport
             && state.behind.remove(&to)
@@ -187,10 +187,6 @@ impl DivergenceDetector {
         }
         state.busy.remove(&to);
         None
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

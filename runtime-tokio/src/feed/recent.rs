@@ -1,15 +1,11 @@
 //! The ring buffer of recently applied entries, shared by all feeds.
 
-use std::{
-    collections::VecDeque,
-    fmt,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::VecDeque, fmt, sync::Mutex};
 
 use quorate_core::{Few, Index, LogId, Run};
 use tokio::sync::watch;
 
-use crate::{transport::BoxFuture, types::error::Stopped};
+use crate::{host::lock, transport::BoxFuture, types::error::Stopped};
 
 /// The memory charged for each entry batch on top of its bytes.
 const RUN_OVERHEAD: usize = 128;
@@ -79,7 +75,7 @@ impl Recent {
 
     /// Adds entries. The caller must have applied them already, and must push them in order.
     pub(crate) fn push(&self, runs: &Few<Run>) {
-        let mut ring = self.lock();
+        let mut ring = lock(&self.ring);
         let heard = self.progress.receiver_count() > 0;
         if heard {
             runs.iter().for_each(|run| ring.push(run, self.max_bytes));
@@ -95,7 +91,7 @@ impl Recent {
 
     /// Notes a restore from the snapshot at `to`. The entries that it skips were never applied on this node.
     pub(crate) fn restored(&self, to: LogId) {
-        self.lock().skip(to.index);
+        lock(&self.ring).skip(to.index);
         self.progress.send_modify(|_| {});
     }
 
@@ -119,7 +115,7 @@ impl Recent {
 
     pub(super) fn at(&self, next: Index, max_bytes: usize) -> Position {
         let whole = {
-            let ring = self.lock();
+            let ring = lock(&self.ring);
             match ring.runs.front() {
                 _ if next > ring.last => return Position::Ahead,
                 Some(front) if front.first() <= next => ring.from(next, max_bytes),
@@ -147,13 +143,9 @@ impl Recent {
 
     #[cfg(test)]
     pub(super) fn ring_bytes(&self) -> usize {
-        let ring = self.lock();
+        let ring = lock(&self.ring);
         assert_eq!(ring.bytes, ring.runs.iter().map(cost).sum::<usize>());
         ring.bytes
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Ring> {
-        self.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -196,7 +188,7 @@ impl Ring {
 
 impl fmt::Debug for Recent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ring = self.lock();
+        let ring = lock(&self.ring);
         f.debug_struct("Recent")
             .field("last", &ring.last)
             .field("runs", &ring.runs.len())

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeSet,
     fmt,
     marker::PhantomData,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::Mutex,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::{Command, Reply, SessionId, Sessions};
-use crate::{api::Node, types::error::ProposeError};
+use crate::{api::Node, host::lock, types::error::ProposeError};
 
 /// Submits a [`Client`]'s proposals: either a local node, or a connection to a remote one.
 pub trait Propose: Send + Sync {
@@ -212,7 +212,7 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
     /// Returns the current session, if the client believes that one is open.
     #[must_use]
     pub fn session(&self) -> Option<SessionId> {
-        self.lock().session.as_ref().map(|open| open.id)
+        lock(&self.state).session.as_ref().map(|open| open.id)
     }
 
     /// Opens a session now instead of at the first command. Does nothing if one is open.
@@ -262,7 +262,7 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
     /// # Errors
     /// See [`SessionError`]. The session still expires eventually.
     pub async fn close(&self) -> Result<(), SessionError<P::Error>> {
-        let Some(open) = self.lock().session.take() else { return Ok(()) };
+        let Some(open) = lock(&self.state).session.take() else { return Ok(()) };
         let mut attempts = Attempts::new(self.timeout);
         // Expiry is idempotent.
         let expire = || Command::Expire { session: open.id, time: (self.clock)() };
@@ -290,7 +290,7 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
             Reply::Registered { session: id, outstanding } => {
                 let open =
                     Open { id, outstanding: outstanding.max(1).into(), next: 1, waiting: BTreeSet::new() };
-                self.lock().session = Some(open);
+                lock(&self.state).session = Some(open);
                 self.room.notify_waiters();
                 Ok(id)
             }
@@ -319,7 +319,7 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
     }
 
     fn try_place(&self) -> Result<Option<Slot<'_>>, NoSession> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let open = state.session.as_mut().ok_or(NoSession)?;
         let seq = open.next;
         if seq - open.acknowledged() > open.outstanding {
@@ -431,16 +431,12 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
 
     /// Forgets an ended session, so that the next command opens a new one.
     fn forget(&self, session: SessionId) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.session.as_ref().is_some_and(|open| open.id == session) {
             state.session = None;
             drop(state);
             self.room.notify_waiters();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
     }
 }
 
@@ -525,10 +521,6 @@ impl Attempts {
     fn not_applied<E: std::error::Error>(&self) -> SessionError<E> {
         SessionError::NotApplied { waited: self.waited(), last: self.last.clone() }
     }
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn unix_ms() -> u64 {

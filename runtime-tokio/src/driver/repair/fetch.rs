@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -19,7 +19,7 @@ use tokio::{
 use tracing::warn;
 
 use crate::{
-    host::GroupHandle,
+    host::{GroupHandle, lock},
     request::Shared,
     snapshot::{
         AnyReader, Recipient, ServeContext,
@@ -85,7 +85,7 @@ impl<S: StateMachine> Fetcher<S> {
     /// Returns a snapshot at or after the base, now published in the local store, and the peer that sent it.
     pub(super) async fn fetch(&self, mut streams: Streams) -> Result<(NodeId, Snapshot), String> {
         let Shared { host, group, meter, .. } = &*self.shared;
-        let connector = self.shared.connector().filter(|_| !self.peers().is_empty());
+        let connector = self.shared.connector().filter(|_| !lock(&self.peers).is_empty());
         let context = Arc::new(ServeContext {
             scheduler: host.scheduler.clone(),
             meter: meter.clone(),
@@ -123,7 +123,7 @@ impl<S: StateMachine> Fetcher<S> {
             // Checked before the round, so that a long transfer that breaks is resumed at least once.
             let expired = since.elapsed() >= context.scheduler.limits.stall_timeout;
             let mut errors = BTreeMap::new();
-            let peers = self.peers().clone();
+            let peers = lock(&self.peers).clone();
             for peer in peers {
                 match self.ask(context, peer, &relay).await {
                     Ok(snapshot) => return Ok((peer, snapshot)),
@@ -171,10 +171,6 @@ impl<S: StateMachine> Fetcher<S> {
             other => Err(other.unexpected().into()),
         }
     }
-
-    fn peers(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 fn is_refusal(error: &TransferError, wanted: Reason) -> bool {
@@ -194,7 +190,7 @@ impl Recipient for NotStarted {
 
 impl<S: StateMachine> GroupHandle for Fetcher<S> {
     fn receive(&self, from: NodeId, _: Message) {
-        self.peers().insert(from);
+        lock(&self.peers).insert(from);
     }
 
     fn unreachable(&self, _: NodeId) {}
