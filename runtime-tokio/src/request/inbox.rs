@@ -540,19 +540,8 @@ mod races;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{request::hold::HoldProposals, telemetry::trace::Stages};
-    use quorate_core::{Entry, LogId, Term};
-
-    struct Nothing;
-
-    impl StateMachine for Nothing {
-        type Command = Bytes;
-        type Reply = Bytes;
-
-        fn apply(&mut self, _: &Entry) -> Bytes {
-            Bytes::new()
-        }
-    }
+    use crate::{request::hold::HoldProposals, telemetry::trace::Stages, types::testing::Nothing};
+    use quorate_core::{LogId, Term};
 
     fn inbox() -> Inbox<Nothing> {
         Inbox::new(Limits { pending: 3, proposal_bytes: 100, message_bytes: 1000 })

@@ -4,3 +4,5 @@ pub(crate) mod config;
 pub(crate) mod consistency;
 pub(crate) mod error;
 pub(crate) mod status;
+#[cfg(test)]
+pub(crate) mod testing;

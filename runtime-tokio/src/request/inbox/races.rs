@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use quorate_core::{Entry, Snapshot};
+use quorate_core::Snapshot;
 use shuttle::{
     future::block_on,
     rand::{Rng as _, thread_rng},
@@ -16,21 +16,12 @@ use shuttle::{
 };
 
 use super::*;
-use crate::{exec::races::check, request::pending::AdminOp, telemetry::trace::Stages};
+use crate::{
+    exec::races::check, request::pending::AdminOp, telemetry::trace::Stages, types::testing::Nothing,
+};
 
 const SENDERS: usize = 3;
 const PENDING: usize = 2;
-
-struct Nothing;
-
-impl StateMachine for Nothing {
-    type Command = Bytes;
-    type Reply = Bytes;
-
-    fn apply(&mut self, _: &Entry) -> Bytes {
-        Bytes::new()
-    }
-}
 
 type Shared = Arc<Inbox<Nothing>>;
 

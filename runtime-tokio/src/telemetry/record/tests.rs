@@ -10,22 +10,10 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use quorate_core::{Entry, Membership, NodeId, StateMachine};
+use quorate_core::{Membership, NodeId};
 
 use super::*;
-use crate::{MemoryStore, Node};
-
-struct Nothing;
-
-impl StateMachine for Nothing {
-    type Command = Bytes;
-    type Reply = Bytes;
-
-    fn apply(&mut self, _: &Entry) -> Bytes {
-        Bytes::new()
-    }
-}
+use crate::{MemoryStore, Node, types::testing::Nothing};
 
 /// A directory that goes away with this.
 struct Temporary(PathBuf);

@@ -5,18 +5,7 @@ use std::{num::NonZeroU64, time::Duration};
 use quorate_core::{Config, GroupId, Membership, NodeId};
 
 use super::*;
-use crate::{Host, MemoryStore, StartError};
-
-struct Never;
-
-impl quorate_core::StateMachine for Never {
-    type Command = bytes::Bytes;
-    type Reply = bytes::Bytes;
-
-    fn apply(&mut self, _: &quorate_core::Entry) -> bytes::Bytes {
-        bytes::Bytes::new()
-    }
-}
+use crate::{Host, MemoryStore, StartError, types::testing::Nothing};
 
 fn parse(text: &str) -> NodeConfig {
     toml::from_str(text).unwrap()
@@ -31,7 +20,7 @@ fn an_empty_file_has_the_builders_defaults() {
         (Config { lease_reads: true, priority: 3, ..Config::new(NodeId(7)) }, Config::new(NodeId(7)));
     config.apply_to(&mut applied);
     assert_eq!(applied, core);
-    let builder = || crate::Node::<Never>::builder(NodeId(1));
+    let builder = || crate::Node::<Nothing>::builder(NodeId(1));
     assert_eq!(format!("{:?}", builder()), format!("{:?}", builder().with_config(config)));
     // Half a table has the others' defaults.
     let config = parse("[limits]\nmax_reads = 5\n[snapshots]\nentries = 3");
@@ -190,7 +179,7 @@ fn every_field_is_read_written_and_applied() {
 fn a_builder_takes_them_all() {
     let ms = Duration::from_millis;
     let config = everything();
-    let by_hand = crate::Node::<Never>::builder(NodeId(1))
+    let by_hand = crate::Node::<Nothing>::builder(NodeId(1))
         .config(|core| config.apply_to(core))
         .request_timeout(ms(7000))
         .shutdown_timeout(ms(0))
@@ -200,27 +189,27 @@ fn a_builder_takes_them_all() {
         .feed_bytes(2 << 20)
         .snapshots(config.snapshots.clone())
         .snapshot_limits(config.snapshot_limits.clone());
-    let at_once = crate::Node::<Never>::builder(NodeId(1)).with_config(config);
+    let at_once = crate::Node::<Nothing>::builder(NodeId(1)).with_config(config);
     assert_eq!(format!("{at_once:?}"), format!("{by_hand:?}"));
 }
 
 #[tokio::test]
 async fn what_is_not_valid_starts_nothing() {
-    let builder = crate::Node::<Never>::builder(NodeId(1)).store(MemoryStore::default());
-    let error = builder.with_config(parse("max_pending = 0")).start(Never).await.unwrap_err();
+    let builder = crate::Node::<Nothing>::builder(NodeId(1)).store(MemoryStore::default());
+    let error = builder.with_config(parse("max_pending = 0")).start(Nothing).await.unwrap_err();
     let StartError::NodeConfig(error) = error else { panic!("{error:?}") };
     assert_eq!((&*error.field, &*error.value), ("max_pending", "0"));
     // What is the host's is not silently ignored.
     let host = Host::builder(NodeId(1)).start(MemoryStore::default()).unwrap();
     host.create(GroupId(1), Membership::of_voters([NodeId(1)])).await.unwrap();
     let limits = parse("[snapshot_limits]\nsends = 3");
-    let error = host.group(GroupId(1)).with_config(limits).start(Never).await.unwrap_err().to_string();
+    let error = host.group(GroupId(1)).with_config(limits).start(Nothing).await.unwrap_err().to_string();
     assert_eq!(
         error,
         "invalid node settings: snapshot_limits is given, but must be left out for a node of a Host, which uses the host's limits"
     );
     let policy = parse("[snapshots]\nentries = 3");
-    host.group(GroupId(1)).with_config(policy).start(Never).await.unwrap();
+    host.group(GroupId(1)).with_config(policy).start(Nothing).await.unwrap();
     host.shutdown().await;
 }
 
