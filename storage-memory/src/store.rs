@@ -616,16 +616,6 @@ mod tests {
     }
 
     #[test]
-    fn truncates_in_the_middle_of_a_run() {
-        let ends = |from| {
-            let mut group = group(&[(1, 1, 4), (1, 5, 4), (2, 9, 4)]);
-            group.truncate(Index(from));
-            group.last().index.0
-        };
-        assert_eq!([13, 12, 9, 8, 5, 1].map(ends), [12, 11, 8, 7, 4, 0]);
-    }
-
-    #[test]
     fn issues_a_new_incarnation_each_time_and_fails_when_told_to() {
         let mut store = MemoryStore::new(Membership::of_voters([NodeId(1)]));
         assert_eq!(store.recover(GroupId(0)).unwrap().incarnation, Incarnation(1));

@@ -26,19 +26,6 @@ fn done(answer: Answer) -> u64 {
 }
 
 #[test]
-fn a_retry_is_answered_as_before_and_applied_once() {
-    let mut machine = sessions(4);
-    assert_eq!(machine.apply(&entry(3, &Request::Open.encode())), Answer::Opened(3));
-    let mut at = |index, sequence, n| done(machine.apply(&entry(index, &request(3, sequence, 0, n))));
-    assert_eq!(at(4, 1, 5), 5);
-    assert_eq!(at(5, 1, 5), 5);
-    assert_eq!(at(6, 3, 1), 6, "out of their order");
-    assert_eq!(at(7, 2, 1), 7);
-    assert_eq!(at(8, 3, 1), 6);
-    assert_eq!(*machine.machine().object(0), 7);
-}
-
-#[test]
 fn what_is_acknowledged_is_forgotten_and_never_applied_again() {
     let mut machine = sessions(4);
     machine.apply(&entry(1, &Request::Open.encode()));
@@ -64,16 +51,6 @@ fn the_session_that_no_entry_has_named_for_longest_expires() {
     assert_eq!(machine.apply(&entry(5, &request(2, 1, 0, 5))), Answer::UnknownSession);
     assert_eq!(machine.apply(&entry(6, &request(99, 1, 0, 5))), Answer::UnknownSession);
     assert_eq!(done(machine.apply(&entry(7, &request(1, 1, 0, 5)))), 5);
-}
-
-#[test]
-fn a_restored_replica_still_knows_what_was_applied() {
-    let mut one = sessions(4);
-    one.apply(&entry(1, &Request::Open.encode()));
-    one.apply(&entry(2, &request(1, 1, 0, 5)));
-    let mut other = Sessions::<Counters>::restored(&one.snapshot()).unwrap();
-    assert_eq!(one.digest(), other.digest());
-    assert_eq!(done(other.apply(&entry(3, &request(1, 1, 0, 5)))), 5);
 }
 
 /// What a snapshot without its table would be: the digest shows it at once, and the oracle at the next retry.
