@@ -5,10 +5,7 @@
 //! and no operation precedes one that returned before it began. A history that fails may be linearizable in
 //! another order, but it still breaks quorate's guarantee that the log is the order.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    fmt,
-};
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use quorate_core::{Entry, EntryKind, Membership};
@@ -19,9 +16,10 @@ use super::{
 };
 
 /// A reply that is inconsistent with the committed log.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Anomaly {
     /// A command's reply differs from the reference's.
+    #[error("the command at {index} is answered with {found:?}, expected {expected:?}")]
     Reply {
         /// The index at which the command was applied.
         index: u64,
@@ -31,6 +29,7 @@ pub enum Anomaly {
         expected: Bytes,
     },
     /// A query's reply differs from the reference's.
+    #[error("the query {query:?} at {index} is answered with {found:?}, expected {expected:?}")]
     Read {
         /// The index at which the query was served.
         index: u64,
@@ -42,6 +41,10 @@ pub enum Anomaly {
         expected: Bytes,
     },
     /// An operation took effect before another that had returned before it began.
+    #[error(
+        "{} took effect at {index}, but began after an operation at {floor} had returned",
+        if *.write { "a command" } else { "a query" }
+    )]
     Order {
         /// The index at which it took effect.
         index: u64,
@@ -51,11 +54,16 @@ pub enum Anomaly {
         write: bool,
     },
     /// An operation was answered, but its index is not in the log or holds another entry.
+    #[error(
+        "an operation is answered{}",
+        .index.map_or(", but never took effect".to_owned(), |at| format!(" at {at}, but the log does not hold it there"))
+    )]
     Lost {
         /// The reported index, if any.
         index: Option<u64>,
     },
     /// An entry was committed out of order.
+    #[error("entry {found} is committed, expected entry {expected}")]
     Gap {
         /// The expected index.
         expected: u64,
@@ -63,36 +71,6 @@ pub enum Anomaly {
         found: u64,
     },
 }
-
-impl fmt::Display for Anomaly {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Reply { index, found, expected } => {
-                write!(f, "the command at {index} is answered with {found:?}, expected {expected:?}")
-            }
-            Self::Read { index, query, found, expected } => {
-                write!(f, "the query {query:?} at {index} is answered with {found:?}, ")?;
-                write!(f, "expected {expected:?}")
-            }
-            Self::Order { index, floor, write } => {
-                let what = if *write { "a command" } else { "a query" };
-                write!(
-                    f,
-                    "{what} took effect at {index}, but began after an operation at {floor} had returned"
-                )
-            }
-            Self::Lost { index: Some(index) } => {
-                write!(f, "an operation is answered at {index}, but the log does not hold it there")
-            }
-            Self::Lost { index: None } => write!(f, "an operation is answered, but never took effect"),
-            Self::Gap { expected, found } => {
-                write!(f, "entry {found} is committed, expected entry {expected}")
-            }
-        }
-    }
-}
-
-impl std::error::Error for Anomaly {}
 
 /// An online linearizability checker that uses the log as the order. The caller reports each committed entry,
 /// invocation and reply.
