@@ -7,7 +7,7 @@ use quorate_runtime_tokio::{
     Builder, Consistency, ControlError, Leadership, MemoryStore, Node, ProposeError, ReadError, StopReason,
 };
 
-use crate::support::{Cluster, GROUP, LONG, Words, alone, start_alone, until, within};
+use crate::support::{Cluster, GROUP, LONG, Words, alone, start_alone, until, until_status, within};
 
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
@@ -26,10 +26,7 @@ fn patient(builder: Builder<Words>) -> Builder<Words> {
 
 /// Three such nodes, of which the first leads.
 async fn led_by_one() -> Cluster {
-    let mut cluster = Cluster::of(3);
-    for id in cluster.ids() {
-        cluster.start_node(id, patient).await;
-    }
+    let cluster = Cluster::start_with(3, patient).await;
     campaigns(&cluster, ONE).await;
     cluster
 }
@@ -166,8 +163,8 @@ async fn nodes_join_and_leave() {
     cluster.stores.insert(FOUR, MemoryStore::new(Membership::of_voters([ONE, TWO, THREE])));
     cluster.start_node(FOUR, patient).await;
     let joined = change(cluster.node(ONE), ChangeOp::Join(FOUR)).await.unwrap();
-    let membership = until_membership(&cluster, FOUR, |membership| membership.is_voter(FOUR)).await;
-    assert_eq!(membership.voters(), [ONE, TWO, THREE, FOUR]);
+    let status = until_status(cluster.node(FOUR), |status| status.raft.membership.is_voter(FOUR)).await;
+    assert_eq!(status.raft.membership.voters(), [ONE, TWO, THREE, FOUR]);
     assert!(joined > Index(0));
     assert_eq!(cluster.converged().await, ["before"]);
 
@@ -182,27 +179,13 @@ async fn nodes_join_and_leave() {
     assert!(matches!(again, Err(ControlError::Membership(ChangeError::IdUsed { id: ONE, .. }))), "{again:?}");
 }
 
-async fn until_membership(cluster: &Cluster, id: NodeId, holds: impl Fn(&Membership) -> bool) -> Membership {
-    within(async {
-        loop {
-            let membership = cluster.node(id).status().await.unwrap().raft.membership;
-            if holds(&membership) {
-                return membership;
-            }
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    })
-    .await
-}
-
 /// With a lease of an hour, a leader serves reads without hearing from anybody; and says what it can't.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_keep_what_they_promise() {
-    let mut cluster = Cluster::of(3);
-    for id in cluster.ids() {
-        let builder = |builder| patient(builder).lease_reads(true).request_timeout(Duration::from_secs(2));
-        cluster.start_node(id, builder).await;
-    }
+    let cluster = Cluster::start_with(3, |builder| {
+        patient(builder).lease_reads(true).request_timeout(Duration::from_secs(2))
+    })
+    .await;
     campaigns(&cluster, ONE).await;
     let node = cluster.node(ONE);
     within(node.propose("word")).await.unwrap();

@@ -135,10 +135,7 @@ async fn a_shutdown_that_is_asked_for_again_and_again_ends_in_time() {
 /// Who waits for an index does not need this leader: another may bring it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_hands_over_although_somebody_waits_for_an_index() {
-    let mut cluster = Cluster::of(3);
-    for id in cluster.ids() {
-        cluster.start_node(id, |builder| builder.shutdown_timeout(4 * ELECTION)).await;
-    }
+    let mut cluster = Cluster::start_with(3, |builder| builder.shutdown_timeout(4 * ELECTION)).await;
     let leader = cluster.leader().await;
     let node = cluster.nodes.remove(&leader).unwrap();
     let term = within(node.status()).await.unwrap().raft.term;

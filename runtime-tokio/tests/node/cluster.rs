@@ -10,11 +10,9 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{GroupId, Index, Message, NodeId};
-use quorate_runtime_tokio::{
-    BoxFuture, ForwardError, Host, Inbound, Node, ProposeError, ReadError, Transport,
-};
+use quorate_runtime_tokio::{BoxFuture, ForwardError, Host, Inbound, ProposeError, ReadError, Transport};
 
-use crate::support::{Cluster, ELECTION, GROUP, Place, Words, until, within};
+use crate::support::{Cluster, ELECTION, GROUP, Place, Words, until, until_status, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_takes_proposals_and_reads_what_was_acknowledged() {
@@ -57,10 +55,7 @@ async fn a_cluster_that_starts_elects_at_once_and_waits_for_no_timeout() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_cut_off_is_replaced_and_comes_back() {
-    let mut cluster = Cluster::of(3);
-    for id in cluster.ids() {
-        cluster.start_node(id, |builder| builder.request_timeout(ELECTION * 5)).await;
-    }
+    let cluster = Cluster::start_with(3, |builder| builder.request_timeout(ELECTION * 5)).await;
     let old = cluster.leader().await;
     within(propose(&cluster, old, "before")).await;
     cluster.network.isolate(old);
@@ -263,11 +258,8 @@ async fn what_a_follower_has_handed_on_is_answered_before_it_stops() {
 /// Whoever leads: it is never taken, however often it is tried.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_too_big_is_refused_on_every_node() {
-    let mut cluster = Cluster::of(3);
-    for id in cluster.ids() {
-        let limit = |config: &mut quorate_core::Config| config.max_uncommitted_bytes = 1000;
-        cluster.start_node(id, |builder| builder.config(limit)).await;
-    }
+    let limit = |config: &mut quorate_core::Config| config.max_uncommitted_bytes = 1000;
+    let cluster = Cluster::start_with(3, |builder| builder.config(limit)).await;
     cluster.leader().await;
     for node in cluster.nodes.values() {
         let proposed = within(node.propose("x".repeat(2000))).await;
@@ -319,7 +311,7 @@ async fn what_others_send_is_looked_at_before_it_is_believed() {
     stranger.send(GROUP, leader, message(0));
     // Of a term that no node is in, from nobody: refused, and nothing comes of it.
     let node = cluster.node(leader);
-    until_status(node, |counts| counts.messages_refused >= 1).await;
+    until_status(node, |status| status.counts.messages_refused >= 1).await;
     within(propose(&cluster, leader, "unharmed")).await;
 }
 
@@ -337,15 +329,6 @@ impl Inbound for Deaf {
 fn message(term: u64) -> Message {
     let commit = quorate_core::Index(3);
     Message { term: quorate_core::Term(term), body: quorate_core::Body::Commit { commit } }
-}
-
-async fn until_status(node: &Node<Words>, enough: impl Fn(quorate_runtime_tokio::Counts) -> bool) {
-    within(async {
-        while !enough(node.status().await.unwrap().counts) {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

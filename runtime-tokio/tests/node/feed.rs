@@ -1,7 +1,5 @@
 //! Feeds of what nodes apply.
 
-use std::time::Duration;
-
 use quorate_core::{Entry, EntryKind, GroupId, Index, Membership, NodeId};
 use quorate_runtime_tokio::{
     Feed, FeedError, FeedItem, Host, MemoryStore, Node, SnapshotPolicy, StopReason, Stopped,
@@ -9,7 +7,7 @@ use quorate_runtime_tokio::{
 
 use crate::{
     failure::{Faulty, assert_stopped, storage},
-    support::{Cluster, Words, alone, start_alone, within},
+    support::{Cluster, Words, alone, start_alone, until_status, within},
 };
 
 /// What a feed has told, up to some index.
@@ -108,16 +106,8 @@ async fn what_was_compacted_is_a_gap() {
     let mut told = Told::default();
     told.up_to(&mut slow, Index(3)).await;
     let snapshot = within(node.snapshot()).await.unwrap();
-    let base = within(async {
-        loop {
-            let base = node.status().await.unwrap().raft.base.index;
-            if base.0 == snapshot.index.0 - 5 {
-                return base;
-            }
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    })
-    .await;
+    let base = Index(snapshot.index.0 - 5);
+    until_status(&node, |status| status.raft.base.index == base).await;
     propose(&node, 30..40).await;
     let last = applied(&node).await;
     told.up_to(&mut slow, last).await;
@@ -133,11 +123,8 @@ async fn what_was_compacted_is_a_gap() {
 /// A follower that is restored from its leader's snapshot has never applied what lies before.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_installed_snapshot_is_a_gap() {
-    let mut cluster = Cluster::of(3);
-    for id in cluster.ids() {
-        let policy = SnapshotPolicy { keep_entries: 0, ..SnapshotPolicy::manual() };
-        cluster.start_node(id, |builder| builder.snapshots(policy)).await;
-    }
+    let policy = SnapshotPolicy { keep_entries: 0, ..SnapshotPolicy::manual() };
+    let mut cluster = Cluster::start_with(3, |builder| builder.snapshots(policy.clone())).await;
     let leader = cluster.leader().await;
     let left = cluster.others(leader)[0];
     propose(cluster.node(leader), 0..10).await;
@@ -152,12 +139,7 @@ async fn an_installed_snapshot_is_a_gap() {
     for id in &others {
         assert_eq!(within(cluster.node(*id).read(Words::texts)).await.unwrap().len(), 30);
         let at = within(cluster.node(*id).snapshot()).await.unwrap();
-        within(async {
-            while cluster.node(*id).status().await.unwrap().raft.base.index < at.index {
-                tokio::time::sleep(Duration::from_millis(2)).await;
-            }
-        })
-        .await;
+        until_status(cluster.node(*id), |status| status.raft.base.index >= at.index).await;
     }
     cluster.network.heal();
     // It is told as soon as it is there, whether or not anything follows.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_core::{Membership, NodeId, StateMachine};
 use quorate_runtime_tokio::{MemoryNetwork, MemoryStore, Node};
 
-use crate::support::{Cluster, ELECTION, LONG, Words, start_alone, until, within};
+use crate::support::{Cluster, ELECTION, LONG, Words, start_alone, until, until_status, within};
 
 /// Longer than any timeout of these tests, and short enough to wait for its end.
 const STUCK: Duration = Duration::from_secs(4);
@@ -77,12 +77,7 @@ async fn sleepers() -> (MemoryNetwork, Vec<Node<Words>>) {
 
 pub(crate) async fn all_asleep<S: StateMachine>(nodes: &[Node<S>]) {
     for node in nodes {
-        within(async {
-            while !node.status().await.unwrap().raft.asleep {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        })
-        .await;
+        until_status(node, |status| status.raft.asleep).await;
     }
 }
 

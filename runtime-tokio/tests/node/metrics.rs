@@ -17,7 +17,7 @@ use quorate_runtime_tokio::{
     metrics::names::{self, Kind},
 };
 
-use support::{Cluster, ELECTION, GROUP, LONG, Words, alone, until, within};
+use support::{Cluster, ELECTION, GROUP, LONG, Words, alone, until, until_status, within};
 
 /// All that was told so far, by name and labels. Counters and histograms add up; a gauge is as it was told last.
 #[derive(Default)]
@@ -211,11 +211,8 @@ async fn a_snapshot_is_told_of_by_whoever_takes_sends_receives_and_restores_it()
     let recorder = DebuggingRecorder::new();
     let snapshotter = recorder.snapshotter();
     let _recorder = metrics::set_default_local_recorder(&recorder);
-    let mut cluster = Cluster::of(3);
-    for id in cluster.ids() {
-        let policy = SnapshotPolicy { keep_entries: 0, keep_bytes: 0, ..SnapshotPolicy::manual() };
-        cluster.start_node(id, |builder| builder.snapshots(policy)).await;
-    }
+    let policy = SnapshotPolicy { keep_entries: 0, keep_bytes: 0, ..SnapshotPolicy::manual() };
+    let mut cluster = Cluster::start_with(3, |builder| builder.snapshots(policy.clone())).await;
     let leader = cluster.leader().await;
     let [follower, other] = cluster.others(leader)[..] else { panic!("there are three") };
     cluster.network.isolate(follower);
@@ -223,12 +220,7 @@ async fn a_snapshot_is_told_of_by_whoever_takes_sends_receives_and_restores_it()
         within(cluster.node(leader).propose(format!("word {n}"))).await.unwrap();
     }
     let last = within(cluster.node(leader).snapshot()).await.unwrap();
-    within(async {
-        while cluster.node(leader).status().await.unwrap().raft.base.index < last.index {
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        }
-    })
-    .await;
+    until_status(cluster.node(leader), |status| status.raft.base.index >= last.index).await;
     cluster.network.heal();
     cluster.converged().await;
     let mut seen = Seen::default();

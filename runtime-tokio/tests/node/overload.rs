@@ -193,11 +193,9 @@ async fn what_comes_while_the_store_is_at_work_is_one_batch() {
 /// None of them can be committed before it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_comes_while_a_batch_is_being_committed_is_the_next() {
-    let mut cluster = Cluster::of(3);
-    for id in cluster.ids() {
-        // It is to wait for its quorum, and to lead on.
-        cluster.start_node(id, |builder| builder.election_timeout(Duration::from_secs(5))).await;
-    }
+    // It is to wait for its quorum, and to lead on.
+    let mut cluster =
+        Cluster::start_with(3, |builder| builder.election_timeout(Duration::from_secs(5))).await;
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
     // Disks take longer than the way to the others: it pays to wait.
@@ -229,11 +227,9 @@ async fn what_comes_while_a_batch_is_being_committed_is_the_next() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_that_come_while_a_quorum_is_asked_share_the_next_question() {
-    let mut cluster = Cluster::of(3);
-    for id in cluster.ids() {
-        // It is to wait for its quorum, and to lead on.
-        cluster.start_node(id, |builder| builder.election_timeout(Duration::from_secs(5))).await;
-    }
+    // It is to wait for its quorum, and to lead on.
+    let mut cluster =
+        Cluster::start_with(3, |builder| builder.election_timeout(Duration::from_secs(5))).await;
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
     within(node.propose("a")).await.unwrap();
@@ -255,17 +251,14 @@ async fn reads_that_come_while_a_quorum_is_asked_share_the_next_question() {
 /// Its followers commit what the leader's own disk has yet to write: that must not pile up either.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_with_a_slow_disk_pushes_back() {
-    let mut cluster = Cluster::of(3);
-    for id in cluster.ids() {
-        let limit = |config: &mut quorate_core::Config| {
-            config.max_unpersisted_bytes = 5000;
-            // What has gathered goes to the core in pieces of this.
-            config.max_append_bytes = 1000;
-        };
-        // Slow is not stuck: it is to lead on.
-        let lead_on = Duration::from_secs(60);
-        cluster.start_node(id, |builder| builder.config(limit).disk_stall_timeout(lead_on)).await;
-    }
+    let limit = |config: &mut quorate_core::Config| {
+        config.max_unpersisted_bytes = 5000;
+        // What has gathered goes to the core in pieces of this.
+        config.max_append_bytes = 1000;
+    };
+    // Slow is not stuck: it is to lead on.
+    let lead_on = Duration::from_secs(60);
+    let cluster = Cluster::start_with(3, |builder| builder.config(limit).disk_stall_timeout(lead_on)).await;
     let leader = cluster.leader().await;
     cluster.stores[&leader].set_commit_time(Duration::from_millis(200));
     let (done, refused) = storm(cluster.node(leader), (0..200).map(|n| format!("{n:0>500}"))).await;
@@ -343,10 +336,8 @@ async fn a_stale_read_that_the_state_machine_does_not_come_to_says_so() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_state_machine_loses_no_leadership() {
-    let mut cluster = Cluster::of(3);
-    for id in cluster.ids() {
-        cluster.start_node(id, |builder| builder.election_timeout(Duration::from_millis(600))).await;
-    }
+    let cluster =
+        Cluster::start_with(3, |builder| builder.election_timeout(Duration::from_millis(600))).await;
     let leader = cluster.leader().await;
     let before = *cluster.node(leader).leadership().borrow();
     // Two seconds of applying, on every node.

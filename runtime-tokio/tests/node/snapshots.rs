@@ -31,7 +31,7 @@ use tokio::{
 
 use crate::{
     overload::hold,
-    support::{Cluster, ELECTION, GROUP, Place, Words, alone, start_alone, until, within},
+    support::{Cluster, ELECTION, GROUP, Place, Words, alone, start_alone, until, until_status, within},
 };
 
 /// Takes one every 100 entries, and keeps 20.
@@ -84,12 +84,7 @@ async fn leave_behind(cluster: &Cluster, left: NodeId, words: std::ops::Range<u3
     let before = cluster.node(leader).status().await.unwrap().raft.last.index;
     propose(cluster.node(leader), words).await;
     for id in others {
-        within(async {
-            while cluster.node(id).status().await.unwrap().raft.base.index <= before {
-                sleep(Duration::from_millis(5)).await;
-            }
-        })
-        .await;
+        until_status(cluster.node(id), |status| status.raft.base.index > before).await;
     }
     leader
 }
@@ -385,12 +380,9 @@ async fn the_log_goes_on_from_the_snapshot_that_another_follower_has_sent() {
         ..small_chunks()
     };
     let asked = SnapshotPolicy { automatic: false, ..often() };
-    let mut cluster = Cluster::of(3);
-    for id in cluster.ids() {
-        let change =
-            |builder: Builder<Words>| builder.snapshots(asked.clone()).snapshot_limits(limits.clone());
-        cluster.start_node(id, change).await;
-    }
+    let mut cluster =
+        Cluster::start_with(3, |builder| builder.snapshots(asked.clone()).snapshot_limits(limits.clone()))
+            .await;
     let left = cluster.others(cluster.leader().await)[0];
     cluster.network.isolate(left);
     let others = cluster.others(left);
@@ -404,12 +396,7 @@ async fn the_log_goes_on_from_the_snapshot_that_another_follower_has_sent() {
     propose(cluster.node(leader), 300..310).await;
     within(cluster.node(leader).snapshot()).await.unwrap();
     for id in others {
-        within(async {
-            while cluster.node(id).status().await.unwrap().raft.base == LogId::ZERO {
-                sleep(Duration::from_millis(5)).await;
-            }
-        })
-        .await;
+        until_status(cluster.node(id), |status| status.raft.base != LogId::ZERO).await;
     }
     cluster.network.heal();
     until(|| cluster.node(left).snapshot_progress().into_iter().find(|entry| entry.done > 0)).await;
@@ -669,16 +656,11 @@ async fn snapshots_that_wait_for_the_state_machine_are_not_lost_to_newer_ones() 
         cluster.network.heal();
         let end = status(leader).await.last.index;
         // It has the next one, and what comes after it.
-        within(async {
-            while status(left).await.snapshot.index <= before || status(left).await.durable < end {
-                sleep(Duration::from_millis(5)).await;
-            }
-            // The leader retains its log until it learns that.
-            while status(leader).await.peers.iter().any(|peer| peer.match_index < end) {
-                sleep(Duration::from_millis(5)).await;
-            }
-        })
-        .await;
+        until_status(cluster.node(left), |it| it.raft.snapshot.index > before && it.raft.durable >= end)
+            .await;
+        // The leader retains its log until it learns that.
+        until_status(cluster.node(leader), |it| it.raft.peers.iter().all(|peer| peer.match_index >= end))
+            .await;
     }
     drop(go);
     assert_eq!(cluster.converged().await.len(), 900);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_core::{
     Entry, Frozen, GroupId, Membership, NodeId, RoleKind, Sink, Source, StateError, StateMachine,
 };
-use quorate_runtime_tokio::{Builder, MemoryNetwork, MemoryStore, Node, Transport};
+use quorate_runtime_tokio::{Builder, MemoryNetwork, MemoryStore, Node, NodeStatus, Transport};
 use tokio::time::{sleep, timeout};
 
 /// Long enough for anything that ends at all, on a busy machine too.
@@ -134,8 +134,15 @@ impl Cluster {
 
     /// A cluster of these many, all started.
     pub(crate) async fn start(count: u64) -> Self {
+        Self::start_with(count, |builder| builder).await
+    }
+
+    /// The same, with other settings on every node.
+    pub(crate) async fn start_with(count: u64, change: impl Fn(Builder<Words>) -> Builder<Words>) -> Self {
         let mut cluster = Self::of(count);
-        cluster.start_all().await;
+        for id in cluster.ids() {
+            cluster.start_node(id, &change).await;
+        }
         cluster
     }
 
@@ -233,6 +240,23 @@ pub(crate) async fn until<T>(mut answer: impl FnMut() -> Option<T>) -> T {
                 return answer;
             }
             sleep(Duration::from_millis(2)).await;
+        }
+    })
+    .await
+}
+
+/// Waits until the node's status satisfies `holds`, and returns it.
+pub(crate) async fn until_status<S: StateMachine>(
+    node: &Node<S>,
+    holds: impl Fn(&NodeStatus) -> bool,
+) -> NodeStatus {
+    within(async {
+        loop {
+            let status = node.status().await.unwrap();
+            if holds(&status) {
+                return status;
+            }
+            sleep(Duration::from_millis(5)).await;
         }
     })
     .await
