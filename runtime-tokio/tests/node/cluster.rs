@@ -316,7 +316,7 @@ async fn what_others_send_is_looked_at_before_it_is_believed() {
 }
 
 /// Takes nothing in.
-struct Deaf;
+pub(crate) struct Deaf;
 
 impl Inbound for Deaf {
     fn receive(&self, _: GroupId, _: NodeId, _: Message) {}

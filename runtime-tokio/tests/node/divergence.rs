@@ -10,14 +10,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{
-    Entry, Frozen, GroupId, Index, Membership, Message, NodeId, Sink, Source, StateError, StateMachine,
-};
-use quorate_runtime_tokio::{
-    BoxFuture, Builder, Divergence, ForwardError, Inbound, MemoryNetwork, MemoryStore, Node, SnapshotPolicy,
-};
+use quorate_core::{Entry, Frozen, Index, Membership, NodeId, Sink, Source, StateError, StateMachine};
+use quorate_runtime_tokio::{Builder, Divergence, MemoryNetwork, MemoryStore, Node, SnapshotPolicy};
 
-use crate::support::{ELECTION, GROUP, LONG, until, within};
+use crate::{
+    cluster::Deaf,
+    support::{ELECTION, GROUP, LONG, until, within},
+};
 
 /// Adds up bytes; but what it adds depends on something that is not in the log, as a bug would have it.
 struct Sums {
@@ -323,7 +322,7 @@ async fn a_learner_that_diverges_is_found() {
 async fn reports_that_are_none_are_refused_and_those_of_strangers_ignored() {
     let (network, me, stranger) = (MemoryNetwork::new(), NodeId(1), NodeId(9));
     let transport = network.transport(stranger);
-    transport.start(Arc::new(Silent));
+    transport.start(Arc::new(Deaf));
     for compares in [true, false] {
         let mut builder = Node::builder(me).store(MemoryStore::new(Membership::of_voters([me])));
         if compares {
@@ -344,17 +343,6 @@ async fn reports_that_are_none_are_refused_and_those_of_strangers_ignored() {
         let applied = within(node.read(|sums| sums.commands)).await.unwrap();
         assert_eq!(applied, 2, "no report is taken for a command");
         within(node.shutdown()).await;
-    }
-}
-
-/// Answers nothing.
-struct Silent;
-
-impl Inbound for Silent {
-    fn receive(&self, _: GroupId, _: NodeId, _: Message) {}
-
-    fn forwarded(&self, _: GroupId, _: NodeId, _: Bytes) -> BoxFuture<Result<Bytes, ForwardError>> {
-        Box::pin(std::future::pending())
     }
 }
 

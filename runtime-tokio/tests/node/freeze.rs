@@ -17,7 +17,7 @@ pub(crate) fn publish(store: &MemoryStore, snapshot: &Snapshot, bytes: &[u8]) {
 }
 
 /// A state that is held still, written out, and where it is.
-async fn frozen<S: StateMachine>(node: &Node<S>) -> (Snapshot, Vec<u8>) {
+pub(crate) async fn frozen<S: StateMachine>(node: &Node<S>) -> (Snapshot, Vec<u8>) {
     let (snapshot, frozen) = within(node.freeze()).await.unwrap();
     let mut bytes = Vec::new();
     frozen.write(&mut bytes).unwrap();

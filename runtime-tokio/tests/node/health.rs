@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use quorate_core::{Membership, NodeId, StateMachine};
-use quorate_runtime_tokio::{MemoryNetwork, MemoryStore, Node};
+use quorate_core::{NodeId, StateMachine};
+use quorate_runtime_tokio::{MemoryNetwork, Node};
 
-use crate::support::{Cluster, ELECTION, LONG, Words, start_alone, until, until_status, within};
+use crate::{
+    quiescence::start,
+    support::{Cluster, ELECTION, Words, start_alone, until, until_status, within},
+};
 
 /// Longer than any timeout of these tests, and short enough to wait for its end.
 const STUCK: Duration = Duration::from_secs(4);
@@ -67,10 +70,7 @@ async fn sleepers() -> (MemoryNetwork, Vec<Node<Words>>) {
     let (network, ids) = (MemoryNetwork::new(), [1, 2, 3].map(NodeId));
     let mut nodes = Vec::new();
     for id in ids {
-        let store = MemoryStore::new(Membership::of_voters(ids));
-        let builder = Node::builder(id).store(store).transport(network.transport(id));
-        let builder = builder.election_timeout(ELECTION).quiesce_after(ELECTION).request_timeout(LONG / 2);
-        nodes.push(builder.start(Words::default()).await.unwrap());
+        nodes.push(start(id, network.transport(id)).await);
     }
     (network, nodes)
 }

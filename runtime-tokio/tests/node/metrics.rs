@@ -320,14 +320,6 @@ async fn what_is_refused_is_counted_whatever_it_is() {
     within(node.shutdown()).await;
 }
 
-#[tokio::test]
-async fn without_a_recorder_nothing_is_different() {
-    let node: Node<Words> =
-        within(Node::builder(NodeId(1)).store(alone()).start(Words::default())).await.unwrap();
-    within(node.propose("word")).await.unwrap();
-    within(node.shutdown()).await;
-}
-
 /// Each node's state is another.
 struct Odd(u64);
 

@@ -171,7 +171,7 @@ async fn a_leader_that_was_lost_and_is_back_at_once_is_asked_whether_it_leads() 
     drop(node);
 }
 
-async fn start(id: NodeId, transport: Arc<dyn Transport>) -> Node<Words> {
+pub(crate) async fn start(id: NodeId, transport: Arc<dyn Transport>) -> Node<Words> {
     let builder = Node::builder(id).store(MemoryStore::new(Membership::of_voters(IDS))).transport(transport);
     let builder = builder.election_timeout(ELECTION).quiesce_after(ELECTION).request_timeout(LONG / 2);
     builder.start(Words::default()).await.unwrap()

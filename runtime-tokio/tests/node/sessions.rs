@@ -17,7 +17,7 @@ use quorate_runtime_tokio::{
 };
 
 use crate::{
-    freeze::publish,
+    freeze::{frozen, publish},
     support::{ELECTION, LONG, Words, alone, within},
 };
 
@@ -133,9 +133,7 @@ async fn a_retry_is_known_after_a_restart_from_a_snapshot() {
     let client: Client<Words> = Client::new(node.clone());
     let place = within(client.propose("once")).await.unwrap();
     let session = client.session().unwrap();
-    let (at, frozen) = within(node.freeze()).await.unwrap();
-    let mut bytes = Vec::new();
-    frozen.write(&mut bytes).unwrap();
+    let (at, bytes) = frozen(&node).await;
     within(node.shutdown()).await;
     publish(&store, &at, &bytes);
 

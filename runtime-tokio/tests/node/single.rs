@@ -13,7 +13,10 @@ use quorate_runtime_tokio::{
 };
 use tracing::Level;
 
-use crate::support::{ELECTION, GROUP, LONG, Place, Words, alone, start_alone, until, within};
+use crate::{
+    failure::assert_stopped,
+    support::{ELECTION, GROUP, LONG, Place, Words, alone, start_alone, until, within},
+};
 
 #[tokio::test]
 async fn takes_proposals_and_serves_reads() {
@@ -136,13 +139,7 @@ async fn a_shutdown_lets_what_is_under_way_end_and_takes_nothing_new() {
     for proposer in proposers {
         assert!(proposer.await.unwrap().is_ok());
     }
-    let stopped = Stopped { why: StopReason::Shutdown };
-    assert_eq!(within(node.stopped()).await, stopped);
-    assert_eq!(node.propose("late").await, Err(ProposeError::Stopped(stopped.clone())));
-    assert_eq!(node.read(Words::texts).await, Err(ReadError::Stopped(stopped.clone())));
-    assert_eq!(node.read_stale(Words::texts).await, Err(ReadError::Stopped(stopped.clone())));
-    assert_eq!(node.status().await, Err(stopped));
-    within(node.shutdown()).await;
+    assert_stopped(&node, &Stopped { why: StopReason::Shutdown }).await;
     let words: u64 = store.log(GROUP).iter().map(quorate_core::Run::count).sum();
     assert_eq!(words, 21, "the leader's first entry, and twenty commands");
 }

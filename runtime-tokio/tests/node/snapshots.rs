@@ -31,6 +31,7 @@ use tokio::{
 
 use crate::{
     overload::hold,
+    pause::Test,
     support::{Cluster, ELECTION, GROUP, Place, Words, alone, start_alone, until, until_status, within},
 };
 
@@ -462,46 +463,18 @@ async fn a_machine_that_takes_none_keeps_its_log_and_says_so_when_asked() {
     within(node.shutdown()).await;
 }
 
-/// Hands in whatever it is told to.
-#[derive(Debug, Default)]
-struct Puppet(Mutex<Option<Door>>);
-
-struct Door(Arc<dyn Inbound>);
-
-impl std::fmt::Debug for Door {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Door")
-    }
-}
-
-impl Transport for Puppet {
-    fn start(&self, inbound: Arc<dyn Inbound>) {
-        *self.0.lock().unwrap() = Some(Door(inbound));
-    }
-
-    fn send(&self, _: GroupId, _: NodeId, _: Message) {}
-
-    fn forward(&self, _: GroupId, to: NodeId, _: Bytes) -> BoxFuture<Result<Bytes, ForwardError>> {
-        Box::pin(async move { Err(ForwardError::NotDelivered { to, why: "a puppet".into() }) })
-    }
-
-    fn shutdown(&self) -> BoxFuture<()> {
-        Box::pin(async {})
-    }
-}
-
 #[tokio::test]
 async fn a_snapshot_that_is_announced_without_its_bytes_is_refused() {
     let store = MemoryStore::new(Membership::of_voters([NodeId(1), NodeId(2)]));
-    let puppet = Arc::new(Puppet::default());
-    let builder = Node::builder(NodeId(1)).store(store).transport(puppet.clone());
+    let test = Arc::new(Test::default());
+    let builder = Node::builder(NodeId(1)).store(store).transport(test.clone());
     let node = builder.election_timeout(Duration::from_secs(60)).start(Words::default()).await.unwrap();
     let snapshot = Snapshot {
         last: LogId::new(Term(3), Index(100)),
         membership: Membership::of_voters([NodeId(1), NodeId(2)]),
     };
     let message = Message { term: Term(3), body: Body::InstallSnapshot { snapshot: Box::new(snapshot) } };
-    puppet.0.lock().unwrap().as_ref().unwrap().0.receive(GROUP, NodeId(2), message);
+    test.node.get().unwrap().receive(GROUP, NodeId(2), message);
     let status = node.status().await.unwrap();
     assert_eq!((status.raft.last, status.raft.term), (LogId::ZERO, Term(0)));
     assert_eq!(status.counts.messages_refused, 1);
