@@ -1,20 +1,17 @@
 //! In-memory files, and the complete contents of a store in them.
 
 use std::{
-    any::Any,
     collections::{BTreeMap, BTreeSet},
-    fs, io,
+    fs,
     path::Path,
-    sync::{Arc, Mutex},
 };
 
 use bytes::Bytes;
 use quorate_core::{EntryKind, GroupId, Recovered, SnapshotReader, Snapshots, Store, Term};
 use quorate_runtime_tokio::conformance::Disk;
 use quorate_storage_redb::{Directory, Error, Options, RedbStore};
-use redb::StorageBackend;
 
-use super::{IDENTITY, on_disk::OnDisk, read_log};
+use super::{IDENTITY, read_log};
 
 /// What tears: a sector is written whole or not at all.
 pub const SECTOR: usize = 512;
@@ -102,75 +99,4 @@ fn group_contents(store: &mut RedbStore, group: GroupId) -> Result<GroupContents
         snapshots.push(bytes);
     }
     Ok(GroupContents { recovered, log, snapshots })
-}
-
-/// A disk that writes down which of its sectors are read.
-#[derive(Debug)]
-pub struct Watched {
-    disk: OnDisk,
-    read: Sectors,
-}
-
-/// Sectors, by file.
-pub type Sectors = Arc<Mutex<BTreeSet<(String, usize)>>>;
-
-impl Watched {
-    pub fn new(disk: Disk, read: &Sectors) -> Self {
-        Self { disk: OnDisk(disk), read: Arc::clone(read) }
-    }
-
-    fn watched(&self, name: &str, file: Box<dyn StorageBackend>) -> Box<dyn StorageBackend> {
-        Box::new(WatchedFile { name: name.to_owned(), file, read: Arc::clone(&self.read) })
-    }
-}
-
-#[derive(Debug)]
-struct WatchedFile {
-    name: String,
-    file: Box<dyn StorageBackend>,
-    read: Sectors,
-}
-
-impl Directory for Watched {
-    fn lock(&self) -> io::Result<Option<Box<dyn Any + Send>>> {
-        self.disk.lock()
-    }
-    fn open(&self, name: &str) -> io::Result<Option<Box<dyn StorageBackend>>> {
-        Ok(self.disk.open(name)?.map(|file| self.watched(name, file)))
-    }
-    fn create(&self, name: &str) -> io::Result<Box<dyn StorageBackend>> {
-        Ok(self.watched(name, self.disk.create(name)?))
-    }
-    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.disk.rename(from, to)
-    }
-    fn remove(&self, name: &str) -> io::Result<()> {
-        self.disk.remove(name)
-    }
-    fn list(&self) -> io::Result<Vec<String>> {
-        self.disk.list()
-    }
-    fn sync(&self) -> io::Result<()> {
-        self.disk.sync()
-    }
-}
-
-impl StorageBackend for WatchedFile {
-    fn len(&self) -> io::Result<u64> {
-        self.file.len()
-    }
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let (first, end) = (offset as usize / SECTOR, (offset as usize + out.len()).div_ceil(SECTOR));
-        self.read.lock().unwrap().extend((first..end).map(|sector| (self.name.clone(), sector)));
-        self.file.read(offset, out)
-    }
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.file.set_len(len)
-    }
-    fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data()
-    }
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.file.write(offset, data)
-    }
 }

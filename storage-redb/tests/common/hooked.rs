@@ -1,10 +1,11 @@
-//! A directory that calls a test hook before every operation.
+//! A directory that calls a test hook before every operation, and notes which sectors are read.
 
 use std::{
     any::Any,
+    collections::BTreeSet,
     fmt, io,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
 };
@@ -12,25 +13,31 @@ use std::{
 use quorate_storage_redb::Directory;
 use redb::StorageBackend;
 
-use super::on_disk::OnDisk;
+use super::{contents::SECTOR, on_disk::OnDisk};
 
 /// Called with what is to be done and to which file; an error is what comes of it.
 pub type Hook = Arc<dyn Fn(&str, &str) -> io::Result<()> + Send + Sync>;
+
+/// Sectors, by file.
+pub type Sectors = Arc<Mutex<BTreeSet<(String, usize)>>>;
 
 pub struct Hooked {
     disk: OnDisk,
     hook: Hook,
     /// How much room it says that there is.
     pub free: Arc<AtomicU64>,
+    /// The sectors that were read.
+    pub read: Sectors,
 }
 
 impl Hooked {
     pub fn new(disk: OnDisk, hook: impl Fn(&str, &str) -> io::Result<()> + Send + Sync + 'static) -> Self {
-        Self { disk, hook: Arc::new(hook), free: Arc::new(u64::MAX.into()) }
+        Self { disk, hook: Arc::new(hook), free: Arc::new(u64::MAX.into()), read: Sectors::default() }
     }
 
     fn file(&self, name: &str, file: Box<dyn StorageBackend>) -> Box<dyn StorageBackend> {
-        Box::new(HookedFile { name: name.to_owned(), file, hook: Arc::clone(&self.hook) })
+        let (hook, read) = (Arc::clone(&self.hook), Arc::clone(&self.read));
+        Box::new(HookedFile { name: name.to_owned(), file, hook, read })
     }
 }
 
@@ -78,6 +85,7 @@ struct HookedFile {
     name: String,
     file: Box<dyn StorageBackend>,
     hook: Hook,
+    read: Sectors,
 }
 
 impl fmt::Debug for HookedFile {
@@ -92,6 +100,8 @@ impl StorageBackend for HookedFile {
     }
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         (self.hook)("read", &self.name)?;
+        let (first, end) = (offset as usize / SECTOR, (offset as usize + out.len()).div_ceil(SECTOR));
+        self.read.lock().unwrap().extend((first..end).map(|sector| (self.name.clone(), sector)));
         self.file.read(offset, out)
     }
     fn set_len(&self, len: u64) -> io::Result<()> {

@@ -8,8 +8,8 @@ pub mod on_disk;
 
 use bytes::Bytes;
 use quorate_core::{
-    EntryKind, GroupId, Incarnation, Index, Load, LoadId, Loaded, LogReader, Membership, NodeId, Snapshot,
-    SnapshotInfo, SnapshotWriter, Snapshots, Store, Term, Write,
+    EntryKind, GroupId, Incarnation, Index, Load, LoadId, Loaded, LogId, LogReader, Membership, NodeId,
+    Snapshot, SnapshotInfo, SnapshotWriter, Snapshots, Store, Term, Write,
 };
 use quorate_storage_redb::{Error, Identity, RedbStore};
 
@@ -19,6 +19,10 @@ pub const IDENTITY: Identity =
 /// An empty write; its public fields are filled in by the caller.
 pub fn write(group: GroupId, incarnation: Incarnation, seq: u64) -> Write {
     Write::minted(group, incarnation, quorate_core::WriteSeq(seq))
+}
+
+pub fn id(term: u64, index: u64) -> LogId {
+    LogId::new(Term(term), Index(index))
 }
 
 pub fn voters(ids: &[u64]) -> Membership {

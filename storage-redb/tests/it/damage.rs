@@ -9,18 +9,20 @@ use std::{
     io::{BufRead, BufReader, Write as _},
     path::Path,
     process::{Command, Stdio},
-    sync::{Arc, Mutex},
+    sync::Arc,
 };
 
 use common::{
     IDENTITY,
-    contents::{Contents, Files, SECTOR, Watched, contents},
+    contents::{Contents, Files, SECTOR, contents},
+    hooked::Hooked,
+    id,
     on_disk::OnDisk,
     voters, write,
 };
 use quorate_core::{
-    GroupId, HardState, Index, LogId, NodeId, Rebase, Run, Snapshot, SnapshotInfo, SnapshotWriter, Snapshots,
-    Store, Term, Write,
+    GroupId, HardState, Index, NodeId, Rebase, Run, Snapshot, SnapshotInfo, SnapshotWriter, Snapshots, Store,
+    Term, Write,
 };
 use quorate_runtime_tokio::conformance::{Disk, Left, Rng};
 use quorate_storage_redb::{Error, Options, RedbStore};
@@ -42,10 +44,6 @@ enum Newest {
     Append,
     Compact,
     Install,
-}
-
-fn id(term: u64, index: u64) -> LogId {
-    LogId::new(Term(term), Index(index))
 }
 
 fn commands(term: u64, first: u64, count: u64) -> Run {
@@ -359,8 +357,9 @@ fn no_bit_flipped_in_a_live_page_of_a_killed_process_is_served() {
     let expected = self::killed(options, Newest::Append, |_| {});
     assert_eq!(killed.acknowledged, expected.acknowledged);
 
-    let sectors = Arc::new(Mutex::new(BTreeSet::new()));
-    contents(options, Watched::new(killed.live.disk(), &sectors)).unwrap();
+    let directory = Hooked::new(OnDisk(killed.live.disk()), |_, _| Ok(()));
+    let sectors = Arc::clone(&directory.read);
+    contents(options, directory).unwrap();
     let live: Vec<(String, usize)> = sectors.lock().unwrap().iter().cloned().collect();
     let mut places: BTreeMap<&str, Vec<(&str, usize)>> = BTreeMap::new();
     for (name, sector) in &live {

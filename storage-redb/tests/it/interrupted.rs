@@ -4,9 +4,9 @@ use crate::common;
 
 use std::path::Path;
 
-use common::{IDENTITY, contents::Files, on_disk::OnDisk, publish, voters, write};
+use common::{IDENTITY, contents::Files, id, on_disk::OnDisk, publish, voters, write};
 use quorate_core::{
-    GroupId, HardState, Index, LogId, Membership, NodeId, Rebase, Recovered, Run, Snapshot, SnapshotReader,
+    GroupId, HardState, Index, Membership, NodeId, Rebase, Recovered, Run, Snapshot, SnapshotReader,
     Snapshots, Store, Term,
 };
 use quorate_runtime_tokio::conformance::{Disk, Left, Rng, Trace};
@@ -15,10 +15,6 @@ use quorate_storage_redb::{
 };
 
 const GROUPS: [GroupId; 2] = [GroupId(0), GroupId(7)];
-
-fn id(term: u64, index: u64) -> LogId {
-    LogId::new(Term(term), Index(index))
-}
 
 fn everyone() -> Membership {
     voters(&[1, 2, 3])

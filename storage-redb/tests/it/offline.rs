@@ -8,10 +8,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use common::{IDENTITY, hooked::Hooked, on_disk::OnDisk, voters, write};
+use common::{IDENTITY, hooked::Hooked, id, on_disk::OnDisk, voters, write};
 use quorate_core::{
-    EntryKind, GroupId, HardState, Index, Load, LoadId, Loaded, LogId, LogReader, Membership, NodeId, Rebase,
-    Run, Snapshot, SnapshotInfo, SnapshotReader, SnapshotWriter, Snapshots, Store, Term,
+    EntryKind, GroupId, HardState, Index, Load, LoadId, Loaded, LogReader, Membership, NodeId, Rebase, Run,
+    Snapshot, SnapshotInfo, SnapshotReader, SnapshotWriter, Snapshots, Store, Term,
 };
 use quorate_storage_redb::{
     ArchiveHeader, ArchiveReader, ArchiveWriter, Error, Identity, Inspection, Inspector, Options, RedbStore,
@@ -19,10 +19,6 @@ use quorate_storage_redb::{
 
 const GROUP: GroupId = GroupId(0);
 const NEW: Identity = Identity { cluster: 0xBEEF, node: NodeId(1) };
-
-fn id(term: u64, index: u64) -> LogId {
-    LogId::new(Term(term), Index(index))
-}
 
 /// Ids up to 7 were used.
 fn everyone() -> Membership {
