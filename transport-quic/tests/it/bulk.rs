@@ -11,22 +11,18 @@ use tokio::{
 };
 
 use crate::common::{
-    Cluster, GROUP, Node, REFUSING, SILENT, append, eventually, heartbeat, met, raw_client_that_speaks,
+    Cluster, GROUP, Node, REFUSING, SILENT, append, eventually, heartbeat, raw_client_that_speaks,
     raw_connection, within,
 };
 
 const WINDOW: u32 = 64 << 10;
 
 async fn pair(cluster: &Cluster, change: impl Fn(&mut Limits)) -> (Node, Node) {
-    let start = |id| {
-        let mut options = cluster.options(id);
-        options.limits.stream_window = WINDOW;
-        change(&mut options.limits);
-        Node::start(&options)
-    };
-    let (a, b) = (start(1), start(2));
-    met(&[&a, &b]).await;
-    (a, b)
+    crate::forward::pair(cluster, |limits| {
+        limits.stream_window = WINDOW;
+        change(limits);
+    })
+    .await
 }
 
 async fn open(from: &Node, to: &Node) -> (BoxStream, BoxStream) {

@@ -11,10 +11,13 @@ use quorate_runtime_tokio::Transport as _;
 use quorate_transport_quic::{Credentials, Options, PeerPort, Secret};
 use tokio::runtime::Runtime;
 
-use crate::common::{
-    Cluster, Node,
-    Touch::{Lost, Made},
-    eventually, logged, met, warned, within,
+use crate::{
+    common::{
+        Cluster, Node,
+        Touch::{Lost, Made},
+        eventually, logged, met, warned, within,
+    },
+    forward::pair,
 };
 
 /// A node in a runtime of its own, so that it can be killed: its tasks end at once, nobody is told.
@@ -34,16 +37,12 @@ impl Killable {
         Self { runtime, node }
     }
 
+    /// Ends everything that runs in it, before anything of it can be let go of in an orderly way.
     fn kill(self) {
-        kill(self.runtime);
+        let runtime = self.runtime;
+        std::thread::spawn(move || runtime.shutdown_timeout(Duration::from_secs(10))).join().unwrap();
         drop(self.node);
     }
-}
-
-/// Ends everything that runs in it, before anything of it can be let go of in an orderly way.
-fn kill(runtime: Runtime) {
-    let ending = std::thread::spawn(move || runtime.shutdown_timeout(Duration::from_secs(10)));
-    ending.join().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -73,15 +72,10 @@ async fn a_restarted_peer_tells_that_the_old_connection_is_gone() {
     // That the port was closed in between would be noticed first.
     options.limits.probe = false;
     let a = Node::start(&options);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let killed = {
-        let _within = runtime.enter();
-        Node::start(&deaf)
-    };
-    let address = killed.address();
-    a.exchanges_with(&killed).await;
-    kill(runtime);
-    drop(killed);
+    let killed = Killable::start(&deaf);
+    let address = killed.node.address();
+    a.exchanges_with(&killed.node).await;
+    killed.kill();
     let b = Node::start(&deaf);
     assert_eq!(b.address(), address);
     a.exchanges_with(&b).await;
@@ -338,13 +332,7 @@ async fn a_port_on_which_nobody_is_known_to_listen_says_nothing_of_who_dials_fro
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quiet_connection_is_kept() {
     let cluster = Cluster::of(2);
-    let start = |id| {
-        let mut options = cluster.options(id);
-        options.limits.keep_alive = Duration::from_millis(80);
-        Node::start(&options)
-    };
-    let (a, b) = (start(1), start(2));
-    met(&[&a, &b]).await;
+    let (a, b) = pair(&cluster, |limits| limits.keep_alive = Duration::from_millis(80)).await;
     let connections = (a.peer(b.id).connections, b.peer(a.id).connections);
     tokio::time::sleep(a_while(&cluster)).await;
     assert_eq!((a.peer(b.id).connections, b.peer(a.id).connections), connections);

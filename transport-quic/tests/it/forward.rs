@@ -8,7 +8,10 @@ use quorate_runtime_tokio::{ForwardError, Transport as _};
 
 use crate::common::{BUSY, Cluster, GROUP, Node, REFUSING, SILENT, UNSURE, WORDY, eventually, met, within};
 
-async fn pair(cluster: &Cluster, change: impl Fn(&mut quorate_transport_quic::Limits)) -> (Node, Node) {
+pub(crate) async fn pair(
+    cluster: &Cluster,
+    change: impl Fn(&mut quorate_transport_quic::Limits),
+) -> (Node, Node) {
     let start = |id| {
         let mut options = cluster.options(id);
         change(&mut options.limits);
