@@ -1,7 +1,5 @@
 //! Backup, restore and recovery from quorum loss, with real processes.
 
-use crate::common;
-
 use std::{
     collections::BTreeMap,
     fs,
@@ -14,7 +12,6 @@ use std::{
     time::Duration,
 };
 
-use common::{CLUSTER, Cluster, Node, quorate, quorate_with, until};
 use quorate_coord::client::{Client, Error, Get, Watch};
 use quorate_coord::pb::{
     etcdserverpb::{
@@ -27,25 +24,12 @@ use quorate_core::NodeId;
 use quorate_transport_quic::{ClusterId, pki::Ca};
 use serde_json::Value;
 
+use crate::{
+    common::{CLUSTER, Cluster, Node, quorate, quorate_with, until},
+    program::{assert_exit, failed, json, ok},
+};
+
 const NEW: u64 = 0x7e57_0000_0000_0002;
-
-fn ok(output: Output) -> String {
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
-fn json(output: Output) -> Value {
-    serde_json::from_str(&ok(output)).unwrap()
-}
-
-/// The one line in which a command says why it failed, with exit code 1.
-fn failed(output: &Output) -> String {
-    let message = String::from_utf8(output.stderr.clone()).unwrap();
-    assert_eq!(output.status.code(), Some(1), "{message}");
-    let last = message.trim_end().lines().last().unwrap_or_default();
-    assert!(last.starts_with("error: "), "{message}");
-    last.to_owned()
-}
 
 /// Runs the program with a path or two among what it is told.
 fn run(args: &[&str], paths: &[&Path]) -> Output {
@@ -292,9 +276,7 @@ async fn restore_refuses_invalid_bumps_and_warns_without_one() {
         (&["--mark-compacted", "--bump-revision=4611686018427387904"], 1, "above 2^62"),
         (&["--mark-compacted", "--bump-revision=18446744073709551615"], 1, "above 2^62"),
     ] {
-        let output = restore(flags);
-        assert_eq!(output.status.code(), Some(code), "{flags:?}: {output:?}");
-        assert!(String::from_utf8_lossy(&output.stderr).contains(message), "{flags:?}: {output:?}");
+        assert_exit(&restore(flags), code, message);
         assert!(!data.exists(), "{flags:?}");
     }
     let output = restore(&["--json"]);
@@ -535,8 +517,7 @@ async fn inspect_verifies_the_data_of_an_application_and_restore_refuses_it() {
     node.backup(&file).await.unwrap();
     node.shutdown().await;
     for path in [&data, &file] {
-        let output = run(&["inspect"], &[path]);
-        assert!(output.status.success(), "{output:?}");
+        ok(run(&["inspect"], &[path]));
     }
     assert!(failed(&run(&["restore", "--data"], &[&new, &file])).contains("a backup of an application"));
 }

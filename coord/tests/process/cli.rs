@@ -1,36 +1,24 @@
 //! `quorate serve` and the client commands, against processes.
 
-use crate::common;
-
 use std::{
     fs,
     process::{Output, Stdio},
     time::Duration,
 };
 
-use common::{CLUSTER, Cluster, free_ports, quorate, quorate_with, signal, until};
 use quorate_core::NodeId;
 use quorate_transport_quic::{ClusterId, pki::Ca};
 use serde_json::Value;
 
-/// What a command prints; it must succeed.
-fn ok(output: Output) -> String {
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
+use crate::{
+    common::{CLUSTER, Cluster, Node, free_ports, quorate, quorate_with, signal, until},
+    program::{failed, ok},
+};
 
 fn json(output: Output) -> Value {
     let text = ok(output);
     assert_eq!(text.trim_end().lines().count(), 1, "{text}");
     serde_json::from_str(&text).unwrap()
-}
-
-/// The exit code and the one line in which it says why.
-fn failed(output: &Output) -> (Option<i32>, String) {
-    let message = String::from_utf8(output.stderr.clone()).unwrap();
-    let last = message.trim_end().lines().last().unwrap_or_default();
-    assert!(last.starts_with("error: "), "{message}");
-    (output.status.code(), last.to_owned())
 }
 
 #[tokio::test]
@@ -76,8 +64,7 @@ async fn what_a_client_does_on_one_node_another_one_shows() {
     let answer = json(txn(lock, &["--json"]));
     assert_eq!(answer["succeeded"], false);
     assert_eq!(answer["responses"][0]["get"]["kvs"][0]["value"], "me");
-    let (code, message) = failed(&txn("mod(lock) ~ 1\n", &[]));
-    assert_eq!(code, Some(1));
+    let message = failed(&txn("mod(lock) ~ 1\n", &[]));
     assert!(message.contains("the transaction, line 1: "), "{message}");
 
     let deleted = json(run(0, &["del", "user/", "--prefix", "--prev", "--json"]));
@@ -85,8 +72,7 @@ async fn what_a_client_does_on_one_node_another_one_shows() {
     assert_eq!(ok(run(2, &["del", "user/", "--prefix"])), "0\n");
 
     // What every node refuses is no matter of endpoints.
-    let (code, message) = failed(&run(0, &["put", "", "x"]));
-    assert_eq!((code, message.as_str()), (Some(1), "error: etcdserver: key is not provided"));
+    assert_eq!(failed(&run(0, &["put", "", "x"])), "error: etcdserver: key is not provided");
 
     let all = [at(0), at(1), at(2)].join(",");
     // Each says where it serves, soon after it has started.
@@ -106,7 +92,7 @@ async fn what_a_client_does_on_one_node_another_one_shows() {
 #[tokio::test]
 async fn a_dead_endpoint_is_passed_over_and_a_dead_cluster_is_reported() {
     let mut cluster = Cluster::start(3).await;
-    let all: Vec<String> = cluster.nodes.iter().map(common::Node::endpoint).collect();
+    let all: Vec<String> = cluster.nodes.iter().map(Node::endpoint).collect();
     let all = all.join(",");
     cluster.nodes[0].kill();
     cluster.wait_for_leader().await;
@@ -119,17 +105,17 @@ async fn a_dead_endpoint_is_passed_over_and_a_dead_cluster_is_reported() {
     // Without a quorum: what the node has may be read; a write fails, and says that it did nothing or may have.
     let own = ok(quorate_with("", &["get", "a", "--serializable", "--endpoints", &all]));
     assert_eq!(own, "a\n1\n");
-    let (code, message) =
-        failed(&quorate_with("", &["put", "a", "2", "--timeout", "2", "--endpoints", &all]));
-    assert!(matches!(code, Some(1 | 3)), "{code:?}: {message}");
+    let output = quorate_with("", &["put", "a", "2", "--timeout", "2", "--endpoints", &all]);
+    let (code, stderr) = (output.status.code(), String::from_utf8(output.stderr).unwrap());
+    let message = stderr.trim_end().lines().last().unwrap_or_default();
+    assert!(matches!(code, Some(1 | 3)) && message.starts_with("error: "), "{code:?}: {message}");
     assert_eq!(
         code == Some(3),
         message.contains("the request may or may not have been applied"),
         "{message}"
     );
     cluster.nodes[2].kill();
-    let (code, message) = failed(&quorate_with("", &["get", "a", "--timeout", "0.5", "--endpoints", &all]));
-    assert_eq!(code, Some(1));
+    let message = failed(&quorate_with("", &["get", "a", "--timeout", "0.5", "--endpoints", &all]));
     assert!(message.contains("refused") && message.contains("(3 endpoints tried)"), "{message}");
     assert_eq!(quorate_with("", &["status", "--endpoints", &all]).status.code(), Some(1));
 }
@@ -146,8 +132,7 @@ fn whoever_waits_in_vain_is_soon_told_why() {
 #[test]
 fn a_lock_that_nobody_can_be_asked_for_is_not_somebody_elses() {
     let args = ["lock", "a", "--wait", "0.2", "--timeout", "1", "--endpoints", "127.0.0.1:1"];
-    let (code, message) = failed(&quorate_with("", &args));
-    assert_eq!(code, Some(1), "{message}");
+    let message = failed(&quorate_with("", &args));
     assert!(message.contains("is the cluster running?"), "{message}");
 }
 
@@ -194,8 +179,7 @@ async fn wrong_usage_is_2_and_bench_reports_what_it_measured() {
     assert!(report["latency_ms"]["p50"].as_f64().unwrap() <= report["latency_ms"]["max"].as_f64().unwrap());
     let count = quorate_with("", &["get", "bench/", "--prefix", "--count-only", "--endpoints", &endpoint]);
     assert_eq!(ok(count), "50\n");
-    let (code, message) = failed(&quorate_with("", &["bench", "put", "--endpoints", "127.0.0.1:1"]));
-    assert_eq!(code, Some(1));
+    let message = failed(&quorate_with("", &["bench", "put", "--endpoints", "127.0.0.1:1"]));
     assert!(message.contains("is the cluster running?"), "{message}");
 }
 
@@ -222,8 +206,7 @@ async fn a_node_with_a_certificate_of_another_cluster_is_refused_and_harms_nobod
     assert_eq!(ok(quorate_with("", &["put", "a", "1", "--endpoints", &one])), "OK\n");
     assert_eq!(ok(quorate_with("", &["get", "a", "--value-only", "--endpoints", &two])), "1\n");
     // It has learnt nothing, and nobody takes it for a leader.
-    let (code, message) = failed(&quorate_with("", &["get", "a", "--serializable", "--endpoints", &three]));
-    assert_eq!(code, Some(1));
+    let message = failed(&quorate_with("", &["get", "a", "--serializable", "--endpoints", &three]));
     assert!(message.contains("no leader") || message.contains("no response"), "{message}");
     assert!(cluster.nodes[0].status().await.unwrap().leader != 3);
     assert!((0..3).all(|n| cluster.nodes[n].runs()));
@@ -236,10 +219,7 @@ fn a_wrong_configuration_is_named_with_its_line() {
     let file = node.dir.join("node.toml");
     let good = fs::read_to_string(&file).unwrap();
     let serve = |more: &[&str]| {
-        let output = quorate().args(["serve", "--config"]).arg(&file).args(more).output().unwrap();
-        let (code, message) = failed(&output);
-        assert_eq!(code, Some(1), "{message}");
-        message
+        failed(&quorate().args(["serve", "--config"]).arg(&file).args(more).output().unwrap())
     };
     for (from, to, expected) in [
         ("id = 1", "id = \"one\"", "node.toml, line 2: expected a whole number"),
@@ -284,8 +264,7 @@ fn a_new_node_looks_for_certificates_for_clients_in_its_own_directory() {
     for (id, why) in [("3", "belongs to node 2: nothing was changed"), ("2", "already has a node.toml")] {
         let mut again = quorate();
         again.args(["ca", "issue", "--id", id, "--peer", "127.0.0.1:2390", "--like"]).arg(&model);
-        let (code, said) = failed(&again.arg(cluster.dir.path().join("ca")).arg(&dir).output().unwrap());
-        assert_eq!(code, Some(1));
+        let said = failed(&again.arg(cluster.dir.path().join("ca")).arg(&dir).output().unwrap());
         assert!(said.contains(why), "{said}");
     }
     assert_eq!(fs::read(dir.join("node.key")).unwrap(), key);
@@ -307,7 +286,7 @@ async fn a_store_is_made_once_and_is_its_nodes_alone() {
         let more: &[&str] = if first { &["--bootstrap", "--log-format", "json"] } else { &[] };
         let mut node = serve("1", "00c0ffee00c0ffee", more).spawn().unwrap();
         until("it leads", Duration::from_secs(30), async || {
-            common::status(port).await.is_some_and(|status| status.leader == 1)
+            crate::common::status(port).await.is_some_and(|status| status.leader == 1)
         })
         .await;
         signal(node.id(), name);
@@ -341,8 +320,7 @@ async fn a_store_is_made_once_and_is_its_nodes_alone() {
         ("2", "00c0ffee00c0ffee", &[], "to node 1, not node 2"),
         ("1", "00c0ffee00c0fff0", &[], "not cluster"),
     ] {
-        let (code, message) = failed(&serve(id, cluster, more).output().unwrap());
-        assert_eq!(code, Some(1));
+        let message = failed(&serve(id, cluster, more).output().unwrap());
         assert!(message.contains(expected), "{message}");
     }
     assert!(!dir.path().join("new").exists());

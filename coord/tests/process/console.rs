@@ -6,17 +6,16 @@ use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Empty};
 use hyper_util::rt::TokioIo;
-use quorate_coord::pb::etcdserverpb::{
-    AuthenticateRequest, LeaseGrantRequest, PutRequest, auth_client::AuthClient, lease_client::LeaseClient,
-};
+use quorate_coord::pb::etcdserverpb::{LeaseGrantRequest, PutRequest, lease_client::LeaseClient};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use crate::common::{Cluster, Node, quorate_with, until};
+use crate::{
+    common::{Cluster, until},
+    program::{ENABLE_AUTH, admin, log_in},
+};
 
 const DEADLINE: Duration = Duration::from_secs(60);
-
-const ENABLE_AUTH: [&str; 3] = ["user add root", "user grant-role root root", "auth enable"];
 
 async fn request(port: u16, method: &str, path: &str, token: Option<&str>) -> Response<Bytes> {
     let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
@@ -33,20 +32,6 @@ async fn request(port: u16, method: &str, path: &str, token: Option<&str>) -> Re
 
 async fn api(port: u16, name: &str, token: Option<&str>) -> Value {
     serde_json::from_slice(request(port, "GET", &format!("/ui/api/{name}"), token).await.body()).unwrap()
-}
-
-/// Runs client commands. Every new user's password is `secret`.
-fn run(node: &Node, commands: &[&str]) {
-    for args in commands {
-        let args = format!("{args} --timeout 120 --endpoints {}", node.endpoint());
-        let output = quorate_with("secret\n", &args.split(' ').collect::<Vec<_>>());
-        assert!(output.status.success(), "{output:?}");
-    }
-}
-
-async fn log_in(node: &Node, user: &str) -> String {
-    let login = AuthenticateRequest { name: user.into(), password: "secret".into() };
-    AuthClient::new(node.channel()).authenticate(login).await.unwrap().into_inner().token
 }
 
 /// Waits until the node at `port` describes the members as `wanted`, in the order of their ids.
@@ -123,7 +108,7 @@ async fn the_api_needs_a_login_and_does_not_forward_it() {
         await_members(node.port, None, ["current"; 3]).await;
     }
     let first = &cluster.nodes[0];
-    run(first, &ENABLE_AUTH);
+    admin(first, &ENABLE_AUTH);
     let token = log_in(first, "root").await;
     for name in ["status", "traffic", "members", "findings", "leases", "locks"] {
         assert_eq!(api(first.port, name, None).await["message"], "etcdserver: user name is empty", "{name}");
@@ -182,7 +167,7 @@ async fn leases_and_locks_show_only_what_the_user_may_read() {
     for (key, lease) in keys {
         node.kv().put(PutRequest { key: key.into(), lease, ..PutRequest::default() }).await.unwrap();
     }
-    run(
+    admin(
         node,
         &[
             "user add ann",
@@ -191,7 +176,7 @@ async fn leases_and_locks_show_only_what_the_user_may_read() {
             "user grant-role ann app",
         ],
     );
-    run(node, &ENABLE_AUTH);
+    admin(node, &ENABLE_AUTH);
     let column = |list: &Value, field: &str| -> Value {
         list.as_array().unwrap().iter().map(|item| item[field].clone()).collect()
     };

@@ -1,7 +1,5 @@
 //! `quorate dev`, as its user sees it.
 
-use crate::common;
-
 use std::{
     fs,
     net::TcpListener,
@@ -10,8 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::{CLUSTER, Cluster, Process, free_ports, quorate, signal, status, until};
 use tempfile::TempDir;
+
+use crate::{
+    common::{CLUSTER, Cluster, Process, free_ports, quorate, signal, status, until},
+    program::output_of,
+};
 
 const START: Duration = Duration::from_secs(30);
 
@@ -68,9 +70,7 @@ impl Dev {
     fn client(&self, args: &[&str]) -> String {
         let endpoints: Vec<String> =
             (0..3).map(|node| format!("127.0.0.1:{}", self.port + 10 * node)).collect();
-        let output = quorate().args(args).args(["--endpoints", &endpoints.join(",")]).output().unwrap();
-        assert!(output.status.success(), "{args:?}: {output:?}");
-        String::from_utf8(output.stdout).unwrap()
+        output_of(quorate().args(args).args(["--endpoints", &endpoints.join(",")]))
     }
 
     /// A signal to `dev` itself, and its end.
@@ -201,8 +201,7 @@ fn one_node_is_a_cluster_too() {
     assert_eq!(table[0][2], "leader");
     assert!(dev.seen.iter().any(|line| line.contains("node 1 | ")), "{:?}", dev.seen);
     let endpoint = format!("127.0.0.1:{port}");
-    let output = quorate().args(["put", "a", "b", "--endpoints", &endpoint]).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
+    output_of(quorate().args(["put", "a", "b", "--endpoints", &endpoint]));
     dev.stop("INT");
 }
 

@@ -35,7 +35,10 @@ use tokio::{
 };
 use tonic::transport::{Channel, Endpoint};
 
-use crate::common::{Cluster, Node, Process, free_ports, quorate, quorate_with, until};
+use crate::{
+    common::{Cluster, Node, Process, free_ports, quorate, quorate_with, until},
+    program::{assert_exit, ok},
+};
 
 const DEADLINE: Duration = Duration::from_secs(120);
 
@@ -159,12 +162,6 @@ fn run(cluster: &Cluster, input: &str, args: &str) -> Output {
     let (name, rest) = args.split_once(' ').unwrap();
     let args = format!("{name} --timeout 120 --endpoints {} {rest}", endpoints(cluster));
     quorate_with(input, &args.split(' ').collect::<Vec<_>>())
-}
-
-fn succeed(cluster: &Cluster, input: &str, args: &str) -> String {
-    let output = run(cluster, input, args);
-    assert!(output.status.success(), "{args}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
 }
 
 /// Starts a `quorate service` command.
@@ -614,7 +611,7 @@ async fn malformed_values_are_skipped_and_counted() {
     assert_eq!(table, "SERVICE  ID  ADDRESS      TAGS\nweb      ok  10.0.0.1:80  a\\nb\n");
     assert_eq!(warnings.matches("warning: skipped services/").count(), malformed.len(), "{warnings}");
     assert!(warnings.contains(r#"services/web/e\x1b: "Tags" is not an array of strings"#), "{warnings}");
-    let listed: Value = serde_json::from_str(&succeed(&cluster, "", "service list web --json")).unwrap();
+    let listed: Value = serde_json::from_str(&ok(run(&cluster, "", "service list web --json"))).unwrap();
     let instance = json!({ "service": "web", "id": "ok", "address": "10.0.0.1:80", "tags": ["a\nb"] });
     assert_eq!(listed, json!({ "instances": [instance], "malformed": 6 }));
 
@@ -664,7 +661,7 @@ async fn prometheus_sees_what_its_user_may_read() {
         "user grant-role prom web",
         "auth enable",
     ] {
-        succeed(&cluster, "a:b\n", args);
+        ok(run(&cluster, "a:b\n", args));
     }
     let token = client.run(AuthenticateRequest { name: "prom".into(), password: "a:b".into() }).await;
     let bearer = format!("Bearer {}", token.unwrap().token);
@@ -679,10 +676,9 @@ async fn prometheus_sees_what_its_user_may_read() {
     }
 
     let denied = run(&cluster, "", "service register web --address 10.0.0.1:80 --user prom:a:b -- sleep 600");
-    assert_eq!(denied.status.code(), Some(1));
-    assert!(String::from_utf8(denied.stderr).unwrap().contains("permission denied"));
+    assert_exit(&denied, 1, "permission denied");
 
-    succeed(&cluster, "new\n", "user passwd prom --user root:a:b");
+    ok(run(&cluster, "new\n", "user passwd prom --user root:a:b"));
     assert_eq!(targets("", Some(&login)).await, "401");
     assert_eq!(targets("", Some(&basic("prom:new"))).await, web);
 }
@@ -731,9 +727,7 @@ fn invalid_names_and_addresses_are_refused_with_the_reason() {
         (format!("{serve} --listen-dns 127.0.0.1:0"), 1, "a port other than 0"),
         (format!("{serve} --listen-dns 127.0.0.1:{port}"), 1, "two listeners use"),
     ] {
-        let output = quorate_with("", &args.split(' ').collect::<Vec<_>>());
-        let error = String::from_utf8(output.stderr).unwrap();
-        assert!(output.status.code() == Some(code) && error.contains(reason), "{args}: {error}");
+        assert_exit(&quorate_with("", &args.split(' ').collect::<Vec<_>>()), code, reason);
     }
     assert!(!dir.path().join("data").exists());
 }

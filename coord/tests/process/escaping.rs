@@ -6,7 +6,8 @@ use serde_json::Value;
 
 use crate::{
     common::Cluster,
-    input::{assert_fails, client, stdout},
+    input::{assert_fails, client},
+    program::output_of,
 };
 
 const NAME: &str = "a\x1b[31m\u{9b}\u{202e}\nroot";
@@ -15,7 +16,7 @@ const SHOWN: &str = r"a\x1b[31m\u{9b}\u{202e}\nroot";
 #[tokio::test]
 async fn lists_and_errors_escape_names() {
     let cluster = Cluster::start(1).await;
-    let run = |args: &[&str]| stdout(&mut client(&cluster, args));
+    let run = |args: &[&str]| output_of(client(&cluster, args));
     run(&["role", "add", NAME]);
     run(&["user", "add", NAME, "--no-password"]);
     run(&["user", "grant-role", NAME, NAME]);
@@ -47,9 +48,10 @@ async fn logs_and_reports_escape_paths() {
     node.start();
     cluster.wait_for_leader().await;
     let backup = data.join("backup");
-    let written = stdout(client(&cluster, &["backup"]).arg(&backup));
+    let written = output_of(client(&cluster, &["backup"]).arg(&backup));
     cluster.nodes[0].kill();
-    let [of_store, of_backup] = [data, backup].map(|path| stdout(client(&cluster, &["inspect"]).arg(path)));
+    let [of_store, of_backup] =
+        [data, backup].map(|path| output_of(client(&cluster, &["inspect"]).arg(path)));
     for text in [cluster.nodes[0].log_text(), written, of_store, of_backup] {
         assert!(text.contains(SHOWN) && !text.contains("\nroot"), "{text}");
     }

@@ -19,7 +19,10 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio_stream::StreamExt as _;
 
-use crate::common::{CLUSTER, Cluster, Process, channel, free_ports, quorate, skipped, status, until};
+use crate::{
+    common::{CLUSTER, Cluster, Process, channel, free_ports, quorate, skipped, status, until},
+    program::{assert_exit, ok, output_of},
+};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -65,13 +68,13 @@ impl Etcd {
     /// Runs `etcdctl` commands, separated by semicolons.
     fn run_all(&self, commands: &str) {
         for command in commands.split(';') {
-            ok(etcdctl(self.port, command).output().unwrap());
+            output_of(etcdctl(self.port, command));
         }
     }
 
     fn snapshot(&self, flags: &str) -> PathBuf {
         let file = self.dir.path().join("etcd.db");
-        ok(etcdctl(self.port, &format!("{flags} snapshot save")).arg(&file).output().unwrap());
+        output_of(etcdctl(self.port, &format!("{flags} snapshot save")).arg(&file));
         file
     }
 
@@ -98,17 +101,6 @@ fn etcdctl(port: u16, args: &str) -> Command {
     command.env("ETCDCTL_API", "3").arg(format!("--endpoints=127.0.0.1:{port}"));
     command.args(["--dial-timeout=60s", "--command-timeout=60s"]).args(args.split_whitespace());
     command
-}
-
-fn ok(output: Output) -> String {
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
-#[track_caller]
-fn assert_fails(output: &Output, expected: &str) {
-    let message = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(1) && message.contains(expected), "{expected:?} in {output:?}");
 }
 
 fn restore(source: &Path, flag: &str, path: &Path) -> Output {
@@ -189,15 +181,13 @@ async fn an_imported_snapshot_answers_as_etcd_does_and_an_empty_node_joins_it() 
     }
 
     let joiner = free_ports(1);
-    ok(etcdctl(port, &format!("member add n2 --peer-urls=http://127.0.0.1:{}", joiner + 1))
-        .output()
-        .unwrap());
+    output_of(etcdctl(port, &format!("member add n2 --peer-urls=http://127.0.0.1:{}", joiner + 1)));
     cluster.prepare(2, joiner);
     cluster.node(2).start_with(&["--join"]);
     let expected = Ok((last, current));
     until("the new node has the data", LIMIT, async || range(joiner, 0).await == expected).await;
     for port in [port, etcd.port] {
-        ok(etcdctl(port, "lease revoke 1").output().unwrap());
+        output_of(etcdctl(port, "lease revoke 1"));
         assert_eq!(put(port, "key/03", "after", 0).await, last + 2);
     }
     assert_eq!(range(joiner, 0).await, range(etcd.port, 0).await);
@@ -254,7 +244,7 @@ async fn a_guessable_token_key_is_never_used() {
     etcd.run_all("user add root --no-password; user grant-role root root; auth enable");
     etcd.stop("TERM");
     let cluster = Cluster::manual(3);
-    assert_fails(&restore(&etcd.data(), "--config", &cluster.nodes[0].config()), "no user has a password");
+    assert_exit(&restore(&etcd.data(), "--config", &cluster.nodes[0].config()), 1, "no user has a password");
     // Single nodes each get a random key, and still recognize each other as imports of the same data.
     let origins = [0, 1].map(|node| {
         let data = cluster.nodes[node].data();
@@ -281,12 +271,12 @@ async fn a_members_directory_is_imported_only_if_its_database_is_complete() {
     let (data, new) = (etcd.data(), etcd.dir.path().join("new"));
     let database = data.join("member/snap/db");
     etcd.fill().await;
-    assert_fails(&restore(&data, "--data", &new), "in use by a running etcd");
+    assert_exit(&restore(&data, "--data", &new), 1, "in use by a running etcd");
 
     put(etcd.port, "only in the log", "1", 0).await;
     etcd.stop("KILL");
     for source in [&data, &data.join("member"), &database] {
-        assert_fails(&restore(source, "--data", &new), "its log has changes that its database lacks");
+        assert_exit(&restore(source, "--data", &new), 1, "its log has changes that its database lacks");
     }
     assert!(!new.exists());
     let stale = fs::read(&database).unwrap();
@@ -307,14 +297,14 @@ async fn a_members_directory_is_imported_only_if_its_database_is_complete() {
         [&json!("etcd"), &json!(35), &json!(3)]
     );
     let cluster = serve(&data, 1).await;
-    ok(etcdctl(cluster.nodes[0].port, "--user=root:pw auth disable").output().unwrap());
+    output_of(etcdctl(cluster.nodes[0].port, "--user=root:pw auth disable"));
     assert_eq!(range(cluster.nodes[0].port, 0).await, Ok(expected));
     assert_eq!(listing(&data), before);
 
     fs::write(&database, stale).unwrap();
-    assert_fails(&inspect(&data), "its log has changes that its database lacks");
+    assert_exit(&inspect(&data), 1, "its log has changes that its database lacks");
     fs::remove_dir_all(data.join("member/wal")).unwrap();
-    assert_fails(&inspect(&data), "member/wal");
+    assert_exit(&inspect(&data), 1, "member/wal");
     let copy = etcd.dir.path().join("copy");
     fs::copy(&database, &copy).unwrap();
     let output = inspect(&copy);
@@ -337,7 +327,7 @@ async fn a_damaged_snapshot_is_refused_and_an_intact_one_needs_only_a_directory(
     });
     for bytes in truncated.into_iter().chain(flipped) {
         fs::write(&bad, &bytes).unwrap();
-        assert_fails(&restore(&bad, "--data", &data), "bad is not an intact etcd database");
+        assert_exit(&restore(&bad, "--data", &data), 1, "bad is not an intact etcd database");
         assert!(!data.exists() && fs::read(&bad).unwrap() == bytes);
     }
 
@@ -380,7 +370,7 @@ fn no_command_creates_a_store_in_etcds_directory() {
         (&["dev", "--data"], &data),
     ] {
         let output = quorate().args(args).arg(path).output().unwrap();
-        assert_fails(&output, &format!("`quorate restore {} --data NEW_DIR`", data.display()));
+        assert_exit(&output, 1, &format!("`quorate restore {} --data NEW_DIR`", data.display()));
         assert_eq!(fs::read_dir(&data).unwrap().count(), 1, "{args:?}");
     }
 }
@@ -404,13 +394,13 @@ async fn etcdctl_saves_a_restorable_snapshot_and_mirrors_keys_back_to_etcd() {
     put(port, "a", "1", 0).await;
     put(port, "b", &"2".repeat(100_000), 0).await;
     let [saved, backup] = ["saved", "backup"].map(|name| old.dir.path().join(name));
-    ok(etcdctl(port, "snapshot save").arg(&saved).output().unwrap());
+    output_of(etcdctl(port, "snapshot save").arg(&saved));
     assert_eq!([&summary(&saved)["kind"], &summary(&saved)["revision"]], [&json!("backup"), &json!(3)]);
     let new = serve(&saved, 1).await;
     assert_eq!(range(new.nodes[0].port, 0).await, range(port, 0).await);
 
     // Earlier releases read only an archive with nothing after it.
-    ok(quorate().args(["backup", "--endpoints", &old.nodes[0].endpoint()]).arg(&backup).output().unwrap());
+    output_of(quorate().args(["backup", "--endpoints", &old.nodes[0].endpoint()]).arg(&backup));
     quorate_storage_redb::ArchiveReader::open(&backup).unwrap().verify().unwrap();
     // Clients in other languages save the unpadded stream.
     let mut stream = fs::read(&backup).unwrap();
@@ -420,7 +410,7 @@ async fn etcdctl_saves_a_restorable_snapshot_and_mirrors_keys_back_to_etcd() {
         ok(inspect(&saved));
         *bytes.last_mut().unwrap() ^= 1;
         fs::write(&saved, &bytes).unwrap();
-        assert_fails(&inspect(&saved), "Take another backup");
+        assert_exit(&inspect(&saved), 1, "Take another backup");
     }
 
     let mirror = etcdctl(port, &format!("make-mirror 127.0.0.1:{}", etcd.port));
@@ -430,6 +420,6 @@ async fn etcdctl_saves_a_restorable_snapshot_and_mirrors_keys_back_to_etcd() {
     };
     until("etcd has the keys", LIMIT, async || contents(etcd.port).await == contents(port).await).await;
     put(port, "c", "3", 0).await;
-    ok(etcdctl(port, "del a").output().unwrap());
+    output_of(etcdctl(port, "del a"));
     until("etcd has the changes", LIMIT, async || contents(etcd.port).await == contents(port).await).await;
 }

@@ -28,7 +28,8 @@ use tokio::time::timeout;
 
 use crate::{
     common::{Process, channel, free_ports, quorate, skipped, until},
-    server::{LIMIT, command, get, output_of, secret, until_ok, voters},
+    program::output_of,
+    server::{LIMIT, command, get, secret, until_ok, voters},
 };
 
 /// Writes a CA and the certificates that kubeadm issues for etcd, with its names and key usages.

@@ -8,7 +8,8 @@ use tempfile::TempDir;
 use crate::{
     common::{Process, quorate, status, until},
     one_command::{keys, node, ports, put},
-    server::{LIMIT, Manager, command, output_of, request, secret, until_ok, voters},
+    program::output_of,
+    server::{LIMIT, Manager, command, request, secret, until_ok, voters},
 };
 
 struct Site {

@@ -4,14 +4,17 @@ use std::{
     fs::{self, File},
     io::{Seek as _, Write as _},
     path::Path,
-    process::{Command, Output},
+    process::Command,
     time::Duration,
 };
 
 use quorate_coord::client::Client;
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 
-use crate::common::{Cluster, quorate, until};
+use crate::{
+    common::{Cluster, quorate, until},
+    program::{assert_exit, output_of},
+};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -49,17 +52,8 @@ fn with_stdin(mut command: Command, input: &[u8]) -> Command {
 }
 
 #[track_caller]
-pub(crate) fn stdout(command: &mut Command) -> String {
-    let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
-#[track_caller]
 pub(crate) fn assert_fails(command: &mut Command, code: i32, expected: &str) {
-    let Output { status, stderr, .. } = command.output().unwrap();
-    let message = String::from_utf8(stderr).unwrap();
-    assert!(status.code() == Some(code) && message.contains(expected), "{command:?}: {status}: {message}");
+    assert_exit(&command.output().unwrap(), code, expected);
 }
 
 #[tokio::test]
@@ -67,7 +61,8 @@ async fn lists_and_urls() {
     let cluster = Cluster::start(1).await;
     let (at, port) = (cluster.nodes[0].endpoint(), cluster.nodes[0].port);
     let status = |list: &str| {
-        let text = stdout(client(&cluster, &["status", "--timeout", "60s"]).env("QUORATE_ENDPOINTS", list));
+        let text =
+            output_of(client(&cluster, &["status", "--timeout", "60s"]).env("QUORATE_ENDPOINTS", list));
         text.lines().skip(1).map(|row| row.split(' ').next().unwrap().to_owned()).collect::<Vec<_>>()
     };
     let expected = [format!("http://{at}"), format!("http://localhost:{port}")];
@@ -81,11 +76,11 @@ async fn lists_and_urls() {
         assert!(library.endpoints().iter().map(ToString::to_string).eq(expected.clone()), "{list:?}");
     }
     let repeated = ["member", "list", "--endpoints", &at, "--endpoints", &at];
-    until("the member is named", LIMIT, async || stdout(&mut client(&cluster, &repeated)).contains("node-1"))
+    until("the member is named", LIMIT, async || output_of(client(&cluster, &repeated)).contains("node-1"))
         .await;
 
     let peers = format!("QUIC://127.0.0.1:{0}/, quic://localhost:{0},", port + 1);
-    let updated = stdout(&mut client(&cluster, &["member", "update", "1", &peers]));
+    let updated = output_of(client(&cluster, &["member", "update", "1", &peers]));
     assert!(updated.contains(&format!(" quic://127.0.0.1:{0},quic://localhost:{0} ", port + 1)), "{updated}");
     assert_fails(&mut client(&cluster, &["member", "update", "1", "localhost"]), 1, "a peer URL is quic://");
 
@@ -112,7 +107,7 @@ async fn transactions_and_values() {
     let cluster = Cluster::start(1).await;
     let run = |args: &[&str], input: &[u8]| with_stdin(client(&cluster, args), input);
     for script in variants("version(\"none\") = 0\n\nput é \"\u{feff}a\u{1f600} \"\nget é\n\nget none\n") {
-        assert_eq!(stdout(&mut run(&["txn"], &script)), "SUCCESS\n\nOK\n\né\n\u{feff}a\u{1f600} \n");
+        assert_eq!(output_of(run(&["txn"], &script)), "SUCCESS\n\nOK\n\né\n\u{feff}a\u{1f600} \n");
     }
     assert_fails(&mut run(&["txn"], b"\nput a \xe9\n"), 1, "line 2 is not UTF-8");
     assert_fails(&mut run(&["txn"], &utf16("\nput a 1\n")[2..]), 1, "UTF-16 without a byte order mark");
@@ -121,7 +116,7 @@ async fn transactions_and_values() {
     assert!(String::from_utf8_lossy(&warned.stderr).contains("never run"), "{warned:?}");
 
     for value in variants("a\n") {
-        stdout(&mut run(&["put", " k,\r", "-"], &value));
+        output_of(run(&["put", " k,\r", "-"], &value));
         let got = client(&cluster, &["get", " k,\r"]).output().unwrap().stdout;
         assert_eq!(got, [b" k,\r\n", &value[..], b"\n"].concat());
     }
@@ -133,9 +128,9 @@ async fn passwords() {
     let run = |args: &[&str], input: &[u8]| {
         with_stdin(client(&cluster, &[args, &["--timeout", "120"]].concat()), input)
     };
-    stdout(&mut run(&["user", "add", "root"], "\u{feff} sé \r\n".as_bytes()));
-    stdout(&mut run(&["role", "add", "root"], b""));
-    stdout(&mut run(&["user", "grant-role", "root", "root"], b""));
+    output_of(run(&["user", "add", "root"], "\u{feff} sé \r\n".as_bytes()));
+    output_of(run(&["role", "add", "root"], b""));
+    output_of(run(&["user", "grant-role", "root", "root"], b""));
     // A stored password that includes a byte order mark remains usable.
     let marked = quorate_coord::pb::etcdserverpb::AuthUserAddRequest {
         name: "old".into(),
@@ -143,15 +138,15 @@ async fn passwords() {
         ..Default::default()
     };
     Client::connect([cluster.nodes[0].endpoint()]).await.unwrap().run(marked).await.unwrap();
-    stdout(&mut run(&["auth", "enable"], b""));
+    output_of(run(&["auth", "enable"], b""));
 
-    stdout(&mut run(&["user", "get", "old", "--user", "old"], "\u{feff}x\n".as_bytes()));
-    stdout(&mut run(&["get", "a", "--user", "root"], "\u{feff} sé ".as_bytes()));
-    stdout(run(&["get", "a"], b"").env("QUORATE_USER", "root: sé \r"));
+    output_of(run(&["user", "get", "old", "--user", "old"], "\u{feff}x\n".as_bytes()));
+    output_of(run(&["get", "a", "--user", "root"], "\u{feff} sé ".as_bytes()));
+    output_of(run(&["get", "a"], b"").env("QUORATE_USER", "root: sé \r"));
     assert_fails(&mut run(&["get", "a", "--user", "root"], "sé\n".as_bytes()), 1, "authentication failed");
     assert_fails(&mut run(&["get", "a", "--user", "root"], b"s\xe9\n"), 1, "stdin: it is not UTF-8");
-    stdout(&mut run(&["user", "passwd", "root", "--user", "root"], &utf16(" sé \nnew\n")));
-    stdout(&mut run(&["get", "a", "--user", "root:new"], b""));
+    output_of(run(&["user", "passwd", "root", "--user", "root"], &utf16(" sé \nnew\n")));
+    output_of(run(&["get", "a", "--user", "root:new"], b""));
 }
 
 /// Runs `ca issue --like`, which reads a configuration and writes it back normalized.
@@ -170,7 +165,7 @@ fn node_configurations() {
     let cluster = Cluster::manual(1);
     let good = fs::read_to_string(cluster.nodes[0].config()).unwrap();
     let normalized = |config: &[u8]| {
-        stdout(&mut issue_like(&cluster, config));
+        output_of(issue_like(&cluster, config));
         fs::read_to_string(cluster.dir.path().join("out/node.toml")).unwrap()
     };
     let expected = normalized(good.as_bytes());
@@ -213,12 +208,12 @@ async fn a_configuration_with_empty_data_still_opens_its_store() {
     fs::write(&config, good.replace("\"store\"", "\".\"")).unwrap();
     cluster.nodes[0].start();
     cluster.wait_for_leader().await;
-    stdout(&mut client(&cluster, &["put", "a", "1"]));
+    output_of(client(&cluster, &["put", "a", "1"]));
     cluster.nodes[0].kill();
     fs::write(&config, good.replace("\"store\"", "\"\"").replace("http://", "unix://")).unwrap();
     cluster.nodes[0].start();
     cluster.wait_for_leader().await;
-    assert_eq!(stdout(&mut client(&cluster, &["get", "a"])), "a\n1\n");
+    assert_eq!(output_of(client(&cluster, &["get", "a"])), "a\n1\n");
     assert!(cluster.nodes[0].log_text().contains("clients can't use the `client` URL"));
 }
 
@@ -240,7 +235,7 @@ async fn pem_files() {
     }
     // Renewing a certificate keeps a bundle that already has the authority.
     let renew = ["ca", "issue", "--id", "1", "--cluster", "7e57000000000001"];
-    stdout(quorate().args(renew).arg(&authority).arg(&dir));
+    output_of(quorate().args(renew).arg(&authority).arg(&dir));
     assert_eq!(fs::read(dir.join("ca.pem")).unwrap(), utf16(&bundle));
 
     for name in ["node.pem", "node.key", "server.pem", "server.key"] {
@@ -259,6 +254,6 @@ async fn pem_files() {
     for trusted in variants(&cert.pem()) {
         fs::write(dir.join("trusted.pem"), trusted).unwrap();
         let mut get = client(&cluster, &["get", "a", "--cert", "node.pem", "--key", "node.key"]);
-        assert_eq!(stdout(get.current_dir(&dir).env("QUORATE_CACERT", "trusted.pem\r")), "");
+        assert_eq!(output_of(get.current_dir(&dir).env("QUORATE_CACERT", "trusted.pem\r")), "");
     }
 }

@@ -8,7 +8,10 @@ use std::{fs, path::Path, process::Command, time::Duration};
 use itertools::Itertools as _;
 use quorate_coord::pb::etcdserverpb::{PutRequest, RangeRequest};
 
-use crate::common::{Cluster, Node, quorate, until};
+use crate::{
+    common::{Cluster, Node, quorate, until},
+    program::output_of,
+};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -21,15 +24,9 @@ pub(crate) fn orders(roles: &[&[u64]]) -> Vec<Vec<u64>> {
     all.take(if std::env::var_os("QUORATE_ALL_ORDERS").is_some() { usize::MAX } else { 1 }).collect()
 }
 
-fn succeed(command: &mut Command) -> Vec<u8> {
-    let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    output.stdout
-}
-
 fn copy(from: &Path, to: &Path) {
     let _missing = fs::remove_dir_all(to);
-    succeed(Command::new("cp").arg("-R").args([from, to]));
+    output_of(Command::new("cp").arg("-R").args([from, to]));
 }
 
 async fn write(node: &Node, keys: u64) {
@@ -79,8 +76,8 @@ async fn assert_refused(node: &mut Node, why: &str) {
 
 /// Follows the documented forced recovery, and counts the keys.
 async fn recover(node: &Node) -> i64 {
-    let output = succeed(quorate().args(["recover", "--force-single", "--yes", "--json"]).arg(node.data()));
-    let output: serde_json::Value = serde_json::from_slice(&output).unwrap();
+    let output = output_of(quorate().args(["recover", "--force-single", "--yes", "--json"]).arg(node.data()));
+    let output: serde_json::Value = serde_json::from_str(&output).unwrap();
     let mut alone =
         Cluster::manual_as(u64::from_str_radix(output["cluster"].as_str().unwrap(), 16).unwrap(), 1);
     copy(&node.data(), &alone.node(1).data());
@@ -172,14 +169,14 @@ async fn nodes_restored_from_another_backup_are_refused() {
     let [early, late] = ["early", "late"].map(|name| source.dir.path().join(name));
     for (keys, file) in [(2, &early), (5, &late)] {
         write(&source.nodes[0], keys).await;
-        succeed(quorate().args(["backup", "--endpoints", &source.nodes[0].endpoint()]).arg(file));
+        output_of(quorate().args(["backup", "--endpoints", &source.nodes[0].endpoint()]).arg(file));
     }
     for (odd, rest) in [(&[1][..], &[2, 3][..]), (&[1], &[2, 3, 4, 5]), (&[1, 2], &[3, 4, 5])] {
         for order in orders(&[odd, rest]) {
             let mut cluster = Cluster::manual_as(7, order.len() as u16);
             for id in order {
                 let (node, backup) = (cluster.node(id), if odd.contains(&id) { &late } else { &early });
-                succeed(quorate().arg("restore").arg(backup).arg("--config").arg(node.config()));
+                output_of(quorate().arg("restore").arg(backup).arg("--config").arg(node.config()));
                 start(node, &[]).await;
             }
             for id in odd {

@@ -22,6 +22,7 @@ mod messaging;
 mod metrics;
 mod one_command;
 mod otel;
+mod program;
 mod released_data;
 mod resp;
 mod scheduled_backups;

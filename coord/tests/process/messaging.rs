@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use crate::{
     common::{Cluster, Process, quorate, quorate_with, until},
     metrics::scrape,
+    program,
 };
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -35,14 +36,9 @@ fn run_with(cluster: &Cluster, input: &str, args: &[&str]) -> Output {
     quorate_with(input, &[args, &["--timeout", "60", "--endpoints", &endpoints(cluster)]].concat())
 }
 
-fn stdout(output: Output) -> String {
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
 /// Runs a command line whose arguments are separated by spaces.
 fn ok(cluster: &Cluster, line: &str) -> String {
-    stdout(run_with(cluster, "", &line.split(' ').collect::<Vec<_>>()))
+    program::ok(run_with(cluster, "", &line.split(' ').collect::<Vec<_>>()))
 }
 
 fn ok_json(cluster: &Cluster, line: &str) -> Value {
@@ -51,9 +47,7 @@ fn ok_json(cluster: &Cluster, line: &str) -> Value {
 
 #[track_caller]
 fn fails(cluster: &Cluster, line: &str, code: i32, reason: &str) {
-    let output = run_with(cluster, "", &line.split(' ').collect::<Vec<_>>());
-    let message = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.code() == Some(code) && message.contains(reason), "{}: {message}", output.status);
+    program::assert_exit(&run_with(cluster, "", &line.split(' ').collect::<Vec<_>>()), code, reason);
 }
 
 /// Creates a queue with some messages. A new cluster refuses queues until all members have registered.
@@ -129,7 +123,8 @@ async fn queue_commands_manage_messages_and_dead_letters() {
     fails(cluster, "queue send missing x", 1, "does not exist");
     fails(cluster, "queue send jobs x --delay soon", 2, "is not a number of seconds");
 
-    let id = stdout(run_with(cluster, "two\nlines", &["queue", "send", "jobs", "-", "--attribute", "k=a=b"]));
+    let id =
+        program::ok(run_with(cluster, "two\nlines", &["queue", "send", "jobs", "-", "--attribute", "k=a=b"]));
     let dead = ok_json(cluster, "queue receive jobs --visibility 0");
     assert_eq!((&dead["id"], &dead["body"]), (&json!(id.trim()), &json!("two\nlines")));
     assert_eq!(dead["attributes"], json!([{ "name": "k", "value": "a=b" }]));
@@ -424,11 +419,12 @@ async fn restore_and_recover_keep_messages_receipts_and_groups() {
     let ids = [events.append([("n", "1")]).await.unwrap(), events.append([("n", "2")]).await.unwrap()];
     events.consumer("g", "c").read(1, Duration::ZERO).await.unwrap();
     let backup = old.dir.path().join("backup");
-    stdout(run_with(&old, "", &["backup", backup.to_str().unwrap()]));
+    program::ok(run_with(&old, "", &["backup", backup.to_str().unwrap()]));
     old.nodes.iter_mut().for_each(crate::common::Node::kill);
 
-    let offline =
-        |line: &str, paths: &[&Path]| stdout(quorate().args(line.split(' ')).args(paths).output().unwrap());
+    let offline = |line: &str, paths: &[&Path]| {
+        program::ok(quorate().args(line.split(' ')).args(paths).output().unwrap())
+    };
     let mut new = Cluster::manual_as(0x7e57_0000_0000_0002, 1);
     offline("restore --config", &[&new.nodes[0].config(), &backup]);
     for path in [&backup, &new.nodes[0].data()] {

@@ -15,7 +15,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     common::{Process, channel, free_ports, quorate, status, until},
-    server::{LIMIT, Manager, command, get, output_of, secret, until_ok, voters},
+    program::output_of,
+    server::{LIMIT, Manager, command, get, secret, until_ok, voters},
 };
 
 /// The client ports of a cluster. Each peer port is one higher, and each metrics port two.

@@ -16,7 +16,8 @@ use serde_json::Value;
 
 use crate::{
     common::{CLUSTER, Cluster, Process, free_ports, quorate},
-    server::{command, output_of},
+    program::output_of,
+    server::command,
     sqs::signed_request_error,
 };
 
@@ -61,8 +62,7 @@ async fn the_backup_restores() {
     extract(BY_HAND, cluster.dir.path());
     let backup = cluster.dir.path().join("backup");
     let config = cluster.nodes[0].config();
-    let output = quorate().arg("restore").arg(backup).arg("--config").arg(config).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
+    output_of(quorate().arg("restore").arg(backup).arg("--config").arg(config));
     check(cluster).await;
 }
 
@@ -83,8 +83,7 @@ async fn the_backup_of_a_one_command_node_restores() {
 
 fn extract(release: &str, dir: &Path) {
     let archive = format!("{}/tests/fixtures/{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
-    let output = Command::new("tar").args(["-xzof", &archive]).current_dir(dir).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
+    output_of(Command::new("tar").args(["-xzof", &archive]).current_dir(dir));
 }
 
 async fn check_directory(name: &str) {

@@ -13,7 +13,10 @@ use rustls::{
     ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto::ring, pki_types::PrivateKeyDer,
 };
 
-use crate::common::{Cluster, Node, quorate, quorate_with, until};
+use crate::{
+    common::{Cluster, Node, quorate, until},
+    program::{ENABLE_AUTH, admin},
+};
 
 const LIMIT: Duration = Duration::from_secs(120);
 
@@ -395,16 +398,10 @@ async fn a_node_names_itself_as_the_master_while_it_has_a_quorum() {
 async fn users_log_in_and_roles_apply() {
     let cluster = start("").await;
     let (node, mut client) = (&cluster.nodes[0], Client::new(&cluster.nodes[0]));
-    let admin = |args: &str| {
-        let args = format!("{args} --timeout 120 --endpoints {}", node.endpoint());
-        let output = quorate_with("secret\n", &args.split(' ').collect::<Vec<_>>());
-        assert!(output.status.success(), "{output:?}");
-    };
     client.expect("AUTH ann secret", "-ERR authentication is not enabled");
-    ["user add root", "user grant-role root root", "user add ann", "role add r", "user grant-role ann r"]
-        .into_iter()
-        .chain(["role grant-permission r readwrite quorate/streams/ann- --prefix", "auth enable"])
-        .for_each(admin);
+    admin(node, &["user add ann", "role add r", "user grant-role ann r"]);
+    admin(node, &["role grant-permission r readwrite quorate/streams/ann- --prefix"]);
+    admin(node, &ENABLE_AUTH);
 
     for command in ["XADD ann-1 * f v", "XLEN ann-1", "SCAN 0", "XREAD BLOCK 0 STREAMS ann-1 0"] {
         client.expect(command, "-NOAUTH");
@@ -416,7 +413,7 @@ async fn users_log_in_and_roles_apply() {
     client.expect("XADD other 1 f v", "-NOPERM");
     client.expect("DEL ann-1 other", "-NOPERM");
     client.expect("XLEN ann-1", ":1");
-    admin("user delete ann --user root:secret");
+    admin(node, &["user delete ann --user root:secret"]);
     client.expect("XLEN ann-1", "-NOAUTH");
     client.expect("XADD ann-1 * f v", "-NOAUTH");
     client.expect("AUTH root secret", "+OK");

@@ -10,6 +10,7 @@ use std::{
 use crate::{
     common::{CLUSTER, Cluster, quorate, until},
     metrics::scrape,
+    program::output_of,
 };
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -58,8 +59,7 @@ async fn the_schedule_continues_across_restarts_and_deletes_only_its_own_oldest_
     }
     let [new] = &left[..] else { panic!("{left:?}") };
     assert_eq!(fs::metadata(dir.join(new)).unwrap().permissions().mode() & 0o777, 0o600);
-    let output = quorate().arg("inspect").arg(dir.join(new)).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
+    output_of(quorate().arg("inspect").arg(dir.join(new)));
 }
 
 #[tokio::test]

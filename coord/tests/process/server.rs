@@ -11,7 +11,10 @@ use std::{
 
 use quorate_coord::pb::etcdserverpb::{Member, MemberListRequest, cluster_client::ClusterClient};
 
-use crate::common::{Process, channel, quorate, until};
+use crate::{
+    common::{Process, channel, quorate, until},
+    program::output_of,
+};
 
 pub(crate) const LIMIT: Duration = Duration::from_secs(90);
 
@@ -23,13 +26,6 @@ pub(crate) fn command(mut program: Command, dir: &Path, line: &str) -> Command {
     }
     program.current_dir(dir).args(words);
     program
-}
-
-/// Runs a command that must succeed, and returns its output.
-pub(crate) fn output_of(mut command: Command) -> String {
-    let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
 }
 
 pub(crate) fn secret() -> String {

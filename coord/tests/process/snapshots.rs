@@ -1,15 +1,16 @@
 //! A node process that falls behind the compacted log catches up from a snapshot.
 
-use crate::common;
-use crate::lost_state::orders;
+use crate::{
+    common::{Cluster, Node, quorate, until},
+    lost_state::orders,
+    program::json,
+};
 
 use std::time::Duration;
 
-use common::{Cluster, Node, quorate, until};
 use quorate_coord::pb::etcdserverpb::{
     HashKvRequest, PutRequest, RangeRequest, maintenance_client::MaintenanceClient,
 };
-use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -45,12 +46,6 @@ async fn hash(node: &Node) -> Option<(u32, i64)> {
     let mut client = MaintenanceClient::new(node.channel());
     let hash = client.hash_kv(HashKvRequest::default()).await.ok()?.into_inner();
     Some((hash.hash, hash.header?.revision))
-}
-
-fn inspect(node: &Node) -> Value {
-    let output = quorate().args(["inspect", "--json"]).arg(node.data()).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-    serde_json::from_slice(&output.stdout).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -92,7 +87,7 @@ async fn a_node_that_was_away_until_its_entries_were_compacted_comes_back_by_a_s
 
     // What it has is durable, and it can carry the cluster.
     cluster.nodes[away].kill();
-    let found = inspect(&cluster.nodes[away]);
+    let found = json(quorate().args(["inspect", "--json"]).arg(cluster.nodes[away].data()).output().unwrap());
     let text = found.to_string();
     assert!(text.contains("\"snapshots\":[{"), "{text}");
     cluster.nodes[away].start();

@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use quorate_coord::pb::etcdserverpb::{AuthenticateRequest, RangeRequest, auth_client::AuthClient};
+use quorate_coord::pb::etcdserverpb::RangeRequest;
 use tonic::{Code, Request};
 
-use crate::common::{Cluster, quorate_with};
+use crate::{
+    common::Cluster,
+    program::{ENABLE_AUTH, admin, log_in},
+};
 
 #[tokio::test]
 async fn an_unused_token_expires_after_the_configured_time() {
@@ -17,13 +20,8 @@ async fn an_unused_token_expires_after_the_configured_time() {
     }
     cluster.wait_for_leader().await;
     let first = &cluster.nodes[0];
-    for args in ["user add root", "user grant-role root root", "auth enable"] {
-        let args = format!("{args} --endpoints {}", first.endpoint());
-        let output = quorate_with("secret\n", &args.split(' ').collect::<Vec<_>>());
-        assert!(output.status.success(), "{output:?}");
-    }
-    let login = AuthenticateRequest { name: "root".into(), password: "secret".into() };
-    let token = AuthClient::new(first.channel()).authenticate(login).await.unwrap().into_inner().token;
+    admin(first, &ENABLE_AUTH);
+    let token = log_in(first, "root").await;
 
     // Polling would extend the token's lifetime. A longer delay does not change the outcome.
     tokio::time::sleep(Duration::from_secs(2)).await;
