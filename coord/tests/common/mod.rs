@@ -213,6 +213,11 @@ impl Cluster {
         self.nodes.push(Node::new(&self.dir, id, port));
     }
 
+    /// The client addresses of all nodes, as `--endpoints` takes them.
+    pub(crate) fn endpoints(&self) -> String {
+        self.nodes.iter().map(Node::endpoint).collect::<Vec<_>>().join(",")
+    }
+
     /// The node of this id.
     pub(crate) fn node(&mut self, id: u64) -> &mut Node {
         self.nodes.iter_mut().find(|node| node.id == id).unwrap()

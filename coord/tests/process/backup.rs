@@ -15,8 +15,8 @@ use std::{
 use quorate_coord::client::{Client, Error, Get, Watch};
 use quorate_coord::pb::{
     etcdserverpb::{
-        CompactionRequest, DeleteRangeRequest, HashKvRequest, Member, MemberListRequest, PutRequest,
-        RangeRequest, cluster_client::ClusterClient, maintenance_client::MaintenanceClient,
+        CompactionRequest, DeleteRangeRequest, HashKvRequest, PutRequest, RangeRequest,
+        maintenance_client::MaintenanceClient,
     },
     mvccpb::KeyValue,
 };
@@ -27,6 +27,7 @@ use serde_json::Value;
 use crate::{
     common::{CLUSTER, Cluster, Node, quorate, quorate_with, until},
     program::{assert_exit, failed, json, ok},
+    server::members,
 };
 
 const NEW: u64 = 0x7e57_0000_0000_0002;
@@ -132,7 +133,7 @@ async fn three_new_nodes_have_what_a_backup_of_a_busy_one_has() {
     let peers: Vec<String> =
         new.nodes.iter().map(|node| format!("quic://127.0.0.1:{}", node.port + 1)).collect();
     until("the members are the new ones", Duration::from_secs(30), async || {
-        let members = members(&new.nodes[0]).await;
+        let members = members(new.nodes[0].port).await;
         members.iter().all(|member| !member.name.is_empty())
             && members.iter().flat_map(|member| &member.peer_ur_ls).eq(&peers)
     })
@@ -388,7 +389,7 @@ async fn one_node_of_three_goes_on_alone_and_those_lost_are_not_let_in() {
         .collect();
     assert_eq!(found, acknowledged);
     until("it knows that it is alone", Duration::from_secs(30), async || {
-        members(alone).await.iter().map(|member| member.id).eq([3])
+        members(alone.port).await.iter().map(|member| member.id).eq([3])
     })
     .await;
     assert_eq!(put(alone, "alone", "1").await, acknowledged.values().max().unwrap() + 1);
@@ -435,12 +436,6 @@ async fn one_node_of_three_goes_on_alone_and_those_lost_are_not_let_in() {
     ok(run(&["restore", "--id", "1", "--data"], &[&data, &backup]));
     let restored = json(run(&["inspect", "--json"], &[&data]));
     assert_eq!(record(&restored)["at"], Value::Null, "it is in the snapshot");
-}
-
-/// Who is a member, as this node has it.
-async fn members(node: &Node) -> Vec<Member> {
-    let list = ClusterClient::new(node.channel()).member_list(MemberListRequest { linearizable: true }).await;
-    list.map_or_else(|_| Vec::new(), |list| list.into_inner().members)
 }
 
 fn cluster_dir(beside: &Path, name: &str) -> std::path::PathBuf {

@@ -1,16 +1,7 @@
 //! Certificates and authorities are replaced while the processes run; peers may be names.
 
-use crate::common;
+use std::{fs, os::unix::fs::symlink, sync::Arc, time::Duration};
 
-use std::{
-    fs,
-    os::unix::fs::symlink,
-    sync::Arc,
-    time::{Duration, Instant},
-};
-
-use common::{CLUSTER, Cluster, Node, quorate, signal, until};
-use quorate_coord::pb::etcdserverpb::PutRequest;
 use quorate_core::NodeId;
 use quorate_transport_quic::{ClusterId, node_name, pki::Ca};
 use rustls::{
@@ -20,6 +11,11 @@ use rustls::{
 };
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+
+use crate::{
+    common::{CLUSTER, Cluster, Node, quorate, signal, until},
+    one_command::put,
+};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -41,18 +37,6 @@ fn write(node: &Node, of: &Ca, takes: &[&Ca]) {
     fs::write(node.dir.join("ca.pem"), authorities).unwrap();
 }
 
-async fn put(node: &Node, key: &str) {
-    let until = Instant::now() + LIMIT;
-    let put = PutRequest { key: key.to_owned().into(), value: "x".into(), ..PutRequest::default() };
-    loop {
-        match node.kv().put(put.clone()).await {
-            Ok(_) => return,
-            Err(status) => assert!(Instant::now() < until, "{status}"),
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_authority_is_changed_without_a_restart_and_what_cannot_be_used_is_refused() {
     let mut cluster = Cluster::manual(3);
@@ -71,21 +55,21 @@ async fn the_authority_is_changed_without_a_restart_and_what_cannot_be_used_is_r
     write(&cluster.nodes[0], &new, &[&old]);
     reload(&cluster.nodes[0], REFUSED).await;
     assert!(cluster.nodes[0].runs());
-    put(&cluster.nodes[0], "after refusals").await;
+    put(cluster.nodes[0].port, "after refusals").await;
 
     // Both authorities; then certificates of the new one; then the old one is taken away.
     for (of, takes) in [(&old, &[&old, &new][..]), (&new, &[&old, &new]), (&new, &[&new])] {
         for node in &cluster.nodes {
             write(node, of, takes);
             reload(node, TAKEN).await;
-            put(node, "under way").await;
+            put(node.port, "under way").await;
         }
     }
     // Whoever has only the new authority, and a certificate of it, is let in by those that never were restarted.
     cluster.nodes[2].kill();
     cluster.nodes[2].start();
     cluster.wait_for_leader().await;
-    put(&cluster.nodes[2], "new").await;
+    put(cluster.nodes[2].port, "new").await;
     // And whoever has only a certificate of the old one is not: it takes the others, so it is they who refuse.
     cluster.nodes[2].kill();
     write(&cluster.nodes[2], &old, &[&old, &new]);
@@ -99,7 +83,7 @@ async fn the_authority_is_changed_without_a_restart_and_what_cannot_be_used_is_r
     for node in &cluster.nodes[..2] {
         until("the node is refused", LIMIT, async || refused(node)).await;
     }
-    put(&cluster.nodes[0], "without it").await;
+    put(cluster.nodes[0].port, "without it").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -156,13 +140,13 @@ async fn replaced_files_are_loaded_without_a_signal() {
     symlink("new", dir.join("next")).unwrap();
     fs::rename(dir.join("next"), dir.join("data")).unwrap();
     until("clients see the new certificate", LIMIT, async || is_served_by(node, &new).await).await;
-    put(peer, "needs the new certificate and authority on both nodes").await;
+    put(peer.port, "needs the new certificate and authority on both nodes").await;
 
     // The key is rewritten in place, and the certificate is late.
     fs::copy(dir.join("newest/node.key"), dir.join("node.key")).unwrap();
     until("both ports refuse the pair", LIMIT, async || node.log_text().matches(REFUSED).count() >= 2).await;
     assert!(is_served_by(node, &new).await);
-    put(peer, "with the previous pair").await;
+    put(peer.port, "with the previous pair").await;
     fs::rename(dir.join("newest/node.pem"), dir.join("node.pem")).unwrap();
     until("the complete pair is loaded", LIMIT, async || is_served_by(node, &newest).await).await;
 }
@@ -197,7 +181,7 @@ async fn a_node_without_certificates_outlives_a_hangup() {
     until("it leads", LIMIT, async || node.status().await.is_some_and(|status| status.leader > 0)).await;
     reload(node, "no certificates to reload").await;
     assert!(node.runs());
-    put(node, "still there").await;
+    put(node.port, "still there").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -219,8 +203,8 @@ async fn a_peer_may_be_a_name_that_is_not_known_yet() {
     cluster.nodes[0].start();
     cluster.nodes[1].start();
     cluster.wait_for_leader().await;
-    put(&cluster.nodes[0], "without the third").await;
+    put(cluster.nodes[0].port, "without the third").await;
     cluster.nodes[2].start();
     cluster.wait_for_leader().await;
-    put(&cluster.nodes[2], "with it").await;
+    put(cluster.nodes[2].port, "with it").await;
 }

@@ -11,7 +11,7 @@ use quorate_transport_quic::{ClusterId, pki::Ca};
 use serde_json::Value;
 
 use crate::{
-    common::{CLUSTER, Cluster, Node, free_ports, quorate, quorate_with, signal, until},
+    common::{CLUSTER, Cluster, free_ports, quorate, quorate_with, signal, until},
     program::{failed, ok},
 };
 
@@ -92,8 +92,7 @@ async fn what_a_client_does_on_one_node_another_one_shows() {
 #[tokio::test]
 async fn a_dead_endpoint_is_passed_over_and_a_dead_cluster_is_reported() {
     let mut cluster = Cluster::start(3).await;
-    let all: Vec<String> = cluster.nodes.iter().map(Node::endpoint).collect();
-    let all = all.join(",");
+    let all = cluster.endpoints();
     cluster.nodes[0].kill();
     cluster.wait_for_leader().await;
     assert_eq!(ok(quorate_with("", &["put", "a", "1", "--endpoints", &all])), "OK\n");

@@ -154,20 +154,16 @@ fn value(address: &str, tags: &[&str]) -> String {
     json!({ "Op": 0, "Addr": address, "Metadata": null, "Tags": tags }).to_string()
 }
 
-fn endpoints(cluster: &Cluster) -> String {
-    cluster.nodes.iter().map(Node::endpoint).collect::<Vec<_>>().join(",")
-}
-
 fn run(cluster: &Cluster, input: &str, args: &str) -> Output {
     let (name, rest) = args.split_once(' ').unwrap();
-    let args = format!("{name} --timeout 120 --endpoints {} {rest}", endpoints(cluster));
+    let args = format!("{name} --timeout 120 --endpoints {} {rest}", cluster.endpoints());
     quorate_with(input, &args.split(' ').collect::<Vec<_>>())
 }
 
 /// Starts a `quorate service` command.
 fn service(cluster: &Cluster, args: &str, command: &[&str]) -> Process {
     let mut quorate = quorate();
-    quorate.args(["service", "--timeout", "120", "--endpoints", &endpoints(cluster)]);
+    quorate.args(["service", "--timeout", "120", "--endpoints", &cluster.endpoints()]);
     quorate.args(args.split(' ')).args(command);
     Process::spawn(quorate, &tempfile::tempdir_in(cluster.dir.path()).unwrap().keep(), "service")
 }
@@ -177,13 +173,10 @@ async fn until_printed(process: &Process, text: &str) {
 }
 
 /// Returns the status and body of a GET.
-async fn get(port: u16, path: &str, authorization: Option<&str>) -> (u16, String) {
-    let header = authorization.map(|value| format!("Authorization: {value}\r\n")).unwrap_or_default();
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-    let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{header}\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await.unwrap();
+fn get(port: u16, path: &str, authorization: Option<&str>) -> (u16, String) {
+    let header = authorization.map(|value| format!("\r\nAuthorization: {value}")).unwrap_or_default();
+    let response =
+        crate::server::request(port, &format!("GET {path}"), &format!("Host: localhost{header}"), "");
     (response[9..12].parse().unwrap(), response.split_once("\r\n\r\n").unwrap().1.to_owned())
 }
 
@@ -601,8 +594,7 @@ async fn malformed_values_are_skipped_and_counted() {
     dns.until_up("web", &["10.0.0.1"]).await;
     let counted = async |count: usize| {
         let line = format!("quorate_discovery_malformed_instances{{node=\"1\"}} {count}\n");
-        until(&line, DEADLINE, async || get(cluster.nodes[0].port, "/metrics", None).await.1.contains(&line))
-            .await;
+        until(&line, DEADLINE, async || get(cluster.nodes[0].port, "/metrics", None).1.contains(&line)).await;
     };
     counted(malformed.len()).await;
 
@@ -628,8 +620,8 @@ async fn prometheus_sees_what_its_user_may_read() {
     client.put("services/web/1", value("10.0.0.1:80", &["a", "b"])).await.unwrap();
     client.put("services/web/2", value("[fd00::1]:80", &[])).await.unwrap();
     client.put("services/web/3", "malformed").await.unwrap();
-    let targets = async |query: &str, authorization: Option<&str>| {
-        let (status, body) = get(port, &format!("/discovery/prometheus{query}"), authorization).await;
+    let targets = |query: &str, authorization: Option<&str>| {
+        let (status, body) = get(port, &format!("/discovery/prometheus{query}"), authorization);
         if status != 200 {
             return status.to_string();
         }
@@ -639,17 +631,16 @@ async fn prometheus_sees_what_its_user_may_read() {
     let basic = |login: &str| format!("Basic {}", BASE64_STANDARD.encode(login));
     let (web, login) = ("10.0.0.1:80 [fd00::1]:80", basic("prom:a:b"));
     for authorization in [None, Some(&*login)] {
-        assert_eq!(targets("", authorization).await, format!("db.example:5432 {web}"));
+        assert_eq!(targets("", authorization), format!("db.example:5432 {web}"));
     }
-    assert_eq!(targets("?service=web", None).await, web);
-    assert_eq!(targets("?service=we", None).await, "");
+    assert_eq!(targets("?service=web", None), web);
+    assert_eq!(targets("?service=we", None), "");
     for query in ["?service=a.b", "?sevrice=web", "?tag=a&tag=b"] {
-        assert_eq!(targets(query, None).await, "400", "{query}");
+        assert_eq!(targets(query, None), "400", "{query}");
     }
     let labels =
         json!({ "__meta_quorate_service": "web", "__meta_quorate_id": "1", "__meta_quorate_tags": ",a,b," });
-    let tagged: Value =
-        serde_json::from_str(&get(port, "/discovery/prometheus?tag=b", None).await.1).unwrap();
+    let tagged: Value = serde_json::from_str(&get(port, "/discovery/prometheus?tag=b", None).1).unwrap();
     assert_eq!(tagged, json!([{ "targets": ["10.0.0.1:80"], "labels": labels }]));
 
     for args in [
@@ -667,20 +658,20 @@ async fn prometheus_sees_what_its_user_may_read() {
     let bearer = format!("Bearer {}", token.unwrap().token);
     // The second use of the password is answered from the cache.
     for authorization in [&login, &login, &bearer] {
-        assert_eq!(targets("", Some(authorization)).await, web);
+        assert_eq!(targets("", Some(authorization)), web);
     }
-    assert_eq!(targets("?service=db", Some(&login)).await, "");
+    assert_eq!(targets("?service=db", Some(&login)), "");
     let wrong = basic("prom:wrong");
     for authorization in [None, Some(&*wrong), Some(&*wrong), Some("Basic ?"), Some("Bearer x")] {
-        assert_eq!(targets("", authorization).await, "401", "{authorization:?}");
+        assert_eq!(targets("", authorization), "401", "{authorization:?}");
     }
 
     let denied = run(&cluster, "", "service register web --address 10.0.0.1:80 --user prom:a:b -- sleep 600");
     assert_exit(&denied, 1, "permission denied");
 
     ok(run(&cluster, "new\n", "user passwd prom --user root:a:b"));
-    assert_eq!(targets("", Some(&login)).await, "401");
-    assert_eq!(targets("", Some(&basic("prom:new"))).await, web);
+    assert_eq!(targets("", Some(&login)), "401");
+    assert_eq!(targets("", Some(&basic("prom:new"))), web);
 }
 
 #[test]

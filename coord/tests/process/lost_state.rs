@@ -6,10 +6,10 @@
 use std::{fs, path::Path, process::Command, time::Duration};
 
 use itertools::Itertools as _;
-use quorate_coord::pb::etcdserverpb::{PutRequest, RangeRequest};
 
 use crate::{
     common::{Cluster, Node, quorate, until},
+    one_command,
     program::output_of,
 };
 
@@ -31,20 +31,12 @@ fn copy(from: &Path, to: &Path) {
 
 async fn write(node: &Node, keys: u64) {
     for key in 0..keys {
-        let put = PutRequest { key: format!("k{key}").into(), ..PutRequest::default() };
-        until("a put is acknowledged", LONG, async || node.kv().put(put.clone()).await.is_ok()).await;
+        one_command::put(node.port, &format!("k{key}")).await;
     }
 }
 
-async fn count(node: &Node) -> i64 {
-    let (all, mut count) =
-        (RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() }, None);
-    until("a linearizable read succeeds", LONG, async || {
-        count = node.kv().range(all.clone()).await.ok().map(|response| response.into_inner().count);
-        count.is_some()
-    })
-    .await;
-    count.unwrap()
+async fn count(node: &Node) -> usize {
+    one_command::keys(node.port).await.len()
 }
 
 /// Starts a node with an empty log file, and waits until it listens or has ended.
@@ -75,7 +67,7 @@ async fn assert_refused(node: &mut Node, why: &str) {
 }
 
 /// Follows the documented forced recovery, and counts the keys.
-async fn recover(node: &Node) -> i64 {
+async fn recover(node: &Node) -> usize {
     let output = output_of(quorate().args(["recover", "--force-single", "--yes", "--json"]).arg(node.data()));
     let output: serde_json::Value = serde_json::from_str(&output).unwrap();
     let mut alone =

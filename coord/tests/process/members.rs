@@ -1,7 +1,5 @@
 //! A cluster grows, loses its original nodes and restarts under writes, and loses no acknowledged write.
 
-use crate::common;
-
 use std::{
     fs,
     sync::{
@@ -11,12 +9,16 @@ use std::{
     time::Duration,
 };
 
-use common::{Cluster, Node, channel, free_ports, signal, until};
 use quorate_coord::pb::etcdserverpb::{
-    Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, PutRequest, RangeRequest,
-    cluster_client::ClusterClient, kv_client::KvClient,
+    MemberAddRequest, MemberRemoveRequest, PutRequest, RangeRequest, cluster_client::ClusterClient,
+    kv_client::KvClient,
 };
 use tokio::{task::JoinHandle, time::timeout};
+
+use crate::{
+    common::{Cluster, Node, channel, free_ports, signal, until},
+    server::members,
+};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -58,11 +60,6 @@ impl Writer {
 
 fn key(n: u64) -> bytes::Bytes {
     format!("key-{n:08}").into()
-}
-
-async fn members(port: u16) -> Vec<Member> {
-    let list = ClusterClient::new(channel(port)).member_list(MemberListRequest { linearizable: true }).await;
-    list.map_or_else(|_| Vec::new(), |list| list.into_inner().members)
 }
 
 /// Adds a member by way of the node at `port`, and starts it once it has a directory.

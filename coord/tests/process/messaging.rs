@@ -24,16 +24,12 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// A command that saves its body and pid in its directory, and then waits for the file `go`.
 const BLOCKED: &str = "cat >> bodies; echo $$ > pid.new; mv pid.new pid; until [ -e go ]; do sleep 0.1; done";
 
-fn endpoints(cluster: &Cluster) -> String {
-    cluster.nodes.iter().map(crate::common::Node::endpoint).collect::<Vec<_>>().join(",")
-}
-
 fn client(cluster: &Cluster) -> Client {
-    Options::new().timeout(LIMIT).connect_lazy([endpoints(cluster)]).unwrap()
+    Options::new().timeout(LIMIT).connect_lazy([cluster.endpoints()]).unwrap()
 }
 
 fn run_with(cluster: &Cluster, input: &str, args: &[&str]) -> Output {
-    quorate_with(input, &[args, &["--timeout", "60", "--endpoints", &endpoints(cluster)]].concat())
+    quorate_with(input, &[args, &["--timeout", "60", "--endpoints", &cluster.endpoints()]].concat())
 }
 
 /// Runs a command line whose arguments are separated by spaces.
@@ -175,7 +171,7 @@ async fn queue_commands_manage_messages_and_dead_letters() {
 #[tokio::test]
 async fn a_worker_retries_failures_and_stops_cleanly() {
     let cluster = &Cluster::start(1).await;
-    let (jobs, at) = (queue(cluster, "jobs", &["a"]).await, &endpoints(cluster));
+    let (jobs, at) = (queue(cluster, "jobs", &["a"]).await, &cluster.endpoints());
     let work = "queue work jobs --visibility 1h --retry-delay 0";
 
     let missing =
@@ -222,7 +218,7 @@ async fn commands_survive_a_hangup_only_under_nohup() {
                 .args(["--default-signal=HUP", launcher])
                 .arg(quorate().get_program())
                 .args(line.split(' '));
-            command.args(["--timeout", "60", "--endpoints", &endpoints(cluster), "--", "sh", "-c", BLOCKED]);
+            command.args(["--timeout", "60", "--endpoints", &cluster.endpoints(), "--", "sh", "-c", BLOCKED]);
             command.current_dir(dir.path());
             let mut running = Background { process: Process::spawn(command, dir.path(), "command"), dir };
             running.blocked().await;
@@ -250,7 +246,7 @@ async fn a_worker_keeps_its_message_hidden_and_stops_the_command_once_it_is_lost
         let jobs = queue(cluster, &format!("jobs-{seconds}"), &["a"]).await;
         let work = format!("queue work {} --once --visibility {seconds}", jobs.name());
         let mut worker =
-            Background::start(&endpoints(cluster), &work, Some(&format!("trap '' TERM; {BLOCKED}")));
+            Background::start(&cluster.endpoints(), &work, Some(&format!("trap '' TERM; {BLOCKED}")));
         let started = async || !(worker.read("pid") + &worker.process.log()).is_empty();
         until("the command starts", LIMIT, started).await;
         let stolen = jobs.receive(Receive::new().wait(Duration::from_secs(seconds + 3))).await.unwrap();
@@ -272,7 +268,7 @@ async fn a_worker_and_tails_survive_a_leader_kill() {
     let mut cluster = Cluster::start_patient(3).await;
     let jobs = queue(&cluster, "jobs", &["a"]).await;
     let leader = cluster.wait_for_leader().await;
-    let at = format!("{},{}", cluster.node(leader).endpoint(), endpoints(&cluster));
+    let at = format!("{},{}", cluster.node(leader).endpoint(), cluster.endpoints());
     let events = client(&cluster).stream("events");
     let first = events.append([("n", "1")]).await.unwrap();
     let mut tails = ["", " --group g --consumer c"]
@@ -348,7 +344,7 @@ async fn stream_commands_page_escape_and_resume() {
     assert_eq!((&group["pending"], &group["lag"]), (&json!(0), &json!(1)));
     assert_eq!(ok(cluster, "stream delete events --group g"), "1\n");
 
-    let mut tail = Background::start(&endpoints(cluster), "stream tail events --limit 1", None);
+    let mut tail = Background::start(&cluster.endpoints(), "stream tail events --limit 1", None);
     until("the tail prints a new entry", LIMIT, async || {
         events.append([("n", "new")]).await.unwrap();
         tail.process.output().ends_with('\n')

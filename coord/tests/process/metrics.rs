@@ -1,17 +1,14 @@
 //! A node's Prometheus metrics, and their consistency with the documentation and the dashboard.
 
-use crate::common;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    io::{Read as _, Write as _},
+    io::Read as _,
     net::TcpStream,
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use common::{Cluster, until};
 use metrics::Unit;
 use prost::Message as _;
 use quorate_coord::{
@@ -24,12 +21,14 @@ use quorate_coord::{
 use serde_json::Value;
 use tonic::Code;
 
+use crate::{
+    common::{Cluster, until},
+    server::get,
+};
+
 /// What the endpoint at this port shows: each series with its value.
 pub(crate) fn scrape(port: u16) -> BTreeMap<String, f64> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").unwrap();
-    let mut text = String::new();
-    stream.read_to_string(&mut text).unwrap();
+    let text = get(port, "/metrics");
     let (head, body) = text.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
     let series = body.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(|line| {
@@ -47,15 +46,13 @@ fn docs() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("docs")
 }
 
-/// Three nodes, each of them at its port for metrics.
-async fn start() -> (Cluster, u64) {
-    let mut cluster = Cluster::make(3);
-    for node in &mut cluster.nodes {
-        node.configure(&format!("metrics = \"127.0.0.1:{}\"", node.port + 2), "");
-        node.start();
+/// Starts nodes that serve metrics on their port for it, with `tables` added to their configuration.
+pub(crate) async fn start(size: u16, tables: &str) -> Cluster {
+    let cluster = Cluster::make(size);
+    for node in &cluster.nodes {
+        node.configure(&format!("metrics = \"127.0.0.1:{}\"", node.port + 2), tables);
     }
-    let leader = cluster.wait_for_leader().await;
-    (cluster, leader)
+    cluster.run(&[]).await
 }
 
 #[test]
@@ -93,7 +90,8 @@ async fn ask_and_leave(port: u16, key: &'static str) {
 
 #[tokio::test]
 async fn prometheus_is_told_what_happened() {
-    let (mut cluster, leader) = start().await;
+    let mut cluster = start(3, "").await;
+    let leader = cluster.wait_for_leader().await;
     let port = |id: u64| cluster.nodes.iter().find(|node| node.id == id).unwrap().port;
     let follower = cluster.nodes.iter().map(|node| node.id).find(|id| *id != leader).unwrap();
     let mut kv = cluster.nodes.iter().find(|node| node.id == leader).unwrap().kv();
@@ -187,7 +185,8 @@ const NOT_EXPORTED: &str = "etcd_disk_backend_commit_duration_seconds";
 
 #[tokio::test]
 async fn the_series_of_etcds_stock_alerts_and_dashboard_are_exported() {
-    let (mut cluster, leader) = start().await;
+    let mut cluster = start(3, "").await;
+    let leader = cluster.wait_for_leader().await;
     let follower = leader % 3 + 1;
     let port = cluster.node(leader).port + 2;
     let put = PutRequest { key: "a".into(), value: vec![0; 50_000].into(), ..PutRequest::default() };
@@ -241,7 +240,7 @@ async fn a_port_in_use_is_refused_in_one_line() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
     let dir = tempfile::tempdir().unwrap();
-    let output = common::quorate()
+    let output = crate::common::quorate()
         .args(["serve", "--data"])
         .arg(dir.path().join("store"))
         .args(["--listen-client", "127.0.0.1:0", "--metrics", &format!("127.0.0.1:{port}")])

@@ -1,19 +1,17 @@
 //! Passwords, hashes, tokens and private keys never appear in logs at any level, responses, errors or
 //! metrics.
 
-use crate::common;
+use std::fs;
 
-use std::{
-    fs,
-    io::{Read as _, Write as _},
-    net::TcpStream,
-};
-
-use common::{Cluster, SECRET, quorate, quorate_with};
 use quorate_coord::pb::etcdserverpb::{
     AuthUserGetRequest, AuthenticateRequest, PutRequest, auth_client::AuthClient,
 };
 use tonic::{Request, metadata::MetadataValue};
+
+use crate::{
+    common::{Cluster, SECRET, quorate, quorate_with},
+    server::get,
+};
 
 const PASSWORD: &str = "correct-horse-battery";
 const WRONG: &str = "staple-horse-battery";
@@ -73,11 +71,9 @@ async fn check(mut cluster: Cluster, mut secrets: Vec<String>) {
     let doctor = quorate().args(["doctor", "--user", &right]).args(endpoints).output().unwrap();
     told += &String::from_utf8_lossy(&[doctor.stdout, doctor.stderr].concat());
     for node in &mut cluster.nodes {
-        let mut metrics = TcpStream::connect(("127.0.0.1", node.port + 2)).unwrap();
-        metrics.write_all(b"GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").unwrap();
-        let before = told.len();
-        metrics.read_to_string(&mut told).unwrap();
-        assert!(told.len() > before + 1000);
+        let metrics = get(node.port + 2, "/metrics");
+        assert!(metrics.len() > 1000);
+        told += &metrics;
         node.stop("TERM");
         let log = node.log_text();
         assert!(log.contains("TRACE") && log.contains("DEBUG"), "little was logged");

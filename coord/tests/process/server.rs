@@ -88,13 +88,17 @@ pub(crate) async fn until_ok(port: u16, path: &str) {
     until(path, LIMIT, async || get(port, path).starts_with("HTTP/1.1 200 ")).await;
 }
 
+/// The members that the node at `port` lists; none if it does not answer.
+pub(crate) async fn members(port: u16) -> Vec<Member> {
+    let list = ClusterClient::new(channel(port)).member_list(MemberListRequest { linearizable: true }).await;
+    list.map_or_else(|_| Vec::new(), |list| list.into_inner().members)
+}
+
 /// Waits until the node at `port` lists exactly `count` members, all of them started voters.
 pub(crate) async fn voters(port: u16, count: usize) -> Vec<Member> {
     let mut members = Vec::new();
     until(&format!("{count} voters"), LIMIT, async || {
-        let list =
-            ClusterClient::new(channel(port)).member_list(MemberListRequest { linearizable: true }).await;
-        members = list.map(|list| list.into_inner().members).unwrap_or_default();
+        members = self::members(port).await;
         members.len() == count
             && members.iter().all(|member| !member.is_learner && !member.client_ur_ls.is_empty())
     })

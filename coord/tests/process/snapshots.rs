@@ -100,14 +100,7 @@ async fn a_node_that_was_away_until_its_entries_were_compacted_comes_back_by_a_s
 
 /// Starts a cluster that serves metrics and takes its first snapshots after 40 entries.
 async fn start_for_repair(size: u16) -> Cluster {
-    let mut cluster = Cluster::make(size);
-    for node in &mut cluster.nodes {
-        let metrics = format!("metrics = \"127.0.0.1:{}\"", node.port + 2);
-        node.configure(&metrics, "[snapshots]\nentries = 40\nkeep-entries = 2\n");
-        node.start();
-    }
-    cluster.wait_for_leader().await;
-    cluster
+    crate::metrics::start(size, "[snapshots]\nentries = 40\nkeep-entries = 2\n").await
 }
 
 /// Waits for the node's first snapshot and flips a bit in it.

@@ -1,19 +1,13 @@
 //! Size limits on a node process's state and file.
 
-use crate::common;
+use std::{fs, time::Duration};
 
-use std::{
-    fs,
-    io::{Read as _, Write as _},
-    net::TcpStream,
-    time::Duration,
-};
-
-use common::{Cluster, Node, until};
 use quorate_coord::pb::etcdserverpb::{
     CompactionRequest, DefragmentRequest, PutRequest, maintenance_client::MaintenanceClient,
 };
 use tonic::Status;
+
+use crate::common::{Cluster, Node, until};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -92,12 +86,7 @@ async fn what_only_json_needs_is_not_in_memory_before_the_first_request_in_json(
     let node = &cluster.nodes[0];
     put(node, "a", 1).await.unwrap();
     let before = own_memory(node.pid());
-    let mut stream = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
-    let body = r#"{"key":"YQ=="}"#;
-    let head = format!("Host: node\r\nContent-Length: {}\r\nConnection: close", body.len());
-    write!(stream, "POST /v3/kv/range HTTP/1.1\r\n{head}\r\n\r\n{body}").unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
+    let answer = crate::server::request(node.port, "POST /v3/kv/range", "Host: node", r#"{"key":"YQ=="}"#);
     assert!(answer.contains(r#""count":"1""#), "{answer}");
     let after = own_memory(node.pid());
     assert!(after > before + 1000, "{before} KiB before, {after} after");
