@@ -4,17 +4,13 @@ use std::{fs, os::unix::fs::symlink, sync::Arc, time::Duration};
 
 use quorate_core::NodeId;
 use quorate_transport_quic::{ClusterId, node_name, pki::Ca};
-use rustls::{
-    ClientConfig, RootCertStore,
-    crypto::ring,
-    pki_types::{CertificateDer, pem::PemObject as _},
-};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::{
     common::{CLUSTER, Cluster, Node, quorate, signal, until},
     one_command::put,
+    tls::trusting,
 };
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -155,16 +151,8 @@ async fn replaced_files_are_loaded_without_a_signal() {
 async fn is_served_by(node: &Node, ca: &Ca) -> bool {
     until("the port is open", LIMIT, async || TcpStream::connect(node.endpoint()).await.is_ok()).await;
     let tcp = TcpStream::connect(node.endpoint()).await.unwrap();
-    client(ca).connect(node_name(ClusterId(CLUSTER), NodeId(node.id)).try_into().unwrap(), tcp).await.is_ok()
-}
-
-/// A client that trusts this authority.
-fn client(ca: &Ca) -> TlsConnector {
-    let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(ca.certificate().as_bytes()).unwrap()).unwrap();
-    let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
-    let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
-    Arc::new(config.with_no_client_auth()).into()
+    let client = TlsConnector::from(Arc::new(trusting(ca.certificate()).with_no_client_auth()));
+    client.connect(node_name(ClusterId(CLUSTER), NodeId(node.id)).try_into().unwrap(), tcp).await.is_ok()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -33,5 +33,6 @@ mod snapshots;
 mod space;
 mod sqs;
 mod survives_kill;
+mod tls;
 mod tls_problems;
 mod token_ttl;

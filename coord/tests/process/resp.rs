@@ -1,21 +1,15 @@
 //! The Redis listener: invalid input, batching, blocking, logins and TLS. `.ci/resp` runs real clients.
 
 use std::{
-    fs,
     io::{BufRead as _, BufReader, Read, Write},
     net::{Shutdown, TcpStream},
-    sync::Arc,
     time::Duration,
-};
-
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
-use rustls::{
-    ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto::ring, pki_types::PrivateKeyDer,
 };
 
 use crate::{
     common::{Cluster, Node, quorate, until},
     program::{ENABLE_AUTH, admin},
+    tls::{authority, connect_as, issue, require_tls},
 };
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -424,21 +418,9 @@ async fn users_log_in_and_roles_apply() {
 async fn a_client_certificate_logs_in() {
     let mut cluster = Cluster::make(1);
     let node = &mut cluster.nodes[0];
-    let mut params = CertificateParams::default();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    let [_, root, stranger] = ["server", "root", "stranger"].map(|name| {
-        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
-        params.distinguished_name.push(DnType::CommonName, name);
-        let key = KeyPair::generate().unwrap();
-        let certificate = params.signed_by(&key, &ca).unwrap();
-        fs::write(node.dir.join(format!("{name}.pem")), certificate.pem()).unwrap();
-        fs::write(node.dir.join(format!("{name}.key")), key.serialize_pem()).unwrap();
-        (certificate, key)
-    });
-    fs::write(node.dir.join("clients.pem"), ca.pem()).unwrap();
-    let table = "[client-tls]\ncert = \"server.pem\"\nkey = \"server.key\"\nca = \"clients.pem\"\n";
-    node.configure("", table);
+    let ca = authority("ca", 365);
+    require_tls(node, &ca, 365);
+    issue(&ca, &node.dir, "root", 365);
     node.start_with(&["--listen-resp", &address(node)]);
     let admin = |args: &str| {
         let mut command = quorate();
@@ -460,15 +442,8 @@ async fn a_client_certificate_logs_in() {
         assert!(admin(args), "{args}");
     }
 
-    for ((certificate, key), expected) in [(root, "1-0"), (stranger, "-NOPERM")] {
-        let mut roots = RootCertStore::empty();
-        roots.add(ca.der().clone()).unwrap();
-        let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
-        let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
-        let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
-        let config = config.with_client_auth_cert(vec![certificate.der().clone()], key).unwrap();
-        let tls = ClientConnection::new(Arc::new(config), "127.0.0.1".try_into().unwrap()).unwrap();
-        Client(BufReader::new(StreamOwned::new(tls, connect(node)))).expect("XADD s 1 f v", expected);
+    for (name, expected) in [("root", "1-0"), ("stranger", "-NOPERM")] {
+        Client(BufReader::new(connect_as(&ca, name, &[], connect(node)))).expect("XADD s 1 f v", expected);
     }
     let (mut plain, mut received) = (connect(node), Vec::new());
     plain.write_all(b"PING\r\n").unwrap();

@@ -2,10 +2,8 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
     io::{BufRead, BufReader, Read, Write},
     net::{Shutdown, TcpStream},
-    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -20,12 +18,13 @@ use quorate_coord::pb::{
         messaging_client::MessagingClient, operation::Target, outcome, queue_operation,
     },
 };
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use ring::{digest, hmac};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, pki_types::PrivateKeyDer};
 use serde_json::{Value, json};
 
-use crate::common::{Cluster, Node, until};
+use crate::{
+    common::{Cluster, Node, until},
+    tls,
+};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const HOST: &str = "queues.example:9324";
@@ -500,35 +499,11 @@ async fn a_client_certificate_logs_in() {
     let key = enable_authentication(node).await;
     node.kill();
 
-    let mut params = CertificateParams::default();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    let issue = |name: &str| {
-        let (mut params, key) =
-            (CertificateParams::new(["localhost".to_owned()]).unwrap(), KeyPair::generate().unwrap());
-        params.distinguished_name.push(DnType::CommonName, name);
-        (params.signed_by(&key, &authority).unwrap(), key)
-    };
-    let server = issue("server");
-    for (file, text) in
-        [("s.pem", server.0.pem()), ("s.key", server.1.serialize_pem()), ("s.ca", authority.pem())]
-    {
-        fs::write(node.dir.join(file), text).unwrap();
-    }
-    node.configure("", "[client-tls]\ncert = \"s.pem\"\nkey = \"s.key\"\nca = \"s.ca\"\n");
+    let ca = tls::authority("ca", 365);
+    tls::require_tls(node, &ca, 365);
     start(node).await;
 
-    let connect_as = |name: &str| {
-        let (mut roots, (certificate, key)) = (RootCertStore::empty(), issue(name));
-        roots.add(authority.der().clone()).unwrap();
-        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
-        let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
-        let mut config = config.with_client_auth_cert(vec![certificate.der().clone()], key).unwrap();
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        let client = ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap()).unwrap();
-        StreamOwned::new(client, connect(node))
-    };
+    let connect_as = |name: &str| tls::connect_as(&ca, name, &["h2", "http/1.1"], connect(node));
     let request = Request::new("GetQueueUrl", &json!({"QueueName": "q"}));
     until("the node is ready", LIMIT, async || request.send(connect_as("ann")).status != 503).await;
     assert_eq!(request.send(connect_as("ann")).body["QueueUrl"], format!("https://{HOST}/000000000000/q"));

@@ -12,9 +12,8 @@ use std::{
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use quorate_core::NodeId;
 use quorate_transport_quic::{ClusterId, pki::Ca};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::{
-    ClientConfig, ClientConnection, RootCertStore, StreamOwned,
+    ClientConnection, StreamOwned,
     crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     sign::{CertifiedKey, SingleCertAndKey},
@@ -23,44 +22,10 @@ use rustls::{
 use crate::{
     common::{CLUSTER, Cluster, Node, quorate, signal, until},
     metrics::scrape,
+    tls::{Authority, DAY, authority, issue, require_tls, trusting},
 };
 
 const LIMIT: Duration = Duration::from_secs(60);
-const DAY: Duration = Duration::from_secs(86_400);
-
-type Authority = CertifiedIssuer<'static, KeyPair>;
-
-fn params(name: &str, days: u32) -> CertificateParams {
-    let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
-    params.distinguished_name.push(DnType::CommonName, name);
-    params.not_after = (SystemTime::now() + DAY * days).into();
-    params
-}
-
-fn authority(name: &str, days: u32) -> Authority {
-    let mut params = params(name, days);
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
-}
-
-/// Writes `NAME.pem` and `NAME.key`.
-fn issue(ca: &Authority, dir: &Path, name: &str, days: u32) {
-    let key = KeyPair::generate().unwrap();
-    fs::write(dir.join(format!("{name}.pem")), params(name, days).signed_by(&key, ca).unwrap().pem())
-        .unwrap();
-    fs::write(dir.join(format!("{name}.key")), key.serialize_pem()).unwrap();
-}
-
-/// Makes the node require client certificates, and writes one as `user.pem`.
-fn require_tls(node: &Node, ca: &Authority, server_days: u32) {
-    issue(ca, &node.dir, "server", server_days);
-    issue(ca, &node.dir, "user", 365);
-    fs::write(node.dir.join("clients.pem"), ca.pem()).unwrap();
-    let config = fs::read_to_string(node.config()).unwrap().replace("http://", "https://");
-    let table = "[client-tls]\ncert = \"server.pem\"\nkey = \"server.key\"\nca = \"clients.pem\"\n";
-    fs::write(node.config(), config + table).unwrap();
-}
-
 /// Runs the program in the node's directory. Returns the exit code and all output.
 fn run(node: &Node, args: &str) -> (Option<i32>, String) {
     let mut command = quorate();
@@ -135,15 +100,11 @@ fn an_unsupported_file_is_named_with_cause_and_remedy() {
 
 /// Presents `certificate` to the node. Returns the client's address and the error that the client sees.
 fn present(node: &Node, ca: &Authority, certificate: Vec<u8>) -> (String, String) {
-    let provider = Arc::new(ring::default_provider());
+    let provider = ring::default_provider();
     let key = PrivateKeyDer::from_pem_file(node.dir.join("user.key")).unwrap();
     let key =
         CertifiedKey::new(vec![certificate.into()], provider.key_provider.load_private_key(key).unwrap());
-    let mut roots = RootCertStore::empty();
-    roots.add(ca.der().clone()).unwrap();
-    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-    let config =
-        config.with_root_certificates(roots).with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
+    let config = trusting(&ca.pem()).with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
     let tls = ClientConnection::new(Arc::new(config), "127.0.0.1".try_into().unwrap()).unwrap();
     let tcp = TcpStream::connect(node.endpoint()).unwrap();
     let from = format!("from={}", tcp.local_addr().unwrap());
