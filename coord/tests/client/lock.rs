@@ -56,12 +56,7 @@ async fn one_holds_it_at_a_time_and_tokens_grow(cluster: &Cluster) {
     assert!(tokens.is_sorted_by(|one, next| one < next), "{tokens:?}");
     let client = cluster.client();
     assert_eq!(client.get("last").await.unwrap().unwrap().value, tokens[35].to_string());
-    empty(&client, "jobs/").await;
-}
-
-async fn empty(client: &Client, queue: &str) {
-    let count = || async { client.run(Get::prefix(queue).count_only()).await.unwrap().count };
-    until("the queue is empty", Duration::from_secs(30), async || count().await == 0).await;
+    waiting(&client, "jobs/", 0).await;
 }
 
 async fn waiting(client: &Client, queue: &str, count: i64) {
@@ -88,7 +83,7 @@ async fn who_gives_up_waiting_leaves_the_queue(cluster: &Cluster) {
     let token = lock.token();
     lock.release().await.unwrap();
     assert!(second.await.unwrap().unwrap() > token);
-    empty(&client, "a/").await;
+    waiting(&client, "a/", 0).await;
     assert!(client.try_lock("a").await.unwrap().is_some());
 }
 

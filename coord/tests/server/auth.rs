@@ -25,7 +25,7 @@ use tokio::{net::TcpListener, task::JoinSet, time::sleep};
 use tonic::{Code, Request, Status, transport::Channel};
 
 use crate::{
-    support::{Served, alone, bytes, get, leader, put, serve_at, start, within},
+    support::{Served, alone, bytes, get, leader, put, serve_at, start, stop, within},
     watches::{Stream, on},
 };
 
@@ -293,9 +293,7 @@ async fn a_token_is_valid_on_a_node_that_lags_behind_its_user() {
     network.heal();
     within(waits).await.unwrap().unwrap();
     far.kv().await.put(with(&bob, put("a", "2"))).await.unwrap();
-    for served in nodes.into_values() {
-        served.stop().await;
-    }
+    stop(nodes).await;
 }
 
 /// A node starts with old or empty state, in which authentication is off.
@@ -355,7 +353,5 @@ async fn user_changes_do_not_fail_concurrent_requests() {
         }
     }
     assert!(roles > 1);
-    for served in nodes.into_values() {
-        served.stop().await;
-    }
+    stop(nodes).await;
 }

@@ -1,21 +1,17 @@
 //! A three-node cluster, in which a client may use any node.
 
-use std::time::Duration;
-
 use quorate_coord::{
-    machine::Machine,
     pb::etcdserverpb::{
         CompactionRequest, Compare, HashKvRequest, HashRequest, PutRequest, RangeRequest, RequestOp,
         StatusRequest, TxnRequest, request_op::Request,
     },
     server::{Cluster, Limits, MAX_STREAMS, serve},
 };
-use quorate_core::{Membership, NodeId};
-use quorate_runtime_tokio::{MemoryNetwork, MemoryStore, Node};
+use quorate_core::NodeId;
 use tokio::{net::TcpListener, task::JoinSet};
 use tonic::Code;
 
-use crate::support::{bytes, get, leader, put, start, within};
+use crate::support::{bytes, get, leader, leaderless_node, put, start, stop, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn excess_requests_are_refused_at_once_and_admitted_ones_are_answered() {
@@ -61,9 +57,7 @@ async fn excess_requests_are_refused_at_once_and_admitted_ones_are_answered() {
     let term_after = cut_off.node.leadership().borrow().term;
     assert!(failed.is_empty() || term_after > term, "{} in one term: {:?}", failed.len(), failed.first());
     cut_off.kv().await.range(get("a")).await.unwrap();
-    for served in nodes.into_values() {
-        served.stop().await;
-    }
+    stop(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -89,9 +83,7 @@ async fn a_write_on_one_node_is_readable_on_every_other() {
             }
         }
     }
-    for served in nodes.into_values() {
-        served.stop().await;
-    }
+    stop(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -130,9 +122,7 @@ async fn answers_and_errors_reach_a_client_of_a_follower() {
         hashes.push((hash.hash, kv.hash, kv.compact_revision, kv.hash_revision));
     }
     assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "{hashes:?}");
-    for served in nodes.into_values() {
-        served.stop().await;
-    }
+    stop(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -148,15 +138,7 @@ async fn a_node_that_lost_its_leader_serves_stale_reads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_never_had_a_leader_refuses_all_reads_and_writes() {
-    // One node of three, which never reaches the others.
-    let node = Node::builder(NodeId(1))
-        .election_timeout(Duration::from_millis(100))
-        .request_timeout(Duration::from_millis(300))
-        .store(MemoryStore::new(Membership::of_voters([1, 2, 3].map(NodeId))))
-        .transport(MemoryNetwork::new().transport(NodeId(1)))
-        .start(Machine::new())
-        .await
-        .unwrap();
+    let node = leaderless_node().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let stopped = node.clone();

@@ -6,19 +6,20 @@ use http::Version;
 use http_body_util::BodyExt as _;
 use quorate_coord::{
     machine::KvError,
-    pb::etcdserverpb::{
-        Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
-        PutRequest, RangeRequest, RangeResponse, RequestOp, SnapshotRequest, TxnRequest, TxnResponse,
-        WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
-        lease_client::LeaseClient, request_op::Request as Op, watch_client::WatchClient,
-        watch_request::RequestUnion,
+    pb::{
+        etcdserverpb::{
+            Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+            PutRequest, RangeRequest, RangeResponse, RequestOp, SnapshotRequest, TxnRequest, TxnResponse,
+            WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
+            lease_client::LeaseClient, request_op::Request as Op, watch_client::WatchClient,
+            watch_request::RequestUnion,
+        },
+        v3electionpb::{LeaderRequest, election_client::ElectionClient},
     },
-    pb::v3electionpb::{LeaderRequest, election_client::ElectionClient},
-    server::{Limits, Options},
+    server::Options,
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
     sync::mpsc,
     task::JoinSet,
 };
@@ -27,21 +28,11 @@ use tonic::{Code, Streaming, client::Grpc, transport::Channel};
 
 use crate::{
     http::{ask, request},
-    support::{Served, alone_with, bytes, get, leader, put, start_patient, within},
+    support::{Served, bytes, get, leader, limited, put, start_patient, stop, within},
 };
-
-async fn limited(change: impl FnOnce(&mut Limits)) -> Served {
-    let mut limits = Limits::default();
-    change(&mut limits);
-    alone_with(Options { limits, ..Options::default() }).await
-}
 
 fn everything() -> RangeRequest {
     RangeRequest { key: bytes("\0"), range_end: bytes("\0"), ..RangeRequest::default() }
-}
-
-async fn connect(served: &Served) -> TcpStream {
-    TcpStream::connect(served.url.trim_start_matches("http://")).await.unwrap()
 }
 
 #[tokio::test]
@@ -49,15 +40,15 @@ async fn connections_over_the_limit_are_closed() {
     let served = limited(|limits| limits.connections = 2).await;
     let mut kv = served.kv().await;
     kv.put(put("a", "1")).await.unwrap();
-    let silent = connect(&served).await;
+    let silent = served.tcp().await;
     // The third connection is closed without a response.
-    assert_eq!(within(connect(&served).await.read(&mut [0])).await.unwrap_or(0), 0);
+    assert_eq!(within(served.tcp().await.read(&mut [0])).await.unwrap_or(0), 0);
     kv.put(put("a", "2")).await.unwrap();
     drop(silent);
     // The slot is free again once the server notices the disconnect.
     let health = async {
         loop {
-            let mut client = connect(&served).await;
+            let mut client = served.tcp().await;
             let mut answer = String::new();
             let asked =
                 client.write_all(b"GET /health HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").await;
@@ -92,7 +83,7 @@ async fn a_request_that_does_not_end_is_refused_in_time() {
     let refused = within(grpc.client_streaming(tonic::Request::new(endless), path, codec)).await.unwrap_err();
     assert_eq!(refused.code(), Code::DeadlineExceeded, "{refused}");
 
-    let mut client = connect(&served).await;
+    let mut client = served.tcp().await;
     let cut_off = b"POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n{";
     client.write_all(cut_off).await.unwrap();
     let mut answer = [0; 12];
@@ -356,13 +347,10 @@ async fn an_applied_write_is_never_reported_as_too_many_requests() {
 /// refusal must report overload, and other clients must be served.
 #[tokio::test(flavor = "multi_thread")]
 async fn floods_are_refused_and_the_leader_stays() {
-    let limits = {
-        let mut limits = Limits::default();
-        (limits.connections, limits.watches, limits.requests) = (60, 500, 8);
-        limits.answer_bytes = 4 << 20;
-        limits
-    };
-    let options = Options { limits, ..Options::default() };
+    let mut options = Options::default();
+    let limits = &mut options.limits;
+    (limits.connections, limits.watches, limits.requests) = (60, 500, 8);
+    limits.answer_bytes = 4 << 20;
     let (_network, nodes) = start_patient(3, options, Duration::from_secs(4)).await;
     let led = &nodes[&leader(&nodes).await];
     let term = led.node.leadership().borrow().term;
@@ -373,7 +361,7 @@ async fn floods_are_refused_and_the_leader_stays() {
     let channels = [led.channel().await, led.channel().await, led.channel().await];
     let mut silent = Vec::new();
     for _ in 0..100 {
-        silent.push(connect(led).await);
+        silent.push(led.tcp().await);
     }
     let mut flood = JoinSet::new();
     for n in 0..1200_usize {
@@ -422,7 +410,5 @@ async fn floods_are_refused_and_the_leader_stays() {
     assert!(refused > 0, "there was no flood");
     assert_eq!(led.node.leadership().borrow().term, term);
     drop(silent);
-    for served in nodes.into_values() {
-        served.stop().await;
-    }
+    stop(nodes).await;
 }

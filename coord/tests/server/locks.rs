@@ -2,22 +2,19 @@
 
 use std::time::Duration;
 
-use quorate_coord::{
-    pb::{
-        etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, lease_client::LeaseClient},
-        v3electionpb::{
-            CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
-            election_client::ElectionClient,
-        },
-        v3lockpb::{LockRequest, LockResponse, UnlockRequest, lock_client::LockClient},
+use quorate_coord::pb::{
+    etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, lease_client::LeaseClient},
+    v3electionpb::{
+        CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
+        election_client::ElectionClient,
     },
-    server::{Limits, Options},
+    v3lockpb::{LockRequest, LockResponse, UnlockRequest, lock_client::LockClient},
 };
 use quorate_core::NodeId;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status, transport::Channel};
 
-use crate::support::{Served, alone_with, bytes, get, leader, put, start, within};
+use crate::support::{Served, bytes, get, leader, limited, put, start, within};
 
 async fn lock(served: &Served, name: &str, lease: i64) -> Result<LockResponse, Status> {
     let mut client = LockClient::new(served.channel().await);
@@ -202,12 +199,7 @@ async fn every_leader_and_proclamation_is_observed_in_order() {
 
 #[tokio::test]
 async fn election_values_are_validated_like_any_other_write() {
-    let limits = {
-        let mut limits = Limits::default();
-        limits.request_bytes = 1 << 10;
-        limits
-    };
-    let served = alone_with(Options { limits, ..Options::default() }).await;
+    let served = limited(|limits| limits.request_bytes = 1 << 10).await;
     let mut client = election(&served).await;
     // The key "" does not exist, so its create revision compares as 0.
     let nobody = ProclaimRequest { leader: Some(LeaderKey::default()), value: bytes("1") };

@@ -15,13 +15,9 @@ use quorate_coord::{
 use quorate_core::NodeId;
 use quorate_runtime_tokio::MemoryNetwork;
 use tokio::{net::TcpListener, time::sleep};
-use tonic::{Code, Status};
+use tonic::Code;
 
-use crate::support::{Served, alone, bytes, get, leader, put, serve_at, start, within};
-
-fn is(status: &Status, code: Code, words: &str) {
-    assert_eq!((status.code(), status.message()), (code, words));
-}
+use crate::support::{Served, alone, bytes, get, is, leader, put, serve_at, start, stop, within};
 
 async fn alarm(served: &Served, action: AlarmAction, member_id: u64, alarm: AlarmType) -> Vec<AlarmMember> {
     let request = AlarmRequest { action: action.into(), member_id, alarm: alarm.into() };
@@ -75,9 +71,7 @@ async fn over_the_quota_only_requests_that_free_space_succeed() {
         alarm(follower, AlarmAction::Deactivate, id, AlarmType::Nospace).await;
     }
     kv.put(put("a", "1")).await.unwrap();
-    for served in nodes.into_values() {
-        served.stop().await;
-    }
+    stop(nodes).await;
 }
 
 #[tokio::test]
@@ -125,9 +119,7 @@ async fn divergence_raises_an_alarm_for_the_minority_replica() {
     kv.range(get("a")).await.unwrap();
     alarm(&nodes[&1], AlarmAction::Deactivate, 2, AlarmType::Corrupt).await;
     kv.put(put("a", "")).await.unwrap();
-    for served in nodes.into_values() {
-        served.stop().await;
-    }
+    stop(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -143,9 +135,7 @@ async fn leadership_is_moved_by_the_leader_alone() {
     ask(led, led).await.unwrap();
     ask(led, other).await.unwrap();
     assert_eq!(leader(&nodes).await, other);
-    for served in nodes.into_values() {
-        served.stop().await;
-    }
+    stop(nodes).await;
 }
 
 #[tokio::test]
@@ -201,7 +191,5 @@ async fn old_revisions_are_compacted_automatically() {
     .await;
     let kept = kv.range(get("a")).await.unwrap().into_inner();
     assert_eq!(kept.kvs[0].value, (written - 1).to_string());
-    for served in nodes.into_values() {
-        served.stop().await;
-    }
+    stop(nodes).await;
 }

@@ -20,10 +20,10 @@ use quorate_coord::{
 };
 use quorate_core::NodeId;
 use quorate_runtime_tokio::MemoryNetwork;
-use tokio::{net::TcpListener, time::sleep};
+use tokio::{net::TcpListener, task::JoinSet, time::sleep};
 use tonic::{Code, Status};
 
-use crate::support::{CLUSTER_ID, Served, get, leader, put, serve_at, start, within};
+use crate::support::{CLUSTER_ID, Served, get, is, leader, put, serve_at, start, stop, within};
 
 type Nodes = BTreeMap<u64, Served>;
 
@@ -90,16 +90,6 @@ async fn until_started(nodes: &Nodes, id: u64, is_learner: bool) {
 
 fn ids(members: &[Member]) -> Vec<u64> {
     members.iter().map(|member| member.id).collect()
-}
-
-fn is(status: &Status, code: Code, words: &str) {
-    assert_eq!((status.code(), status.message()), (code, words));
-}
-
-async fn stop(nodes: Nodes) {
-    for served in nodes.into_values() {
-        served.stop().await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -214,35 +204,19 @@ async fn invalid_changes_are_refused_with_etcds_messages() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_changes_all_succeed() {
     let (_network, nodes) = kept(3).await;
-    let asked = nodes.values().cycle().take(6).enumerate();
-    let added = asked.map(|(n, served)| async move {
-        add(served, &format!("http://127.0.0.1:{}", 100 + n), false).await.unwrap().member.unwrap().id
-    });
-    let mut tasks = Vec::new();
-    for added in added {
-        tasks.push(Box::pin(added));
+    let mut clients = Vec::new();
+    for served in nodes.values().cycle().take(6) {
+        clients.push(served.cluster().await);
     }
-    let mut ids: Vec<u64> = futures(tasks).await;
+    let added = clients.into_iter().zip(100_u16..).map(|(mut client, port)| async move {
+        let request =
+            MemberAddRequest { peer_ur_ls: vec![format!("http://127.0.0.1:{port}")], is_learner: false };
+        client.member_add(request).await.unwrap().into_inner().member.unwrap().id
+    });
+    let mut ids = within(added.collect::<JoinSet<u64>>().join_all()).await;
     ids.sort_unstable();
     assert_eq!(ids, [4, 5, 6, 7, 8, 9]);
     stop(nodes).await;
-}
-
-/// Concurrently.
-async fn futures<T>(mut tasks: Vec<std::pin::Pin<Box<impl Future<Output = T>>>>) -> Vec<T> {
-    let mut done = Vec::new();
-    std::future::poll_fn(|context| {
-        tasks.retain_mut(|task| match task.as_mut().poll(context) {
-            std::task::Poll::Ready(value) => {
-                done.push(value);
-                false
-            }
-            std::task::Poll::Pending => true,
-        });
-        if tasks.is_empty() { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
-    })
-    .await;
-    done
 }
 
 /// Simulates a leader that dies after recording a request, or after changing the Raft membership without

@@ -10,11 +10,11 @@ use quorate_coord::pb::messaging::{
     Read, Receive, Send, StreamOperation, messaging_client::MessagingClient, operation::Target,
     outcome::Result as Done, queue_operation::Action, stream_operation::Action as Stream,
 };
-use quorate_coord::server::{Limits, Options};
+use quorate_coord::server::Options;
 use tokio::task::JoinSet;
 use tonic::{Code, Status, transport::Channel};
 
-use crate::support::{LONG, Served, alone, alone_with, bytes, leader, start_patient, within};
+use crate::support::{LONG, Served, alone, bytes, leader, limited, start_patient, within};
 
 async fn run(channel: Channel, action: Action, wait: Duration) -> Result<Vec<QueueMessage>, Status> {
     let target = Some(Target::Queue(QueueOperation { queue: "q".into(), action: Some(action) }));
@@ -97,9 +97,7 @@ async fn a_visibility_timeout_outlasts_its_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_entry_may_wake_more_readers_than_the_node_runs_requests() {
-    let mut limits = Limits::default();
-    limits.requests = 4;
-    let mut served = alone_with(Options { limits, ..Options::default() }).await;
+    let mut served = limited(|limits| limits.requests = 4).await;
     served.keep();
     let client = MessagingClient::new(served.channel().await);
     let run = |action, wait_ms| {

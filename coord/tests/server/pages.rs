@@ -1,16 +1,9 @@
 //! The version and health pages. The expected responses are those of etcd 3.5.16.
 
-use std::time::Duration;
-
 use http::StatusCode;
-use quorate_coord::{
-    machine::Machine,
-    server::{Cluster, Options},
-};
-use quorate_core::{Membership, NodeId};
-use quorate_runtime_tokio::{MemoryNetwork, MemoryStore, Node};
+use quorate_coord::server::{Cluster, Options};
 
-use crate::support::{Served, alone, within};
+use crate::support::{Served, alone, leaderless_node, within};
 
 const OK: StatusCode = StatusCode::OK;
 
@@ -45,18 +38,8 @@ async fn a_healthy_node_reports_its_version_and_health() {
 
 #[tokio::test]
 async fn without_a_leader_a_node_is_alive_but_not_ready() {
-    // One node of three, which never reaches the others.
-    let node = Node::builder(NodeId(1))
-        .election_timeout(Duration::from_millis(100))
-        .request_timeout(Duration::from_millis(300))
-        .store(MemoryStore::new(Membership::of_voters([1, 2, 3].map(NodeId))))
-        .transport(MemoryNetwork::new().transport(NodeId(1)))
-        .start(Machine::new())
-        .await
-        .unwrap();
-    let served =
-        Served::start(node, Cluster { id: 1, members: vec![], quota_bytes: u64::MAX }, Options::default())
-            .await;
+    let cluster = Cluster { id: 1, members: vec![], quota_bytes: u64::MAX };
+    let served = Served::start(leaderless_node().await, cluster, Options::default()).await;
     let well = r#"{"health":"true","reason":""}"#;
     let ill = "{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n";
     let failed = "[+]data_corruption ok\n[+]serializable_read ok\n[-]linearizable_read failed: etcdserver: no leader\n\n";

@@ -11,13 +11,13 @@ use quorate_coord::{
         LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest,
         TxnRequest, lease_client::LeaseClient, request_op::Request as Op,
     },
-    server::{Limits, MAX_MESSAGE_BYTES, Options},
+    server::MAX_MESSAGE_BYTES,
 };
 use quorate_core::NodeId;
 use tokio::net::TcpStream;
 use tonic::{Code, Status, codec::CompressionEncoding::Gzip};
 
-use crate::support::{Served, alone, alone_with, bytes, get, leader, put, start, within};
+use crate::support::{Served, alone, bytes, get, leader, limited, put, start, within};
 
 const REQUIRE_LEADER: (&str, &str) = ("hasleader", "true");
 
@@ -98,9 +98,7 @@ fn valid() -> [Call; 4] {
 
 #[tokio::test]
 async fn both_paths_check_framing_sizes_and_deadlines() {
-    let mut limits = Limits::default();
-    limits.request_seconds = 1;
-    let served = alone_with(Options { limits, ..Options::default() }).await;
+    let served = limited(|limits| limits.request_seconds = 1).await;
     let one = Call::new("Put", &put("refused", "1"));
     let endless = Call { ends: false, ..one.clone() };
     let table = [

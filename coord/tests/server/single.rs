@@ -16,16 +16,12 @@ use quorate_coord::{
 use tokio::{io::AsyncWriteExt, net::TcpStream};
 use tonic::{Code, Status, body::Body, client::GrpcService, codegen::http};
 
-use crate::support::{CLUSTER_ID, alone, bytes, get, put, within};
+use crate::support::{CLUSTER_ID, alone, bytes, get, is, put, within};
 
 fn is_filled(header: Option<ResponseHeader>, revision: i64) {
     let header = header.expect("every answer has a header");
     assert_eq!((header.cluster_id, header.member_id, header.revision), (CLUSTER_ID, 1, revision));
     assert!(header.raft_term > 0);
-}
-
-fn is(status: &Status, code: Code, words: &str) {
-    assert_eq!((status.code(), status.message()), (code, words));
 }
 
 fn txn(success: Vec<Request>) -> TxnRequest {

@@ -12,7 +12,7 @@ use quorate_runtime_tokio::SnapshotSource;
 use quorate_storage_redb::{ArchiveReader, Identity};
 use tonic::{Code, Streaming};
 
-use crate::support::{CLUSTER_ID, Served, alone, leader, put, start, within};
+use crate::support::{CLUSTER_ID, Served, alone, leader, put, start, stop, within};
 
 async fn snapshot(served: &Served) -> Result<Streaming<SnapshotResponse>, tonic::Status> {
     let answer = within(served.maintenance().await.snapshot(SnapshotRequest {})).await;
@@ -94,9 +94,7 @@ async fn a_snapshot_from_any_node_has_all_acknowledged_writes() {
             assert_eq!(machine(archive(&all).1).revision(), revision);
         }
     }
-    for (_, served) in nodes {
-        served.stop().await;
-    }
+    stop(nodes).await;
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use quorate_core::{GroupId, Membership, NodeId, Recovered, Store, Write};
 use quorate_runtime_tokio::{MemoryNetwork, MemoryStore, Node};
 use tokio::{sync::Mutex, time::sleep};
 
-use crate::support::{Served, leader, put, within};
+use crate::support::{Served, leader, put, stop, within};
 
 /// A store whose commits hang while the test holds `gate`.
 struct GatedStore {
@@ -101,7 +101,5 @@ async fn every_node_is_unhealthy_until_commits_resume() {
 
     drop(hung);
     within(wait_for_status(&nodes, StatusCode::OK)).await;
-    for served in nodes.into_values() {
-        served.stop().await;
-    }
+    stop(nodes).await;
 }

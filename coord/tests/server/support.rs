@@ -20,7 +20,7 @@ use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},
 };
-use tonic::transport::Channel;
+use tonic::{Code, Status, transport::Channel};
 
 /// Long enough for any operation that terminates, even on a busy machine.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
@@ -192,6 +192,36 @@ pub(crate) async fn alone() -> Served {
 
 pub(crate) async fn alone_with(options: server::Options) -> Served {
     start_with(1, options).await.1.remove(&1).unwrap()
+}
+
+/// Starts one node with other limits.
+pub(crate) async fn limited(change: impl FnOnce(&mut server::Limits)) -> Served {
+    let mut options = server::Options::default();
+    change(&mut options.limits);
+    alone_with(options).await
+}
+
+/// Starts one node of three, which never reaches the others.
+pub(crate) async fn leaderless_node() -> Node<Machine> {
+    Node::builder(NodeId(1))
+        .election_timeout(Duration::from_millis(100))
+        .request_timeout(Duration::from_millis(300))
+        .store(MemoryStore::new(Membership::of_voters([1, 2, 3].map(NodeId))))
+        .transport(MemoryNetwork::new().transport(NodeId(1)))
+        .start(Machine::new())
+        .await
+        .unwrap()
+}
+
+pub(crate) async fn stop(nodes: BTreeMap<u64, Served>) {
+    for served in nodes.into_values() {
+        served.stop().await;
+    }
+}
+
+#[track_caller]
+pub(crate) fn is(status: &Status, code: Code, words: &str) {
+    assert_eq!((status.code(), status.message()), (code, words));
 }
 
 /// Waits until all these nodes know a leader, and returns it.

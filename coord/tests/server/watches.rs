@@ -14,13 +14,13 @@ use quorate_coord::{
         mvccpb::{Event, event::EventType},
         v3electionpb::{LeaderRequest, election_client::ElectionClient},
     },
-    server::{Limits, MAX_MESSAGE_BYTES, Options},
+    server::MAX_MESSAGE_BYTES,
 };
 use tokio::{net::TcpStream, sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
-use crate::support::{Served, alone, alone_with, bytes, get, leader, put, start, within};
+use crate::support::{Served, alone, bytes, get, leader, limited, put, start, within};
 
 /// A stream of watches.
 pub(crate) struct Stream {
@@ -224,12 +224,7 @@ async fn a_slow_client_catches_up_later() {
 /// The budget fits one large response.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unread_large_response_blocks_others_until_its_client_leaves() {
-    let limits = {
-        let mut limits = Limits::default();
-        limits.answer_bytes = 1 << 20;
-        limits
-    };
-    let served = alone_with(Options { limits, ..Options::default() }).await;
+    let served = limited(|limits| limits.answer_bytes = 1 << 20).await;
     let mut kv = served.kv().await;
     let mut slow = Stream::open(&served).await;
     slow.watch(on("k", "")).await;
