@@ -108,11 +108,14 @@ async fn both_paths_check_framing_sizes_and_deadlines() {
         (Call::raw("Put", &one.body.repeat(2)), Code::Internal, "more than one message"),
         (Call::raw("Put", &[&[1], &one.body[1..]].concat()), Code::Internal, "grpc-encoding"),
         (Call::raw("Put", &[0, 0, 0, 0, 1, 0xff]), Code::Internal, "failed to decode"),
+        (Call::raw("Put", &[0; 5]), Code::InvalidArgument, "key is not provided"),
         (Call::new("Put", &put("", "1")), Code::InvalidArgument, "key is not provided"),
         (endless.clone().with(("grpc-timeout", "10m")), Code::DeadlineExceeded, "context deadline exceeded"),
         (endless, Code::DeadlineExceeded, "timed out receiving the request"),
     ];
     check(&served, table).await;
+    let claims_2_gib = Call::raw("Put", &[0, 0x7f, 0xff, 0xff, 0xff]);
+    assert_eq!(within(claims_2_gib.send(&served, false)).await.code(), Code::OutOfRange);
     assert_eq!(served.kv().await.range(get("refused")).await.unwrap().into_inner().count, 0);
     served.stop().await;
 

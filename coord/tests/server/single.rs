@@ -1,9 +1,5 @@
 //! Each call on a single node, and each error as etcd returns it.
 
-use std::future::poll_fn;
-
-use bytes::Bytes;
-use http_body_util::Full;
 use quorate_coord::{
     machine::MAX_REQUEST_BYTES,
     pb::etcdserverpb::{
@@ -14,7 +10,7 @@ use quorate_coord::{
     server::{ETCD_API_VERSION, MAX_MESSAGE_BYTES},
 };
 use tokio::{io::AsyncWriteExt, net::TcpStream};
-use tonic::{Code, Status, body::Body, client::GrpcService, codegen::http};
+use tonic::Code;
 
 use crate::support::{CLUSTER_ID, alone, bytes, get, is, put, within};
 
@@ -273,25 +269,6 @@ async fn malformed_traffic_does_no_harm() {
         stream.write_all(&garbage).await.unwrap();
     }
     let mut kv = served.kv().await;
-    let mut channel = served.channel().await;
-    for (what, body, code) in [
-        ("claims to have 2 GiB, and isn't there", &[0, 0x7f, 0xff, 0xff, 0xff][..], Code::OutOfRange),
-        ("is not even begun", b"", Code::Internal),
-        ("has no length", &[0, 0], Code::Internal),
-        ("is compressed", &[1, 0, 0, 0, 0], Code::Internal),
-        ("comes with another one", &[0; 10], Code::Internal),
-        ("is no request", &[0, 0, 0, 0, 1, 0xff], Code::Internal),
-        ("has no key", &[0; 5], Code::InvalidArgument),
-    ] {
-        let request = http::Request::post(format!("{}/etcdserverpb.KV/Put", served.url))
-            .header("content-type", "application/grpc")
-            .body(Body::new(Full::new(Bytes::from_static(body))))
-            .unwrap();
-        within(poll_fn(|cx| GrpcService::poll_ready(&mut channel, cx))).await.unwrap();
-        let response = within(channel.call(request)).await.unwrap();
-        let status = Status::from_header_map(response.headers()).unwrap();
-        assert_eq!(status.code(), code, "a message that {what}: {status:?}");
-    }
     kv.put(put("a", "1")).await.unwrap();
     served.stop().await;
 }
