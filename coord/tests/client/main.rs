@@ -35,7 +35,7 @@ mod lock;
 mod messaging;
 mod proxy;
 #[path = "../server/support.rs"]
-#[allow(dead_code, reason = "the tests of the server use the rest")]
+#[allow(dead_code, unused_imports, reason = "the tests of the server use the rest")]
 mod server;
 mod support;
 mod watch;

@@ -11,6 +11,8 @@ mod queue_fairness;
 mod queue_timing;
 mod queues;
 mod ranges;
+#[path = "../common/requests.rs"]
+mod requests;
 mod snapshots;
 mod streams;
 mod support;

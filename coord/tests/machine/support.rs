@@ -1,69 +1,17 @@
-//! Request builders and a test state machine.
+//! A test state machine, and the request builders.
 
-use bytes::Bytes;
 use quorate_coord::{
     machine::{Command, KvError, Machine, Reply, Response},
     pb::{
         etcdserverpb::{
-            CompactionRequest, Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-            RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op::Request,
+            CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+            RangeRequest, RangeResponse, TxnRequest, TxnResponse,
         },
         mvccpb::KeyValue,
     },
 };
 
-pub(crate) fn bytes(text: &str) -> Bytes {
-    Bytes::copy_from_slice(text.as_bytes())
-}
-
-pub(crate) fn put(key: &str, value: &str) -> PutRequest {
-    PutRequest { key: bytes(key), value: bytes(value), ..PutRequest::default() }
-}
-
-pub(crate) fn get(key: &str) -> RangeRequest {
-    RangeRequest { key: bytes(key), ..RangeRequest::default() }
-}
-
-pub(crate) fn range(key: &str, range_end: &str) -> RangeRequest {
-    RangeRequest { key: bytes(key), range_end: bytes(range_end), ..RangeRequest::default() }
-}
-
-/// All keys there are.
-pub(crate) fn all() -> RangeRequest {
-    range("\0", "\0")
-}
-
-pub(crate) fn delete(key: &str, range_end: &str) -> DeleteRangeRequest {
-    DeleteRangeRequest { key: bytes(key), range_end: bytes(range_end), prev_kv: false }
-}
-
-pub(crate) fn op(request: impl Into<Op>) -> RequestOp {
-    RequestOp { request: Some(request.into().0) }
-}
-
-pub(crate) struct Op(Request);
-
-macro_rules! ops {
-    ($($from:ty => $variant:ident),*) => {
-        $(impl From<$from> for Op {
-            fn from(request: $from) -> Self {
-                Self(Request::$variant(request))
-            }
-        })*
-    };
-}
-
-ops!(RangeRequest => RequestRange, PutRequest => RequestPut, DeleteRangeRequest => RequestDeleteRange,
-     TxnRequest => RequestTxn);
-
-/// A transaction without conditions.
-pub(crate) fn txn(success: impl IntoIterator<Item = RequestOp>) -> TxnRequest {
-    TxnRequest { success: success.into_iter().collect(), ..TxnRequest::default() }
-}
-
-pub(crate) fn txn_if(compare: Compare, then: Vec<RequestOp>, otherwise: Vec<RequestOp>) -> TxnRequest {
-    TxnRequest { compare: vec![compare], success: then, failure: otherwise }
-}
+pub(crate) use crate::requests::*;
 
 /// A machine, asked in ways that can't go wrong unless the test does.
 #[derive(Clone, Debug, Default)]

@@ -13,9 +13,8 @@ use quorate_coord::{
             AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
             AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest, AuthenticateRequest,
             CompactionRequest, HashKvRequest, HashRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
-            MemberListRequest, MemberRemoveRequest, PutRequest, RangeRequest, RequestOp, SnapshotRequest,
-            StatusRequest, TxnRequest, auth_client::AuthClient, lease_client::LeaseClient,
-            request_op::Request as Op, watch_request::RequestUnion,
+            MemberListRequest, MemberRemoveRequest, PutRequest, RangeRequest, SnapshotRequest, StatusRequest,
+            auth_client::AuthClient, lease_client::LeaseClient, watch_request::RequestUnion,
         },
     },
 };
@@ -25,7 +24,7 @@ use tokio::{net::TcpListener, task::JoinSet, time::sleep};
 use tonic::{Code, Request, Status, transport::Channel};
 
 use crate::{
-    support::{Served, alone, bytes, get, leader, put, serve_at, start, stop, within},
+    support::{Served, alone, bytes, get, leader, op, put, serve_at, start, stop, txn, within},
     watches::{Stream, on},
 };
 
@@ -114,14 +113,10 @@ async fn a_login_yields_a_token_with_the_users_permissions() {
     is(kv.put(with(&alice, put("b", "1"))).await, DENIED);
     is(kv.range(with(&alice, get("b"))).await, DENIED);
     is(kv.range(with(&alice, RangeRequest { serializable: true, ..get("b") })).await, DENIED);
-    let txn = |request| {
-        let op = RequestOp { request: Some(request) };
-        TxnRequest { success: vec![op], ..TxnRequest::default() }
-    };
-    kv.txn(with(&alice, txn(Op::RequestRange(get("a"))))).await.unwrap();
-    is(kv.txn(with(&alice, txn(Op::RequestRange(get("b"))))).await, DENIED);
-    is(kv.txn(with(&alice, txn(Op::RequestPut(put("b", ""))))).await, DENIED);
-    is(kv.txn(txn(Op::RequestRange(get("a")))).await, EMPTY);
+    kv.txn(with(&alice, txn([op(get("a"))]))).await.unwrap();
+    is(kv.txn(with(&alice, txn([op(get("b"))]))).await, DENIED);
+    is(kv.txn(with(&alice, txn([op(put("b", ""))]))).await, DENIED);
+    is(kv.txn(txn([op(get("a"))])).await, EMPTY);
     kv.put(with(&root, put("b", "1"))).await.unwrap();
 
     // The header that etcd's gateway uses, and the optional prefix.

@@ -2,8 +2,8 @@
 
 use quorate_coord::{
     pb::etcdserverpb::{
-        CompactionRequest, Compare, HashKvRequest, HashRequest, PutRequest, RangeRequest, RequestOp,
-        StatusRequest, TxnRequest, request_op::Request,
+        CompactionRequest, Compare, HashKvRequest, HashRequest, PutRequest, RangeRequest, StatusRequest,
+        TxnRequest,
     },
     server::{Cluster, Limits, MAX_STREAMS, serve},
 };
@@ -11,7 +11,7 @@ use quorate_core::NodeId;
 use tokio::{net::TcpListener, task::JoinSet};
 use tonic::Code;
 
-use crate::support::{bytes, get, leader, leaderless_node, put, start, stop, within};
+use crate::support::{bytes, get, leader, leaderless_node, op, put, start, stop, txn_if, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn excess_requests_are_refused_at_once_and_admitted_ones_are_answered() {
@@ -96,11 +96,8 @@ async fn answers_and_errors_reach_a_client_of_a_follower() {
     let with_prev = PutRequest { prev_kv: true, ..put("a", "2") };
     let response = kv.put(with_prev).await.unwrap().into_inner();
     assert_eq!(response.prev_kv.unwrap().value, "1");
-    let request = TxnRequest {
-        compare: vec![Compare { key: bytes("b"), ..Compare::default() }],
-        success: vec![RequestOp { request: Some(Request::RequestPut(put("b", "1"))) }],
-        failure: vec![RequestOp { request: Some(Request::RequestRange(get("b"))) }],
-    };
+    let missing = Compare { key: bytes("b"), ..Compare::default() };
+    let request = txn_if(missing, vec![op(put("b", "1"))], vec![op(get("b"))]);
     assert!(kv.txn(request.clone()).await.unwrap().into_inner().succeeded);
     assert!(!kv.txn(request).await.unwrap().into_inner().succeeded);
     let missing = kv.put(PutRequest { ignore_value: true, ..put("x", "") }).await.unwrap_err();

@@ -11,8 +11,7 @@ use quorate_coord::{
             Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
             PutRequest, RangeRequest, RangeResponse, RequestOp, SnapshotRequest, TxnRequest, TxnResponse,
             WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
-            lease_client::LeaseClient, request_op::Request as Op, watch_client::WatchClient,
-            watch_request::RequestUnion,
+            lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion,
         },
         v3electionpb::{LeaderRequest, election_client::ElectionClient},
     },
@@ -28,12 +27,8 @@ use tonic::{Code, Streaming, client::Grpc, transport::Channel};
 
 use crate::{
     http::{ask, request},
-    support::{Served, bytes, get, leader, limited, put, start_patient, stop, within},
+    support::{Served, all, bytes, get, leader, limited, op, put, start_patient, stop, txn, within},
 };
-
-fn everything() -> RangeRequest {
-    RangeRequest { key: bytes("\0"), range_end: bytes("\0"), ..RangeRequest::default() }
-}
 
 #[tokio::test]
 async fn connections_over_the_limit_are_closed() {
@@ -96,16 +91,11 @@ async fn a_request_that_does_not_end_is_refused_in_time() {
 async fn a_transactions_total_read_bytes_are_limited() {
     let served = limited(|limits| limits.answer_bytes = 1 << 20).await;
     let mut kv = served.kv().await;
-    let txn = |ops: Vec<Op>| TxnRequest {
-        success: ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect(),
-        ..TxnRequest::default()
-    };
     for n in 0..8 {
-        let puts = (0..128).map(|m| Op::RequestPut(put(&format!("{n} {m}"), "")));
-        kv.txn(txn(puts.collect())).await.unwrap();
+        kv.txn(txn((0..128).map(|m| op(put(&format!("{n} {m}"), ""))))).await.unwrap();
     }
-    let read = |times| vec![Op::RequestRange(everything()); times];
-    let write = Op::RequestPut(put("written", ""));
+    let read = |times| vec![op(all()); times];
+    let write = op(put("written", ""));
     for too_much in [read(127), [vec![write.clone()], read(127)].concat()] {
         let refused = kv.txn(txn(too_much)).await.unwrap_err();
         let words = KvError::AnswerTooLarge.to_string();
@@ -123,17 +113,14 @@ async fn a_transactions_total_scanned_keys_are_limited() {
     let served = limited(|limits| limits.txn_keys = 2048).await;
     let mut kv = served.kv().await;
     for n in 0..8 {
-        let puts =
-            (0..128).map(|m| RequestOp { request: Some(Op::RequestPut(put(&format!("{n} {m}"), ""))) });
-        kv.txn(TxnRequest { success: puts.collect(), ..TxnRequest::default() }).await.unwrap();
+        kv.txn(txn((0..128).map(|m| op(put(&format!("{n} {m}"), ""))))).await.unwrap();
     }
     let compare = Compare { key: bytes("\0"), range_end: bytes("\0"), ..Compare::default() };
-    let count = Op::RequestRange(RangeRequest { count_only: true, ..everything() });
-    let write = Op::RequestPut(put("written", ""));
-    let txn = |compares: usize, ops: Vec<Op>| TxnRequest {
+    let count = op(RangeRequest { count_only: true, ..all() });
+    let write = op(put("written", ""));
+    let txn = |compares: usize, ops: Vec<RequestOp>| TxnRequest {
         compare: vec![compare.clone(); compares],
-        success: ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect(),
-        failure: vec![],
+        ..txn(ops)
     };
     for too_much in [txn(4, vec![]), txn(4, vec![write.clone()]), txn(0, vec![count; 4])] {
         let refused = kv.txn(too_much).await.unwrap_err();
@@ -237,7 +224,7 @@ async fn unread(channel: Channel) -> Streaming<RangeResponse> {
     let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
     grpc.ready().await.unwrap();
     let path = "/etcdserverpb.KV/Range".parse().unwrap();
-    let request = tonic::Request::new(tokio_stream::once(everything()));
+    let request = tonic::Request::new(tokio_stream::once(all()));
     grpc.streaming(request, path, tonic_prost::ProstCodec::default()).await.unwrap().into_inner()
 }
 
@@ -382,7 +369,7 @@ async fn floods_are_refused_and_the_leader_stays() {
                 1 => {
                     let mut kv = KvClient::new(channel);
                     kv = kv.max_decoding_message_size(usize::MAX);
-                    kv.range(everything()).await.err()
+                    kv.range(all()).await.err()
                 }
                 _ => {
                     use quorate_coord::pb::etcdserverpb::maintenance_client::MaintenanceClient;

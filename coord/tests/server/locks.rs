@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_coord::pb::{
-    etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, lease_client::LeaseClient},
+    etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, lease_client::LeaseClient},
     v3electionpb::{
         CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
         election_client::ElectionClient,
@@ -14,7 +14,7 @@ use quorate_core::NodeId;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status, transport::Channel};
 
-use crate::support::{Served, bytes, get, leader, limited, put, start, within};
+use crate::support::{Served, bytes, get, leader, limited, put, range, start, within};
 
 async fn lock(served: &Served, name: &str, lease: i64) -> Result<LockResponse, Status> {
     let mut client = LockClient::new(served.channel().await);
@@ -37,11 +37,7 @@ async fn revoke(served: &Served, id: i64) {
 
 /// Returns the length of this wait queue.
 async fn waiting(served: &Served, name: &str) -> i64 {
-    let all = RangeRequest {
-        key: bytes(&format!("{name}/")),
-        range_end: bytes(&format!("{name}0")),
-        ..RangeRequest::default()
-    };
+    let all = range(&format!("{name}/"), &format!("{name}0"));
     served.kv().await.range(all).await.unwrap().into_inner().count
 }
 

@@ -6,8 +6,8 @@ use quorate_coord::{
     machine::{Command, Machine},
     pb::etcdserverpb::{
         AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, DeleteRangeRequest,
-        DowngradeRequest, MoveLeaderRequest, RequestOp, StatusRequest, TxnRequest,
-        alarm_request::AlarmAction, downgrade_request::DowngradeAction, request_op::Request as Op,
+        DowngradeRequest, MoveLeaderRequest, StatusRequest, alarm_request::AlarmAction,
+        downgrade_request::DowngradeAction,
     },
     server::Member,
     upkeep::AutoCompaction,
@@ -17,7 +17,7 @@ use quorate_runtime_tokio::MemoryNetwork;
 use tokio::{net::TcpListener, time::sleep};
 use tonic::Code;
 
-use crate::support::{Served, alone, bytes, get, is, leader, put, serve_at, start, stop, within};
+use crate::support::{Served, alone, bytes, get, is, leader, op, put, serve_at, start, stop, txn, within};
 
 async fn alarm(served: &Served, action: AlarmAction, member_id: u64, alarm: AlarmType) -> Vec<AlarmMember> {
     let request = AlarmRequest { action: action.into(), member_id, alarm: alarm.into() };
@@ -81,9 +81,8 @@ async fn a_physical_compaction_returns_when_the_memory_is_free() {
     let mut revision = 0;
     // Far more versions than one step frees.
     for _ in 0..200 {
-        let puts = (0..128).map(|n| RequestOp { request: Some(Op::RequestPut(put(&format!("{n:03}"), ""))) });
-        let txn = TxnRequest { success: puts.collect(), ..TxnRequest::default() };
-        revision = kv.txn(txn).await.unwrap().into_inner().header.unwrap().revision;
+        let puts = (0..128).map(|n| op(put(&format!("{n:03}"), "")));
+        revision = kv.txn(txn(puts)).await.unwrap().into_inner().header.unwrap().revision;
     }
     kv.compact(CompactionRequest { revision, physical: true }).await.unwrap();
     assert_eq!(served.node.read_stale(Machine::bytes).await.unwrap(), 128 * (64 + 3));

@@ -7,9 +7,8 @@ use http::Request;
 use prost::Message;
 use quorate_coord::{
     pb::etcdserverpb::{
-        AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, DeleteRangeRequest,
-        LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest,
-        TxnRequest, lease_client::LeaseClient, request_op::Request as Op,
+        AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, LeaseGrantRequest,
+        LeaseKeepAliveRequest, PutRequest, RangeRequest, StatusRequest, lease_client::LeaseClient,
     },
     server::MAX_MESSAGE_BYTES,
 };
@@ -17,7 +16,7 @@ use quorate_core::NodeId;
 use tokio::net::TcpStream;
 use tonic::{Code, Status, codec::CompressionEncoding::Gzip};
 
-use crate::support::{Served, alone, bytes, get, leader, limited, put, start, within};
+use crate::support::{Served, alone, delete, get, leader, limited, op, put, start, txn, within};
 
 const REQUIRE_LEADER: (&str, &str) = ("hasleader", "true");
 
@@ -84,15 +83,11 @@ async fn check(served: &Served, table: impl IntoIterator<Item = (Call, Code, &'s
 
 /// One valid request to each method of the fast path.
 fn valid() -> [Call; 4] {
-    let txn = TxnRequest {
-        success: vec![RequestOp { request: Some(Op::RequestPut(put("a", "1"))) }],
-        ..TxnRequest::default()
-    };
     [
         Call::new("Range", &RangeRequest { serializable: true, ..get("a") }),
         Call::new("Put", &put("a", "1")),
-        Call::new("DeleteRange", &DeleteRangeRequest { key: bytes("a"), ..DeleteRangeRequest::default() }),
-        Call::new("Txn", &txn),
+        Call::new("DeleteRange", &delete("a", "")),
+        Call::new("Txn", &txn([op(put("a", "1"))])),
     ]
 }
 

@@ -4,25 +4,19 @@ use quorate_coord::{
     machine::MAX_REQUEST_BYTES,
     pb::etcdserverpb::{
         CompactionRequest, Compare, DeleteRangeRequest, HashKvRequest, HashRequest, MemberListRequest,
-        PutRequest, RangeRequest, RequestOp, ResponseHeader, StatusRequest, TxnRequest, request_op::Request,
-        response_op::Response,
+        PutRequest, RangeRequest, ResponseHeader, StatusRequest, response_op::Response,
     },
     server::{ETCD_API_VERSION, MAX_MESSAGE_BYTES},
 };
 use tokio::{io::AsyncWriteExt, net::TcpStream};
 use tonic::Code;
 
-use crate::support::{CLUSTER_ID, alone, bytes, get, is, put, within};
+use crate::support::{CLUSTER_ID, alone, bytes, get, is, op, put, txn, within};
 
 fn is_filled(header: Option<ResponseHeader>, revision: i64) {
     let header = header.expect("every answer has a header");
     assert_eq!((header.cluster_id, header.member_id, header.revision), (CLUSTER_ID, 1, revision));
     assert!(header.raft_term > 0);
-}
-
-fn txn(success: Vec<Request>) -> TxnRequest {
-    let success = success.into_iter().map(|request| RequestOp { request: Some(request) }).collect();
-    TxnRequest { success, ..TxnRequest::default() }
 }
 
 #[tokio::test]
@@ -55,7 +49,7 @@ async fn keys_are_put_read_and_deleted() {
 async fn transactions_write_or_only_read() {
     let served = alone().await;
     let mut kv = served.kv().await;
-    let mut request = txn(vec![Request::RequestPut(put("a", "1")), Request::RequestRange(get("a"))]);
+    let mut request = txn([op(put("a", "1")), op(get("a"))]);
     request.compare = vec![Compare { key: bytes("a"), ..Compare::default() }]; // Its version is 0: it isn't there.
     let written = kv.txn(request.clone()).await.unwrap().into_inner();
     assert!(written.succeeded);
@@ -68,7 +62,7 @@ async fn transactions_write_or_only_read() {
     let log_end = served.node.status().await.unwrap().raft.last;
     for serializable in [false, true] {
         let range = RangeRequest { serializable, ..get("a") };
-        let read = kv.txn(txn(vec![Request::RequestRange(range)])).await.unwrap().into_inner();
+        let read = kv.txn(txn([op(range)])).await.unwrap().into_inner();
         is_filled(read.header, 2);
         let Some(Response::ResponseRange(found)) = &read.responses[0].response else { panic!() };
         assert_eq!(found.kvs[0].value, "1");
@@ -105,7 +99,7 @@ async fn refusals_have_etcds_codes_and_messages() {
     is(&kv.range(RangeRequest::default()).await.unwrap_err(), invalid, empty);
     is(&kv.put(put("", "1")).await.unwrap_err(), invalid, empty);
     is(&kv.delete_range(DeleteRangeRequest::default()).await.unwrap_err(), invalid, empty);
-    is(&kv.txn(txn(vec![Request::RequestPut(put("", ""))])).await.unwrap_err(), invalid, empty);
+    is(&kv.txn(txn([op(put("", ""))])).await.unwrap_err(), invalid, empty);
     let sort = RangeRequest { sort_order: 9, ..get("a") };
     is(&kv.range(sort).await.unwrap_err(), invalid, "etcdserver: invalid sort option");
     let keep = PutRequest { ignore_value: true, ..put("a", "") };
@@ -116,12 +110,12 @@ async fn refusals_have_etcds_codes_and_messages() {
     is(&kv.put(lease.clone()).await.unwrap_err(), invalid, "etcdserver: lease is provided");
     let lease = PutRequest { ignore_lease: false, ..lease };
     is(&kv.put(lease).await.unwrap_err(), Code::NotFound, "etcdserver: requested lease not found");
-    let twice = txn(vec![Request::RequestPut(put("a", "")), Request::RequestPut(put("a", ""))]);
+    let twice = txn([op(put("a", "")), op(put("a", ""))]);
     let duplicate = "etcdserver: duplicate key given in txn request";
     is(&kv.txn(twice).await.unwrap_err(), invalid, duplicate);
-    let many = txn(vec![Request::RequestRange(get("a")); 129]);
+    let many = txn(vec![op(get("a")); 129]);
     is(&kv.txn(many).await.unwrap_err(), invalid, "etcdserver: too many operations in txn request");
-    let future = txn(vec![Request::RequestRange(RangeRequest { revision: 9, ..get("a") })]);
+    let future = txn([op(RangeRequest { revision: 9, ..get("a") })]);
     let words = "etcdserver: mvcc: required revision is a future revision";
     is(&kv.txn(future).await.unwrap_err(), Code::OutOfRange, words);
     assert_eq!(kv.range(get("a")).await.unwrap().into_inner().header.unwrap().revision, 1);

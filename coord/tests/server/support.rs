@@ -1,13 +1,15 @@
 //! In-process nodes, each with a server on loopback.
 
+#[path = "../common/requests.rs"]
+mod requests;
+
 use std::{collections::BTreeMap, num::NonZeroU64, time::Duration};
 
-use bytes::Bytes;
 use quorate_coord::{
     machine::Machine,
     pb::etcdserverpb::{
-        PutRequest, RangeRequest, auth_client::AuthClient, cluster_client::ClusterClient,
-        kv_client::KvClient, maintenance_client::MaintenanceClient,
+        auth_client::AuthClient, cluster_client::ClusterClient, kv_client::KvClient,
+        maintenance_client::MaintenanceClient,
     },
     server::{self, Cluster, Member, QUOTA_BYTES, ServeError, serve_with},
     upkeep::{self, Network, Upkeep},
@@ -21,6 +23,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tonic::{Code, Status, transport::Channel};
+
+pub(crate) use self::requests::*;
 
 /// Long enough for any operation that terminates, even on a busy machine.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
@@ -244,16 +248,4 @@ pub(crate) async fn leader(nodes: &BTreeMap<u64, Served>) -> u64 {
 /// Fails instead of hanging.
 pub(crate) async fn within<T>(future: impl Future<Output = T>) -> T {
     timeout(LONG, future).await.expect("it must end, but didn't")
-}
-
-pub(crate) fn bytes(text: &str) -> Bytes {
-    Bytes::copy_from_slice(text.as_bytes())
-}
-
-pub(crate) fn put(key: &str, value: &str) -> PutRequest {
-    PutRequest { key: bytes(key), value: bytes(value), ..PutRequest::default() }
-}
-
-pub(crate) fn get(key: &str) -> RangeRequest {
-    RangeRequest { key: bytes(key), ..RangeRequest::default() }
 }

@@ -6,10 +6,9 @@ use prost::Message as _;
 use quorate_coord::{
     pb::{
         etcdserverpb::{
-            CompactionRequest, DeleteRangeRequest, RequestOp, TxnRequest, WatchCancelRequest,
-            WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse, lease_client::LeaseClient,
-            request_op::Request as Op, watch_client::WatchClient, watch_create_request::FilterType,
-            watch_request::RequestUnion,
+            CompactionRequest, DeleteRangeRequest, WatchCancelRequest, WatchCreateRequest,
+            WatchProgressRequest, WatchRequest, WatchResponse, lease_client::LeaseClient,
+            watch_client::WatchClient, watch_create_request::FilterType, watch_request::RequestUnion,
         },
         mvccpb::{Event, event::EventType},
         v3electionpb::{LeaderRequest, election_client::ElectionClient},
@@ -20,7 +19,7 @@ use tokio::{net::TcpStream, sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
-use crate::support::{Served, alone, bytes, get, leader, limited, put, start, within};
+use crate::support::{Served, alone, bytes, get, leader, limited, op, put, start, txn, within};
 
 /// A stream of watches.
 pub(crate) struct Stream {
@@ -118,9 +117,7 @@ async fn every_node_delivers_each_change_once_and_in_order() {
     }
     let mut kv = nodes[&1].kv().await;
     let ops = [put("a3", "z"), put("a2", "y"), put("c", "no"), put("a1", "x")];
-    let success =
-        ops.map(|put| quorate_coord::pb::etcdserverpb::RequestOp { request: Some(Op::RequestPut(put)) });
-    kv.txn(TxnRequest { success: success.into(), ..TxnRequest::default() }).await.unwrap();
+    kv.txn(txn(ops.map(op))).await.unwrap();
     kv.put(put("b", "not in the range")).await.unwrap();
     kv.put(put("a1", "again")).await.unwrap();
     delete(&nodes[&2], "a1").await;
@@ -173,9 +170,8 @@ async fn a_watch_from_long_ago_misses_nothing() {
     let per_txn = 128;
     let txns = 70_000 / per_txn;
     for txn in 0..txns {
-        let put = |n| Op::RequestPut(put(&format!("{:05}", (txn * 31 + n * 7) % 4000), &txn.to_string()));
-        let ops = (0..per_txn).map(|n| quorate_coord::pb::etcdserverpb::RequestOp { request: Some(put(n)) });
-        kv.txn(TxnRequest { success: ops.collect(), ..TxnRequest::default() }).await.unwrap();
+        let put = |n| op(put(&format!("{:05}", (txn * 31 + n * 7) % 4000), &txn.to_string()));
+        kv.txn(crate::support::txn((0..per_txn).map(put))).await.unwrap();
     }
     let mut stream = Stream::open(&served).await;
     stream.watch(from(2)).await;
@@ -319,9 +315,7 @@ async fn a_recreated_key_and_a_compacted_value_have_no_prev_kv() {
         kv.put(put("a", value)).await.unwrap();
     }
     let all = DeleteRangeRequest { key: bytes("a"), range_end: bytes("\0"), prev_kv: false };
-    let ops = [Op::RequestDeleteRange(all), Op::RequestPut(put("a", "4"))];
-    let success = ops.map(|op| RequestOp { request: Some(op) }).into();
-    kv.txn(TxnRequest { success, ..TxnRequest::default() }).await.unwrap();
+    kv.txn(txn([op(all), op(put("a", "4"))])).await.unwrap();
     kv.compact(CompactionRequest { revision: 3, physical: false }).await.unwrap();
     let previous = |events: Vec<Event>| -> Vec<_> {
         events.into_iter().map(|event| event.prev_kv.map(|kv| kv.value)).collect()
