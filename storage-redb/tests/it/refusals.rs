@@ -8,10 +8,10 @@ use std::{
     thread,
 };
 
-use common::{IDENTITY, on_disk::OnDisk, publish, voters, write};
+use common::{IDENTITY, id, on_disk::OnDisk, publish, voters, write};
 use quorate_core::{
     GroupId, HardState, Incarnation, Index, Load, LoadId, Loaded, LogId, LogReader, NodeId, Rebase, Run,
-    Snapshot, Store, Term,
+    Snapshot, Store, Term, Write, WriteSeq,
 };
 use quorate_storage_redb::{Error, Identity, Inspection, Misfit, Options, RedbStore};
 
@@ -196,100 +196,61 @@ fn with_log() -> (RedbStore, Incarnation) {
     first.entries.push(Run::commands(Term(2), Index(1), &[b"a", b"b", b"c"]).unwrap());
     first.hard_state = Some(HardState { term: Term(2), vote: Some(NodeId(1)) });
     store.commit(&[first]).unwrap();
-    publish(&store, GROUP, &at(LogId::new(Term(2), Index(2))));
+    publish(&store, GROUP, &at(id(2, 2)));
     (store, incarnation)
 }
-
-type Make = Box<dyn Fn(Incarnation) -> (quorate_core::Write, Misfit)>;
 
 fn at(last: LogId) -> Snapshot {
     Snapshot { last, membership: voters(&[1, 2, 3]) }
 }
 
-/// A new beginning that doesn't fit.
-fn rebased(kind: fn(Snapshot) -> Rebase, term: u64, index: u64) -> Make {
-    let found = LogId::new(Term(term), Index(index));
-    Box::new(move |inc| {
-        let mut rebased = write(GROUP, inc, 2);
-        rebased.rebase = Some(Box::new(kind(at(found))));
-        (rebased, Misfit::Base { base: LogId::ZERO, found })
-    })
-}
-
-/// A new beginning for which there is no snapshot.
-fn unreplaced(kind: fn(Snapshot) -> Rebase, term: u64, index: u64) -> Make {
-    let found = LogId::new(Term(term), Index(index));
-    Box::new(move |inc| {
-        let mut rebased = write(GROUP, inc, 2);
-        rebased.rebase = Some(Box::new(kind(at(found))));
-        (rebased, Misfit::NoSnapshot(found))
-    })
-}
-
 #[test]
 fn writes_that_do_not_fit_are_refused_and_stop_the_store() {
-    let run = |term, first| Run::noop(Term(term), Index(first));
-    let last = LogId::new(Term(2), Index(3));
+    let (_, current) = with_log();
+    let earlier = Incarnation(current.0 - 1);
+    let next = || write(GROUP, current, 2);
+    let append = |mut made: Write, term, first| {
+        made.entries.push(Run::noop(Term(term), Index(first)));
+        made
+    };
+    let truncate = |mut made: Write, from| {
+        made.truncate = Some(Index(from));
+        made
+    };
+    let rebase = |kind: fn(Snapshot) -> Rebase, term, index| {
+        let mut made = next();
+        made.rebase = Some(Box::new(kind(at(id(term, index)))));
+        made
+    };
+    let vote = |term, vote| {
+        let mut made = next();
+        made.hard_state = Some(HardState { term: Term(term), vote });
+        made
+    };
     let promised = HardState { term: Term(2), vote: Some(NodeId(1)) };
-    let cases: Vec<Make> = vec![
-        Box::new(|inc| (write(GROUP, inc, 3), Misfit::Order { expected: quorate_core::WriteSeq(2) })),
-        Box::new(|inc| (write(GROUP, inc, 1), Misfit::Order { expected: quorate_core::WriteSeq(2) })),
-        Box::new(|inc| {
-            let found = Incarnation(inc.0 - 1);
-            (write(GROUP, found, 2), Misfit::Incarnation { current: inc, found })
-        }),
-        Box::new(move |inc| {
-            let mut gap = write(GROUP, inc, 2);
-            gap.entries.push(run(2, 5));
-            (gap, Misfit::Gap { last, found: LogId::new(Term(2), Index(5)) })
-        }),
-        Box::new(move |inc| {
-            let mut again = write(GROUP, inc, 2);
-            again.entries.push(run(2, 3));
-            (again, Misfit::Gap { last, found: LogId::new(Term(2), Index(3)) })
-        }),
-        Box::new(move |inc| {
-            let mut older = write(GROUP, inc, 2);
-            older.truncate = Some(Index(3));
-            older.entries.push(run(1, 3));
-            let last = LogId::new(Term(2), Index(2));
-            (older, Misfit::Gap { last, found: LogId::new(Term(1), Index(3)) })
-        }),
-        Box::new(|inc| {
-            let mut below = write(GROUP, inc, 2);
-            below.truncate = Some(Index(0));
-            (below, Misfit::BelowBase { at: Index(0), base: LogId::ZERO })
-        }),
+    let cases = [
+        (write(GROUP, current, 3), Misfit::Order { expected: WriteSeq(2) }),
+        (write(GROUP, current, 1), Misfit::Order { expected: WriteSeq(2) }),
+        (write(GROUP, earlier, 2), Misfit::Incarnation { current, found: earlier }),
+        (append(next(), 2, 5), Misfit::Gap { last: id(2, 3), found: id(2, 5) }),
+        (append(next(), 2, 3), Misfit::Gap { last: id(2, 3), found: id(2, 3) }),
+        (append(truncate(next(), 3), 1, 3), Misfit::Gap { last: id(2, 2), found: id(1, 3) }),
+        (truncate(next(), 0), Misfit::BelowBase { at: Index(0), base: LogId::ZERO }),
         // One term only, or one index only, is another entry; and it can't begin where it has begun.
-        rebased(Rebase::Compact, 1, 2),
-        rebased(Rebase::Compact, 2, 4),
-        rebased(Rebase::Compact, 0, 0),
-        rebased(Rebase::Install, 2, 0),
+        (rebase(Rebase::Compact, 1, 2), Misfit::Base { base: LogId::ZERO, found: id(1, 2) }),
+        (rebase(Rebase::Compact, 2, 4), Misfit::Base { base: LogId::ZERO, found: id(2, 4) }),
+        (rebase(Rebase::Compact, 0, 0), Misfit::Base { base: LogId::ZERO, found: id(0, 0) }),
+        (rebase(Rebase::Install, 2, 0), Misfit::Base { base: LogId::ZERO, found: id(2, 0) }),
         // Nothing replaces what would be gone: there is a snapshot at entry 2 only, and none that could be installed.
-        unreplaced(Rebase::Compact, 2, 3),
-        unreplaced(Rebase::Install, 2, 3),
-        unreplaced(Rebase::Install, 1, 2),
-        Box::new(|inc| {
-            let mut below = write(GROUP, inc, 2);
-            let base = LogId::new(Term(2), Index(2));
-            below.rebase = Some(Box::new(Rebase::Compact(at(base))));
-            below.truncate = Some(Index(2));
-            (below, Misfit::BelowBase { at: Index(2), base })
-        }),
-        Box::new(move |inc| {
-            let mut back = write(GROUP, inc, 2);
-            back.hard_state = Some(HardState { term: Term(1), vote: None });
-            (back, Misfit::HardState { current: promised })
-        }),
-        Box::new(move |inc| {
-            let mut other = write(GROUP, inc, 2);
-            other.hard_state = Some(HardState { term: Term(2), vote: Some(NodeId(2)) });
-            (other, Misfit::HardState { current: promised })
-        }),
+        (rebase(Rebase::Compact, 2, 3), Misfit::NoSnapshot(id(2, 3))),
+        (rebase(Rebase::Install, 2, 3), Misfit::NoSnapshot(id(2, 3))),
+        (rebase(Rebase::Install, 1, 2), Misfit::NoSnapshot(id(1, 2))),
+        (truncate(rebase(Rebase::Compact, 2, 2), 2), Misfit::BelowBase { at: Index(2), base: id(2, 2) }),
+        (vote(1, None), Misfit::HardState { current: promised }),
+        (vote(2, Some(NodeId(2))), Misfit::HardState { current: promised }),
     ];
-    for make in cases {
+    for (misfit, expected) in cases {
         let (mut store, incarnation) = with_log();
-        let (misfit, expected) = make(incarnation);
         let error = store.commit(&[misfit]).unwrap_err();
         assert!(
             matches!(error, Error::BadWrite { why, .. } if why == expected),
