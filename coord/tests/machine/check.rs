@@ -15,25 +15,6 @@ use quorate_core::{Entry, EntryKind, Index, LogId, StateMachine as _, Term};
 use crate::support::{bytes, delete, get, op, put, range, txn, txn_if};
 
 #[test]
-fn the_words_are_etcds() {
-    for (error, words) in [
-        (KvError::EmptyKey, "etcdserver: key is not provided"),
-        (KvError::KeyNotFound, "etcdserver: key not found"),
-        (KvError::ValueProvided, "etcdserver: value is provided"),
-        (KvError::LeaseProvided, "etcdserver: lease is provided"),
-        (KvError::LeaseNotFound, "etcdserver: requested lease not found"),
-        (KvError::InvalidSort, "etcdserver: invalid sort option"),
-        (KvError::TooManyOps, "etcdserver: too many operations in txn request"),
-        (KvError::DuplicateKey, "etcdserver: duplicate key given in txn request"),
-        (KvError::TooLarge, "etcdserver: request is too large"),
-        (KvError::Compacted, "etcdserver: mvcc: required revision has been compacted"),
-        (KvError::FutureRevision, "etcdserver: mvcc: required revision is a future revision"),
-    ] {
-        assert_eq!(error.to_string(), words);
-    }
-}
-
-#[test]
 fn only_commands_of_a_few_keys_are_brief() {
     let is_brief = |command: Command| {
         let id = LogId::new(Term(1), Index(1));

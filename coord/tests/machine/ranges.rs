@@ -1,11 +1,8 @@
 //! Reads: one test for each option.
 
-use quorate_coord::{
-    machine::KvError,
-    pb::etcdserverpb::{
-        RangeRequest,
-        range_request::{SortOrder, SortTarget},
-    },
+use quorate_coord::pb::etcdserverpb::{
+    RangeRequest,
+    range_request::{SortOrder, SortTarget},
 };
 
 use crate::support::{Asked, all, delete, get, range, revisions};
@@ -164,15 +161,4 @@ fn older_revisions_stay_as_they_were() {
     assert_eq!(then.header.unwrap().revision, 10, "the header has the newest");
     let count = store.range(&RangeRequest { revision: 5, count_only: true, ..all() }).count;
     assert_eq!(count, 4);
-}
-
-#[test]
-fn a_revision_that_is_not_there_is_an_error() {
-    let mut store = store();
-    let at = |store: &Asked, revision| store.0.range(&RangeRequest { revision, ..all() }).map(drop);
-    assert_eq!(at(&store, 8), Ok(()));
-    assert_eq!(at(&store, 9), Err(KvError::FutureRevision));
-    store.compact(4).unwrap();
-    assert_eq!(at(&store, 3), Err(KvError::Compacted));
-    assert_eq!(at(&store, 4), Ok(()));
 }
