@@ -22,7 +22,7 @@ use quorate_coord::{
 };
 use quorate_core::{Entry, EntryKind, Index, LogId, StateMachine as _, Term};
 
-use crate::support::{bytes, delete, get, op, put, range, txn};
+use crate::support::{bytes, delete, get, op, put, range, txn, within};
 
 fn secret(text: &str) -> Option<Secret> {
     Some(Secret { bytes: bytes(text) })
@@ -410,14 +410,6 @@ fn keys(most: usize) -> Vec<Bytes> {
     keys.into_iter().skip(1).map(Bytes::from).collect()
 }
 
-fn within(key: &[u8], (begin, end): &(Bytes, Bytes)) -> bool {
-    match end.as_ref() {
-        [] => key == begin,
-        [0] => key >= begin.as_ref(),
-        end => key >= begin.as_ref() && key < end,
-    }
-}
-
 fn a_range() -> impl Strategy<Value = (Bytes, Bytes)> {
     let end = prop_oneof![1 => Just(Bytes::new()), 3 => select(keys(2))];
     (select(keys(2)), end)
@@ -455,10 +447,10 @@ proptest! {
         for (access, other) in [(Type::Read, Type::Write), (Type::Write, Type::Read)] {
             let may = |key: &[u8]| {
                 permissions.iter().any(|((_, begin, end), kind)| {
-                    *kind != other as i32 && within(key, &(begin.clone(), end.clone()))
+                    *kind != other as i32 && within(key, begin, end)
                 })
             };
-            let mut meant: Vec<Bytes> = keys(3).into_iter().filter(|key| within(key, &asked)).collect();
+            let mut meant: Vec<Bytes> = keys(3).into_iter().filter(|key| within(key, &asked.0, &asked.1)).collect();
             if meant.is_empty() {
                 meant.push(asked.0.clone());
             }

@@ -19,6 +19,8 @@ use quorate_coord::{
 };
 use quorate_core::{Entry, EntryKind, Index, LogId, StateMachine as _, Term};
 
+use crate::support::within;
+
 type Keys = BTreeMap<Bytes, KeyValue>;
 
 /// All states there ever were; the place of each is its revision.
@@ -46,14 +48,6 @@ impl Lease {
 
 fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
-}
-
-fn within(key: &[u8], begin: &[u8], end: &[u8]) -> bool {
-    match end {
-        [] => key == begin,
-        [0] => key >= begin,
-        _ => key >= begin && key < end,
-    }
 }
 
 impl Model {

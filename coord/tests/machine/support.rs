@@ -84,3 +84,11 @@ impl Asked {
 pub(crate) fn revisions(kv: &KeyValue) -> (i64, i64, i64) {
     (kv.create_revision, kv.mod_revision, kv.version)
 }
+
+pub(crate) fn within(key: &[u8], begin: &[u8], end: &[u8]) -> bool {
+    match end {
+        [] => key == begin,
+        [0] => key >= begin,
+        _ => key >= begin && key < end,
+    }
+}

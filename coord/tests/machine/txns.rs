@@ -48,6 +48,12 @@ fn store() -> Asked {
 fn each_field_compares_in_each_way() {
     use CompareResult::{Equal, Greater, Less, NotEqual};
     let mut store = store();
+    let outcomes = [
+        (Equal, false, true, false),
+        (NotEqual, true, false, true),
+        (Greater, true, false, false),
+        (Less, false, false, true),
+    ];
     let number = |target, number| match target {
         CompareTarget::Version => TargetUnion::Version(number),
         CompareTarget::Create => TargetUnion::CreateRevision(number),
@@ -61,24 +67,14 @@ fn each_field_compares_in_each_way() {
         (CompareTarget::Mod, 4),
         (CompareTarget::Lease, 0),
     ] {
-        for (result, below, same, above) in [
-            (Equal, false, true, false),
-            (NotEqual, true, false, true),
-            (Greater, true, false, false),
-            (Less, false, false, true),
-        ] {
+        for (result, below, same, above) in outcomes {
             for (with, expected) in [(is - 1, below), (is, same), (is + 1, above)] {
                 let held = holds(&mut store, compare("a", target, result, number(target, with)));
                 assert_eq!(held, expected, "{target:?} {is} {result:?} {with}");
             }
         }
     }
-    for (result, below, same, above) in [
-        (Equal, false, true, false),
-        (NotEqual, true, false, true),
-        (Greater, true, false, false),
-        (Less, false, false, true),
-    ] {
+    for (result, below, same, above) in outcomes {
         for (with, expected) in [("k", below), ("m", same), ("m0", above)] {
             let with = TargetUnion::Value(bytes(with));
             let held = holds(&mut store, compare("a", CompareTarget::Value, result, with.clone()));
