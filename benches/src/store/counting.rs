@@ -38,17 +38,6 @@ impl Sub for Io {
     }
 }
 
-impl std::ops::AddAssign for Io {
-    fn add_assign(&mut self, more: Self) {
-        self.writes += more.writes;
-        self.written += more.written;
-        self.reads += more.reads;
-        self.read += more.read;
-        self.syncs += more.syncs;
-        self.set_lens += more.set_lens;
-    }
-}
-
 impl Io {
     /// For each of `commits` commits.
     pub(super) fn json(self, commits: u64) -> Value {
