@@ -14,6 +14,7 @@ use quorate_runtime_tokio::{
     DumpError, MemoryStore, Node, Payloads, ProposeError, Recording, RecordingEnded, RecordingStatus,
     StopReason,
 };
+use tempfile::{TempDir, tempdir};
 
 const SECRET: &[u8] = b"the secret of a client";
 
@@ -29,23 +30,8 @@ impl StateMachine for Nothing {
     }
 }
 
-/// A directory that goes away with this.
-struct Temporary(PathBuf);
-
-impl Temporary {
-    fn new(name: &str) -> Self {
-        Self(std::env::temp_dir().join(format!("quorate-record-{name}-{}", std::process::id())))
-    }
-
-    fn group(&self) -> PathBuf {
-        self.0.join("group-0")
-    }
-}
-
-impl Drop for Temporary {
-    fn drop(&mut self) {
-        let _none = fs::remove_dir_all(&self.0);
-    }
+fn group(dir: &TempDir) -> PathBuf {
+    dir.path().join("group-0")
 }
 
 fn store() -> MemoryStore {
@@ -84,13 +70,13 @@ fn bytes(dir: &Path) -> u64 {
 
 #[tokio::test]
 async fn the_ring_stays_within_its_bound_and_each_segment_says_what_it_is() {
-    let dir = Temporary::new("ring");
-    let node = start(store(), Recording::to_dir(&dir.0).max_bytes(100_000)).await;
+    let dir = tempdir().unwrap();
+    let node = start(store(), Recording::to_dir(dir.path()).max_bytes(100_000)).await;
     fill(&node, |status| status.bytes > 500_000).await;
     node.shutdown().await;
     let status = node.recording().unwrap();
     assert_eq!((status.ended, status.gaps, status.missing), (Some(RecordingEnded::Stopped), 0, 0));
-    let (found, total) = (segments(&dir.group()), bytes(&dir.group()));
+    let (found, total) = (segments(&group(&dir)), bytes(&group(&dir)));
     assert!(total <= 100_000 && total > 50_000, "{total}");
     assert_eq!((status.on_disk, status.segments), (total, found.len() as u64));
     assert!((2..=5).contains(&found.len()), "{found:?}");
@@ -103,8 +89,8 @@ async fn the_ring_stays_within_its_bound_and_each_segment_says_what_it_is() {
 
 #[tokio::test]
 async fn another_life_goes_on_in_the_same_ring_and_nobody_else_does_meanwhile() {
-    let (dir, store) = (Temporary::new("lives"), store());
-    let recording = || Recording::to_dir(&dir.0);
+    let (dir, store) = (tempdir().unwrap(), store());
+    let recording = || Recording::to_dir(dir.path());
     let first = start(store.clone(), recording()).await;
     let other = start(self::store(), recording()).await;
     fill(&other, |status| status.ended.is_some()).await;
@@ -112,33 +98,34 @@ async fn another_life_goes_on_in_the_same_ring_and_nobody_else_does_meanwhile() 
     first.propose("word").await.unwrap();
     first.shutdown().await;
     start(store, recording()).await.shutdown().await;
-    let found = segments(&dir.group());
+    let found = segments(&group(&dir));
     assert_eq!(found.len(), 2);
     // A store that was made anew counts from one again: what was there is kept aside.
     start(self::store(), recording()).await.shutdown().await;
-    assert_eq!(segments(&dir.group()).len(), 1);
-    let kept = kept(&dir.group());
+    assert_eq!(segments(&group(&dir)).len(), 1);
+    let kept = kept(&group(&dir));
     assert_eq!((kept.len(), segments(&kept[0]).len()), (1, 2));
 }
 
 #[tokio::test]
 async fn each_group_has_a_directory_of_its_own() {
-    let dir = Temporary::new("groups");
+    let dir = tempdir().unwrap();
+    let rings = dir.path().join("rings");
     for group in [3, 4].map(GroupId) {
         let store = self::store().with_group(group, Membership::of_voters([NodeId(1)]));
-        let builder = Node::builder(NodeId(1)).group(group).store(store).record(Recording::to_dir(&dir.0));
+        let builder = Node::builder(NodeId(1)).group(group).store(store).record(Recording::to_dir(&rings));
         builder.start(Nothing).await.unwrap().shutdown().await;
-        assert_eq!(segments(&dir.0.join(format!("group-{group}"))).len(), 1);
+        assert_eq!(segments(&rings.join(format!("group-{group}"))).len(), 1);
     }
 }
 
 #[tokio::test]
 async fn a_copy_is_made_on_request_while_the_node_runs() {
-    let dir = Temporary::new("dump");
-    let node = start(store(), Recording::to_dir(&dir.0).max_bytes(100_000)).await;
+    let dir = tempdir().unwrap();
+    let node = start(store(), Recording::to_dir(dir.path()).max_bytes(100_000)).await;
     fill(&node, |status| status.segments >= 3).await;
     node.propose(SECRET).await.unwrap();
-    let to = dir.0.join("some/where");
+    let to = dir.path().join("some/where");
     let dump = node.dump_recording(&to).await.unwrap();
     assert_eq!((dump.segments as usize, dump.bytes), (segments(&to).len(), bytes(&to)));
     // All of what was done before it was asked for.
@@ -153,17 +140,17 @@ async fn a_copy_is_made_on_request_while_the_node_runs() {
     let after: Vec<_> = segments(&to).iter().map(|path| fs::read(path).unwrap()).collect();
     assert!(before == after);
     node.shutdown().await;
-    assert!(matches!(node.dump_recording(dir.0.join("late")).await, Err(DumpError::Ended { .. })));
+    assert!(matches!(node.dump_recording(dir.path().join("late")).await, Err(DumpError::Ended { .. })));
     let unrecorded = Node::builder(NodeId(1)).store(store()).start(Nothing).await.unwrap();
-    assert!(matches!(unrecorded.dump_recording(dir.0.join("none")).await, Err(DumpError::NotRecorded)));
+    assert!(matches!(unrecorded.dump_recording(dir.path().join("none")).await, Err(DumpError::NotRecorded)));
 }
 
 #[tokio::test]
 async fn an_end_that_should_not_be_is_kept_and_not_many_of_them() {
-    let (dir, store) = (Temporary::new("kept"), store());
-    let recording = || Recording::to_dir(&dir.0);
+    let (dir, store) = (tempdir().unwrap(), store());
+    let recording = || Recording::to_dir(dir.path());
     start(store.clone(), recording()).await.shutdown().await;
-    assert!(kept(&dir.group()).is_empty(), "a shutdown is no such end");
+    assert!(kept(&group(&dir)).is_empty(), "a shutdown is no such end");
     let mut names = std::collections::BTreeSet::new();
     for life in 0..6 {
         // It panics as it applies that again.
@@ -174,13 +161,13 @@ async fn an_end_that_should_not_be_is_kept_and_not_many_of_them() {
         }
         assert!(matches!(node.stopped().await.why, StopReason::Panicked { .. }));
         node.shutdown().await;
-        let kept = kept(&dir.group());
+        let kept = kept(&group(&dir));
         assert_eq!(kept.len(), usize::min(life + 1, 4));
         assert!(names.insert(kept.last().unwrap().clone()), "a name was used twice");
         // The newest has the newest life.
         assert_eq!(
             segments(kept.last().unwrap()).last().unwrap().file_name(),
-            segments(&dir.group()).last().unwrap().file_name()
+            segments(&group(&dir)).last().unwrap().file_name()
         );
     }
 }
@@ -188,9 +175,9 @@ async fn an_end_that_should_not_be_is_kept_and_not_many_of_them() {
 #[tokio::test]
 async fn no_payload_is_left_in_the_files_if_they_are_left_out() {
     for (payloads, there) in [(Payloads::Kept, true), (Payloads::LeftOut, false)] {
-        let dir = Temporary::new(if there { "in" } else { "out" });
+        let dir = tempdir().unwrap();
         // With the actions as well: they have payloads, too.
-        let recording = Recording::to_dir(&dir.0).max_bytes(100_000).payloads(payloads).actions(true);
+        let recording = Recording::to_dir(dir.path()).max_bytes(100_000).payloads(payloads).actions(true);
         let node = start(store(), recording).await;
         for _ in 0..3 {
             node.propose(SECRET).await.unwrap();
@@ -202,7 +189,7 @@ async fn no_payload_is_left_in_the_files_if_they_are_left_out() {
             node.propose(SECRET).await.unwrap();
         }
         node.shutdown().await;
-        let all: Vec<u8> = segments(&dir.group()).iter().flat_map(|path| fs::read(path).unwrap()).collect();
+        let all: Vec<u8> = segments(&group(&dir)).iter().flat_map(|path| fs::read(path).unwrap()).collect();
         let half = &SECRET[..SECRET.len() / 2];
         assert_eq!(all.windows(half.len()).any(|window| window == half), there);
     }
@@ -211,12 +198,12 @@ async fn no_payload_is_left_in_the_files_if_they_are_left_out() {
 /// Nobody records into what isn't there to be recorded into.
 #[tokio::test]
 async fn a_directory_that_cannot_be_made_is_said_and_the_node_goes_on() {
-    let dir = Temporary::new("file");
-    fs::write(&dir.0, "precious").unwrap();
-    let node = start(store(), Recording::to_dir(&dir.0)).await;
+    let dir = tempdir().unwrap();
+    let file = dir.path().join("file");
+    fs::write(&file, "precious").unwrap();
+    let node = start(store(), Recording::to_dir(&file)).await;
     fill(&node, |status| status.ended.is_some()).await;
     assert!(matches!(node.recording().unwrap().ended, Some(RecordingEnded::Failed { .. })));
     node.shutdown().await;
-    assert_eq!(fs::read_to_string(&dir.0).unwrap(), "precious");
-    fs::remove_file(&dir.0).unwrap();
+    assert_eq!(fs::read_to_string(&file).unwrap(), "precious");
 }

@@ -1,36 +1,11 @@
 //! Checks that a node keeps running when the recorder's disk is slow or full.
 
-use std::{
-    fs, io,
-    path::PathBuf,
-    sync::{
-        atomic::{AtomicU64, Ordering::Relaxed},
-        mpsc,
-    },
-    time::Duration,
-};
+use std::{io, sync::mpsc, time::Duration};
 
 use quorate_core::{Membership, NodeId};
 
 use super::*;
 use crate::{MemoryStore, Node, types::testing::Nothing};
-
-/// A directory that goes away with this.
-struct Temporary(PathBuf);
-
-impl Temporary {
-    fn new(name: &str) -> Self {
-        static COUNT: AtomicU64 = AtomicU64::new(0);
-        let unique = format!("quorate-{name}-{}-{}", std::process::id(), COUNT.fetch_add(1, Relaxed));
-        Self(std::env::temp_dir().join(unique))
-    }
-}
-
-impl Drop for Temporary {
-    fn drop(&mut self) {
-        let _none = fs::remove_dir_all(&self.0);
-    }
-}
 
 async fn start(recording: Recording) -> Node<Nothing> {
     let store = MemoryStore::new(Membership::of_voters([NodeId(1)]));
@@ -50,12 +25,12 @@ async fn until(node: &Node<Nothing>, bytes: usize, is: impl Fn(&RecordingStatus)
 
 #[tokio::test]
 async fn a_recording_that_cannot_be_written_is_given_up() {
-    let dir = Temporary::new("full");
+    let dir = tempfile::tempdir().unwrap();
     let full = |_: &mut File, _: &[u8]| Err(io::ErrorKind::StorageFull.into());
-    let node = start(Recording::to_dir(&dir.0).put(full)).await;
+    let node = start(Recording::to_dir(dir.path()).put(full)).await;
     let status = until(&node, 100, |status| status.ended.is_some()).await;
     assert!(matches!(status.ended, Some(RecordingEnded::Failed { .. })));
-    assert!(matches!(node.dump_recording(dir.0.join("dump")).await, Err(DumpError::Ended { .. })));
+    assert!(matches!(node.dump_recording(dir.path().join("dump")).await, Err(DumpError::Ended { .. })));
     node.propose("on").await.unwrap();
     node.shutdown().await;
 }
@@ -63,7 +38,7 @@ async fn a_recording_that_cannot_be_written_is_given_up() {
 /// The queue is bounded: what doesn't fit is left out, and the recording goes on behind a gap.
 #[tokio::test]
 async fn a_disk_that_cannot_keep_up_makes_a_gap_and_no_more() {
-    let dir = Temporary::new("slow");
+    let dir = tempfile::tempdir().unwrap();
     let (go_on, stuck) = mpsc::channel::<()>();
     let mut stuck = Some(stuck);
     let slow = move |file: &mut File, bytes: &[u8]| {
@@ -73,7 +48,7 @@ async fn a_disk_that_cannot_keep_up_makes_a_gap_and_no_more() {
         }
         file.write_all(bytes)
     };
-    let node = start(Recording::to_dir(&dir.0).put(slow)).await;
+    let node = start(Recording::to_dir(dir.path()).put(slow)).await;
     let status = until(&node, 100_000, |status| status.missing > 300).await;
     assert_eq!((status.gaps, status.ended), (1, None));
     drop(go_on);
