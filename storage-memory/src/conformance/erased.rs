@@ -1,6 +1,6 @@
 //! A type-erased store, so that the suite is compiled once rather than for every store.
 
-use std::{error::Error, fmt};
+use std::error::Error;
 
 use quorate_core::{
     GroupId, Index, Load, Loaded, LogId, LogReader, Membership, Recovered, Snapshot, SnapshotInfo,
@@ -8,7 +8,8 @@ use quorate_core::{
 };
 
 /// An error reported by a store.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{text}")]
 pub(super) struct Trouble {
     text: String,
     pub(super) absent: bool,
@@ -96,12 +97,6 @@ impl Trouble {
             source = error.source();
         }
         Self { text, absent, damage, refused: None }
-    }
-}
-
-impl fmt::Display for Trouble {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
     }
 }
 

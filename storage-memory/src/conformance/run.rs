@@ -1,6 +1,6 @@
 //! Runs a planned workload against a store.
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_core::{GroupId, Incarnation, Write};
 
@@ -40,26 +40,14 @@ struct Life {
 }
 
 /// The reason that a step failed.
+#[derive(Debug, thiserror::Error)]
 pub(super) enum Stop {
     /// The store returned an error.
-    Trouble(Trouble),
+    #[error("store error: {0}")]
+    Trouble(#[from] Trouble),
     /// The store violated its contract.
+    #[error("{0}")]
     Wrong(String),
-}
-
-impl From<Trouble> for Stop {
-    fn from(trouble: Trouble) -> Self {
-        Self::Trouble(trouble)
-    }
-}
-
-impl fmt::Display for Stop {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Trouble(trouble) => write!(f, "store error: {trouble}"),
-            Self::Wrong(why) => f.write_str(why),
-        }
-    }
 }
 
 impl<'a> Run<'a> {
