@@ -176,8 +176,7 @@ pub fn refuses_what_does_not_fit(setup: &impl Setup) {
             subject.commit(&hard_state(5, Some(1)));
             subject.append(5, 4);
             subject.take(6, b"six".to_vec());
-            let compaction = subject.compaction(2);
-            subject.commit(&compaction);
+            subject.compact(2);
             subject.check();
             (misfit.prepare)(&mut subject);
             // After another write, so that there is one before it.
@@ -236,8 +235,7 @@ pub fn truncates(setup: &impl Setup) {
                 if base > 0 {
                     // The lowest possible snapshot: the log is based on it, so it is not truncated.
                     subject.take(base, b"base".to_vec());
-                    let compaction = subject.compaction(base);
-                    subject.commit(&compaction);
+                    subject.compact(base);
                 }
                 subject.truncate(from, then);
                 let (end, last) = (subject.model.last().index.0, subject.loads(base + 1, 99, usize::MAX));
@@ -401,13 +399,11 @@ pub fn settles(setup: &impl Setup) {
     let mut subject = Subject::new(setup, "settling");
     for term in 1..6 {
         for _ in 0..term % 3 {
-            let settled = subject.store().settle();
-            subject.good("settling", settled);
+            subject.settle();
         }
         subject.append(term, 2);
     }
-    let settled = subject.store().settle();
-    subject.good("settling", settled);
+    subject.settle();
     subject.check();
     subject.reopen_unrecovered();
     let settled = subject.store().settle();

@@ -202,10 +202,7 @@ pub fn removes_what_is_staged(setup: &impl Setup) {
         subject.good("creating a group", created);
         subject.append(1, 9);
         let shot = subject.take(3, rng.bytes(300_000));
-        let source = subject.snapshots().open(GROUP, shot.last());
-        let Some(mut source) = subject.good("opening a snapshot", source) else {
-            subject.fail("a snapshot that was published can't be opened")
-        };
+        let mut source = subject.open(&shot);
         let taken = Shot::new(subject.snapshot_at(8), rng.bytes(200_000));
         let ahead = Subject::shot(2, 50, rng.bytes(200_000));
         let snapshots = subject.snapshots();

@@ -43,8 +43,7 @@ pub fn keeps_commit_hints(setup: &impl Setup) {
     for (hint, settles) in [(3, false), (5, true), (4, false)] {
         subject.store().set_commit_hint(GROUP, Index(hint));
         if settles {
-            let settled = subject.store().settle();
-            subject.good("settling", settled);
+            subject.settle();
         } else {
             subject.append(1, 1);
         }
@@ -65,7 +64,7 @@ pub fn repairs_nothing_that_is_sound(setup: &impl Setup) {
     let mut subject = Subject::new(setup, "repairs");
     subject.append(1, 5);
     let last = subject.take(4, vec![1; 100]).last();
-    subject.commit(&subject.compaction(3));
+    subject.compact(3);
     let damaged = subject.snapshots().quarantine_damaged(GROUP, last);
     let recovered = (subject.store().recover(GROUP), subject.store().recover_for_repair(GROUP));
     let (usual, repair) =

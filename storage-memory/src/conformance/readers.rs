@@ -72,8 +72,7 @@ pub fn loads_what_is_asked_for(setup: &impl Setup) {
         subject.fail("entries are found that were truncated since they were asked for");
     }
     subject.take(6, Vec::new());
-    let compaction = subject.compaction(5);
-    subject.commit(&compaction);
+    subject.compact(5);
     for (first, gone) in [(0, true), (3, true), (5, true), (6, false), (7, false)] {
         let found = before.load(GROUP, &load(first));
         if (subject.good("a load", found) == Loaded::Compacted) != gone {

@@ -39,8 +39,7 @@ pub fn publishes_snapshots(setup: &impl Setup) {
                 subject.good("syncing what is staged", synced);
             }
         }
-        let listed = subject.snapshots().list(GROUP);
-        if !subject.good("listing", listed).is_empty() {
+        if !subject.listed().is_empty() {
             subject.fail("a snapshot is listed that is not published");
         }
         // Commits go on meanwhile.
@@ -60,10 +59,7 @@ pub fn publishes_snapshots(setup: &impl Setup) {
 }
 
 fn read_everywhere(subject: &mut Subject<'_>, shot: &Shot, rng: &mut Rng) {
-    let source = subject.snapshots().open(GROUP, shot.last());
-    let Some(mut source) = subject.good("opening a snapshot", source) else {
-        subject.fail(format!("the snapshot at {} can't be opened", shot.last()))
-    };
+    let mut source = subject.open(shot);
     let len = shot.bytes.len();
     let mut reads: Vec<(u64, usize)> =
         vec![(0, len), (0, len + 10), (len as u64, 10), (len as u64 + 99, 1), (u64::MAX, 3), (0, 0)];
@@ -288,10 +284,7 @@ pub fn reads_what_is_removed(setup: &impl Setup) {
     let mut subject = Subject::new(setup, "reading a snapshot that is replaced");
     subject.append(1, 5);
     let first = subject.take(5, rng.bytes(400_000));
-    let source = subject.snapshots().open(GROUP, first.last());
-    let Some(mut source) = subject.good("opening a snapshot", source) else {
-        subject.fail("a snapshot that was published can't be opened")
-    };
+    let mut source = subject.open(&first);
     let mut found = vec![0; 400_000];
     let mut at = 0;
     for round in 0..20 {
@@ -300,14 +293,12 @@ pub fn reads_what_is_removed(setup: &impl Setup) {
         subject.append(1, 2);
         let last = subject.model.last().index.0;
         subject.take(last, rng.bytes(300));
-        let compaction = subject.compaction(last - 1);
-        subject.commit(&compaction);
+        subject.compact(last - 1);
     }
     if found != first.bytes {
         subject.fail("other bytes are read since it was replaced");
     }
-    let listed = subject.snapshots().list(GROUP);
-    let listed = subject.good("listing", listed);
+    let listed = subject.listed();
     if listed.len() > 10 {
         subject.fail(format!(
             "{} snapshots are kept, of 21 of which each has replaced the one before",
@@ -328,8 +319,7 @@ pub fn names_what_the_log_rests_on(setup: &impl Setup) {
     let mut subject = Subject::new(setup, "the snapshot that recovery names");
     subject.append(1, 30);
     subject.take(8, b"eight".to_vec());
-    let compaction = subject.compaction(6);
-    subject.commit(&compaction);
+    subject.compact(6);
     subject.check();
     // Ahead of the log; then others, which are never installed.
     for (term, index) in [(2, 40), (3, 41), (4, 45), (5, 50)] {
@@ -351,8 +341,7 @@ pub fn names_what_the_log_rests_on(setup: &impl Setup) {
     let mut subject = Subject::new(setup, "a snapshot of another log");
     subject.append(1, 30);
     subject.take(8, b"eight".to_vec());
-    let compaction = subject.compaction(8);
-    subject.commit(&compaction);
+    subject.compact(8);
     for (term, index) in [(2, 15), (3, 16), (4, 20), (5, 21)] {
         subject.receive(&Subject::shot(term, index, vec![4; 100]));
         subject.check();

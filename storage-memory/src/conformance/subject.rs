@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use quorate_core::{
     GroupId, HardState, Incarnation, Index, Load, LoadId, Loaded, LogId, Membership, Rebase, Run, Snapshot,
-    Term,
+    SnapshotInfo, Term,
 };
 
 use super::{
     Setup, Started,
-    erased::{AnySnapshots, AnyStore, AnyWriter, Trouble},
+    erased::{AnySnapshots, AnySource, AnyStore, AnyWriter, Trouble},
     model::{Model, Shot, Spec, observe, voters},
 };
 
@@ -68,18 +68,17 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// Attempts a write without updating the model.
-    pub(super) fn try_commit(&mut self, spec: &Spec) -> Result<(), Trouble> {
+    pub(super) fn commit(&mut self, spec: &Spec) {
         let write = spec.mint(self.incarnation, self.next);
         let result = self.store().commit(&[write]);
-        self.next += u64::from(result.is_ok());
-        result
+        self.good(&format!("the commit [{spec}]"), result);
+        self.next += 1;
+        self.model.apply(spec);
     }
 
-    pub(super) fn commit(&mut self, spec: &Spec) {
-        let result = self.try_commit(spec);
-        self.good(&format!("the commit [{spec}]"), result);
-        self.model.apply(spec);
+    pub(super) fn settle(&mut self) {
+        let result = self.store().settle();
+        self.good("settling", result);
     }
 
     /// Returns a write of entries in `term`, which also stores the term if it is new.
@@ -120,6 +119,10 @@ impl<'a> Subject<'a> {
         let mut spec = Spec::new(GROUP);
         spec.rebase = Some(Rebase::Compact(self.snapshot_at(index)));
         spec
+    }
+
+    pub(super) fn compact(&mut self, index: u64) {
+        self.commit(&self.compaction(index));
     }
 
     pub(super) fn installation(&self, shot: &Shot) -> Spec {
@@ -163,6 +166,21 @@ impl<'a> Subject<'a> {
             self.fail(format!("a snapshot is published as {info:?}, but it is {:?}", shot.info));
         }
         self.model.publish(shot.clone());
+    }
+
+    /// Lists the published snapshots.
+    pub(super) fn listed(&mut self) -> Vec<SnapshotInfo> {
+        let listed = self.snapshots().list(GROUP);
+        self.good("listing", listed)
+    }
+
+    /// Opens a snapshot that was published.
+    pub(super) fn open(&mut self, shot: &Shot) -> Box<dyn AnySource + 'a> {
+        let opened = self.snapshots().open(GROUP, shot.last());
+        let Some(source) = self.good("opening a snapshot", opened) else {
+            self.fail(format!("the snapshot at {} can't be opened", shot.last()))
+        };
+        source
     }
 
     pub(super) fn load(&mut self, first: u64, last: u64, max_bytes: usize) -> Loaded {

@@ -19,7 +19,7 @@ use crate::conformance::{Rng, Setup, Started, model::voters, subject::GROUP};
 pub fn agrees_in_a_cluster(setup: &impl Setup) {
     let mut met = Met::default();
     for seed in 0..8 {
-        let mut net = Net::new(setup, seed);
+        let mut net = Net { met, ..Net::new(setup, seed) };
         for _ in 0..2_500 {
             net.step(true);
         }
@@ -32,30 +32,20 @@ pub fn agrees_in_a_cluster(setup: &impl Setup) {
         let shortest = net.nodes.values().map(|node| node.applied.len() as u64).min().unwrap_or(0);
         let longest = net.committed.last_key_value().map_or(0, |(index, _)| index.0);
         assert!(shortest + 100 > longest, "seed {seed}: a node has applied {shortest} of {longest}");
-        met = met.and(net.met);
+        met = net.met;
     }
     let Met { loads, truncations, compactions, installs } = met;
     let enough = loads > 10 && truncations > 0 && compactions > 30 && installs > 2;
     assert!(enough, "too few scenarios were covered: {met:?}");
 }
 
-/// Counts of the events in a run.
+/// Counts of the events in the runs so far.
 #[derive(Clone, Copy, Default, Debug)]
 struct Met {
     loads: u64,
     truncations: u64,
     compactions: u64,
     installs: u64,
-}
-
-impl Met {
-    const fn and(mut self, other: Self) -> Self {
-        self.loads += other.loads;
-        self.truncations += other.truncations;
-        self.compactions += other.compactions;
-        self.installs += other.installs;
-        self
-    }
 }
 
 struct Node<'a> {
