@@ -101,23 +101,8 @@ impl Case {
         }
     }
 
-    /// Starts the cluster alone, for callers that do their own measuring.
-    ///
-    /// # Errors
-    /// If no leader is elected.
-    pub fn start(self) -> Result<Box<dyn Cluster>> {
-        Ok(match self.system {
-            System::Quorate => Box::new(quorate::Nodes::<quorate::Direct>::new(self)?),
-            System::QuorateCodec => Box::new(quorate::Nodes::<quorate::Encoded>::new(self)?),
-            System::RaftRs => Box::new(raft_rs::Nodes::<raft_rs::Direct>::new(self)?),
-            System::RaftRsCodec => Box::new(raft_rs::Nodes::<raft_rs::Encoded>::new(self)?),
-            System::Omnipaxos => Box::new(omni::Nodes::new(self)?),
-            System::Openraft => Box::new(openraft::Nodes::new(self)?),
-        })
-    }
-
     fn run_on<C: Cluster, T>(self, mut cluster: C, around: impl FnOnce(&mut dyn FnMut()) -> T) -> Result<T> {
-        let commands = self.commands();
+        let commands: Vec<_> = (0..self.batch).map(|n| Bytes::from(vec![n as u8; self.payload])).collect();
         for _ in 0..self.warmup {
             cluster.drive(&commands)?;
         }
@@ -136,12 +121,6 @@ impl Case {
             ensure!(applied == expected, "node {node} has applied {applied:?}, not {expected:?}");
         }
         Ok(measured)
-    }
-
-    /// Returns the commands that a drive proposes.
-    #[must_use]
-    pub fn commands(self) -> Vec<Bytes> {
-        (0..self.batch).map(|n| Bytes::from(vec![n as u8; self.payload])).collect()
     }
 }
 
