@@ -75,8 +75,13 @@ pub(crate) fn cpu() -> Result<f64> {
 
 /// Resident memory of this process, in MiB.
 pub(crate) fn resident_mib() -> Result<f64> {
-    let status = std::fs::read_to_string("/proc/self/status")?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = line.and_then(|line| line.split_whitespace().next()).context("no VmRSS")?;
-    Ok(kib.parse::<f64>()? / 1024.0)
+    Ok(number_in("/proc/self/status", "VmRSS:")? as f64 / 1024.0)
+}
+
+/// Reads the number that follows `name` in a file of `/proc`.
+pub(crate) fn number_in(path: &str, name: &str) -> Result<u64> {
+    let text = std::fs::read_to_string(path)?;
+    let line = text.lines().find_map(|line| line.strip_prefix(name));
+    let number = line.and_then(|line| line.split_whitespace().next());
+    Ok(number.with_context(|| format!("no {name} in {path}"))?.parse()?)
 }

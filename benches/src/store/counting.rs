@@ -3,10 +3,7 @@
 use std::{
     io,
     ops::{Bound, Sub},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use redb::{BackendError, StorageBackend, backends::FileBackend};
@@ -55,38 +52,15 @@ impl Io {
 
 /// The counts of one file, or of several together.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Counts(Arc<Atomics>);
-
-#[derive(Default, Debug)]
-struct Atomics {
-    writes: AtomicU64,
-    written: AtomicU64,
-    reads: AtomicU64,
-    read: AtomicU64,
-    syncs: AtomicU64,
-    set_lens: AtomicU64,
-}
+pub(super) struct Counts(Arc<Mutex<Io>>);
 
 impl Counts {
     pub(super) fn so_far(&self) -> Io {
-        let Atomics { writes, written, reads, read, syncs, set_lens } = &*self.0;
-        Io {
-            writes: writes.load(Relaxed),
-            written: written.load(Relaxed),
-            reads: reads.load(Relaxed),
-            read: read.load(Relaxed),
-            syncs: syncs.load(Relaxed),
-            set_lens: set_lens.load(Relaxed),
-        }
+        *self.lock()
     }
 
-    pub(super) fn wrote(&self, bytes: usize) {
-        self.0.writes.fetch_add(1, Relaxed);
-        self.0.written.fetch_add(bytes as u64, Relaxed);
-    }
-
-    pub(super) fn synced(&self) {
-        self.0.syncs.fetch_add(1, Relaxed);
+    fn lock(&self) -> MutexGuard<'_, Io> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -109,23 +83,24 @@ impl StorageBackend for Counting {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.counts.0.reads.fetch_add(1, Relaxed);
-        self.counts.0.read.fetch_add(out.len() as u64, Relaxed);
+        self.counts.lock().reads += 1;
+        self.counts.lock().read += out.len() as u64;
         self.file.read(offset, out)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.counts.0.set_lens.fetch_add(1, Relaxed);
+        self.counts.lock().set_lens += 1;
         self.file.set_len(len)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.counts.synced();
+        self.counts.lock().syncs += 1;
         self.file.sync_data()
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.counts.wrote(data.len());
+        self.counts.lock().writes += 1;
+        self.counts.lock().written += data.len() as u64;
         self.file.write(offset, data)
     }
 

@@ -1,4 +1,4 @@
-//! A store directory that counts log I/O and snapshot I/O separately.
+//! A store directory that counts the I/O of the log.
 
 use std::{
     any::Any,
@@ -19,18 +19,19 @@ pub(super) const FILE: &str = "quorate.store";
 pub(super) struct Folder {
     path: PathBuf,
     log: Counts,
-    snapshots: Counts,
 }
 
 impl Folder {
-    pub(super) fn new(path: &Path, log: &Counts, snapshots: &Counts) -> Self {
-        Self { path: path.to_owned(), log: log.clone(), snapshots: snapshots.clone() }
+    pub(super) fn new(path: &Path, log: &Counts) -> Self {
+        Self { path: path.to_owned(), log: log.clone() }
     }
 
     fn counting(&self, name: &str, file: File) -> io::Result<Box<dyn StorageBackend>> {
-        let counts = if name.starts_with(FILE) { &self.log } else { &self.snapshots };
         let file = FileBackend::new(file).map_err(io::Error::other)?;
-        Ok(Box::new(Counting::new(file, counts.clone())))
+        if name.starts_with(FILE) {
+            return Ok(Box::new(Counting::new(file, self.log.clone())));
+        }
+        Ok(Box::new(file))
     }
 }
 

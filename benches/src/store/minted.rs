@@ -2,7 +2,7 @@
 
 use anyhow::{Result, anyhow};
 use quorate_core::{
-    GroupId, Incarnation, Index, LogId, Membership, NodeId, Rebase, Run, Snapshot, Term, Write,
+    GroupId, Incarnation, Index, LogId, Membership, NodeId, Rebase, Run, Snapshot, Term, Write, WriteSeq,
 };
 
 use super::payload;
@@ -26,21 +26,16 @@ impl Mint {
         Self { group, incarnation, seq: 1, next: last.0 + 1 }
     }
 
-    fn empty(&mut self) -> Result<Write> {
-        let write = serde_json::from_value(serde_json::json!({
-            "hard_state": null, "rebase": null, "truncate": null, "entries": [],
-            "receipt": {
-                "group": self.group, "incarnation": self.incarnation, "first": self.seq, "last": self.seq
-            },
-        }))?;
+    fn empty(&mut self) -> Write {
+        let write = Write::minted(self.group, self.incarnation, WriteSeq(self.seq));
         self.seq += 1;
-        Ok(write)
+        write
     }
 
     /// Appends `entries` entries.
     pub(super) fn entries(&mut self, entries: usize, bytes: usize) -> Result<Write> {
         let payloads: Vec<_> = (self.next..self.next + entries as u64).map(|n| payload(n, bytes)).collect();
-        let mut write = self.empty()?;
+        let mut write = self.empty();
         let run = Run::commands(TERM, Index(self.next), &payloads).ok_or_else(|| anyhow!("no entries"))?;
         write.entries.push(run);
         self.next += entries as u64;
@@ -48,10 +43,10 @@ impl Mint {
     }
 
     /// Removes the entries up to this one.
-    pub(super) fn compact(&mut self, up_to: Index) -> Result<Write> {
-        let mut write = self.empty()?;
+    pub(super) fn compact(&mut self, up_to: Index) -> Write {
+        let mut write = self.empty();
         write.rebase = Some(Box::new(Rebase::Compact(snapshot(up_to))));
-        Ok(write)
+        write
     }
 }
 

@@ -62,6 +62,10 @@ fn payload(n: u64, bytes: usize) -> Vec<u8> {
     payload
 }
 
+fn mib(bytes: u64) -> f64 {
+    bytes as f64 / f64::from(1 << 20)
+}
+
 /// Returns a percentile of sorted values.
 fn quantile<T: Copy + Default>(sorted: &[T], percent: usize) -> T {
     sorted.get(sorted.len() * percent / 100).or(sorted.last()).copied().unwrap_or_default()

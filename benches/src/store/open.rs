@@ -18,6 +18,7 @@ use super::{
     Case,
     counting::Counts,
     folder::{FILE, Folder},
+    mib,
     process::{Size, cool, disk_read, peak_kib, warm},
     stored::{IDENTITY, Stored},
 };
@@ -178,10 +179,9 @@ fn run(args: &Args, child: &[&str]) -> Result<Value> {
 }
 
 fn make(dir: &Path, case: Case, mib: u64) -> Result<()> {
-    let mut made = Stored::new(dir, case, Options::default())?;
+    let mut made = Stored::new(dir, case)?;
     let mut written = 0;
     while written < mib << 20 {
-        made.prepare()?;
         made.commit()?;
         written += case.payload_bytes() as u64;
     }
@@ -190,12 +190,11 @@ fn make(dir: &Path, case: Case, mib: u64) -> Result<()> {
 }
 
 fn open(dir: &Path, cache: usize, verify: bool, leave: Leave) -> Result<()> {
-    let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     let counts = Counts::default();
     let (before, disk) = (peak_kib()?, disk_read()?);
     let options = Options::default().cache_bytes(cache).verify_on_open(verify);
     let start = Instant::now();
-    let mut store = RedbStore::open_on(options, Folder::new(dir, &counts, &Counts::default()), IDENTITY)?;
+    let mut store = RedbStore::open_on(options, Folder::new(dir, &counts), IDENTITY)?;
     let opened = start.elapsed();
     let (open_peak, open_read) = (peak_kib()?, counts.so_far());
     let groups = store.groups()?;

@@ -8,8 +8,11 @@ use std::{
     path::Path,
 };
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use rustix::fs::{Advice, fadvise};
+
+use super::mib;
+use crate::part::number_in;
 
 /// The most memory that this process has had resident so far, in KiB.
 pub(super) fn peak_kib() -> Result<u64> {
@@ -19,13 +22,6 @@ pub(super) fn peak_kib() -> Result<u64> {
 /// Bytes that this process has made the disk read: what came out of the page cache does not count.
 pub(super) fn disk_read() -> Result<u64> {
     number_in("/proc/self/io", "read_bytes:")
-}
-
-fn number_in(path: &str, name: &str) -> Result<u64> {
-    let text = fs::read_to_string(path)?;
-    let line = text.lines().find_map(|line| line.strip_prefix(name));
-    let number = line.and_then(|line| line.split_whitespace().next());
-    Ok(number.ok_or_else(|| anyhow!("no {name} in {path}"))?.parse()?)
 }
 
 /// Leaves nothing of the file in the page cache.
@@ -66,7 +62,6 @@ impl Size {
 
 impl std::fmt::Display for Size {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
         write!(f, "{:>8.1} MiB long, {:>8.1} MiB on the disk", mib(self.len), mib(self.allocated))
     }
 }

@@ -72,23 +72,17 @@ pub fn main() -> Result<()> {
     if let Some(Child::Do { what, dir }) = &args.child {
         return child(&args, *what, dir);
     }
-    let mut rows = Vec::new();
-    for received in [false, true] {
-        let dir = tempfile::tempdir_in(&args.dir)?;
-        rows.push(run(&args, if received { "receive" } else { "take" }, dir.path(), "")?);
-        let file = published(dir.path())?;
-        for cold in [false, true] {
-            if received {
-                continue;
-            }
-            if cold {
-                cool(&file)?;
-            } else {
-                warm(&file)?;
-            }
-            rows.push(run(&args, "read", dir.path(), if cold { "cold" } else { "warm" })?);
-        }
-    }
+    let dir = tempfile::tempdir_in(&args.dir)?;
+    let mut rows = vec![run(&args, "take", dir.path(), "")?];
+    let file = published(dir.path())?;
+    warm(&file)?;
+    rows.push(run(&args, "read", dir.path(), "warm")?);
+    cool(&file)?;
+    rows.push(run(&args, "read", dir.path(), "cold")?);
+    drop(dir);
+    let dir = tempfile::tempdir_in(&args.dir)?;
+    rows.push(run(&args, "receive", dir.path(), "")?);
+    published(dir.path())?;
     if args.json {
         let report = json!({ "bench": "snapshots", "mib": args.mib, "throughput": rows });
         println!("{}", serde_json::to_string_pretty(&report)?);
@@ -167,7 +161,7 @@ fn stage(writer: &mut impl SnapshotWriter, mib: u64, kib: usize, synced: u64) ->
 }
 
 fn child(args: &Args, what: What, dir: &Path) -> Result<()> {
-    let folder = Folder::new(dir, &Counts::default(), &Counts::default());
+    let folder = Folder::new(dir, &Counts::default());
     let store = if what == What::Read {
         RedbStore::open_on(Options::default(), folder, IDENTITY)?
     } else {

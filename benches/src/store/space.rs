@@ -8,10 +8,9 @@ use std::{
 use anyhow::Result;
 use clap::Parser;
 use quorate_core::Index;
-use quorate_storage_redb::Options;
 use serde_json::{Value, json};
 
-use super::{Case, counting::Io, folder::FILE, process::Size, quantile, stored::Stored};
+use super::{Case, counting::Io, folder::FILE, mib, process::Size, quantile, stored::Stored};
 
 /// What a file comes to when its log is compacted.
 #[derive(Parser, Debug)]
@@ -53,17 +52,6 @@ pub fn main() -> Result<()> {
     Ok(())
 }
 
-fn mib(bytes: u64) -> f64 {
-    bytes as f64 / f64::from(1 << 20)
-}
-
-fn commit(stored: &mut Stored) -> Result<Duration> {
-    stored.prepare()?;
-    let start = Instant::now();
-    stored.commit()?;
-    Ok(start.elapsed())
-}
-
 /// A log that is written, and then compacted away.
 fn at_once(args: &Args, dir: &Path) -> Result<Value> {
     let dir = dir.join("once");
@@ -83,11 +71,11 @@ fn at_once(args: &Args, dir: &Path) -> Result<Value> {
     if !args.json {
         println!("space: {} MiB of log, {}, compacted at once", args.mib, args.case);
     }
-    let mut stored = Stored::new(&dir, args.case, Options::default())?;
+    let mut stored = Stored::new(&dir, args.case)?;
     let start = Instant::now();
     let mut written = 0;
     while written < args.mib << 20 {
-        commit(&mut stored)?;
+        stored.commit()?;
         written += args.case.payload_bytes() as u64;
     }
     tell("written", &path, start.elapsed())?;
@@ -100,7 +88,7 @@ fn at_once(args: &Args, dir: &Path) -> Result<Value> {
     for commits in [1, 10, 100, 1000] {
         let start = Instant::now();
         while done < commits {
-            commit(&mut stored)?;
+            stored.commit()?;
             done += 1;
         }
         tell(&format!("after {commits} more commits"), &path, start.elapsed())?;
@@ -115,7 +103,7 @@ fn at_once(args: &Args, dir: &Path) -> Result<Value> {
         let Io { written, read, .. } = removing;
         println!("  (compacting wrote {:.1} MiB and read {:.1} MiB)", mib(written), mib(read));
     }
-    tell("one more commit", &path, commit(&mut stored)?)?;
+    tell("one more commit", &path, stored.commit()?)?;
     if !args.json {
         println!();
     }
@@ -133,7 +121,7 @@ fn at_once(args: &Args, dir: &Path) -> Result<Value> {
 fn rolling(args: &Args, dir: &Path) -> Result<Value> {
     let dir = dir.join("rolling");
     let path = dir.join(FILE);
-    let mut stored = Stored::new(&dir, args.case, Options::default())?;
+    let mut stored = Stored::new(&dir, args.case)?;
     let (mut written, mut held) = (0, 0);
     let (mut commits, mut compactions) = (Vec::new(), Vec::new());
     // The first half is for the file to find its size.
@@ -141,7 +129,7 @@ fn rolling(args: &Args, dir: &Path) -> Result<Value> {
     let mut lens = std::collections::BTreeSet::new();
     let mut half = None;
     while written < args.rolled << 20 {
-        commits.push(commit(&mut stored)?);
+        commits.push(stored.commit()?);
         written += args.case.payload_bytes() as u64;
         held += args.case.payload_bytes() as u64;
         if held >= args.above << 20 {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::Result;
-use quorate_core::{GroupId, Index, Membership, NodeId, SnapshotWriter, Snapshots, Store, Write};
+use quorate_core::{GroupId, Index, Membership, NodeId, SnapshotWriter, Snapshots, Store};
 use quorate_storage_redb::{Identity, Options, RedbStore};
 
 use super::{
@@ -25,19 +25,18 @@ pub(super) struct Stored {
     pub(super) mints: Vec<Mint>,
     case: Case,
     counts: Counts,
-    prepared: Vec<Write>,
 }
 
 impl Stored {
     /// Creates a store in `dir`.
-    pub(super) fn new(dir: &Path, case: Case, options: Options) -> Result<Self> {
+    pub(super) fn new(dir: &Path, case: Case) -> Result<Self> {
         fs::create_dir_all(dir)?;
         let counts = Counts::default();
         let groups: Vec<_> = (0..case.groups as u64)
             .map(|group| (GroupId(group), Membership::of_voters([NodeId(1)])))
             .collect();
-        let folder = Folder::new(dir, &counts, &Counts::default());
-        let mut store = RedbStore::create_on(options, folder, IDENTITY, &groups)?;
+        let mut store =
+            RedbStore::create_on(Options::default(), Folder::new(dir, &counts), IDENTITY, &groups)?;
         let mints = groups
             .into_iter()
             .map(|(group, _)| {
@@ -45,7 +44,7 @@ impl Stored {
                 Ok(Mint::new(group, recovered.incarnation, recovered.last))
             })
             .collect::<Result<_>>()?;
-        Ok(Self { store, mints, case, counts, prepared: Vec::new() })
+        Ok(Self { store, mints, case, counts })
     }
 
     /// Removes the entries of every group up to this one, in one commit, and says how long that took. Small snapshots
@@ -57,24 +56,20 @@ impl Stored {
             taken.write(b"what the entries came to")?;
             taken.publish()?;
         }
-        let writes = self.mints.iter_mut().map(|mint| mint.compact(up_to)).collect::<Result<Vec<_>>>()?;
+        let writes: Vec<_> = self.mints.iter_mut().map(|mint| mint.compact(up_to)).collect();
         let start = Instant::now();
         self.store.commit(&writes)?;
         Ok(start.elapsed())
     }
 
-    /// Builds the writes of the next commit, so that this is not timed.
-    pub(super) fn prepare(&mut self) -> Result<()> {
+    /// Commits the next entries of every group, and says how long that took. Building the writes is not timed.
+    pub(super) fn commit(&mut self) -> Result<Duration> {
         let Case { entries, payload, .. } = self.case;
-        self.prepared.clear();
-        for mint in &mut self.mints {
-            self.prepared.push(mint.entries(entries, payload)?);
-        }
-        Ok(())
-    }
-
-    pub(super) fn commit(&mut self) -> Result<()> {
-        Ok(self.store.commit(&self.prepared)?)
+        let writes = self.mints.iter_mut().map(|mint| mint.entries(entries, payload));
+        let writes = writes.collect::<Result<Vec<_>>>()?;
+        let start = Instant::now();
+        self.store.commit(&writes)?;
+        Ok(start.elapsed())
     }
 
     pub(super) fn io(&self) -> Io {
