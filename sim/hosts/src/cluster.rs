@@ -4,7 +4,7 @@ use std::{
     collections::BTreeSet,
     fs::{self, OpenOptions},
     os::unix::process::ExitStatusExt as _,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Child, Stdio},
     time::{Duration, Instant},
 };
@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::{net::Net, sandbox::command_in};
+use crate::{net::Net, sandbox::command_in, scenario::Common};
 
 /// Only this network namespace can reach the nodes.
 const SECRET: &str = "61aafa177b08fcbbf744f7e71721651ba8b88536c36ac5e4f7b9f7f38ba56311";
@@ -54,19 +54,13 @@ pub struct Node {
 }
 
 impl Cluster {
-    /// Starts the given number of nodes, each on its own host, and waits for a leader.
+    /// Starts the nodes, each on its own host, and waits for a leader. `tables` is TOML that is added to each
+    /// node's configuration.
     ///
     /// # Errors
     /// If a host or a process can't be made, or no leader is there in time.
-    pub async fn start(program: &Path, nodes: usize, seed: u64) -> Result<Self> {
-        Self::start_with(program, nodes, seed, "").await
-    }
-
-    /// The same, with more in each node's configuration: tables, in TOML.
-    ///
-    /// # Errors
-    /// As [`Cluster::start`].
-    pub async fn start_with(program: &Path, nodes: usize, seed: u64, tables: &str) -> Result<Self> {
+    pub async fn start(common: &Common, tables: &str) -> Result<Self> {
+        let Common { program, seed, nodes, keep, .. } = common.clone();
         ensure!((1..=9).contains(&nodes), "from 1 to 9 nodes");
         let dir = tempfile::Builder::new().prefix("quorate-hosts-").tempdir()?;
         let net = Net::new(nodes, seed)?;
@@ -90,13 +84,13 @@ impl Cluster {
             made.push(Node {
                 place,
                 dir: node_dir,
-                program: program.to_owned(),
+                program: program.clone(),
                 child: None,
                 stopped: false,
                 maintenance: MaintenanceClient::new(channel(place)?),
             });
         }
-        let mut cluster = Self { net, nodes: made, keep: false, dir: Some(dir) };
+        let mut cluster = Self { net, nodes: made, keep, dir: Some(dir) };
         for node in &mut cluster.nodes {
             node.start()?;
         }

@@ -61,11 +61,7 @@ pub struct Outcome {
 /// # Errors
 /// If the cluster can't be run. Violations are reported in the outcome.
 pub async fn run(options: &Options) -> Result<Outcome> {
-    let Common { program, seed, nodes, keep, .. } = &options.common;
-    let mut cluster = Cluster::start(program, *nodes, *seed).await?;
-    if *keep {
-        cluster.keep();
-    }
+    let mut cluster = Cluster::start(&options.common, "").await?;
     let mut outcome = report_falsely(&cluster, options).await.with_context(|| cluster.logs(30))?;
     for _ in 0..options.kills {
         let pause = kill_leader(&mut cluster).await.with_context(|| cluster.logs(30))?;

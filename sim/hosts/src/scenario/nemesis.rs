@@ -97,11 +97,8 @@ struct Times {
 /// # Errors
 /// If the cluster can't be run. What is wrong with it is in the outcome.
 pub async fn run(options: &Options) -> Result<Outcome> {
-    let Common { program, seed, nodes, keep, strict } = options.common.clone();
-    let mut cluster = Cluster::start(&program, nodes, seed).await?;
-    if keep {
-        cluster.keep();
-    }
+    let Common { seed, nodes, strict, .. } = options.common;
+    let mut cluster = Cluster::start(&options.common, "").await?;
     let first_term = cluster.term().await;
     let load = Load::start(&LoadOptions {
         clients: options.clients,

@@ -104,11 +104,8 @@ struct Counts {
 /// # Errors
 /// If the cluster can't be run. What is wrong with it is in the outcome.
 pub async fn run(options: &Options) -> Result<Outcome> {
-    let Common { program, seed, nodes, keep, .. } = options.common.clone();
-    let mut cluster = Cluster::start_with(&program, nodes, seed, LIMITS).await?;
-    if keep {
-        cluster.keep();
-    }
+    let nodes = options.common.nodes;
+    let cluster = Cluster::start(&options.common, LIMITS).await?;
     let mut connections = Vec::new();
     for node in 0..nodes {
         for _ in 0..CONNECTIONS {

@@ -52,11 +52,8 @@ pub struct Outcome {
 /// # Errors
 /// If the cluster can't be run. What is wrong with it is in the outcome.
 pub async fn run(options: &Options) -> Result<Outcome> {
-    let Common { program, seed, nodes, keep, .. } = options.common.clone();
-    let mut cluster = Cluster::start(&program, nodes, seed).await?;
-    if keep {
-        cluster.keep();
-    }
+    let Common { seed, nodes, .. } = options.common;
+    let mut cluster = Cluster::start(&options.common, "").await?;
     let first = cluster.term().await;
     let load = Load::start(&LoadOptions {
         clients: options.clients,

@@ -92,13 +92,9 @@ pub async fn run(options: &Options) -> Result<Outcome> {
             continue;
         }
         if cluster.is_none() {
-            let Common { program, seed, nodes, .. } = &options.common;
-            cluster = Some(Cluster::start(program, *nodes, *seed).await?);
+            cluster = Some(Cluster::start(&options.common, "").await?);
         }
         let Some(cluster) = &mut cluster else { continue };
-        if options.common.keep {
-            cluster.keep();
-        }
         let (compared, verdict) =
             one(cluster, *trouble, options, first_key).await.with_context(|| cluster.logs(30))?;
         outcome.compared.push(compared);

@@ -67,11 +67,8 @@ pub struct Outcome {
 /// # Errors
 /// If the cluster can't be run. What is wrong with it is in the outcome.
 pub async fn run(options: &Options) -> Result<Outcome> {
-    let Common { program, seed, nodes, keep, strict } = options.common.clone();
-    let mut cluster = Cluster::start_with(&program, nodes, seed, &policy(options)).await?;
-    if keep {
-        cluster.keep();
-    }
+    let Common { seed, nodes, strict, .. } = options.common;
+    let mut cluster = Cluster::start(&options.common, &policy(options)).await?;
     let values = (options.mib << 20) / VALUE as u64;
     fill(&(0..nodes).collect::<Vec<_>>(), 0..values).await.with_context(|| cluster.logs(30))?;
     let leader = cluster.wait_for_leader(PATIENCE).await?;
