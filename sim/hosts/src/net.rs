@@ -278,26 +278,19 @@ fn host(node: usize) -> Result<SyncDevice> {
     });
     let wire = made.join().ok().context("the thread that makes an interface panicked")?;
     let wire = wire.with_context(|| format!("can't make an interface in {name}"))?;
-    for args in interface_up(node) {
-        inside(&name, "ip", &args.iter().map(String::as_str).collect::<Vec<_>>())?;
-    }
+    interface_up(node, |args| inside(&name, "ip", args))?;
     Ok(wire)
 }
 
 /// The host of the clients, which is where this process is.
 fn clients(nodes: usize) -> Result<SyncDevice> {
     let wire = DeviceBuilder::new().name(INTERFACE).build_sync().context("can't make an interface")?;
-    for args in interface_up(nodes) {
-        run("ip", &args.iter().map(String::as_str).collect::<Vec<_>>())?;
-    }
+    interface_up(nodes, |args| run("ip", args))?;
     Ok(wire)
 }
 
-/// Returns the arguments for `ip`.
-fn interface_up(host: usize) -> [Vec<String>; 2] {
-    let words = |text: String| text.split(' ').map(str::to_owned).collect();
-    [
-        words(format!("address add {}/24 dev {INTERFACE}", Net::address(host))),
-        words(format!("link set {INTERFACE} mtu {MTU} txqueuelen 10000 up")),
-    ]
+/// Sets up a host's interface. `ip` runs that program on the host.
+fn interface_up(host: usize, ip: impl Fn(&[&str]) -> Result<()>) -> Result<()> {
+    ip(&["address", "add", &format!("{}/24", Net::address(host)), "dev", INTERFACE])?;
+    ip(&["link", "set", INTERFACE, "mtu", &MTU.to_string(), "txqueuelen", "10000", "up"])
 }

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
@@ -91,12 +91,12 @@ pub struct Outcome {
     pub after_ms: f64,
 }
 
+/// How the requests ended. Latencies are in microseconds.
 #[derive(Debug)]
 struct Counts {
-    done: AtomicU64,
-    overloaded: AtomicU64,
-    others: Mutex<BTreeMap<String, u64>>,
-    took: Mutex<[Histogram<u64>; 2]>,
+    done: Histogram<u64>,
+    overloaded: Histogram<u64>,
+    others: BTreeMap<String, u64>,
 }
 
 /// Runs it.
@@ -119,12 +119,8 @@ pub async fn run(options: &Options) -> Result<Outcome> {
     let before = look(&cluster).await;
 
     let rate = sustainable * options.times;
-    let counts = Arc::new(Counts {
-        done: AtomicU64::new(0),
-        overloaded: AtomicU64::new(0),
-        others: Mutex::default(),
-        took: Mutex::new([histogram()?, histogram()?]),
-    });
+    let counts = Counts { done: histogram()?, overloaded: histogram()?, others: BTreeMap::new() };
+    let counts = Arc::new(Mutex::new(counts));
     let offering = tokio::spawn(offer(connections, value, rate, options.overload, counts.clone()));
     let began = Instant::now();
     let mut looked = Vec::new();
@@ -132,7 +128,7 @@ pub async fn run(options: &Options) -> Result<Outcome> {
         tokio::time::sleep(LOOK).await;
         looked.push(look(&cluster).await);
     }
-    let done = counts.done.load(Relaxed);
+    let done = lock(&counts).done.len();
     let seconds = began.elapsed().as_secs_f64();
     let (sent, not_sent) = offering.await?;
     compacting.abort();
@@ -160,20 +156,20 @@ pub async fn run(options: &Options) -> Result<Outcome> {
         course.collect()
     };
     let elections = cluster.term().await - term;
-    let took = counts.took.lock().unwrap_or_else(PoisonError::into_inner);
-    let ms = |which: usize, quantile: f64| took[which].value_at_quantile(quantile) as f64 / 1e3;
+    let counts = lock(&counts);
+    let ms = |took: &Histogram<u64>, quantile: f64| took.value_at_quantile(quantile) as f64 / 1e3;
     Ok(Outcome {
         sustainable,
         value_size: options.value_size,
         seconds,
         offered: sent as f64 / seconds,
         done: done as f64 / seconds,
-        overloaded: counts.overloaded.load(Relaxed),
-        others: counts.others.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+        overloaded: counts.overloaded.len(),
+        others: counts.others.clone(),
         not_sent,
-        refusal_p50_ms: ms(1, 0.5),
-        done_p50_ms: ms(0, 0.5),
-        done_p99_ms: ms(0, 0.99),
+        refusal_p50_ms: ms(&counts.overloaded, 0.5),
+        done_p50_ms: ms(&counts.done, 0.5),
+        done_p99_ms: ms(&counts.done, 0.99),
         memory_mib: course(|looked| looked.memory),
         state_mib: course(|looked| looked.state),
         elections,
@@ -213,7 +209,7 @@ async fn offer(
     value: Bytes,
     rate: f64,
     lasts: Duration,
-    counts: Arc<Counts>,
+    counts: Arc<Mutex<Counts>>,
 ) -> (u64, u64) {
     let room = Arc::new(Semaphore::new(UNDER_WAY));
     let (mut sent, mut not_sent) = (0_u64, 0_u64);
@@ -233,16 +229,13 @@ async fn offer(
             tokio::spawn(async move {
                 let asked = Instant::now();
                 let answer = tokio::time::timeout(PATIENCE, connection.put(request)).await;
-                let took = asked.elapsed();
+                let micros = u64::try_from(asked.elapsed().as_micros()).unwrap_or(u64::MAX);
                 drop(permit);
+                let mut counts = lock(&counts);
                 match answer {
-                    Ok(Ok(_)) => {
-                        counts.done.fetch_add(1, Relaxed);
-                        counts.note(0, took);
-                    }
+                    Ok(Ok(_)) => counts.done.saturating_record(micros),
                     Ok(Err(status)) if status.code() == Code::ResourceExhausted => {
-                        counts.overloaded.fetch_add(1, Relaxed);
-                        counts.note(1, took);
+                        counts.overloaded.saturating_record(micros);
                     }
                     Ok(Err(status)) => counts.other(format!("{:?}: {}", status.code(), status.message())),
                     Err(_) => counts.other("no answer in time".to_owned()),
@@ -257,14 +250,13 @@ async fn offer(
 }
 
 impl Counts {
-    fn note(&self, which: usize, took: Duration) {
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        self.took.lock().unwrap_or_else(PoisonError::into_inner)[which].saturating_record(micros);
+    fn other(&mut self, what: String) {
+        *self.others.entry(what).or_insert(0) += 1;
     }
+}
 
-    fn other(&self, what: String) {
-        *self.others.lock().unwrap_or_else(PoisonError::into_inner).entry(what).or_insert(0) += 1;
-    }
+fn lock(counts: &Mutex<Counts>) -> MutexGuard<'_, Counts> {
+    counts.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Latencies up to a minute, to three digits.
