@@ -9,7 +9,7 @@ pub mod on_disk;
 use bytes::Bytes;
 use quorate_core::{
     EntryKind, GroupId, Incarnation, Index, Load, LoadId, Loaded, LogId, LogReader, Membership, NodeId,
-    Snapshot, SnapshotInfo, SnapshotWriter, Snapshots, Store, Term, Write,
+    Rebase, Snapshot, SnapshotInfo, SnapshotWriter, Snapshots, Store, Term, Write,
 };
 use quorate_storage_redb::{Error, Identity, RedbStore};
 
@@ -19,6 +19,13 @@ pub const IDENTITY: Identity =
 /// An empty write; its public fields are filled in by the caller.
 pub fn write(group: GroupId, incarnation: Incarnation, seq: u64) -> Write {
     Write::minted(group, incarnation, quorate_core::WriteSeq(seq))
+}
+
+/// A write that only moves the base of the log.
+pub fn rebase(group: GroupId, incarnation: Incarnation, seq: u64, rebase: Rebase) -> Write {
+    let mut write = write(group, incarnation, seq);
+    write.rebase = Some(Box::new(rebase));
+    write
 }
 
 pub fn id(term: u64, index: u64) -> LogId {

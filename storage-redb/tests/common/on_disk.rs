@@ -3,7 +3,7 @@
 use std::{any::Any, io};
 
 use quorate_core::{GroupId, Membership};
-use quorate_runtime_tokio::conformance::{Disk, DiskFile, Harness};
+use quorate_runtime_tokio::conformance::{Disk, DiskFile, Harness, Left, Rng};
 use quorate_storage_redb::{Directory, Error, Options, RedbStore};
 use redb::StorageBackend;
 
@@ -79,6 +79,15 @@ impl StorageBackend for File {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.0.write_at(offset, data)
     }
+}
+
+/// Returns what a power failure would leave now of a disk that is being recorded. The disk is frozen.
+pub fn power_failure(disk: &Disk) -> Disk {
+    disk.freeze();
+    let (trace, mut rng) = (disk.take_trace(), Rng::new(1));
+    let mut replay = trace.replay();
+    while replay.step(&mut rng).is_some() {}
+    replay.image(Left::Nothing, &mut rng)
 }
 
 /// The store with these options.

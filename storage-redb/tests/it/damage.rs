@@ -1,8 +1,6 @@
 //! Bit flips after an unclean stop are detected or harmless. The store never silently loses acknowledged data
 //! or returns unwritten data. Also tests the limits stated in `docs/decisions/0001-commit-durability.md`.
 
-use crate::common;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     env,
@@ -12,20 +10,21 @@ use std::{
     sync::Arc,
 };
 
-use common::{
-    IDENTITY,
-    contents::{Contents, Files, SECTOR, contents},
-    hooked::Hooked,
-    id,
-    on_disk::OnDisk,
-    voters, write,
-};
 use quorate_core::{
     GroupId, HardState, Index, NodeId, Rebase, Run, Snapshot, SnapshotInfo, SnapshotWriter, Snapshots, Store,
     Term, Write,
 };
-use quorate_runtime_tokio::conformance::{Disk, Left, Rng};
+use quorate_runtime_tokio::conformance::{Disk, Rng};
 use quorate_storage_redb::{Error, Options, RedbStore};
+
+use crate::common::{
+    IDENTITY,
+    contents::{Contents, Files, SECTOR, contents},
+    hooked::Hooked,
+    id,
+    on_disk::{OnDisk, power_failure},
+    voters, write,
+};
 
 const GROUP: GroupId = GroupId(1);
 const STORE: &str = "quorate.store";
@@ -44,6 +43,10 @@ enum Newest {
     Append,
     Compact,
     Install,
+}
+
+fn create(options: Options, disk: &Disk) -> RedbStore {
+    RedbStore::create_on(options, OnDisk(disk.clone()), IDENTITY, &[(GROUP, voters(&[1, 2, 3]))]).unwrap()
 }
 
 fn commands(term: u64, first: u64, count: u64) -> Run {
@@ -124,20 +127,13 @@ struct Killed {
 fn killed(options: Options, newest: Newest, last: impl FnOnce(&mut RedbStore)) -> Killed {
     let disk = Disk::new();
     disk.record();
-    let mut store =
-        RedbStore::create_on(options, OnDisk(disk.clone()), IDENTITY, &[(GROUP, voters(&[1, 2, 3]))])
-            .unwrap();
+    let mut store = create(options, &disk);
     let mut before = Files::default();
     workload(&mut store, newest, || before = Files::of_disk(&disk));
     last(&mut store);
     let live = Files::of_disk(&disk);
-    disk.freeze();
+    let durable = Files::of_disk(&power_failure(&disk));
     drop(store);
-    let trace = disk.take_trace();
-    let mut rng = Rng::new(1);
-    let mut replay = trace.replay();
-    while replay.step(&mut rng).is_some() {}
-    let durable = Files::of_disk(&replay.image(Left::Nothing, &mut rng));
     let read = |files: &Files| contents(options, OnDisk(files.disk())).unwrap();
     let (acknowledged, older) = (read(&live), read(&before));
     assert_ne!(acknowledged, older);
@@ -260,9 +256,7 @@ fn an_older_image_of_the_database_is_noticed() {
     let killed = killed(options(), Newest::Append, |_| {});
     let mut older = Files::default();
     let disk = Disk::new();
-    let mut store =
-        RedbStore::create_on(killed.options, OnDisk(disk.clone()), IDENTITY, &[(GROUP, voters(&[1, 2, 3]))])
-            .unwrap();
+    let mut store = create(killed.options, &disk);
     workload(&mut store, Newest::Append, || older = Files::of_disk(&disk));
     let live = &killed.live.0[STORE];
     let file = older.0.get_mut(STORE).unwrap();
@@ -402,12 +396,6 @@ fn crashes_in_a_row_do_not_add_up() {
         let mut store = RedbStore::open_on(options, OnDisk(disk.clone()), IDENTITY).unwrap();
         let recovered = store.recover(GROUP).unwrap();
         assert_eq!((recovered.incarnation.0, recovered.last), (1 + life, Index(61)));
-        disk.freeze();
-        drop(store);
-        let trace = disk.take_trace();
-        let mut rng = Rng::new(life);
-        let mut replay = trace.replay();
-        while replay.step(&mut rng).is_some() {}
-        left = Files::of_disk(&replay.image(Left::Nothing, &mut rng));
+        left = Files::of_disk(&power_failure(&disk));
     }
 }

@@ -1,8 +1,6 @@
 //! Fills a real disk (a small tmpfs in its own mount namespace) at many points of a write.
 //! `tests/it/conformance.rs` does the same at every I/O of a workload on an in-memory disk.
 
-use crate::common;
-
 use std::{
     env, fs,
     io::{self, Write as _},
@@ -12,13 +10,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use common::{IDENTITY, hooked::Hooked, on_disk::OnDisk, read_log, voters, write};
 use quorate_core::{
     GroupId, HardState, Incarnation, Index, LogId, Run, Snapshot, SnapshotInfo, SnapshotWriter, Snapshots,
     Store, Term,
 };
 use quorate_runtime_tokio::conformance::Disk;
 use quorate_storage_redb::{Error, Options, RedbStore};
+
+use crate::common::{IDENTITY, hooked::Hooked, on_disk::OnDisk, read_log, voters, write};
 
 const GROUP: GroupId = GroupId(0);
 const INSIDE: &str = "QUORATE_TEST_DISK_FULL";

@@ -1,16 +1,15 @@
 //! Group creation and removal beyond the conformance suite: files, offline inspection and the watermark.
 
-use crate::common;
-
 use std::{fs, path::Path};
 
-use common::{IDENTITY, contents::Files, on_disk::OnDisk, publish, voters, write};
 use quorate_core::{
     GroupId, HardState, Index, LogId, Membership, Rebase, Run, Snapshot, SnapshotInfo, SnapshotWriter,
     Snapshots, Store, Term,
 };
 use quorate_runtime_tokio::conformance::Disk;
 use quorate_storage_redb::{Error, Identity, Inspection, Options, RedbStore};
+
+use crate::common::{IDENTITY, contents::Files, on_disk::OnDisk, publish, rebase, voters, write};
 
 fn ids(count: u64) -> Vec<(GroupId, Membership)> {
     (0..count).map(|id| (GroupId(id), voters(&[1, 3]))).collect()
@@ -28,9 +27,7 @@ fn fill(store: &mut RedbStore, group: GroupId) {
     first.entries.push(Run::commands(Term(1), Index(1), &[b"one", b"two", b"thr"]).unwrap());
     store.commit(&[first]).unwrap();
     publish(store, group, &snapshot(1, 2));
-    let mut second = write(group, incarnation, 2);
-    second.rebase = Some(Box::new(Rebase::Compact(snapshot(1, 2))));
-    store.commit(&[second]).unwrap();
+    store.commit(&[rebase(group, incarnation, 2, Rebase::Compact(snapshot(1, 2)))]).unwrap();
     let info = SnapshotInfo { snapshot: snapshot(1, 9), bytes: 200_000, checksum: 1 };
     let mut received = store.snapshots().receive(group, &info).unwrap();
     received.write(&[1; 100_000]).unwrap();

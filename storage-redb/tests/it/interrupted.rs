@@ -1,10 +1,7 @@
 //! Offline operations are interrupted at every I/O, with every kind of crash, and then retried.
 
-use crate::common;
-
 use std::path::Path;
 
-use common::{IDENTITY, contents::Files, id, on_disk::OnDisk, publish, voters, write};
 use quorate_core::{
     GroupId, HardState, Index, Membership, NodeId, Rebase, Recovered, Run, Snapshot, SnapshotReader,
     Snapshots, Store, Term,
@@ -13,6 +10,8 @@ use quorate_runtime_tokio::conformance::{Disk, Left, Rng, Trace};
 use quorate_storage_redb::{
     ArchiveHeader, ArchiveReader, ArchiveWriter, Error, Identity, Options, RedbStore,
 };
+
+use crate::common::{IDENTITY, contents::Files, id, on_disk::OnDisk, publish, rebase, voters, write};
 
 const GROUPS: [GroupId; 2] = [GroupId(0), GroupId(7)];
 
@@ -54,9 +53,7 @@ fn node() -> Disk {
         store.commit(&[first]).unwrap();
         let at = Snapshot { last: id(2, 3), membership: everyone() };
         publish(&store, group, &at);
-        let mut second = write(group, incarnation, 2);
-        second.rebase = Some(Box::new(Rebase::Compact(at)));
-        store.commit(&[second]).unwrap();
+        store.commit(&[rebase(group, incarnation, 2, Rebase::Compact(at))]).unwrap();
     }
     store.close().unwrap();
     disk

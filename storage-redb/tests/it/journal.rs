@@ -1,18 +1,17 @@
 //! Append-only commits go to the journal first, which is observable only in their cost.
 
-use crate::common;
-
-use common::{
-    IDENTITY,
-    contents::{Files, SECTOR},
-    on_disk::OnDisk,
-    read_log, voters, write,
-};
 use quorate_core::{
     ENTRY_HEADER, GroupId, HardState, Index, Load, LoadId, Loaded, LogReader as _, NodeId, Run, Store, Term,
 };
 use quorate_runtime_tokio::conformance::{Disk, Event, Left, Rng};
 use quorate_storage_redb::{Error, Inspection, Options, RedbStore};
+
+use crate::common::{
+    IDENTITY,
+    contents::{Files, SECTOR},
+    on_disk::OnDisk,
+    read_log, voters, write,
+};
 
 const GROUP: GroupId = GroupId(1);
 const STORE: &str = "quorate.store";
@@ -22,7 +21,14 @@ fn options(journal: u32) -> Options {
     Options::default().journal_bytes(journal)
 }
 
+/// A new store, with its group recovered.
 fn create(disk: &Disk, journal: u32) -> RedbStore {
+    let mut store = unrecovered(disk, journal);
+    store.recover(GROUP).unwrap();
+    store
+}
+
+fn unrecovered(disk: &Disk, journal: u32) -> RedbStore {
     RedbStore::create_on(options(journal), OnDisk(disk.clone()), IDENTITY, &[(GROUP, voters(&[1, 2, 3]))])
         .unwrap()
 }
@@ -33,9 +39,8 @@ fn open(disk: &Disk, options: Options) -> Result<RedbStore, Error> {
 
 /// Commits one entry after the other, the first of them `first`; each of another size.
 fn commit(store: &mut RedbStore, seqs: std::ops::Range<u64>, first: u64) {
-    let incarnation = store.groups().map(|_| quorate_core::Incarnation(1)).unwrap();
     for (seq, index) in seqs.zip(first..) {
-        let mut made = write(GROUP, incarnation, seq);
+        let mut made = write(GROUP, quorate_core::Incarnation(1), seq);
         if seq == 1 {
             made.hard_state = Some(HardState { term: Term(1), vote: Some(NodeId(2)) });
         }
@@ -58,7 +63,6 @@ fn expected(last: u64) -> Vec<u64> {
 fn a_commit_touches_the_journal_and_a_watermark_alone() {
     let disk = Disk::new();
     let mut store = create(&disk, 64 << 10);
-    store.recover(GROUP).unwrap();
     commit(&mut store, 1..3, 1);
     let before = Files::of_disk(&disk);
     commit(&mut store, 3..4, 3);
@@ -72,7 +76,6 @@ fn a_commit_touches_the_journal_and_a_watermark_alone() {
 fn a_large_commit_is_written_once() {
     let disk = Disk::new();
     let mut store = create(&disk, 1 << 20);
-    store.recover(GROUP).unwrap();
     commit(&mut store, 1..3, 1);
     let journal = |disk: &Disk| Files::of_disk(disk).0[STORE][FRONT..FRONT + (1 << 20)].to_vec();
     let before = journal(&disk);
@@ -88,7 +91,6 @@ fn a_log_is_one_wherever_it_lies() {
     let disk = Disk::new();
     // Full every dozen commits.
     let mut store = create(&disk, 4096);
-    store.recover(GROUP).unwrap();
     for round in 0..20 {
         commit(&mut store, 1 + round * 5..6 + round * 5, 1 + round * 5);
         let last = (round + 1) * 5;
@@ -112,7 +114,6 @@ fn as_much_is_read_as_fits_wherever_it_lies() {
     for journal in [0, 64 << 10] {
         let disk = Disk::new();
         let mut store = create(&disk, journal);
-        store.recover(GROUP).unwrap();
         for index in 1..=4 {
             let mut made = write(GROUP, quorate_core::Incarnation(1), index);
             made.hard_state = (index == 1).then_some(HardState { term: Term(1), vote: None });
@@ -143,7 +144,6 @@ fn as_much_is_read_as_fits_wherever_it_lies() {
 fn whoever_does_not_use_it_takes_over_what_is_in_it() {
     let disk = Disk::new();
     let mut store = create(&disk, 64 << 10);
-    store.recover(GROUP).unwrap();
     commit(&mut store, 1..9, 1);
     let left = Files::of_disk(&disk).disk();
     let mut store = open(&left, options(64 << 10).two_phase(true)).unwrap();
@@ -155,7 +155,6 @@ fn whoever_does_not_use_it_takes_over_what_is_in_it() {
 fn a_store_that_was_closed_needs_nothing_of_it() {
     let disk = Disk::new();
     let mut store = create(&disk, 64 << 10);
-    store.recover(GROUP).unwrap();
     commit(&mut store, 1..9, 1);
     store.close().unwrap();
     let mut left = Files::of_disk(&disk);
@@ -184,7 +183,6 @@ fn a_store_that_was_not_closed_can_be_looked_at() {
 fn a_database_older_than_its_journal_is_noticed() {
     let disk = Disk::new();
     let mut store = create(&disk, 4096);
-    store.recover(GROUP).unwrap();
     let database = FRONT + 4096;
     let mut next = 1;
     let mut until_taken_over = || {
@@ -217,7 +215,6 @@ fn a_database_older_than_its_journal_is_noticed() {
 fn an_open_that_is_cut_short_is_begun_again() {
     let disk = Disk::new();
     let mut store = create(&disk, 64 << 10);
-    store.recover(GROUP).unwrap();
     commit(&mut store, 1..4, 1);
     let watermarks = Files::of_disk(&disk).0[STORE][4096..FRONT].to_vec();
     commit(&mut store, 4..6, 4);
@@ -279,7 +276,7 @@ fn a_command_is_never_taken_for_a_record() {
             made.entries.push(Run::commands(Term(1), Index(index), &[payload]).unwrap());
             store.commit(&[made]).unwrap();
         };
-        let mut store = create(&disk, JOURNAL);
+        let mut store = unrecovered(&disk, JOURNAL);
         append(&mut store, 1, [vec![1; len], record(7, 99, more)].concat());
         // This is commit 4, the next recovery 5, and the next entry 6.
         store.close().unwrap();
@@ -305,7 +302,6 @@ fn a_command_is_never_taken_for_a_record() {
 fn a_record_that_takes_back_a_promise_is_damage() {
     let disk = Disk::new();
     let mut store = create(&disk, 4096);
-    store.recover(GROUP).unwrap();
     commit(&mut store, 1..2, 1);
     drop(store);
     let end = FRONT + first_record(&Files::of_disk(&disk));
@@ -321,7 +317,6 @@ fn commit_hints_cost_no_sync_and_survive_a_crash() {
         let syncs = [false, true].map(|hinted| {
             let disk = Disk::new();
             let mut store = create(&disk, journal);
-            store.recover(GROUP).unwrap();
             disk.record();
             for index in 1..=60 {
                 commit(&mut store, index..index + 1, index);
@@ -354,7 +349,6 @@ fn commit_hints_cost_no_sync_and_survive_a_crash() {
 fn a_failed_sync_names_the_next_step_once() {
     let disk = Disk::new();
     let mut store = create(&disk, 4096);
-    store.recover(GROUP).unwrap();
     disk.freeze();
     // The error itself, and the refusal that follows it.
     for _ in 0..2 {

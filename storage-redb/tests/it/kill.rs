@@ -1,7 +1,5 @@
 //! Acknowledged data survives SIGKILL during commits and snapshots.
 
-use crate::common;
-
 use std::{
     env,
     io::{BufRead, BufReader, Write as _},
@@ -11,9 +9,10 @@ use std::{
     time::Duration,
 };
 
-use common::{IDENTITY, contents::Files, on_disk::Redb};
 use quorate_runtime_tokio::conformance::{self, Closures, Rng};
 use quorate_storage_redb::{Options, RedbStore};
+
+use crate::common::{IDENTITY, contents::Files, on_disk::Redb};
 
 const DIR: &str = "QUORATE_TEST_KILL_DIR";
 const SEED: &str = "QUORATE_TEST_KILL_SEED";

@@ -1,14 +1,11 @@
 //! Offline operations on a store: inspection, restoring a backup, and detaching it from a lost cluster.
 
-use crate::common;
-
 use std::{
     fs, io,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
 
-use common::{IDENTITY, hooked::Hooked, id, on_disk::OnDisk, voters, write};
 use quorate_core::{
     EntryKind, GroupId, HardState, Index, Load, LoadId, Loaded, LogReader, Membership, NodeId, Rebase, Run,
     Snapshot, SnapshotInfo, SnapshotReader, SnapshotWriter, Snapshots, Store, Term,
@@ -17,12 +14,18 @@ use quorate_storage_redb::{
     ArchiveHeader, ArchiveReader, ArchiveWriter, Error, Identity, Inspection, Inspector, Options, RedbStore,
 };
 
+use crate::common::{IDENTITY, contents::Files, hooked::Hooked, id, on_disk::OnDisk, rebase, voters, write};
+
 const GROUP: GroupId = GroupId(0);
 const NEW: Identity = Identity { cluster: 0xBEEF, node: NodeId(1) };
 
 /// Ids up to 7 were used.
 fn everyone() -> Membership {
     voters(&[1, 2, 3, 7])
+}
+
+fn at(index: u64) -> Snapshot {
+    Snapshot { last: id(2, index), membership: everyone() }
 }
 
 /// What a state machine might write: more than a block of the archive.
@@ -40,15 +43,12 @@ fn node(dir: &Path) -> RedbStore {
     first.entries.push(Run::commands(Term(2), Index(1), &commands).unwrap());
     store.commit(&[first]).unwrap();
     publish(&store, 8, &state(200_000));
-    let mut second = write(GROUP, incarnation, 2);
-    second.rebase = Some(Box::new(Rebase::Compact(Snapshot { last: id(2, 6), membership: everyone() })));
-    store.commit(&[second]).unwrap();
+    store.commit(&[rebase(GROUP, incarnation, 2, Rebase::Compact(at(6)))]).unwrap();
     store
 }
 
 fn publish(store: &RedbStore, index: u64, bytes: &[u8]) -> SnapshotInfo {
-    let snapshot = Snapshot { last: id(2, index), membership: everyone() };
-    let mut writer = store.snapshots().take(GROUP, &snapshot).unwrap();
+    let mut writer = store.snapshots().take(GROUP, &at(index)).unwrap();
     bytes.chunks(5_000).for_each(|chunk| writer.write(chunk).unwrap());
     writer.publish().unwrap()
 }
@@ -60,11 +60,7 @@ fn read(reader: &mut impl SnapshotReader<Error = Error>) -> Result<Vec<u8>, Erro
 }
 
 fn backup(path: &Path, bytes: &[u8]) -> ArchiveHeader {
-    let header = ArchiveHeader {
-        identity: IDENTITY,
-        group: GROUP,
-        snapshot: Snapshot { last: id(2, 8), membership: everyone() },
-    };
+    let header = ArchiveHeader { identity: IDENTITY, group: GROUP, snapshot: at(8) };
     let mut writer = ArchiveWriter::new(fs::File::create(path).unwrap(), &header).unwrap();
     bytes.chunks(7_001).for_each(|chunk| writer.write(chunk).unwrap());
     let (file, info) = writer.finish().unwrap();
@@ -150,8 +146,7 @@ fn a_transfer_goes_on_before_what_is_damaged() {
     let dir = tempfile::tempdir().unwrap();
     let store = node(dir.path());
     let bytes = state(300_000);
-    let snapshot = Snapshot { last: id(2, 30), membership: everyone() };
-    let info = SnapshotInfo { snapshot, bytes: 300_000, checksum: crc32c::crc32c(&bytes) };
+    let info = SnapshotInfo { snapshot: at(30), bytes: 300_000, checksum: crc32c::crc32c(&bytes) };
     let mut writer = store.snapshots().receive(GROUP, &info).unwrap();
     writer.write(&bytes[..290_000]).unwrap();
     writer.sync().unwrap();
@@ -283,8 +278,7 @@ fn a_node_is_not_cut_loose_so_often_that_it_forgets_whose_its_snapshots_are() {
     );
     let mut store = RedbStore::open(dir.path(), Identity { cluster: 108, ..IDENTITY }).unwrap();
     assert_eq!(store.recover(GROUP).unwrap().snapshot.map(|snapshot| snapshot.last), Some(id(2, 8)));
-    let snapshot = Snapshot { last: id(2, 10), membership: everyone() };
-    store.snapshots().take(GROUP, &snapshot).unwrap().publish().unwrap();
+    store.snapshots().take(GROUP, &at(10)).unwrap().publish().unwrap();
     store.close().unwrap();
     let one = quorate_storage_redb::Options::default().keep_snapshots(1);
     RedbStore::open_with(one, dir.path(), Identity { cluster: 108, ..IDENTITY }).unwrap().close().unwrap();
@@ -321,22 +315,12 @@ fn killed() -> (tempfile::TempDir, PathBuf) {
     (dir, copy)
 }
 
-fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
-    let mut files: Vec<_> = fs::read_dir(dir)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .map(|path| (path.clone(), fs::read(path).unwrap()))
-        .collect();
-    files.sort();
-    files
-}
-
 #[test]
 fn a_store_is_looked_at_and_left_as_it_is() {
     let (_dir, killed) = killed();
-    let before = contents(&killed);
+    let before = Files::of_dir(&killed);
     let found = Inspection::of(&killed).unwrap();
-    assert!(contents(&killed) == before);
+    assert!(Files::of_dir(&killed) == before);
     assert!(found.is_sound(), "{found:?}");
     assert_eq!((found.identity, found.formerly, found.format), (IDENTITY, None, 5));
     assert_eq!(found.newest_commit, 4);
@@ -449,8 +433,7 @@ fn a_store_that_has_stopped_gives_no_space_back() {
     });
     let groups = [(GROUP, everyone())];
     let mut store = RedbStore::create_on(Options::default(), directory, IDENTITY, &groups).unwrap();
-    let snapshot = Snapshot { last: id(2, 8), membership: everyone() };
-    store.snapshots().take(GROUP, &snapshot).unwrap().publish().unwrap_err();
+    store.snapshots().take(GROUP, &at(8)).unwrap().publish().unwrap_err();
     assert!(matches!(store.reclaim(), Err(Error::Stopped { .. })));
 }
 
@@ -519,10 +502,8 @@ fn space_is_given_back() {
     let file = dir.path().join("quorate.store");
     let full = fs::metadata(&file).unwrap().len();
     publish(&store, next - 1, b"state");
-    let mut made = write(GROUP, incarnation, 601);
-    let at = Snapshot { last: id(2, next - 1), membership: Membership::of_voters([NodeId(1)]) };
-    made.rebase = Some(Box::new(Rebase::Compact(at)));
-    store.commit(&[made]).unwrap();
+    let base = Snapshot { membership: voters(&[1]), ..at(next - 1) };
+    store.commit(&[rebase(GROUP, incarnation, 601, Rebase::Compact(base))]).unwrap();
     let reader = store.reader();
     let reclaimed = Store::reclaim(&mut store).unwrap().unwrap();
     let short = fs::metadata(&file).unwrap().len();

@@ -1,7 +1,5 @@
 //! Races: between a check and a lock, during close, and just before a power failure.
 
-use crate::common;
-
 use std::{
     io,
     sync::{
@@ -13,13 +11,21 @@ use std::{
     time::Duration,
 };
 
-use common::{IDENTITY, hooked::Hooked, on_disk::OnDisk, publish, voters, write};
 use quorate_core::{
     GroupId, HardState, Index, Load, LoadId, LogId, LogReader, Membership, NodeId, Rebase, Run, Snapshot,
     SnapshotInfo, SnapshotWriter, Snapshots, Store, Term,
 };
-use quorate_runtime_tokio::conformance::{Disk, Left, Rng};
-use quorate_storage_redb::{ArchiveHeader, ArchiveWriter, Error, Identity, Options, RedbStore};
+use quorate_runtime_tokio::conformance::Disk;
+use quorate_storage_redb::{
+    ArchiveHeader, ArchiveWriter, Error, Identity, Options, RedbSnapshotWriter, RedbStore,
+};
+
+use crate::common::{
+    IDENTITY,
+    hooked::Hooked,
+    on_disk::{OnDisk, power_failure},
+    publish, rebase, voters, write,
+};
 
 const GROUP: GroupId = GroupId(0);
 
@@ -40,6 +46,14 @@ fn store(disk: &Disk, options: Options) -> RedbStore {
     first.entries.push(Run::commands(Term(1), Index(1), &[vec![7; 100]]).unwrap());
     store.commit(&[first]).unwrap();
     store
+}
+
+/// Begins to receive a snapshot, and syncs these bytes of it.
+fn stage(store: &RedbStore, info: &SnapshotInfo, bytes: &[u8]) -> RedbSnapshotWriter {
+    let mut writer = store.snapshots().receive(GROUP, info).unwrap();
+    writer.write(bytes).unwrap();
+    writer.sync().unwrap();
+    writer
 }
 
 /// Runs it, and fails if it takes more than half a minute.
@@ -145,15 +159,9 @@ fn a_transfer_that_was_synced_goes_on_after_a_power_failure() {
     let store = store(&disk, Options::default());
     let bytes = vec![3; 300_000];
     let info = announced(1, 30, &bytes);
-    let mut writer = store.snapshots().receive(GROUP, &info).unwrap();
-    writer.write(&bytes[..200_000]).unwrap();
-    writer.sync().unwrap();
-    disk.freeze();
+    let writer = stage(&store, &info, &bytes[..200_000]);
+    let left = power_failure(&disk);
     drop((writer, store));
-    let trace = disk.take_trace();
-    let (mut replay, mut rng) = (trace.replay(), Rng::new(1));
-    while replay.step(&mut rng).is_some() {}
-    let left = replay.image(Left::Nothing, &mut rng);
     let store = RedbStore::open_on(Options::default(), OnDisk(left), IDENTITY).unwrap();
     assert_eq!(store.snapshots().receive(GROUP, &info).unwrap().staged(), 3 * 65_536);
 }
@@ -236,9 +244,7 @@ fn what_is_left_of_a_transfer_goes_when_a_later_snapshot_is_there() {
         let disk = Disk::new();
         let store = store(&disk, Options::default());
         let bytes = vec![3; 200_000];
-        let mut writer = store.snapshots().receive(GROUP, &announced(1, 20, &bytes)).unwrap();
-        writer.write(&bytes[..100_000]).unwrap();
-        writer.sync().unwrap();
+        let writer = stage(&store, &announced(1, 20, &bytes), &bytes[..100_000]);
         let held = Some(writer).filter(|_| under_way);
         assert_eq!(names(&disk), ["0-0000000000000014-1.receiving"]);
         publish(&store, GROUP, &at(1, 25));
@@ -254,10 +260,7 @@ fn what_is_left_of_a_transfer_goes_when_one_is_taken_that_has_it_all() {
     let store = store(&disk, Options::default());
     let bytes = vec![3; 200_000];
     for index in [20, 30] {
-        let mut writer = store.snapshots().receive(GROUP, &announced(1, index, &bytes)).unwrap();
-        writer.write(&bytes[..100_000]).unwrap();
-        writer.sync().unwrap();
-        drop(writer);
+        drop(stage(&store, &announced(1, index, &bytes), &bytes[..100_000]));
         let left = format!("0-{index:016x}-1.receiving");
         drop(store.snapshots().take(GROUP, &at(1, index - 1)).unwrap());
         assert_eq!(names(&disk), [left]);
@@ -280,9 +283,7 @@ fn a_transfer_that_fills_the_disk_leaves_nothing() {
     let mut store = RedbStore::open_on(Options::default(), directory, IDENTITY).unwrap();
     let bytes = vec![3; 300_000];
     let info = announced(1, 30, &bytes);
-    let mut writer = store.snapshots().receive(GROUP, &info).unwrap();
-    writer.write(&bytes[..200_000]).unwrap();
-    writer.sync().unwrap();
+    let mut writer = stage(&store, &info, &bytes[..200_000]);
     full.store(true, Ordering::SeqCst);
     let error = writer.write(&bytes[200_000..]).unwrap_err();
     assert!(matches!(error, Error::SnapshotIo { .. }), "{error}");
@@ -305,10 +306,7 @@ fn a_bad_sector_in_a_snapshot_harms_nothing_else() {
     publish(&first, GROUP, &at(1, 2));
     let bytes = vec![3; 200_000];
     let info = announced(1, 30, &bytes);
-    let mut writer = first.snapshots().receive(GROUP, &info).unwrap();
-    writer.write(&bytes[..100_000]).unwrap();
-    writer.sync().unwrap();
-    drop(writer);
+    drop(stage(&first, &info, &bytes[..100_000]));
     first.close().unwrap();
     let directory = Hooked::new(OnDisk(disk), |doing, name| {
         let bad = name == "0-0000000000000001-1.snapshot" || name.ends_with(".receiving");
@@ -330,10 +328,7 @@ fn what_may_be_over_the_next_time_is_an_error() {
     let first = store(&disk, Options::default());
     publish(&first, GROUP, &at(1, 1));
     let info = announced(1, 30, &[3; 200_000]);
-    let mut writer = first.snapshots().receive(GROUP, &info).unwrap();
-    writer.write(&[3; 100_000]).unwrap();
-    writer.sync().unwrap();
-    drop(writer);
+    drop(stage(&first, &info, &[3; 100_000]));
     first.close().unwrap();
     let but = |end: &'static str| {
         let directory = Hooked::new(OnDisk(disk.clone()), move |doing, name| {
@@ -362,27 +357,17 @@ fn snapshots_and_transfers_go_when_they_are_of_no_use_any_more() {
     let mut store = store(&disk, Options::default().keep_snapshots(1));
     let incarnation = store.recover(GROUP).unwrap().incarnation;
     publish(&store, GROUP, &at(1, 1));
-    let files = || {
-        let mut names = disk.list().unwrap();
-        names.retain(|name| name.starts_with("0-"));
-        names.sort();
-        names
-    };
     // The leader has gone on to a newer one.
     for index in [30, 31] {
-        let mut writer = store.snapshots().receive(GROUP, &announced(1, index, b"state")).unwrap();
-        writer.write(b"state").unwrap();
-        writer.sync().unwrap();
+        drop(stage(&store, &announced(1, index, b"state"), b"state"));
     }
-    assert_eq!(files(), ["0-0000000000000001-1.snapshot", "0-000000000000001f-1.receiving"]);
+    assert_eq!(names(&disk), ["0-0000000000000001-1.snapshot", "0-000000000000001f-1.receiving"]);
     let mut writer = store.snapshots().receive(GROUP, &announced(1, 31, b"state")).unwrap();
     writer.write(&b"state"[usize::try_from(writer.staged()).unwrap()..]).unwrap();
     writer.publish().unwrap();
-    assert_eq!(files().len(), 2, "it is not installed yet");
-    let mut install = write(GROUP, incarnation, 1);
-    install.rebase = Some(Box::new(Rebase::Install(at(1, 31))));
-    store.commit(&[install]).unwrap();
-    assert_eq!(files(), ["0-000000000000001f-1.snapshot"]);
+    assert_eq!(names(&disk).len(), 2, "it is not installed yet");
+    store.commit(&[rebase(GROUP, incarnation, 1, Rebase::Install(at(1, 31)))]).unwrap();
+    assert_eq!(names(&disk), ["0-000000000000001f-1.snapshot"]);
 }
 
 /// The log rests on the one before, also after a restart.
@@ -393,9 +378,7 @@ fn what_was_received_and_is_not_installed_replaces_nothing() {
     let mut first = store(&disk, options());
     let incarnation = first.recover(GROUP).unwrap().incarnation;
     publish(&first, GROUP, &at(1, 1));
-    let mut compact = write(GROUP, incarnation, 1);
-    compact.rebase = Some(Box::new(Rebase::Compact(at(1, 1))));
-    first.commit(&[compact]).unwrap();
+    first.commit(&[rebase(GROUP, incarnation, 1, Rebase::Compact(at(1, 1)))]).unwrap();
     let mut writer = first.snapshots().receive(GROUP, &announced(1, 31, b"state")).unwrap();
     writer.write(b"state").unwrap();
     writer.publish().unwrap();

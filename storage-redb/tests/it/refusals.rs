@@ -1,19 +1,18 @@
 //! Rejected operations and their error messages.
 
-use crate::common;
-
 use std::{
     fs,
     os::unix::fs::{FileExt, PermissionsExt as _},
     thread,
 };
 
-use common::{IDENTITY, id, on_disk::OnDisk, publish, voters, write};
 use quorate_core::{
     GroupId, HardState, Incarnation, Index, Load, LoadId, Loaded, LogId, LogReader, NodeId, Rebase, Run,
     Snapshot, Store, Term, Write, WriteSeq,
 };
 use quorate_storage_redb::{Error, Identity, Inspection, Misfit, Options, RedbStore};
+
+use crate::common::{IDENTITY, id, on_disk::OnDisk, publish, voters, write};
 
 const GROUP: GroupId = GroupId(0);
 

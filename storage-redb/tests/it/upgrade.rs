@@ -1,16 +1,15 @@
 //! Stores of earlier releases are opened and brought up to this one's format; those of later ones are refused.
 
-use crate::common;
-
 use std::{fs, ops::RangeInclusive, os::unix::fs::FileExt, path::Path};
 
-use common::{IDENTITY, voters, write};
 use quorate_core::{
     EntryKind, GroupId, HardState, Index, Load, LoadId, Loaded, LogId, LogReader, NodeId, Rebase, Run,
     Snapshot, SnapshotReader, SnapshotWriter, Snapshots, Store, Term, TermStart,
 };
 use quorate_storage_redb::{Error, Inspection, Options, RedbStore};
 use tempfile::TempDir;
+
+use crate::common::{IDENTITY, voters, write};
 
 const FILE: &str = "quorate.store";
 
