@@ -257,11 +257,13 @@ fn asked(input: &Input, membership: &Membership, incarnation: u64) -> Asked {
         Input::ChangeMembership { change, .. } => Some(Wanted::of(membership, change)),
         _ => None,
     };
-    let snapshot = match input {
-        Input::Receive { message, .. } => match &message.body {
-            Body::InstallSnapshot { snapshot } => Some(snapshot.last),
-            _ => None,
-        },
+    let (from_peer, message) = match input {
+        Input::Receive { from, message } => (Some(*from), Some(message)),
+        _ => (None, None),
+    };
+    let body = message.map(|message| &message.body);
+    let snapshot = match body {
+        Some(Body::InstallSnapshot { snapshot }) => Some(snapshot.last),
         _ => None,
     };
     let stale = matches!(input, Input::Persisted(receipt) if receipt.incarnation().0 != incarnation);
@@ -269,26 +271,14 @@ fn asked(input: &Input, membership: &Membership, incarnation: u64) -> Asked {
         Input::Compact { snapshot, keep } => Some((snapshot.0, *keep)),
         _ => None,
     };
-    let leads = match input {
-        Input::Receive { message, .. } => {
-            let leads =
-                matches!(message.body, Body::Append { .. } | Body::Heartbeat { .. } | Body::Commit { .. });
-            leads.then_some(message.term)
-        }
-        _ => None,
-    };
-    let answers = match input {
-        Input::Receive { message, .. } => {
-            let answers = matches!(message.body, Body::Appended { .. } | Body::HeartbeatReply { .. });
-            answers.then_some(message.term)
-        }
-        _ => None,
-    };
+    let term = message.map(|message| message.term);
+    let leads = matches!(body, Some(Body::Append { .. } | Body::Heartbeat { .. } | Body::Commit { .. }));
+    let answers = matches!(body, Some(Body::Appended { .. } | Body::HeartbeatReply { .. }));
     Asked {
         chooses: matches!(input, Input::TransferLeadership { to: None, .. }),
-        answers,
+        answers: term.filter(|_| answers),
         compacts,
-        leads,
+        leads: term.filter(|_| leads),
         tokens: taken_tokens(input),
         cause: Cause { change: wanted.is_some() },
         wanted,
@@ -297,14 +287,8 @@ fn asked(input: &Input, membership: &Membership, incarnation: u64) -> Asked {
             Input::Propose(proposal) => proposal.term,
             _ => None,
         },
-        from_peer: match input {
-            Input::Receive { from, .. } => Some(*from),
-            _ => None,
-        },
-        control: match input {
-            Input::Receive { message, .. } if message.class() == Class::Control => Some(message.clone()),
-            _ => None,
-        },
+        from_peer,
+        control: message.filter(|message| message.class() == Class::Control).cloned(),
         read: match input {
             Input::Read { token, kind } => Some((*token, *kind)),
             _ => None,

@@ -38,10 +38,10 @@ pub struct FlightArgs {
 pub fn main(args: &FlightArgs) -> ExitCode {
     let result = fly(args);
     match &result {
-        Ok(report) if args.json => println!("{}", json(&serde_json::json!({ "ok": report }))),
+        Ok(report) if args.json => println!("{}", serde_json::json!({ "ok": report })),
         Ok(report) => println!("{}", as_text(report)),
         Err(FlightError::Violated(violation)) if args.json => {
-            println!("{}", json(&serde_json::json!({ "violation": violation })));
+            println!("{}", serde_json::json!({ "violation": violation }));
         }
         Err(FlightError::Violated(violation)) => println!("VIOLATION: {violation}"),
         Err(error) => eprintln!("error: {error}"),
@@ -74,10 +74,6 @@ fn fly(args: &FlightArgs) -> Result<FlightReport, FlightError> {
         Err(error) => eprintln!("cannot write {}: {error}", path.display()),
     }
     result
-}
-
-fn json(value: &serde_json::Value) -> String {
-    value.to_string()
 }
 
 fn as_text(report: &FlightReport) -> String {

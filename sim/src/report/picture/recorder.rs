@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// One event in the diagram.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(crate) struct Event {
     #[serde(rename = "t")]
     pub(crate) at: u64,
@@ -206,7 +206,7 @@ impl Recording {
         });
         let whom = slots.iter().map(|slot| *slot as u64 + 1).collect();
         let node = single.map_or(0, |slot| slot as u64 + 1);
-        self.push(Event { whom, ..event(at, node, "fault", what.to_owned(), delta) });
+        self.push(Event { at, node, kind: "fault", label: what.to_owned(), whom, delta, ..Event::default() });
     }
 
     fn change(
@@ -218,7 +218,7 @@ impl Recording {
         change: impl FnOnce(&mut State),
     ) {
         let delta = self.delta(slot, change);
-        self.push(event(at, slot as u64 + 1, kind, label, delta));
+        self.push(Event { at, node: slot as u64 + 1, kind, label, delta, ..Event::default() });
     }
 
     /// Changes a node's state and returns the difference.
@@ -257,22 +257,6 @@ fn look(state: &mut State, at: u64, step: &Step<'_>, raft: &Raft) {
         }
     }
     state.look(at, step.now, raft);
-}
-
-fn event(at: u64, node: u64, kind: &'static str, label: String, delta: Delta) -> Event {
-    Event {
-        at,
-        node,
-        kind,
-        label,
-        clock: None,
-        details: Vec::new(),
-        message: None,
-        asks: None,
-        ends: Vec::new(),
-        whom: Vec::new(),
-        delta,
-    }
 }
 
 fn letter(id: u64, from: u64, to: u64, message: &Message) -> DrawnMessage {
