@@ -6,7 +6,7 @@ use quorate_core::NodeId;
 use quorate_runtime_tokio::Transport as _;
 
 use crate::common::{
-    Cluster, GROUP, Node, eventually, heartbeat, met, raw_client, raw_connection, warned, within,
+    Cluster, GROUP, assert_closed, eventually, heartbeat, met, raw_client, raw_connection, warned,
 };
 
 fn only(nodes: &[u64]) -> Option<BTreeSet<NodeId>> {
@@ -16,9 +16,8 @@ fn only(nodes: &[u64]) -> Option<BTreeSet<NodeId>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whoever_is_not_on_the_list_is_refused_and_told() {
     let cluster = Cluster::of(3);
-    let mut options = cluster.options(1);
-    options.allow = only(&[2]);
-    let (a, b, c) = (Node::start(&options), cluster.start(2), cluster.start(3));
+    let a = cluster.start_with(1, |options| options.allow = only(&[2]));
+    let (b, c) = (cluster.start(2), cluster.start(3));
     a.exchanges_with(&b).await;
     let why = "node 3 is not on the allow-list";
     warned(&["refusing a connection", &format!("from={}", c.address()), "address_of=3", why]).await;
@@ -29,13 +28,7 @@ async fn whoever_is_not_on_the_list_is_refused_and_told() {
     assert!(a.transport.forward(GROUP, c.id, "x".into()).await.is_err());
 
     let client = raw_client(&cluster.ca, Some(&cluster.ca.issue(NodeId(9)).unwrap()));
-    let connection = raw_connection(&cluster, &client, &a).await;
-    let closed = within("it is closed", connection.closed()).await;
-    assert!(
-        matches!(&closed, quinn::ConnectionError::ApplicationClosed(close)
-        if close.error_code.into_inner() == 9),
-        "{closed}"
-    );
+    assert_closed(&raw_connection(&cluster, &client, &a).await, 9).await;
     assert!(a.transport.stats().peers.iter().all(|peer| peer.peer != NodeId(9)), "no account is kept");
 
     a.transport.set_allowed(only(&[2, 3]));
@@ -45,10 +38,9 @@ async fn whoever_is_not_on_the_list_is_refused_and_told() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whoever_is_taken_off_the_list_is_cut_off() {
     let cluster = Cluster::of(3);
-    let mut options = cluster.options(1);
     // Nobody waits for the next look.
-    options.limits.recheck = Duration::from_secs(3600);
-    let (a, b, c) = (Node::start(&options), cluster.start(2), cluster.start(3));
+    let a = cluster.start_with(1, |options| options.limits.recheck = Duration::from_secs(3600));
+    let (b, c) = (cluster.start(2), cluster.start(3));
     met(&[&a, &b, &c]).await;
     let connections = a.peer(c.id).connections;
     a.transport.set_allowed(only(&[3]));
@@ -72,9 +64,7 @@ async fn whoever_is_taken_off_the_list_is_cut_off() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whoever_is_let_in_at_last_knows_it_before_a_word_is_said() {
     let cluster = Cluster::of(2);
-    let mut options = cluster.options(1);
-    options.allow = only(&[]);
-    let (a, b) = (Node::start(&options), cluster.start(2));
+    let (a, b) = (cluster.start_with(1, |options| options.allow = only(&[])), cluster.start(2));
     eventually("it is refused, and knows why", || b.peer(a.id).disallows).await;
     a.transport.set_allowed(None);
     let is_let_in = || b.peer(a.id).connected && !b.peer(a.id).disallows;

@@ -55,9 +55,7 @@ async fn a_peer_that_has_moved_is_dialled_where_it_is_now() {
 
     // Or the peer itself dials, from wherever it is.
     within("it stops", b.transport.shutdown()).await;
-    let mut options = cluster.options(2);
-    options.listen = elsewhere[2].1;
-    let b = Node::start(&options);
+    let b = cluster.start_with(2, |options| options.listen = elsewhere[2].1);
     a.exchanges_with(&b).await;
     assert_eq!(address_in_use(&a, b.id), Some(b.address()));
 }

@@ -17,8 +17,8 @@ use crate::common::{
 
 const WINDOW: u32 = 64 << 10;
 
-async fn pair(cluster: &Cluster, change: impl Fn(&mut Limits)) -> (Node, Node) {
-    crate::forward::pair(cluster, |limits| {
+async fn pair(change: impl Fn(&mut Limits)) -> (Node, Node) {
+    crate::common::pair(|limits| {
         limits.stream_window = WINDOW;
         change(limits);
     })
@@ -47,8 +47,7 @@ async fn fill(stream: &mut BoxStream) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_written_arrives_whole_both_ways_and_ends() {
-    let cluster = Cluster::of(2);
-    let (a, b) = pair(&cluster, |_| {}).await;
+    let (a, b) = pair(|_| {}).await;
     for (from, to) in [(&a, &b), (&b, &a)] {
         let (mut here, mut there) = open(from, to).await;
         let sent = pattern(3 << 20);
@@ -75,8 +74,7 @@ async fn what_is_written_arrives_whole_both_ways_and_ends() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_that_nobody_reads_hold_up_their_writers_and_nobody_else() {
-    let cluster = Cluster::of(2);
-    let (a, b) = pair(&cluster, |limits| limits.bulk_streams = 3).await;
+    let (a, b) = pair(|limits| limits.bulk_streams = 3).await;
     let mut stuck = Vec::new();
     // As many as there may be, from both sides, both ways full.
     for (from, to) in [(&a, &b), (&b, &a)] {
@@ -123,8 +121,7 @@ async fn streams_that_nobody_reads_hold_up_their_writers_and_nobody_else() {
 async fn all_else_overtakes_what_is_long() {
     const LONG: usize = 32 << 20;
     const ENTRY: usize = 16 << 20;
-    let cluster = Cluster::of(2);
-    let (a, b) = pair(&cluster, |limits| limits.stream_window = 64 << 20).await;
+    let (a, b) = pair(|limits| limits.stream_window = 64 << 20).await;
     let (mut here, mut there) = open(&a, &b).await;
     let reading = tokio::spawn(async move { tokio::io::copy(&mut there, &mut tokio::io::sink()).await });
     let before = b.inbox.all().len();
@@ -139,8 +136,7 @@ async fn all_else_overtakes_what_is_long() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_that_take_their_time_leave_streams_for_what_is_long() {
-    let cluster = Cluster::of(2);
-    let (a, b) = pair(&cluster, |limits| {
+    let (a, b) = pair(|limits| {
         limits.forwards = 2;
         limits.forward_timeout = Duration::from_secs(20);
     })
@@ -158,9 +154,7 @@ async fn requests_that_take_their_time_leave_streams_for_what_is_long() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_keeps_no_count_is_refused() {
     let cluster = Cluster::of(1);
-    let mut options = cluster.options(1);
-    options.limits.bulk_streams = 2;
-    let a = Node::start(&options);
+    let a = cluster.start_with(1, |options| options.limits.bulk_streams = 2);
     let issued = cluster.ca.issue(NodeId(3)).unwrap();
     let client = raw_client_that_speaks(&[b"quorate/2"], &cluster.ca, Some(&issued));
     let connection = raw_connection(&cluster, &client, &a).await;
@@ -184,8 +178,7 @@ async fn a_peer_that_keeps_no_count_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_that_is_dropped_is_seen_to_be_broken() {
-    let cluster = Cluster::of(2);
-    let (a, b) = pair(&cluster, |_| {}).await;
+    let (a, b) = pair(|_| {}).await;
     // Its writer is dropped: all that was written may be there, but it is no clean end.
     let (mut here, mut there) = open(&a, &b).await;
     here.write_all(b"half").await.unwrap();
@@ -210,8 +203,7 @@ async fn a_stream_that_is_dropped_is_seen_to_be_broken() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_end_with_their_connection_on_both_sides() {
-    let cluster = Cluster::of(2);
-    let (a, b) = pair(&cluster, |_| {}).await;
+    let (a, b) = pair(|_| {}).await;
     let (mut here, mut there) = open(&a, &b).await;
     here.write_all(b"x").await.unwrap();
     there.read_u8().await.unwrap();

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use quinn::{Connection, ConnectionError, RecvStream, SendStream};
+use quinn::{Connection, RecvStream, SendStream};
 use quorate_core::{GroupId, NodeId};
 use quorate_runtime_tokio::{ForwardError, Transport as _};
 
 use crate::common::{
-    BUSY, Cluster, GROUP, Node, REFUSING, SILENT, WORDY, eventually, logged, raw_client_that_speaks,
-    raw_connection, within,
+    BUSY, Cluster, GROUP, Node, REFUSING, SILENT, WORDY, assert_closed, eventually, logged,
+    raw_client_that_speaks, raw_connection, within,
 };
 
 const ASK: u8 = 0;
@@ -29,9 +29,7 @@ impl Scene {
 
     async fn that_speaks(protocol: &[u8], change: impl FnOnce(&mut quorate_transport_quic::Limits)) -> Self {
         let cluster = Cluster::of(1);
-        let mut options = cluster.options(1);
-        change(&mut options.limits);
-        let node = Node::start(&options);
+        let node = cluster.start_with(1, |options| change(&mut options.limits));
         let issued = cluster.ca.issue(NodeId(3)).unwrap();
         let client = raw_client_that_speaks(&[protocol], &cluster.ca, Some(&issued));
         let connection = raw_connection(&cluster, &client, &node).await;
@@ -174,8 +172,6 @@ async fn is_read(recv: &mut RecvStream, expected: &[u8]) {
 }
 
 async fn is_refused(scene: &Scene, code: u64, why: &str) {
-    let closed = within("the connection is closed", scene.connection.closed()).await;
-    let ConnectionError::ApplicationClosed(close) = &closed else { panic!("closed by {closed}") };
-    assert_eq!(close.error_code.into_inner(), code, "{closed}");
+    assert_closed(&scene.connection, code).await;
     eventually("it is logged", || !logged(&["protocol violation", "peer=3", why]).is_empty()).await;
 }

@@ -17,11 +17,12 @@ use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quorate_core::{Body, GroupId, Index, LogId, Message, NodeId, Run, Term};
 use quorate_runtime_tokio::{BoxFuture, BoxStream, ForwardError, Inbound, Transport as _};
 use quorate_transport_quic::{
-    ClusterId, Options, PeerStats, QuicTransport, node_name,
+    ClusterId, Limits, Options, PeerStats, QuicTransport, node_name,
     pki::{Ca, Identity, Issued},
 };
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, SanType};
 use rustls::{
+    client::WantsClientCert,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     sign::{CertifiedKey, SingleCertAndKey},
 };
@@ -77,11 +78,7 @@ impl Node {
 /// Waits until all of them have met, and two that have dialled at once have settled on a connection: what is under way on
 /// the other one is lost.
 pub(crate) async fn met(nodes: &[&Node]) {
-    for (n, a) in nodes.iter().enumerate() {
-        for b in &nodes[..n] {
-            a.exchanges_with(b).await;
-        }
-    }
+    all_exchange(nodes).await;
     for node in nodes {
         let settled = || node.transport.stats().open_connections == nodes.len() - 1;
         eventually("one connection is left for each pair", settled).await;
@@ -293,6 +290,28 @@ impl Cluster {
     pub(crate) fn start(&self, id: u64) -> Node {
         Node::start(&self.options(id))
     }
+
+    pub(crate) fn start_with(&self, id: u64, change: impl FnOnce(&mut Options)) -> Node {
+        let mut options = self.options(id);
+        change(&mut options);
+        Node::start(&options)
+    }
+}
+
+/// Starts nodes 1 and 2 with other limits, and waits until they have met.
+pub(crate) async fn pair(change: impl Fn(&mut Limits)) -> (Node, Node) {
+    let cluster = Cluster::of(2);
+    let [a, b] = [1, 2].map(|id| cluster.start_with(id, |options| change(&mut options.limits)));
+    met(&[&a, &b]).await;
+    (a, b)
+}
+
+pub(crate) async fn all_exchange(nodes: &[&Node]) {
+    for (n, a) in nodes.iter().enumerate() {
+        for b in &nodes[..n] {
+            a.exchanges_with(b).await;
+        }
+    }
 }
 
 /// Addresses that were free a moment ago.
@@ -392,10 +411,7 @@ pub(crate) fn raw_client_that_speaks(
     ca: &Ca,
     shows: Option<&Issued>,
 ) -> quinn::Endpoint {
-    let tls = rustls::ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .unwrap()
-        .with_root_certificates(roots(ca));
+    let tls = trusting(ca.certificate());
     let tls = match shows {
         Some(issued) => tls.with_client_auth_cert(chain(issued), key(issued)).unwrap(),
         None => tls.with_no_client_auth(),
@@ -434,14 +450,30 @@ pub(crate) async fn raw_connection(
     within("a client connects", connecting).await.expect("the node's certificate is in order")
 }
 
-pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+/// Checks that the node closes a bare client's connection, and warns of it with this reason.
+pub(crate) async fn assert_refused(cluster: &Cluster, client: &quinn::Endpoint, node: &Node, why: &str) {
+    let connection = raw_connection(cluster, client, node).await;
+    within("it is closed", connection.closed()).await;
+    warned(&["refusing a connection", &format!("from={}", client.local_addr().unwrap()), why]).await;
+}
+
+/// Checks that the other side closes the connection with this code.
+pub(crate) async fn assert_closed(connection: &quinn::Connection, code: u64) {
+    let closed = within("the connection is closed", connection.closed()).await;
+    let quinn::ConnectionError::ApplicationClosed(close) = &closed else { panic!("closed by {closed}") };
+    assert_eq!(close.error_code.into_inner(), code, "{closed}");
+}
+
+fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-fn roots(ca: &Ca) -> Arc<rustls::RootCertStore> {
+/// Begins the configuration of a client that trusts the authority with this certificate.
+pub(crate) fn trusting(pem: &str) -> rustls::ConfigBuilder<rustls::ClientConfig, WantsClientCert> {
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(ca.certificate().as_bytes()).unwrap()).unwrap();
-    Arc::new(roots)
+    roots.add(CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()).unwrap();
+    let tls = rustls::ClientConfig::builder_with_provider(provider());
+    tls.with_protocol_versions(&[&rustls::version::TLS13]).unwrap().with_root_certificates(roots)
 }
 
 fn chain(issued: &Issued) -> Vec<CertificateDer<'static>> {
@@ -462,10 +494,6 @@ pub(crate) fn raw_client_with_altered(
     alter(&mut der);
     let key = provider().key_provider.load_private_key(key(issued)).unwrap();
     let shows = SingleCertAndKey::from(CertifiedKey::new(vec![der.into()], key));
-    let tls = rustls::ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .unwrap()
-        .with_root_certificates(roots(ca))
-        .with_client_cert_resolver(Arc::new(shows));
+    let tls = trusting(ca.certificate()).with_client_cert_resolver(Arc::new(shows));
     client_endpoint(&[b"quorate"], tls)
 }

@@ -11,13 +11,10 @@ use quorate_runtime_tokio::Transport as _;
 use quorate_transport_quic::{Credentials, Options, PeerPort, Secret};
 use tokio::runtime::Runtime;
 
-use crate::{
-    common::{
-        Cluster, Node,
-        Touch::{Lost, Made},
-        eventually, logged, met, warned, within,
-    },
-    forward::pair,
+use crate::common::{
+    Cluster, Node,
+    Touch::{Lost, Made},
+    eventually, logged, met, pair, warned, within,
 };
 
 /// A node in a runtime of its own, so that it can be killed: its tasks end at once, nobody is told.
@@ -141,9 +138,7 @@ async fn that_a_connection_was_replaced_is_told_as_lost_and_made_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_that_dial_at_once_end_with_one_connection() {
     for _ in 0..5 {
-        let cluster = Cluster::of(2);
-        let (a, b) = (cluster.start(1), cluster.start(2));
-        met(&[&a, &b]).await;
+        let (a, b) = pair(|_| {}).await;
         let connections = (a.peer(b.id).connections, b.peer(a.id).connections);
         a.exchanges_with(&b).await;
         assert_eq!((a.transport.stats().open_connections, b.transport.stats().open_connections), (1, 1));
@@ -158,9 +153,7 @@ async fn two_that_dial_at_once_end_with_one_connection() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_stops_says_so_and_its_port_is_free_again() {
-    let cluster = Cluster::of(2);
-    let (a, b) = (cluster.start(1), cluster.start(2));
-    met(&[&a, &b]).await;
+    let (a, b) = pair(|_| {}).await;
     let address = b.address();
     within("it stops", b.transport.shutdown()).await;
     let from = format!("from={address}");
@@ -331,15 +324,10 @@ async fn a_port_on_which_nobody_is_known_to_listen_says_nothing_of_who_dials_fro
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quiet_connection_is_kept() {
-    let cluster = Cluster::of(2);
-    let (a, b) = pair(&cluster, |limits| limits.keep_alive = Duration::from_millis(80)).await;
+    let (a, b) = pair(|limits| limits.keep_alive = Duration::from_millis(80)).await;
     let connections = (a.peer(b.id).connections, b.peer(a.id).connections);
-    tokio::time::sleep(a_while(&cluster)).await;
+    // Longer than any silence that is borne.
+    tokio::time::sleep(Cluster::of(1).options(1).limits.idle_timeout * 2).await;
     assert_eq!((a.peer(b.id).connections, b.peer(a.id).connections), connections);
     assert_eq!(a.peer(b.id).found_ended + b.peer(a.id).found_ended, 0);
-}
-
-/// Longer than any silence that is borne.
-fn a_while(cluster: &Cluster) -> Duration {
-    cluster.options(1).limits.idle_timeout * 2
 }

@@ -1,6 +1,6 @@
 //! Trust on a `PeerPort`: shared secrets, their rotation, and host certificates.
 
-use std::{net::Ipv4Addr, path::Path, sync::Arc};
+use std::{net::Ipv4Addr, path::Path};
 
 use quorate_core::NodeId;
 use quorate_transport_quic::{
@@ -13,7 +13,7 @@ use rcgen::{
 };
 
 use crate::{
-    common::{client_endpoint, eventually, logged, provider, warned, within},
+    common::{client_endpoint, eventually, logged, trusting, warned, within},
     port::{CLUSTER, bind, call, call_at, node, pair, stall, stalled_call},
 };
 
@@ -163,8 +163,8 @@ async fn another_authority_is_not_trusted() {
     let port = ours.peer("127.0.0.1");
     let (certificate, key) = theirs.issue("127.0.0.1", &[ServerAuth, ClientAuth]);
     let both = ours.0.pem() + &theirs.0.pem();
-    let trusting = bind(&Credentials::from_pem(&certificate.pem(), &key.serialize_pem(), &both).unwrap());
-    for caller in [theirs.peer("127.0.0.1"), trusting] {
+    let one_sided = bind(&Credentials::from_pem(&certificate.pem(), &key.serialize_pem(), &both).unwrap());
+    for caller in [theirs.peer("127.0.0.1"), one_sided] {
         let why = untrusted(call(&caller, &port, b"").await);
         assert!(why.contains("add the issuing authority"), "{why}");
     }
@@ -183,14 +183,8 @@ async fn a_client_certificate_cannot_act_as_a_peer() {
     // A client that does not check its own certificate is refused by the node.
     let one = node(&port, CLUSTER, 1);
     let (certificate, key) = authority.issue("127.0.0.1", &[ClientAuth]);
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(authority.0.der().clone()).unwrap();
-    let tls = rustls::ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .unwrap()
-        .with_root_certificates(Arc::new(roots))
-        .with_client_auth_cert(vec![certificate.der().clone()], key.into())
-        .unwrap();
+    let tls = trusting(&authority.0.pem());
+    let tls = tls.with_client_auth_cert(vec![certificate.der().clone()], key.into()).unwrap();
     for (protocol, refusals) in [(&b"quorate-call/1"[..], 1), (b"quorate/5", 2)] {
         let client = client_endpoint(&[protocol], tls.clone());
         let _connection = client.connect(port.local_addr(), "127.0.0.1").unwrap().await;

@@ -6,26 +6,11 @@ use bytes::Bytes;
 use quorate_core::NodeId;
 use quorate_runtime_tokio::{ForwardError, Transport as _};
 
-use crate::common::{BUSY, Cluster, GROUP, Node, REFUSING, SILENT, UNSURE, WORDY, eventually, met, within};
-
-pub(crate) async fn pair(
-    cluster: &Cluster,
-    change: impl Fn(&mut quorate_transport_quic::Limits),
-) -> (Node, Node) {
-    let start = |id| {
-        let mut options = cluster.options(id);
-        change(&mut options.limits);
-        Node::start(&options)
-    };
-    let (a, b) = (start(1), start(2));
-    met(&[&a, &b]).await;
-    (a, b)
-}
+use crate::common::{BUSY, Cluster, GROUP, REFUSING, SILENT, UNSURE, WORDY, eventually, met, pair, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_is_answered_on_either_side() {
-    let cluster = Cluster::of(2);
-    let (a, b) = pair(&cluster, |_| {}).await;
+    let (a, b) = pair(|_| {}).await;
     for (from, to) in [(&a, &b), (&b, &a)] {
         let answer = from.transport.forward(GROUP, to.id, "abc".into()).await;
         assert_eq!(answer, Ok(Bytes::from("cba")));
@@ -40,8 +25,7 @@ async fn a_request_is_answered_on_either_side() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_requests_at_once_are_all_answered() {
-    let cluster = Cluster::of(2);
-    let (a, b) = pair(&cluster, |limits| {
+    let (a, b) = pair(|limits| {
         limits.forwards = 4;
         limits.forward_timeout = Duration::from_secs(60);
     })
@@ -56,8 +40,7 @@ async fn many_requests_at_once_are_all_answered() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refusal_and_a_doubt_come_back_as_such() {
-    let cluster = Cluster::of(2);
-    let (a, b) = pair(&cluster, |_| {}).await;
+    let (a, b) = pair(|_| {}).await;
     let refused = a.transport.forward(REFUSING, b.id, "x".into()).await;
     assert_eq!(refused, Err(ForwardError::NotDelivered { to: b.id, why: "not for node 1".into() }));
     let busy = a.transport.forward(BUSY, b.id, "x".into()).await;
@@ -88,9 +71,7 @@ async fn what_never_left_was_not_delivered() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_longer_than_this_node_takes_is_no_fault_of_the_peers() {
     let cluster = Cluster::of(2);
-    let mut options = cluster.options(1);
-    options.limits.answer_bytes = 50_000;
-    let (a, b) = (Node::start(&options), cluster.start(2));
+    let (a, b) = (cluster.start_with(1, |options| options.limits.answer_bytes = 50_000), cluster.start(2));
     met(&[&a, &b]).await;
     let connections = || (a.peer(b.id).connections, b.peer(a.id).connections);
     let before = connections();
@@ -106,9 +87,7 @@ async fn an_answer_longer_than_this_node_takes_is_no_fault_of_the_peers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_longer_than_the_peer_takes_is_no_fault_of_this_node() {
     let cluster = Cluster::of(2);
-    let mut options = cluster.options(2);
-    options.limits.forward_bytes = 50_000;
-    let (a, b) = (cluster.start(1), Node::start(&options));
+    let (a, b) = (cluster.start(1), cluster.start_with(2, |options| options.limits.forward_bytes = 50_000));
     met(&[&a, &b]).await;
     for length in [50_001, 4 << 20] {
         let result = a.transport.forward(GROUP, b.id, vec![0; length].into()).await;
@@ -124,15 +103,13 @@ async fn a_request_longer_than_the_peer_takes_is_no_fault_of_this_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_may_be_longer_than_a_request() {
-    let cluster = Cluster::of(2);
-    let (a, b) = pair(&cluster, |limits| limits.forward_bytes = 50_000).await;
+    let (a, b) = pair(|limits| limits.forward_bytes = 50_000).await;
     for length in [1, 40_000] {
         let answer = a.transport.forward(WORDY, b.id, vec![0; length].into()).await.unwrap();
         assert_eq!(answer.len(), 100_000);
     }
     // All that are held for a peer have only so much room.
-    let cluster = Cluster::of(2);
-    let (a, b) = pair(&cluster, |limits| limits.answer_bytes = 100_000).await;
+    let (a, b) = pair(|limits| limits.answer_bytes = 100_000).await;
     let ask = || a.transport.forward(WORDY, b.id, "x".into());
     let answers = within("all are answered", futures_util::future::join_all((0..32).map(|_| ask()))).await;
     let (whole, none): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
@@ -145,8 +122,7 @@ async fn an_answer_may_be_longer_than_a_request() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_answer_in_time_is_unknown() {
-    let cluster = Cluster::of(2);
-    let (a, b) = pair(&cluster, |limits| limits.forward_timeout = Duration::from_millis(700)).await;
+    let (a, b) = pair(|limits| limits.forward_timeout = Duration::from_millis(700)).await;
     let result = within("it ends", a.transport.forward(SILENT, b.id, "x".into())).await;
     assert!(matches!(result, Err(ForwardError::Unknown { to, .. }) if to == b.id), "{result:?}");
     assert_eq!(*b.inbox.requests.borrow(), 1, "it did arrive");
@@ -156,8 +132,7 @@ async fn no_answer_in_time_is_unknown() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_ends_with_a_request_in_its_hands_leaves_it_unknown() {
-    let cluster = Cluster::of(2);
-    let (a, b) = pair(&cluster, |_| {}).await;
+    let (a, b) = pair(|_| {}).await;
     let asked = tokio::spawn(a.transport.forward(SILENT, b.id, "x".into()));
     eventually("the request arrives", || *b.inbox.requests.borrow() == 1).await;
     drop(b);
@@ -167,8 +142,7 @@ async fn a_peer_that_ends_with_a_request_in_its_hands_leaves_it_unknown() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn giving_up_halfway_is_no_fault() {
-    let cluster = Cluster::of(2);
-    let (a, b) = pair(&cluster, |limits| limits.stream_window = 16 << 10).await;
+    let (a, b) = pair(|limits| limits.stream_window = 16 << 10).await;
     let connections = b.peer(a.id).connections;
     for _ in 0..20 {
         // Polled once: the window is full, and most of the request is still here.
@@ -182,8 +156,7 @@ async fn giving_up_halfway_is_no_fault() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_beyond_those_that_may_wait_for_their_turn_are_refused_as_busy() {
-    let cluster = Cluster::of(2);
-    let (a, b) = pair(&cluster, |limits| {
+    let (a, b) = pair(|limits| {
         (limits.forwards, limits.forwards_waiting) = (1, 1);
         limits.forward_timeout = Duration::from_secs(3600);
     })
@@ -202,8 +175,7 @@ async fn requests_beyond_those_that_may_wait_for_their_turn_are_refused_as_busy(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_whose_turn_does_not_come_is_refused_as_busy() {
-    let cluster = Cluster::of(2);
-    let (a, b) = pair(&cluster, |limits| limits.forwards = 1).await;
+    let (a, b) = pair(|limits| limits.forwards = 1).await;
     let held = tokio::spawn(a.transport.forward(SILENT, b.id, "x".into()));
     eventually("the first request arrives", || *b.inbox.requests.borrow() == 1).await;
     let result = within("it ends", a.transport.forward(GROUP, b.id, "ab".into())).await;
@@ -217,8 +189,7 @@ async fn a_request_whose_turn_does_not_come_is_refused_as_busy() {
 async fn requests_beyond_the_memory_for_them_are_refused_and_not_looked_at() {
     // Refused when all of it is on its way, and while most of it is still here.
     for window in [4 << 20, 16 << 10] {
-        let cluster = Cluster::of(2);
-        let (a, b) = pair(&cluster, |limits| {
+        let (a, b) = pair(|limits| {
             (limits.forward_memory, limits.stream_window) = (1_500_000, window);
             limits.forward_timeout = Duration::from_secs(3600);
         })

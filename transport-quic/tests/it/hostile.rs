@@ -2,12 +2,12 @@
 
 use std::net::{Ipv4Addr, UdpSocket};
 
-use quinn::{Connection, ConnectionError};
+use quinn::Connection;
 use quorate_core::{NodeId, wire};
 
 use crate::common::{
-    Cluster, Node, append, eventually, heartbeat, logged, rand, raw_client, raw_client_that_speaks,
-    raw_connection, warned, within,
+    Cluster, Node, append, assert_closed, eventually, heartbeat, logged, rand, raw_client,
+    raw_client_that_speaks, raw_connection, warned, within,
 };
 
 /// Nodes 1 and 2, and whoever pretends to be node 3, with its certificate.
@@ -22,9 +22,7 @@ impl Scene {
     async fn set() -> Self {
         let cluster = Cluster::of(2);
         // It connects as often as it likes.
-        let mut options = cluster.options(1);
-        options.limits.reconnects = 1000;
-        let (a, b) = (Node::start(&options), cluster.start(2));
+        let (a, b) = (cluster.start_with(1, |options| options.limits.reconnects = 1000), cluster.start(2));
         a.exchanges_with(&b).await;
         let hostile = raw_client(&cluster.ca, Some(&cluster.ca.issue(NodeId(3)).unwrap()));
         Self { cluster, a, b, hostile }
@@ -48,9 +46,7 @@ impl Scene {
     }
 
     async fn is_refused(&self, connection: &Connection, code: u64, why: &str) {
-        let closed = within("the connection is closed", connection.closed()).await;
-        let ConnectionError::ApplicationClosed(close) = &closed else { panic!("closed by {closed}") };
-        assert_eq!(close.error_code.into_inner(), code, "{closed}");
+        assert_closed(connection, code).await;
         let from = format!("from={}", self.hostile.local_addr().unwrap());
         warned(&["closing the connection after a protocol violation", "peer=3", &from, why]).await;
         assert!(self.a.inbox.from(NodeId(3)).is_empty());

@@ -6,7 +6,7 @@ use quorate_core::{Body, Class, Message, NodeId};
 use quorate_runtime_tokio::Transport as _;
 use quorate_transport_quic::QueueLimit;
 
-use crate::common::{Cluster, GROUP, Node, STALLING, append, eventually, heartbeat, met};
+use crate::common::{Cluster, GROUP, Node, STALLING, append, eventually, heartbeat, met, pair};
 
 fn of_class(messages: Vec<Message>, class: Class) -> Vec<Message> {
     messages.into_iter().filter(|message| message.class() == class).collect()
@@ -46,15 +46,8 @@ async fn three_nodes_exchange_messages_in_the_order_of_each_class() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn heartbeats_overtake_a_huge_append() {
     const SIZE: usize = 20 << 20;
-    let cluster = Cluster::of(2);
     // A small window makes the append wait for the receiver some hundred times, however fast the machine is.
-    let options = |id| {
-        let mut options = cluster.options(id);
-        options.limits.stream_window = 64 << 10;
-        options
-    };
-    let (a, b) = (Node::start(&options(1)), Node::start(&options(2)));
-    met(&[&a, &b]).await;
+    let (a, b) = pair(|limits| limits.stream_window = 64 << 10).await;
     let before = b.inbox.all().len();
     a.send(&b, append(1, SIZE));
     for round in 1..=100 {
@@ -77,14 +70,7 @@ async fn heartbeats_overtake_a_huge_append() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn heartbeats_pass_an_append_that_is_stuck() {
-    let cluster = Cluster::of(2);
-    let start = |id| {
-        let mut options = cluster.options(id);
-        options.limits.stream_window = 64 << 10;
-        Node::start(&options)
-    };
-    let (a, b) = (start(1), start(2));
-    met(&[&a, &b]).await;
+    let (a, b) = pair(|limits| limits.stream_window = 64 << 10).await;
     let before = b.inbox.all().len();
     // Nobody reads on behind the first one, so the second fills every window that it may.
     a.transport.send(STALLING, b.id, append(1, 100));
@@ -140,9 +126,7 @@ async fn a_message_to_nobody_is_counted() {
 
 #[tokio::test]
 async fn one_thread_is_enough() {
-    let cluster = Cluster::of(2);
-    let (a, b) = (cluster.start(1), cluster.start(2));
-    met(&[&a, &b]).await;
+    let (a, b) = pair(|_| {}).await;
     let before = b.inbox.all().len();
     for first in 1..=50 {
         a.send(&b, append(first, 100_000));
@@ -153,9 +137,7 @@ async fn one_thread_is_enough() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_not_in_the_address_book_is_answered() {
     let cluster = Cluster::of(2);
-    let mut options = cluster.options(1);
-    options.peers.clear();
-    let (a, b) = (Node::start(&options), cluster.start(2));
+    let (a, b) = (cluster.start_with(1, |options| options.peers.clear()), cluster.start(2));
     eventually("the new node is connected", || a.transport.stats().peers.iter().any(|peer| peer.connected))
         .await;
     a.exchanges_with(&b).await;

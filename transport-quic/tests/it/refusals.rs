@@ -8,14 +8,14 @@ use std::{
 use quorate_core::NodeId;
 use quorate_runtime_tokio::Transport as _;
 use quorate_transport_quic::{
-    BindError, ClusterId, QuicTransport,
+    BindError, ClusterId, Options, QuicTransport,
     pki::{Ca, Identity, PkiError},
 };
 use rcgen::ExtendedKeyUsagePurpose;
 
 use crate::common::{
-    Cluster, Node, eventually, rand, raw_client, raw_client_with_altered, raw_connection, raw_server, warned,
-    within,
+    Cluster, Node, assert_closed, assert_refused, eventually, rand, raw_client, raw_client_with_altered,
+    raw_connection, raw_server, warned, within,
 };
 
 /// A node of the same address book, with another cluster or authority.
@@ -73,10 +73,7 @@ async fn a_client_of_another_authority_is_refused_by_the_node() {
     let a = cluster.start(1);
     let other = Ca::generate(cluster.id).unwrap();
     let client = raw_client(&cluster.ca, Some(&other.issue(NodeId(2)).unwrap()));
-    let connection = raw_connection(&cluster, &client, &a).await;
-    within("it is closed", connection.closed()).await;
-    let from = format!("from={}", client.local_addr().unwrap());
-    warned(&["refusing a connection", &from, "UnknownIssuer"]).await;
+    assert_refused(&cluster, &client, &a, "UnknownIssuer").await;
     assert!(a.transport.stats().peers.is_empty());
 }
 
@@ -96,13 +93,7 @@ async fn another_cluster_of_the_same_authority_is_refused_on_both_sides() {
     // One that asks for the node by its right name gets through TLS, and no further.
     let issued = cluster.ca.issue_for(other, NodeId(2), &in_force()).unwrap();
     let client = raw_client(&cluster.ca, Some(&issued));
-    let connection = raw_connection(&cluster, &client, &a).await;
-    let closed = within("it is closed", connection.closed()).await;
-    assert!(
-        matches!(&closed, quinn::ConnectionError::ApplicationClosed(close)
-        if close.error_code.into_inner() == 3),
-        "{closed}"
-    );
+    assert_closed(&raw_connection(&cluster, &client, &a).await, 3).await;
     let from = format!("from={}", client.local_addr().unwrap());
     warned(&["refusing a connection", &from, "node 2 belongs to cluster", &other.to_string()]).await;
 }
@@ -126,9 +117,7 @@ async fn an_unsupported_certificate_is_logged_with_cause_and_remedy() {
                 }
             }
         });
-        let connection = raw_connection(&cluster, &client, &a).await;
-        within("it is closed", connection.closed()).await;
-        warned(&["refusing a connection", &format!("from={}", client.local_addr().unwrap()), cause]).await;
+        assert_refused(&cluster, &client, &a, cause).await;
     }
 }
 
@@ -143,9 +132,7 @@ async fn a_node_that_is_not_the_one_dialled_is_refused() {
     let cluster = Cluster::of(2);
     let b = cluster.start(2);
     // The address book has node 3 where node 2 is.
-    let mut options = cluster.options(1);
-    options.peers = vec![(NodeId(3), b.address().into())];
-    let a = Node::start(&options);
+    let a = cluster.start_with(1, |options| options.peers = vec![(NodeId(3), b.address().into())]);
     let at_b = b.address().to_string();
     warned(&["peer=3", &at_b, "not valid for name", "node-3.", "node-2."]).await;
     assert!(!a.peer(NodeId(3)).connected);
@@ -158,10 +145,7 @@ async fn a_client_that_says_it_is_the_node_itself_is_refused() {
     let cluster = Cluster::of(1);
     let a = cluster.start(1);
     let client = raw_client(&cluster.ca, Some(&cluster.ca.issue(NodeId(1)).unwrap()));
-    let connection = raw_connection(&cluster, &client, &a).await;
-    within("it is closed", connection.closed()).await;
-    let from = format!("from={}", client.local_addr().unwrap());
-    warned(&["refusing a connection", &from, "claims to be node 1, which is this node"]).await;
+    assert_refused(&cluster, &client, &a, "claims to be node 1, which is this node").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,10 +153,7 @@ async fn no_certificate_no_connection() {
     let cluster = Cluster::of(1);
     let a = cluster.start(1);
     let client = raw_client(&cluster.ca, None);
-    let connection = raw_connection(&cluster, &client, &a).await;
-    within("it is closed", connection.closed()).await;
-    let from = format!("from={}", client.local_addr().unwrap());
-    warned(&["refusing a connection", &from, "no certificates"]).await;
+    assert_refused(&cluster, &client, &a, "no certificates").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -194,10 +175,7 @@ async fn the_expired_are_refused_on_both_sides_and_do_not_start() {
     serving.abort();
 
     let client = raw_client(&cluster.ca, Some(&expired));
-    let connection = raw_connection(&cluster, &client, &a).await;
-    within("it is closed", connection.closed()).await;
-    let from = format!("from={}", client.local_addr().unwrap());
-    warned(&["refusing a connection", &from, "certificate expired"]).await;
+    assert_refused(&cluster, &client, &a, "certificate expired").await;
 
     let mut options = cluster.options(2);
     options.identity = expired.identity().unwrap();
@@ -208,29 +186,23 @@ async fn the_expired_are_refused_on_both_sides_and_do_not_start() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_the_wrong_identity_does_not_start() {
     let cluster = Cluster::of(2);
-    let mut options = cluster.options(1);
-    options.identity = cluster.identity(NodeId(2));
-    let error = QuicTransport::bind(options.clone()).unwrap_err();
+    let refused = |identity| QuicTransport::bind(Options { identity, ..cluster.options(1) }).unwrap_err();
+    let error = refused(cluster.identity(NodeId(2)));
     assert!(matches!(error, BindError::Pki(_)), "{error:?}");
     assert!(error.to_string().contains("it is for node 2"), "{error}");
 
-    options = cluster.options(1);
-    options.cluster = ClusterId(1);
+    let options = Options { cluster: ClusterId(1), ..cluster.options(1) };
     let error = QuicTransport::bind(options).unwrap_err().to_string();
     assert!(error.contains("this is node 1 of cluster 0000000000000001"), "{error}");
 
     let (a, other) = (cluster.ca.issue(NodeId(1)).unwrap(), Ca::generate(cluster.id).unwrap());
     let stranger = Identity::from_pem(a.certificate(), a.key(), other.certificate()).unwrap();
-    let mut options = cluster.options(1);
-    options.identity = stranger;
-    let error = QuicTransport::bind(options).unwrap_err().to_string();
+    let error = refused(stranger).to_string();
     assert!(error.contains("UnknownIssuer"), "{error}");
 
     let b = cluster.ca.issue(NodeId(1)).unwrap();
     let mixed = Identity::from_pem(a.certificate(), b.key(), cluster.ca.certificate());
-    let mut options = cluster.options(1);
-    options.identity = mixed.unwrap();
-    let error = QuicTransport::bind(options).unwrap_err().to_string();
+    let error = refused(mixed.unwrap()).to_string();
     assert!(error.contains("key"), "{error}");
 }
 

@@ -7,7 +7,8 @@ use quorate_runtime_tokio::Transport as _;
 use quorate_transport_quic::pki::{Ca, Identity};
 
 use crate::common::{
-    Cluster, GROUP, Node, eventually, heartbeat, met, raw_client, raw_connection, warned, within,
+    Cluster, GROUP, Node, all_exchange, assert_refused, eventually, heartbeat, met, raw_client, warned,
+    within,
 };
 
 /// A certificate of one authority, for somebody who takes those of several.
@@ -20,14 +21,6 @@ fn identity(of: &Ca, id: NodeId, takes: &[&Ca]) -> Identity {
 fn connections(nodes: &[&Node]) -> Vec<u64> {
     let of = |node: &Node| node.transport.stats().peers.iter().map(|peer| peer.connections).sum();
     nodes.iter().map(|node| of(node)).collect()
-}
-
-async fn all_exchange(nodes: &[&Node]) {
-    for (n, a) in nodes.iter().enumerate() {
-        for b in &nodes[..n] {
-            a.exchanges_with(b).await;
-        }
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -48,11 +41,7 @@ async fn the_authority_is_changed_under_way_and_the_old_one_is_of_no_use_afterwa
     }
     assert_eq!(connections(&nodes), before);
     // Those who come now are known by either.
-    let late = Node::start(&{
-        let mut options = cluster.options(4);
-        options.identity = identity(new, NodeId(4), &[new]);
-        options
-    });
+    let late = cluster.start_with(4, |options| options.identity = identity(new, NodeId(4), &[new]));
     all_exchange(&[nodes[0], nodes[1], nodes[2], &late]).await;
     within("it stops", late.transport.shutdown()).await;
 
@@ -66,15 +55,8 @@ async fn the_authority_is_changed_under_way_and_the_old_one_is_of_no_use_afterwa
 
     // An old certificate is worth nothing now, whichever side shows it.
     let client = raw_client(new, Some(&old.issue(NodeId(4)).unwrap()));
-    let connection = raw_connection(&cluster, &client, nodes[0]).await;
-    within("it is closed", connection.closed()).await;
-    let from = format!("from={}", client.local_addr().unwrap());
-    warned(&["refusing a connection", &from, "UnknownIssuer"]).await;
-    let stale = Node::start(&{
-        let mut options = cluster.options(4);
-        options.identity = identity(old, NodeId(4), &[old, new]);
-        options
-    });
+    assert_refused(&cluster, &client, nodes[0], "UnknownIssuer").await;
+    let stale = cluster.start_with(4, |options| options.identity = identity(old, NodeId(4), &[old, new]));
     let at = format!("from={}", stale.address());
     warned(&["can't connect to the peer", "peer=4", &at, "UnknownIssuer"]).await;
     assert!(nodes.iter().all(|node| !node.peer(NodeId(4)).connected));
@@ -87,11 +69,9 @@ async fn whoever_has_only_an_old_certificate_is_cut_off_when_its_authority_goes(
     let (old, new) = (&cluster.ca, &Ca::generate(cluster.id).unwrap());
     // Each of the two dials the other in turn: both ways of checking are used.
     for (rotates, stays) in [(1, 2), (2, 1)] {
-        let (rotates, stays) = {
-            let mut options = cluster.options(stays);
-            options.identity = identity(old, NodeId(stays), &[old, new]);
-            (cluster.start(rotates), Node::start(&options))
-        };
+        let both = identity(old, NodeId(stays), &[old, new]);
+        let (rotates, stays) =
+            (cluster.start(rotates), cluster.start_with(stays, |options| options.identity = both));
         met(&[&rotates, &stays]).await;
         rotates.transport.set_identity(&identity(new, rotates.id, &[new])).unwrap();
         assert_eq!(rotates.transport.stats().outdated, 1);
@@ -115,15 +95,11 @@ async fn a_certificate_that_expires_ends_its_connection() {
     let cluster = Cluster::of(2);
     // Doubled until the machine is quick enough to connect before it is over.
     for seconds in [3, 6, 12, 24] {
-        let mut options = cluster.options(1);
-        options.limits.recheck = Duration::from_millis(50);
-        let a = Node::start(&options);
+        let a = cluster.start_with(1, |options| options.limits.recheck = Duration::from_millis(50));
         let now = SystemTime::now();
         let valid = now - Duration::from_secs(3600)..now + Duration::from_secs(seconds);
         let expires = cluster.ca.issue_for(cluster.id, NodeId(2), &valid).unwrap();
-        let mut options = cluster.options(2);
-        options.identity = expires.identity().unwrap();
-        let b = Node::start(&options);
+        let b = cluster.start_with(2, |options| options.identity = expires.identity().unwrap());
         a.exchanges_with(&b).await;
         if a.transport.stats().outdated == 0 {
             eventually("it has expired", || a.transport.stats().outdated > 0 && !a.peer(b.id).connected)
@@ -167,9 +143,7 @@ async fn files_that_were_replaced_are_read_again() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::of(2);
     let files = cluster.ca.issue(NodeId(1)).unwrap().save(dir.path()).unwrap();
-    let mut options = cluster.options(1);
-    options.identity = files.load().unwrap();
-    let a = Node::start(&options);
+    let a = cluster.start_with(1, |options| options.identity = files.load().unwrap());
     let new = Ca::generate(cluster.id).unwrap();
     new.issue(NodeId(1)).unwrap().save(dir.path()).unwrap();
     let again = Identity::load(&files.certificate, &files.key, &files.authorities).unwrap();

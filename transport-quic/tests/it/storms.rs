@@ -70,9 +70,7 @@ async fn one_that_connects_without_end_keeps_nobody_else_out() {
     eventually("it storms", || a.transport.stats().refused.too_often > 20).await;
     for _ in 0..3 {
         // One that comes, by dialling from the address in the book, and goes.
-        let mut options = cluster.options(2);
-        options.limits.dial_timeout = Duration::from_secs(20);
-        let comes = Node::start(&options);
+        let comes = cluster.start_with(2, |options| options.limits.dial_timeout = Duration::from_secs(20));
         a.exchanges_with(&comes).await;
         within("it stops", comes.transport.shutdown()).await;
         // One that is there, and is not disturbed.

@@ -10,9 +10,7 @@ use crate::common::{
 };
 
 fn start(cluster: &Cluster, id: u64, versions: &[u8]) -> Node {
-    let mut options = cluster.options(id);
-    options.versions = versions.to_vec();
-    Node::start(&options)
+    cluster.start_with(id, |options| options.versions = versions.to_vec())
 }
 
 fn spoken(from: &Node, to: &Node) -> u8 {
