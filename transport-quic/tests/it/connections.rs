@@ -94,6 +94,7 @@ async fn the_node_is_told_when_touch_is_made_and_when_it_is_lost() {
     for (round, mut told) in [(1, vec![]), (2, vec![Made(NodeId(2)), Lost(NodeId(2))])] {
         let b = cluster.start(2);
         a.exchanges_with(&b).await;
+        assert!(a.peer(b.id).connected, "though it is not in the address book");
         told.push(Made(b.id));
         assert_eq!(a.inbox.touch(), told, "in round {round}");
         assert_eq!(b.inbox.touch(), [Made(a.id)]);

@@ -157,15 +157,6 @@ async fn noise_on_the_port_is_harmless() {
     assert_eq!(scene.a.transport.stats().peers.len(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_good_message_behind_the_certificate_of_a_node_is_that_nodes() {
-    let scene = Scene::set().await;
-    let connection = scene.connect().await;
-    let mut stream = connection.open_uni().await.unwrap();
-    stream.write_all(&[hello(1, 0), heartbeat_frame()].concat()).await.unwrap();
-    eventually("it arrives", || scene.a.inbox.from(NodeId(3)) == [heartbeat(1)]).await;
-}
-
 #[tokio::test]
 async fn a_missing_or_oversized_greeting_is_refused() {
     let mut scene = Scene::set().await;

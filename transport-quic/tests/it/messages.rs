@@ -133,12 +133,3 @@ async fn one_thread_is_enough() {
     }
     b.inbox.has(before + 50).await;
 }
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_not_in_the_address_book_is_answered() {
-    let cluster = Cluster::of(2);
-    let (a, b) = (cluster.start_with(1, |options| options.peers.clear()), cluster.start(2));
-    eventually("the new node is connected", || a.transport.stats().peers.iter().any(|peer| peer.connected))
-        .await;
-    a.exchanges_with(&b).await;
-}
