@@ -2,8 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_core::{Body, Index, Membership, NodeId};
-use quorate_runtime_tokio::{Consistency, MemoryStore, Node, ReadError, StopReason};
+use quorate_core::{Body, Index, NodeId};
+use quorate_runtime_tokio::{Consistency, Node, ReadError, StopReason};
 use tokio::time::{Instant, timeout};
 
 use crate::{
@@ -51,13 +51,7 @@ async fn whoever_waits_in_vain_makes_room_when_his_time_is_up() {
 async fn whoever_waits_at_a_follower_that_lags_makes_room_when_his_time_is_up() {
     let leader = Arc::new(Test::default());
     let builder = Node::builder(NodeId(2)).request_timeout(ELECTION).shutdown_timeout(LONG).max_pending(4);
-    let node = builder
-        .election_timeout(LONG)
-        .store(MemoryStore::new(Membership::of_voters([1, 2, 3].map(NodeId))))
-        .transport(leader.clone())
-        .start(Words::default())
-        .await
-        .unwrap();
+    let node = leader.lead(builder.election_timeout(LONG)).await;
     leader.say(Body::Heartbeat { commit: Index(0), round: 1, quiesce: false });
     within(node.until_led_by(NodeId(1))).await.unwrap();
     let asked = || {

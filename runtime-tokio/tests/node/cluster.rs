@@ -39,8 +39,8 @@ async fn every_node_takes_proposals_and_reads_what_was_acknowledged() {
 /// In real time, two nodes can split the vote before the third has started, and then wait for the timeout.
 #[tokio::test(start_paused = true)]
 async fn a_cluster_that_starts_elects_at_once_and_waits_for_no_timeout() {
-    let mut cluster = Cluster::of(3);
     let never = |config: &mut quorate_core::Config| config.election_timeout = Duration::from_secs(3_600);
+    let mut cluster = Cluster::of(3);
     for (word, place) in [("first start", 1), ("second start", 2)] {
         for id in cluster.ids() {
             let host = Host::builder(id).in_virtual_time(|_| Duration::from_millis(1));

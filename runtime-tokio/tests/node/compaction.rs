@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use quorate_core::{Index, NodeId};
+use quorate_core::Index;
 use quorate_runtime_tokio::{MemoryStore, Node, SnapshotPolicy};
 
-use crate::support::{Words, alone, within};
+use crate::support::{Words, alone, start_alone_with, within};
 
 /// The log has so many entries, each of which is a piece.
 const PIECES: u64 = 2_000;
@@ -13,8 +13,7 @@ const PIECES: u64 = 2_000;
 /// A node that has begun to cut its log, and up to where it is going to.
 async fn cutting(store: &MemoryStore) -> (Node<Words>, Index) {
     let policy = SnapshotPolicy { keep_entries: 0, piece_bytes: 1, ..SnapshotPolicy::manual() };
-    let builder = Node::builder(NodeId(1)).snapshots(policy).store(store.clone());
-    let node = builder.start(Words::default()).await.unwrap();
+    let node = start_alone_with(store, |builder| builder.snapshots(policy)).await;
     for _ in 0..PIECES {
         node.propose("old").await.unwrap();
     }

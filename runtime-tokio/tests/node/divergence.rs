@@ -10,12 +10,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{Entry, Frozen, Index, Membership, NodeId, Sink, Source, StateError, StateMachine};
+use quorate_core::{Entry, Frozen, Index, Membership, NodeId, Source, StateError, StateMachine};
 use quorate_runtime_tokio::{Builder, Divergence, MemoryNetwork, MemoryStore, Node, SnapshotPolicy};
 
 use crate::{
     cluster::Deaf,
-    support::{ELECTION, GROUP, LONG, until, within},
+    support::{ELECTION, Encoded, GROUP, LONG, until, within},
 };
 
 /// Adds up bytes; but what it adds depends on something that is not in the log, as a bug would have it.
@@ -55,7 +55,7 @@ impl StateMachine for Sums {
     }
 
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
-        Some(Box::new(FrozenSum(self.sum)))
+        Some(Box::new(Encoded(self.sum.to_le_bytes())))
     }
 
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
@@ -65,14 +65,6 @@ impl StateMachine for Sums {
         }
         self.sum = u64::from_le_bytes(bytes);
         Ok(())
-    }
-}
-
-struct FrozenSum(u64);
-
-impl Frozen for FrozenSum {
-    fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
-        out.put(&self.0.to_le_bytes())
     }
 }
 

@@ -7,7 +7,7 @@ use quorate_runtime_tokio::{
 
 use crate::{
     failure::{Faulty, assert_stopped, storage},
-    support::{Cluster, Words, alone, start_alone, until_status, within},
+    support::{Cluster, Words, alone, start_alone, start_alone_with, until_status, within},
 };
 
 /// What a feed has told, up to some index.
@@ -96,10 +96,8 @@ async fn each_node_tells_all_that_it_applies_from_wherever_one_likes() {
 /// What a snapshot has taken the place of is told as a gap, and the rest follows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_compacted_is_a_gap() {
-    let node = Node::builder(NodeId(1))
-        .store(alone())
-        .snapshots(SnapshotPolicy { keep_entries: 5, ..SnapshotPolicy::manual() });
-    let node = node.start(Words::default()).await.unwrap();
+    let policy = SnapshotPolicy { keep_entries: 5, ..SnapshotPolicy::manual() };
+    let node = start_alone_with(&alone(), |builder| builder.snapshots(policy)).await;
     propose(&node, 0..30).await;
     // It reads so slowly that it is still in the middle when the log is cut.
     let mut slow = node.subscribe(Index(1)).max_bytes(1);

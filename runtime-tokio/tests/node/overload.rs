@@ -6,9 +6,9 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{Index, NodeId, RoleKind};
+use quorate_core::{Index, RoleKind};
 use quorate_runtime_tokio::{
-    Consistency, MemoryStore, Node, ProposeError, ReadError, SnapshotError, SnapshotPolicy,
+    Builder, Consistency, MemoryStore, Node, ProposeError, ReadError, SnapshotError, SnapshotPolicy,
 };
 use tokio::{
     sync::oneshot,
@@ -16,7 +16,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::support::{Cluster, LONG, Place, Words, alone, start_alone, until, within};
+use crate::support::{Cluster, LONG, Place, Words, alone, start_alone, start_alone_with, until, within};
 
 /// Proposes all at once, and says how many were done, and how many refused as overloaded.
 async fn storm(node: &Node<Words>, words: impl IntoIterator<Item = String>) -> (usize, usize) {
@@ -347,11 +347,8 @@ async fn a_slow_state_machine_loses_no_leadership() {
     assert_eq!(cluster.converged().await.len(), 100);
 }
 
-async fn limited(
-    store: &MemoryStore,
-    limit: impl FnOnce(quorate_runtime_tokio::Builder<Words>) -> quorate_runtime_tokio::Builder<Words>,
-) -> Node<Words> {
-    let node = limit(Node::builder(NodeId(1))).store(store.clone()).start(Words::default()).await.unwrap();
+async fn limited(store: &MemoryStore, limit: impl FnOnce(Builder<Words>) -> Builder<Words>) -> Node<Words> {
+    let node = start_alone_with(store, limit).await;
     // It leads from here on.
     node.read(|_| ()).await.unwrap();
     node

@@ -6,10 +6,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{Entry, Frozen, Index, LogId, Membership, NodeId, Sink, StateError, StateMachine, Term};
+use quorate_core::{Entry, Frozen, Index, LogId, Membership, NodeId, StateError, StateMachine, Term};
 use quorate_runtime_tokio::{MemoryStore, Node, ProposeError, StartError, StopReason};
 
-use crate::support::{LONG, alone, within};
+use crate::support::{Encoded, LONG, alone, within};
 
 /// Words, and up to where in the log they are.
 #[derive(Clone, Default, PartialEq, Debug)]
@@ -168,15 +168,7 @@ impl StateMachine for Buffered {
     }
 
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
-        Some(Box::new(Count(self.committed)))
-    }
-}
-
-struct Count(u8);
-
-impl Frozen for Count {
-    fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
-        out.put(&[self.0])
+        Some(Box::new(Encoded([self.committed])))
     }
 }
 

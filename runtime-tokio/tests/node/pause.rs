@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{Body, GroupId, Index, Membership, Message, NodeId, Term};
-use quorate_runtime_tokio::{BoxFuture, ForwardError, Inbound, MemoryStore, Node, Transport};
+use quorate_runtime_tokio::{BoxFuture, Builder, ForwardError, Inbound, MemoryStore, Node, Transport};
 use tokio::time::sleep;
 
 use crate::support::{GROUP, Words, until};
@@ -23,6 +23,12 @@ pub(crate) struct Test {
 }
 
 impl Test {
+    /// Starts a node of three whose only peer is the test.
+    pub(crate) async fn lead(self: &Arc<Self>, builder: Builder<Words>) -> Node<Words> {
+        let store = MemoryStore::new(Membership::of_voters([1, 2, 3].map(NodeId)));
+        builder.store(store).transport(self.clone()).start(Words::default()).await.unwrap()
+    }
+
     fn heartbeat(&self, round: u64) {
         self.say(Body::Heartbeat { commit: Index(0), round, quiesce: false });
     }
@@ -69,13 +75,7 @@ impl Transport for Test {
 #[tokio::test]
 async fn a_pause_deposes_no_leader_whose_messages_lie_waiting() {
     let test = Arc::new(Test::default());
-    let node = Node::builder(NodeId(2))
-        .election_timeout(ELECTION)
-        .store(MemoryStore::new(Membership::of_voters([1, 2, 3].map(NodeId))))
-        .transport(test.clone())
-        .start(Words::default())
-        .await
-        .unwrap();
+    let node = test.lead(Node::builder(NodeId(2)).election_timeout(ELECTION)).await;
     test.heartbeat(1);
     until(|| test.answered(1)).await;
     test.heard.lock().unwrap().clear();

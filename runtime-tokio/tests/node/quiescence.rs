@@ -1,7 +1,6 @@
 //! Quiescent groups, and the events that their drivers must report to wake them.
 
 use std::{
-    fmt,
     sync::{
         Arc,
         atomic::{AtomicU8, Ordering::SeqCst},
@@ -133,8 +132,7 @@ async fn a_leader_whose_store_fails_is_replaced() {
 /// A node that may sleep, and whose leader is the test.
 async fn follower(test: &Arc<Test>) -> Node<Words> {
     let builder = Node::builder(NodeId(2)).election_timeout(ELECTION).quiesce_after(ELECTION);
-    let store = MemoryStore::new(Membership::of_voters(IDS));
-    let node = builder.store(store).transport(test.clone()).start(Words::default()).await.unwrap();
+    let node = test.lead(builder).await;
     let entries = Run::commands(Term(1), Index(1), &[b"work"]).into_iter().collect();
     test.say(Body::Append { prev: LogId::ZERO, commit: Index(0), entries });
     heard(test, |body| matches!(body, Body::Appended { .. })).await;
@@ -224,12 +222,6 @@ impl Transport for Mute {
 }
 
 struct Ears(Arc<dyn Inbound>);
-
-impl fmt::Debug for Ears {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Ears")
-    }
-}
 
 impl Inbound for Ears {
     fn receive(&self, group: GroupId, from: NodeId, message: Message) {

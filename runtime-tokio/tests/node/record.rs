@@ -16,6 +16,8 @@ use quorate_runtime_tokio::{
 };
 use tempfile::{TempDir, tempdir};
 
+use crate::support::alone;
+
 const SECRET: &[u8] = b"the secret of a client";
 
 struct Nothing;
@@ -32,10 +34,6 @@ impl StateMachine for Nothing {
 
 fn group(dir: &TempDir) -> PathBuf {
     dir.path().join("group-0")
-}
-
-fn store() -> MemoryStore {
-    MemoryStore::new(Membership::of_voters([NodeId(1)]))
 }
 
 async fn start(store: MemoryStore, recording: Recording) -> Node<Nothing> {
@@ -71,7 +69,7 @@ fn bytes(dir: &Path) -> u64 {
 #[tokio::test]
 async fn the_ring_stays_within_its_bound_and_each_segment_says_what_it_is() {
     let dir = tempdir().unwrap();
-    let node = start(store(), Recording::to_dir(dir.path()).max_bytes(100_000)).await;
+    let node = start(alone(), Recording::to_dir(dir.path()).max_bytes(100_000)).await;
     fill(&node, |status| status.bytes > 500_000).await;
     node.shutdown().await;
     let status = node.recording().unwrap();
@@ -89,10 +87,10 @@ async fn the_ring_stays_within_its_bound_and_each_segment_says_what_it_is() {
 
 #[tokio::test]
 async fn another_life_goes_on_in_the_same_ring_and_nobody_else_does_meanwhile() {
-    let (dir, store) = (tempdir().unwrap(), store());
+    let (dir, store) = (tempdir().unwrap(), alone());
     let recording = || Recording::to_dir(dir.path());
     let first = start(store.clone(), recording()).await;
-    let other = start(self::store(), recording()).await;
+    let other = start(alone(), recording()).await;
     fill(&other, |status| status.ended.is_some()).await;
     assert!(matches!(other.recording().unwrap().ended, Some(RecordingEnded::Failed { .. })));
     first.propose("word").await.unwrap();
@@ -101,7 +99,7 @@ async fn another_life_goes_on_in_the_same_ring_and_nobody_else_does_meanwhile() 
     let found = segments(&group(&dir));
     assert_eq!(found.len(), 2);
     // A store that was made anew counts from one again: what was there is kept aside.
-    start(self::store(), recording()).await.shutdown().await;
+    start(alone(), recording()).await.shutdown().await;
     assert_eq!(segments(&group(&dir)).len(), 1);
     let kept = kept(&group(&dir));
     assert_eq!((kept.len(), segments(&kept[0]).len()), (1, 2));
@@ -112,7 +110,7 @@ async fn each_group_has_a_directory_of_its_own() {
     let dir = tempdir().unwrap();
     let rings = dir.path().join("rings");
     for group in [3, 4].map(GroupId) {
-        let store = self::store().with_group(group, Membership::of_voters([NodeId(1)]));
+        let store = alone().with_group(group, Membership::of_voters([NodeId(1)]));
         let builder = Node::builder(NodeId(1)).group(group).store(store).record(Recording::to_dir(&rings));
         builder.start(Nothing).await.unwrap().shutdown().await;
         assert_eq!(segments(&rings.join(format!("group-{group}"))).len(), 1);
@@ -122,7 +120,7 @@ async fn each_group_has_a_directory_of_its_own() {
 #[tokio::test]
 async fn a_copy_is_made_on_request_while_the_node_runs() {
     let dir = tempdir().unwrap();
-    let node = start(store(), Recording::to_dir(dir.path()).max_bytes(100_000)).await;
+    let node = start(alone(), Recording::to_dir(dir.path()).max_bytes(100_000)).await;
     fill(&node, |status| status.segments >= 3).await;
     node.propose(SECRET).await.unwrap();
     let to = dir.path().join("some/where");
@@ -141,13 +139,13 @@ async fn a_copy_is_made_on_request_while_the_node_runs() {
     assert!(before == after);
     node.shutdown().await;
     assert!(matches!(node.dump_recording(dir.path().join("late")).await, Err(DumpError::Ended { .. })));
-    let unrecorded = Node::builder(NodeId(1)).store(store()).start(Nothing).await.unwrap();
+    let unrecorded = Node::builder(NodeId(1)).store(alone()).start(Nothing).await.unwrap();
     assert!(matches!(unrecorded.dump_recording(dir.path().join("none")).await, Err(DumpError::NotRecorded)));
 }
 
 #[tokio::test]
 async fn an_end_that_should_not_be_is_kept_and_not_many_of_them() {
-    let (dir, store) = (tempdir().unwrap(), store());
+    let (dir, store) = (tempdir().unwrap(), alone());
     let recording = || Recording::to_dir(dir.path());
     start(store.clone(), recording()).await.shutdown().await;
     assert!(kept(&group(&dir)).is_empty(), "a shutdown is no such end");
@@ -178,7 +176,7 @@ async fn no_payload_is_left_in_the_files_if_they_are_left_out() {
         let dir = tempdir().unwrap();
         // With the actions as well: they have payloads, too.
         let recording = Recording::to_dir(dir.path()).max_bytes(100_000).payloads(payloads).actions(true);
-        let node = start(store(), recording).await;
+        let node = start(alone(), recording).await;
         for _ in 0..3 {
             node.propose(SECRET).await.unwrap();
         }
@@ -201,7 +199,7 @@ async fn a_directory_that_cannot_be_made_is_said_and_the_node_goes_on() {
     let dir = tempdir().unwrap();
     let file = dir.path().join("file");
     fs::write(&file, "precious").unwrap();
-    let node = start(store(), Recording::to_dir(&file)).await;
+    let node = start(alone(), Recording::to_dir(&file)).await;
     fill(&node, |status| status.ended.is_some()).await;
     assert!(matches!(node.recording().unwrap().ended, Some(RecordingEnded::Failed { .. })));
     node.shutdown().await;

@@ -7,18 +7,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{Entry, Frozen, Index, NodeId, Sink, Source, StateError, StateMachine};
+use quorate_core::{Entry, Frozen, Index, NodeId, Source, StateError, StateMachine};
 use quorate_runtime_tokio::{
     Builder, Host, MemoryStore, Node, ProposeError, SnapshotPolicy, StartError, StopReason,
     sessions::{Client, Limits, Sessions},
 };
 use tokio::time::sleep;
-use tracing::{Dispatch, Level, subscriber::NoSubscriber};
 
-use crate::{
-    single::Log,
-    support::{GROUP, alone, within},
-};
+use crate::support::{Encoded, GROUP, alone, warnings, within};
 
 /// Counts commands. It has `freeze`, but neither `restore` nor `state_hash`.
 #[derive(Default)]
@@ -54,15 +50,7 @@ impl StateMachine for Count {
     }
 
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
-        Some(Box::new(Byte(self.count)))
-    }
-}
-
-struct Byte(u8);
-
-impl Frozen for Byte {
-    fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
-        out.put(&[self.0])
+        Some(Box::new(Encoded([self.count])))
     }
 }
 
@@ -81,7 +69,7 @@ impl StateMachine for Custom {
     }
 
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
-        Some(Box::new(Byte(self.0)))
+        Some(Box::new(Encoded([self.0])))
     }
 
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
@@ -96,21 +84,6 @@ fn builder<S: StateMachine>(store: &MemoryStore) -> (Host, Builder<S>) {
     let policy = SnapshotPolicy { keep_entries: 0, keep_bytes: 0, ..SnapshotPolicy::manual() };
     let builder = host.group(GROUP).snapshots(policy);
     (host, builder)
-}
-
-/// Captures the warnings of this thread. Returns a function that counts those containing a text.
-fn warnings() -> impl Fn(&str) -> usize {
-    // With a single subscriber, `tracing` lets other threads cache that a call site is disabled.
-    let second = Dispatch::new(NoSubscriber::default());
-    let log = Log::default();
-    let writer = log.clone();
-    let subscriber =
-        tracing_subscriber::fmt().with_max_level(Level::WARN).with_writer(move || writer.clone());
-    let guards = (second, tracing::subscriber::set_default(subscriber.finish()));
-    move |text| {
-        let _alive = &guards;
-        String::from_utf8_lossy(&log.0.lock().unwrap()).matches(text).count()
-    }
 }
 
 /// Takes a snapshot, and returns the log's base once the node is idle.

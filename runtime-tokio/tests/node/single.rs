@@ -1,21 +1,18 @@
 //! A cluster of one.
 
-use std::{
-    io,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_core::{GroupId, Membership, NodeId, RoleKind};
 use quorate_runtime_tokio::{
     MemoryStore, Node, NodeConfig, ProposeError, ReadError, StartError, StopReason, Stopped,
 };
-use tracing::Level;
 
 use crate::{
     failure::assert_stopped,
-    support::{ELECTION, GROUP, LONG, Place, Words, alone, start_alone, until, within},
+    support::{
+        ELECTION, GROUP, LONG, Place, Words, alone, start_alone, start_alone_with, until, warnings, within,
+    },
 };
 
 #[tokio::test]
@@ -126,12 +123,7 @@ async fn stops_when_the_last_handle_is_dropped() {
 async fn a_shutdown_lets_what_is_under_way_end_and_takes_nothing_new() {
     let store = alone();
     store.set_commit_time(Duration::from_millis(50));
-    let node = Node::builder(NodeId(1))
-        .store(store.clone())
-        .shutdown_timeout(Duration::from_secs(30))
-        .start(Words::default())
-        .await
-        .unwrap();
+    let node = start_alone_with(&store, |builder| builder.shutdown_timeout(Duration::from_secs(30))).await;
     let proposers: Vec<_> = (0..20).map(|n| tokio::spawn(propose(node.clone(), format!("{n}")))).collect();
     let taken = || async { node.status().await.unwrap().counts.proposals };
     within(async { while taken().await < 20 {} }).await;
@@ -149,8 +141,7 @@ async fn a_shutdown_lets_what_is_under_way_end_and_takes_nothing_new() {
 async fn a_shutdown_lets_what_has_gathered_end_as_well() {
     let store = alone();
     store.set_commit_time(Duration::from_millis(300));
-    let builder = Node::builder(NodeId(1)).store(store).shutdown_timeout(LONG);
-    let node = builder.start(Words::default()).await.unwrap();
+    let node = start_alone_with(&store, |builder| builder.shutdown_timeout(LONG)).await;
     // It writes its first entry.
     within(node.until(|now| now.leadership.role == RoleKind::Leader)).await.unwrap();
     let (proposed, ()) = within(async { tokio::join!(node.propose("word"), node.shutdown()) }).await;
@@ -160,12 +151,7 @@ async fn a_shutdown_lets_what_has_gathered_end_as_well() {
 #[tokio::test]
 async fn a_shutdown_that_cannot_wait_longer_says_unknown() {
     let store = alone();
-    let node = Node::builder(NodeId(1))
-        .store(store.clone())
-        .shutdown_timeout(Duration::from_millis(20))
-        .start(Words::default())
-        .await
-        .unwrap();
+    let node = start_alone_with(&store, |builder| builder.shutdown_timeout(Duration::from_millis(20))).await;
     node.propose("before").await.unwrap();
     store.set_commit_time(Duration::from_millis(500));
     let proposer = tokio::spawn(propose(node.clone(), "lost in time".to_owned()));
@@ -206,12 +192,8 @@ async fn a_panicking_read_is_its_callers_alone() {
 
 #[tokio::test]
 async fn what_is_too_big_is_refused_alone() {
-    let node = Node::builder(NodeId(1))
-        .config(|config| config.max_uncommitted_bytes = 1000)
-        .store(alone())
-        .start(Words::default())
-        .await
-        .unwrap();
+    let limit = |config: &mut quorate_core::Config| config.max_uncommitted_bytes = 1000;
+    let node = start_alone_with(&alone(), |builder| builder.config(limit)).await;
     let big = propose(node.clone(), "x".repeat(2000));
     node.read(|_| ()).await.unwrap();
     let (small, big, other) = tokio::join!(node.propose("small"), big, node.propose("other"));
@@ -219,28 +201,10 @@ async fn what_is_too_big_is_refused_alone() {
     assert_eq!(big, Err(ProposeError::TooBig { bytes: 2005, bound: 1000 }));
 }
 
-/// What is logged on this thread.
-#[derive(Clone, Default)]
-pub(crate) struct Log(pub(crate) Arc<Mutex<Vec<u8>>>);
-
-impl io::Write for Log {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().unwrap().extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 /// It keeps its vote back for as long as it may have promised to.
 #[tokio::test]
 async fn a_restart_with_leases_is_no_reason_for_a_warning() {
-    let (log, store) = (Log::default(), alone());
-    let writer = log.clone();
-    let warnings = tracing_subscriber::fmt().with_max_level(Level::WARN).with_writer(move || writer.clone());
-    let _logged = tracing::subscriber::set_default(warnings.finish());
+    let (warnings, store) = (warnings(), alone());
     for word in ["one", "two"] {
         let builder = Node::builder(NodeId(1)).election_timeout(ELECTION).lease_reads(true);
         let builder = builder.request_timeout(LONG).store(store.clone());
@@ -248,8 +212,7 @@ async fn a_restart_with_leases_is_no_reason_for_a_warning() {
         within(node.propose(word)).await.unwrap();
         within(node.shutdown()).await;
     }
-    let logged = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
-    assert!(!logged.contains("refused"), "{logged}");
+    assert_eq!(warnings("refused"), 0);
 }
 
 #[tokio::test]

@@ -32,7 +32,10 @@ use tokio::{
 use crate::{
     overload::hold,
     pause::Test,
-    support::{Cluster, ELECTION, GROUP, Place, Words, alone, start_alone, until, until_status, within},
+    support::{
+        Cluster, ELECTION, GROUP, Place, Words, alone, start_alone, start_alone_with, until, until_status,
+        within,
+    },
 };
 
 /// Takes one every 100 entries, and keeps 20.
@@ -56,11 +59,7 @@ async fn start(cluster: &mut Cluster, id: NodeId, limits: &SnapshotLimits) {
 }
 
 async fn cluster(limits: &SnapshotLimits) -> Cluster {
-    let mut cluster = Cluster::of(3);
-    for id in cluster.ids() {
-        start(&mut cluster, id, limits).await;
-    }
-    cluster
+    Cluster::start_with(3, |builder| builder.snapshots(often()).snapshot_limits(limits.clone())).await
 }
 
 /// Words of 1,000 bytes or so, no two the same.
@@ -125,16 +124,14 @@ async fn the_log_stays_short_however_much_is_written_and_a_restart_begins_at_the
 async fn by_bytes_as_well_and_never_when_switched_off() {
     let store = alone();
     let bytes = SnapshotPolicy { entries: u64::MAX, bytes: 50_000, keep_bytes: 5_000, ..often() };
-    let node = Node::builder(NodeId(1)).store(store.clone()).snapshots(bytes).start(Words::default());
-    let node = node.await.unwrap();
+    let node = start_alone_with(&store, |builder| builder.snapshots(bytes)).await;
     propose(&node, 0..200).await;
     until(|| (entries(&store, GROUP) < 120).then_some(())).await;
     within(node.shutdown()).await;
 
     let store = alone();
     let off = SnapshotPolicy { automatic: false, ..often() };
-    let node = Node::builder(NodeId(1)).store(store.clone()).snapshots(off).start(Words::default());
-    let node = node.await.unwrap();
+    let node = start_alone_with(&store, |builder| builder.snapshots(off)).await;
     propose(&node, 0..300).await;
     assert_eq!((entries(&store, GROUP), node.snapshot_counts().taken), (301, 0));
     within(node.shutdown()).await;
@@ -541,9 +538,7 @@ async fn a_host_takes_one_at_a_time_of_all_its_groups() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shutdown_does_not_wait_for_a_snapshot_to_be_written() {
     let limits = SnapshotLimits { take_rate: NonZeroU64::new(1_000), chunk_bytes: 4 << 10, ..small_chunks() };
-    let store = alone();
-    let builder = Node::builder(NodeId(1)).store(store.clone()).snapshot_limits(limits);
-    let node = builder.start(Words::default()).await.unwrap();
+    let node = start_alone_with(&alone(), |builder| builder.snapshot_limits(limits)).await;
     propose(&node, 0..500).await;
     let asked = tokio::spawn({
         let node = node.clone();

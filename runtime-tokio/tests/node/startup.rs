@@ -1,25 +1,14 @@
 //! Starts that are cancelled or race with the host's shutdown.
 
-use std::{
-    future::poll_fn,
-    pin::pin,
-    sync::{Arc, Mutex},
-    task::Poll,
-    time::Duration,
-};
+use std::{future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration};
 
 use quorate_core::{GroupId, Membership, NodeId};
 use quorate_runtime_tokio::{Host, MemoryNetwork, MemoryStore, Node, StartError};
 use tokio::time::sleep;
-use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::{
-    Layer,
-    layer::{Context, SubscriberExt as _},
-};
 
 use crate::{
     failure::Faulty,
-    support::{Words, alone, until, within},
+    support::{Words, alone, until, warnings, within},
 };
 
 const ONE: NodeId = NodeId(1);
@@ -111,24 +100,11 @@ async fn a_group_that_is_being_opened_does_not_hold_up_a_shutdown() {
     assert!(matches!(later, Err(StartError::HostClosed)), "{later:?}");
 }
 
-/// What was logged as an error.
-#[derive(Clone, Default)]
-struct Errors(Arc<Mutex<Vec<&'static str>>>);
-
-impl<S: Subscriber> Layer<S> for Errors {
-    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        if *event.metadata().level() == Level::ERROR {
-            self.0.lock().unwrap().push(event.metadata().name());
-        }
-    }
-}
-
 #[tokio::test]
 async fn a_node_that_never_began_is_not_said_to_have_stopped() {
-    let errors = Errors::default();
-    let _here = tracing::subscriber::set_default(tracing_subscriber::registry().with(errors.clone()));
+    let logged = warnings();
     let store = MemoryStore::new(Membership::of_voters([1, 2].map(NodeId)));
     let start = within(Node::builder(ONE).store(store).start(Words::default())).await.map(|_| ());
     assert!(matches!(start, Err(StartError::NoTransport { members: 2 })), "{start:?}");
-    assert_eq!(errors.0.lock().unwrap()[..], [""; 0]);
+    assert_eq!(logged("ERROR"), 0);
 }

@@ -8,6 +8,7 @@ use quorate_core::{
 };
 use quorate_runtime_tokio::{Builder, MemoryNetwork, MemoryStore, Node, NodeStatus, Transport};
 use tokio::time::{sleep, timeout};
+use tracing::{Dispatch, Level, subscriber::NoSubscriber};
 
 /// Long enough for anything that ends at all, on a busy machine too.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
@@ -97,6 +98,15 @@ impl Frozen for FrozenWords {
     }
 }
 
+/// A frozen state that is already encoded.
+pub(crate) struct Encoded<const N: usize>(pub(crate) [u8; N]);
+
+impl<const N: usize> Frozen for Encoded<N> {
+    fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
+        out.put(&self.0)
+    }
+}
+
 impl Words {
     pub(crate) fn texts(&self) -> Vec<String> {
         self.words.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect()
@@ -110,7 +120,15 @@ pub(crate) fn alone() -> MemoryStore {
 
 /// A node of a cluster of one.
 pub(crate) async fn start_alone(store: &MemoryStore) -> Node<Words> {
-    Node::builder(NodeId(1)).store(store.clone()).start(Words::default()).await.unwrap()
+    start_alone_with(store, |builder| builder).await
+}
+
+/// The same, with other settings.
+pub(crate) async fn start_alone_with(
+    store: &MemoryStore,
+    change: impl FnOnce(Builder<Words>) -> Builder<Words>,
+) -> Node<Words> {
+    change(Node::builder(NodeId(1))).store(store.clone()).start(Words::default()).await.unwrap()
 }
 
 /// Some nodes, each with a store that outlives it.
@@ -265,4 +283,17 @@ pub(crate) async fn until_status<S: StateMachine>(
 /// Fails instead of hanging.
 pub(crate) async fn within<T>(future: impl Future<Output = T>) -> T {
     timeout(LONG, future).await.expect("it must end, but didn't")
+}
+
+/// Captures the warnings and errors of this thread. Returns a function that counts a text in them.
+pub(crate) fn warnings() -> impl Fn(&str) -> usize {
+    // With a single subscriber, `tracing` lets other threads cache that a call site is disabled.
+    let second = Dispatch::new(NoSubscriber::default());
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_max_level(Level::WARN).with_writer(log.reopen().unwrap());
+    let guards = (second, tracing::subscriber::set_default(subscriber.finish()));
+    move |text| {
+        let _alive = &guards;
+        std::fs::read_to_string(&log).unwrap().matches(text).count()
+    }
 }

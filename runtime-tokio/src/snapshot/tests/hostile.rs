@@ -72,7 +72,7 @@ async fn frames_that_do_not_fit_end_the_transfer_and_publish_nothing() {
         assert_eq!(stream.read(&mut [0]).await.unwrap(), 0, "{what}: and the stream ends");
         world.idle().await;
         assert_eq!((world.has(2, GROUP), world.delivered(2, GROUP)), (vec![], vec![]), "{what}");
-        assert_eq!(world.schedulers[&NodeId(2)].tracker.counts().receives_failed, 1, "{what}");
+        assert_eq!(world.counts(2).receives_failed, 1, "{what}");
         assert_eq!(world.schedulers[&NodeId(2)].receiving.available_permits(), 2, "{what}");
         // And an honest one gets through, whatever was staged.
         let honest = world.publish(1, GROUP, 100, &bytes);

@@ -38,9 +38,9 @@ async fn another_sends_its_own_and_the_core_hears_of_it_from_the_leader() {
         assert_eq!(world.has(2, GROUP), std::slice::from_ref(&other.info));
         assert_eq!(world.bytes(2, GROUP, other.info.snapshot.last), bytes);
         assert_eq!(world.delivered(2, GROUP), [(NodeId(1), other.message())]);
-        let leader = world.schedulers[&NodeId(1)].tracker.counts();
+        let leader = world.counts(1);
         assert_eq!((leader.sent, leader.relayed, leader.sent_bytes), (1, 1, 0));
-        assert_eq!(world.schedulers[&NodeId(3)].tracker.counts().sent_bytes, SIZE as u64);
+        assert_eq!(world.counts(3).sent_bytes, SIZE as u64);
     }
 }
 
@@ -54,7 +54,7 @@ async fn only_what_helps_and_is_applied_is_sent_for_another() {
         applied(&world, 3, applied_up_to);
         world.outgoing(2, GROUP, &own, &[3]).run().await.unwrap();
         assert_eq!(world.delivered(2, GROUP), [(NodeId(1), own.message())]);
-        assert_eq!(world.schedulers[&NodeId(1)].tracker.counts().relayed, 0);
+        assert_eq!(world.counts(1).relayed, 0);
     }
 }
 
@@ -167,7 +167,7 @@ async fn a_leader_that_is_deposed_meanwhile_ends_what_it_has_asked_for() {
     world.publish(3, GROUP, 100, &state(SIZE, 1));
     applied(&world, 3, 100);
     let outgoing = tokio::spawn(world.outgoing(2, GROUP, &own, &[3]).run());
-    while world.schedulers[&NodeId(2)].tracker.counts().received_bytes == 0 {
+    while world.counts(2).received_bytes == 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let activity = world.schedulers[&NodeId(1)].tracker.progress().remove(0).activity;
@@ -175,5 +175,5 @@ async fn a_leader_that_is_deposed_meanwhile_ends_what_it_has_asked_for() {
     outgoing.abort();
     world.idle().await;
     assert_eq!(world.delivered(2, GROUP), []);
-    assert!(world.schedulers[&NodeId(3)].tracker.counts().sent_bytes < SIZE as u64);
+    assert!(world.counts(3).sent_bytes < SIZE as u64);
 }

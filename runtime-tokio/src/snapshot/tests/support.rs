@@ -26,6 +26,7 @@ use crate::{
     exec::serial::Runner,
     snapshot::{
         erased::AnySnapshots,
+        progress::SnapshotCounts,
         scheduler::SnapshotScheduler,
         transfer::{
             frame::SnapshotHeader,
@@ -213,6 +214,10 @@ impl World {
 
     pub(super) fn delivered(&self, id: u64, group: GroupId) -> Vec<(NodeId, Message)> {
         self.recorders[&(NodeId(id), group)].delivered.lock().unwrap().clone()
+    }
+
+    pub(super) fn counts(&self, id: u64) -> SnapshotCounts {
+        self.schedulers[&NodeId(id)].tracker.counts()
     }
 
     pub(super) fn has(&self, id: u64, group: GroupId) -> Vec<SnapshotInfo> {

@@ -57,8 +57,7 @@ async fn it_arrives_whole_and_only_then_the_core_and_the_sender_hear_of_it() {
         world.outgoing(2, GROUP, &header, &[]).run().await.unwrap();
         arrived(&world, 2, &header, &bytes);
         world.idle().await;
-        let (sender, receiver) =
-            (world.schedulers[&NodeId(1)].tracker.counts(), world.schedulers[&NodeId(2)].tracker.counts());
+        let (sender, receiver) = (world.counts(1), world.counts(2));
         assert_eq!((sender.sent, sender.sent_bytes, sender.sends_failed), (1, len as u64, 0));
         assert_eq!(
             (receiver.received, receiver.received_bytes, receiver.receives_failed),
@@ -82,15 +81,11 @@ async fn broken_anywhere_nothing_is_published_and_the_next_attempt_goes_on_from_
         assert!(error.is_passing(), "cut after {cut}: {error:?}");
         world.idle().await;
         assert_eq!((world.has(2, GROUP), world.delivered(2, GROUP)), (vec![], vec![]), "cut after {cut}");
-        let staged = world.schedulers[&NodeId(2)].tracker.counts().received_bytes;
+        let staged = world.counts(2).received_bytes;
         assert_eq!(attempt(&world, 2, &header).await.unwrap(), header);
         arrived(&world, 2, &header, &bytes);
         // Not a byte that was staged is staged again.
-        assert_eq!(
-            world.schedulers[&NodeId(2)].tracker.counts().received_bytes,
-            SIZE as u64,
-            "cut after {cut}"
-        );
+        assert_eq!(world.counts(2).received_bytes, SIZE as u64, "cut after {cut}");
         resumed += u32::from(staged > 0);
     }
     assert!(resumed > 50, "most of them have gone on somewhere in the middle, {resumed}");
@@ -105,11 +100,7 @@ async fn broken_on_the_way_back_it_is_not_sent_twice() {
         world.inject(1, 2, [Fault::CutBack(cut)]);
         world.outgoing(2, GROUP, &header, &[]).run().await.unwrap();
         arrived(&world, 2, &header, &bytes);
-        assert_eq!(
-            world.schedulers[&NodeId(2)].tracker.counts().received_bytes,
-            SIZE as u64,
-            "cut after {cut}"
-        );
+        assert_eq!(world.counts(2).received_bytes, SIZE as u64, "cut after {cut}");
         assert!(world.delivered(2, GROUP).len() <= 2, "the core may hear of it again, and no more");
     }
 }
@@ -132,7 +123,7 @@ async fn one_errand_takes_as_many_streams_as_it_needs_as_long_as_something_moves
     world.inject(1, 2, std::iter::repeat_n(Fault::Refused, 4));
     let error = world.outgoing(2, GROUP, &header, &[]).run().await.unwrap_err();
     assert!(matches!(error, TransferError::Open(_)), "{error:?}");
-    assert_eq!(world.schedulers[&NodeId(1)].tracker.counts().sends_failed, 1);
+    assert_eq!(world.counts(1).sends_failed, 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -159,7 +150,7 @@ async fn whoever_does_not_read_slows_the_sender_down_and_is_given_up_in_time() {
     let error = attempt(&world, 2, &header).await.unwrap_err();
     assert!(matches!(error, TransferError::Stalled(_)), "{error:?}");
     assert_eq!(started.elapsed(), limits().stall_timeout, "by the paused clock");
-    assert_eq!(world.schedulers[&NodeId(1)].tracker.counts().sent_bytes, 0);
+    assert_eq!(world.counts(1).sent_bytes, 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -171,8 +162,8 @@ async fn a_slow_receiver_never_has_more_than_a_few_chunks_in_memory() {
     let outgoing = tokio::spawn(world.outgoing(2, GROUP, &header, &[]).run());
     let mut seen = 0;
     while !outgoing.is_finished() {
-        let sent = world.schedulers[&NodeId(1)].tracker.counts().sent_bytes;
-        let staged = world.schedulers[&NodeId(2)].tracker.counts().received_bytes;
+        let sent = world.counts(1).sent_bytes;
+        let staged = world.counts(2).received_bytes;
         let between = sent.saturating_sub(staged);
         // What the stream holds (8 KiB), a chunk in each hand, and those that were counted in between.
         assert!(between <= (8 << 10) + 3 * CHUNK as u64, "{between} bytes");
@@ -199,7 +190,7 @@ async fn a_later_leader_takes_the_place_of_an_earlier_one_and_not_the_other_way_
         let old = old.clone();
         async move { attempt(&world, 2, &old).await }
     });
-    while world.schedulers[&NodeId(2)].tracker.counts().received_bytes == 0 {
+    while world.counts(2).received_bytes == 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     // Of an earlier term: refused, and the one under way goes on.
@@ -209,14 +200,14 @@ async fn a_later_leader_takes_the_place_of_an_earlier_one_and_not_the_other_way_
     assert!(!slow.is_finished());
     // Of a later term, the same bytes: it goes on where the other was.
     let later = SnapshotHeader { term: Term(6), ..old };
-    let before = world.schedulers[&NodeId(2)].tracker.counts().received_bytes;
+    let before = world.counts(2).received_bytes;
     assert!(before < SIZE as u64);
     assert_eq!(attempt(&world, 2, &later).await.unwrap(), later);
     let error = slow.await.unwrap().unwrap_err();
     assert!(matches!(error, TransferError::Refused { reason: Reason::Superseded, .. }), "{error:?}");
     arrived(&world, 2, &later, &bytes);
     assert_eq!(world.delivered(2, GROUP).len(), 1);
-    let again = world.schedulers[&NodeId(2)].tracker.counts().received_bytes - SIZE as u64;
+    let again = world.counts(2).received_bytes - SIZE as u64;
     assert!(again <= CHUNK as u64, "{again} bytes were staged twice");
 }
 
@@ -227,7 +218,7 @@ async fn one_that_is_cancelled_leaves_what_was_staged_to_the_next() {
     let bytes = state(SIZE, 9);
     let header = world.publish(1, GROUP, 100, &bytes);
     let outgoing = tokio::spawn(world.outgoing(2, GROUP, &header, &[]).run());
-    while world.schedulers[&NodeId(2)].tracker.counts().received_bytes < SIZE as u64 / 2 {
+    while world.counts(2).received_bytes < SIZE as u64 / 2 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     outgoing.abort();
@@ -237,7 +228,7 @@ async fn one_that_is_cancelled_leaves_what_was_staged_to_the_next() {
     assert_eq!((sending, world.schedulers[&NodeId(2)].receiving.available_permits()), (2, 2));
     world.outgoing(2, GROUP, &header, &[]).run().await.unwrap();
     arrived(&world, 2, &header, &bytes);
-    let again = world.schedulers[&NodeId(2)].tracker.counts().received_bytes - SIZE as u64;
+    let again = world.counts(2).received_bytes - SIZE as u64;
     assert!(again <= CHUNK as u64, "{again} bytes were staged twice");
 }
 
@@ -250,13 +241,13 @@ async fn what_is_there_already_is_only_told_of() {
     world.publish(2, GROUP, 100, &bytes);
     world.outgoing(2, GROUP, &header, &[]).run().await.unwrap();
     arrived(&world, 2, &header, &bytes);
-    assert_eq!(world.schedulers[&NodeId(1)].tracker.counts().sent_bytes, 0);
+    assert_eq!(world.counts(1).sent_bytes, 0);
 
     // A later one, which no one offers any more: the store would not take the earlier one.
     let newer = world.publish(3, GROUP, 120, b"newer");
     world.outgoing(3, GROUP, &header, &[]).run().await.unwrap();
     assert_eq!(world.delivered(3, GROUP), [(NodeId(1), newer.message())]);
-    assert_eq!(world.schedulers[&NodeId(1)].tracker.counts().sent_bytes, 0);
+    assert_eq!(world.counts(1).sent_bytes, 0);
 
     // Applied: its log had it after all.
     world.recorders[&(NodeId(4), GROUP)].applied.store(100, std::sync::atomic::Ordering::SeqCst);
@@ -265,7 +256,7 @@ async fn what_is_there_already_is_only_told_of() {
         (world.delivered(4, GROUP), world.has(4, GROUP)),
         (vec![(NodeId(1), header.message())], vec![])
     );
-    assert_eq!(world.schedulers[&NodeId(1)].tracker.counts().sent_bytes, 0);
+    assert_eq!(world.counts(1).sent_bytes, 0);
 
     // Other bytes of the same entry are another snapshot.
     let world = World::new(&limits());
@@ -281,7 +272,7 @@ async fn what_the_log_has_brought_meanwhile_is_not_waited_for() {
     let world = World::new(&SnapshotLimits { receive_rate: rate, ..limits() });
     let header = world.publish(1, GROUP, 100, &state(SIZE, 11));
     let outgoing = tokio::spawn(world.outgoing(2, GROUP, &header, &[]).run());
-    while world.schedulers[&NodeId(2)].tracker.counts().received_bytes == 0 {
+    while world.counts(2).received_bytes == 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     world.recorders[&(NodeId(2), GROUP)].applied.store(100, std::sync::atomic::Ordering::SeqCst);
@@ -290,7 +281,7 @@ async fn what_the_log_has_brought_meanwhile_is_not_waited_for() {
         (world.delivered(2, GROUP), world.has(2, GROUP)),
         (vec![(NodeId(1), header.message())], vec![])
     );
-    assert!(world.schedulers[&NodeId(1)].tracker.counts().sent_bytes < SIZE as u64);
+    assert!(world.counts(1).sent_bytes < SIZE as u64);
 }
 
 #[tokio::test(start_paused = true)]
@@ -303,7 +294,7 @@ async fn receives_take_turns_and_whoever_waits_too_long_is_told_so() {
     let first = world.publish(1, GROUP, 100, &bytes);
     let second = world.publish(1, OTHER, 100, &bytes);
     let one = tokio::spawn(world.outgoing(2, GROUP, &first, &[]).run());
-    while world.schedulers[&NodeId(2)].tracker.counts().received_bytes == 0 {
+    while world.counts(2).received_bytes == 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     // It takes 5 seconds; the other waits through several stall timeouts, for it hears that the receiver lives.
