@@ -218,14 +218,16 @@ async fn reads_keep_what_they_promise() {
 async fn a_snapshot_without_its_bytes_is_refused() {
     use quorate_core::{Body, LogId, Message, Snapshot, Term};
     let cluster = led_by_one().await;
-    let last = LogId::new(Term(1), Index(100));
+    let last = LogId::new(Term(9), Index(100));
     let snapshot = Snapshot { last, membership: Membership::of_voters([ONE, TWO, THREE]) };
-    let message = Message { term: Term(1), body: Body::InstallSnapshot { snapshot: Box::new(snapshot) } };
+    let message = Message { term: last.term, body: Body::InstallSnapshot { snapshot: Box::new(snapshot) } };
     let leader = cluster.network.transport(ONE);
     leader.send(GROUP, TWO, message);
     let node = cluster.node(TWO);
     within(async { while node.status().await.unwrap().counts.messages_refused == 0 {} }).await;
-    assert_eq!(node.status().await.unwrap().raft.base, LogId::ZERO);
+    let raft = node.status().await.unwrap().raft;
+    assert_eq!(raft.base, LogId::ZERO);
+    assert!(raft.term < last.term, "its term is ignored too");
     within(node.propose("unharmed")).await.unwrap();
     until(|| (cluster.stores[&TWO].log(GROUP).len() >= 2).then_some(())).await;
 }

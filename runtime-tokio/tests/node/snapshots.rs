@@ -15,8 +15,8 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{
-    Body, ChangeOp, Entry, Frozen, GroupId, Index, LogId, Membership, MembershipChange, Message, NodeId,
-    RoleKind, Run, Sink, Snapshot, Source, StateError, StateMachine, Term,
+    ChangeOp, Entry, Frozen, GroupId, Index, LogId, Membership, MembershipChange, Message, NodeId, RoleKind,
+    Run, Sink, Source, StateError, StateMachine, Term,
 };
 use quorate_runtime_tokio::{
     BoxFuture, BoxStream, Builder, ForwardError, Host, Inbound, MemoryStore, Node, SnapshotError,
@@ -31,7 +31,6 @@ use tokio::{
 
 use crate::{
     overload::hold,
-    pause::Test,
     support::{
         Cluster, ELECTION, GROUP, Place, Words, alone, start_alone, start_alone_with, until, until_status,
         within,
@@ -457,24 +456,6 @@ async fn a_machine_that_takes_none_keeps_its_log_and_says_so_when_asked() {
     propose(&node, 0..300).await;
     assert_eq!(within(node.snapshot()).await, Err(SnapshotError::Unsupported));
     assert_eq!(entries(&store, GROUP), 301);
-    within(node.shutdown()).await;
-}
-
-#[tokio::test]
-async fn a_snapshot_that_is_announced_without_its_bytes_is_refused() {
-    let store = MemoryStore::new(Membership::of_voters([NodeId(1), NodeId(2)]));
-    let test = Arc::new(Test::default());
-    let builder = Node::builder(NodeId(1)).store(store).transport(test.clone());
-    let node = builder.election_timeout(Duration::from_secs(60)).start(Words::default()).await.unwrap();
-    let snapshot = Snapshot {
-        last: LogId::new(Term(3), Index(100)),
-        membership: Membership::of_voters([NodeId(1), NodeId(2)]),
-    };
-    let message = Message { term: Term(3), body: Body::InstallSnapshot { snapshot: Box::new(snapshot) } };
-    test.node.get().unwrap().receive(GROUP, NodeId(2), message);
-    let status = node.status().await.unwrap();
-    assert_eq!((status.raft.last, status.raft.term), (LogId::ZERO, Term(0)));
-    assert_eq!(status.counts.messages_refused, 1);
     within(node.shutdown()).await;
 }
 
