@@ -63,6 +63,15 @@ async fn login(auth: &mut AuthClient<Channel>, name: &str, password: &str) -> Re
     Ok(auth.authenticate(request).await?.into_inner().token)
 }
 
+/// Enables authentication, with only the user root, who has no password.
+pub(crate) async fn enable_for_root(channel: Channel) {
+    let mut auth = AuthClient::new(channel);
+    let options = Some(UserAddOptions { no_password: true });
+    auth.user_add(AuthUserAddRequest { options, ..user("root", "") }).await.unwrap();
+    auth.user_grant_role(grant("root", "root")).await.unwrap();
+    auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+}
+
 /// Sets up the users root and alice, whose passwords are their names. alice may read and write `a` to `b`.
 async fn enable(served: &Served) {
     let mut auth = served.auth().await;

@@ -7,7 +7,7 @@ use quorate_coord::{machine::MAX_REQUEST_BYTES, server::Limits};
 
 use crate::{
     http::{ask, request, text},
-    support::{Served, alone, put, within},
+    support::{Served, alone, put, until_some, within},
 };
 
 /// Sends the requests in order. In an expected response, `@N` stands for the header at revision N. It also
@@ -125,13 +125,9 @@ async fn a_snapshot_is_streamed_in_lines_and_a_disconnect_frees_its_slot() {
         "{refused}"
     );
     drop(held);
-    let whole = within(async {
-        loop {
-            match served.post("/v3/maintenance/snapshot", "{}").await {
-                (StatusCode::OK, whole) => break whole,
-                _ => tokio::time::sleep(std::time::Duration::from_millis(10)).await,
-            }
-        }
+    let whole = until_some("a slot is free", async || {
+        let (status, whole) = served.post("/v3/maintenance/snapshot", "{}").await;
+        (status == StatusCode::OK).then_some(whole)
     })
     .await;
     let results: Vec<serde_json::Value> =

@@ -6,12 +6,12 @@ use quorate_coord::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, lease_client::LeaseClient,
 };
-use tokio::{sync::mpsc, time::sleep};
+use tokio::sync::mpsc;
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tonic::{Code, Streaming, transport::Channel};
 
 use crate::{
-    support::{Served, alone, bytes, get, leader, put, start, within},
+    support::{Served, alone, bytes, get, is, leader, put, start, until, within},
     watches::{Stream, on},
 };
 
@@ -122,12 +122,7 @@ async fn a_lease_survives_a_leader_change_and_still_expires() {
     let served = nodes.values().next().unwrap();
     assert!(is_there(served, "k").await);
     assert_eq!(Alive::open(served).await.renew(id).await, 3);
-    within(async {
-        while is_there(served, "k").await {
-            sleep(Duration::from_millis(50)).await;
-        }
-    })
-    .await;
+    until("the key is gone", async || !is_there(served, "k").await).await;
     assert_eq!(look(served, id).await.ttl, -1);
 }
 
@@ -136,16 +131,11 @@ async fn refusals_use_etcds_messages() {
     let served = alone().await;
     let mut leases = client(&served).await;
     grant(&served, 5, 100).await;
-    for (request, code, words) in [
-        (LeaseGrantRequest { ttl: 10, id: 5 }, Code::FailedPrecondition, "etcdserver: lease already exists"),
-        (
-            LeaseGrantRequest { ttl: 9_000_000_001, id: 6 },
-            Code::OutOfRange,
-            "etcdserver: too large lease TTL",
-        ),
+    for (ttl, id, code, words) in [
+        (10, 5, Code::FailedPrecondition, "etcdserver: lease already exists"),
+        (9_000_000_001, 6, Code::OutOfRange, "etcdserver: too large lease TTL"),
     ] {
-        let status = leases.lease_grant(request).await.unwrap_err();
-        assert_eq!((status.code(), status.message()), (code, words));
+        is(&leases.lease_grant(LeaseGrantRequest { ttl, id }).await.unwrap_err(), code, words);
     }
     let not_found = (Code::NotFound, "etcdserver: requested lease not found");
     let status = leases.lease_revoke(LeaseRevokeRequest { id: 6 }).await.unwrap_err();

@@ -10,8 +10,7 @@ use quorate_coord::{
         etcdserverpb::{
             Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
             PutRequest, RangeRequest, RangeResponse, RequestOp, SnapshotRequest, TxnRequest, TxnResponse,
-            WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
-            lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion,
+            WatchCancelRequest, kv_client::KvClient, lease_client::LeaseClient, watch_request::RequestUnion,
         },
         v3electionpb::{LeaderRequest, election_client::ElectionClient},
     },
@@ -19,15 +18,15 @@ use quorate_coord::{
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    sync::mpsc,
     task::JoinSet,
 };
-use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
+use tokio_stream::StreamExt as _;
 use tonic::{Code, Streaming, client::Grpc, transport::Channel};
 
 use crate::{
     http::{ask, request},
-    support::{Served, all, bytes, get, leader, limited, op, put, start_patient, stop, txn, within},
+    support::{Served, all, bytes, get, is, leader, limited, op, put, start_patient, stop, txn, within},
+    watches::{Stream, on},
 };
 
 #[tokio::test]
@@ -136,10 +135,10 @@ async fn blocked_calls_are_limited_and_do_not_block_their_connection() {
     let channel = served.channel().await;
     let mut waiting = Vec::new();
     for _ in 0..300 {
-        waiting.push(within(watching(channel.clone())).await.unwrap());
+        waiting.push(Stream::try_open(channel.clone(), false).await.unwrap());
     }
     within(KvClient::new(channel.clone()).put(put("a", "1"))).await.unwrap();
-    let refused = within(watching(channel)).await.unwrap_err();
+    let refused = Stream::try_open(channel, false).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted);
     served.stop().await;
 }
@@ -153,64 +152,38 @@ async fn leases_are_limited() {
         leases.lease_grant(grant(id)).await.unwrap();
     }
     let refused = leases.lease_grant(grant(3)).await.unwrap_err();
-    assert_eq!(
-        (refused.code(), refused.message()),
-        (Code::ResourceExhausted, "etcdserver: too many requests")
-    );
+    is(&refused, Code::ResourceExhausted, "etcdserver: too many requests");
     leases.lease_revoke(LeaseRevokeRequest { id: 1 }).await.unwrap();
     leases.lease_grant(grant(3)).await.unwrap();
     served.stop().await;
-}
-
-type Watching = (mpsc::Sender<WatchRequest>, Streaming<WatchResponse>);
-
-async fn watching(channel: Channel) -> Result<Watching, tonic::Status> {
-    let (ask, asked) = mpsc::channel(4);
-    let answers = WatchClient::new(channel).watch(ReceiverStream::new(asked)).await?.into_inner();
-    Ok((ask, answers))
-}
-
-async fn create((ask, answers): &mut Watching) -> WatchResponse {
-    let watch = WatchCreateRequest { key: bytes("a"), ..WatchCreateRequest::default() };
-    ask.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch)) }).await.unwrap();
-    within(answers.message()).await.unwrap().unwrap()
 }
 
 #[tokio::test]
 async fn watches_are_limited() {
     // The stream counts as one watch.
     let served = limited(|limits| limits.watches = 3).await;
-    let mut watching = watching(served.channel().await).await.unwrap();
+    let mut stream = Stream::open(&served).await;
     for id in [0, 1] {
-        let created = create(&mut watching).await;
+        let created = stream.create(on("a", "")).await;
         assert_eq!((created.watch_id, created.canceled), (id, false));
     }
-    let refused = create(&mut watching).await;
+    let refused = stream.create(on("a", "")).await;
     assert!(refused.created && refused.canceled, "{refused:?}");
     assert!(refused.cancel_reason.contains("too many requests"), "{refused:?}");
-    let refused = self::watching(served.channel().await).await.unwrap_err();
+    let refused = Stream::try_open(served.channel().await, false).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted);
 
-    let cancel = RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 0 });
-    watching.0.send(WatchRequest { request_union: Some(cancel) }).await.unwrap();
-    assert!(within(watching.1.message()).await.unwrap().unwrap().canceled);
-    assert!(!create(&mut watching).await.canceled);
+    stream.ask(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 0 })).await;
+    assert!(stream.next().await.canceled);
+    assert!(!stream.create(on("a", "")).await.canceled);
     served.stop().await;
 }
 
 #[tokio::test]
 async fn arbitrary_range_watches_have_a_lower_limit() {
     let served = limited(|_| {}).await;
-    let (ask, mut answers) = watching(served.channel().await).await.unwrap();
-    let mut create = async |range_end: &str| {
-        let watch = WatchCreateRequest {
-            key: bytes("a"),
-            range_end: bytes(range_end),
-            ..WatchCreateRequest::default()
-        };
-        ask.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch)) }).await.unwrap();
-        within(answers.message()).await.unwrap().unwrap().canceled
-    };
+    let mut stream = Stream::open(&served).await;
+    let mut create = async |range_end: &str| stream.create(on("a", range_end)).await.canceled;
     for _ in 0..4096 {
         assert!(!create("c").await);
     }
@@ -355,9 +328,9 @@ async fn floods_are_refused_and_the_leader_stays() {
         let channel = channels[n % channels.len()].clone();
         flood.spawn(async move {
             let refused = match n % 3 {
-                0 => match watching(channel).await {
-                    Ok(mut watching) => {
-                        let created = create(&mut watching).await;
+                0 => match Stream::try_open(channel, false).await {
+                    Ok(mut stream) => {
+                        let created = stream.create(on("a", "")).await;
                         assert!(
                             !created.canceled || created.cancel_reason.contains("too many"),
                             "{created:?}"

@@ -14,7 +14,7 @@ use quorate_core::NodeId;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status, transport::Channel};
 
-use crate::support::{Served, bytes, get, leader, limited, put, range, start, within};
+use crate::support::{Served, bytes, get, is, leader, limited, put, range, start, until, within};
 
 async fn lock(served: &Served, name: &str, lease: i64) -> Result<LockResponse, Status> {
     let mut client = LockClient::new(served.channel().await);
@@ -42,12 +42,7 @@ async fn waiting(served: &Served, name: &str) -> i64 {
 }
 
 async fn until_waiting(served: &Served, name: &str, count: i64) {
-    within(async {
-        while waiting(served, name).await != count {
-            sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
+    until("the queue has that length", async || waiting(served, name).await == count).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -200,10 +195,7 @@ async fn election_values_are_validated_like_any_other_write() {
     // The key "" does not exist, so its create revision compares as 0.
     let nobody = ProclaimRequest { leader: Some(LeaderKey::default()), value: bytes("1") };
     let refused = client.proclaim(nobody).await.unwrap_err();
-    assert_eq!(
-        (refused.code(), refused.message()),
-        (Code::InvalidArgument, "etcdserver: key is not provided")
-    );
+    is(&refused, Code::InvalidArgument, "etcdserver: key is not provided");
     let long = CampaignRequest { name: bytes("e"), lease: 0, value: vec![0; 1 << 10].into() };
     let refused = within(client.campaign(long)).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: request is too large");

@@ -17,7 +17,9 @@ use quorate_runtime_tokio::MemoryNetwork;
 use tokio::{net::TcpListener, time::sleep};
 use tonic::Code;
 
-use crate::support::{Served, alone, bytes, get, is, leader, op, put, serve_at, start, stop, txn, within};
+use crate::support::{
+    Served, alone, bytes, get, is, leader, op, put, serve_at, start, stop, txn, until_some, within,
+};
 
 async fn alarm(served: &Served, action: AlarmAction, member_id: u64, alarm: AlarmType) -> Vec<AlarmMember> {
     let request = AlarmRequest { action: action.into(), member_id, alarm: alarm.into() };
@@ -26,14 +28,9 @@ async fn alarm(served: &Served, action: AlarmAction, member_id: u64, alarm: Alar
 
 /// Waits until an alarm of this kind is raised, and returns the members that it names.
 async fn raised(served: &Served, kind: AlarmType) -> Vec<u64> {
-    within(async {
-        loop {
-            let alarms = alarm(served, AlarmAction::Get, 0, kind).await;
-            if !alarms.is_empty() {
-                return alarms.iter().map(|alarm| alarm.member_id).collect();
-            }
-            sleep(Duration::from_millis(20)).await;
-        }
+    until_some("an alarm is raised", async || {
+        let alarms = alarm(served, AlarmAction::Get, 0, kind).await;
+        (!alarms.is_empty()).then(|| alarms.iter().map(|alarm| alarm.member_id).collect())
     })
     .await
 }
@@ -141,25 +138,12 @@ async fn leadership_is_moved_by_the_leader_alone() {
 async fn downgrades_are_refused() {
     let served = alone().await;
     let mut maintenance = served.maintenance().await;
+    let invalid = "etcdserver: invalid downgrade target version";
+    let malformed = "etcdserver: wrong downgrade target version format";
     for (action, version, code, words) in [
-        (
-            DowngradeAction::Validate,
-            "3.4",
-            Code::InvalidArgument,
-            "etcdserver: invalid downgrade target version",
-        ),
-        (
-            DowngradeAction::Enable,
-            "3.4.0",
-            Code::InvalidArgument,
-            "etcdserver: invalid downgrade target version",
-        ),
-        (
-            DowngradeAction::Enable,
-            "old",
-            Code::InvalidArgument,
-            "etcdserver: wrong downgrade target version format",
-        ),
+        (DowngradeAction::Validate, "3.4", Code::InvalidArgument, invalid),
+        (DowngradeAction::Enable, "3.4.0", Code::InvalidArgument, invalid),
+        (DowngradeAction::Enable, "old", Code::InvalidArgument, malformed),
         (DowngradeAction::Cancel, "", Code::FailedPrecondition, "etcdserver: no inflight downgrade job"),
     ] {
         let request = DowngradeRequest { action: action.into(), version: version.into() };

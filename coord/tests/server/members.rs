@@ -1,6 +1,6 @@
 //! Membership changes, requested on any node.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use prost::Message as _;
 use quorate_coord::{
@@ -20,10 +20,10 @@ use quorate_coord::{
 };
 use quorate_core::NodeId;
 use quorate_runtime_tokio::MemoryNetwork;
-use tokio::{net::TcpListener, task::JoinSet, time::sleep};
+use tokio::{net::TcpListener, task::JoinSet};
 use tonic::{Code, Status};
 
-use crate::support::{CLUSTER_ID, Served, get, is, leader, put, serve_at, start, stop, within};
+use crate::support::{CLUSTER_ID, Served, get, is, leader, put, serve_at, start, stop, until, within};
 
 type Nodes = BTreeMap<u64, Served>;
 
@@ -77,15 +77,9 @@ async fn join(network: &MemoryNetwork, nodes: &mut Nodes, id: u64) {
 /// Waits until the node has published its details and, if it is to be a voter, has been promoted.
 async fn until_started(nodes: &Nodes, id: u64, is_learner: bool) {
     let asked = nodes.values().next().unwrap();
-    within(async {
-        let started = |member: &Member| {
-            (member.id, member.name.is_empty(), member.is_learner) == (id, false, is_learner)
-        };
-        while !list(asked).await.iter().any(started) {
-            sleep(Duration::from_millis(20)).await;
-        }
-    })
-    .await;
+    let started =
+        |member: &Member| (member.id, member.name.is_empty(), member.is_learner) == (id, false, is_learner);
+    until("the member has started", async || list(asked).await.iter().any(started)).await;
 }
 
 fn ids(members: &[Member]) -> Vec<u64> {
@@ -182,16 +176,8 @@ async fn invalid_changes_are_refused_with_etcds_messages() {
     let served = &rest[&led];
     let other = *rest.keys().find(|id| **id != led).unwrap();
     let words = "etcdserver: unhealthy cluster";
-    within(async {
-        // Until the leader has noticed.
-        loop {
-            if !served.node.status().await.unwrap().answering.contains(&NodeId(lost)) {
-                break;
-            }
-            sleep(Duration::from_millis(20)).await;
-        }
-    })
-    .await;
+    let answering = async || served.node.status().await.unwrap().answering;
+    until("the leader has noticed", async || !answering().await.contains(&NodeId(lost))).await;
     is(&remove(served, other).await.unwrap_err(), Code::Unavailable, words);
     assert_eq!(remove(served, lost).await.unwrap().len(), 2);
     assert_eq!(remove(served, other).await.unwrap().len(), 1);
@@ -227,12 +213,8 @@ async fn the_next_leader_finishes_an_interrupted_change() {
     let first = leader(&nodes).await;
     // The first leader records the initial members and then does nothing more.
     nodes.get_mut(&first).unwrap().keep();
-    within(async {
-        while nodes[&first].node.read(|machine| machine.members().cluster).await.unwrap() != CLUSTER_ID {
-            sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    let recorded = async || nodes[&first].node.read(|machine| machine.members().cluster).await.unwrap();
+    until("the members are recorded", async || recorded().await == CLUSTER_ID).await;
     nodes.get_mut(&first).unwrap().neglect();
     let wish = Change::Wish(MembershipWish { kind: Kind::Remove.into(), id: first, ..Default::default() });
     let change = MembersChange { cluster: CLUSTER_ID, term: 0, change: Some(wish) };
@@ -290,21 +272,13 @@ async fn a_newer_release_does_not_run_ahead_of_the_others() {
             "quorate: a command of format 3 can't be applied: all members know 1 to 2"
         );
     }
-    let digests = async || {
+    // The members may be recorded between two reads.
+    until("all have the same state, without the write", async || {
         let mut all = Vec::new();
         for served in nodes.values() {
             all.push(served.node.read(|machine| (machine.digest(), machine.revision())).await.unwrap());
         }
-        all
-    };
-    // The members may be recorded between two reads.
-    within(async {
-        loop {
-            let all = digests().await;
-            if all.iter().all(|digest| *digest == all[0] && digest.1 == 1) {
-                break;
-            }
-        }
+        all.iter().all(|digest| *digest == all[0] && digest.1 == 1)
     })
     .await;
 
@@ -313,10 +287,8 @@ async fn a_newer_release_does_not_run_ahead_of_the_others() {
         let record = MemberRecord { id, name: "n".into(), format: next, ..MemberRecord::default() };
         let change = MembersChange { cluster: CLUSTER_ID, term: 0, change: Some(Change::Record(record)) };
         let told = async || nodes[&1].node.propose(Command::Members(change.clone()).encode()).await;
-        within(async {
-            while !told().await.is_ok_and(|reply| reply.result.is_ok()) && id < 3 {
-                sleep(Duration::from_millis(20)).await;
-            }
+        until("the version is recorded", async || {
+            told().await.is_ok_and(|reply| reply.result.is_ok()) || id == 3
         })
         .await;
     }

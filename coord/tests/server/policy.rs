@@ -7,8 +7,8 @@ use http::Request;
 use prost::Message;
 use quorate_coord::{
     pb::etcdserverpb::{
-        AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, LeaseGrantRequest,
-        LeaseKeepAliveRequest, PutRequest, RangeRequest, StatusRequest, lease_client::LeaseClient,
+        LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, StatusRequest,
+        lease_client::LeaseClient,
     },
     server::MAX_MESSAGE_BYTES,
 };
@@ -16,7 +16,10 @@ use quorate_core::NodeId;
 use tokio::net::TcpStream;
 use tonic::{Code, Status, codec::CompressionEncoding::Gzip};
 
-use crate::support::{Served, alone, delete, get, leader, limited, op, put, start, txn, within};
+use crate::{
+    auth::enable_for_root,
+    support::{Served, alone, delete, get, leader, limited, op, put, start, txn, within},
+};
 
 const REQUIRE_LEADER: (&str, &str) = ("hasleader", "true");
 
@@ -129,14 +132,7 @@ async fn both_paths_check_framing_sizes_and_deadlines() {
 async fn both_paths_authenticate() {
     let served = alone().await;
     check(&served, valid().map(|call| (call, Code::Ok, ""))).await;
-    let mut auth = served.auth().await;
-    let root =
-        AuthUserAddRequest { name: "root".into(), password: "pw".into(), ..AuthUserAddRequest::default() };
-    auth.user_add(root).await.unwrap();
-    auth.user_grant_role(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() })
-        .await
-        .unwrap();
-    auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+    enable_for_root(served.channel().await).await;
     check(&served, valid().map(|call| (call, Code::InvalidArgument, "user name is empty"))).await;
     check(
         &served,

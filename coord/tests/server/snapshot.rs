@@ -1,6 +1,6 @@
 //! Snapshots streamed to a client.
 
-use std::{io::Write as _, time::Duration};
+use std::io::Write as _;
 
 use quorate_coord::{
     machine::{Machine, SNAPSHOT_FORMAT, SnapshotHead},
@@ -12,7 +12,7 @@ use quorate_runtime_tokio::SnapshotSource;
 use quorate_storage_redb::{ArchiveReader, Identity};
 use tonic::{Code, Streaming};
 
-use crate::support::{CLUSTER_ID, Served, alone, leader, put, start, stop, within};
+use crate::support::{CLUSTER_ID, Served, alone, leader, put, start, stop, until_some, within};
 
 async fn snapshot(served: &Served) -> Result<Streaming<SnapshotResponse>, tonic::Status> {
     let answer = within(served.maintenance().await.snapshot(SnapshotRequest {})).await;
@@ -114,15 +114,7 @@ async fn concurrent_snapshots_are_limited_and_a_disconnect_frees_a_slot() {
     // Later writes do not appear in the snapshot.
     served.kv().await.put(put("late", "1")).await.unwrap();
     drop(held.pop());
-    let stream = within(async {
-        loop {
-            match snapshot(&served).await {
-                Ok(stream) => break stream,
-                Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
-            }
-        }
-    })
-    .await;
+    let stream = until_some("a slot is free", async || snapshot(&served).await.ok()).await;
     let rest = messages(held.pop().unwrap()).await;
     assert_eq!(rest.last().unwrap().header.unwrap().revision, 9);
     let whole = messages(stream).await;

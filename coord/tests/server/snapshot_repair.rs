@@ -9,7 +9,9 @@ use quorate_core::{
 };
 use quorate_runtime_tokio::{Builder, Host, MemoryNetwork, Node, SnapshotLimits, SnapshotPolicy, StartError};
 use quorate_storage_redb::{ArchiveReader, Identity, RedbStore};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
+
+use crate::support::until;
 
 const GROUP: GroupId = GroupId(0);
 const LIMIT: Duration = Duration::from_secs(30);
@@ -83,15 +85,6 @@ impl Damage {
         fs::rename(file.with_extension("tmp"), file).unwrap();
         Some(bytes)
     }
-}
-
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let wait = async {
-        while !holds().await {
-            sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(LIMIT, wait).await.expect(what);
 }
 
 struct Cluster {

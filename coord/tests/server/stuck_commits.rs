@@ -9,9 +9,9 @@ use quorate_coord::{
 };
 use quorate_core::{GroupId, Membership, NodeId, Recovered, Store, Write};
 use quorate_runtime_tokio::{MemoryNetwork, MemoryStore, Node};
-use tokio::{sync::Mutex, time::sleep};
+use tokio::sync::Mutex;
 
-use crate::support::{Served, leader, put, stop, within};
+use crate::support::{Served, leader, put, stop, until};
 
 /// A store whose commits hang while the test holds `gate`.
 struct GatedStore {
@@ -57,9 +57,7 @@ impl Store for GatedStore {
 async fn wait_for_status(nodes: &BTreeMap<u64, Served>, status: StatusCode) {
     for served in nodes.values() {
         for path in ["/health", "/readyz"] {
-            while served.get(path).await.0 != status {
-                sleep(Duration::from_millis(50)).await;
-            }
+            until(path, async || served.get(path).await.0 == status).await;
         }
     }
 }
@@ -77,7 +75,7 @@ async fn every_node_is_unhealthy_until_commits_resume() {
         let cluster = Cluster { id: 1, members: vec![], quota_bytes: u64::MAX };
         nodes.insert(id, Served::start(node, cluster, Options::default()).await);
     }
-    within(wait_for_status(&nodes, StatusCode::OK)).await;
+    wait_for_status(&nodes, StatusCode::OK).await;
     let leader = leader(&nodes).await;
 
     // The leader and one follower keep a working disk.
@@ -87,7 +85,7 @@ async fn every_node_is_unhealthy_until_commits_resume() {
     }
     let node = nodes[&leader].node.clone();
     tokio::spawn(async move { node.propose(Command::Put(put("a", "1")).encode()).await });
-    within(wait_for_status(&nodes, StatusCode::SERVICE_UNAVAILABLE)).await;
+    wait_for_status(&nodes, StatusCode::SERVICE_UNAVAILABLE).await;
     for served in nodes.values() {
         assert_eq!(served.node.read(Machine::revision).await.unwrap(), 1, "reads still succeed");
         for path in ["/health", "/readyz"] {
@@ -100,6 +98,6 @@ async fn every_node_is_unhealthy_until_commits_resume() {
     }
 
     drop(hung);
-    within(wait_for_status(&nodes, StatusCode::OK)).await;
+    wait_for_status(&nodes, StatusCode::OK).await;
     stop(nodes).await;
 }

@@ -230,19 +230,29 @@ pub(crate) fn is(status: &Status, code: Code, words: &str) {
 
 /// Waits until all these nodes know a leader, and returns it.
 pub(crate) async fn leader(nodes: &BTreeMap<u64, Served>) -> u64 {
-    within(async {
+    until_some("all nodes know the same leader", async || {
+        let seen: Vec<_> = nodes.values().map(|served| served.node.leadership().borrow().leader).collect();
+        let leader = (*seen.first()?)?;
+        seen.iter().all(|known| *known == Some(leader)).then_some(leader.0)
+    })
+    .await
+}
+
+/// Polls until there is an answer, and returns it.
+pub(crate) async fn until_some<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
+    let wait = async {
         loop {
-            let seen: Vec<_> = nodes.values().map(|served| *served.node.leadership().borrow()).collect();
-            let first = seen.first().and_then(|leadership| leadership.leader);
-            if let Some(leader) = first
-                && seen.iter().all(|leadership| leadership.leader == Some(leader))
-            {
-                return leader.0;
+            if let Some(answer) = ask().await {
+                return answer;
             }
             sleep(Duration::from_millis(5)).await;
         }
-    })
-    .await
+    };
+    timeout(LONG, wait).await.expect(what)
+}
+
+pub(crate) async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    until_some(what, async || holds().await.then_some(())).await;
 }
 
 /// Fails instead of hanging.

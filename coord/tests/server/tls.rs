@@ -5,13 +5,7 @@ use std::{fs, path::PathBuf, sync::Arc};
 use http::{StatusCode, Uri, Version};
 use hyper_util::rt::TokioIo;
 use quorate_coord::{
-    pb::{
-        authpb::UserAddOptions,
-        etcdserverpb::{
-            AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, auth_client::AuthClient,
-            kv_client::KvClient,
-        },
-    },
+    pb::etcdserverpb::kv_client::KvClient,
     server::{Options, Tls, TlsError, TlsFiles},
 };
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
@@ -22,6 +16,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::{Code, transport::Endpoint};
 
 use crate::{
+    auth::enable_for_root,
     http::{ask, request, text},
     support::{Served, alone_with, get, put, within},
 };
@@ -232,13 +227,7 @@ async fn kv_requests_run_as_the_certificates_user() {
         Endpoint::from_static("http://localhost").connect_with_connector(Connector(Some(io))).await.unwrap()
     };
     let root = channel("root").await;
-    let mut auth = AuthClient::new(root.clone());
-    let options = Some(UserAddOptions { no_password: true });
-    auth.user_add(AuthUserAddRequest { name: "root".into(), options, ..Default::default() }).await.unwrap();
-    auth.user_grant_role(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() })
-        .await
-        .unwrap();
-    auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+    enable_for_root(root.clone()).await;
     KvClient::new(root).put(put("a", "1")).await.unwrap();
     let refused = KvClient::new(channel("eve").await).put(put("a", "2")).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);

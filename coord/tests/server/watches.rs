@@ -17,11 +17,12 @@ use quorate_coord::{
 };
 use tokio::{net::TcpStream, sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming, transport::Channel};
 
 use crate::support::{Served, alone, bytes, get, leader, limited, op, put, start, txn, within};
 
 /// A stream of watches.
+#[derive(Debug)]
 pub(crate) struct Stream {
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
@@ -29,12 +30,12 @@ pub(crate) struct Stream {
 
 impl Stream {
     pub(crate) async fn open(served: &Served) -> Self {
-        Self::try_open(served, false).await.unwrap()
+        Self::try_open(served.channel().await, false).await.unwrap()
     }
 
-    async fn try_open(served: &Served, wants_leader: bool) -> Result<Self, Status> {
+    pub(crate) async fn try_open(channel: Channel, wants_leader: bool) -> Result<Self, Status> {
         let (requests, receiver) = mpsc::channel(8);
-        let mut client = WatchClient::new(served.channel().await).max_decoding_message_size(usize::MAX);
+        let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
         let mut request = Request::new(ReceiverStream::new(receiver));
         if wants_leader {
             request.metadata_mut().insert("hasleader", "true".parse().unwrap());
@@ -42,7 +43,7 @@ impl Stream {
         Ok(Self { requests, responses: within(client.watch(request)).await?.into_inner() })
     }
 
-    pub(crate) async fn ask(&self, request: RequestUnion) {
+    pub(crate) async fn ask(&mut self, request: RequestUnion) {
         self.requests.send(WatchRequest { request_union: Some(request) }).await.unwrap();
     }
 
@@ -50,10 +51,15 @@ impl Stream {
         within(self.responses.message()).await.unwrap().expect("the stream goes on")
     }
 
+    /// Asks for a watch, and returns the response.
+    pub(crate) async fn create(&mut self, request: WatchCreateRequest) -> WatchResponse {
+        self.ask(RequestUnion::CreateRequest(request)).await;
+        self.next().await
+    }
+
     /// Creates a watch, and returns its id and starting revision.
     pub(crate) async fn watch(&mut self, request: WatchCreateRequest) -> (i64, i64) {
-        self.ask(RequestUnion::CreateRequest(request)).await;
-        let created = self.next().await;
+        let created = self.create(request).await;
         assert!(created.created && !created.canceled && created.events.is_empty(), "{created:?}");
         (created.watch_id, created.header.unwrap().revision)
     }
@@ -260,8 +266,7 @@ async fn a_stream_has_many_watches_that_come_and_go() {
         (on("b", "a"), "watcher range is empty"),
         (from(-1), "etcdserver: mvcc: required revision has been compacted"),
     ] {
-        stream.ask(RequestUnion::CreateRequest(request)).await;
-        let refused = stream.next().await;
+        let refused = stream.create(request).await;
         assert!(refused.created && refused.canceled && refused.cancel_reason.contains(why), "{refused:?}");
         assert_eq!(refused.watch_id, -1);
     }
@@ -392,14 +397,14 @@ async fn a_large_revision_is_fragmented_on_request() {
 async fn a_stream_ends_with_the_server_and_if_asked_without_a_leader() {
     let (network, mut nodes) = start(3).await;
     leader(&nodes).await;
-    let mut stream = Stream::try_open(&nodes[&1], true).await.unwrap();
+    let mut stream = Stream::try_open(nodes[&1].channel().await, true).await.unwrap();
     let mut other = Stream::open(&nodes[&1]).await;
     stream.watch(on("a", "")).await;
     other.watch(on("a", "")).await;
     network.isolate(quorate_core::NodeId(1));
     let status = within(stream.responses.message()).await.unwrap_err();
     assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
-    let status = Stream::try_open(&nodes[&1], true).await.map(|_| ()).unwrap_err();
+    let status = Stream::try_open(nodes[&1].channel().await, true).await.unwrap_err();
     assert_eq!(status.message(), "etcdserver: no leader");
     let stopped = nodes.remove(&1).unwrap();
     let stopping = tokio::spawn(stopped.stop());
@@ -424,7 +429,7 @@ async fn streams_that_require_a_leader_can_be_opened_during_an_election() {
     network.isolate(quorate_core::NodeId(1));
     within(served.node.until(|progress| progress.leadership.leader.is_none())).await.unwrap();
 
-    let mut stream = Stream::try_open(served, true).await.unwrap();
+    let mut stream = Stream::try_open(channel.clone(), true).await.unwrap();
     let (_renewals, receiver) = mpsc::channel(1);
     let mut leases = LeaseClient::new(channel.clone());
     leases.lease_keep_alive(requiring_leader(ReceiverStream::new(receiver))).await.unwrap();
