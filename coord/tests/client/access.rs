@@ -19,9 +19,9 @@ use tokio::time::sleep;
 use crate::{common::until, proxy::Proxy, support::Cluster};
 
 against_both! {
-    a_user_is_logged_in_and_again_when_the_token_is_not_taken_any_more(1, Auth);
-    who_may_not_is_told_so(1, Auth);
-    a_lock_is_looked_after_again_once_that_is_permitted(1, Auth);
+    a_user_is_logged_in_and_again_when_the_token_is_not_taken_any_more(1);
+    who_may_not_is_told_so(1);
+    a_lock_is_looked_after_again_once_that_is_permitted(1);
 }
 
 /// The user root, and ada, who may read and write what begins with `a/`.

@@ -19,19 +19,19 @@ use crate::{
 };
 
 against_both! {
-    leases_by_hand(1, Lease);
-    a_lease_is_kept_alive_through_an_outage(1, Lease);
-    changes_are_shown_or_given_to_a_command(1, Watch);
-    a_command_runs_while_the_lock_is_held(1, Watch);
-    a_command_runs_on_when_one_of_two_nodes_hangs(1, Watch);
-    a_command_is_stopped_before_somebody_else_has_the_lock(1, Watch);
-    a_command_ends_with_its_killed_lock(1, Watch);
-    a_lock_without_a_command_is_held_until_a_signal(1, Watch);
-    a_leader_says_something(1, Watch);
-    users_and_roles(1, Auth);
+    leases_by_hand(1);
+    a_lease_is_kept_alive_through_an_outage(1);
+    changes_are_shown_or_given_to_a_command(1);
+    a_command_runs_while_the_lock_is_held(1);
+    a_command_runs_on_when_one_of_two_nodes_hangs(1);
+    a_command_is_stopped_before_somebody_else_has_the_lock(1);
+    a_command_ends_with_its_killed_lock(1);
+    a_lock_without_a_command_is_held_until_a_signal(1);
+    a_leader_says_something(1);
+    users_and_roles(1);
     the_doctor_says_what_is_wrong(3);
     no_node_is_defragmented_while_another_one_may_be(1);
-    everything_can_be_measured(1, Watch);
+    everything_can_be_measured(1);
 }
 
 /// Runs the program to its end, on another thread than the servers of the test.

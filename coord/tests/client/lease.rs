@@ -12,11 +12,11 @@ use crate::{
 };
 
 against_both! {
-    it_is_kept_alive_and_ends_when_it_is_dropped(1, Lease);
-    who_can_not_renew_it_knows_before_it_ends(1, Lease);
-    what_counts_is_when_a_renewal_was_sent(1, Lease);
-    one_that_somebody_else_ends_is_lost(1, Lease);
-    it_lives_while_connections_are_cut(3, Lease);
+    it_is_kept_alive_and_ends_when_it_is_dropped(1);
+    who_can_not_renew_it_knows_before_it_ends(1);
+    what_counts_is_when_a_renewal_was_sent(1);
+    one_that_somebody_else_ends_is_lost(1);
+    it_lives_while_connections_are_cut(3);
 }
 
 const TTL: Duration = Duration::from_secs(2);

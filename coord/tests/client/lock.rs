@@ -24,13 +24,13 @@ use crate::{
 };
 
 against_both! {
-    one_holds_it_at_a_time_and_tokens_grow(3, Watch);
-    who_gives_up_waiting_leaves_the_queue(1, Watch);
-    who_waits_outlasts_an_outage(1, Watch);
-    who_is_cut_off_knows_before_somebody_else_has_it(1, Watch);
-    a_lock_whose_key_is_deleted_is_lost(1, Watch);
-    etcdctl_stands_in_the_same_queue(1, Watch);
-    leaders_are_elected_and_observed(1, Watch);
+    one_holds_it_at_a_time_and_tokens_grow(3);
+    who_gives_up_waiting_leaves_the_queue(1);
+    who_waits_outlasts_an_outage(1);
+    who_is_cut_off_knows_before_somebody_else_has_it(1);
+    a_lock_whose_key_is_deleted_is_lost(1);
+    etcdctl_stands_in_the_same_queue(1);
+    leaders_are_elected_and_observed(1);
 }
 
 async fn one_holds_it_at_a_time_and_tokens_grow(cluster: &Cluster) {

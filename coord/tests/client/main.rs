@@ -1,21 +1,20 @@
 //! Tests of the client library against both in-process quorate and real etcd.
 #![cfg(feature = "server")]
 
-/// Runs tests against both. Each is told how many nodes it needs, and which service.
+/// Runs tests against both. Each is told how many nodes it needs.
 macro_rules! against_both {
-    ($($test:ident($nodes:literal $(, $service:ident)?);)*) => {
-        mod etcd { $(against!(Etcd $test $nodes $($service)?);)* }
-        mod quorate { $(against!(Quorate $test $nodes $($service)?);)* }
+    ($($test:ident($nodes:literal);)*) => {
+        mod etcd { $(against!(Etcd $test $nodes);)* }
+        mod quorate { $(against!(Quorate $test $nodes);)* }
     };
 }
 
 macro_rules! against {
-    ($kind:ident $test:ident $nodes:literal $($service:ident)?) => {
+    ($kind:ident $test:ident $nodes:literal) => {
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         async fn $test() {
-            let service = None::<$crate::support::Service>$(.or(Some($crate::support::Service::$service)))?;
             let kind = $crate::support::Kind::$kind;
-            if let Some(cluster) = $crate::support::Cluster::start(kind, $nodes, service).await {
+            if let Some(cluster) = $crate::support::Cluster::start(kind, $nodes).await {
                 let done = super::$test(&cluster);
                 tokio::time::timeout(std::time::Duration::from_secs(120), done).await.expect("it must end");
             }

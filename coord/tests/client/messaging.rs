@@ -151,7 +151,7 @@ async fn a_send_with_a_lost_response_is_not_repeated() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcd_is_reported_to_have_no_queues() {
-    let Some(cluster) = Cluster::start(Kind::Etcd, 1, None).await else { return };
+    let Some(cluster) = Cluster::start(Kind::Etcd, 1).await else { return };
     let error = cluster.client().queue("jobs").send("x").await.unwrap_err();
     assert!(error.nothing_done() && error.to_string().contains("no queues or streams"), "{error:?}");
 }

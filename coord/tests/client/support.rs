@@ -2,10 +2,7 @@
 
 use std::{collections::BTreeMap, process::Command, time::Duration};
 
-use quorate_coord::{
-    client::{Client, Error, Options},
-    pb::etcdserverpb::{AuthUserListRequest, LeaseLeasesRequest},
-};
+use quorate_coord::client::{Client, Options};
 use tempfile::TempDir;
 
 use crate::{
@@ -33,8 +30,8 @@ pub(crate) struct Etcd {
 }
 
 impl Cluster {
-    /// One that knows what `probe` asks for; `None`, loudly, if there is none here.
-    pub(crate) async fn start(kind: Kind, count: u16, probe: Option<Service>) -> Option<Self> {
+    /// One that serves clients; `None`, loudly, if there is none here.
+    pub(crate) async fn start(kind: Kind, count: u16) -> Option<Self> {
         let cluster = match kind {
             Kind::Quorate => Self::Quorate(server::start(count.into()).await.1),
             Kind::Etcd => Self::etcd(count, "http", &[])?,
@@ -42,9 +39,6 @@ impl Cluster {
         let client = cluster.client();
         until("the cluster serves clients", Duration::from_secs(30), async || client.get("a").await.is_ok())
             .await;
-        if let Some(service) = probe {
-            assert!(service.is_served(&client).await, "{kind:?} does not serve {service:?}");
-        }
         Some(cluster)
     }
 
@@ -103,23 +97,4 @@ impl Cluster {
 
 pub(crate) fn client(urls: impl IntoIterator<Item = String>) -> Client {
     Options::new().in_order().connect_lazy(urls).unwrap()
-}
-
-/// A service that a test requires.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Service {
-    Watch,
-    Lease,
-    Auth,
-}
-
-impl Service {
-    async fn is_served(self, client: &Client) -> bool {
-        let refused = match self {
-            Self::Watch => client.watch(quorate_coord::client::Watch::key("a")).await.map(drop),
-            Self::Lease => client.run(LeaseLeasesRequest {}).await.map(drop),
-            Self::Auth => client.run(AuthUserListRequest {}).await.map(drop),
-        };
-        !matches!(refused, Err(Error::Refused { code: tonic::Code::Unimplemented, .. }))
-    }
 }

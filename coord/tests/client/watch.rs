@@ -16,12 +16,12 @@ use crate::{
 };
 
 against_both! {
-    changes_come_revision_by_revision(1, Watch);
-    it_begins_where_it_is_told_to(1, Watch);
-    what_was_compacted_ends_it(1, Watch);
-    one_that_is_slow_misses_nothing_and_holds_up_nobody(1, Watch);
-    no_gap_and_no_duplicate_while_connections_are_cut(3, Watch);
-    it_goes_on_at_another_node_when_one_hangs(3, Watch);
+    changes_come_revision_by_revision(1);
+    it_begins_where_it_is_told_to(1);
+    what_was_compacted_ends_it(1);
+    one_that_is_slow_misses_nothing_and_holds_up_nobody(1);
+    no_gap_and_no_duplicate_while_connections_are_cut(3);
+    it_goes_on_at_another_node_when_one_hangs(3);
 }
 
 async fn next(watcher: &mut Watcher) -> Changes {
