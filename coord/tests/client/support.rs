@@ -6,7 +6,7 @@ use quorate_coord::client::{Client, Options};
 use tempfile::TempDir;
 
 use crate::{
-    common::{Process, free_ports, skipped, until},
+    common::{Process, free_ports, is_installed, until},
     server::{self, Served},
 };
 
@@ -44,8 +44,7 @@ impl Cluster {
 
     /// etcd, told more; it may not serve yet. `None`, loudly, if there is none here.
     pub(crate) fn etcd(count: u16, scheme: &str, more: &[&str]) -> Option<Self> {
-        if Command::new("etcd").arg("--version").output().is_err() {
-            skipped("etcd is not on PATH (Debian's etcd-server)");
+        if !is_installed("etcd") {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();

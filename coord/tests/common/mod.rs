@@ -72,8 +72,16 @@ pub(crate) fn free_ports(nodes: u16) -> u16 {
 
 /// Asks `what` again and again until it says so, or fails the test.
 pub(crate) async fn until(what: &str, limit: Duration, mut holds: impl AsyncFnMut() -> bool) {
+    until_some(what, limit, async || holds().await.then_some(())).await;
+}
+
+/// Like [`until`], but waits for an answer and returns it.
+pub(crate) async fn until_some<T>(what: &str, limit: Duration, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + limit;
-    while !holds().await {
+    loop {
+        if let Some(answer) = ask().await {
+            return answer;
+        }
         assert!(Instant::now() < deadline, "not within {limit:?}: {what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -87,10 +95,23 @@ pub(crate) fn skipped(why: &str) {
     std::io::stderr().write_all(notice.as_bytes()).unwrap();
 }
 
+/// Whether a program is on `PATH`. If not, reports the test as skipped.
+pub(crate) fn is_installed(program: &str) -> bool {
+    let found = Command::new(program).arg("--help").output().is_ok();
+    if !found {
+        skipped(&format!("{program} is not on PATH (Debian has etcd-server and etcd-client)"));
+    }
+    found
+}
+
 /// Sends a signal to a process: its name as in `kill -KILL`.
 pub(crate) fn signal(pid: u32, name: &str) {
     let status = Command::new("kill").arg(format!("-{name}")).arg(pid.to_string()).status().unwrap();
     assert!(status.success(), "kill -{name} {pid}");
+}
+
+pub(crate) fn has_line(text: &str, parts: &[&str]) -> bool {
+    text.lines().any(|line| parts.iter().all(|part| line.contains(part)))
 }
 
 /// A cluster of `quorate serve` processes.
@@ -197,17 +218,7 @@ impl Cluster {
         let like = self.nodes[0].config();
         let (peer, client) = (format!("127.0.0.1:{}", port + 1), format!("http://127.0.0.1:{port}"));
         let mut command = quorate();
-        command.args([
-            "ca",
-            "issue",
-            "--id",
-            &id.to_string(),
-            "--peer",
-            &peer,
-            "--client",
-            &client,
-            "--like",
-        ]);
+        command.args(format!("ca issue --id {id} --peer {peer} --client {client} --like").split(' '));
         let made = command.arg(like).arg(self.dir.path().join("ca")).arg(&dir).output().unwrap();
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
         self.nodes.push(Node::new(&self.dir, id, port));
@@ -225,19 +236,17 @@ impl Cluster {
 
     /// Waits until every node that runs knows the same leader, in the same term; returns its id.
     pub(crate) async fn wait_for_leader(&self) -> u64 {
-        let mut leader = 0;
-        until("all nodes that run agree on a leader", Duration::from_secs(30), async || {
+        until_some("all nodes that run agree on a leader", Duration::from_secs(30), async || {
             let mut known = BTreeSet::new();
             for node in self.nodes.iter().filter(|node| node.is_up) {
                 known.insert(node.status().await.map_or((0, 0), |status| (status.raft_term, status.leader)));
             }
-            leader = known.first().map_or(0, |(_, leader)| *leader);
+            let leader = known.first().map_or(0, |(_, leader)| *leader);
             // One that was just killed is believed to lead for a while.
             let runs = |id: u64| self.nodes.get(id as usize - 1).is_some_and(|node| node.is_up);
-            known.len() == 1 && leader > 0 && runs(leader)
+            (known.len() == 1 && leader > 0 && runs(leader)).then_some(leader)
         })
-        .await;
-        leader
+        .await
     }
 
     /// Who leads now, if any node knows.
@@ -267,8 +276,11 @@ impl Node {
 
     /// Adds keys at the top of its configuration, and tables at the end.
     pub(crate) fn configure(&self, keys: &str, tables: &str) {
-        let config = fs::read_to_string(self.config()).unwrap();
-        fs::write(self.config(), format!("{keys}\n{config}{tables}")).unwrap();
+        self.edit_config(|config| format!("{keys}\n{config}{tables}"));
+    }
+
+    pub(crate) fn edit_config(&self, edit: impl FnOnce(&str) -> String) {
+        fs::write(self.config(), edit(&fs::read_to_string(self.config()).unwrap())).unwrap();
     }
 
     /// Where its store is.
@@ -349,6 +361,19 @@ impl Node {
 
     pub(crate) fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel()).max_decoding_message_size(64 << 20)
+    }
+
+    /// Waits until it answers, and names this leader; 0 is none.
+    pub(crate) async fn until_led_by(&self, leader: u64) {
+        let what = format!("node {} names {leader} as its leader", self.id);
+        let is_led = async || self.status().await.is_some_and(|status| status.leader == leader);
+        until(&what, Duration::from_secs(60), is_led).await;
+    }
+
+    /// Waits until a line of its log has all of these parts.
+    pub(crate) async fn logged(&self, parts: &[&str]) {
+        let what = format!("the log of node {} has {parts:?}", self.id);
+        until(&what, Duration::from_secs(120), async || has_line(&self.log_text(), parts)).await;
     }
 
     /// How it is, if it answers soon.

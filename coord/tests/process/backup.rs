@@ -378,10 +378,7 @@ async fn one_node_of_three_goes_on_alone_and_those_lost_are_not_let_in() {
     fs::write(&config, text).unwrap();
     cluster.nodes[2].start();
     let alone = &cluster.nodes[2];
-    until("node 3 leads", Duration::from_secs(30), async || {
-        alone.status().await.is_some_and(|status| status.leader == 3)
-    })
-    .await;
+    alone.until_led_by(3).await;
     let found: BTreeMap<String, i64> = all(alone, 0)
         .await
         .into_iter()
@@ -406,22 +403,14 @@ async fn one_node_of_three_goes_on_alone_and_those_lost_are_not_let_in() {
         logs.lines().any(|line| line.contains("WARN") && line.contains("refus"))
     })
     .await;
-    until("node 1 answers, and knows no leader", Duration::from_secs(30), async || {
-        cluster.nodes[0].status().await.is_some_and(|status| status.leader == 0)
-    })
-    .await;
-    until("node 3 answers, and leads still", Duration::from_secs(30), async || {
-        cluster.nodes[2].status().await.is_some_and(|status| status.leader == 3)
-    })
-    .await;
+    cluster.nodes[0].until_led_by(0).await;
+    cluster.nodes[2].until_led_by(3).await;
     assert_eq!(all(&cluster.nodes[2], 0).await.len(), 51);
     // Nor under the new name.
     cluster.nodes[1].bootstrap = false;
-    let config = cluster.nodes[1].config();
-    let text = fs::read_to_string(&config).unwrap().replace(&format!("{CLUSTER:016x}"), &new);
-    fs::write(&config, text).unwrap();
+    cluster.nodes[1].edit_config(|text| text.replace(&format!("{CLUSTER:016x}"), &new));
     ca.issue(NodeId(2)).unwrap().save(&cluster.nodes[1].dir).unwrap();
-    let output = quorate().args(["serve", "--config"]).arg(&config).stdin(Stdio::null()).output().unwrap();
+    let output = run(&["serve", "--config"], &[&cluster.nodes[1].config()]);
     assert!(failed(&output).contains("not cluster"));
 
     // The record is in what is made of its backups, and under neither of its names.

@@ -8,7 +8,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::{
-    common::{CLUSTER, Cluster, Node, quorate, signal, until},
+    common::{CLUSTER, Cluster, Node, has_line, quorate, signal, until},
+    input::assert_fails,
     one_command::put,
     tls::trusting,
 };
@@ -70,10 +71,8 @@ async fn the_authority_is_changed_without_a_restart_and_what_cannot_be_used_is_r
     cluster.nodes[2].kill();
     write(&cluster.nodes[2], &old, &[&old, &new]);
     let from = format!("from=127.0.0.1:{} ", cluster.nodes[2].port + 1);
-    let refused = |node: &Node| {
-        let parts = ["refusing a connection", &from, "UnknownIssuer"];
-        node.log_text().lines().any(|line| parts.iter().all(|part| line.contains(part)))
-    };
+    let refused =
+        |node: &Node| has_line(&node.log_text(), &["refusing a connection", &from, "UnknownIssuer"]);
     assert!(!cluster.nodes.iter().any(refused));
     cluster.nodes[2].start();
     for node in &cluster.nodes[..2] {
@@ -86,14 +85,11 @@ async fn the_authority_is_changed_without_a_restart_and_what_cannot_be_used_is_r
 async fn those_for_clients_are_read_again_too() {
     let mut cluster = Cluster::manual(1);
     let node = &mut cluster.nodes[0];
-    let config = fs::read_to_string(node.config()).unwrap();
     let files = "[client-tls]\ncert = \"client/node.pem\"\nkey = \"client/node.key\"\n[[members]]";
-    fs::write(node.config(), config.replacen("[[members]]", files, 1)).unwrap();
-    let error = String::from_utf8(
-        quorate().arg("serve").arg("--bootstrap").arg("--config").arg(node.config()).output().unwrap().stderr,
-    )
-    .unwrap();
-    assert!(error.contains("client TLS certificates: can't read"), "{error}");
+    node.edit_config(|config| config.replacen("[[members]]", files, 1));
+    let mut serve = quorate();
+    serve.args(["serve", "--bootstrap", "--config"]).arg(node.config());
+    assert_fails(&mut serve, 1, "client TLS certificates: can't read");
     assert!(!node.dir.join("store").exists(), "nothing was made");
 
     // A node's certificate will do: its name is one of DNS.
@@ -159,12 +155,9 @@ async fn is_served_by(node: &Node, ca: &Ca) -> bool {
 async fn a_node_without_certificates_outlives_a_hangup() {
     let mut cluster = Cluster::manual(1);
     let node = &mut cluster.nodes[0];
-    let config = fs::read_to_string(node.config()).unwrap();
-    let without: Vec<&str> = config
-        .lines()
-        .filter(|line| !["[tls]", "ca =", "cert =", "key ="].iter().any(|l| line.starts_with(l)))
-        .collect();
-    fs::write(node.config(), without.join("\n")).unwrap();
+    let is_tls =
+        |line: &str| ["[tls]", "ca =", "cert =", "key ="].iter().any(|start| line.starts_with(start));
+    node.edit_config(|config| config.split_inclusive('\n').filter(|line| !is_tls(line)).collect());
     node.start();
     until("it leads", LIMIT, async || node.status().await.is_some_and(|status| status.leader > 0)).await;
     reload(node, "no certificates to reload").await;

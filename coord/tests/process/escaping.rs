@@ -43,8 +43,7 @@ async fn logs_and_reports_escape_paths() {
     let data = node.dir.join(NAME);
     fs::create_dir(&data).unwrap();
     fs::write(data.join("members.toml"), "damaged").unwrap();
-    let config = fs::read_to_string(node.config()).unwrap();
-    fs::write(node.config(), config.replace("\"store\"", r#""a\u001b[31m\u009b\u202e\nroot""#)).unwrap();
+    node.edit_config(|config| config.replace("\"store\"", r#""a\u001b[31m\u009b\u202e\nroot""#));
     node.start();
     cluster.wait_for_leader().await;
     let backup = data.join("backup");

@@ -20,7 +20,7 @@ use tempfile::TempDir;
 use tokio_stream::StreamExt as _;
 
 use crate::{
-    common::{CLUSTER, Cluster, Process, channel, free_ports, quorate, skipped, status, until},
+    common::{CLUSTER, Cluster, Process, channel, free_ports, is_installed, quorate, status, until},
     program::{assert_exit, ok, output_of},
 };
 
@@ -35,8 +35,7 @@ struct Etcd {
 
 impl Etcd {
     async fn start() -> Option<Self> {
-        if ["etcd", "etcdctl"].iter().any(|program| Command::new(program).arg("--help").output().is_err()) {
-            skipped("etcd or etcdctl is not on PATH (Debian's etcd-server and etcd-client)");
+        if !is_installed("etcd") || !is_installed("etcdctl") {
             return None;
         }
         let (dir, port) = (tempfile::tempdir().unwrap(), free_ports(1));

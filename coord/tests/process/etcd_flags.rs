@@ -27,7 +27,7 @@ use rustls::{
 use tokio::time::timeout;
 
 use crate::{
-    common::{Process, channel, free_ports, quorate, skipped, until},
+    common::{Process, channel, free_ports, is_installed, quorate, until},
     program::output_of,
     server::{LIMIT, command, get, secret, until_ok, voters},
 };
@@ -53,14 +53,6 @@ fn certificates(dir: &Path) {
         fs::write(dir.join(format!("{file}.crt")), params.signed_by(&key, &ca).unwrap().pem()).unwrap();
         fs::write(dir.join(format!("{file}.key")), key.serialize_pem()).unwrap();
     }
-}
-
-fn is_installed(program: &str) -> bool {
-    let found = Command::new(program).arg("--help").output().is_ok();
-    if !found {
-        skipped(&format!("{program} is not on PATH"));
-    }
-    found
 }
 
 /// Reads the key `k` through the JSON gateway.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tempfile::TempDir;
 
 use crate::{
-    common::{Process, quorate, status, until},
+    common::{Process, quorate, status, until_some},
     one_command::{keys, node, ports, put},
     program::output_of,
     server::{LIMIT, Manager, command, request, secret, until_ok, voters},
@@ -205,13 +205,10 @@ async fn only_a_members_own_answer_counts_for_it() {
     };
     // A busy disk is also a problem, so the exit code is not enough.
     let reports = async |ports: &[u16], expected: &str| {
-        let mut text = String::new();
-        until(expected, LIMIT, async || {
-            text = ask("doctor", ports).1;
-            text.contains(expected)
+        until_some(expected, LIMIT, async || {
+            Some(ask("doctor", ports).1).filter(|text| text.contains(expected))
         })
-        .await;
-        text
+        .await
     };
     let text = reports(&[first], "all 3 members are running").await;
     assert!(!text.contains("identical"), "{text}");

@@ -241,9 +241,8 @@ async fn pem_files() {
     for name in ["node.pem", "node.key", "server.pem", "server.key"] {
         save_as_utf16(&dir.join(name));
     }
-    let config = fs::read_to_string(cluster.nodes[0].config()).unwrap();
     let tls = "[client-tls]\ncert = \"server.pem\"\nkey = \"server.key\"\nca = \"ca.pem\"\n";
-    fs::write(cluster.nodes[0].config(), config + tls).unwrap();
+    cluster.nodes[0].configure("", tls);
     cluster.nodes[0].start();
     let node = &mut cluster.nodes[0];
     until("the node serves", LIMIT, async || {

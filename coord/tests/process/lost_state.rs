@@ -53,12 +53,8 @@ async fn start_all(cluster: &mut Cluster, flags: &[&str]) {
         start(node, flags).await;
     }
     for pair in cluster.nodes.iter().permutations(2) {
-        logged(pair[0], &format!("admitted node {}", pair[1].id)).await;
+        pair[0].logged(&[&format!("admitted node {}", pair[1].id)]).await;
     }
-}
-
-async fn logged(node: &Node, text: &str) {
-    until(text, LONG, async || node.log_text().contains(text)).await;
 }
 
 async fn assert_refused(node: &mut Node, why: &str) {

@@ -16,7 +16,7 @@ use quorate_coord::pb::etcdserverpb::{
 use tokio::{task::JoinHandle, time::timeout};
 
 use crate::{
-    common::{Cluster, Node, channel, free_ports, signal, until},
+    common::{Cluster, Node, channel, free_ports, has_line, signal, until},
     server::members,
 };
 
@@ -168,14 +168,13 @@ async fn a_member_that_was_away_while_the_others_were_replaced_is_led_again() {
 async fn nodes_that_have_all_moved_find_each_other_after_all_were_down() {
     let mut cluster = Cluster::manual(3);
     for node in &mut cluster.nodes {
-        let text = fs::read_to_string(node.config()).unwrap() + "[snapshots]\nentries = 200\n";
-        fs::write(node.config(), text).unwrap();
+        node.configure("", "[snapshots]\nentries = 200\n");
         node.start();
     }
     cluster.wait_for_leader().await;
     let writer = Writer::start(cluster.nodes.iter().map(|node| node.port).collect());
     for node in &cluster.nodes {
-        until("it has a snapshot", LONG, async || node.log_text().contains("snapshot taken")).await;
+        node.logged(&["snapshot taken"]).await;
     }
     writer.stop().await;
 
@@ -184,9 +183,7 @@ async fn nodes_that_have_all_moved_find_each_other_after_all_were_down() {
         let (before, now) = (cluster.node(id).port + 1, free_ports(1) + 1);
         let node = cluster.node(id);
         node.stop("TERM");
-        let text = fs::read_to_string(node.config()).unwrap();
-        let text = text.replace(&format!("127.0.0.1:{before}"), &format!("127.0.0.1:{now}"));
-        fs::write(node.config(), text).unwrap();
+        node.edit_config(|text| text.replace(&format!("127.0.0.1:{before}"), &format!("127.0.0.1:{now}")));
         node.start();
         moved.push(now.to_string());
         until("all have written down where it is", LONG, async || {
@@ -246,10 +243,7 @@ async fn a_node_that_was_started_before_it_was_added_stays() {
     until("all refuse it", LONG, async || {
         supervise(node).await;
         let log = node.log_text();
-        let refuses = |peer: u64| {
-            let peer = format!("peer={peer} ");
-            log.lines().any(|line| line.contains("the peer refuses this node") && line.contains(&peer))
-        };
+        let refuses = |peer: u64| has_line(&log, &["the peer refuses this node", &format!("peer={peer} ")]);
         (1..=3).all(refuses)
     })
     .await;

@@ -14,7 +14,7 @@ use quorate_coord::pb::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvCli
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    common::{Process, channel, free_ports, quorate, status, until},
+    common::{Process, channel, free_ports, quorate, status, until, until_some},
     program::output_of,
     server::{LIMIT, Manager, command, get, secret, until_ok, voters},
 };
@@ -44,14 +44,10 @@ pub(crate) async fn put(port: u16, key: &str) {
 }
 
 pub(crate) async fn keys(port: u16) -> BTreeSet<Bytes> {
-    let (all, mut keys) =
-        (RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() }, None);
-    until("a read succeeds", LIMIT, async || {
-        keys = KvClient::new(channel(port)).range(all.clone()).await.ok().map(|found| found.into_inner().kvs);
-        keys.is_some()
-    })
-    .await;
-    keys.unwrap().into_iter().map(|pair| pair.key).collect()
+    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
+    let read = async || KvClient::new(channel(port)).range(all.clone()).await.ok();
+    let found = until_some("a read succeeds", LIMIT, read).await.into_inner();
+    found.kvs.into_iter().map(|pair| pair.key).collect()
 }
 
 /// Writes new keys through one node, and notes those that are acknowledged.

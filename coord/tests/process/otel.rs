@@ -55,10 +55,7 @@ async fn a_write_is_one_trace_that_the_client_has_begun() {
     let server = Server::builder().add_service(TraceServiceServer::new(collector.clone()));
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
 
-    let mut cluster = Cluster::make(3);
-    for node in &mut cluster.nodes {
-        node.start_with(&["--otlp", &endpoint]);
-    }
+    let mut cluster = Cluster::make(3).run(&["--otlp", &endpoint]).await;
     let leader = cluster.wait_for_leader().await;
     let follower = cluster.nodes.iter().find(|node| node.id != leader).unwrap();
     let follower_id = follower.id;

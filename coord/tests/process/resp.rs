@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    common::{Cluster, Node, quorate, until},
+    common::{Cluster, Node, quorate, until, until_some},
     program::{ENABLE_AUTH, admin},
     tls::{authority, connect_as, issue, require_tls},
 };
@@ -85,13 +85,7 @@ async fn start(config: &str) -> Cluster {
 }
 
 async fn log_index(node: &Node) -> u64 {
-    let mut status = None;
-    until("the node reports its status", LIMIT, async || {
-        status = node.status().await;
-        status.is_some()
-    })
-    .await;
-    status.unwrap().raft_index
+    until_some("the node reports its status", LIMIT, async || node.status().await).await.raft_index
 }
 
 fn array(arguments: &[&str]) -> String {
@@ -173,10 +167,7 @@ async fn a_pipeline_shares_commits_and_a_transaction_is_one() {
 async fn a_large_range_is_sent_whole_before_the_next_command() {
     let cluster = start("").await;
     let (mut client, value) = (Client::new(&cluster.nodes[0]), "x".repeat(1 << 20));
-    for id in 1..=10 {
-        client.send(array(&["XADD", "s", &id.to_string(), "f", &value]));
-        assert_eq!(client.reply(), format!("{id}-0"));
-    }
+    add_large(&mut client, 10);
     client.send("MULTI\r\nXRANGE s - +\r\nEXEC\r\nXRANGE s - +\r\nXREVRANGE s + - COUNT 9\r\nDEL s\r\n");
     assert_eq!([client.reply(), client.reply()], ["+OK", "+QUEUED"]);
     assert!(client.reply().starts_with("[-ERR the reply is too large"));
@@ -272,8 +263,7 @@ async fn readers_that_stall_are_closed_and_take_no_entries_from_others() {
         delivered += entries;
     }
     client.expect("XPENDING s g", "[:10 ");
-    until("the node reports a stalled client", LIMIT, async || node.log_text().contains("does not read"))
-        .await;
+    node.logged(&["does not read"]).await;
 }
 
 #[tokio::test]
@@ -425,16 +415,7 @@ async fn a_client_certificate_logs_in() {
     let admin = |args: &str| {
         let mut command = quorate();
         command.current_dir(&node.dir).env("QUORATE_ENDPOINTS", node.endpoint()).args(args.split(' '));
-        command.args([
-            "--cacert",
-            "clients.pem",
-            "--cert",
-            "root.pem",
-            "--key",
-            "root.key",
-            "--timeout",
-            "120",
-        ]);
+        command.args("--cacert clients.pem --cert root.pem --key root.key --timeout 120".split(' '));
         command.output().unwrap().status.success()
     };
     until("the node serves", LIMIT, async || admin("put a b")).await;

@@ -73,12 +73,9 @@ async fn a_failed_backup_is_a_warning_and_deletes_nothing() {
     fs::write(dir.join(&old), "").unwrap();
     let node = &mut cluster.nodes[0];
     node.start_with(&["--backup-interval=1s", "--backup-keep=1", "--backup-dir", dir.to_str().unwrap()]);
-    let warned = |cause: &str| {
-        node.log_text().lines().any(|line| line.contains("scheduled backup failed") && line.contains(cause))
-    };
-    until("the write fails", LIMIT, async || warned("Is a directory")).await;
+    node.logged(&["scheduled backup failed", "Is a directory"]).await;
     fs::rename(&dir, &moved).unwrap();
-    until("the directory is missed", LIMIT, async || warned("No such file")).await;
+    node.logged(&["scheduled backup failed", "No such file"]).await;
     assert!(moved.join(&old).exists() && node.status().await.is_some());
 
     fs::remove_dir(moved.join(&obstacle)).unwrap();

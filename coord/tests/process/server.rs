@@ -12,7 +12,7 @@ use std::{
 use quorate_coord::pb::etcdserverpb::{Member, MemberListRequest, cluster_client::ClusterClient};
 
 use crate::{
-    common::{Process, channel, quorate, until},
+    common::{Process, channel, quorate, until, until_some},
     program::output_of,
 };
 
@@ -96,12 +96,9 @@ pub(crate) async fn members(port: u16) -> Vec<Member> {
 
 /// Waits until the node at `port` lists exactly `count` members, all of them started voters.
 pub(crate) async fn voters(port: u16, count: usize) -> Vec<Member> {
-    let mut members = Vec::new();
-    until(&format!("{count} voters"), LIMIT, async || {
-        members = self::members(port).await;
-        members.len() == count
-            && members.iter().all(|member| !member.is_learner && !member.client_ur_ls.is_empty())
+    let is_started = |member: &Member| !member.is_learner && !member.client_ur_ls.is_empty();
+    until_some(&format!("{count} voters"), LIMIT, async || {
+        Some(members(port).await).filter(|all| all.len() == count && all.iter().all(is_started))
     })
-    .await;
-    members
+    .await
 }

@@ -2,19 +2,14 @@
 
 use crate::common;
 
-use std::time::Duration;
-
-use common::{Cluster, signal, until};
-
-const LIMIT: Duration = Duration::from_secs(60);
+use common::{Cluster, signal};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_records_nothing_outlives_the_request_for_a_copy() {
     let mut cluster = Cluster::start(1).await;
     let node = &mut cluster.nodes[0];
     signal(node.pid(), "USR1");
-    let says = "SIGUSR1: recording is disabled";
-    until(says, LIMIT, async || node.log_text().contains(says)).await;
+    node.logged(&["SIGUSR1: recording is disabled"]).await;
     assert!(node.runs());
     node.stop("TERM");
 }
@@ -23,7 +18,10 @@ async fn a_node_that_records_nothing_outlives_the_request_for_a_copy() {
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_can_be_asked_for_while_the_store_is_being_opened() {
-    use std::{fs, thread, time::Instant};
+    use std::{
+        fs, thread,
+        time::{Duration, Instant},
+    };
 
     const HANGUP: u64 = 1 << (1 - 1);
     const USER_1: u64 = 1 << (10 - 1);
@@ -37,7 +35,7 @@ async fn a_copy_can_be_asked_for_while_the_store_is_being_opened() {
     let node = &mut cluster.nodes[0];
     let recording = node.dir.join("recording");
     node.start_with(&["--record", recording.to_str().unwrap()]);
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + Duration::from_secs(60);
     // From the moment on that certificates can be renewed, which is before the store is opened.
     while caught(node.pid()) & HANGUP == 0 {
         assert!(Instant::now() < deadline, "SIGHUP is never caught");
@@ -45,8 +43,7 @@ async fn a_copy_can_be_asked_for_while_the_store_is_being_opened() {
     }
     assert_ne!(caught(node.pid()) & USER_1, 0, "SIGUSR1 would end it");
     signal(node.pid(), "USR1");
-    let copied = "recording dumped";
-    until(copied, LIMIT, async || node.log_text().contains(copied)).await;
+    node.logged(&["recording dumped"]).await;
     let mut names = fs::read_dir(&recording).unwrap().map(|entry| entry.unwrap().file_name());
     assert!(names.any(|name| name.to_string_lossy().starts_with("dump-")));
     node.stop("TERM");

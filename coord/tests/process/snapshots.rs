@@ -1,7 +1,7 @@
 //! A node process that falls behind the compacted log catches up from a snapshot.
 
 use crate::{
-    common::{Cluster, Node, quorate, until},
+    common::{Cluster, Node, has_line, quorate, until},
     lost_state::orders,
     program::json,
 };
@@ -63,8 +63,7 @@ async fn a_node_that_was_away_until_its_entries_were_compacted_comes_back_by_a_s
 
     put(&cluster.nodes[leader], 20..500).await;
     for at in [leader, other] {
-        let node = &cluster.nodes[at];
-        until("the others take a snapshot", LIMIT, async || node.log_text().contains("snapshot taken")).await;
+        cluster.nodes[at].logged(&["snapshot taken"]).await;
     }
     // What it lacks is gone with them.
     cluster.nodes[away].start();
@@ -72,15 +71,11 @@ async fn a_node_that_was_away_until_its_entries_were_compacted_comes_back_by_a_s
     until("the node is back", LIMIT, async || count(&cluster.nodes[away]).await == Some(600)).await;
     let log = cluster.nodes[away].log_text();
     assert!(log.contains("snapshot installed"), "it came by a snapshot");
-    let hashes = async || {
+    until("all have the same", LIMIT, async || {
         let mut all = Vec::new();
         for node in &cluster.nodes {
             all.push(hash(node).await);
         }
-        all
-    };
-    until("all have the same", LIMIT, async || {
-        let all = hashes().await;
         all[0].is_some() && all.iter().all(|hash| *hash == all[0])
     })
     .await;
@@ -105,7 +100,7 @@ async fn start_for_repair(size: u16) -> Cluster {
 
 /// Waits for the node's first snapshot and flips a bit in it.
 async fn damage_snapshot(node: &Node) {
-    until("a snapshot is taken", LIMIT, async || node.log_text().contains("snapshot taken")).await;
+    node.logged(&["snapshot taken"]).await;
     let files = std::fs::read_dir(node.data()).unwrap().map(|entry| entry.unwrap().path());
     let file = files.filter(|file| file.extension() == Some("snapshot".as_ref())).max().unwrap();
     let mut bytes = std::fs::read(&file).unwrap();
@@ -117,8 +112,7 @@ async fn damage_snapshot(node: &Node) {
 /// Checks for the warning, and for the `doctor` finding that is derived from the metric.
 fn assert_repair_is_reported(node: &Node, source: &str) {
     let log = node.log_text();
-    let parts = ["WARN", "repaired a damaged snapshot", source];
-    assert!(log.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{log}");
+    assert!(has_line(&log, &["WARN", "repaired a damaged snapshot", source]), "{log}");
     let endpoint = node.endpoint();
     let doctor =
         quorate().args(["doctor", "--endpoints", &endpoint, "--metrics", &endpoint]).output().unwrap();

@@ -32,7 +32,7 @@ async fn the_file_gets_shorter_while_clients_write_and_the_quota_holds() {
         let compact = CompactionRequest { revision: last, physical: false };
         let _nothing_new = node.kv().compact(compact).await;
     }
-    until("a snapshot is taken", LIMIT, async || node.log_text().contains("snapshot taken")).await;
+    node.logged(&["snapshot taken"]).await;
 
     let file = node.data().join("quorate.store");
     let len = || fs::metadata(&file).unwrap().len();
@@ -80,9 +80,7 @@ fn own_memory(pid: u32) -> u64 {
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_only_json_needs_is_not_in_memory_before_the_first_request_in_json() {
-    let mut cluster = Cluster::make(1);
-    cluster.nodes[0].start();
-    cluster.wait_for_leader().await;
+    let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];
     put(node, "a", 1).await.unwrap();
     let before = own_memory(node.pid());

@@ -7,15 +7,12 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use quorate_coord::client::Options;
 use quorate_coord::pb::{
-    authpb::{Permission, UserAddOptions, permission},
-    etcdserverpb::{
-        AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-        AuthUserGrantRoleRequest, auth_client::AuthClient,
-    },
+    etcdserverpb::AuthEnableRequest,
     messaging::{
-        self, AccessKeyOperation, Content, ExecuteRequest, Operation, QueueOperation, access_key_operation,
-        messaging_client::MessagingClient, operation::Target, outcome, queue_operation,
+        self, Content, ExecuteRequest, Operation, QueueOperation, messaging_client::MessagingClient,
+        operation::Target, queue_operation,
     },
 };
 use ring::{digest, hmac};
@@ -23,6 +20,7 @@ use serde_json::{Value, json};
 
 use crate::{
     common::{Cluster, Node, until},
+    program::admin,
     tls,
 };
 
@@ -151,12 +149,15 @@ pub(crate) fn signed_request_error(port: u16, key: &(String, String)) -> String 
     request.signed(key, "host;x-amz-date;x-amz-target", SystemTime::now()).send(stream).error().to_owned()
 }
 
-async fn execute(node: &Node, target: Target) -> outcome::Result {
+/// Sends a message to the queue `q` through gRPC.
+async fn send_content(node: &Node, content: Content) {
+    let send =
+        queue_operation::Action::Send(messaging::Send { content: Some(content), ..Default::default() });
+    let target = Target::Queue(QueueOperation { queue: "q".into(), action: Some(send) });
     let operations = vec![Operation { target: Some(target) }];
     let request = ExecuteRequest { operations, ..ExecuteRequest::default() };
-    let mut response = MessagingClient::new(node.channel()).execute(request).await.unwrap().into_inner();
+    let response = MessagingClient::new(node.channel()).execute(request).await.unwrap().into_inner();
     assert!(response.succeeded, "{response:?}");
-    response.outcomes.remove(0).result.unwrap()
 }
 
 #[tokio::test]
@@ -259,9 +260,7 @@ async fn an_attribute_that_xml_cannot_carry_has_the_checksum_of_what_is_sent() {
     let attribute =
         messaging::Attribute { name: "größe".into(), r#type: "String".into(), value: "\u{1}".into() };
     let content = Content { body: "x".into(), attributes: vec![attribute], ..Content::default() };
-    let send =
-        queue_operation::Action::Send(messaging::Send { content: Some(content), ..Default::default() });
-    execute(node, Target::Queue(QueueOperation { queue: "q".into(), action: Some(send) })).await;
+    send_content(node, content).await;
     let receive = Request::form("Action=ReceiveMessage&QueueUrl=q&MessageAttributeName.1=All");
     let received = receive.send(connect(node));
 
@@ -360,8 +359,7 @@ async fn stalled_consumers_cost_another_queue_no_delivery() {
     let receive = json!({"QueueUrl": "healthy", "AttributeNames": ["ApproximateReceiveCount"]});
     let reply = call(node, "ReceiveMessage", &receive);
     assert_eq!(reply.body["Messages"][0]["Attributes"], json!({"ApproximateReceiveCount": "1"}));
-    until("the node reports a stalled client", LIMIT, async || node.log_text().contains("does not read"))
-        .await;
+    node.logged(&["does not read"]).await;
 }
 
 #[tokio::test]
@@ -385,9 +383,7 @@ async fn a_stalled_request_times_out() {
 async fn a_binary_body_is_delivered_as_base64() {
     let cluster = cluster().await;
     let node = &cluster.nodes[0];
-    let content = Some(Content { body: vec![0xff, 0, 0xfe].into(), ..Content::default() });
-    let send = queue_operation::Action::Send(messaging::Send { content, ..messaging::Send::default() });
-    execute(node, Target::Queue(QueueOperation { queue: "q".into(), action: Some(send) })).await;
+    send_content(node, Content { body: vec![0xff, 0, 0xfe].into(), ..Content::default() }).await;
     let reply = call(node, "ReceiveMessage", &json!({"QueueUrl": "q", "MessageAttributeNames": ["All"]}));
     let message = &reply.body["Messages"][0];
     assert_eq!(
@@ -429,26 +425,13 @@ async fn a_long_poll_ends_with_its_connection_or_the_server() {
 
 /// Enables authentication, with a user `ann` who may use only `q`. Returns her access key.
 async fn enable_authentication(node: &Node) -> (String, String) {
-    let mut auth = AuthClient::new(node.channel());
-    auth.role_add(AuthRoleAddRequest { name: "ann".into() }).await.unwrap();
-    let (perm_type, key) = (permission::Type::Readwrite.into(), "quorate/queues/q".into());
-    let perm = Some(Permission { perm_type, key, ..Permission::default() });
-    auth.role_grant_permission(AuthRoleGrantPermissionRequest { name: "ann".into(), perm }).await.unwrap();
-    for name in ["root", "ann"] {
-        let options = Some(UserAddOptions { no_password: true });
-        let user = AuthUserAddRequest { name: name.into(), options, ..AuthUserAddRequest::default() };
-        auth.user_add(user).await.unwrap();
-        auth.user_grant_role(AuthUserGrantRoleRequest { user: name.into(), role: name.into() })
-            .await
-            .unwrap();
-    }
-    let action = access_key_operation::Action::Create.into();
-    let create = AccessKeyOperation { action, user: "ann".into(), ..AccessKeyOperation::default() };
-    let outcome::Result::AccessKeys(mut key) = execute(node, Target::AccessKey(create)).await else {
-        panic!("not an access key");
-    };
-    auth.auth_enable(AuthEnableRequest {}).await.unwrap();
-    (key.ids.remove(0), String::from_utf8(key.secret.unwrap().bytes.to_vec()).unwrap())
+    admin(node, &["user add root --no-password", "user grant-role root root"]);
+    admin(node, &["user add ann --no-password", "role add ann", "user grant-role ann ann"]);
+    admin(node, &["role grant-permission ann readwrite quorate/queues/q"]);
+    let client = Options::new().timeout(LIMIT).connect([node.endpoint()]).await.unwrap();
+    let key = client.create_access_key("ann").await.unwrap();
+    client.run(AuthEnableRequest {}).await.unwrap();
+    (key.id, key.secret)
 }
 
 #[tokio::test]

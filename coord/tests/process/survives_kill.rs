@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::{Cluster, Node, until};
+use common::{Cluster, Node, until, until_some};
 use quorate_coord::pb::{
     etcdserverpb::{
         HashKvRequest, HashRequest, PutRequest, RangeRequest, kv_client::KvClient,
@@ -162,7 +162,6 @@ async fn write(
     progress: Arc<Progress>,
 ) -> Ledger {
     let mut ledger = Ledger::default();
-    progress.begin();
     for round in 0.. {
         for (key, version) in &rows {
             if round > 0 && progress.stop.load(Relaxed) {
@@ -191,7 +190,7 @@ async fn write(
             }
         }
         if round == 0 {
-            progress.end();
+            progress.finished.fetch_add(1, Relaxed);
         }
     }
     ledger
@@ -270,13 +269,9 @@ async fn read_all(node: &Node, serializable: bool) -> BTreeMap<String, KeyValue>
             serializable,
             ..RangeRequest::default()
         };
-        let mut page = None;
-        until(&format!("node {} answers a read", node.id), Duration::from_secs(20), async || {
-            page = client.range(request.clone()).await.ok();
-            page.is_some()
-        })
-        .await;
-        let page = page.unwrap().into_inner();
+        let what = format!("node {} answers a read", node.id);
+        let read = async || client.range(request.clone()).await.ok();
+        let page = until_some(&what, Duration::from_secs(20), read).await.into_inner();
         revision = page.header.unwrap().revision.max(revision);
         for kv in page.kvs {
             key = [&kv.key[..], &[0]].concat();
@@ -303,24 +298,15 @@ async fn digests(cluster: &Cluster) -> BTreeSet<(i64, u32, u32)> {
 /// How far the writers are, and whether they are to stop.
 #[derive(Debug, Default)]
 struct Progress {
-    busy: AtomicUsize,
-    begun: AtomicUsize,
+    /// How many have written each row once.
+    finished: AtomicUsize,
     stop: AtomicBool,
 }
 
 impl Progress {
-    fn begin(&self) {
-        self.busy.fetch_add(1, Relaxed);
-        self.begun.fetch_add(1, Relaxed);
-    }
-
-    fn end(&self) {
-        self.busy.fetch_sub(1, Relaxed);
-    }
-
     /// How many have not yet written each row once.
     fn left(&self) -> usize {
-        WRITERS as usize - self.begun.load(Relaxed) + self.busy.load(Relaxed)
+        WRITERS as usize - self.finished.load(Relaxed)
     }
 }
 

@@ -20,7 +20,7 @@ use rustls::{
 };
 
 use crate::{
-    common::{CLUSTER, Cluster, Node, quorate, signal, until},
+    common::{CLUSTER, Cluster, Node, has_line, quorate, signal, until, until_some},
     metrics::scrape,
     tls::{Authority, DAY, authority, issue, require_tls, trusting},
 };
@@ -32,14 +32,6 @@ fn run(node: &Node, args: &str) -> (Option<i32>, String) {
     command.current_dir(&node.dir).env("QUORATE_ENDPOINTS", node.endpoint()).args(args.split(' '));
     let output = command.output().unwrap();
     (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
-}
-
-fn has_line(text: &str, parts: &[&str]) -> bool {
-    text.lines().any(|line| parts.iter().all(|part| line.contains(part)))
-}
-
-async fn logged(node: &Node, parts: &[&str]) {
-    until(&format!("the log has {parts:?}"), LIMIT, async || has_line(&node.log_text(), parts)).await;
 }
 
 fn pem(label: &str, der: &[u8]) -> String {
@@ -120,7 +112,7 @@ async fn a_failed_handshake_is_explained_on_both_sides() {
     issue(&other, &node.dir, "stranger", 365);
     fs::write(node.dir.join("other.pem"), other.pem()).unwrap();
     node.start();
-    logged(node, &["serving clients"]).await;
+    node.logged(&["serving clients"]).await;
 
     let user = node.dir.join("user.pem");
     for (certificate, cause) in [
@@ -129,7 +121,7 @@ async fn a_failed_handshake_is_explained_on_both_sides() {
     ] {
         let (from, error) = present(node, &ca, certificate);
         assert!(error.contains("received fatal alert"), "{error}");
-        logged(node, &["WARN", &from, cause]).await;
+        node.logged(&["WARN", &from, cause]).await;
     }
 
     for (flags, client, server) in [
@@ -147,7 +139,7 @@ async fn a_failed_handshake_is_explained_on_both_sides() {
             code == Some(1) && output.contains(client)
         })
         .await;
-        logged(node, &["WARN", "from=127.0.0.1:", server]).await;
+        node.logged(&["WARN", "from=127.0.0.1:", server]).await;
     }
 }
 
@@ -160,7 +152,7 @@ async fn expiring_certificates_are_in_the_log_the_metrics_and_the_doctors_report
     peers.issue_for(ClusterId(CLUSTER), NodeId(1), &(now - DAY..now + DAY)).unwrap().save(&node.dir).unwrap();
     require_tls(node, &authority("ca", 4), 6);
     node.start_with(&["--metrics", &format!("127.0.0.1:{}", node.port + 2)]);
-    logged(node, &["serving clients"]).await;
+    node.logged(&["serving clients"]).await;
 
     let days_left = |certificate: &str| {
         let series = format!(
@@ -171,12 +163,10 @@ async fn expiring_certificates_are_in_the_log_the_metrics_and_the_doctors_report
     };
     let as_user = |args| run(node, &format!("{args} --cacert clients.pem --cert user.pem --key user.key"));
     // Doctor finds the node only once it has published its client URL.
-    let mut report = String::new();
-    until("doctor reaches the node", LIMIT, async || {
-        let code;
-        (code, report) = as_user("doctor");
+    let report = until_some("doctor reaches the node", LIMIT, async || {
+        let (code, report) = as_user("doctor");
         assert_eq!(code, Some(1), "{report}");
-        !report.contains("has no client URL")
+        (!report.contains("has no client URL")).then_some(report)
     })
     .await;
     for (label, days, file, name) in [
@@ -184,7 +174,7 @@ async fn expiring_certificates_are_in_the_log_the_metrics_and_the_doctors_report
         ("client", 6.0, "server.pem", "client port certificate"),
         ("client_ca", 4.0, "clients.pem", "client CA certificate"),
     ] {
-        logged(node, &["WARN", name, "expires in", file]).await;
+        node.logged(&["WARN", name, "expires in", file]).await;
         assert_eq!(days_left(label), days);
         assert!(has_line(&report, &["PROBLEM", name, &node.endpoint(), "expires in"]), "{report}");
     }
