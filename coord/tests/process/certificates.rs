@@ -79,6 +79,7 @@ async fn the_authority_is_changed_without_a_restart_and_what_cannot_be_used_is_r
         until("the node is refused", LIMIT, async || refused(node)).await;
     }
     put(cluster.nodes[0].port, "without it").await;
+    assert!(cluster.nodes.iter_mut().all(Node::runs));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,12 +6,10 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::NodeId;
-use quorate_transport_quic::{ClusterId, pki::Ca};
 use serde_json::Value;
 
 use crate::{
-    common::{CLUSTER, Cluster, free_ports, quorate, quorate_with, signal, until},
+    common::{Cluster, free_ports, quorate, quorate_with, signal, until},
     program::{failed, ok},
 };
 
@@ -180,35 +178,6 @@ async fn wrong_usage_is_2_and_bench_reports_what_it_measured() {
     assert_eq!(ok(count), "50\n");
     let message = failed(&quorate_with("", &["bench", "put", "--endpoints", "127.0.0.1:1"]));
     assert!(message.contains("is the cluster running?"), "{message}");
-}
-
-#[tokio::test]
-async fn a_node_with_a_certificate_of_another_cluster_is_refused_and_harms_nobody() {
-    let mut cluster = Cluster::manual(3);
-    // Its own authority vouches for it, and so it starts; the others' does not.
-    let stranger = Ca::generate(ClusterId(CLUSTER)).unwrap();
-    stranger.issue(NodeId(3)).unwrap().save(&cluster.nodes[2].dir).unwrap();
-    for node in &mut cluster.nodes {
-        node.start();
-    }
-    until("nodes 1 and 2 have a leader", Duration::from_secs(30), async || {
-        cluster.nodes[0].status().await.is_some_and(|status| status.leader > 0)
-    })
-    .await;
-    for n in [0, 1] {
-        until("they log that node 3 is refused", Duration::from_secs(30), async || {
-            cluster.nodes[n].log_text().lines().any(|line| line.contains("WARN") && line.contains("refus"))
-        })
-        .await;
-    }
-    let [one, two, three] = [0, 1, 2].map(|n| cluster.nodes[n].endpoint());
-    assert_eq!(ok(quorate_with("", &["put", "a", "1", "--endpoints", &one])), "OK\n");
-    assert_eq!(ok(quorate_with("", &["get", "a", "--value-only", "--endpoints", &two])), "1\n");
-    // It has learnt nothing, and nobody takes it for a leader.
-    let message = failed(&quorate_with("", &["get", "a", "--serializable", "--endpoints", &three]));
-    assert!(message.contains("no leader") || message.contains("no response"), "{message}");
-    assert!(cluster.nodes[0].status().await.unwrap().leader != 3);
-    assert!((0..3).all(|n| cluster.nodes[n].runs()));
 }
 
 #[test]
