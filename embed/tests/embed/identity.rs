@@ -1,12 +1,10 @@
 //! Copies, restores and incomplete peer lists never give two clusters that both serve.
 
-use std::{fs, io::Write as _, net::UdpSocket, path::Path};
+use std::{fs, net::UdpSocket, path::Path};
 
 use quorate::{Builder, Error, Node, NodeId, Stopped};
 use quorate_core::{GroupId, Membership};
-use quorate_storage_redb::{
-    self as storage, ArchiveHeader, ArchiveReader, ArchiveWriter, Identity, RedbStore,
-};
+use quorate_storage_redb::{self as storage, ArchiveReader, Identity, RedbStore};
 
 use crate::support::{Counter, Log, Site, copy_dir, open, stop_all, until, until_voters, within};
 
@@ -44,13 +42,7 @@ async fn back_up(path: &Path, total: u64) {
     let dir = tempfile::tempdir().unwrap();
     let node = open(&dir, Counter::default()).await.unwrap();
     node.propose(total).await.unwrap();
-    let ((snapshot, frozen), mut state) = (node.raft().freeze().await.unwrap(), Vec::new());
-    frozen.write(&mut state).unwrap();
-    let identity = RedbStore::identity_in(&dir).unwrap().unwrap();
-    let header = ArchiveHeader { identity, group: GroupId::default(), snapshot };
-    let mut writer = ArchiveWriter::new(fs::File::create(path).unwrap(), &header).unwrap();
-    writer.write(&state).unwrap();
-    writer.finish().unwrap().0.flush().unwrap();
+    node.backup(path).await.unwrap();
     node.shutdown().await;
 }
 
