@@ -336,7 +336,7 @@ fn installs(write: &Write, last: LogId) -> bool {
 }
 
 /// Returns the request tokens that an input carries.
-const fn taken_tokens(input: &Input) -> Option<Tokens> {
+pub(crate) const fn taken_tokens(input: &Input) -> Option<Tokens> {
     match input {
         Input::Propose(proposal) => Some(proposal.tokens()),
         Input::Read { token, .. }

@@ -290,7 +290,7 @@ impl Track {
         life.clock.check(n, &life.raft, now, &input)?;
         let summary = InputSummary::of(&input);
         let asked = view.requests.ask(&input, &life.raft);
-        let stimulus = Stimulus::of(&input, id);
+        let stimulus = (!wire.observers.is_empty()).then(|| Stimulus::of(&input, id));
         let result = life.raft.step(now, input);
         match result {
             Ok(()) => {
@@ -316,7 +316,7 @@ impl Track {
                 contract::check_rejection(n, &rejected)?;
             }
         }
-        life.step = Some((now, stimulus, result));
+        life.step = stimulus.map(|stimulus| (now, stimulus, result));
         view.after_step(&life.raft)
     }
 

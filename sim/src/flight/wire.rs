@@ -16,7 +16,7 @@ pub(super) struct Wire {
     /// The ids of sent messages, by content hash.
     left: BTreeMap<u64, u64>,
     numbers: u64,
-    observers: Vec<Box<dyn Observer>>,
+    pub(super) observers: Vec<Box<dyn Observer>>,
     pub(super) trace: Trace,
     /// The number of received messages with a recorded send. `unseen` counts the others.
     pub(super) matched: u64,

@@ -3,12 +3,10 @@
 
 use std::fmt;
 
-use quorate_core::{
-    Action, Batch, Index, Input, Instant, Loaded, Membership, MembershipChange, Message, NodeId, Raft,
-    ReadKind, Rejected, Term, Write, WriteSeq,
-};
+use quorate_core::{Action, Input, Instant, Membership, Message, NodeId, Raft, Rejected, Tokens, Write};
 
-use crate::check::violation::Verdict;
+use super::picture::labels;
+use crate::{check::violation::Verdict, cluster::taken_tokens};
 
 /// Receives the events of a run.
 pub(crate) trait Observer: fmt::Debug {
@@ -57,59 +55,24 @@ pub(crate) struct Step<'a> {
     pub(crate) raft: &'a Raft,
 }
 
-/// A copy of an input that outlives the step which consumes it.
-#[derive(Clone, Debug)]
-pub(crate) enum Stimulus {
-    Tick,
-    Receive { id: u64, from: NodeId, message: Message },
-    Propose { first_token: u64, batch: Batch, term: Option<Term> },
-    Read { token: u64, kind: ReadKind },
-    CancelRead { token: u64 },
-    ChangeMembership { token: u64, change: MembershipChange },
-    TransferLeadership { token: u64, to: Option<NodeId> },
-    AbortTransfer,
-    StepDown,
-    Campaign,
-    ForgetLeader,
-    Compact { snapshot: Index, keep: u64 },
-    SnapshotSent { arrived: bool },
-    Unreachable { peer: NodeId },
-    Reachable { peer: NodeId },
-    Persisted { up_to: WriteSeq },
-    Loaded { result: Loaded },
-    Applied { up_to: Index },
-    StorageFailed,
+/// What observers need to know about an input after the core has consumed it.
+#[derive(Debug)]
+pub(crate) struct Stimulus {
+    /// The id, sender and contents of a message.
+    pub(crate) received: Option<(u64, NodeId, Message)>,
+    /// The tokens of a request.
+    pub(crate) tokens: Option<Tokens>,
+    /// The category and label in a diagram.
+    pub(crate) label: (&'static str, String),
 }
 
 impl Stimulus {
-    /// Copies `input`. `id` is the message id if the input is a message.
+    /// Summarizes `input`. `id` is the message id if the input is a message.
     pub(crate) fn of(input: &Input, id: u64) -> Self {
-        match input {
-            Input::Tick => Self::Tick,
-            Input::Receive { from, message } => Self::Receive { id, from: *from, message: message.clone() },
-            Input::Propose(proposal) => Self::Propose {
-                first_token: proposal.first_token.0,
-                batch: proposal.batch.clone(),
-                term: proposal.term,
-            },
-            Input::Read { token, kind } => Self::Read { token: token.0, kind: *kind },
-            Input::CancelRead { token } => Self::CancelRead { token: token.0 },
-            Input::ChangeMembership { token, change } => {
-                Self::ChangeMembership { token: token.0, change: change.clone() }
-            }
-            Input::TransferLeadership { token, to } => Self::TransferLeadership { token: token.0, to: *to },
-            Input::AbortTransfer => Self::AbortTransfer,
-            Input::StepDown => Self::StepDown,
-            Input::Campaign => Self::Campaign,
-            Input::ForgetLeader => Self::ForgetLeader,
-            Input::Compact { snapshot, keep } => Self::Compact { snapshot: *snapshot, keep: *keep },
-            Input::SnapshotSent { arrived, .. } => Self::SnapshotSent { arrived: *arrived },
-            Input::Unreachable { peer } => Self::Unreachable { peer: *peer },
-            Input::Reachable { peer } => Self::Reachable { peer: *peer },
-            Input::Persisted(receipt) => Self::Persisted { up_to: receipt.seq() },
-            Input::Loaded { result, .. } => Self::Loaded { result: result.clone() },
-            Input::Applied { up_to } => Self::Applied { up_to: *up_to },
-            Input::StorageFailed => Self::StorageFailed,
-        }
+        let received = match input {
+            Input::Receive { from, message } => Some((id, *from, message.clone())),
+            _ => None,
+        };
+        Self { received, tokens: taken_tokens(input), label: labels::input(input) }
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct Receptions(pub(super) BTreeMap<u64, u64>);
 
 impl Observer for Receptions {
     fn observe(&mut self, _: u64, seen: &Observation<'_>) -> Verdict {
-        if let Observation::Stepped(Step { stimulus: Stimulus::Receive { id, .. }, .. }) = seen {
+        if let Observation::Stepped(Step { stimulus: Stimulus { received: Some((id, ..)), .. }, .. }) = seen {
             *self.0.entry(*id).or_default() += 1;
         }
         Ok(())
@@ -58,10 +58,7 @@ impl Exporter {
     /// Exports network events. A node's steps are exported after translation.
     pub(super) fn observe(&mut self, at: u64, seen: &Observation<'_>, nodes: &[Node]) -> Verdict {
         if let Observation::Stepped(step) = seen {
-            self.heard = match step.stimulus {
-                Stimulus::Receive { id, .. } => Some(*id),
-                _ => None,
-            };
+            self.heard = step.stimulus.received.as_ref().map(|(id, ..)| *id);
         }
         match seen {
             Observation::Sent { id, from, to, message } => {
@@ -81,7 +78,7 @@ impl Exporter {
                 self.flying.remove(id);
                 self.line(at, ("Drop", Some("DropMessage")), 0, Some(*id), nodes)
             }
-            Observation::Stepped(Step { stimulus: Stimulus::Receive { id, .. }, .. }) => {
+            Observation::Stepped(Step { stimulus: Stimulus { received: Some((id, ..)), .. }, .. }) => {
                 let left = self.receptions.0.get_mut(id);
                 let more = left.is_some_and(|left| {
                     *left = left.saturating_sub(1);
@@ -121,7 +118,7 @@ impl Exporter {
 
     /// Removes a fully handled message from those in flight.
     pub(super) fn received(&mut self, at: u64, step: &Step<'_>, nodes: &[Node]) -> Verdict {
-        let Stimulus::Receive { id, message, .. } = step.stimulus else { return Ok(()) };
+        let Some((id, _, message)) = &step.stimulus.received else { return Ok(()) };
         if let Some((count, _)) = self.flying.get_mut(id) {
             *count -= 1;
             if *count == 0 {

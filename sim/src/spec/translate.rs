@@ -16,7 +16,7 @@ use super::{
 use crate::{
     check::violation::{Broken, Verdict, ensure},
     cluster::as_write,
-    report::observer::{Observation, Observer, Step, Stimulus},
+    report::observer::{Observation, Observer, Step},
 };
 
 /// The specification sees this many committed, durable entries, up to twice as many. Long logs are slow to
@@ -178,14 +178,8 @@ impl Translator {
     }
 
     fn heard<'a>(&self, step: &Step<'a>) -> Option<Heard<'a>> {
-        match step.stimulus {
-            Stimulus::Receive { from, message, .. } if step.result.is_ok() => Some(Heard {
-                from: from.0,
-                message,
-                value: message_value(from.0, step.slot as u64 + 1, message),
-            }),
-            _ => None,
-        }
+        let (_, from, message) = step.stimulus.received.as_ref().filter(|_| step.result.is_ok())?;
+        Some(Heard { from: from.0, message, value: message_value(from.0, step.slot as u64 + 1, message) })
     }
 
     /// Translates log changes. A leader may append a membership because of a commit, or the reverse.

@@ -4,11 +4,11 @@
 use std::fmt::Write as _;
 
 use quorate_core::{
-    Action, Apply, Body, Done, Event, Few, Loaded, Membership, Message, NodeId, Outcome, Rebase, Run, Tokens,
-    Write,
+    Action, Apply, Body, Done, Event, Few, Input, Loaded, Membership, Message, NodeId, Outcome, Proposal,
+    Rebase, Run, Token, Tokens, Write,
 };
 
-use crate::{cluster::op::Kind, report::observer::Stimulus};
+use crate::cluster::op::Kind;
 
 /// Labels are truncated to this many bytes, to keep the page small.
 const LONGEST: usize = 600;
@@ -93,72 +93,47 @@ pub(crate) fn membership(membership: &Membership) -> String {
 }
 
 /// Returns an input's category, which selects its marker, and its label.
-pub(crate) fn stimulus(stimulus: &Stimulus) -> (&'static str, String) {
-    match stimulus {
-        Stimulus::Tick => ("tick", "tick".to_owned()),
-        Stimulus::Receive { from, message: received, .. } => {
+pub(crate) fn input(input: &Input) -> (&'static str, String) {
+    match input {
+        Input::Tick => ("tick", "tick".to_owned()),
+        Input::Receive { from, message: received } => {
             let (kind, said) = (kind(received), message(received));
             ("receive", format!("{kind} T{} from n{from}: {said}", received.term))
         }
-        Stimulus::Propose { first_token, batch, term } => {
-            let tokens = tokens(*first_token, batch.count());
+        Input::Propose(Proposal { first_token, batch, term }) => {
+            let tokens = tokens(first_token.0, batch.count());
             let only = term.map_or_else(String::new, |term| format!(", only in T{term}"));
             ("request", format!("propose {tokens}{only}"))
         }
-        Stimulus::Read { token, kind } => ("request", format!("read t{token}, {kind:?}")),
-        Stimulus::CancelRead { token } => ("request", format!("cancel read t{token}")),
-        Stimulus::ChangeMembership { token, change } => (
+        Input::Read { token: Token(token), kind } => ("request", format!("read t{token}, {kind:?}")),
+        Input::CancelRead { token: Token(token) } => ("request", format!("cancel read t{token}")),
+        Input::ChangeMembership { token: Token(token), change } => (
             "request",
             cut(format!("change the membership t{token}: {:?}, {:?}", change.ops, change.transition)),
         ),
-        Stimulus::TransferLeadership { token, to } => {
+        Input::TransferLeadership { token: Token(token), to } => {
             let to = to.map_or_else(|| "anyone".to_owned(), |to| format!("n{to}"));
             ("request", format!("transfer leadership t{token} to {to}"))
         }
-        Stimulus::AbortTransfer => ("request", "abort the transfer".to_owned()),
-        Stimulus::StepDown => ("request", "step down".to_owned()),
-        Stimulus::Campaign => ("request", "campaign".to_owned()),
-        Stimulus::ForgetLeader => ("request", "forget the leader".to_owned()),
-        Stimulus::Compact { snapshot, keep } => {
+        Input::AbortTransfer => ("request", "abort the transfer".to_owned()),
+        Input::StepDown => ("request", "step down".to_owned()),
+        Input::Campaign => ("request", "campaign".to_owned()),
+        Input::ForgetLeader => ("request", "forget the leader".to_owned()),
+        Input::Compact { snapshot, keep } => {
             ("snapshot", format!("compact: snapshot at {snapshot}, keep {keep}"))
         }
-        Stimulus::SnapshotSent { arrived } => {
+        Input::SnapshotSent { arrived, .. } => {
             ("snapshot", format!("a snapshot {}", if *arrived { "has arrived" } else { "failed to arrive" }))
         }
-        Stimulus::Unreachable { peer } => ("fault", format!("n{peer} is unreachable")),
-        Stimulus::Reachable { peer } => ("fault", format!("n{peer} is reachable again")),
-        Stimulus::Persisted { up_to } => ("persisted", format!("durable up to write w{up_to}")),
-        Stimulus::Loaded { result: Loaded::Entries(entries) } => {
+        Input::Unreachable { peer } => ("fault", format!("n{peer} is unreachable")),
+        Input::Reachable { peer } => ("fault", format!("n{peer} is reachable again")),
+        Input::Persisted(receipt) => ("persisted", format!("durable up to write w{}", receipt.seq())),
+        Input::Loaded { result: Loaded::Entries(entries), .. } => {
             ("loaded", format!("loaded {}", runs(entries)))
         }
-        Stimulus::Loaded { result: Loaded::Compacted } => ("loaded", "loaded: compacted".to_owned()),
-        Stimulus::Applied { up_to } => ("applied", format!("applied up to {up_to}")),
-        Stimulus::StorageFailed => ("fault", "the store has failed".to_owned()),
-    }
-}
-
-/// Returns the first token and token count of a request.
-pub(crate) const fn asks(stimulus: &Stimulus) -> Option<(u64, u64)> {
-    match stimulus {
-        Stimulus::Propose { first_token, batch, .. } => Some((*first_token, batch.count())),
-        Stimulus::Read { token, .. }
-        | Stimulus::ChangeMembership { token, .. }
-        | Stimulus::TransferLeadership { token, .. } => Some((*token, 1)),
-        Stimulus::Tick
-        | Stimulus::Receive { .. }
-        | Stimulus::CancelRead { .. }
-        | Stimulus::AbortTransfer
-        | Stimulus::StepDown
-        | Stimulus::Campaign
-        | Stimulus::ForgetLeader
-        | Stimulus::Compact { .. }
-        | Stimulus::SnapshotSent { .. }
-        | Stimulus::Unreachable { .. }
-        | Stimulus::Reachable { .. }
-        | Stimulus::Persisted { .. }
-        | Stimulus::Loaded { .. }
-        | Stimulus::Applied { .. }
-        | Stimulus::StorageFailed => None,
+        Input::Loaded { result: Loaded::Compacted, .. } => ("loaded", "loaded: compacted".to_owned()),
+        Input::Applied { up_to } => ("applied", format!("applied up to {up_to}")),
+        Input::StorageFailed => ("fault", "the store has failed".to_owned()),
     }
 }
 

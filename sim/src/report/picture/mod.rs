@@ -5,7 +5,7 @@
 //! together with the scripts in this directory.
 
 mod explain;
-mod labels;
+pub(super) mod labels;
 mod page;
 mod recorder;
 mod state;

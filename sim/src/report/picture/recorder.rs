@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     check::violation::Verdict,
-    report::observer::{Observation, Observer, Step, Stimulus},
+    report::observer::{Observation, Observer, Step},
 };
 
 /// One event in the diagram.
@@ -156,13 +156,13 @@ impl Recording {
 
     fn step(&mut self, at: u64, step: &Step<'_>) {
         let Step { slot, now, stimulus, result, actions, raft } = step;
-        let (kind, mut label) = labels::stimulus(stimulus);
+        let (kind, mut label) = stimulus.label.clone();
         for headline in actions.iter().filter_map(labels::headline) {
             label.push_str(" → ");
             label.push_str(&headline);
         }
         let mut ends = Vec::new();
-        let asks = labels::asks(stimulus);
+        let asks = stimulus.tokens.map(|tokens| (tokens.first.0, tokens.count));
         if let Err(rejected) = result {
             label.push_str(" ✗ ");
             label.push_str(&rejected.to_string());
@@ -172,15 +172,11 @@ impl Recording {
         for action in *actions {
             labels::ends(action, |first, count, how| ends.push((first, count, how)));
         }
-        let message = match stimulus {
-            Stimulus::Receive { id, from, message } => {
-                let letter =
-                    self.letters.entry(*id).or_insert_with(|| letter(*id, from.0, *slot as u64 + 1, message));
-                letter.seen = at;
-                Some(*id)
-            }
-            _ => None,
-        };
+        let message = stimulus.received.as_ref().map(|(id, from, message)| {
+            let new = || letter(*id, from.0, *slot as u64 + 1, message);
+            self.letters.entry(*id).or_insert_with(new).seen = at;
+            *id
+        });
         let whom = Vec::new();
         let delta = self.delta(*slot, |state| look(state, at, step, raft));
         let node = *slot as u64 + 1;
