@@ -34,12 +34,6 @@ enum Asked {
     Waits { until: u64, token: Option<u64> },
 }
 
-impl std::fmt::Debug for BackgroundTasks {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_list().entries(self.all.iter().map(|one| one.asked)).finish()
-    }
-}
-
 impl BackgroundTasks {
     pub(crate) const fn new(extensions: Option<Extensions>) -> Self {
         Self { extensions, all: Vec::new() }

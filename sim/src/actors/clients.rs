@@ -77,12 +77,6 @@ impl Wants {
     }
 }
 
-impl std::fmt::Debug for Clients {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Clients").field("service", &self.service.name).finish_non_exhaustive()
-    }
-}
-
 impl Clients {
     pub(crate) fn new(service: Service, sessions: bool, custom: &Custom, rng: &mut Rng) -> Self {
         let checker = custom.checker.as_ref().map(|new| new());

@@ -55,12 +55,6 @@ pub(crate) struct Answered {
     pub(crate) reply: Bytes,
 }
 
-impl std::fmt::Debug for Reference {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Reference").field("service", &self.service.name).finish_non_exhaustive()
-    }
-}
-
 impl Reference {
     pub(super) fn new(service: Service, sessions: bool, drift: u64) -> Self {
         let machines = if sessions { &service.with_sessions } else { &service.plain };

@@ -152,7 +152,6 @@ impl Outcome {
 }
 
 /// The simulated cluster and its checkers.
-#[derive(Debug)]
 pub(crate) struct Cluster {
     pub(crate) setup: Setup,
     /// µs of true time.

@@ -1,6 +1,6 @@
 //! Runs a user's `StateMachine` on each node, with the calls that the tokio driver makes.
 
-use std::{collections::BTreeMap, fmt};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_core::{Entry, EntryKind, Frozen, Run};
@@ -51,12 +51,6 @@ impl UserNode {
             );
             Broken("replica", what)
         })
-    }
-}
-
-impl fmt::Debug for UserNodes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("UserNodes").field("committed", &self.reference.at()).finish_non_exhaustive()
     }
 }
 

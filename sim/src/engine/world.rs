@@ -200,7 +200,6 @@ impl Clock {
 }
 
 /// One run.
-#[derive(Debug)]
 pub(crate) struct World {
     pub(crate) plan: Plan,
     pub(crate) cluster: Cluster,

@@ -11,7 +11,6 @@ use crate::{
 };
 
 /// Identifies messages by content, because recordings have no message ids and a network may duplicate them.
-#[derive(Debug)]
 pub(super) struct Wire {
     /// The ids of sent messages, by content hash.
     left: BTreeMap<u64, u64>,

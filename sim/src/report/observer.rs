@@ -1,7 +1,7 @@
 //! Observers are notified of each event in a run, right after it happens. Diagrams, step exports and the
 //! specification check are observers. Without any, the cost is one branch per event.
 
-use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_core::{Action, Input, Instant, Membership, Message, NodeId, Raft, Rejected, Tokens, Write};
 
@@ -9,12 +9,20 @@ use super::picture::labels;
 use crate::{check::violation::Verdict, cluster::taken_tokens};
 
 /// Receives the events of a run.
-pub(crate) trait Observer: fmt::Debug {
+pub(crate) trait Observer {
     /// Handles an event at true time `at`, in µs.
     ///
     /// # Errors
     /// An error ends the run as a violation.
     fn observe(&mut self, at: u64, seen: &Observation<'_>) -> Verdict;
+}
+
+/// Shares an observer, so that its results can be read after the run.
+impl<O: Observer> Observer for Arc<Mutex<O>> {
+    fn observe(&mut self, at: u64, seen: &Observation<'_>) -> Verdict {
+        // The lock is uncontended during the run, and the data stays usable after a panic.
+        self.lock().unwrap_or_else(PoisonError::into_inner).observe(at, seen)
+    }
 }
 
 /// An event in a run. A node's slot is its id minus one, and slots are never reused.

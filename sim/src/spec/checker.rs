@@ -6,7 +6,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
     sync::LazyLock,
 };
 
@@ -99,12 +98,6 @@ pub(super) struct Checker {
     pub(super) whole: bool,
     /// How often each action was taken.
     pub(super) taken: BTreeMap<&'static str, u64>,
-}
-
-impl fmt::Debug for Checker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Checker").field("taken", &self.taken).finish_non_exhaustive()
-    }
 }
 
 impl Checker {

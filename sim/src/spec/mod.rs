@@ -20,12 +20,8 @@ use std::{
 };
 
 use crate::{
-    Options, Report, Trace, Violation,
-    check::violation::{Broken, Verdict},
-    engine::plan::Plan,
-    report::observer::{Observation, Observer},
-    run_observed,
-    workload::custom::Custom,
+    Options, Report, Trace, Violation, check::violation::Broken, engine::plan::Plan,
+    report::observer::Observer, run_observed, workload::custom::Custom,
 };
 use checker::Checker;
 use export::{Exporter, Receptions};
@@ -49,19 +45,6 @@ pub struct Held {
     pub actions: BTreeMap<&'static str, u64>,
 }
 
-/// Shares an observer, so that its results can be read after the run.
-#[derive(Debug)]
-struct Shared<W>(Arc<Mutex<W>>);
-
-impl<W: Observer> Observer for Shared<W> {
-    fn observe(&mut self, at: u64, seen: &Observation<'_>) -> Verdict {
-        match self.0.lock() {
-            Ok(mut observer) => observer.observe(at, seen),
-            Err(_) => Err(Broken("panic", "an observer panicked".to_owned())),
-        }
-    }
-}
-
 /// Runs a seed with one observer, and returns both results.
 fn observed<W: Observer + 'static>(
     options: &Options,
@@ -70,7 +53,7 @@ fn observed<W: Observer + 'static>(
     let shared = Arc::new(Mutex::new(observer));
     // The specification's logs start at index 1.
     let custom = Custom { basic: true, ..Custom::default() };
-    let (result, _) = run_observed(options, &custom, Trace::Off, vec![Box::new(Shared(Arc::clone(&shared)))]);
+    let (result, _) = run_observed(options, &custom, Trace::Off, vec![Box::new(Arc::clone(&shared))]);
     (result, shared)
 }
 

@@ -27,7 +27,6 @@ const KEPT: u64 = 12;
 pub(super) const ENOUGH: &str = "enough";
 
 /// The observer that tracks all nodes and emits specification steps.
-#[derive(Debug)]
 pub(super) struct Translator {
     pub(super) checker: Option<Checker>,
     pub(super) exporter: Option<Exporter>,

@@ -1,7 +1,7 @@
 //! Renders a run as a space-time diagram in a self-contained HTML page, with a lane per node, messages as
 //! arrows, and each node's log at the cursor.
 //!
-//! A [`Recorder`] observes the run and keeps the latest events, and [`page`] embeds them in `page.html`
+//! A [`Recording`] observes the run and keeps the latest events, and [`page`] embeds them in `page.html`
 //! together with the scripts in this directory.
 
 mod explain;
@@ -12,7 +12,7 @@ mod state;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use self::recorder::{Recorder, Recording};
+use self::recorder::Recording;
 use crate::{
     Options, Replayed, Report, Schedule, Trace, Violation, report::observer::Observer, run_observed,
     workload::custom::Custom,
@@ -65,7 +65,7 @@ pub(crate) fn observed<R>(
     happen: impl FnOnce(Box<dyn Observer>) -> (R, Option<Violation>),
 ) -> (R, String) {
     let recording = Arc::new(Mutex::new(Recording::new(most)));
-    let (result, violation) = happen(Box::new(Recorder(Arc::clone(&recording))));
+    let (result, violation) = happen(Box::new(Arc::clone(&recording)));
     let recording = recording.lock().unwrap_or_else(PoisonError::into_inner);
     let page = page::page(&recording, violation.as_ref(), title);
     (result, page)

@@ -1,9 +1,6 @@
 //! An observer that keeps the latest events, and each node's state before them.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::{Arc, Mutex},
-};
+use std::collections::{BTreeMap, VecDeque};
 
 use quorate_core::{Action, Message, Raft};
 use serde::Serialize;
@@ -269,15 +266,9 @@ fn letter(id: u64, from: u64, to: u64, message: &Message) -> DrawnMessage {
     }
 }
 
-/// The observer that writes to a shared [`Recording`].
-#[derive(Debug)]
-pub(crate) struct Recorder(pub(crate) Arc<Mutex<Recording>>);
-
-impl Observer for Recorder {
+impl Observer for Recording {
     fn observe(&mut self, at: u64, seen: &Observation<'_>) -> Verdict {
-        // The lock is uncontended during the run, and the data stays usable after a panic.
-        let mut recording = self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        recording.note(seen, at);
+        self.note(seen, at);
         Ok(())
     }
 }
