@@ -67,15 +67,7 @@ impl Liveness {
 
     /// Returns whether clients have stopped sending requests.
     pub(crate) const fn is_quiet(&self) -> bool {
-        matches!(
-            self.stage,
-            Stage::WindDown { .. }
-                | Stage::Converge
-                | Stage::Handover { .. }
-                | Stage::Sleep { .. }
-                | Stage::Orphaned { .. }
-                | Stage::Steady { .. }
-        )
+        !matches!(self.stage, Stage::Faults | Stage::Leader)
     }
 }
 
@@ -314,19 +306,14 @@ impl World {
                     return Ok(());
                 }
                 self.liveness.deadline = u64::MAX;
-                self.push(heartbeat, Event::Liveness);
-                return Ok(());
             }
         }
-        if self.now > self.liveness.deadline {
-            return Err(Broken(
-                "liveness",
-                format!(
-                    "the cluster has not converged after {PATIENCE} election timeouts: {}",
-                    self.describe()
-                ),
-            ));
-        }
+        ensure!(
+            self.now <= self.liveness.deadline,
+            "liveness",
+            "the cluster has not converged after {PATIENCE} election timeouts: {}",
+            self.describe()
+        );
         self.push(heartbeat, Event::Liveness);
         Ok(())
     }

@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeSet,
-    fmt,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Mutex, PoisonError},
 };
@@ -10,7 +9,8 @@ use std::{
 use crate::{panic_message, workload::user::text::printable};
 
 /// A violated invariant, with the seed that reproduces it.
-#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, thiserror::Error)]
+#[error("seed {seed}: {invariant} violated at {:.6} s: {what}", *at as f64 / 1e6)]
 pub struct Violation {
     /// The invariant's id, such as `S1`, `D2` or `liveness`. The crate's README lists them.
     pub invariant: &'static str,
@@ -21,15 +21,6 @@ pub struct Violation {
     /// A description of what went wrong. Its wording may change between releases.
     pub what: String,
 }
-
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { invariant, seed, at, what } = self;
-        write!(f, "seed {seed}: {invariant} violated at {:.6} s: {what}", *at as f64 / 1e6)
-    }
-}
-
-impl std::error::Error for Violation {}
 
 /// Interns an invariant id from a schedule file, so that no list of ids can fall behind the checks. Returns
 /// `other` for text that is not an id.
@@ -58,7 +49,14 @@ pub(crate) fn catching(steps: impl FnOnce() -> Verdict) -> Verdict {
         .unwrap_or_else(|panic| Err(Broken("panic", printable(&panic_message(&*panic)))))
 }
 
-/// Returns early with the invariant id and a formatted message unless the condition holds.
+/// Returns early with the invariant id and a formatted message.
+macro_rules! bail {
+    ($invariant:literal, $($what:tt)+) => {
+        return Err($crate::check::violation::Broken($invariant, format!($($what)+)))
+    };
+}
+
+/// Like `bail`, unless the condition holds.
 macro_rules! ensure {
     ($condition:expr, $invariant:literal, $($what:tt)+) => {
         if !$condition {
@@ -67,4 +65,4 @@ macro_rules! ensure {
     };
 }
 
-pub(crate) use ensure;
+pub(crate) use {bail, ensure};

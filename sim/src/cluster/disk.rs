@@ -8,7 +8,7 @@ use quorate_core::{
 };
 
 use crate::{
-    check::violation::{Verdict, ensure},
+    check::violation::{Verdict, bail},
     workload::State,
 };
 
@@ -121,17 +121,11 @@ impl Disk {
                 self.begin_after(snapshot);
             }
             Some(Rebase::Install(snapshot)) => {
-                let at = self.staged.iter().position(|stored| stored.of == *snapshot);
-                ensure!(
-                    at.is_some(),
-                    "P3",
-                    "the snapshot at {} is installed without being staged",
-                    snapshot.last
-                );
-                if let Some(at) = at {
-                    let stored = self.staged.remove(at);
-                    self.add_snapshot(stored);
-                }
+                let Some(at) = self.staged.iter().position(|stored| stored.of == *snapshot) else {
+                    bail!("P3", "the snapshot at {} is installed without being staged", snapshot.last);
+                };
+                let stored = self.staged.remove(at);
+                self.add_snapshot(stored);
                 self.log.clear();
                 self.begin_after(snapshot);
             }

@@ -11,7 +11,7 @@ use quorate_core::{
 };
 
 use super::Cluster;
-use crate::check::violation::{Verdict, ensure};
+use crate::check::violation::{Verdict, bail, ensure};
 
 impl Cluster {
     /// Runs all injections on a crashed core. `writes` are the writes not yet reported as durable.
@@ -46,7 +46,7 @@ impl Cluster {
                     open.retain(|token| !tokens.iter().any(|ended| ended.0 == *token));
                 }
                 Action::Event(_) => {}
-                other => ensure!(false, "D4", "node {n} acts after its store failed: {other:?}"),
+                other => bail!("D4", "node {n} acts after its store failed: {other:?}"),
             }
         }
         ensure!(open.is_empty(), "T1", "node {n}'s store fails, and {open:?} are never resolved");

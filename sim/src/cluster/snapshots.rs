@@ -4,7 +4,7 @@ use quorate_core::{Body, Index, Input, Instant, Message, NodeId, SendId, SendSna
 
 use super::Cluster;
 use crate::{
-    check::violation::{Broken, Verdict, ensure},
+    check::violation::{Broken, Verdict, bail, ensure},
     cluster::{disk::StoredSnapshot, op::Kind},
     report::{observer::Observation, stats::Count},
     workload::{State, user::guard},
@@ -68,10 +68,7 @@ impl Cluster {
         };
         let node = &self.nodes[slot];
         let Some(stored) = node.disk.snapshot_at(snapshot.last).cloned() else {
-            return Err(Broken(
-                "P3",
-                format!("node {} sends {snapshot:?}, which is not on its disk", slot + 1),
-            ));
+            bail!("P3", "node {} sends {snapshot:?}, which is not on its disk", slot + 1);
         };
         ensure!(
             stored.of == **snapshot,

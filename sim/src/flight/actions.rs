@@ -9,7 +9,7 @@ use super::{
 };
 use crate::check::{
     bounds,
-    violation::{Verdict, ensure},
+    violation::{Verdict, bail, ensure},
 };
 
 impl View {
@@ -152,8 +152,7 @@ impl View {
     fn on_send_snapshot(&mut self, send: &SendSnapshot, known: &mut Known) -> Verdict {
         let n = self.node;
         let Body::InstallSnapshot { snapshot } = &send.message.body else {
-            ensure!(false, "P1", "node {n} sends a snapshot with the message {:?}", send.message.body);
-            return Ok(());
+            bail!("P1", "node {n} sends a snapshot with the message {:?}", send.message.body);
         };
         ensure!(
             snapshot.last.index.0 <= self.snapshot,

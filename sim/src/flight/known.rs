@@ -9,7 +9,7 @@ use quorate_core::{
 };
 
 use super::log::Log;
-use crate::check::violation::{Verdict, ensure};
+use crate::check::violation::{Verdict, bail, ensure};
 
 /// What is known about an entry.
 #[derive(Clone, Copy, Debug)]
@@ -87,8 +87,7 @@ impl Known {
             let differs = |(f, l, t): &&(u64, u64, u64)| *f <= last && first <= *l && *t != term;
             if let Some((f, _, other)) = self.committed.iter().find(differs) {
                 let index = first.max(*f);
-                ensure!(
-                    false,
+                bail!(
                     "S6",
                     "node {node} commits its entry {index} of term {term}, but the committed entry has term \
                      {other}"

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::check::{
     ghost::Wanted,
-    violation::{Verdict, ensure},
+    violation::{Verdict, bail, ensure},
 };
 
 /// The kind of a request.
@@ -125,8 +125,7 @@ impl Requests {
                     continue;
                 }
                 let Some(Kind::Proposal(content)) = asked else {
-                    ensure!(false, "T1", "node {node} completes {token:?}, which is not a pending proposal");
-                    continue;
+                    bail!("T1", "node {node} completes {token:?}, which is not a pending proposal");
                 };
                 let there = log.term_at(index).and_then(|term| known.content(index, term));
                 ensure!(
@@ -192,7 +191,7 @@ impl Requests {
                 (Outcome::Refused { .. }, Some(Kind::Read(_) | Kind::Transfer(_)))
                 | (Outcome::Unknown, Some(_)) => {}
                 (_, kind) => {
-                    ensure!(false, "T1", "request {token} at node {node}, {kind:?}, ends as {outcome:?}");
+                    bail!("T1", "request {token} at node {node}, {kind:?}, ends as {outcome:?}");
                 }
             }
         }

@@ -14,7 +14,7 @@ use super::{
     value::{membership_value, message_value},
 };
 use crate::{
-    check::violation::{Broken, Verdict, ensure},
+    check::violation::{Broken, Verdict, bail, ensure},
     cluster::as_write,
     report::observer::{Observation, Observer, Step},
 };
@@ -132,10 +132,7 @@ impl Translator {
     fn durable(&mut self, slot: usize) -> Verdict {
         let node = &mut self.nodes[slot];
         let Some(image) = node.queue.pop_front() else {
-            return Err(Broken(
-                "spec",
-                format!("the disk of node {} completes a write that was not issued", slot + 1),
-            ));
+            bail!("spec", "the disk of node {} completes a write that was not issued", slot + 1);
         };
         node.disk = image;
         let event = Event::new("Persist", node.id);

@@ -7,7 +7,7 @@ use quorate_core::{Done, Entry, EntryKind, Few, Index, Outcome, Term, Tokens};
 
 use super::{Ghost, Wanted, image::EntryInfo};
 use crate::{
-    check::violation::{Verdict, ensure},
+    check::violation::{Verdict, bail, ensure},
     report::stats::{Count, Counts},
 };
 
@@ -204,8 +204,7 @@ impl Ghost {
             return Ok(());
         }
         let Some(request) = self.requests.all.get_mut(info.token as usize) else {
-            ensure!(false, "S6", "entry {index} carries an unknown proposal");
-            return Ok(());
+            bail!("S6", "entry {index} carries an unknown proposal");
         };
         ensure!(
             request.index == 0,
@@ -301,7 +300,7 @@ impl Ghost {
                     self.close(slot, life, token.0, State::Unknown)?;
                     counts.bump(Count::Unknown);
                 }
-                (_, kind) => ensure!(false, "T1", "{token:?}, {kind:?}, ends as {outcome:?}"),
+                (_, kind) => bail!("T1", "{token:?}, {kind:?}, ends as {outcome:?}"),
             }
         }
         Ok(())

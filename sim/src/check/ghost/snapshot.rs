@@ -5,7 +5,7 @@ use quorate_core::{Rebase, SendSnapshot, Snapshot};
 
 use super::Ghost;
 use crate::{
-    check::violation::{Verdict, ensure},
+    check::violation::{Verdict, bail, ensure},
     report::stats::{Count, Counts},
 };
 
@@ -114,14 +114,7 @@ impl Ghost {
 
     pub(super) fn on_send_snapshot(&mut self, slot: usize, send: &SendSnapshot) -> Verdict {
         let quorate_core::Body::InstallSnapshot { snapshot } = &send.message.body else {
-            ensure!(
-                false,
-                "P1",
-                "node {} sends a snapshot with the message {:?}",
-                slot + 1,
-                send.message.body
-            );
-            return Ok(());
+            bail!("P1", "node {} sends a snapshot with the message {:?}", slot + 1, send.message.body);
         };
         self.check_point(slot, "sends", snapshot)?;
         let newest = self.nodes[slot].snapshot;
