@@ -371,10 +371,9 @@ impl World {
 
     /// Handles a request that is known to have had no effect. The client may retry it.
     fn refused(&mut self, op: u32) {
+        let waits = self.clients.waits(op);
         let asked = &mut self.clients.asked[op as usize];
-        let again =
-            matches!(asked.what, Wants::Command { sequence: 0, .. }) && !asked.over && asked.tries < TRIES;
-        if again && self.client_rng.chance(0.3) {
+        if waits && matches!(asked.what, Wants::Command { sequence: 0, .. }) && self.client_rng.chance(0.3) {
             asked.tries += 1;
             let delay = 1000 + self.client_rng.exponential(self.plan.election());
             self.push(delay, Event::Repeat { op });

@@ -145,9 +145,7 @@ impl World {
         if self.faulty && (full || self.disk_rng.chance(self.plan.disk_fails)) {
             return self.disk_fails(slot, count, full);
         }
-        let now = self.hosts[slot].clock.at(self.now).0;
-        self.cluster.perform(self.now, Op::Input { slot, now, what: What::Persist { count } })?;
-        self.follow_up(slot)?;
+        self.act(slot, What::Persist { count })?;
         self.begin_sync(slot);
         Ok(())
     }

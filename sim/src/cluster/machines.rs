@@ -77,13 +77,9 @@ impl Reference {
         if self.sessions { (self.service.with_sessions)() } else { (self.service.plain)() }
     }
 
-    pub(super) fn follow_all(&mut self, runs: &[Run], now: u64, jumped: u64, counts: &mut Counts) -> Verdict {
-        runs.iter().try_for_each(|run| self.follow(run, now, jumped, counts))
-    }
-
     /// Applies to the reference the committed entries that it has not seen yet.
-    fn follow(&mut self, run: &Run, now: u64, jumped: u64, counts: &mut Counts) -> Verdict {
-        for entry in run.entries() {
+    pub(super) fn follow(&mut self, runs: &[Run], now: u64, jumped: u64, counts: &mut Counts) -> Verdict {
+        for entry in runs.iter().flat_map(Run::entries) {
             let index = entry.id.index.0;
             if index < self.origin + self.digests.len() as u64 {
                 continue;

@@ -31,7 +31,7 @@ use crate::{
     cluster::{
         disk::{Damaged, Disk},
         node::{Node, Process},
-        op::{Kind, Op, Timed, What},
+        op::{Kind, Op, Timed, What, is_zero},
     },
     report::{
         digest::Digest,
@@ -86,11 +86,6 @@ pub(crate) struct Setup {
     /// Received messages pass through a [`Screened`] inbox, as they do in the runtime.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) screened: bool,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants a reference")]
-const fn is_zero(number: &u64) -> bool {
-    *number == 0
 }
 
 impl Setup {
@@ -333,9 +328,7 @@ impl Cluster {
         self.ghost.on_start(slot, &raft)?;
         self.ghost.resume_promise(slot, &raft, now);
         self.ghost.on_durable_snapshot(slot, newest)?;
-        for observer in &mut self.observers {
-            observer.observe(self.now, &Observation::Started { slot, raft: &raft })?;
-        }
+        self.observe(&Observation::Started { slot, raft: &raft })?;
         let machine = (applied, self.ghost.state_at(applied).unwrap_or_default());
         self.nodes[slot].process = Some(Process { screen, ..Process::new(raft, machine, now) });
         let survived = self.setup.durable_machine && self.nodes[slot].machine.is_some() && applied > newest;

@@ -87,9 +87,7 @@ impl Cluster {
             }
             None => (stored, send.message),
         };
-        if !self.observers.is_empty() {
-            self.observe(&Observation::Sent { id: number, from: slot, to, message: &message })?;
-        }
+        self.observe(&Observation::Sent { id: number, from: slot, to, message: &message })?;
         let snapshot_transfer = SnapshotTransfer { life, number, id: send.id, message, stored };
         self.transfers.insert((slot, to, nth), snapshot_transfer);
         self.outcome.transfers.push((to, nth));

@@ -8,7 +8,7 @@ use quorate_core::{
 use super::{Cluster, Envelope, Query};
 use crate::{
     check::{
-        ghost::{Cause, Exchange, Wanted},
+        ghost::{Exchange, Wanted},
         quiescence::SleepInput,
         shadow::{bytes_of, check_reason},
         violation::{Verdict, ensure},
@@ -31,7 +31,6 @@ struct Asked {
     snapshot: Option<LogId>,
     /// The snapshot index and `keep` of a compaction request.
     compacts: Option<(u64, u64)>,
-    cause: Cause,
     /// The term to which a proposal is restricted.
     term: Option<quorate_core::Term>,
     from_peer: Option<NodeId>,
@@ -109,7 +108,7 @@ impl Cluster {
         // one.
         let mut wrote = false;
         for write in actions.iter().filter_map(as_write) {
-            self.ghost.on_write(slot, raft, write, asked.cause, &mut self.counts)?;
+            self.ghost.on_write(slot, raft, write, asked.wanted.is_some(), &mut self.counts)?;
             wrote = true;
         }
         if let Some(tokens) = asked.tokens
@@ -184,9 +183,7 @@ impl Cluster {
                 let (to, kind) = (to.0 as usize - 1, Kind::of(&message.body));
                 ensure!(to < self.setup.slots && to != slot, "M5", "node {} sends to {to}", slot + 1);
                 let (id, nth) = (self.number(), self.count_sent(slot, to, kind));
-                if !self.observers.is_empty() {
-                    self.observe(&Observation::Sent { id, from: slot, to, message: &message })?;
-                }
+                self.observe(&Observation::Sent { id, from: slot, to, message: &message })?;
                 let envelope = Envelope { id, from: slot, to, nth, vague: false, message };
                 if let Some(messages) = &mut self.messages {
                     messages.insert((slot, to, kind, nth), envelope.clone());
@@ -201,9 +198,7 @@ impl Cluster {
                 let (now, jumped) = (self.now, self.clocks.jumped());
                 match &mut self.user {
                     Some(user) => user.follow(apply.entries.as_slice()),
-                    None => {
-                        self.reference.follow_all(apply.entries.as_slice(), now, jumped, &mut self.counts)
-                    }
+                    None => self.reference.follow(apply.entries.as_slice(), now, jumped, &mut self.counts),
                 }?;
                 process.work.push_back(Work::Apply(apply));
                 self.outcome.work = true;
@@ -280,7 +275,6 @@ fn asked(input: &Input, membership: &Membership, incarnation: u64) -> Asked {
         compacts,
         leads: term.filter(|_| leads),
         tokens: taken_tokens(input),
-        cause: Cause { change: wanted.is_some() },
         wanted,
         snapshot,
         term: match input {

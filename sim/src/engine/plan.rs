@@ -278,36 +278,19 @@ impl Plan {
         let heartbeat = rng.between(20, 100) * 1000;
         // Always draw, whatever the profile, so that profiles share the same random sequence.
         let mut on = |enabled: bool, p: f64| rng.chance(p) && enabled;
-        let flags = [
-            on(network, 0.6),
-            on(network, 0.5),
-            on(network, 0.5),
-            on(network, 0.3),
-            on(network, 0.8),
-            on(network, 0.4),
-            on(disk, 0.8),
-            on(disk, 0.4),
-            on(disk, 0.4),
-            on(disk, 0.3),
-            on(all, 0.5),
-            on(all, 0.5),
-            on(network || disk, 0.3),
-        ];
-        let [
-            loss,
-            duplicate,
-            replay,
-            corrupt,
-            cuts,
-            clogs,
-            crashes,
-            boundary,
-            stalls,
-            fails,
-            pauses,
-            drift,
-            quorum_only,
-        ] = flags;
+        let loss = on(network, 0.6);
+        let duplicate = on(network, 0.5);
+        let replay = on(network, 0.5);
+        let corrupt = on(network, 0.3);
+        let cuts = on(network, 0.8);
+        let clogs = on(network, 0.4);
+        let crashes = on(disk, 0.8);
+        let boundary = on(disk, 0.4);
+        let stalls = on(disk, 0.4);
+        let fails = on(disk, 0.3);
+        let pauses = on(all, 0.5);
+        let drift = on(all, 0.5);
+        let quorum_only = on(network || disk, 0.3);
         let or_zero = |on: bool, value: u64| if on { value } else { 0 };
         let chance = |on: bool, value: f64| if on { value } else { 0.0 };
         let config = configure(rng, heartbeat);

@@ -130,8 +130,9 @@ pub(crate) enum Event {
 }
 
 /// The lifecycle stage of a node.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Stage {
+    #[default]
     Present,
     /// Removed, and scheduled to shut down.
     Leaving,
@@ -141,7 +142,7 @@ pub(crate) enum Stage {
 }
 
 /// A node's environment: its clock, the progress of its disk, and whether its process is paused.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Host {
     pub(crate) clock: Clock,
     /// Timers do not fire before this time, although other inputs are handled.
@@ -168,10 +169,19 @@ impl Host {
     pub(crate) const fn exists(&self) -> bool {
         matches!(self.stage, Stage::Present | Stage::Leaving | Stage::Lingering)
     }
+
+    /// Resets the per-process state for a new process.
+    pub(crate) fn began(&mut self) {
+        self.paused = false;
+        self.inbox.clear();
+        self.syncing = 0;
+        self.applying = false;
+        self.wake_at = u64::MAX;
+    }
 }
 
 /// A node's clock, with an offset and drift from true time.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Clock {
     pub(crate) offset: u64,
     /// Parts per million; negative for slow.
@@ -321,16 +331,8 @@ impl World {
         self.hosts.push(Host {
             // The offset leaves room for the clock to jump backwards.
             clock: Clock { offset: 1 << 40 | rng.below(1_000_000_000), drift, jump: 0 },
-            ticks_from: 0,
-            paused: false,
-            inbox: VecDeque::new(),
-            stage: Stage::Present,
-            syncing: 0,
-            syncs: 0,
-            applying: false,
             wake_at: u64::MAX,
-            full_until: 0,
-            stalled_until: 0,
+            ..Host::default()
         });
         self.cluster.perform(self.now, Op::Provision { membership })?;
         Ok(self.hosts.len() - 1)
@@ -592,17 +594,6 @@ impl World {
     pub(crate) fn sends_still(&self, from: usize, to: usize, nth: u32) -> bool {
         let transfer = self.cluster.snapshot_transfer(from, to, nth);
         self.is_running(from) && transfer.is_some_and(|transfer| transfer.life == self.life(from))
-    }
-}
-
-impl Host {
-    /// Resets the per-process state for a new process.
-    pub(crate) fn began(&mut self) {
-        self.paused = false;
-        self.inbox.clear();
-        self.syncing = 0;
-        self.applying = false;
-        self.wake_at = u64::MAX;
     }
 }
 

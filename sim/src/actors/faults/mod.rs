@@ -114,29 +114,23 @@ impl World {
     }
 
     pub(crate) fn strike(&mut self, fault: Fault) -> Verdict {
-        if let Fault::AfterDiskFailure { slot, life, full } = fault {
-            if self.life(slot) == life {
-                self.crash(slot)?;
-                if full {
-                    let until = self.hosts[slot].full_until.saturating_sub(self.now);
-                    self.push(until + 1000, Event::Restart { slot });
-                } else {
-                    self.plan_restart(slot);
-                }
-            }
-            return Ok(());
-        }
-        if let Fault::EarlyTick = fault {
-            // Early ticks are legal, so they continue after the fault phase.
-            return self.tick_early();
-        }
-        if let Fault::StepDown = fault {
-            return self.request_step_down();
-        }
-        if !self.faulty {
-            return Ok(());
-        }
         match fault {
+            Fault::AfterDiskFailure { slot, life, full } => {
+                if self.life(slot) == life {
+                    self.crash(slot)?;
+                    if full {
+                        let until = self.hosts[slot].full_until.saturating_sub(self.now);
+                        self.push(until + 1000, Event::Restart { slot });
+                    } else {
+                        self.plan_restart(slot);
+                    }
+                }
+                Ok(())
+            }
+            // Early ticks are legal, so they continue after the fault phase.
+            Fault::EarlyTick => self.tick_early(),
+            Fault::StepDown => self.request_step_down(),
+            _ if !self.faulty => Ok(()),
             Fault::Crash => {
                 let delay = self.fault_rng.exponential(self.plan.crash_every);
                 self.push(delay, Event::Fault(Fault::Crash));
@@ -233,7 +227,6 @@ impl World {
             Fault::Planned(at) => self.strike_planned(at),
             Fault::Idle => self.begin_idle_spell(),
             Fault::Isolate => self.isolate_somebody(),
-            Fault::AfterDiskFailure { .. } | Fault::EarlyTick | Fault::StepDown => Ok(()),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use quorate_core::{ChangeOp, Membership, MembershipChange, NodeId, Raft, RoleKind, Transition};
 
-use super::{Cause, Ghost};
+use super::Ghost;
 use crate::{
     check::violation::{Verdict, ensure},
     report::stats::{Count, Counts},
@@ -114,8 +114,7 @@ impl Ghost {
         slot: usize,
         first: u64,
         raft: &Raft,
-        leads_on: bool,
-        cause: Cause,
+        is_requested: bool,
         counts: &mut Counts,
     ) -> Verdict {
         let (n, images) = (slot + 1, &self.nodes[slot]);
@@ -138,7 +137,7 @@ impl Ghost {
             }
             // A requested change is appended first in its step, so the previous commit index applies. Leaving
             // a joint membership or promoting a learner follows a commit in the same step.
-            let commit = if leads_on && cause.change { images.commit } else { raft.commit().0 };
+            let commit = if is_requested { images.commit } else { raft.commit().0 };
             ensure!(
                 before <= commit,
                 "M1",

@@ -77,13 +77,6 @@ pub(crate) struct Ghost {
     leases: Vec<lease::Lease>,
 }
 
-/// What the checks need to know about the input of a step.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Cause {
-    /// The input requested a membership change.
-    pub(crate) change: bool,
-}
-
 impl Ghost {
     /// Creates the ghost state for up to `nodes` nodes and an initial membership.
     pub(crate) fn new(nodes: usize, membership: Membership) -> Self {
@@ -198,13 +191,13 @@ impl Ghost {
         }
     }
 
-    /// A node has issued a write.
+    /// A node has issued a write. `is_change` is set if the input requested a membership change.
     pub(crate) fn on_write(
         &mut self,
         slot: usize,
         raft: &Raft,
         write: &Write,
-        cause: Cause,
+        is_change: bool,
         counts: &mut Counts,
     ) -> Verdict {
         let n = slot + 1;
@@ -225,7 +218,7 @@ impl Ghost {
         let Some(first) = write.entries.first().map(|run| run.first().0) else { return Ok(()) };
         ensure!(first <= before + 1, "S9", "node {n} writes {first} after {before}");
         self.check_matching(slot, first, raft.term().0)?;
-        self.check_memberships(slot, first, raft, leads_on, cause, counts)
+        self.check_memberships(slot, first, raft, leads_on && is_change, counts)
     }
 
     /// Checks Log Matching against every log that has ever existed (S4).
