@@ -46,7 +46,7 @@ use machines::Reference;
 pub(crate) use machines::{Answered, Query};
 use screen::Screened;
 pub(crate) use snapshots::SnapshotTransfer;
-pub(crate) use step::{as_write, taken_tokens};
+pub(crate) use step::{as_send, as_write, taken_tokens};
 use user::UserNodes;
 
 /// The cluster's initial configuration: everything needed to replay a list of operations.

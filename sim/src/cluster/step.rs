@@ -312,6 +312,20 @@ fn check_refusal(slot: usize, rejected: &Rejected, asked: &Asked, actions: &[Act
     Ok(())
 }
 
+/// Returns the receiver's id and the message of an action that sends one.
+pub(crate) fn as_send(action: &Action) -> Option<(u64, &Message)> {
+    match action {
+        Action::Send { to, message } => Some((to.0, message)),
+        Action::SendSnapshot(send) => Some((send.to.0, &send.message)),
+        Action::Write(_)
+        | Action::Apply(_)
+        | Action::Restore(_)
+        | Action::Load(_)
+        | Action::Resolve { .. }
+        | Action::Event(_) => None,
+    }
+}
+
 pub(crate) const fn as_write(action: &Action) -> Option<&Write> {
     match action {
         Action::Write(write) => Some(write),

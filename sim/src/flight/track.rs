@@ -17,6 +17,7 @@ use crate::{
         bounds,
         violation::{Broken, Verdict, ensure},
     },
+    cluster::as_send,
     report::observer::{Observation, Step, Stimulus},
 };
 
@@ -373,12 +374,7 @@ impl Track {
             view.requests.all_resolved(n)?;
         }
         life.tell(slot, at, &actions, wire)?;
-        for action in &actions {
-            let (to, message) = match action {
-                Action::Send { to, message } => (*to, message),
-                Action::SendSnapshot(send) => (send.to, &send.message),
-                _ => continue,
-            };
+        for (to, message) in actions.iter().filter_map(as_send) {
             wire.sent(at, n, to, message)?;
         }
         view.keep(actions);

@@ -6,7 +6,7 @@ use quorate_core::{Message, NodeId, recording::Digest};
 
 use crate::{
     Trace,
-    check::violation::Verdict,
+    check::violation::{Broken, Verdict},
     report::observer::{Observation, Observer},
 };
 
@@ -32,11 +32,10 @@ impl Wire {
         self.left.contains_key(&key(from.0, to, message))
     }
 
-    pub(super) fn sent(&mut self, at: u64, from: u64, to: NodeId, message: &Message) -> Verdict {
-        self.numbers += 1;
-        let id = self.numbers;
-        self.left.insert(key(from, to.0, message), id);
-        self.tell_sent(at, id, from, to.0, message)
+    pub(super) fn sent(&mut self, at: u64, from: u64, to: u64, message: &Message) -> Verdict {
+        let id = self.tell_sent(at, from, to, message)?;
+        self.left.insert(key(from, to, message), id);
+        Ok(())
     }
 
     /// Returns the id of a received message. One without a recorded send counts as sent now.
@@ -46,21 +45,22 @@ impl Wire {
         from: NodeId,
         to: u64,
         message: &Message,
-    ) -> Result<u64, crate::check::violation::Broken> {
+    ) -> Result<u64, Broken> {
         if let Some(id) = self.left.get(&key(from.0, to, message)) {
             self.matched += 1;
             return Ok(*id);
         }
         self.unseen += 1;
-        self.numbers += 1;
-        let id = self.numbers;
-        self.tell_sent(at, id, from.0, to, message)?;
-        Ok(id)
+        self.tell_sent(at, from.0, to, message)
     }
 
-    fn tell_sent(&mut self, at: u64, id: u64, from: u64, to: u64, message: &Message) -> Verdict {
+    /// Gives a message the next id, and returns that.
+    fn tell_sent(&mut self, at: u64, from: u64, to: u64, message: &Message) -> Result<u64, Broken> {
+        self.numbers += 1;
+        let id = self.numbers;
         let slot = |node: u64| usize::try_from(node.saturating_sub(1)).unwrap_or(usize::MAX);
-        self.observe(at, &Observation::Sent { id, from: slot(from), to: slot(to), message })
+        self.observe(at, &Observation::Sent { id, from: slot(from), to: slot(to), message })?;
+        Ok(id)
     }
 
     pub(super) fn observe(&mut self, at: u64, seen: &Observation<'_>) -> Verdict {

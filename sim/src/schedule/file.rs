@@ -157,10 +157,6 @@ fn check(setup: &Setup) -> Result<(), ScheduleError> {
     setup.config.validate().or_else(|why| fail(why.to_string()))
 }
 
-pub(super) fn hex(number: u64) -> String {
-    format!("{number:016x}")
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};

@@ -11,8 +11,8 @@ mod shrink;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use file::Header;
 pub use file::ScheduleError;
-use file::{Header, hex};
 use replies::Replies;
 pub use shrink::Shrinking;
 
@@ -41,8 +41,8 @@ pub struct Schedule {
 
 impl PartialEq for Schedule {
     fn eq(&self, other: &Self) -> bool {
-        let parts = |schedule: &Self| (schedule.header_parts(), schedule.ops.clone());
-        parts(self) == parts(other)
+        (&self.options, &self.setup, &self.violation, self.digest, &self.ops)
+            == (&other.options, &other.setup, &other.violation, other.digest, &other.ops)
     }
 }
 
@@ -173,17 +173,13 @@ impl Schedule {
         }
     }
 
-    fn header_parts(&self) -> (Options, Setup, Option<Violation>, u64) {
-        (self.options.clone(), self.setup.clone(), self.violation.clone(), self.digest)
-    }
-
     fn header(&self) -> Header {
         Header {
             format: file::FORMAT.to_owned(),
             version: file::VERSION,
             options: self.options.clone(),
             violation: self.violation.as_ref().map(file::Broke::of),
-            digest: hex(self.digest),
+            digest: format!("{:016x}", self.digest),
             setup: self.setup.clone(),
             operations: self.ops.len(),
         }

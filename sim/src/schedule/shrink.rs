@@ -238,18 +238,15 @@ impl Shrinker<'_> {
     /// Tries to remove the padding from proposals and to reduce them to one command.
     fn simplify_commands(&mut self, setup: &Setup, ops: &mut Vec<Timed>) {
         for at in 0..ops.len() {
-            let Some(Timed(_, Op::Input { what: What::Propose { commands, pad, .. }, .. })) = ops.get(at)
-            else {
+            if !matches!(ops.get(at), Some(Timed(_, Op::Input { what: What::Propose { .. }, .. }))) {
                 continue;
-            };
-            let longer = (commands.len() > 1, *pad > 0);
+            }
             let shorter: [fn(&mut Vec<bytes::Bytes>, &mut u32); 2] =
                 [|_, pad| *pad = 0, |commands, _| commands.truncate(1)];
             for shorten in shorter {
                 let mut candidate = ops.clone();
                 if let Some(Timed(_, Op::Input { what: What::Propose { commands, pad, .. }, .. })) =
                     candidate.get_mut(at)
-                    && longer != (false, false)
                 {
                     shorten(commands, pad);
                     if candidate != *ops {

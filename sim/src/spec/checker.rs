@@ -114,8 +114,8 @@ impl Checker {
         Ok(Self { evaluator, views, sent: BTreeSet::new(), whole: false, taken: BTreeMap::new() })
     }
 
-    /// Checks a new node's state against `Init`.
-    pub(super) fn begin(&mut self, node: u64, parts: Vec<Change>) -> Verdict {
+    /// Sets a node's state and the sent messages directly.
+    pub(super) fn put(&mut self, node: u64, parts: Vec<Change>, sent: &[Value]) {
         let view = &mut self.views[node as usize - 1];
         for (variable, part) in parts {
             view.from.insert(variable.to_owned(), only(node, part));
@@ -124,26 +124,19 @@ impl Checker {
         let event = Event::new("Init", node).values();
         view.from.extend(event.map(|(variable, value)| (variable.to_owned(), value)));
         view.to = view.from.clone();
-        match self.evaluator.holds_at("Init", &view.from) {
+        self.sent.extend(sent.iter().cloned());
+    }
+
+    /// Checks a new node's state against `Init`.
+    pub(super) fn begin(&mut self, node: u64, parts: Vec<Change>) -> Verdict {
+        self.put(node, parts, &[]);
+        match self.evaluator.holds_at("Init", &self.views[node as usize - 1].from) {
             Ok(true) => Ok(()),
             Ok(false) => {
                 Err(Broken("spec", format!("node {node}: the initial state does not satisfy `Init`")))
             }
             Err(error) => Err(Broken("spec", format!("node {node}: `Init` can't be evaluated: {error}"))),
         }
-    }
-
-    /// Sets a node's state and the sent messages directly.
-    #[cfg(test)]
-    pub(super) fn put(&mut self, node: u64, parts: Vec<Change>, sent: &[Value]) {
-        let event = Event::new("Init", node).values();
-        let parts = parts.into_iter().map(|(variable, part)| (variable.to_owned(), only(node, part)));
-        let view = &mut self.views[node as usize - 1];
-        view.from.extend(parts);
-        view.from.insert("msgs".to_owned(), Value::set([]));
-        view.from.extend(event.map(|(variable, value)| (variable.to_owned(), value)));
-        view.to = view.from.clone();
-        self.sent.extend(sent.iter().cloned());
     }
 
     /// Checks that the event's action allows the changes, and applies them.

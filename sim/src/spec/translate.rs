@@ -3,7 +3,7 @@
 //! One step of a core becomes several, such as a term update, a truncation, three appends, a commit and some
 //! sends. They are derived from the input and the node's resulting state, and must end in exactly that state.
 
-use quorate_core::{Action, Body, HardState, Membership, Message, Raft, Rebase, RoleKind, Write};
+use quorate_core::{Body, HardState, Membership, Message, Raft, Rebase, RoleKind, Write};
 use tla_eval::Value;
 
 use super::{
@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     check::violation::{Broken, Verdict, bail, ensure},
-    cluster::as_write,
+    cluster::{as_send, as_write},
     report::observer::{Observation, Observer, Step},
 };
 
@@ -428,19 +428,6 @@ impl Shown {
         let HardState { term, vote } = raft.hard_state();
         let vote = vote.map_or(0, |vote| vote.0);
         Self { term: term.0, vote, role: raft.role(), commit: raft.commit().0 }
-    }
-}
-
-fn as_send(action: &Action) -> Option<(u64, &Message)> {
-    match action {
-        Action::Send { to, message } => Some((to.0, message)),
-        Action::SendSnapshot(send) => Some((send.to.0, &send.message)),
-        Action::Write(_)
-        | Action::Apply(_)
-        | Action::Restore(_)
-        | Action::Load(_)
-        | Action::Resolve { .. }
-        | Action::Event(_) => None,
     }
 }
 

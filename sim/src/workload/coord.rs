@@ -13,11 +13,11 @@ use quorate_coord::{
 use quorate_core::{Entry, Frozen as _, LogId, Membership, StateMachine};
 
 use super::{
-    Op, Random, Replicated, State, Workload,
+    Op, Random, Replica, Replicated, State, Workload,
     codec::{Reader, check_version},
     machine::fingerprint,
 };
-use crate::report::digest::Digest;
+use crate::{check::violation::Broken, report::digest::Digest};
 
 /// The version of the snapshot format.
 const VERSION: u8 = 1;
@@ -102,6 +102,12 @@ impl Replicated for Coord {
     fn read(&self, query: &[u8]) -> Bytes {
         read(&self.store, query)
     }
+}
+
+/// Returns the store of a replica of [`Coord`].
+pub(super) fn store(replica: &dyn Replica) -> Result<&Machine, Broken> {
+    let store = replica.machine().downcast_ref::<Coord>().map(Coord::store);
+    store.ok_or_else(|| Broken("contract", "the state machine is not a coordination store".to_owned()))
 }
 
 /// Answers a query of [`CoordLoad`].

@@ -139,10 +139,7 @@ impl<O: Object> Replicated for Keyed<O> {
 /// Wraps an object's own command into a command for [`Keyed`].
 #[must_use]
 pub fn command(key: u8, own: &[u8]) -> Bytes {
-    let mut out = Vec::with_capacity(2 + own.len());
-    out.extend_from_slice(&[VERSION, key]);
-    out.extend_from_slice(own);
-    out.into()
+    [&[VERSION, key][..], own].concat().into()
 }
 
 /// Encodes a query for the object at `key`.

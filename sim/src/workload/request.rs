@@ -85,17 +85,8 @@ pub enum Answer {
 impl From<Answer> for Bytes {
     fn from(answer: Answer) -> Self {
         match answer {
-            Answer::Done(reply) => {
-                let mut out = Vec::with_capacity(2 + reply.len());
-                out.extend_from_slice(&[VERSION, 0]);
-                out.extend_from_slice(&reply);
-                out.into()
-            }
-            Answer::Opened(session) => {
-                let mut out = [VERSION, 1, 0, 0, 0, 0, 0, 0, 0, 0];
-                out[2..].copy_from_slice(&session.to_le_bytes());
-                Self::copy_from_slice(&out)
-            }
+            Answer::Done(reply) => [&[VERSION, 0][..], &reply[..]].concat().into(),
+            Answer::Opened(session) => [&[VERSION, 1][..], &session.to_le_bytes()[..]].concat().into(),
             Answer::UnknownSession => Self::from_static(&[VERSION, 2]),
             Answer::Forgotten => Self::from_static(&[VERSION, 3]),
             Answer::TooFarAhead => Self::from_static(&[VERSION, 4]),

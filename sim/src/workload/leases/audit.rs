@@ -30,7 +30,7 @@ use super::{
 use crate::{
     check::violation::{Broken, Verdict, ensure},
     report::stats::{Count, Counts},
-    workload::{Auditor, Replica, coord::Coord},
+    workload::{Auditor, Replica, coord::store},
 };
 
 /// How long a lease may outlive its TTL, in µs on the leader's clock: three ticks and the time to apply them.
@@ -66,13 +66,6 @@ struct Lease {
 
 fn everything() -> (Bytes, Bytes) {
     (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"))
-}
-
-fn store(machine: &dyn Replica) -> Result<&Machine, Broken> {
-    let coord = machine.machine().downcast_ref::<Coord>();
-    coord
-        .map(Coord::store)
-        .ok_or_else(|| Broken("contract", "the state machine is not a coordination store".to_owned()))
 }
 
 impl Audit {

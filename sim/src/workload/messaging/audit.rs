@@ -24,7 +24,7 @@ use super::{MAX_SECONDS, describe_queues, has_timers, on_stream, query, queues::
 use crate::{
     check::violation::{Broken, Verdict, ensure},
     report::stats::Counts,
-    workload::{Auditor, Replica, coord::Coord},
+    workload::{Auditor, Replica, coord::store},
 };
 
 /// How long a timeout may overrun, in µs on the leader's clock: four ticks and the time to apply them.
@@ -91,9 +91,7 @@ impl Auditor for Audit {
         machine: &dyn Replica,
         _counts: &mut Counts,
     ) -> Verdict {
-        let store = machine.machine().downcast_ref::<Coord>().map(Coord::store);
-        let store = store
-            .ok_or_else(|| Broken("contract", "the state machine is not a coordination store".into()))?;
+        let store = store(machine)?;
         if let Some(request) = ExecuteRequest::from_command(command.clone()) {
             let reply = Reply::try_from(reply.clone()).map_err(|error| Broken("queue", error.to_string()))?;
             let response =
