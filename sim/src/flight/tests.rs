@@ -192,34 +192,26 @@ fn a_core_that_is_not_the_one_to_which_the_steps_have_led_is_found() {
 
 #[test]
 fn a_second_life_begins_where_the_first_one_ended() {
-    let mut segments = recorded();
+    let followed_by = |first: &[Notes], start: &Notes| [first, std::slice::from_ref(start)].concat();
     let right = again(&|_| {});
     let forgot = again(&|recovered| recovered.last.0 = 1);
     let voted = again(&|recovered| recovered.hard_state.vote = Some(NodeId(2)));
     let longer = again(&|recovered| recovered.last = Index(4));
     let later = again(&|recovered| recovered.incarnation = Incarnation(5));
-    segments.push(right);
-    flown(&segments).0.unwrap();
-    let mut with = |start: &Notes| {
-        *segments.last_mut().unwrap() = start.clone();
-        violated(&segments)
-    };
-    assert_eq!((with(&forgot).invariant, with(&voted).invariant), ("D3", "D3"));
-    assert_eq!(with(&longer).invariant, "D3");
-    assert_eq!(with(&longer).note, 1);
+    let mut first = recorded();
+    flown(&followed_by(&first, &right)).0.unwrap();
+    for start in [&forgot, &voted, &longer] {
+        assert_eq!(violated(&followed_by(&first, start)).invariant, "D3");
+    }
+    assert_eq!(violated(&followed_by(&first, &longer)).note, 1);
     // A life in between may not be here.
-    *segments.last_mut().unwrap() = later;
-    flown(&segments).0.unwrap();
+    flown(&followed_by(&first, &later)).0.unwrap();
     // Cut off, more may have been done than is recorded, but not less.
-    let before = segments.len() - 2;
-    segments[before].pop();
-    let mut with = |start: &Notes| {
-        *segments.last_mut().unwrap() = start.clone();
-        violated(&segments)
-    };
-    assert_eq!((with(&forgot).invariant, with(&voted).invariant), ("D3", "D3"));
-    *segments.last_mut().unwrap() = longer;
-    flown(&segments).0.unwrap();
+    first.last_mut().unwrap().pop();
+    for start in [&forgot, &voted] {
+        assert_eq!(violated(&followed_by(&first, start)).invariant, "D3");
+    }
+    flown(&followed_by(&first, &longer)).0.unwrap();
 }
 
 /// The life after the first.

@@ -15,18 +15,10 @@ fn short(seed: u64) -> Options {
 
 #[test]
 fn a_seed_gives_the_same_digest_on_any_thread() {
-    let run = |jobs| Stack::Real.run_seeds(0..6, &short(0), jobs, || true, |_| {});
-    let (first, second) = (run(1), run(3));
-    assert_eq!(first.violation, None);
-    assert_eq!((first.digest, &first.counts), (second.digest, &second.counts));
-    for count in
-        [Count::Acknowledged, Count::Reads, Count::Crashes, Count::Cuts, Count::Restores, Count::Steps]
-    {
-        assert!(first.counts[count] > 0, "no {}", count.name());
-    }
-    for name in ["true reports of an ended process", "false reports of an ended process"] {
-        assert!(first.counts.iter().any(|(found, count)| found == name && count > 0), "no {name}");
-    }
+    let counts =
+        [Count::Acknowledged, Count::Reads, Count::Crashes, Count::Cuts, Count::Restores, Count::Steps];
+    let reports = ["true reports of an ended process", "false reports of an ended process"];
+    check_seeds(&short(0), 6, 3, &[&counts.map(Count::name)[..], &reports[..]].concat());
 }
 
 /// Each seed found a bug: see `REGRESSIONS.md`.
@@ -46,15 +38,20 @@ fn the_coordination_store_runs_on_it() {
     assert!(summary.counts[Count::Reads] > 0 && summary.counts[Count::SnapshotsTaken] > 0, "{summary:?}");
 }
 
-/// Checks that the first seeds of a workload pass, repeat exactly on two threads, and raise each of `counts`.
+/// Checks a workload that only the real stack has.
 fn check_workload(name: &str, options: Options, seeds: u64, counts: [&str; 3]) {
     let options = Options { workload: Some(name.to_owned()), ..options };
     assert!(Stack::Model.check(&options).unwrap_err().to_string().contains("--stack real"));
-    let run = |jobs| Stack::Real.run_seeds(0..seeds, &options, jobs, || true, |_| {});
-    let (first, second) = (run(1), run(2));
+    check_seeds(&options, seeds, 2, &counts);
+}
+
+/// Checks that the first seeds pass, repeat exactly on `jobs` threads, and raise each of `counts`.
+fn check_seeds(options: &Options, seeds: u64, jobs: usize, counts: &[&str]) {
+    let run = |jobs| Stack::Real.run_seeds(0..seeds, options, jobs, || true, |_| {});
+    let (first, second) = (run(1), run(jobs));
     assert_eq!(first.violation, None);
     assert_eq!((first.digest, &first.counts), (second.digest, &second.counts));
-    for name in counts {
+    for &name in counts {
         assert!(first.counts.iter().any(|(found, count)| found == name && count > 0), "no {name}");
     }
 }

@@ -111,48 +111,13 @@ mod tests {
 
     #[test]
     fn each_invariant_is_explained_once() {
-        for id in [
-            "S1",
-            "S2",
-            "S3",
-            "S4",
-            "S5",
-            "S6",
-            "S7",
-            "S8",
-            "S9",
-            "M1",
-            "M2",
-            "M3",
-            "M4",
-            "M5",
-            "P1",
-            "P2",
-            "P3",
-            "R1",
-            "R2",
-            "X1",
-            "D1",
-            "D2",
-            "D3",
-            "D4",
-            "D5",
-            "D6",
-            "T1",
-            "B1",
-            "liveness",
-            "contract",
-            "refused",
-            "transfer",
-            "wire",
-            "coverage",
-            "panic",
-            "R3",
-            "R4",
-            "R5",
-            "quiescence",
-        ] {
-            assert_eq!(explain(id).id, id);
+        let series = [('S', 9), ('M', 5), ('P', 3), ('R', 5), ('X', 1), ('D', 6), ('T', 1), ('B', 1)];
+        let numbered =
+            series.into_iter().flat_map(|(letter, last)| (1..=last).map(move |n| format!("{letter}{n}")));
+        let named =
+            ["liveness", "contract", "refused", "transfer", "wire", "coverage", "panic", "quiescence"];
+        for id in numbered.chain(named.map(String::from)) {
+            assert_eq!(explain(&id).id, id);
         }
         assert_eq!(explain("something new").id, "?");
     }
