@@ -20,16 +20,14 @@ impl Process {
 
     /// Deposits 1, and checks that the balance grows by exactly that.
     async fn deposit(&mut self, total: &mut u64) {
-        self.send("ada 1").await;
         *total += 1;
-        assert_eq!(self.receive().await, total.to_string());
+        assert_eq!(self.ask("ada 1").await, total.to_string());
     }
 
     /// Waits until the members are these voters.
     async fn until_voters(&mut self, addresses: &[String]) {
         until(async || {
-            self.send("").await;
-            let members = self.receive().await;
+            let members = self.ask("").await;
             members.matches("is_voter: true").count() == addresses.len()
                 && !members.contains("is_voter: false")
                 && addresses.iter().all(|address| members.contains(address))

@@ -4,7 +4,9 @@ use std::{fs, time::Duration};
 
 use quorate::{Error, Stopped, members::MembershipError};
 
-use crate::support::{Counter, SECRET, Site, address, copy_dir, secret, until, until_voters, within};
+use crate::support::{
+    Counter, SECRET, Site, address, copy_dir, secret, stop_all, until, until_voters, within,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_node_grows_to_three() {
@@ -91,9 +93,7 @@ async fn nodes_find_each_other_when_all_addresses_change() {
         assert_eq!(nodes[0].propose(1).await.unwrap(), total);
         until_voters(&nodes[1], &site.addresses).await;
         assert!(nodes.iter().all(|node| node.id().0 <= 3));
-        for node in nodes {
-            node.shutdown().await;
-        }
+        stop_all(&nodes).await;
         site.addresses = (0..3).map(|_| address()).collect();
     }
 }

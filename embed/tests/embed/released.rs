@@ -15,23 +15,11 @@ use crate::support::within;
 const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/e683e6d6.tar.gz");
 
 #[tokio::test]
-async fn the_log_of_a_stopped_node_opens() {
-    check("log-stopped").await;
-}
-
-#[tokio::test]
-async fn the_log_of_a_killed_node_opens() {
-    check("log-killed").await;
-}
-
-#[tokio::test]
-async fn the_snapshot_and_log_of_a_stopped_node_open() {
-    check("snapshot-stopped").await;
-}
-
-#[tokio::test]
-async fn the_snapshot_and_log_of_a_killed_node_open() {
-    check("snapshot-killed").await;
+async fn the_logs_and_snapshots_of_stopped_and_killed_nodes_open() {
+    for name in ["log-stopped", "log-killed", "snapshot-stopped", "snapshot-killed"] {
+        println!("opening {name}");
+        check(name).await;
+    }
 }
 
 /// Checks the state and adds commands. Does so twice, because the first start may convert the directory.
