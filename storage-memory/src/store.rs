@@ -580,20 +580,7 @@ mod tests {
         let run = |&(term, first, count): &(u64, u64, usize)| {
             Run::commands(Term(term), Index(first), &vec![b"12345"; count]).unwrap()
         };
-        Group {
-            hint: Index(0),
-            incarnation: Incarnation(1),
-            next: Some(WriteSeq(1)),
-            hard_state: HardState::default(),
-            base: at(0, 0),
-            log: runs.iter().map(run).collect(),
-            snapshots: Catalog::default(),
-        }
-    }
-
-    fn at(term: u64, index: u64) -> Snapshot {
-        let last = LogId::new(Term(term), Index(index));
-        Snapshot { last, membership: Membership::of_voters([NodeId(1)]) }
+        Group { log: runs.iter().map(run).collect(), ..Group::new(Membership::of_voters([NodeId(1)])) }
     }
 
     fn load(group: &Group, first: u64, last: u64, max_bytes: usize) -> Vec<(u64, u64)> {

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use quorate_core::{
-    GroupId, HardState, Index, LogId, Membership, NodeId, Rebase, Run, Snapshot, Term, Write,
+    GroupId, HardState, Incarnation, Index, LogId, Membership, NodeId, Rebase, Run, Snapshot, Term, Write,
 };
 
-use super::{Bug, Error};
+use super::{Bug, Error, Group};
 
 pub(crate) const MAGIC: &[u8; 8] = b"JOURNAL1";
 
@@ -27,13 +27,7 @@ pub(crate) enum Record {
     Committed(Vec<Change>),
     Removed(GroupId),
     /// A whole group, as the journal begins.
-    Group {
-        group: GroupId,
-        incarnation: u64,
-        hard_state: HardState,
-        base: Snapshot,
-        log: Vec<Run>,
-    },
+    Group(GroupId, Box<Group>),
 }
 
 #[derive(Default)]
@@ -112,20 +106,13 @@ impl Out {
         }
     }
 
-    pub(crate) fn whole(
-        &mut self,
-        group: GroupId,
-        incarnation: u64,
-        hard_state: HardState,
-        base: &Snapshot,
-        log: &[Run],
-    ) {
+    pub(crate) fn whole(&mut self, id: GroupId, group: &Group) {
         self.bytes.push(2);
-        self.group(group);
-        self.number(incarnation);
-        self.hard_state(hard_state);
-        self.snapshot(base);
-        self.runs(log.iter());
+        self.group(id);
+        self.number(group.incarnation.0);
+        self.hard_state(group.hard_state);
+        self.snapshot(&group.base);
+        self.runs(group.log.iter());
     }
 
     pub(crate) fn removed(&mut self, group: GroupId) {
@@ -210,13 +197,11 @@ impl In<'_> {
                 };
                 Record::Committed((0..self.number()?).map(|_| change(self)).collect::<Result<_, Error>>()?)
             }
-            2 => Record::Group {
-                group: GroupId(self.number()?),
-                incarnation: self.number()?,
-                hard_state: self.hard_state()?,
-                base: self.snapshot()?,
-                log: self.runs()?,
-            },
+            2 => {
+                let (id, incarnation) = (GroupId(self.number()?), Incarnation(self.number()?));
+                let (hard_state, base, log) = (self.hard_state()?, self.snapshot()?, self.runs()?);
+                Record::Group(id, Box::new(Group { incarnation, hard_state, log, ..Group::new(base) }))
+            }
             3 => Record::Removed(GroupId(self.number()?)),
             _ => return Err(Error::Damaged("a record of an unknown kind")),
         })

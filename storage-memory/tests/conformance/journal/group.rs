@@ -111,7 +111,7 @@ impl Group {
             }
             None => {}
         }
-        let mut change = Change {
+        let change = Change {
             group: receipt.group(),
             hard_state: write.hard_state,
             rebase: write.rebase.as_deref().cloned(),
@@ -122,14 +122,7 @@ impl Group {
         if write.truncate.is_some_and(|at| at <= self.base.last.index) {
             return refused("a truncation below the base");
         }
-        change = Change {
-            group: receipt.group(),
-            hard_state: None,
-            rebase: None,
-            truncate: write.truncate,
-            entries: Vec::new(),
-        };
-        self.apply(change, bug);
+        self.truncate(write.truncate, bug);
         for run in &write.entries {
             let last = self.last();
             if run.first() != last.index.next() && bug != Some(Bug::Gap) {
@@ -166,17 +159,17 @@ impl Group {
             }
             None => {}
         }
-        if let Some(at) = change.truncate {
-            self.log = self
-                .log
-                .iter()
-                .filter_map(|run| {
-                    let head = run.ending_before(at);
-                    if bug == Some(Bug::StaleTail) { head.map(|_| run.clone()) } else { head }
-                })
-                .collect();
-        }
+        self.truncate(change.truncate, bug);
         self.log.extend(change.entries);
+    }
+
+    fn truncate(&mut self, from: Option<Index>, bug: Option<Bug>) {
+        let Some(from) = from else { return };
+        let kept = |run: &Run| {
+            let head = run.ending_before(from);
+            if bug == Some(Bug::StaleTail) { head.map(|_| run.clone()) } else { head }
+        };
+        self.log = self.log.iter().filter_map(kept).collect();
     }
 
     pub(crate) fn load(&self, load: &Load, bug: Option<Bug>) -> Loaded {

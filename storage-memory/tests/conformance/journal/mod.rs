@@ -264,7 +264,7 @@ fn rewrite(
     }
     for (id, group) in groups {
         let mut out = Out::new(shared.bug);
-        out.whole(*id, group.incarnation.0, group.hard_state, &group.base, &group.log);
+        out.whole(*id, group);
         records.extend(out.record());
     }
     let mut first = Out::new(shared.bug);
@@ -305,10 +305,8 @@ fn replay(
             groups.remove(&group);
             removed.insert(group);
         }
-        Record::Group { group, incarnation, hard_state, base, log } => {
-            let mut new = Group::new(base);
-            (new.incarnation, new.hard_state, new.log) = (Incarnation(incarnation), hard_state, log);
-            groups.insert(group, new);
+        Record::Group(id, group) => {
+            groups.insert(id, *group);
         }
     }
     Ok(())
@@ -341,7 +339,7 @@ impl Store for Journal {
         }
         let group = Group::new(Snapshot { last: LogId::ZERO, membership: membership.clone() });
         let mut out = Out::new(shared.bug);
-        out.whole(id, 0, group.hard_state, &group.base, &group.log);
+        out.whole(id, &group);
         self.append_and(out, !shared.has(Bug::CreationNotSynced)).inspect_err(|_| shared.fail())?;
         shared.lock()?.groups.insert(id, group);
         Ok(())
