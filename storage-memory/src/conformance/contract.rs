@@ -25,7 +25,6 @@ pub fn round_trips(setup: &impl Setup) {
         if let Err((step, stop)) = run.all(&plan) {
             panic!("seed {seed}, {}: {stop}", plan.tell(step));
         }
-        run.drop_writers();
         if let Err(stop) = run.reopen() {
             panic!("seed {seed}, reopened at its end: {stop}");
         }
@@ -194,10 +193,8 @@ pub fn refuses_what_does_not_fit(setup: &impl Setup) {
                 writes.push(Spec::new(GROUP).mint(subject.incarnation, subject.next));
             }
             writes.push(write);
-            let mut after = Spec::new(GROUP);
-            after.hard_state = Some(HardState { term: Term(9), vote: None });
             if !alone {
-                writes.push(after.mint(subject.incarnation, subject.next + 2));
+                writes.push(hard_state(9, None).mint(subject.incarnation, subject.next + 2));
             }
             let result = subject.store().commit(&writes);
             subject.refused("it", result);

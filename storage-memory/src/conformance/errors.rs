@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, io, sync::Arc};
 
-use quorate_core::{GroupId, HardState, Run as Entries, Term};
+use quorate_core::{GroupId, HardState, Index, Run as Entries, Term};
 
 use super::{
     Disk, Fault, Harness, Left, Rng,
@@ -223,7 +223,8 @@ impl Failing<'_> {
         let mut went_on = false;
         for _ in 0..3 {
             for group in &self.plan.here(step) {
-                let spec = one_more(&self.now(*group, step, extra), *group);
+                let now = self.now(*group, step, extra);
+                let spec = one_more(*group, now.hard_state, now.last().index, b"one more");
                 let results = [run.append(&spec), run.recover_again(*group)];
                 if results[0].is_ok() && !latched {
                     extra.entry(*group).or_default().push(Extra::Write(spec));
@@ -314,10 +315,7 @@ impl Failing<'_> {
         };
         for group in &store.groups().map_err(|e| again("the groups can't be listed", e))? {
             let recovered = store.recover(*group).map_err(|e| again("a recovery fails", e))?;
-            let term = recovered.hard_state.term.max(Term(1));
-            let mut spec = Spec::new(*group);
-            spec.hard_state = Some(HardState { term, vote: recovered.hard_state.vote });
-            spec.entries.push(Entries::commands(term, recovered.last.next(), &[b"space"]).expect("one"));
+            let spec = one_more(*group, recovered.hard_state, recovered.last, b"space");
             store.commit(&[spec.mint(recovered.incarnation, 1)]).map_err(|e| again("a commit fails", e))?;
             crashed.extra.entry(*group).or_default().push(Extra::Write(spec));
         }
@@ -343,10 +341,10 @@ fn is_io(error: &Trouble) -> Result<(), String> {
 }
 
 /// A write that appends an entry.
-fn one_more(model: &Model, group: GroupId) -> Spec {
+fn one_more(group: GroupId, hard_state: HardState, last: Index, payload: &[u8]) -> Spec {
     let mut spec = Spec::new(group);
-    let term = model.hard_state.term.max(Term(1));
-    spec.hard_state = Some(HardState { term, vote: model.hard_state.vote });
-    spec.entries.push(Entries::commands(term, model.last().index.next(), &[b"one more"]).expect("one"));
+    let term = hard_state.term.max(Term(1));
+    spec.hard_state = Some(HardState { term, vote: hard_state.vote });
+    spec.entries.push(Entries::commands(term, last.next(), &[payload]).expect("one"));
     spec
 }

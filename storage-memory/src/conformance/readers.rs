@@ -185,7 +185,6 @@ fn write(subject: &mut Subject<'_>, states: &States) {
             4..=6 if last > newest => {
                 term += 1;
                 let from = newest.max(state.base) + 1 + rng.below(last - newest.max(state.base));
-                spec.hard_state = Some(quorate_core::HardState { term: Term(term), vote: None });
                 spec.truncate = Some(Index(from));
                 state.terms.truncate((from - state.base - 1) as usize);
                 append(&mut spec, &mut state, term, 1 + rng.below(5));
@@ -203,7 +202,6 @@ fn write(subject: &mut Subject<'_>, states: &States) {
                 term += 1;
                 let shot = Subject::shot(term, last + 1 + rng.below(4), b"ahead".to_vec());
                 subject.receive(&shot);
-                spec.hard_state = Some(quorate_core::HardState { term: Term(term), vote: None });
                 spec.rebase = Some(Rebase::Install(Snapshot::clone(&shot.info.snapshot)));
                 state = State { base: shot.last().index.0, terms: Vec::new() };
             }

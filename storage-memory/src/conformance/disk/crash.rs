@@ -47,7 +47,6 @@ pub enum Event {
 /// Steps through a [`Trace`], and builds the disk image that a crash would leave at each step.
 pub struct Replay<'a> {
     trace: &'a Trace,
-    ios: &'a [Io],
     next: usize,
     files: Vec<Replayed>,
     /// The visible directory and the durable one.
@@ -102,7 +101,6 @@ impl Trace {
             |pages: &Pages| Replayed { live: pages.clone(), durable: pages.clone(), pending: Vec::new() };
         Replay {
             trace: self,
-            ios: &self.ios,
             next: 0,
             files: self.files.iter().map(file).collect(),
             live: self.names.clone(),
@@ -154,7 +152,7 @@ impl Io {
 impl Replay<'_> {
     /// Performs the next step. `rng` decides what a failed sync persisted.
     pub fn step(&mut self, rng: &mut Rng) -> Option<Event> {
-        let (at, io) = (self.next, self.ios.get(self.next)?);
+        let (at, io) = (self.next, self.trace.ios.get(self.next)?);
         self.next += 1;
         Some(Event::Io(match io {
             Io::Write { file, at: offset, len, pieces } => {
@@ -199,7 +197,7 @@ impl Replay<'_> {
             }
             Io::SyncDirectory => {
                 for (_, pending) in std::mem::take(&mut self.pending) {
-                    self.ios[pending].change(&mut self.durable);
+                    self.trace.ios[pending].change(&mut self.durable);
                 }
                 IoKind::SyncDirectory
             }
@@ -272,7 +270,7 @@ impl Replay<'_> {
         let mut names = self.durable.clone();
         let mut lost: BTreeSet<&str> = BTreeSet::new();
         for (change, at) in &self.pending {
-            let io = &self.ios[*at];
+            let io = &self.trace.ios[*at];
             let rests_on_lost = io.names().into_iter().flatten().any(|name| lost.contains(name));
             if self.stays(left, *change, rng) && !rests_on_lost {
                 io.change(&mut names);
@@ -301,7 +299,7 @@ impl Replay<'_> {
         }
         for (change, Pending { io, grows }) in &replayed.pending {
             let mut stays = || self.stays(left, *change, rng);
-            match &self.ios[*io] {
+            match &self.trace.ios[*io] {
                 Io::SetLen { len, .. } => {
                     if stays() {
                         let _again = pages.set_len(*len);
