@@ -9,7 +9,7 @@ use quorate_coord::{
         command::Tick,
         etcdserverpb::{
             CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
-            RequestOp, TxnRequest, compare::TargetUnion, request_op::Request,
+            TxnRequest,
         },
     },
 };
@@ -151,33 +151,21 @@ fn frames() -> Vec<Vec<u8>> {
     ]
 }
 
-fn put(key: &str, value: &str) -> PutRequest {
-    PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..PutRequest::default() }
-}
-
 fn txn() -> TxnRequest {
-    let compare = Compare {
-        key: "a".into(),
-        target_union: Some(TargetUnion::ModRevision(2)),
-        target: 2,
-        ..Compare::default()
-    };
-    let op = |request| RequestOp { request: Some(request) };
-    let get = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
-    let inner = TxnRequest { success: vec![op(Request::RequestRange(get.clone()))], ..TxnRequest::default() };
-    TxnRequest {
-        compare: vec![compare],
-        success: vec![op(Request::RequestPut(put("b", "2"))), op(Request::RequestTxn(inner))],
-        failure: vec![op(Request::RequestRange(get))],
-    }
+    let get = RangeRequest::range("a", "z");
+    TxnRequest::new()
+        .when(Compare::mod_revision("a").equals(2_i64))
+        .then(PutRequest::new("b", "2"))
+        .then(TxnRequest::new().then(get.clone()))
+        .otherwise(get)
 }
 
 fn commands() -> Vec<Command> {
     let delete = DeleteRangeRequest { key: "a".into(), range_end: "c".into(), prev_kv: true };
     vec![
-        Command::Put(put("a", "1")),
+        Command::Put(PutRequest::new("a", "1")),
         Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 5 }),
-        Command::Put(PutRequest { lease: 7, ..put("b", "1") }),
+        Command::Put(PutRequest { lease: 7, ..PutRequest::new("b", "1") }),
         Command::Txn(txn()),
         Command::DeleteRange(delete),
         Command::Compact(CompactionRequest { revision: 2, physical: false }),
@@ -191,7 +179,7 @@ fn requests() -> Vec<Vec<u8>> {
         commands().into_iter().map(|command| of(0, command.encode().to_vec())).collect();
     let range = RangeRequest { key: "a".into(), range_end: "\0".into(), limit: 2, ..RangeRequest::default() };
     all.push(of(1, range.encode_to_vec()));
-    all.push(of(2, put("a", "4").encode_to_vec()));
+    all.push(of(2, PutRequest::new("a", "4").encode_to_vec()));
     all.push(of(3, DeleteRangeRequest { key: "a".into(), ..DeleteRangeRequest::default() }.encode_to_vec()));
     all.push(of(4, txn().encode_to_vec()));
     all
