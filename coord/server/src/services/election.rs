@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_coord_api::end_of_prefix;
 use quorate_coord_api::pb::{
-    etcdserverpb::{PutRequest, request_op},
+    etcdserverpb::PutRequest,
     mvccpb::{KeyValue, event::EventType},
     v3electionpb::{
         CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
@@ -15,7 +16,7 @@ use quorate_coord_api::pb::{
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, async_trait};
 
-use super::wait_queue::{prefix, prefix_end};
+use super::wait_queue::prefix;
 use crate::{
     auth::caller::Caller,
     context::Context,
@@ -117,11 +118,11 @@ impl Context {
         value: Bytes,
     ) -> Result<i64, Status> {
         let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
-        let txn = self.if_key_exists(caller, key, revision, request_op::Request::RequestPut(put)).await?;
+        let txn = self.if_key_exists(caller, key, revision, put.into()).await?;
         if !txn.succeeded {
             return Err(Status::unknown(NOT_LEADER));
         }
-        Ok(txn.header.map_or(0, |header| header.revision))
+        Ok(txn.revision())
     }
 
     /// Sends each leader and each of its proclamations, in order, until the client disconnects.
@@ -133,7 +134,7 @@ impl Context {
             let next = revision.saturating_add(1);
             let Some(leader) = found.kvs.into_iter().next() else {
                 // Wait for the first candidate.
-                self.watches.follow(prefix, &prefix_end(prefix), next).await.next().await;
+                self.watches.follow(prefix, &end_of_prefix(prefix), next).await.next().await;
                 continue;
             };
             let key = leader.key.clone();

@@ -13,9 +13,7 @@ use quorate_coord_api::pb::{
         Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
         ResponseHeader, TxnRequest, TxnResponse,
         compare::{CompareResult, CompareTarget, TargetUnion},
-        range_request::{SortOrder, SortTarget},
-        request_op::Request,
-        response_op::Response,
+        range_request::SortTarget,
     },
     mvccpb::KeyValue,
 };
@@ -76,11 +74,6 @@ pub(super) fn prefix(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
-/// Returns the end of a queue's key range. The prefix ends with `/`, and the next character is `0`.
-pub(super) fn prefix_end(prefix: &Bytes) -> Bytes {
-    [prefix.split_last().map_or(&[][..], |(_, name)| name), b"0"].concat().into()
-}
-
 impl Context {
     /// Joins the queue, which has one key per lease. If `lease` is 0, a new lease is granted.
     pub(super) async fn enqueue(
@@ -100,27 +93,19 @@ impl Context {
         let key: Bytes =
             [&prefix[..], format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into();
         let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
-        let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+        let get = RangeRequest::key(key.clone());
         // Rewrite an existing key unchanged, so that the cleanup of an earlier, abandoned call leaves it
         // alone.
         let again =
             PutRequest { key: key.clone(), ignore_value: true, ignore_lease: true, ..PutRequest::default() };
-        let txn = TxnRequest {
-            compare: vec![created(&key, 0)],
-            success: vec![op(Request::RequestPut(put))],
-            failure: vec![op(Request::RequestRange(get)), op(Request::RequestPut(again))],
-        };
-        let TxnResponse { header, succeeded, responses } = self.transact(caller, txn).await?;
-        let written = header.map_or(0, |header| header.revision);
+        let txn = TxnRequest::new().when(created(&key, 0)).then(put).otherwise(get).otherwise(again);
+        let answer = self.transact(caller, txn).await?;
+        let written = answer.revision();
         let cleanup = Some((self.clone(), caller.clone(), prefix.clone()));
-        if succeeded {
+        if answer.succeeded {
             return Ok(Waiter { key, revision: written, lease, previous: None, written, cleanup });
         }
-        let previous = match responses.into_iter().next().and_then(|response| response.response) {
-            Some(Response::ResponseRange(found)) => found.kvs.into_iter().next(),
-            _ => None,
-        };
-        let previous = previous.ok_or_else(mismatch)?;
+        let previous = answer.get(0).and_then(|found| found.kvs.first()).cloned().ok_or_else(mismatch)?;
         Ok(Waiter {
             key,
             revision: previous.create_revision,
@@ -162,13 +147,9 @@ impl Context {
         key: &Bytes,
         revision: i64,
     ) -> Result<(RangeResponse, RangeResponse), Status> {
-        let before = RangeRequest {
-            max_create_revision: revision.saturating_sub(1),
-            limit: 1,
-            keys_only: true,
-            ..sorted(prefix, SortOrder::Descend)
-        };
-        let own = RangeRequest { key: key.clone(), keys_only: true, ..RangeRequest::default() };
+        let last = RangeRequest::prefix(prefix.clone()).descending(SortTarget::Create).limit(1).keys_only();
+        let before = RangeRequest { max_create_revision: revision.saturating_sub(1), ..last };
+        let own = RangeRequest::key(key.clone()).keys_only();
         self.read(false, move |machine| Ok((machine.range(&before)?, machine.range(&own)?))).await
     }
 
@@ -193,8 +174,7 @@ impl Context {
                 let Some(last) = before.kvs.first().filter(|_| same) else { return Ok(()) };
                 compare.push(created(&last.key, last.create_revision));
             }
-            let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-            let success = vec![op(Request::RequestDeleteRange(delete))];
+            let success = vec![DeleteRangeRequest::key(key.clone()).into()];
             let left = self.transact(caller, TxnRequest { compare, success, failure: vec![] }).await?;
             // Otherwise the predecessor may have just left, and another may remain. Check again.
             if left.succeeded || !was_there {
@@ -205,7 +185,7 @@ impl Context {
 
     /// Reads the current holder.
     pub(super) async fn first(&self, caller: &Caller, prefix: &Bytes) -> Result<RangeResponse, Status> {
-        let first = RangeRequest { limit: 1, ..sorted(prefix, SortOrder::Ascend) };
+        let first = RangeRequest::prefix(prefix.clone()).ascending(SortTarget::Create).limit(1);
         let read = move |machine: &Machine, author: &Author| {
             machine.may_read(author, &first.key, &first.range_end)?;
             machine.range(&first)
@@ -215,9 +195,8 @@ impl Context {
 
     /// Deletes a key if it was created at `revision`. Returns the store's revision afterwards.
     pub(super) async fn leave(&self, caller: &Caller, key: Bytes, revision: i64) -> Result<i64, Status> {
-        let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-        let left = self.if_key_exists(caller, &key, revision, Request::RequestDeleteRange(delete)).await?;
-        Ok(left.header.map_or(0, |header| header.revision))
+        let delete = DeleteRangeRequest::key(key.clone());
+        Ok(self.if_key_exists(caller, &key, revision, delete.into()).await?.revision())
     }
 
     /// Executes `request` if `key` exists and was created at `revision`.
@@ -226,10 +205,9 @@ impl Context {
         caller: &Caller,
         key: &Bytes,
         revision: i64,
-        request: Request,
+        request: RequestOp,
     ) -> Result<TxnResponse, Status> {
-        let compare = vec![created(key, revision)];
-        self.transact(caller, TxnRequest { compare, success: vec![op(request)], failure: vec![] }).await
+        self.transact(caller, TxnRequest::new().when(created(key, revision)).then(request)).await
     }
 
     async fn transact(&self, caller: &Caller, txn: TxnRequest) -> Result<TxnResponse, Status> {
@@ -254,20 +232,5 @@ fn is(key: &Bytes, target: CompareTarget, with: TargetUnion) -> Compare {
         key: key.clone(),
         target_union: Some(with),
         range_end: Bytes::new(),
-    }
-}
-
-const fn op(request: Request) -> RequestOp {
-    RequestOp { request: Some(request) }
-}
-
-/// A request for all keys in a queue, sorted by create revision.
-fn sorted(prefix: &Bytes, order: SortOrder) -> RangeRequest {
-    RangeRequest {
-        key: prefix.clone(),
-        range_end: prefix_end(prefix),
-        sort_order: order.into(),
-        sort_target: SortTarget::Create.into(),
-        ..RangeRequest::default()
     }
 }
