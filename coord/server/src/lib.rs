@@ -58,7 +58,7 @@ use self::{
         encoding::EncodeInTurn, intake::Intake, observe::ObserveLayer, on_demand::LazyService,
         require_leader::RequireLeader,
     },
-    net::{accept, connection::Incoming, http2::Handlers, kv_fast_path::KvFastPath, router::RouterLayer},
+    net::{accept, connection::Incoming, http2::Handlers, kv_fast_path::KvFastPath, router::Router},
     services::{clock, lease},
 };
 #[cfg(feature = "fuzz")]
@@ -255,7 +255,6 @@ pub async fn serve_on(
     let intake = Intake::new(&limits);
     let pages = Pages::new(context.clone(), metrics);
     monitor.set(Some(pages.clone()));
-    let router = RouterLayer::new(Gateway::new(&intake), pages);
     let max = limits.message_bytes();
     // tonic applies the size limit to a message both as it is sent and while it is decompressed.
     macro_rules! configured {
@@ -281,7 +280,7 @@ pub async fn serve_on(
     let fast_path = Arc::new(KvFastPath::new(context.clone(), intake.clone(), observe.clone()));
     let incoming = Incoming::new(listeners, limits.connections).closing_stalled(&context.response_budget);
     let routes = RequireLeader::new(context.node, EncodeInTurn(routes));
-    let services = router.layer(observe.layer(intake.layer(routes)));
+    let services = Router::new(observe.layer(intake.layer(routes)), Gateway::new(&intake), pages);
     let handlers = Handlers { fast_path, services };
     let shutdown = async {
         shutdown.await;

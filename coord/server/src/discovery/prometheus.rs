@@ -1,7 +1,7 @@
 //! Prometheus's HTTP service discovery: one target group for each instance that the caller may read.
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
+use http::{Method, Request, Response, StatusCode, header, request::Parts};
 use quorate_coord_api::{
     Get,
     pb::command::Author,
@@ -12,7 +12,10 @@ use serde_json::{Value, json};
 use tonic::{Code, Status, body::Body};
 
 use super::{basic_auth, record_malformed};
-use crate::{context::Context, http::pages::text};
+use crate::{
+    context::Context,
+    http::pages::{ok, only_get, text, with},
+};
 
 /// The path of Prometheus's HTTP service discovery.
 pub(crate) const PROMETHEUS_PATH: &str = "/discovery/prometheus";
@@ -48,14 +51,14 @@ impl Filter {
 pub(crate) async fn prometheus(context: &Context, request: Request<Body>) -> Response<Body> {
     let (request, _unread) = request.into_parts();
     if request.method != Method::GET {
-        return with(header::ALLOW, "GET", text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"));
+        return only_get();
     }
     let filter = match Filter::parse(request.uri.query().unwrap_or_default()) {
         Ok(filter) => filter,
         Err(why) => return text(StatusCode::BAD_REQUEST, why + "\n"),
     };
     let status = match targets(context, &request, filter).await {
-        Ok(groups) => return with(header::CONTENT_TYPE, "application/json", text(StatusCode::OK, groups)),
+        Ok(groups) => return ok("application/json", groups),
         Err(status) => status,
     };
     let message = format!("{}\n", status.message());
@@ -66,11 +69,6 @@ pub(crate) async fn prometheus(context: &Context, request: Request<Body>) -> Res
         }
         _ => text(StatusCode::SERVICE_UNAVAILABLE, message),
     }
-}
-
-fn with(name: header::HeaderName, value: &'static str, mut response: Response<Body>) -> Response<Body> {
-    response.headers_mut().insert(name, HeaderValue::from_static(value));
-    response
 }
 
 /// The read is linearizable. If it fails, Prometheus keeps the targets that it has.

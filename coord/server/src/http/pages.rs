@@ -1,7 +1,7 @@
 //! etcd's version, health and metrics pages on the client port.
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Response, StatusCode, Uri, header};
+use http::{HeaderName, HeaderValue, Method, Response, StatusCode, Uri, header};
 use http_body_util::Full;
 use quorate_coord_api::pb::etcdserverpb::{AlarmMember, AlarmType};
 use tokio::task::spawn_blocking;
@@ -33,9 +33,7 @@ impl Pages {
             return text(StatusCode::NOT_FOUND, "404 page not found\n");
         }
         if method != Method::GET {
-            let mut refused = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-            refused.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
-            return refused;
+            return only_get();
         }
         match path {
             "/version" => version(),
@@ -174,9 +172,7 @@ pub(crate) async fn render(page: Option<Page>) -> Response<Body> {
 
 fn version() -> Response<Body> {
     let version = format!(r#"{{"etcdserver":"{ETCD_API_VERSION}","etcdcluster":"{ETCD_CLUSTER_VERSION}"}}"#);
-    let mut response = text(StatusCode::OK, version);
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    response
+    ok("application/json", version)
 }
 
 /// Returns every value of a query parameter. No supported value needs percent-decoding.
@@ -193,5 +189,19 @@ pub(crate) fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<Body>
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}
+
+pub(crate) fn ok(content_type: &'static str, content: impl Into<Bytes>) -> Response<Body> {
+    with(header::CONTENT_TYPE, content_type, text(StatusCode::OK, content))
+}
+
+/// Refuses a method other than GET.
+pub(crate) fn only_get() -> Response<Body> {
+    with(header::ALLOW, "GET", text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"))
+}
+
+pub(crate) fn with(name: HeaderName, value: &'static str, mut response: Response<Body>) -> Response<Body> {
+    response.headers_mut().insert(name, HeaderValue::from_static(value));
     response
 }

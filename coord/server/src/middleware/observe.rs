@@ -71,9 +71,7 @@ impl ObserveLayer {
         let other = Arc::new(Method::new("unary", "other", "other", None));
         Ok(Self { methods: Arc::new(Methods { known, other }) })
     }
-}
 
-impl ObserveLayer {
     /// Starts a short-lived call outside the layer, for the fast path. Also returns its request context.
     pub(crate) fn begin(&self, path: &str, headers: &HeaderMap) -> (Call, Option<Box<RequestContext>>) {
         (Call::begin(self.methods.of(path).clone()), RequestContext::new(path, headers))

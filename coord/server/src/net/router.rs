@@ -10,7 +10,6 @@ use std::{
 use http::{Request, Response, StatusCode, header};
 use http_body_util::Either;
 use tonic::{body::Body, client::GrpcService};
-use tower_layer::Layer;
 use tower_service::Service;
 
 use super::connection::Encrypted;
@@ -23,29 +22,17 @@ use crate::{
     },
 };
 
-/// The outermost layer around the gRPC services.
-#[derive(Clone, Debug)]
-pub(crate) struct RouterLayer(Arc<(Gateway, Pages)>);
-
-impl RouterLayer {
-    pub(crate) fn new(gateway: Gateway, pages: Pages) -> Self {
-        Self(Arc::new((gateway, pages)))
-    }
-}
-
-impl<S> Layer<S> for RouterLayer {
-    type Service = Router<S>;
-
-    fn layer(&self, services: S) -> Router<S> {
-        Router { services, router: self.clone() }
-    }
-}
-
 /// The gRPC services together with etcd's plain HTTP endpoints.
 #[derive(Clone, Debug)]
 pub(crate) struct Router<S> {
     services: S,
-    router: RouterLayer,
+    http: Arc<(Gateway, Pages)>,
+}
+
+impl<S> Router<S> {
+    pub(crate) fn new(services: S, gateway: Gateway, pages: Pages) -> Self {
+        Self { services, http: Arc::new((gateway, pages)) }
+    }
 }
 
 impl<S> Service<Request<Body>> for Router<S>
@@ -62,15 +49,15 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         // A web page can also send gRPC's content type.
-        let is_foreign = self.router.0.1.context.hosts.refuses(request.uri(), request.headers())
+        let is_foreign = self.http.1.context.hosts.refuses(request.uri(), request.headers())
             && request.extensions().get() != Some(&Encrypted(true));
         if is_grpc(&request) && !is_foreign {
             let answer = self.services.call(request);
             return Box::pin(async { Ok(answer.await?.map(Either::Left)) });
         }
-        let (router, services) = (self.router.0.clone(), self.services.clone());
+        let (http, services) = (self.http.clone(), self.services.clone());
         Box::pin(async move {
-            let (gateway, pages) = &*router;
+            let (gateway, pages) = &*http;
             let path = request.uri().path();
             let answer = if is_foreign && !pages.context.has_auth().await {
                 text(StatusCode::FORBIDDEN, FOREIGN_HOST)
@@ -132,7 +119,7 @@ mod tests {
         let (context, _stops) = Served::alone().await;
         let node = context.node.clone();
         let gateway = Gateway::new(&Intake::new(&Limits::default()));
-        let router = RouterLayer::new(gateway, Pages::new(context, None));
+        let pages = Pages::new(context, None);
         let address = TcpConnectInfo { local_addr: None, remote_addr: Some(([127, 0, 0, 1], 7).into()) };
         let name = ClientName(Some("ann".into()));
         for (path, kind) in
@@ -142,7 +129,9 @@ mod tests {
             let request = Request::post(path).header(header::CONTENT_TYPE, kind);
             let request = request.extension(address.clone()).extension(name.clone());
             let request = request.body(Body::empty()).unwrap();
-            Service::call(&mut router.layer(spy.clone()), request).await.unwrap();
+            Service::call(&mut Router::new(spy.clone(), gateway.clone(), pages.clone()), request)
+                .await
+                .unwrap();
             let (seen, from) = spy.0.lock().unwrap().clone().expect(path);
             assert_eq!((seen, from.remote_addr), (name.clone(), address.remote_addr), "{path}");
         }

@@ -15,7 +15,7 @@ use tonic::{Status, body::Body, metadata::MetadataMap};
 
 use super::{
     gateway::error_response,
-    pages::{Pages, text},
+    pages::{Pages, ok, only_get, text},
 };
 use crate::status::no_leader;
 
@@ -43,9 +43,7 @@ pub(crate) async fn answer(pages: &Pages, request: Request<Body>) -> Response<Bo
 
 async fn route(pages: &Pages, request: &Parts) -> Response<Body> {
     if request.method != Method::GET {
-        let mut refused = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-        refused.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
-        return refused;
+        return only_get();
     }
     let path = request.uri.path();
     if let Some(name) = path.strip_prefix("/ui/api/") {
@@ -85,10 +83,4 @@ async fn api(pages: &Pages, name: &str, request: &Parts) -> Result<Value, Status
 fn rpc<T>(request: &Parts, message: T) -> tonic::Request<T> {
     let metadata = MetadataMap::from_headers(request.headers.clone());
     tonic::Request::from_parts(metadata, request.extensions.clone(), message)
-}
-
-fn ok(content_type: &'static str, content: impl Into<bytes::Bytes>) -> Response<Body> {
-    let mut response = text(StatusCode::OK, content);
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response
 }
