@@ -1,15 +1,16 @@
 //! Exit codes and signal handling for child commands.
 
-use std::{ffi::OsStr, io, os::unix::process::ExitStatusExt as _, process::ExitStatus};
+use std::{ffi::OsStr, io, os::unix::process::ExitStatusExt as _, process::ExitStatus, time::Duration};
 
 use rustix::process::{
     Pid, Signal, kill_process, kill_process_group, test_kill_process, test_kill_process_group,
 };
 use tokio::{
-    process::Child,
+    process::{Child, Command},
     signal::unix::{self, SignalKind},
 };
 
+use super::guard::Guard;
 use crate::{Failure, Result, failure::Context as _};
 
 /// Passes on the child's exit code, or 128 plus the signal number, as shells do.
@@ -37,11 +38,6 @@ impl Target {
         Some(Self { pid: Pid::from_raw(i32::try_from(pid).ok()?)?, group })
     }
 
-    /// Targets a child that was just spawned.
-    pub(super) fn of(child: &Child, group: bool) -> Option<Self> {
-        Self::new(child.id()?, group)
-    }
-
     /// Returns the process id.
     pub(super) fn pid(self) -> i32 {
         self.pid.as_raw_pid()
@@ -61,6 +57,40 @@ impl Target {
     pub(super) fn send(self, signal: Signal) {
         let _ended =
             if self.group { kill_process_group(self.pid, signal) } else { kill_process(self.pid, signal) };
+    }
+}
+
+/// A running command that does not outlive this process.
+pub(super) struct Supervised {
+    pub(super) process: Child,
+    target: Option<Target>,
+    guard: Option<Guard>,
+}
+
+impl Supervised {
+    /// Starts the command. With `group`, it gets its own process group, and signals go to all of it.
+    pub(super) fn spawn(command: &mut Command, group: bool, grace: Duration) -> Result<Self> {
+        if group {
+            command.process_group(0);
+        }
+        let process = command.kill_on_drop(true).spawn();
+        let process = process.map_err(|error| not_run(command.as_std().get_program(), &error))?;
+        let target = process.id().and_then(|pid| Target::new(pid, group));
+        Ok(Self { process, target, guard: Guard::over(target, grace) })
+    }
+
+    pub(super) fn send(&self, signal: Signal) {
+        self.target.inspect(|target| target.send(signal));
+    }
+
+    /// Sends SIGTERM, and tells the guard that the grace period has begun.
+    pub(super) fn terminate(&mut self) {
+        self.guard.iter_mut().for_each(Guard::stopping);
+        self.send(Signal::TERM);
+    }
+
+    pub(super) async fn wait(&mut self) -> Result<ExitStatus> {
+        self.process.wait().await.context("can't wait for the command")
     }
 }
 

@@ -9,12 +9,11 @@ use tokio::{process::Command, time::timeout};
 
 use super::{
     Common,
-    child::{self, Signals, Target},
-    guard::Guard,
+    child::{self, Signals, Supervised},
     output::{self, kv_json},
     seconds,
 };
-use crate::{Failure, Result, escape::escape, failure::Context as _};
+use crate::{Failure, Result, escape::escape};
 
 const LOCK: &str = "\
 Waits for the lock, runs the command while holding it, and exits with the
@@ -199,30 +198,18 @@ impl Hold {
     ) -> Result {
         command
             .env("QUORATE_FENCING_TOKEN", lock.token().to_string())
-            .env("QUORATE_FENCING_KEY", OsString::from_vec(lock.key().to_vec()))
-            .kill_on_drop(true);
-        if !self.foreground {
-            command.process_group(0);
-        }
-        let program = command.as_std().get_program().to_owned();
-        let mut child = command.spawn().map_err(|error| child::not_run(&program, &error))?;
-        let target = Target::of(&child, !self.foreground);
-        let send = |signal| {
-            if let Some(target) = target {
-                target.send(signal);
-            }
-        };
-        let mut guard = Guard::over(target, grace);
+            .env("QUORATE_FENCING_KEY", OsString::from_vec(lock.key().to_vec()));
+        let mut child = Supervised::spawn(&mut command, !self.foreground, grace)?;
         // Safety margin for SIGKILL to take effect, even on a busy machine.
         let moment = self.ttl / 10;
         let mut stopping = false;
         loop {
             tokio::select! {
                 status = child.wait() => {
-                    let status = status.context("can't wait for the command")?;
+                    let status = status?;
                     if stopping {
                         // Its children may still be running.
-                        send(Signal::KILL);
+                        child.send(Signal::KILL);
                         return Err(lost(lock, ", because the cluster was not reached in time", "; the command was stopped"));
                     }
                     return child::ended(status);
@@ -230,18 +217,15 @@ impl Hold {
                 signal = signals.next() => {
                     // In the foreground, the terminal has already sent the command SIGINT or SIGHUP.
                     if !self.foreground || signal == Signal::TERM {
-                        send(signal);
+                        child.send(signal);
                     }
                 }
                 () = lock.lost_within(grace + moment), if !stopping => {
                     stopping = true;
-                    if let Some(guard) = &mut guard {
-                        guard.stopping();
-                    }
-                    send(Signal::TERM);
+                    child.terminate();
                 }
                 () = lock.lost_within(moment), if stopping => {
-                    send(Signal::KILL);
+                    child.send(Signal::KILL);
                     let _status = child.wait().await;
                     return Err(lost(lock, "", "; the command was killed"));
                 }

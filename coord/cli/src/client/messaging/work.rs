@@ -13,7 +13,7 @@ use quorate_coord_client::{
 use rustix::process::Signal;
 use tokio::{
     io::AsyncWriteExt as _,
-    process::{Child, Command},
+    process::Command,
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 use tokio_util::task::AbortOnDropHandle;
@@ -21,12 +21,8 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{PAUSE, POLL, duration, is_outage, persist};
 use crate::{
     Failure, Result,
-    client::{
-        child::{self, Signals, Target},
-        guard::Guard,
-    },
+    client::child::{self, Signals, Supervised},
     escape::escape,
-    failure::Context as _,
 };
 
 const EXAMPLES: &str = "\
@@ -137,38 +133,34 @@ impl Work {
 
     /// Runs the command for as long as the message is held. Fails if the worker must exit.
     async fn handle(&self, held: &mut Held<'_>, shutdown: &mut Shutdown) -> Result<End> {
-        let mut child = self.spawn(&held.delivery)?;
-        let (stdin, body) = (child.stdin.take(), held.delivery.body.clone());
+        let grace = held.visibility / 4;
+        let mut child = self.spawn(&held.delivery, grace)?;
+        let (stdin, body) = (child.process.stdin.take(), held.delivery.body.clone());
         // The command need not read its stdin.
         let _input = AbortOnDropHandle::new(tokio::spawn(async move { stdin?.write_all(&body).await.ok() }));
-        let (target, grace) = (Target::of(&child, true), held.visibility / 4);
-        let mut guard = Guard::over(target, grace);
         let end = tokio::select! {
             biased;
-            status = child.wait() => return status.map(End::Exited).context("can't wait for the command"),
+            status = child.wait() => return status.map(End::Exited),
             why = held.keep() => Ok(End::Lost(why)),
             signal = shutdown.aborted() => Err(child::by(signal)),
         };
-        guard.iter_mut().for_each(Guard::stopping);
-        target.inspect(|target| target.send(Signal::TERM));
+        child.terminate();
         let _status = timeout(grace, child.wait()).await;
         // Its children may still be running.
-        target.inspect(|target| target.send(Signal::KILL));
+        child.send(Signal::KILL);
         let _status = child.wait().await;
         end
     }
 
-    fn spawn(&self, delivery: &Delivery) -> Result<Child> {
+    fn spawn(&self, delivery: &Delivery, grace: Duration) -> Result<Supervised> {
         let (program, args) = self.command.split_first().ok_or_else(|| Failure::usage("no command given"))?;
-        Command::new(program)
+        let mut command = Command::new(program);
+        command
             .args(args)
             .env("QUORATE_MESSAGE_ID", &delivery.id)
             .env("QUORATE_MESSAGE_RECEIVE_COUNT", delivery.receive_count.to_string())
-            .stdin(Stdio::piped())
-            .process_group(0)
-            .kill_on_drop(true)
-            .spawn()
-            .map_err(|error| child::not_run(program, &error))
+            .stdin(Stdio::piped());
+        Supervised::spawn(&mut command, true, grace)
     }
 }
 

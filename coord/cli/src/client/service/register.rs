@@ -8,7 +8,7 @@ use quorate_coord_client::{
 };
 use rustix::process::Signal;
 use tokio::{
-    process::{Child, Command},
+    process::Command,
     sync::watch,
     time::{sleep, timeout},
 };
@@ -17,12 +17,10 @@ use super::{check::CheckArgs, line};
 use crate::{
     Failure, Result,
     client::{
-        child::{self, Signals, Target},
-        guard::Guard,
+        child::{self, Signals, Supervised},
         output, seconds,
     },
     escape::escape,
-    failure::Context as _,
 };
 
 const DETAILS: &str = "\
@@ -72,7 +70,11 @@ impl Register {
     pub(super) async fn run(&self, client: &Client, discovery: &Discovery, json: bool) -> Result {
         let instance = self.instance().map_err(|error| Failure::usage(error.to_string()))?;
         let mut signals = Signals::take()?;
-        let mut service = self.command.split_first().map(Service::spawn).transpose()?;
+        let service = self
+            .command
+            .split_first()
+            .map(|(program, args)| Supervised::spawn(Command::new(program).args(args), true, GRACE));
+        let mut service = service.transpose()?;
         let (healthy, health) = watch::channel(false);
         let registrar = Registrar { discovery, instance, ttl: self.ttl, json };
         // Leaving this drops the registration, which deregisters the instance in the background.
@@ -190,31 +192,7 @@ fn warn_retrying(error: &Error) {
     eprintln!("warning: the instance may not be registered: {}; retrying", escape(why));
 }
 
-/// The running command.
-struct Service {
-    child: Child,
-    target: Option<Target>,
-    _guard: Option<Guard>,
-}
-
-impl Service {
-    fn spawn((program, args): (&OsString, &[OsString])) -> Result<Self> {
-        let child = Command::new(program).args(args).process_group(0).kill_on_drop(true).spawn();
-        let child = child.map_err(|error| child::not_run(program, &error))?;
-        let target = Target::of(&child, true);
-        Ok(Self { child, target, _guard: Guard::over(target, GRACE) })
-    }
-
-    fn send(&self, signal: Signal) {
-        if let Some(target) = self.target {
-            target.send(signal);
-        }
-    }
-
-    async fn wait(&mut self) -> Result<ExitStatus> {
-        self.child.wait().await.context("can't wait for the command")
-    }
-
+impl Supervised {
     /// Forwards this and each later signal until the command exits.
     async fn interrupt(mut self, mut signal: Signal, signals: &mut Signals) -> Result {
         loop {
@@ -233,7 +211,7 @@ impl Service {
     }
 }
 
-async fn exit_of(service: &mut Option<Service>) -> Result<ExitStatus> {
+async fn exit_of(service: &mut Option<Supervised>) -> Result<ExitStatus> {
     match service {
         Some(service) => service.wait().await,
         None => pending().await,
