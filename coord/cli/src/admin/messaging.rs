@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 
 use crate::{
     client::{
-        show::{queue_json, stream_json, with_bytes},
-        size,
+        show::{queue_json, stream_json},
+        size, with_bytes,
     },
     escape::escape,
 };

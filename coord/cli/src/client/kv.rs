@@ -4,6 +4,7 @@ use std::{ffi::OsString, io::Read as _, os::unix::ffi::OsStringExt as _};
 
 use quorate_coord_client::Compact;
 use quorate_coord_server::text_file;
+use serde_json::Value;
 
 use super::{
     Common,
@@ -135,12 +136,7 @@ impl PutCommand {
             put.value = Some(OsString::from_vec(stdin()?));
         }
         let answer = common.client()?.run(put.request()).await?;
-        if common.json {
-            return output::print_json(&output::put_json(&answer));
-        }
-        let mut text = Vec::new();
-        output::write_put(&mut text, &answer);
-        output::print(&text)
+        print(common.json, &answer, output::put_json, output::write_put)
     }
 }
 
@@ -173,12 +169,7 @@ impl DelCommand {
     pub(crate) async fn run(self) -> Result {
         let Self { del, common } = self;
         let answer = common.client()?.run(del.request()).await?;
-        if common.json {
-            return output::print_json(&output::deleted_json(&answer));
-        }
-        let mut text = Vec::new();
-        output::write_deleted(&mut text, &answer);
-        output::print(&text)
+        print(common.json, &answer, output::deleted_json, output::write_deleted)
     }
 }
 
@@ -192,12 +183,7 @@ impl TxnCommand {
             eprintln!("warning: without comparisons, the operations after the second blank line never run");
         }
         let answer = common.client()?.run(request).await?;
-        if common.json {
-            return output::print_json(&output::txn_json(&answer));
-        }
-        let mut text = Vec::new();
-        output::write_txn(&mut text, &answer);
-        output::print(&text)
+        print(common.json, &answer, output::txn_json, output::write_txn)
     }
 }
 
@@ -220,4 +206,14 @@ pub(super) fn stdin() -> Result<Vec<u8>> {
         Ok(_) => Ok(input),
         Err(error) => Err(Failure::new(format!("can't read stdin: {error}"))),
     }
+}
+
+/// Prints a response as JSON or as text.
+fn print<A>(json: bool, answer: &A, value: fn(&A) -> Value, write: fn(&mut Vec<u8>, &A)) -> Result {
+    if json {
+        return output::print_json(&value(answer));
+    }
+    let mut text = Vec::new();
+    write(&mut text, answer);
+    output::print(&text)
 }

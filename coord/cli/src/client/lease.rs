@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::{
     Common,
     keys::{lease_id, show_lease},
-    output::{self, bytes_json, header_json},
+    output::{self, header_json, with_bytes},
 };
 use crate::{Failure, Result};
 
@@ -161,10 +161,7 @@ async fn ttl(client: &Client, id: i64, keys: bool, json: bool) -> Result {
         return Err(ended(id));
     }
     let as_json = || {
-        let keys = answer.keys.iter().map(|key| {
-            let (name, text) = bytes_json("key", key);
-            json!({ name: text })
-        });
+        let keys = answer.keys.iter().map(|key| with_bytes(json!({}), "key", key));
         json!({
             "header": header_json(answer.header.as_ref()),
             "id": show_lease(id),

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use quorate_coord_api::pb::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, MoveLeaderRequest, StatusRequest,
+    AlarmMember, AlarmRequest, DefragmentRequest, HashKvRequest, MoveLeaderRequest, StatusRequest,
     alarm_request::AlarmAction,
 };
 use quorate_coord_client::{Endpoint, Error};
@@ -101,7 +101,8 @@ impl AlarmCommand {
                 answer.header = client.run(AlarmRequest { action, member_id, alarm }).await?.header;
             }
         }
-        let shown: Vec<_> = answer.alarms.iter().map(|alarm| (alarm.member_id, name(*alarm))).collect();
+        let shown: Vec<_> =
+            answer.alarms.iter().map(|alarm| (alarm.member_id, alarm.alarm().as_str_name())).collect();
         let all = || {
             let alarms = shown
                 .iter()
@@ -111,15 +112,6 @@ impl AlarmCommand {
         output::either(common.json, all, || {
             shown.iter().map(|(member, alarm)| format!("member {member}: {alarm}\n")).collect()
         })
-    }
-}
-
-/// Returns etcd's name for the alarm.
-pub(super) fn name(alarm: AlarmMember) -> &'static str {
-    match alarm.alarm() {
-        AlarmType::None => "NONE",
-        AlarmType::Nospace => "NOSPACE",
-        AlarmType::Corrupt => "CORRUPT",
     }
 }
 

@@ -10,7 +10,7 @@ use quorate_coord_api::pb::{
     },
     mvccpb::KeyValue,
 };
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::{
     super::{Failure, Result, escape::escape},
@@ -187,25 +187,25 @@ pub(crate) fn header_json(header: Option<&ResponseHeader>) -> Value {
 
 /// Converts a key-value pair to JSON. Data that is not UTF-8 is hexadecimal, in `key_hex` and `value_hex`.
 pub(crate) fn kv_json(kv: &KeyValue) -> Value {
-    let mut fields = Map::new();
-    for (name, bytes) in [("key", &kv.key), ("value", &kv.value)] {
-        let (name, text) = bytes_json(name, bytes);
-        fields.insert(name, text.into());
-    }
-    fields.insert("create_revision".to_owned(), kv.create_revision.into());
-    fields.insert("mod_revision".to_owned(), kv.mod_revision.into());
-    fields.insert("version".to_owned(), kv.version.into());
+    let mut fields = with_bytes(with_bytes(json!({}), "key", &kv.key), "value", &kv.value);
+    fields["create_revision"] = kv.create_revision.into();
+    fields["mod_revision"] = kv.mod_revision.into();
+    fields["version"] = kv.version.into();
     if kv.lease != 0 {
-        fields.insert("lease".to_owned(), show_lease(kv.lease).into());
+        fields["lease"] = show_lease(kv.lease).into();
     }
-    fields.into()
+    fields
 }
 
-pub(crate) fn bytes_json(name: &str, bytes: &Bytes) -> (String, String) {
+pub(crate) fn with_bytes(mut object: Value, name: &str, bytes: &Bytes) -> Value {
     match std::str::from_utf8(bytes) {
-        Ok(text) => (name.to_owned(), text.to_owned()),
-        Err(_) => (format!("{name}_hex"), bytes.iter().map(|byte| format!("{byte:02x}")).collect()),
+        Ok(text) => object[name] = text.into(),
+        Err(_) => {
+            let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+            object[format!("{name}_hex")] = hex.into();
+        }
     }
+    object
 }
 
 #[cfg(test)]

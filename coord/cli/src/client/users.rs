@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::{
     Common,
     keys::Keys,
-    output::{self, bytes_json, done, header_json},
+    output::{self, done, header_json, with_bytes},
     password,
 };
 use crate::{Result, escape::escape};
@@ -278,9 +278,8 @@ async fn permissions(client: &Client, role: String, json: bool) -> Result {
     let answer = client.run(AuthRoleGetRequest { role }).await?;
     if json {
         let permissions = answer.perm.iter().map(|perm| {
-            let [(key, from), (end, to)] = [("key", &perm.key), ("range_end", &perm.range_end)]
-                .map(|(name, bytes)| bytes_json(name, bytes));
-            json!({ "may": may(perm), key: from, end: to })
+            let object = with_bytes(json!({ "may": may(perm) }), "key", &perm.key);
+            with_bytes(object, "range_end", &perm.range_end)
         });
         let permissions: Vec<Value> = permissions.collect();
         let header = header_json(answer.header.as_ref());
@@ -290,12 +289,8 @@ async fn permissions(client: &Client, role: String, json: bool) -> Result {
     output::print(lines.collect::<String>().as_bytes())
 }
 
-fn may(perm: &Permission) -> &'static str {
-    match perm.perm_type() {
-        permission::Type::Read => "read",
-        permission::Type::Write => "write",
-        permission::Type::Readwrite => "readwrite",
-    }
+fn may(perm: &Permission) -> String {
+    perm.perm_type().as_str_name().to_ascii_lowercase()
 }
 
 /// Formats the permission's range as `grant-permission` arguments.

@@ -71,7 +71,7 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
     let (read, alarms) = tokio::join!(read, client.run(AlarmRequest::default()));
     let (read, alarms) = (read.map_err(|error| error.to_string()), alarms.map_err(|error| error.to_string()));
     let alarms = alarms.map(|answer| {
-        answer.alarms.into_iter().map(|alarm| (alarm.member_id, maintenance::name(alarm))).collect()
+        answer.alarms.into_iter().map(|alarm| (alarm.member_id, alarm.alarm().as_str_name())).collect()
     });
     sleep(PAUSE).await;
     let second = nodes::ask_all(&answering, &ReportRequest).await;

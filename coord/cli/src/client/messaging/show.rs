@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::{
     Result,
     client::{
-        output::{self, bytes_json, table},
+        output::{self, table, with_bytes},
         size,
     },
     escape::escape,
@@ -174,13 +174,6 @@ pub(super) fn entries(entries: &[Entry], json: bool) -> Result<bool> {
     };
     let text: String = entries.iter().filter(|entry| !entry.fields.is_empty()).map(line).collect();
     output::try_print(text.as_bytes())
-}
-
-/// Adds a field that holds text, or hexadecimal if the bytes are not UTF-8.
-pub(crate) fn with_bytes(mut object: Value, name: &str, bytes: &Bytes) -> Value {
-    let (name, text) = bytes_json(name, bytes);
-    object[name] = text.into();
-    object
 }
 
 fn fields<const N: usize>(fields: [(&str, String); N]) -> String {
