@@ -43,14 +43,6 @@ impl<F> Progress<F> {
     }
 }
 
-impl<F> Drop for Progress<F> {
-    fn drop(&mut self) {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
-        }
-    }
-}
-
 impl<F: Read> Read for Progress<F> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         self.file.read(out).map(|bytes| self.advance(bytes))

@@ -11,7 +11,7 @@ use quorate::backup::write_archive;
 use quorate_coord_machine::Machine;
 use quorate_coord_server::node::{Settings, cluster_id, settings::Setting};
 use quorate_core::{GroupId, Index, LogId, Membership, NodeId, Snapshot, StateError, Term};
-use quorate_storage_redb::{self as storage, ArchiveHeader, ArchiveReader, Identity, RedbStore};
+use quorate_storage_redb::{ArchiveHeader, ArchiveReader, Identity, RedbStore};
 use serde_json::{Value, json};
 
 use super::{
@@ -201,9 +201,9 @@ pub(crate) fn run(args: Args) -> Result {
     etcd::refuse_data_dir(target.data())?;
     if target.data().is_dir() {
         // Fail before the source is loaded. The store takes the lock again when it is created.
-        RedbStore::lock_directory(target.data()).map_err(|error| at(&target, &error))?;
+        RedbStore::lock_directory(target.data()).context(target.data().display())?;
     }
-    let found = RedbStore::identity_in(target.data()).map_err(|error| at(&target, &error))?;
+    let found = RedbStore::identity_in(target.data()).context(target.data().display())?;
     if let Some(identity) = found {
         return Err(Failure::new(format!(
             "{} already holds a store, of {identity}: nothing was changed. Restore into another directory",
@@ -234,7 +234,7 @@ pub(crate) fn run(args: Args) -> Result {
     }
     let identity = Identity { cluster: target.cluster.into(), node: NodeId(target.id) };
     let store = RedbStore::restore(target.data(), identity, GroupId::default(), voters, &mut state);
-    store.and_then(RedbStore::close).map_err(|error| at(&target, &error))?;
+    store.and_then(RedbStore::close).context(target.data().display())?;
     if is_plain_copy {
         let _closed = writeln!(io::stderr(), "{NO_BUMP}");
     }
@@ -279,10 +279,6 @@ fn temporary_archive(dir: &Path, header: &ArchiveHeader, machine: &Machine) -> R
     let reader = write().context(path.display());
     fs::remove_file(&path).context(path.display())?;
     reader
-}
-
-fn at(target: &Target, error: &storage::Error) -> Failure {
-    Failure::new(format!("{}: {error}", target.data().display()))
 }
 
 /// Refuses a cluster id that the backup shows was used before.

@@ -18,7 +18,7 @@ use tokio::{sync::oneshot, time::timeout};
 use tonic_health::pb::HealthCheckRequest;
 
 use super::{
-    Keys, Load,
+    Load,
     report::{Progress, Report},
     wire::{self, Outcome, UnaryRequest, Wire},
 };
@@ -42,22 +42,6 @@ pub(super) enum Work {
 }
 
 impl Work {
-    pub(super) fn put(keys: Keys) -> Self {
-        Self::Put { keys: keys.keys, value: value(keys.value_size) }
-    }
-
-    pub(super) fn get(keys: Keys, range: u32, serializable: bool) -> Self {
-        Self::Get { keys: keys.keys, range, serializable }
-    }
-
-    pub(super) fn txn(keys: Keys, puts: u32) -> Self {
-        Self::Txn { keys: keys.keys, value: value(keys.value_size), puts }
-    }
-
-    pub(super) fn mixed(keys: Keys, reads: u64) -> Self {
-        Self::Mixed { keys: keys.keys, value: value(keys.value_size), reads }
-    }
-
     /// Returns the name of the operation in the report.
     fn name(&self) -> &'static str {
         match self {

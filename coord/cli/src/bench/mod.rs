@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 
+use self::load::{Work, value};
 use super::{
     Result,
     client::{Common, seconds},
@@ -148,12 +149,18 @@ struct Keys {
 pub(crate) async fn run(args: Args) -> Result {
     let Args { what, common } = args;
     let (load, work) = match what {
-        Action::Put { load, keys } => (load, load::Work::put(keys)),
-        Action::Get { load, keys, range, serializable } => (load, load::Work::get(keys, range, serializable)),
-        Action::Mixed { load, keys, reads } => (load, load::Work::mixed(keys, reads)),
-        Action::Txn { load, keys, puts } => (load, load::Work::txn(keys, puts)),
-        Action::Lock { load, names } => (load, load::Work::Lock { names }),
-        Action::Ping { load } => (load, load::Work::Ping),
+        Action::Put { load, keys } => (load, Work::Put { keys: keys.keys, value: value(keys.value_size) }),
+        Action::Get { load, keys, range, serializable } => {
+            (load, Work::Get { keys: keys.keys, range, serializable })
+        }
+        Action::Mixed { load, keys, reads } => {
+            (load, Work::Mixed { keys: keys.keys, value: value(keys.value_size), reads })
+        }
+        Action::Txn { load, keys, puts } => {
+            (load, Work::Txn { keys: keys.keys, value: value(keys.value_size), puts })
+        }
+        Action::Lock { load, names } => (load, Work::Lock { names }),
+        Action::Ping { load } => (load, Work::Ping),
         Action::Watch(args) => return fan_out::run(args, &common).await,
     };
     load::run(load, work, &common).await

@@ -11,17 +11,7 @@ pub(crate) fn words(line: &str) -> Result<Vec<Vec<u8>>, String> {
     while let Some(c) = chars.next() {
         match c {
             c if c.is_whitespace() => words.extend(word.take()),
-            '"' => quoted(&mut chars, word.get_or_insert_default())?,
-            '\'' => {
-                let word = word.get_or_insert_default();
-                loop {
-                    match chars.next() {
-                        None => return Err("a ' is not closed".to_owned()),
-                        Some('\'') => break,
-                        Some(c) => push(word, c),
-                    }
-                }
-            }
+            '"' | '\'' => quoted(c, &mut chars, word.get_or_insert_default())?,
             c => push(word.get_or_insert_default(), c),
         }
     }
@@ -30,12 +20,12 @@ pub(crate) fn words(line: &str) -> Result<Vec<Vec<u8>>, String> {
 }
 
 /// Reads a double-quoted string, starting after the opening quote.
-fn quoted(chars: &mut std::str::Chars<'_>, word: &mut Vec<u8>) -> Result<(), String> {
+fn quoted(quote: char, chars: &mut std::str::Chars<'_>, word: &mut Vec<u8>) -> Result<(), String> {
     loop {
         match chars.next() {
-            None => return Err("a \" is not closed".to_owned()),
-            Some('"') => return Ok(()),
-            Some('\\') => match chars.next() {
+            None => return Err(format!("a {quote} is not closed")),
+            Some(c) if c == quote => return Ok(()),
+            Some('\\') if quote == '"' => match chars.next() {
                 Some('n') => word.push(b'\n'),
                 Some('t') => word.push(b'\t'),
                 Some(c @ ('"' | '\\')) => push(word, c),
@@ -53,7 +43,7 @@ fn quoted(chars: &mut std::str::Chars<'_>, word: &mut Vec<u8>) -> Result<(), Str
                         c.escape_debug()
                     ));
                 }
-                None => return Err("a \" is not closed".to_owned()),
+                None => return Err(format!("a {quote} is not closed")),
             },
             Some(c) => push(word, c),
         }

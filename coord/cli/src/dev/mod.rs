@@ -208,9 +208,6 @@ impl Cluster {
                 return Err(Failure::new("all nodes have exited"));
             };
             match notice {
-                Notice::Started { pid, listeners } => {
-                    self.nodes.insert(node, Running { pid, ready: false, listeners });
-                }
                 Notice::Event(Event::Ready) => {
                     if let Some(running) = self.nodes.get_mut(&node) {
                         running.ready = true;
@@ -232,7 +229,9 @@ impl Cluster {
                 Notice::Failed(why) => {
                     return Err(Failure::new(format!("node {node} can't be started: {why}")));
                 }
-                notice @ (Notice::Line(_) | Notice::Event(Event::Member { .. })) => self.handle(node, notice),
+                notice @ (Notice::Started { .. } | Notice::Line(_) | Notice::Event(Event::Member { .. })) => {
+                    self.handle(node, notice)
+                }
             }
         }
         Ok(())
