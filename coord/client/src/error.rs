@@ -1,16 +1,16 @@
 //! Client errors. Each one states whether the request may have taken effect.
 
-use std::fmt;
-
 use tonic::{Code, Status};
 
 /// The reason why a client operation failed.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// No node accepted the request. It had no effect and can be retried.
+    #[error("{0}")]
     Unavailable(String),
     /// A node rejected the request, as any other node would. It had no effect.
+    #[error("{message}")]
     Refused {
         /// The gRPC status code.
         code: Code,
@@ -19,20 +19,25 @@ pub enum Error {
     },
     /// A write was sent and its outcome is unknown: it may have been applied, or may be applied later. Read
     /// the state before retrying.
+    #[error("{0}; the request may or may not have been applied")]
     OutcomeUnknown(String),
     /// The requested revision has been compacted.
+    #[error("{}", compacted(*.revision))]
     Compacted {
         /// The oldest available revision, or 0 if the server did not report it.
         revision: i64,
     },
     /// The lease has ended, and with it any lock or leadership.
+    #[error("the lease has ended, and any lock or leadership it held is lost")]
     Lost,
     /// An endpoint, certificate or key is invalid.
+    #[error("{0}")]
     Configuration(String),
     /// A watch, lease, lock or election ended because another cluster responded, as after a restore or a
     /// forced recovery. Earlier writes may be gone: discard cached state and revisions, and start again. The
     /// client remains usable.
     #[non_exhaustive]
+    #[error("the cluster id changed from {old:016x} to {new:016x}: it was restored or replaced")]
     ClusterChanged {
         /// The id of the cluster in which the operation began.
         old: u64,
@@ -41,6 +46,7 @@ pub enum Error {
     },
     /// The caller no longer holds a queue's message: it was deleted or received again, or its visibility
     /// timeout has ended.
+    #[error("{0}")]
     StaleReceipt(String),
 }
 
@@ -85,30 +91,14 @@ impl Error {
     }
 }
 
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unavailable(why) | Self::Configuration(why) | Self::StaleReceipt(why) => f.write_str(why),
-            Self::Refused { message, .. } => f.write_str(message),
-            Self::OutcomeUnknown(why) => write!(f, "{why}; the request may or may not have been applied"),
-            Self::Compacted { revision: 0 } => {
-                f.write_str("etcdserver: mvcc: required revision has been compacted")
-            }
-            Self::Compacted { revision } => {
-                write!(
-                    f,
-                    "the requested revision has been compacted; the oldest available revision is {revision}"
-                )
-            }
-            Self::ClusterChanged { old, new } => {
-                write!(f, "the cluster id changed from {old:016x} to {new:016x}: it was restored or replaced")
-            }
-            Self::Lost => f.write_str("the lease has ended, and any lock or leadership it held is lost"),
+fn compacted(revision: i64) -> String {
+    match revision {
+        0 => "etcdserver: mvcc: required revision has been compacted".to_owned(),
+        _ => {
+            format!("the requested revision has been compacted; the oldest available revision is {revision}")
         }
     }
 }
-
-impl std::error::Error for Error {}
 
 /// Returns the root cause, because "connection refused" is more useful than "transport error".
 pub(super) fn root(error: &dyn std::error::Error) -> String {

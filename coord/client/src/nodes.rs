@@ -366,12 +366,7 @@ pub(super) fn classify(status: &Status) -> AttemptError {
 
 /// Returns whether the node definitely did not start processing the request.
 fn never_sent(cause: &(dyn StdError + 'static)) -> bool {
-    let mut next = Some(cause);
-    let mut causes = std::iter::from_fn(|| {
-        let this = next?;
-        next = this.source();
-        Some(this)
-    });
+    let mut causes = std::iter::successors(Some(cause), |&cause| cause.source());
     causes.any(|cause| {
         // The connection had already closed, or closed while the request was queued.
         cause.is::<ConnectError>()
