@@ -3,7 +3,7 @@
 use std::{process::Stdio, time::Duration};
 
 use quorate_coord::{
-    client::{Claim, Client, Error, Get, Watch},
+    client::{Claim, Error, Watch},
     machine::Machine,
     pb::etcdserverpb::LeaseGrantRequest,
     server::{Cluster, Options},
@@ -13,7 +13,8 @@ use quorate_runtime_tokio::{MemoryStore, Node};
 use tokio::{io::AsyncReadExt as _, net::TcpListener, process::Command};
 
 use crate::{
-    common::{free_ports, quorate, until},
+    common::{free_ports, quorate},
+    lock::waiting,
     server::{LONG, Served, within},
     support::client,
 };
@@ -42,11 +43,6 @@ fn assert_changed<T>(result: Result<T, Error>) {
     assert!(matches!(error, Some(Error::ClusterChanged { old: 1, new: 2, .. })), "{error:?}");
 }
 
-async fn wait_for_keys(client: &Client, prefix: &str, count: i64) {
-    until("the keys exist", LONG, async || client.run(Get::prefix(prefix)).await.unwrap().count == count)
-        .await;
-}
-
 #[tokio::test]
 async fn watches_locks_and_elections_end() {
     for bump in [None, Some(1_000)] {
@@ -61,7 +57,7 @@ async fn watches_locks_and_elections_end() {
             let client = client.clone();
             async move { client.lock(claim("job")).await }
         });
-        wait_for_keys(&client, "job/", 2).await;
+        waiting(&client, "job/", 2).await;
         let leadership = client.campaign(claim("primary").value("me")).await.unwrap();
         let mut observer = client.observe("primary");
         observer.next().await.unwrap();

@@ -13,7 +13,7 @@ use quorate_coord::client::{Claim, Client, Delete, Error, Get, Lock, Options, Pu
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
     process::Command,
-    task::JoinSet,
+    task::{JoinHandle, JoinSet},
     time::{sleep, timeout},
 };
 
@@ -59,7 +59,7 @@ async fn one_holds_it_at_a_time_and_tokens_grow(cluster: &Cluster) {
     waiting(&client, "jobs/", 0).await;
 }
 
-async fn waiting(client: &Client, queue: &str, count: i64) {
+pub(crate) async fn waiting(client: &Client, queue: &str, count: i64) {
     let now = || async { client.run(Get::prefix(queue).count_only()).await.unwrap().count };
     until("as many stand in the queue", Duration::from_secs(30), async || now().await == count).await;
 }
@@ -68,21 +68,15 @@ async fn who_gives_up_waiting_leaves_the_queue(cluster: &Cluster) {
     let client = cluster.client();
     let lock = client.lock("a").await.unwrap();
     assert_eq!(client.try_lock("a").await.unwrap().map(|lock| lock.token()), None);
-    let first = tokio::spawn({
-        let client = client.clone();
-        async move { client.lock("a").await }
-    });
+    let first = contend(&client);
     waiting(&client, "a/", 2).await;
-    let second = tokio::spawn({
-        let client = client.clone();
-        async move { client.lock("a").await.map(|lock| lock.token()) }
-    });
+    let second = contend(&client);
     waiting(&client, "a/", 3).await;
     first.abort();
     waiting(&client, "a/", 2).await;
     let token = lock.token();
     lock.release().await.unwrap();
-    assert!(second.await.unwrap().unwrap() > token);
+    assert!(second.await.unwrap().token() > token);
     waiting(&client, "a/", 0).await;
     assert!(client.try_lock("a").await.unwrap().is_some());
 }
@@ -113,10 +107,7 @@ async fn who_is_cut_off_knows_before_somebody_else_has_it(cluster: &Cluster) {
     let proxy = Proxy::to(&cluster.urls()[0]).await;
     let (holder, other) = (client([proxy.url.clone()]), cluster.client());
     let lock = holder.lock(Claim::new("a").ttl(Duration::from_secs(3))).await.unwrap();
-    let next = tokio::spawn({
-        let other = other.clone();
-        async move { other.lock("a").await.unwrap() }
-    });
+    let next = contend(&other);
     waiting(&other, "a/", 2).await;
     proxy.set(Way::Silent);
     lock.lost().await;
@@ -157,10 +148,7 @@ async fn etcdctl_stands_in_the_same_queue(cluster: &Cluster) {
     };
     let mut lines = BufReader::new(theirs.stdout.take().unwrap()).lines();
     waiting(&client, "a/", 2).await;
-    let after = tokio::spawn({
-        let client = client.clone();
-        async move { client.lock("a").await.unwrap() }
-    });
+    let after = contend(&client);
     waiting(&client, "a/", 3).await;
     assert!(timeout(Duration::from_millis(200), lines.next_line()).await.is_err(), "both have it");
     let token = ours.token();
@@ -203,4 +191,10 @@ async fn leaders_are_elected_and_observed(cluster: &Cluster) {
     assert!(seen.is_sorted() && seen.ends_with(&["two".to_owned()]), "{seen:?}");
     client.run(Delete::key(two.key())).await.unwrap();
     assert_eq!(two.proclaim("too late").await, Err(Error::Lost));
+}
+
+/// Waits for the lock `a` in a task of its own.
+fn contend(client: &Client) -> JoinHandle<Lock> {
+    let client = client.clone();
+    tokio::spawn(async move { client.lock("a").await.unwrap() })
 }

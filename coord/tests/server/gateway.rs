@@ -1,12 +1,12 @@
 //! etcd's HTTP/JSON gateway over TCP. The expected responses are those of etcd 3.5.1 on a new store, except
 //! for the ids in the headers.
 
-use http::{StatusCode, Version};
+use http::StatusCode;
 use http_body_util::BodyExt as _;
 use quorate_coord::{machine::MAX_REQUEST_BYTES, server::Limits};
 
 use crate::{
-    http::{ask, request, text},
+    http::text,
     support::{Served, alone, put, until_some, within},
 };
 
@@ -73,17 +73,6 @@ async fn a_request_of_very_many_parts_is_refused() {
     let (status, text) = served.post("/v3/kv/range", &asked).await;
     assert_eq!(status, StatusCode::BAD_REQUEST);
     assert!(text.contains("a JSON request may have at most 100000 objects"), "{text}");
-}
-
-#[tokio::test]
-async fn it_speaks_http_2_as_well() {
-    let served = alone().await;
-    served.kv().await.put(put("foo", "bar")).await.unwrap();
-    let request = request(&served.url, "POST", "/v3/kv/range", r#"{"key":"Zm9v"}"#);
-    let answer = ask(served.tcp().await, Version::HTTP_2, request).await;
-    assert_eq!((answer.status(), answer.version()), (StatusCode::OK, Version::HTTP_2));
-    assert!(text(answer).await.contains(r#""value":"YmFy""#));
-    served.stop().await;
 }
 
 #[tokio::test]

@@ -19,7 +19,7 @@ async fn client(served: &Served) -> LeaseClient<Channel> {
     LeaseClient::new(served.channel().await)
 }
 
-async fn grant(served: &Served, id: i64, ttl: i64) -> i64 {
+pub(crate) async fn grant(served: &Served, id: i64, ttl: i64) -> i64 {
     client(served).await.lease_grant(LeaseGrantRequest { ttl, id }).await.unwrap().into_inner().id
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_coord::pb::{
-    etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, lease_client::LeaseClient},
+    etcdserverpb::{LeaseRevokeRequest, lease_client::LeaseClient},
     v3electionpb::{
         CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
         election_client::ElectionClient,
@@ -14,7 +14,10 @@ use quorate_core::NodeId;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status, transport::Channel};
 
-use crate::support::{Served, bytes, get, is, leader, limited, put, range, start, until, within};
+use crate::{
+    leases::grant,
+    support::{Served, bytes, get, is, leader, limited, put, range, start, until, within},
+};
 
 async fn lock(served: &Served, name: &str, lease: i64) -> Result<LockResponse, Status> {
     let mut client = LockClient::new(served.channel().await);
@@ -24,11 +27,6 @@ async fn lock(served: &Served, name: &str, lease: i64) -> Result<LockResponse, S
 async fn unlock(served: &Served, lock: &LockResponse) {
     let mut client = LockClient::new(served.channel().await);
     within(client.unlock(UnlockRequest { key: lock.key.clone() })).await.unwrap();
-}
-
-async fn lease(served: &Served, id: i64) -> i64 {
-    let mut client = LeaseClient::new(served.channel().await);
-    client.lease_grant(LeaseGrantRequest { ttl: 600, id }).await.unwrap().into_inner().id
 }
 
 async fn revoke(served: &Served, id: i64) {
@@ -79,7 +77,8 @@ async fn a_lock_has_one_holder_and_each_a_larger_token() {
 async fn a_lock_ends_with_its_lease_and_a_cancelled_waiter_leaves_the_queue() {
     let (_network, nodes) = start(1).await;
     let served = &nodes[&1];
-    let (one, two, three) = (lease(served, -5).await, lease(served, 0).await, lease(served, 0x2f).await);
+    let (one, two, three) =
+        (grant(served, -5, 600).await, grant(served, 0, 600).await, grant(served, 0x2f, 600).await);
     let first = lock(served, "l", one).await.unwrap();
     assert_eq!(first.key, "l/-5", "as Go writes it");
     let again = lock(served, "l", one).await.unwrap();
@@ -118,7 +117,7 @@ async fn a_client_that_rejoins_keeps_its_abandoned_key() {
     let (network, nodes) = start(3).await;
     let leads = leader(&nodes).await;
     let (far, near) = (leads % 3 + 1, &nodes[&leads]);
-    let (one, two) = (lease(near, 0).await, lease(near, 0).await);
+    let (one, two) = (grant(near, 0, 600).await, grant(near, 0, 600).await);
     let first = lock(near, "l", one).await.unwrap();
     {
         let mut gives_up = std::pin::pin!(lock(&nodes[&far], "l", two));
@@ -145,7 +144,8 @@ async fn election(served: &Served) -> ElectionClient<Channel> {
 }
 
 async fn campaign(served: &Served, value: &str) -> LeaderKey {
-    let campaign = CampaignRequest { name: bytes("e"), lease: lease(served, 0).await, value: bytes(value) };
+    let campaign =
+        CampaignRequest { name: bytes("e"), lease: grant(served, 0, 600).await, value: bytes(value) };
     within(election(served).await.campaign(campaign)).await.unwrap().into_inner().leader.unwrap()
 }
 

@@ -13,7 +13,6 @@ use quorate_coord::{
     server::MAX_MESSAGE_BYTES,
 };
 use quorate_core::NodeId;
-use tokio::net::TcpStream;
 use tonic::{Code, Status, codec::CompressionEncoding::Gzip};
 
 use crate::{
@@ -49,8 +48,7 @@ impl Call {
 
     /// A request with a `grpc-encoding` header does not take the fast path.
     async fn send(&self, served: &Served, through_tonic: bool) -> Status {
-        let tcp = TcpStream::connect(served.url.trim_start_matches("http://")).await.unwrap();
-        let (mut client, connection) = h2::client::handshake(tcp).await.unwrap();
+        let (mut client, connection) = h2::client::handshake(served.tcp().await).await.unwrap();
         tokio::spawn(connection);
         let mut request = Request::post(format!("{}/etcdserverpb.KV/{}", served.url, self.method))
             .header("content-type", "application/grpc");

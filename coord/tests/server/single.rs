@@ -8,7 +8,7 @@ use quorate_coord::{
     },
     server::{ETCD_API_VERSION, MAX_MESSAGE_BYTES},
 };
-use tokio::{io::AsyncWriteExt, net::TcpStream};
+use tokio::io::AsyncWriteExt;
 use tonic::Code;
 
 use crate::support::{CLUSTER_ID, alone, bytes, get, is, op, put, txn, within};
@@ -250,7 +250,6 @@ async fn a_server_does_not_wait_for_ever_for_a_stream_that_stays_open() {
 #[tokio::test]
 async fn malformed_traffic_does_no_harm() {
     let served = alone().await;
-    let address = served.url.strip_prefix("http://").unwrap().to_owned();
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     // Another protocol, a truncated frame, and a frame that claims to have 16 MiB.
     for garbage in [
@@ -259,8 +258,7 @@ async fn malformed_traffic_does_no_harm() {
         [&preface[..], &[0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1]].concat(),
         vec![0xff; 4096],
     ] {
-        let mut stream = TcpStream::connect(&address).await.unwrap();
-        stream.write_all(&garbage).await.unwrap();
+        served.tcp().await.write_all(&garbage).await.unwrap();
     }
     let mut kv = served.kv().await;
     kv.put(put("a", "1")).await.unwrap();

@@ -15,7 +15,7 @@ use quorate_coord::{
     },
     server::MAX_MESSAGE_BYTES,
 };
-use tokio::{net::TcpStream, sync::mpsc, time::timeout};
+use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming, transport::Channel};
 
@@ -468,8 +468,7 @@ async fn batched_and_large_responses_keep_their_order() {
 async fn one_change_reaches_many_watches_in_few_frames() {
     const WATCHES: usize = 400;
     let served = alone().await;
-    let socket = TcpStream::connect(served.url.trim_start_matches("http://")).await.unwrap();
-    let (mut client, connection) = h2::client::handshake(socket).await.unwrap();
+    let (mut client, connection) = h2::client::handshake(served.tcp().await).await.unwrap();
     let connection = tokio::spawn(connection);
     let request = http::Request::post(format!("{}/etcdserverpb.Watch/Watch", served.url));
     let request = request.header("content-type", "application/grpc").body(()).unwrap();
