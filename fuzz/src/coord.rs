@@ -10,7 +10,7 @@ use quorate_coord::{
 
 use crate::choices::Random;
 
-#[path = "../shared/commands.rs"]
+#[path = "../../sim/tests/common/commands.rs"]
 mod commands;
 
 use commands::{Pair, snapshot};

@@ -18,7 +18,7 @@ pub use messaging::messaging;
 pub use quorate_coord::fuzz::{dns, json, resp, sqs, txn};
 pub use store::{contents, store};
 
-#[path = "../shared/chaos.rs"]
+#[path = "../../core/tests/common/chaos.rs"]
 pub mod chaos;
 
 /// Decodes the input as a frame. It must be rejected, or round-trip.

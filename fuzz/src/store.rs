@@ -9,7 +9,7 @@ use redb::{Database, ReadableTable, StorageBackend, TableDefinition};
 
 use crate::choices::Random;
 
-#[path = "../shared/store/mod.rs"]
+#[path = "../../storage-redb/tests/common/mod.rs"]
 mod common;
 
 use common::{

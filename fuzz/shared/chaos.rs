@@ -1,1 +1,0 @@
-../../core/tests/common/chaos.rs

@@ -1,1 +1,0 @@
-../../sim/tests/common/commands.rs
