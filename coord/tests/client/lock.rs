@@ -20,6 +20,7 @@ use tokio::{
 use crate::{
     common::{skipped, until},
     proxy::{Proxy, Way},
+    server::LONG,
     support::{Cluster, client},
 };
 
@@ -61,7 +62,7 @@ async fn one_holds_it_at_a_time_and_tokens_grow(cluster: &Cluster) {
 
 pub(crate) async fn waiting(client: &Client, queue: &str, count: i64) {
     let now = || async { client.run(Get::prefix(queue).count_only()).await.unwrap().count };
-    until("as many stand in the queue", Duration::from_secs(30), async || now().await == count).await;
+    until("as many stand in the queue", LONG, async || now().await == count).await;
 }
 
 async fn who_gives_up_waiting_leaves_the_queue(cluster: &Cluster) {

@@ -237,14 +237,11 @@ fn a_purged_or_deleted_backlog_is_freed_in_steps() {
         let mut replica = Replica::with(&[("q", plain())]);
         replica.execute(request(vec![on("q", send("x")); 10_000])).unwrap();
         assert!(replica.execute(request([on("q", action)])).unwrap().succeeded);
-        let steps = (0..)
-            .take_while(|_| {
-                !replica.machine.is_tidy() && {
-                    replica.machine.tidy();
-                    true
-                }
-            })
-            .count();
+        let mut steps = 0;
+        while !replica.machine.is_tidy() {
+            replica.machine.tidy();
+            steps += 1;
+        }
         assert!(steps >= 10, "{steps}");
     }
 }

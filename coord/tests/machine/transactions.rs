@@ -92,17 +92,18 @@ fn author(machine: &Machine, user: &str) -> Author {
     Author { user: user.into(), revision: machine.auth_revision() }
 }
 
-/// Returns a replica that acts as `ann`, who may only read "read", only write "write", and use "both".
-fn as_ann() -> Replica {
-    let mut replica = Replica::with(&["both", "none", "read", "write"].map(|name| (name, plain())));
+/// Enables authentication, and makes the replica act as `ann`. Under `prefix`, she may only read "read", only
+/// write "write", and use "both". She may also write the keys in `more`.
+pub(crate) fn act_as_ann(replica: &mut Replica, prefix: &str, more: &[&str]) {
     let mut changes = vec![Change::RoleAdd(AuthRoleAddRequest { name: "ann".into() })];
     for name in ["root", "ann"] {
         changes.push(Change::UserAdd(UserAdd { name: name.into(), password: secret(), no_password: false }));
         changes
             .push(Change::UserGrantRole(AuthUserGrantRoleRequest { user: name.into(), role: name.into() }));
     }
-    for (queue, kind) in [("read", Type::Read), ("write", Type::Write), ("both", Type::Readwrite)] {
-        let key = bytes(&format!("quorate/queues/{queue}"));
+    let kinds = [("read", Type::Read), ("write", Type::Write), ("both", Type::Readwrite)];
+    let named = kinds.map(|(name, kind)| (bytes(&format!("{prefix}{name}")), kind));
+    for (key, kind) in named.into_iter().chain(more.iter().map(|key| (bytes(key), Type::Write))) {
         let perm = Some(Permission { perm_type: kind.into(), key, range_end: bytes("") });
         changes
             .push(Change::RoleGrantPermission(AuthRoleGrantPermissionRequest { name: "ann".into(), perm }));
@@ -110,6 +111,11 @@ fn as_ann() -> Replica {
     changes.push(Change::Enable(AuthEnable { token_key: secret() }));
     changes.into_iter().for_each(|change| change_auth(&mut replica.machine, change));
     replica.author = author(&replica.machine, "ann");
+}
+
+fn as_ann() -> Replica {
+    let mut replica = Replica::with(&["both", "none", "read", "write"].map(|name| (name, plain())));
+    act_as_ann(&mut replica, "quorate/queues/", &[]);
     replica
 }
 

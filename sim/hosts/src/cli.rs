@@ -146,18 +146,15 @@ const UNAVAILABLE: u8 = 77;
 pub(crate) fn main() -> ExitCode {
     let args = Args::parse();
     // Before there are threads, and before anything is made.
-    match sandbox::enter() {
-        Ok(()) => {}
+    let ended = match sandbox::enter() {
+        Ok(()) => block_on(args),
         Err(Refused::Unavailable(why)) => {
             println!("skipped: {why}");
             return ExitCode::from(UNAVAILABLE);
         }
-        Err(Refused::Failed(error)) => {
-            eprintln!("quorate-hosts: {error:#}");
-            return ExitCode::from(3);
-        }
-    }
-    match block_on(args) {
+        Err(Refused::Failed(error)) => Err(error),
+    };
+    match ended {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
         Err(error) => {

@@ -132,10 +132,10 @@ pub fn recovery(ops: &[Op], healed: Duration, until: Duration, enough: f64) -> O
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    fn read(invoked: u64, ended: u64) -> Op {
+    pub(crate) fn read(invoked: u64, ended: u64) -> Op {
         let [invoked, ended] = [invoked, ended].map(Duration::from_millis);
         let outcome = Outcome::Read(0);
         Op { client: 0, node: 0, key: 0, request: Request::Get, invoked, ended, outcome, revision: 1 }

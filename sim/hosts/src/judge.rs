@@ -44,6 +44,18 @@ pub struct Verdict {
     pub violations: Vec<String>,
 }
 
+impl Verdict {
+    /// Returns the violations, and the reasons why the history shows too little.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn failures(&self) -> Vec<String> {
+        let mut failures = self.violations.clone();
+        failures
+            .extend((self.undecided > 0).then(|| format!("{} keys could not be decided", self.undecided)));
+        failures.extend((self.answered == 0).then(|| "no request was answered".to_owned()));
+        failures
+    }
+}
+
 /// Judges what clients saw.
 #[must_use]
 pub fn judge(ops: &[Op]) -> Verdict {

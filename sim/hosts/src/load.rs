@@ -27,6 +27,7 @@ use tonic::{Code, Status, transport::Channel};
 use crate::{
     cluster::kv,
     history::{Op, Outcome, Request},
+    scenario::Common,
 };
 
 /// Keys that are in use at a time, and requests for each of them, on average.
@@ -51,6 +52,14 @@ pub struct LoadOptions {
     pub seed: u64,
     /// The number of the first key. The keys must not have been written before.
     pub first_key: u32,
+}
+
+impl LoadOptions {
+    /// Returns the options for busy clients of all nodes, which wait longer than a node does itself.
+    pub(crate) fn new(common: &Common, clients: usize) -> Self {
+        let (pause, timeout) = (Duration::from_millis(5), Duration::from_secs(7));
+        Self { clients, nodes: (0..common.nodes).collect(), pause, timeout, seed: common.seed, first_key: 0 }
+    }
 }
 
 /// Clients at work.

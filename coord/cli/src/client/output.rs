@@ -197,6 +197,7 @@ pub(crate) fn kv_json(kv: &KeyValue) -> Value {
     fields
 }
 
+/// Adds a field that holds text, or a `_hex` field if the bytes are not UTF-8.
 pub(crate) fn with_bytes(mut object: Value, name: &str, bytes: &Bytes) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => object[name] = text.into(),

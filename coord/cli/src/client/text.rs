@@ -19,7 +19,7 @@ pub(crate) fn words(line: &str) -> Result<Vec<Vec<u8>>, String> {
     Ok(words)
 }
 
-/// Reads a double-quoted string, starting after the opening quote.
+/// Reads a quoted string, starting after the opening quote. Escapes apply only within double quotes.
 fn quoted(quote: char, chars: &mut std::str::Chars<'_>, word: &mut Vec<u8>) -> Result<(), String> {
     loop {
         match chars.next() {

@@ -230,7 +230,7 @@ impl Cluster {
                     return Err(Failure::new(format!("node {node} can't be started: {why}")));
                 }
                 notice @ (Notice::Started { .. } | Notice::Line(_) | Notice::Event(Event::Member { .. })) => {
-                    self.handle(node, notice)
+                    self.handle(node, notice);
                 }
             }
         }

@@ -114,21 +114,12 @@ impl fmt::Display for Compared {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{Outcome, Request};
+    use crate::history::tests::read;
 
     #[test]
     fn runs_are_compared_and_what_spans_two_is_left_out() {
         let ms = Duration::from_millis;
-        let op = |from: u64, took: u64| Op {
-            client: 0,
-            node: 0,
-            key: 0,
-            request: Request::Get,
-            invoked: ms(from),
-            ended: ms(from + took),
-            outcome: Outcome::Read(0),
-            revision: 1,
-        };
+        let op = |from: u64, took: u64| read(from, from + took);
         let mut ops: Vec<Op> = (0..100).map(|n| op(n * 10, 2)).collect();
         ops.extend((100..200).map(|n| op(n * 10, 8)));
         // Begun while nothing was wrong.

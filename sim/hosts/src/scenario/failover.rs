@@ -73,14 +73,8 @@ pub async fn run(options: &Options) -> Result<Outcome> {
 
 async fn report_falsely(cluster: &Cluster, options: &Options) -> Result<Outcome> {
     let all: Vec<usize> = (0..cluster.nodes.len()).collect();
-    let load = Load::start(&LoadOptions {
-        clients: 12,
-        nodes: all.clone(),
-        pause: Duration::from_millis(10),
-        timeout: Duration::from_secs(7),
-        seed: options.common.seed,
-        first_key: 0,
-    })?;
+    let pause = Duration::from_millis(10);
+    let load = Load::start(&LoadOptions { pause, ..LoadOptions::new(&options.common, 12) })?;
     let leader = cluster.wait_for_leader(PATIENCE).await?;
     let (follower, term, began) = ((leader + 1) % all.len(), cluster.term().await, Instant::now());
     let busy = saturate_cores();

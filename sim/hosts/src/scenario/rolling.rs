@@ -12,9 +12,6 @@ use crate::{
     load::{Load, LoadOptions},
 };
 
-/// A request may take so long before its client gives up: longer than a node waits itself.
-const PATIENCE: Duration = Duration::from_secs(7);
-
 /// For what it takes.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -55,14 +52,7 @@ pub async fn run(options: &Options) -> Result<Outcome> {
     let Common { seed, nodes, .. } = options.common;
     let mut cluster = Cluster::start(&options.common, "").await?;
     let first = cluster.term().await;
-    let load = Load::start(&LoadOptions {
-        clients: options.clients,
-        nodes: (0..nodes).collect(),
-        pause: Duration::from_millis(5),
-        timeout: PATIENCE,
-        seed,
-        first_key: 0,
-    })?;
+    let load = Load::start(&LoadOptions::new(&options.common, options.clients))?;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let mut restarts = 0;
     for _round in 0..options.rounds {
@@ -145,13 +135,7 @@ fn longest_gap(ops: &[Op], lasted: Duration) -> Duration {
 
 impl Report for Outcome {
     fn failures(&self) -> Vec<String> {
-        let mut failures = self.verdict.violations.clone();
-        if self.verdict.undecided > 0 {
-            failures.push(format!("{} keys could not be decided", self.verdict.undecided));
-        }
-        if self.verdict.answered == 0 {
-            failures.push("no request was answered".to_owned());
-        }
+        let mut failures = self.verdict.failures();
         failures.extend(self.not_retriable.iter().take(5).map(|op| format!("not retriable: {op}")));
         failures
     }

@@ -119,14 +119,8 @@ async fn one(
     };
     // The clients of the others; but a leader's disk is everybody's.
     let nodes = (0..count).filter(|node| *node != slow || slow == leader).collect();
-    let load = Load::start(&LoadOptions {
-        clients: options.clients,
-        nodes,
-        pause: Duration::from_millis(5),
-        timeout: Duration::from_secs(7),
-        seed: options.common.seed,
-        first_key,
-    })?;
+    let load =
+        Load::start(&LoadOptions { nodes, first_key, ..LoadOptions::new(&options.common, options.clients) })?;
     sleep(SETTLE).await;
     let mut windows = Vec::new();
     let mut term = cluster.term().await;

@@ -67,20 +67,15 @@ pub struct Outcome {
 /// # Errors
 /// If the cluster can't be run. What is wrong with it is in the outcome.
 pub async fn run(options: &Options) -> Result<Outcome> {
-    let Common { seed, nodes, strict, .. } = options.common;
+    let Common { nodes, strict, .. } = options.common;
     let mut cluster = Cluster::start(&options.common, &policy(options)).await?;
     let values = (options.mib << 20) / VALUE as u64;
     fill(&(0..nodes).collect::<Vec<_>>(), 0..values).await.with_context(|| cluster.logs(30))?;
     let leader = cluster.wait_for_leader(PATIENCE).await?;
     let away = (leader + 1) % nodes;
-    let load = Load::start(&LoadOptions {
-        clients: options.clients,
-        nodes: (0..nodes).filter(|node| *node != away).collect(),
-        pause: Duration::from_millis(5),
-        timeout: Duration::from_secs(7),
-        seed,
-        first_key: 0,
-    })?;
+    let others = (0..nodes).filter(|node| *node != away).collect();
+    let load =
+        Load::start(&LoadOptions { nodes: others, ..LoadOptions::new(&options.common, options.clients) })?;
     let mut outcome = Outcome { mib: options.mib, strict, ..Outcome::default() };
     let mut windows = Vec::new();
     for _run in 0..options.runs {
