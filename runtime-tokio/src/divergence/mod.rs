@@ -249,6 +249,10 @@ impl Comparison {
         let Self { me, peers, divergences, own, .. } = self;
         for divergence in divergences.iter_mut().filter(|divergence| divergence.minority.is_empty()) {
             let Divergence { node, first_different, ours, theirs, .. } = *divergence;
+            // A node that has been removed has no vote.
+            if !peers.contains_key(&node) {
+                continue;
+            }
             // Other replicas may have no hash at exactly that index.
             let later = own.hashes.range(first_different..).filter_map(|(at, ours)| {
                 let theirs = peers.get(&node)?.hashes.get(at)?;

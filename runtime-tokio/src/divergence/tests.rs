@@ -71,6 +71,16 @@ fn whoever_is_wrong_finds_that_too_and_says_so() {
 }
 
 #[test]
+fn a_removed_peer_does_not_outvote_the_last_member() {
+    let mut two = Comparison::new(TWO, Origin::default(), [ONE, TWO]);
+    two.own(Index(10), 2);
+    assert_eq!(two.report(ONE, &report(&[(10, 1)])).unwrap().minority, []);
+    two.members([TWO]);
+    two.own(Index(20), 2);
+    assert_eq!(two.divergences()[0].minority, []);
+}
+
+#[test]
 fn who_starts_anew_is_compared_anew() {
     let mut one = of([ONE, TWO, THREE], ONE);
     one.own(Index(10), 10);
