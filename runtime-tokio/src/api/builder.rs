@@ -516,8 +516,8 @@ impl<S: StateMachine> Builder<S> {
             shared.record_queue.get_or_init(|| record_queue);
             recorder
         });
-        shared.leadership.send_replace(Leadership::of(&raft));
-        shared.progress.send_replace(Progress::of(&raft, at.last.index));
+        shared.leadership.update(Leadership::of(&raft));
+        shared.progress.update(Progress::of(&raft, at.last.index));
 
         guard.open().map_err(|_closed| StartError::HostClosed)?;
         // Checked after the group is open, so that a concurrent fence cannot miss it.

@@ -319,20 +319,19 @@ impl<S: StateMachine> Node<S> {
     /// # Errors
     /// If the node has stopped and its final progress does not satisfy `enough`.
     pub async fn until(&self, mut enough: impl FnMut(&Progress) -> bool) -> Result<Progress, Stopped> {
-        let (mut progress, mut stopped) = (self.progress(), self.shared().stopped.subscribe());
+        let mut progress = self.progress();
         loop {
             let now = *progress.borrow_and_update();
             if enough(&now) {
                 return Ok(now);
             }
-            if let Some(stopped) = &*stopped.borrow_and_update() {
+            if let Some(stopped) = &*self.shared().stopped.borrow() {
                 return Err(stopped.clone());
             }
             tokio::select! {
                 biased;
                 Ok(()) = progress.changed() => {}
-                Ok(()) = stopped.changed() => {}
-                else => return Err(self.shared().why()),
+                _ = self.shared().until_stopped() => {}
             }
         }
     }
@@ -441,7 +440,7 @@ impl<S: StateMachine> fmt::Debug for Node<S> {
         f.debug_struct("Node")
             .field("id", &shared.id())
             .field("group", &shared.group)
-            .field("leadership", &*shared.leadership.borrow())
+            .field("leadership", &shared.leadership.get())
             .field("stopped", &*shared.stopped.borrow())
             .finish_non_exhaustive()
     }

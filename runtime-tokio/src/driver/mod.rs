@@ -51,10 +51,7 @@ use quorate_core::{
     Index, Input, Instant, NodeId, ReadKind, Reason, Rejected, StateMachine, Token,
     driver::{DiskHealth, Failover, FirstVote, Screen},
 };
-use tokio::{
-    runtime::{Handle, RuntimeFlavor},
-    sync::watch,
-};
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tracing::warn;
 
 use self::{
@@ -396,10 +393,10 @@ impl<S: StateMachine> Driver<S> {
     /// Publishes changes of leadership and progress to their watchers.
     fn publish(&self) {
         let leadership = Leadership::of(&self.raft);
-        if update(&self.shared.leadership, leadership) {
+        if self.shared.leadership.update(leadership) {
             self.shared.leader_changed.notify_waiters();
         }
-        update(&self.shared.progress, Progress::of(&self.raft, self.applied));
+        self.shared.progress.update(Progress::of(&self.raft, self.applied));
     }
 }
 
@@ -410,13 +407,4 @@ async fn wait<S: StateMachine>(inbox: &Inbox<S>, hold: Hold, timer: &mut Timer) 
         Poll::Pending => timer.poll(context),
     })
     .await;
-}
-
-/// Sends `now` if it differs from the current value. Returns whether it did.
-fn update<T: PartialEq>(watched: &watch::Sender<T>, now: T) -> bool {
-    watched.send_if_modified(|before| {
-        let changed = *before != now;
-        *before = now;
-        changed
-    })
 }

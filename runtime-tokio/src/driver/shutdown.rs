@@ -1,6 +1,6 @@
 //! The shutdown guard: publishes why a node stopped and releases its group.
 
-use std::{mem, sync::Arc};
+use std::sync::Arc;
 
 use quorate_core::{RoleKind, StateMachine};
 use tracing::{error, info};
@@ -78,9 +78,9 @@ impl<S: StateMachine> ShutdownGuard<S> {
     /// Publishes that the node neither leads nor knows a leader.
     fn forget_leader(&self) {
         let Shared { leadership, progress, leader_changed, .. } = &*self.shared;
-        let none = Leadership { leader: None, role: RoleKind::Follower, ..*leadership.borrow() };
-        leadership.send_if_modified(|known| mem::replace(known, none) != none);
-        progress.send_if_modified(|known| mem::replace(&mut known.leadership, none) != none);
+        let none = Leadership { leader: None, role: RoleKind::Follower, ..leadership.get() };
+        leadership.update(none);
+        progress.update(crate::Progress { leadership: none, ..progress.get() });
         leader_changed.notify_waiters();
     }
 

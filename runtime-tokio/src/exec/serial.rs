@@ -148,8 +148,9 @@ impl Runner {
             }
             #[cfg(feature = "virtual-time")]
             (Self::Inline(runtime, duration), _) => {
-                let executor = Arc::new(Task { queue: Queue::new(), arrived: Notify::new() });
-                runtime.spawn(executor.clone().run(worker, kind, duration.clone()));
+                let (queue, worker, duration) = (Queue::new(), Mutex::new(Some(worker)), duration.clone());
+                let executor = Arc::new(Task { queue, worker, kind, duration, arrived: Notify::new() });
+                runtime.spawn(executor.clone().run());
                 Ok(Sender::new(executor))
             }
         }
@@ -518,15 +519,20 @@ impl<J: Send + 'static, W: Worker<J>, L: ThreadPool> Executor<J> for Pooled<J, W
 
 /// An executor that runs as a task in virtual time.
 #[cfg(feature = "virtual-time")]
-struct Task<J> {
+struct Task<J, W> {
     queue: Queue<J>,
+    /// Holds the worker while it waits for jobs, so that a sender can run one inline.
+    worker: Mutex<Option<W>>,
+    kind: Kind,
+    duration: WorkDuration,
     arrived: Notify,
 }
 
 #[cfg(feature = "virtual-time")]
-impl<J: Send> Task<J> {
-    async fn run(self: Arc<Self>, mut worker: impl Worker<J>, kind: Kind, duration: WorkDuration) {
+impl<J: Send, W: Worker<J>> Task<J, W> {
+    async fn run(self: Arc<Self>) {
         let _queue_guard = QueueGuard(&self.queue);
+        let Some(mut worker) = self.slot().take() else { return };
         let mut jobs = VecDeque::new();
         let mut idle = true;
         loop {
@@ -534,7 +540,7 @@ impl<J: Send> Task<J> {
                 Taken::End => return,
                 Taken::Jobs => {
                     idle = false;
-                    sleep(duration(kind)).await;
+                    sleep((self.duration)(self.kind)).await;
                     worker.work(&mut jobs)
                 }
                 Taken::Nothing => match worker.idle_after().filter(|_| !idle) {
@@ -544,7 +550,10 @@ impl<J: Send> Task<J> {
                     }
                     Some(_) => continue,
                     None => {
+                        *self.slot() = Some(worker);
                         self.arrived.notified().await;
+                        let Some(returned) = self.slot().take() else { return };
+                        worker = returned;
                         continue;
                     }
                 },
@@ -555,10 +564,14 @@ impl<J: Send> Task<J> {
             tokio::task::yield_now().await;
         }
     }
+
+    fn slot(&self) -> MutexGuard<'_, Option<W>> {
+        self.worker.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 #[cfg(feature = "virtual-time")]
-impl<J: Send> Executor<J> for Task<J> {
+impl<J: Send, W: Worker<J>> Executor<J> for Task<J, W> {
     fn queue(&self) -> &Queue<J> {
         &self.queue
     }
@@ -570,9 +583,16 @@ impl<J: Send> Executor<J> for Task<J> {
         Ok(())
     }
 
-    /// Never runs inline, because every job must take its simulated time.
+    /// Only work that takes no simulated time runs inline.
     fn try_inline(self: Arc<Self>, job: J) -> Option<J> {
-        Some(job)
+        if !(self.duration)(self.kind).is_zero() {
+            return Some(job);
+        }
+        let (job, wake) = self.queue.try_inline(&self.worker, job);
+        if wake {
+            self.arrived.notify_one();
+        }
+        job
     }
 
     fn close(self: Arc<Self>) {

@@ -89,7 +89,10 @@ pub struct HostBuilder {
     drift: i32,
     /// Random unless a test in virtual time sets it.
     run: Option<u64>,
+    on_repair: Option<OnRepair>,
 }
+
+type OnRepair = Arc<dyn Fn(&str) + Send + Sync>;
 
 impl HostBuilder {
     pub(crate) const fn new(id: NodeId) -> Self {
@@ -104,6 +107,7 @@ impl HostBuilder {
             #[cfg(feature = "virtual-time")]
             drift: 0,
             run: None,
+            on_repair: None,
         }
     }
 
@@ -165,6 +169,14 @@ impl HostBuilder {
         self
     }
 
+    /// Calls `observer` with a description whenever a group finds a snapshot damaged or missing, for the simulator.
+    #[cfg(feature = "virtual-time")]
+    #[doc(hidden)]
+    pub fn on_repair(mut self, observer: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        self.on_repair = Some(Arc::new(observer));
+        self
+    }
+
     /// Starts the store's threads and the transport. No group is opened yet.
     ///
     /// # Errors
@@ -197,6 +209,7 @@ impl HostBuilder {
             groups: GroupTable::default(),
             meters,
             verifier,
+            on_repair: self.on_repair,
             queues: Mutex::new(Some(queues)),
             alive: Mutex::new(Some(alive)),
             ended: tokio::sync::Mutex::new(ended),
@@ -330,6 +343,7 @@ pub(crate) struct Shared {
     pub(crate) groups: GroupTable,
     pub(crate) meters: Meters,
     pub(crate) verifier: Verifier,
+    pub(crate) on_repair: Option<OnRepair>,
     /// `None` after shutdown.
     queues: Mutex<Option<StoreQueues>>,
     alive: Mutex<Option<Alive>>,

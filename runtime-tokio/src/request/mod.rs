@@ -24,6 +24,7 @@ pub(crate) mod pending;
 mod permit;
 mod preference;
 mod propose;
+mod published;
 mod read;
 mod retry;
 mod snapshots;

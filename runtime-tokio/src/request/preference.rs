@@ -48,7 +48,7 @@ impl<S: StateMachine> Shared<S> {
         loop {
             // Created first, so that no change is missed.
             let changed = self.leader_changed.notified();
-            let leader = self.leadership.borrow().leader;
+            let leader = self.leadership.get().leader;
             let Some(leader) = leader.filter(|leader| *leader != self.id()) else {
                 let since = Instant::now();
                 changed.await;

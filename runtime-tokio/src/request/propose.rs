@@ -59,7 +59,7 @@ impl<S: StateMachine> Shared<S> {
     ) -> Result<S::Reply, ProposeError> {
         // A command that can never fit is rejected here, whichever node leads.
         self.inbox.limits().size_of(command).map_err(|refusal| self.propose_error(refusal))?;
-        let leader = self.leadership.borrow().leader;
+        let leader = self.leadership.get().leader;
         let admitted = self.admission.admit(leader).map_err(|waited| {
             count(&self.counters.overloaded, 1);
             let what = format!("overloaded: the oldest proposal has been waiting for {waited:?}");
@@ -69,7 +69,7 @@ impl<S: StateMachine> Shared<S> {
         let mut hint = None;
         let mut permit = None;
         loop {
-            let leader = hint.take().or_else(|| self.leadership.borrow().leader);
+            let leader = hint.take().or_else(|| self.leadership.get().leader);
             let remote = leader.filter(|leader| *leader != self.id());
             // The inbox bounds local proposals. The permit bounds those that are forwarded or wait for a
             // leader.

@@ -92,12 +92,14 @@ impl<S: StateMachine> Shared<S> {
 
     pub(crate) fn report_damage(&self, at: LogId, reason: &str) {
         warn!(node = %self.id(), group = %self.group, %at, %reason, "quarantined a damaged snapshot");
+        self.host.on_repair.iter().for_each(|observer| observer("quarantines a snapshot"));
     }
 
     pub(crate) fn report_repair(&self, source: RepairSource) {
         self.meter.repaired(source);
         let (node, group, source) = (self.id(), self.group, source.name());
         warn!(%node, %group, %source, "repaired a damaged snapshot; check this node's disk");
+        self.host.on_repair.iter().for_each(|observer| observer("has repaired a snapshot"));
     }
 }
 

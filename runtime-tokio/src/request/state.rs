@@ -16,10 +16,11 @@ use super::{
     admission::Admission,
     feed_log::NodeLog,
     inbox::{Inbox, Limits},
+    published::Published,
 };
 use crate::{
     divergence::{DivergenceDetector, Findings},
-    exec::sync::atomic::AtomicUsize,
+    exec::{serial::Runner, sync::atomic::AtomicUsize},
     feed::{Feed, Recent},
     host,
     telemetry::metrics::Meter,
@@ -41,11 +42,11 @@ pub(crate) struct Shared<S: StateMachine> {
     pub(crate) meter: Arc<Meter>,
     /// Incremented whenever the driver does work, so that the metrics sampler can skip idle groups.
     pub(super) version: AtomicU64,
-    pub(crate) leadership: watch::Sender<Leadership>,
+    pub(crate) leadership: Published<Leadership>,
     /// Wakes requests that wait for a new leader, in FIFO order. A `watch` channel wakes in arbitrary order,
     /// which would make runs in virtual time nondeterministic.
     pub(crate) leader_changed: Notify,
-    pub(crate) progress: watch::Sender<Progress>,
+    pub(crate) progress: Published<Progress>,
     pub(crate) stopped: watch::Sender<Option<Stopped>>,
     /// Wakes the tasks in [`Shared::until_stopped`], in FIFO order like `leader_changed`.
     pub(crate) on_stop: Notify,
@@ -86,7 +87,9 @@ impl<S: StateMachine> Shared<S> {
         feed_bytes: usize,
     ) -> Arc<Self> {
         let leadership = Leadership { term: Term(0), leader: None, role: RoleKind::Follower };
-        let meter = host.meters.of(group);
+        let progress =
+            Progress { leadership, last: Index(0), durable: Index(0), commit: Index(0), applied: Index(0) };
+        let (meter, is_virtual) = (host.meters.of(group), !matches!(host.runner, Runner::Threads(_)));
         Arc::new_cyclic(|shared| Self {
             host,
             group,
@@ -94,15 +97,9 @@ impl<S: StateMachine> Shared<S> {
             counters: Counters::default(),
             meter,
             version: AtomicU64::new(0),
-            leadership: watch::Sender::new(leadership),
+            leadership: Published::new(leadership, is_virtual),
             leader_changed: Notify::new(),
-            progress: watch::Sender::new(Progress {
-                leadership,
-                last: Index(0),
-                durable: Index(0),
-                commit: Index(0),
-                applied: Index(0),
-            }),
+            progress: Published::new(progress, is_virtual),
             stopped: watch::Sender::new(None),
             on_stop: Notify::new(),
             admission: Admission::new(request_timeout),

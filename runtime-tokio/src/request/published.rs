@@ -1,0 +1,42 @@
+//! A `watch` channel that is reproducible in virtual time.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::watch;
+
+/// One channel wakes its receivers in random order. So in virtual time, each subscriber gets a channel of its own.
+pub(crate) struct Published<T> {
+    shared: watch::Sender<T>,
+    separate: Option<Mutex<Vec<watch::Sender<T>>>>,
+}
+
+impl<T: Copy + PartialEq> Published<T> {
+    pub(super) fn new(value: T, is_virtual: bool) -> Self {
+        Self { shared: watch::Sender::new(value), separate: is_virtual.then(Mutex::default) }
+    }
+
+    pub(crate) fn get(&self) -> T {
+        *self.shared.borrow()
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<T> {
+        let Some(mut separate) = self.separate() else { return self.shared.subscribe() };
+        let (sender, receiver) = watch::channel(self.get());
+        separate.push(sender);
+        receiver
+    }
+
+    /// Sends `now` if it differs from the current value. Returns whether it did.
+    pub(crate) fn update(&self, now: T) -> bool {
+        let separate = self.separate();
+        let changed = self.shared.send_if_modified(|before| std::mem::replace(before, now) != now);
+        if changed && let Some(mut separate) = separate {
+            separate.retain(|sender| sender.send(now).is_ok());
+        }
+        changed
+    }
+
+    fn separate(&self) -> Option<MutexGuard<'_, Vec<watch::Sender<T>>>> {
+        Some(self.separate.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
