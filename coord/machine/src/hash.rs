@@ -51,6 +51,28 @@ impl Hasher {
     }
 }
 
+/// A hash of a set, which can be kept up to date as items come and go.
+#[derive(Clone, Copy, Default, PartialEq, Debug)]
+pub(super) struct Sum(pub(super) u64);
+
+impl Sum {
+    /// Hashes one item. Its `contents` may be large, so they are reduced to their CRC-32C.
+    pub(super) fn of(numbers: impl IntoIterator<Item = u64>, contents: &[u8]) -> Self {
+        let mut hasher = Hasher::new();
+        hasher.number(crc32c::crc32c(contents).into());
+        numbers.into_iter().for_each(|number| hasher.number(number.cast_signed()));
+        Self(hasher.finish())
+    }
+
+    pub(super) const fn add(&mut self, item: Self) {
+        self.0 = self.0.wrapping_add(item.0);
+    }
+
+    pub(super) const fn subtract(&mut self, item: Self) {
+        self.0 = self.0.wrapping_sub(item.0);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::Hasher;

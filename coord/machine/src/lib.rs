@@ -98,6 +98,9 @@ use txn::{Change, Path};
 /// The cluster version from which a tick ends no more leases than [`EXPIRY_STEP`] allows.
 const PACED_EXPIRY: u32 = 3;
 
+/// The cluster version from which the state hash covers the contents of values, queues and streams.
+const HASHED_CONTENTS: u32 = 5;
+
 /// A tick stops ending leases once it has removed this many leases and keys in total. Replicas must agree on
 /// it, so changing it needs a new cluster version.
 const EXPIRY_STEP: usize = 1_000;
@@ -636,15 +639,21 @@ impl StateMachine for Machine {
         self.garbage.free_some();
     }
 
-    /// Omits the contents of values, the leases and the auth state, because it is computed while clients
-    /// wait. Returns `None` until compacted versions have been freed.
+    /// It is computed while clients wait, so it covers leases and the auth state only by a counter each. Returns
+    /// `None` until compacted versions have been freed.
     fn state_hash(&self) -> Option<u64> {
         let mut hasher = self.begin_digest();
-        hasher.bytes(&self.store.sum()?.to_le_bytes());
+        let has_contents = self.version() >= HASHED_CONTENTS;
+        hasher.bytes(&self.store.sum(has_contents)?.to_le_bytes());
         hasher.bytes(&self.now().to_le_bytes());
         hasher.bytes(&self.members.to_state().encode_to_vec());
         hasher.bytes(&self.alarms.to_state().encode_to_vec());
         self.messaging.summarize(&mut hasher);
+        if has_contents {
+            for number in [self.messaging.contents().0, self.leases.len() as u64, self.auth.revision()] {
+                hasher.bytes(&number.to_le_bytes());
+            }
+        }
         Some(hasher.finish())
     }
 

@@ -17,8 +17,9 @@ use super::{Command, KvError, Machine, Reply, Response};
 pub const FIRST_VERSION: u32 = members::FIRST_VERSION;
 
 /// The newest cluster version that this release supports. Version 3 adds queues and streams, whose commands are
-/// not variants of [`Command`], and ends leases in steps. Version 4 revises queues and streams.
-pub const NEWEST_VERSION: u32 = 4;
+/// not variants of [`Command`], and ends leases in steps. Version 4 revises queues and streams. Version 5
+/// extends the state hash.
+pub const NEWEST_VERSION: u32 = 5;
 
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Members {

@@ -5,25 +5,20 @@ use bytes::Bytes;
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 use quorate_coord::{
     machine::{Command, Machine},
-    pb::{
-        authpb::{Permission, permission::Type},
-        command::{AuthChange, AuthEnable, Author, Secret, UserAdd, auth_change::Change},
-        etcdserverpb::{AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserGrantRoleRequest},
-        messaging::{
-            AcknowledgeEntries, Append, ClaimEntries, ClaimIdle, CreateGroup, DeleteEntries, DiscardEntries,
-            Empty, EntryId, ExecuteRequest, ExecuteResponse, Expire, Field, GroupConsumer,
-            IdempotencySettings, ListStreams, MessagingCommand, MoveGroup, Operation, Read, ReadGroup,
-            ReadRange, ScanStreams, StreamBatch, StreamInfo, StreamOperation, StreamResult, Trim,
-            failure::Code, operation::Target, outcome::Result as Done, queue_operation::Action as Queue,
-            stream_operation::Action, trim::Keep,
-        },
+    pb::messaging::{
+        AcknowledgeEntries, Append, ClaimEntries, ClaimIdle, CreateGroup, DeleteEntries, DiscardEntries,
+        Empty, EntryId, ExecuteRequest, ExecuteResponse, Expire, Field, GroupConsumer, IdempotencySettings,
+        ListStreams, MessagingCommand, MoveGroup, Operation, Read, ReadGroup, ReadRange, ScanStreams,
+        StreamBatch, StreamInfo, StreamOperation, StreamResult, Trim, failure::Code, operation::Target,
+        outcome::Result as Done, queue_operation::Action as Queue, stream_operation::Action, trim::Keep,
     },
 };
 use quorate_core::{Entry, EntryKind, Index, LogId, StateMachine as _, Term};
 
 use crate::{
     queues::{self, Replica},
-    support::bytes,
+    support::{bytes, put},
+    transactions::act_as_ann,
 };
 
 type Outcome = Result<StreamResult, Code>;
@@ -383,34 +378,8 @@ fn the_parts_of_a_read_are_all_measured_and_share_one_allowance() {
 fn roles_govern_streams() {
     let (mut streams, all) = (Streams::new(), ["both", "none", "read", "write"]);
     streams.pipeline(all.map(|name| on(name, create_group("g"))).into());
-    let secret = || Some(Secret { bytes: bytes("secret") });
-    let mut changes = vec![Change::RoleAdd(AuthRoleAddRequest { name: "ann".into() })];
-    for name in ["root", "ann"] {
-        let grant = AuthUserGrantRoleRequest { user: name.into(), role: name.into() };
-        let user = UserAdd { name: name.into(), password: secret(), no_password: false };
-        changes.extend([Change::UserAdd(user), Change::UserGrantRole(grant)]);
-    }
-    for (name, kind) in [("read", Type::Read), ("write", Type::Write), ("both", Type::Readwrite)] {
-        let key = bytes(&format!("quorate/streams/{name}"));
-        let perm = Some(Permission { perm_type: kind.into(), key, range_end: bytes("") });
-        changes
-            .push(Change::RoleGrantPermission(AuthRoleGrantPermissionRequest { name: "ann".into(), perm }));
-    }
-    for key in ["quorate/append/none", "quorate/send/q"] {
-        let perm = Some(Permission { perm_type: Type::Write.into(), key: bytes(key), range_end: bytes("") });
-        changes
-            .push(Change::RoleGrantPermission(AuthRoleGrantPermissionRequest { name: "ann".into(), perm }));
-    }
     streams.replica.run("q", queues::create(queues::plain())).unwrap();
-    for change in changes.into_iter().chain([Change::Enable(AuthEnable { token_key: secret() })]) {
-        streams
-            .replica
-            .machine
-            .apply_command(Command::Auth(AuthChange { change: Some(change) }))
-            .result
-            .unwrap();
-    }
-    streams.replica.author = Author { user: "ann".into(), revision: streams.replica.machine.auth_revision() };
+    act_as_ann(&mut streams.replica, "quorate/streams/", &["quorate/append/none", "quorate/send/q"]);
 
     for action in [Action::List(ListStreams::default()), Action::Scan(ScanStreams::default())] {
         assert_eq!(names(streams.run("", action)), ["both", "read"]);
@@ -517,5 +486,25 @@ proptest! {
             let restored = Machine::read_snapshot(&mut &streams.replica.snapshot()[..]).unwrap();
             prop_assert!(restored == streams.replica.machine);
         }
+    }
+}
+
+#[test]
+fn from_version_5_the_state_hash_covers_contents() {
+    let hash = |version, [value, body, field, consumer]: [&str; 4]| {
+        let replica = Replica::at_version(version, &[("q", Default::default())]);
+        let mut streams = Streams { replica, time_ms: 1000 };
+        streams.replica.machine.apply_command(Command::Put(put("key", value))).result.unwrap();
+        streams.replica.run("q", queues::send(body)).unwrap();
+        for action in [create_group("g"), add(append(field)), read_group(consumer, 1)] {
+            streams.run("s", action).unwrap();
+        }
+        streams.replica.machine.state_hash().unwrap()
+    };
+    for position in 0..4 {
+        let mut changed = ["a"; 4];
+        changed[position] = "b";
+        assert_ne!(hash(5, changed), hash(5, ["a"; 4]), "{changed:?}");
+        assert_eq!(hash(4, changed), hash(4, ["a"; 4]), "members of earlier releases compute this hash");
     }
 }

@@ -14,7 +14,11 @@ use quorate_coord_api::pb::messaging::{
     record::Record as Part,
 };
 
-use super::{hash::Hasher, queue::Queues, stream::Streams};
+use super::{
+    hash::{Hasher, Sum},
+    queue::Queues,
+    stream::Streams,
+};
 use access_keys::AccessKeys;
 pub(super) use payload::Payload;
 pub use query::Rehearsal;
@@ -57,6 +61,13 @@ impl Messaging {
                 hasher.bytes(&number.to_le_bytes());
             }
         }
+    }
+
+    /// Hashes all messages, entries and deliveries. The time that it takes depends only on the number of queues.
+    pub(super) fn contents(&self) -> Sum {
+        let mut sum = self.streams.contents();
+        self.queues.contents().for_each(|queue| sum.add(queue));
+        sum
     }
 
     fn query(&self, operation: &Operation, scope: &Scope<'_>) -> Result<Option<Done>, Failure> {

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 
+use crate::hash::Sum;
+
 /// An immutable protobuf message. Clones share it.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Payload(Arc<[u8]>);
@@ -29,6 +31,11 @@ impl Payload {
 
     pub(crate) fn encoded(&self) -> Bytes {
         Bytes::from_owner(self.0.clone())
+    }
+
+    /// Hashes the payload together with what identifies it.
+    pub(crate) fn hash(&self, numbers: impl IntoIterator<Item = u64>) -> Sum {
+        Sum::of(numbers, &self.0)
     }
 
     pub(crate) fn len(&self) -> u64 {

@@ -5,11 +5,11 @@ use std::{
     ops::Bound::{Excluded, Included},
 };
 
-use quorate_coord_api::pb::messaging::StoredMessage;
+use quorate_coord_api::pb::messaging::{StoredMessage, TimerRecord};
 
 use super::timer::{Timer, certainly_after};
 use crate::{
-    hash::Hasher,
+    hash::{Hasher, Sum},
     messaging::Payload,
     tree::{Garbage, Tree},
 };
@@ -55,6 +55,11 @@ impl Delivery {
     const fn has_returned(&self) -> bool {
         self.position != 0
     }
+
+    fn hash(&self, sequence: u64, payload: &Payload) -> Sum {
+        let TimerRecord { clock, seconds } = self.timer.map(Into::into).unwrap_or_default();
+        payload.hash([sequence, self.receives.into(), self.position, clock, seconds.into()])
+    }
 }
 
 /// Messages by sequence number. Each is in one of `fresh`, `returned` and `hidden`, and is *ready* unless it is
@@ -74,6 +79,7 @@ pub(super) struct Backlog {
     groups: Option<Groups>,
     in_flight: usize,
     bytes: u64,
+    contents: Sum,
 }
 
 /// Groups are identified by a hash of their name. If two collide, they are delivered as one, still in order.
@@ -94,6 +100,10 @@ impl Backlog {
 
     pub(super) const fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    pub(super) const fn contents(&self) -> Sum {
+        self.contents
     }
 
     /// Returns how many messages are ready, in flight and delayed.
@@ -206,6 +216,7 @@ impl Backlog {
     pub(super) fn insert(&mut self, sequence: u64, Message { payload, delivery }: Message) {
         let group = self.withdraw_group(&payload);
         self.bytes += MESSAGE_BYTES + payload.len();
+        self.contents.add(delivery.hash(sequence, &payload));
         self.in_flight += usize::from(delivery.is_in_flight());
         if delivery != Delivery::default() {
             self.deliveries.insert(sequence, delivery);
@@ -246,6 +257,7 @@ impl Backlog {
             self.fresh.remove(&sequence)?
         };
         self.bytes -= MESSAGE_BYTES + payload.len();
+        self.contents.subtract(delivery.hash(sequence, &payload));
         self.in_flight -= usize::from(delivery.is_in_flight());
         if let Some((groups, group)) = self.groups.as_mut().zip(group) {
             groups.members.remove(&(group, sequence));

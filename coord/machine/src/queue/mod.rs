@@ -22,6 +22,7 @@ use quorate_coord_api::pb::messaging::{
 
 use super::{
     auth::Access,
+    hash::Sum,
     messaging::{Kind, Scope},
     tree::Tree,
 };
@@ -105,6 +106,11 @@ impl Queues {
 
     pub(super) const fn last_sequence(&self) -> u64 {
         self.last_sequence
+    }
+
+    /// Returns a hash of each queue's messages.
+    pub(super) fn contents(&self) -> impl Iterator<Item = Sum> {
+        self.queues.iter().map(|(name, queue)| Sum::of([queue.backlog.contents().0], name.as_bytes()))
     }
 
     pub(super) fn describe_all(&self) -> impl Iterator<Item = QueueInfo> {

@@ -12,7 +12,7 @@ use std::iter;
 
 use super::{
     error::KvError,
-    hash::Hasher,
+    hash::{Hasher, Sum},
     range::{Bounds, Keys},
     recent::Recent,
     tree::{BTree, Item as _, Total, is_within},
@@ -51,7 +51,9 @@ pub(super) struct Store {
 struct Usage {
     bytes: u64,
     /// The sum of the fingerprints. See [`Store::sum`].
-    sum: u64,
+    sum: Sum,
+    /// The same, including the contents of the values.
+    contents: Sum,
 }
 
 impl PartialEq for Store {
@@ -117,10 +119,10 @@ impl Store {
         self.usage.bytes
     }
 
-    /// Returns an incrementally maintained hash of all versions, or `None` during a sweep. It covers only the
-    /// length of each value: the contents come from the log, which is the same on all replicas.
-    pub(super) fn sum(&self) -> Option<u64> {
-        self.is_swept().then_some(self.usage.sum)
+    /// Returns an incrementally maintained hash of all versions, or `None` during a sweep. Without `contents`, it
+    /// covers only the length of each value.
+    pub(super) fn sum(&self, contents: bool) -> Option<u64> {
+        self.is_swept().then_some(if contents { self.usage.contents.0 } else { self.usage.sum.0 })
     }
 
     /// Completes the pending revision and makes `revision` current.
@@ -300,12 +302,16 @@ fn push(versions: Option<&mut Versions>, record: Record) -> Option<Versions> {
 impl Usage {
     fn add(&mut self, version: &Version<'_>) {
         self.bytes = self.bytes.saturating_add(cost(version));
-        self.sum = self.sum.wrapping_add(version.fingerprint());
+        let (fingerprint, contents) = version.fingerprints();
+        self.sum.add(fingerprint);
+        self.contents.add(contents);
     }
 
     fn subtract(&mut self, version: &Version<'_>) {
         self.bytes = self.bytes.saturating_sub(cost(version));
-        self.sum = self.sum.wrapping_sub(version.fingerprint());
+        let (fingerprint, contents) = version.fingerprints();
+        self.sum.subtract(fingerprint);
+        self.contents.subtract(contents);
     }
 }
 

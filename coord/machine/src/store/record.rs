@@ -5,7 +5,7 @@ use std::{ops::Range, sync::Arc};
 use bytes::{Buf as _, Bytes};
 use quorate_coord_api::pb::mvccpb::KeyValue;
 
-use crate::hash::Hasher;
+use crate::hash::{Hasher, Sum};
 
 /// One version of a key, borrowed from a [`Record`] or from a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -153,8 +153,8 @@ impl Version<'_> {
         (self.modified, self.order)
     }
 
-    /// Hashes this version, omitting the contents of the value.
-    pub(super) fn fingerprint(&self) -> u64 {
+    /// Hashes this version, without and with the contents of the value.
+    pub(super) fn fingerprints(&self) -> (Sum, Sum) {
         let mut hasher = Hasher::new();
         hasher.bytes(self.key);
         hasher.number(self.modified);
@@ -164,7 +164,8 @@ impl Version<'_> {
                 hasher.number(number);
             }
         }
-        hasher.finish()
+        let value = self.stored.map_or(&[][..], |stored| stored.value);
+        (Sum(hasher.finish()), Sum::of([hasher.finish()], value))
     }
 
     /// Hashes this version, omitting its order within the revision.

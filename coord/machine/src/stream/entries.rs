@@ -128,14 +128,23 @@ impl Stream {
 
     fn remove_oldest(&mut self, cut: Cut) {
         for _ in 0..cut.entries {
-            self.entry_bytes -= self.entries.pop_first().map_or(0, |(_, payload)| cost(&payload));
+            if let Some((id, payload)) = self.entries.pop_first() {
+                self.forget(id, &payload);
+            }
         }
         self.keys.forget_oldest(cut.keys);
     }
 
     pub(super) fn insert(&mut self, id: Id, payload: Payload) {
         self.entry_bytes += cost(&payload);
+        self.contents.add(payload.hash(super::halves(id)));
         self.entries.insert(id, payload);
+    }
+
+    /// Accounts for an entry that has been removed.
+    fn forget(&mut self, id: Id, payload: &Payload) {
+        self.entry_bytes -= cost(payload);
+        self.contents.subtract(payload.hash(super::halves(id)));
     }
 
     pub(super) fn delete(&self, ids: &[EntryId]) -> Plan {
@@ -147,7 +156,9 @@ impl Stream {
 
     pub(super) fn remove_entries(&mut self, ids: impl IntoIterator<Item = Id>) {
         for id in ids {
-            self.entry_bytes -= self.entries.remove(&id).map_or(0, |payload| cost(&payload));
+            if let Some(payload) = self.entries.remove(&id) {
+                self.forget(id, &payload);
+            }
             self.max_deleted_id = self.max_deleted_id.max(id);
         }
     }

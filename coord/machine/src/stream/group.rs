@@ -5,8 +5,9 @@ use quorate_coord_api::pb::messaging::{
     CreateGroup, Failure, GroupConsumer, MoveGroup, StreamResult, failure::Code,
 };
 
-use super::{Id, Name, Plan, Stream, budget, check_name, counted, pack};
+use super::{Id, Name, Plan, Stream, budget, check_name, counted, halves, pack};
 use crate::{
+    hash::Sum,
     messaging::Scope,
     tree::{Garbage, Tree},
 };
@@ -25,6 +26,8 @@ pub(super) struct Group {
     pub(super) pending: Tree<Id, Pending>,
     pub(super) consumers: Tree<Name, Consumer>,
     consumer_bytes: u64,
+    /// The hash of `pending`.
+    contents: Sum,
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -47,11 +50,19 @@ impl Pending {
     pub(super) const fn is_idle(&self, min_idle_ms: u64, now_ms: u64) -> bool {
         now_ms.saturating_sub(self.delivered_ms) >= min_idle_ms
     }
+
+    fn hash(&self, id: Id) -> Sum {
+        Sum::of(halves(id).chain([self.delivered_ms, self.deliveries]), &self.consumer)
+    }
 }
 
 impl Group {
     const fn delivery_bytes(&self) -> u64 {
         self.consumer_bytes + PENDING_BYTES * self.pending.len() as u64
+    }
+
+    fn hash(&self, name: &[u8]) -> Sum {
+        Sum::of(halves(self.last_delivered).chain([self.contents.0]), name)
     }
 
     /// Prepares for the group to be dropped.
@@ -80,6 +91,8 @@ impl Group {
             Some(new) => self.pending.insert(id, new.clone()),
             None => self.pending.remove(&id),
         };
+        old.iter().for_each(|old| self.contents.subtract(old.hash(id)));
+        new.iter().for_each(|new| self.contents.add(new.hash(id)));
         if let Some(consumer) = old.and_then(|old| self.consumers.get_mut(&*old.consumer)) {
             consumer.pending.remove(&id);
         }
@@ -100,14 +113,18 @@ impl Stream {
     pub(super) fn edit_group<T>(&mut self, name: &[u8], change: impl FnOnce(&mut Group) -> T) -> Option<T> {
         let group = self.groups.get_mut(name)?;
         self.delivery_bytes -= group.delivery_bytes();
+        self.contents.subtract(group.hash(name));
         let result = change(group);
+        self.contents.add(group.hash(name));
         self.delivery_bytes += group.delivery_bytes();
         Some(result)
     }
 
     pub(super) fn insert_group(&mut self, name: &[u8], last_delivered: Id) {
         self.group_bytes += group_cost(name);
-        self.groups.insert(name.into(), Group { last_delivered, ..Group::default() });
+        let group = Group { last_delivered, ..Group::default() };
+        self.contents.add(group.hash(name));
+        self.groups.insert(name.into(), group);
     }
 
     /// `creation` is the cost of creating the stream.
@@ -139,6 +156,7 @@ impl Stream {
         let (name, exists) = (name.clone(), self.groups.get(&**name).is_some());
         let remove = move |stream: &mut Self| {
             if let Some(group) = stream.groups.remove(&*name) {
+                stream.contents.subtract(group.hash(&name));
                 stream.group_bytes -= group_cost(&name);
                 stream.delivery_bytes -= group.delivery_bytes();
             }

@@ -22,6 +22,7 @@ use quorate_coord_api::pb::messaging::{
 
 use super::{
     auth::Access,
+    hash::Sum,
     messaging::{Kind, Payload, Scope},
     tree::{Garbage, Tree},
 };
@@ -60,6 +61,7 @@ pub(super) struct Streams {
     bytes: u64,
     /// The part of `bytes` that consumers and pending entries take.
     delivery_bytes: u64,
+    contents: Sum,
 }
 
 #[derive(Clone, Default, PartialEq, Debug)]
@@ -80,6 +82,8 @@ struct Stream {
     max_bytes: u64,
     /// The Unix time at which it is deleted, or 0.
     expires_ms: u64,
+    /// The hash of the entries and the groups.
+    contents: Sum,
 }
 
 impl Stream {
@@ -87,6 +91,14 @@ impl Stream {
         let contents = self.entry_bytes + self.group_bytes + self.delivery_bytes + self.keys.bytes();
         STREAM_BYTES + name.len() as u64 + contents
     }
+
+    fn hash(&self, name: &[u8]) -> Sum {
+        Sum::of(halves(self.last_id).chain([self.contents.0, self.max_bytes, self.expires_ms]), name)
+    }
+}
+
+fn halves(id: Id) -> impl Iterator<Item = u64> {
+    [(id >> 64) as u64, id as u64].into_iter()
 }
 
 struct Plan {
@@ -119,6 +131,10 @@ impl Streams {
     /// Returns what the streams count against the message quota.
     pub(super) const fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    pub(super) const fn contents(&self) -> Sum {
+        self.contents
     }
 
     /// Returns a number that changes whenever a blocked read of the stream may have a result.
@@ -257,6 +273,7 @@ impl Streams {
     fn insert(&mut self, name: &[u8], stream: Stream) {
         let name = Name::from(name);
         self.bytes += stream.bytes(&name);
+        self.contents.add(stream.hash(&name));
         self.by_serial.insert(stream.serial, name.clone());
         self.move_expiry(&name, 0, stream.expires_ms);
         self.streams.insert(name, Arc::new(stream));
@@ -264,6 +281,7 @@ impl Streams {
 
     fn remove(&mut self, name: &[u8], garbage: &mut Garbage) {
         if let Some(stream) = self.streams.remove(name) {
+            self.contents.subtract(stream.hash(name));
             self.bytes -= stream.bytes(name);
             self.delivery_bytes -= stream.delivery_bytes;
             self.by_serial.remove(&stream.serial);
@@ -280,7 +298,9 @@ impl Streams {
         self.bytes -= stream.bytes(name);
         self.delivery_bytes -= stream.delivery_bytes;
         let expired_ms = stream.expires_ms;
+        self.contents.subtract(stream.hash(name));
         let result = change(stream);
+        self.contents.add(stream.hash(name));
         self.bytes += stream.bytes(name);
         self.delivery_bytes += stream.delivery_bytes;
         let expires_ms = stream.expires_ms;
