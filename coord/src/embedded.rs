@@ -17,12 +17,13 @@
 //!
 //! For a cluster, give the [`builder()`] an address, peers and a secret.
 
-use std::{ops::Deref, time::Duration};
+use std::{io, ops::Deref, time::Duration};
 
 use quorate::cluster::{Member, restarting};
 pub use quorate::{Builder, Error, Stopped, builder};
 use quorate_coord_server::{self as server, Cluster, Limits, Listener, QUOTA_BYTES, Serving};
 use tokio::{
+    io::duplex,
     sync::{mpsc, oneshot},
     task::JoinHandle,
 };
@@ -35,6 +36,9 @@ use crate::{
 
 /// How much history is kept for watches and reads at past revisions.
 const RETENTION: Duration = Duration::from_secs(3600);
+
+/// What each direction of a connection to the server buffers.
+const BUFFER_BYTES: usize = 256 << 10;
 
 /// A node of the coordination service, which dereferences to its [`Client`]. Dropping it stops the node.
 #[derive(Debug)]
@@ -60,8 +64,15 @@ pub async fn start(builder: Builder) -> Result<Embedded, Error> {
     });
     let member = member.await?;
     let (connect, connections) = mpsc::channel(1);
+    let dial = move |_| {
+        let (connect, (own, other)) = (connect.clone(), duplex(BUFFER_BYTES));
+        async move {
+            connect.send(other).await.map_err(|_| io::Error::other("the embedded node has stopped"))?;
+            Ok(own)
+        }
+    };
     let client = client::Options::new()
-        .connect_in_process(connect)
+        .connect_in_process([1], dial)
         .map_err(|error| Error::Start(error.to_string()))?;
     let upkeep = Upkeep::for_member(&member, QUOTA_BYTES, Some(AutoCompaction::Periodic(RETENTION)));
     let cluster = Cluster { id: member.cluster_id(), members: Vec::new(), quota_bytes: QUOTA_BYTES };

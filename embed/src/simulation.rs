@@ -8,10 +8,11 @@ use serde::{Serialize, de::DeserializeOwned};
 
 pub use crate::app::outlet::{Cause, Effect, Observer};
 use crate::{
-    CodecError, Machine,
+    CodecError, Machine, Replica,
     app::{Formats, outlet::Outlet},
     cluster::environment::StateDir,
     engine::DiskMachine,
+    replica::AppHooks,
     service::{
         Service,
         envelope::{Envelope, Stamp},
@@ -26,6 +27,12 @@ pub fn machine<S: Service>(state: S, version: u32, observer: Arc<dyn Observer<S>
     let mut machine = Machine::new(state).connected_to(outlet);
     machine.executor.version = version;
     machine
+}
+
+/// Returns a replica that belongs to no node.
+pub fn replica<S: Service>(state: S) -> Replica<Machine<S>> {
+    Replica::new(Machine::new(state), Some(AppHooks::new()), Arc::default())
+        .expect("a state in memory has no checkpoint to read")
 }
 
 /// Like [`machine`], for tables in the empty directory `dir`.

@@ -141,6 +141,7 @@ impl QueueEntry {
     async fn turn(&mut self, client: &Client) -> Result<()> {
         let lease = self.lease.clone();
         tokio::select! {
+            biased;
             () = lease.lost() => Err(lease.cause()),
             turn = async {
                 loop {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_coord_api::support::system;
 use rustix::time::{ClockId, clock_gettime};
 
 /// Keeps counting during system suspend, so that a process does not resume believing that it holds an expired
@@ -13,6 +14,9 @@ const CLOCK: ClockId = ClockId::Monotonic;
 
 /// Returns the time since boot.
 pub(super) fn now() -> Duration {
+    if system::is_simulated() {
+        return system::wall_time();
+    }
     let time = clock_gettime(CLOCK);
     Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
 }

@@ -1,13 +1,15 @@
 //! Leases with automatic renewal and a conservative local expiry time.
 
 use std::{
-    hash::{BuildHasher as _, RandomState},
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
-use quorate_coord_api::pb::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
+use quorate_coord_api::{
+    pb::etcdserverpb::{
+        LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
+    },
+    support::system,
 };
 use tokio::{
     runtime::Handle,
@@ -258,6 +260,6 @@ fn seconds_of(seconds: i64) -> Duration {
 
 /// Returns a random positive id, unique in practice.
 fn random_id() -> i64 {
-    let random = RandomState::new().hash_one(0) >> 1;
+    let random = system::random() >> 1;
     i64::try_from(random).unwrap_or(1).max(1)
 }

@@ -113,6 +113,7 @@ impl Lock {
             }
         };
         tokio::select! {
+            biased;
             () = gone => {}
             () = self.entry.lease.lost_within(time) => {}
         }

@@ -1,9 +1,7 @@
 //! Authentication. The client requests a token when it first needs one, and again when the token is rejected.
 
-use std::time::Instant;
-
 use quorate_coord_api::pb::etcdserverpb::AuthenticateRequest;
-use tokio::sync::Mutex;
+use tokio::{sync::Mutex, time::Instant};
 use tonic::metadata::AsciiMetadataValue;
 
 use super::{Error, Result, nodes::Nodes, options::User};

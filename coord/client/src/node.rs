@@ -4,15 +4,16 @@ use std::{
     future::{Ready, ready},
     io,
     task::{Context, Poll},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use hyper_util::rt::TokioIo;
 use quorate_coord_api::support::{executor::ConnectionExecutor, tls_advice::explain};
 use tokio::{
-    net::{TcpStream, UnixStream, lookup_host},
-    sync::{Mutex, mpsc},
-    time::timeout,
+    io::DuplexStream,
+    net::{TcpStream, lookup_host},
+    sync::Mutex,
+    time::{Instant, timeout},
 };
 use tokio_util::either::Either;
 use tonic::{
@@ -20,7 +21,11 @@ use tonic::{
     transport::Channel,
 };
 
-use super::{Endpoint, Error, Options, Result, Tls, error::root, options::IN_PROCESS};
+use super::{
+    Endpoint, Error, Options, Result, Tls,
+    error::root,
+    options::{Dialer, IN_PROCESS},
+};
 
 /// Timeout for establishing a connection.
 const CONNECT: Duration = Duration::from_secs(2);
@@ -37,14 +42,13 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
-type Socket = Either<TcpStream, UnixStream>;
+type Socket = Either<TcpStream, DuplexStream>;
 
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) endpoint: Endpoint,
     transport: tonic::transport::Endpoint,
-    /// The server, if the node runs in this process.
-    in_process: Option<mpsc::Sender<UnixStream>>,
+    dialer: Option<Dialer>,
     /// One for each [`Lane`].
     lanes: [Mutex<State>; 2],
 }
@@ -90,8 +94,8 @@ impl Node {
             let config = options.tls.as_ref().map_or_else(|| Tls::new().config(), Tls::config)?;
             transport = transport.tls_config(config).map_err(|error| wrong(&error))?;
         }
-        let in_process = options.in_process.clone().filter(|_| endpoint.host() == IN_PROCESS);
-        Ok(Self { endpoint, transport, in_process, lanes: [State::New, State::New].map(Mutex::new) })
+        let dialer = options.dialer.clone().filter(|_| endpoint.host() == IN_PROCESS);
+        Ok(Self { endpoint, transport, dialer, lanes: [State::New, State::New].map(Mutex::new) })
     }
 
     fn state(&self, lane: Lane) -> &Mutex<State> {
@@ -149,14 +153,12 @@ impl Node {
     }
 
     async fn socket(&self) -> io::Result<Socket> {
-        let Some(server) = &self.in_process else {
+        let Some(Dialer(dial)) = &self.dialer else {
             let stream = self.reach().await?;
             stream.set_nodelay(true)?;
             return Ok(Either::Left(stream));
         };
-        let (own, other) = UnixStream::pair()?;
-        server.send(other).await.map_err(|_| io::Error::other("the embedded node has stopped"))?;
-        Ok(Either::Right(own))
+        dial(self.endpoint.port()).await.map(Either::Right)
     }
 
     async fn connect(&self) -> Result<Channel, String> {

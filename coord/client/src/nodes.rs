@@ -7,18 +7,20 @@
 
 use std::{
     error::Error as StdError,
-    hash::{BuildHasher as _, RandomState},
     sync::{
         Arc, PoisonError, RwLock,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use quorate_coord_api::support::tls_advice::{explain, rejection};
+use quorate_coord_api::support::{
+    system::random,
+    tls_advice::{explain, rejection},
+};
 use tokio::{
     runtime::Handle,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tokio_util::task::TaskTracker;
 use tonic::{Code, ConnectError, Request, Response, Status, metadata::AsciiMetadataValue};
@@ -73,7 +75,7 @@ impl Nodes {
         };
         nodes.replace(endpoints)?;
         if !nodes.options.in_order {
-            let any = RandomState::new().hash_one(0) % nodes.all().len() as u64;
+            let any = random() % nodes.all().len() as u64;
             nodes.current.store(usize::try_from(any).unwrap_or(0), Relaxed);
         }
         Ok(nodes)

@@ -1,9 +1,15 @@
 //! Client configuration.
 
-use std::{fmt, time::Duration};
+use std::{
+    fmt, io,
+    panic::{RefUnwindSafe, UnwindSafe},
+    sync::Arc,
+    time::Duration,
+};
 
+use futures_util::{FutureExt as _, future::BoxFuture};
 use quorate_coord_api::support::input;
-use tokio::{net::UnixStream, sync::mpsc};
+use tokio::io::DuplexStream;
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
 use super::{Client, Endpoint, Error, Result};
@@ -38,7 +44,23 @@ pub struct Options {
     pub(super) in_order: bool,
     pub(super) on_trouble: Option<fn(&str)>,
     /// Takes the connections to the endpoint [`IN_PROCESS`].
-    pub(super) in_process: Option<mpsc::Sender<UnixStream>>,
+    pub(super) dialer: Option<Dialer>,
+}
+
+/// Connects to the port of a server in this process.
+#[derive(Clone)]
+pub(super) struct Dialer(
+    pub(super) Arc<dyn Fn(u16) -> BoxFuture<'static, io::Result<DuplexStream>> + Send + Sync>,
+);
+
+// `Options` is unwind safe, and a dialer keeps no state that a panic could break.
+impl UnwindSafe for Dialer {}
+impl RefUnwindSafe for Dialer {}
+
+impl fmt::Debug for Dialer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Dialer")
+    }
 }
 
 /// Login credentials.
@@ -65,7 +87,7 @@ impl Default for Options {
             tls: None,
             in_order: false,
             on_trouble: None,
-            in_process: None,
+            dialer: None,
         }
     }
 }
@@ -147,10 +169,16 @@ impl Options {
         Client::new(self, endpoints.collect::<Result<_>>()?)
     }
 
-    /// Creates a client that sends the other end of each of its connections to `server`.
+    /// Creates a client of servers in this process. `dial` connects to the one with a given port.
     #[doc(hidden)]
-    pub fn connect_in_process(self, server: mpsc::Sender<UnixStream>) -> Result<Client> {
-        Self { in_process: Some(server), ..self }.connect_lazy([format!("http://{IN_PROCESS}:1")])
+    pub fn connect_in_process<F: Future<Output = io::Result<DuplexStream>> + Send + 'static>(
+        self,
+        ports: impl IntoIterator<Item = u16>,
+        dial: impl Fn(u16) -> F + Send + Sync + 'static,
+    ) -> Result<Client> {
+        let dialer = Some(Dialer(Arc::new(move |port| dial(port).boxed())));
+        Self { dialer, ..self }
+            .connect_lazy(ports.into_iter().map(|port| format!("http://{IN_PROCESS}:{port}")))
     }
 }
 

@@ -10,15 +10,18 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
-use quorate_coord_api::pb::{command::Author, etcdserverpb::ResponseHeader};
+use quorate_coord_api::{
+    pb::{command::Author, etcdserverpb::ResponseHeader},
+    support::system::spawn_blocking,
+};
 use quorate_coord_machine::{KvError, Machine};
 use quorate_runtime_tokio::{Consistency, Leadership, Node};
 use quorate_transport_quic::QuicTransport;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch},
-    task::spawn_blocking,
     time::{sleep, timeout},
 };
+use tokio_util::sync::CancellationToken;
 use tonic::{Status, metadata::MetadataMap};
 
 use super::{
@@ -76,8 +79,8 @@ pub(super) struct Context {
     pub(super) watches: Watches,
     pub(super) watch_progress: Duration,
     pub(super) renewals: Renewals,
-    /// Becomes true when shutdown begins.
-    stopping: watch::Receiver<bool>,
+    /// Cancelled when shutdown begins.
+    stopping: CancellationToken,
     /// Whether this node has completed a linearizable read since it started.
     current: Arc<AtomicBool>,
     pub(super) authenticator: Arc<Authenticator>,
@@ -106,7 +109,7 @@ impl Context {
             survey,
             ..
         }: Serving,
-        stopping: watch::Receiver<bool>,
+        stopping: CancellationToken,
     ) -> Self {
         let [requests, snapshots] =
             [limits.requests, limits.snapshots].map(|most| Arc::new(Semaphore::new(most)));
@@ -154,11 +157,11 @@ impl Context {
 
     /// Resolves when shutdown begins or, if a leader is `required`, when the node has long been without one.
     pub(super) fn ended(&self, required: bool) -> impl Future<Output = Status> + Send + use<> {
-        let (mut stopping, mut leadership) = (self.stopping.clone(), self.node.leadership());
+        let (stopping, mut leadership) = (self.stopping.clone(), self.node.leadership());
         async move {
             tokio::select! {
-                // A dropped sender also means that the server has stopped.
-                _ = stopping.wait_for(|stopping| *stopping) => status::stopped(),
+                biased;
+                () = stopping.cancelled() => status::stopped(),
                 () = leaderless(&mut leadership, LEADERLESS), if required => status::no_leader(),
             }
         }
@@ -258,6 +261,7 @@ impl Context {
     pub(super) async fn until_current(&self) {
         while !self.is_current() && self.read(false, |_machine| Ok(())).await.is_err() {
             tokio::select! {
+                biased;
                 _why = self.node.stopped() => return,
                 () = sleep(RETRY_INTERVAL) => {}
             }
@@ -306,18 +310,21 @@ pub(super) async fn leaderless(leadership: &mut watch::Receiver<Leadership>, dur
     }
 }
 
+/// Starts the only voter of a cluster, in memory.
+#[cfg(test)]
+pub(super) async fn lone_node(machine: Machine) -> Node<Machine> {
+    let id = quorate_core::NodeId(1);
+    let store = quorate_runtime_tokio::MemoryStore::new(quorate_core::Membership::of_voters([id]));
+    Node::builder(id).store(store).start(machine).await.unwrap()
+}
+
 #[cfg(test)]
 impl Context {
-    /// Returns the context of a single-node cluster, and the sender that signals shutdown.
-    pub(super) async fn alone() -> (Self, watch::Sender<bool>) {
-        use quorate_core::{Membership, NodeId};
-        use quorate_runtime_tokio::MemoryStore;
-
-        let store = MemoryStore::new(Membership::of_voters([NodeId(1)]));
-        let node = Node::builder(NodeId(1)).store(store).start(Machine::new()).await.unwrap();
-        let (stops, stopping) = watch::channel(false);
+    /// Returns the context of a single-node cluster.
+    pub(super) async fn alone() -> Self {
+        let node = lone_node(Machine::new()).await;
         let cluster = Cluster { id: 1, members: vec![], quota_bytes: u64::MAX };
-        (Self::new(node, cluster, Limits::default(), Serving::default(), stopping), stops)
+        Self::new(node, cluster, Limits::default(), Serving::default(), CancellationToken::new())
     }
 }
 
@@ -333,7 +340,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_write_completes_during_a_long_read_which_does_not_see_it() {
-        let (ctx, _stops) = Context::alone().await;
+        let ctx = Context::alone().await;
         ctx.until_current().await;
         let caller = ctx.caller(&Request::new(()));
         let ((started, has_started), (finish, may_finish)) = (oneshot::channel(), mpsc::channel::<()>());

@@ -2,14 +2,14 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use metrics::gauge;
 use tonic::metadata::MetadataMap;
 use x509_parser::{parse_x509_certificate, pem::Pem};
 
-use crate::metrics::names::CERTIFICATE_EXPIRY;
+use crate::{guard::lock, metrics::names::CERTIFICATE_EXPIRY};
 
 /// Response metadata of `Status`, with one `NAME=UNIX_TIME` value for each certificate file.
 const METADATA: &str = "quorate-certificate-expiry";
@@ -69,20 +69,20 @@ impl Known {
 
 impl Expiries {
     pub fn set(&self, purpose: Purpose, time: i64) {
-        let mut known = self.lock();
+        let mut known = lock(&self.0);
         known.times.insert(purpose, time);
         known.export();
     }
 
     /// Exports the times, and their later changes, as metrics of this node.
     pub fn export_as(&self, node: u64) {
-        let mut known = self.lock();
+        let mut known = lock(&self.0);
         known.node = Some(node);
         known.export();
     }
 
     pub(super) fn write(&self, metadata: &mut MetadataMap) {
-        for (purpose, time) in &self.lock().times {
+        for (purpose, time) in &lock(&self.0).times {
             if let Ok(value) = format!("{}={time}", purpose.name()).parse() {
                 metadata.append(METADATA, value);
             }
@@ -96,10 +96,6 @@ impl Expiries {
             Some((Purpose::ALL.into_iter().find(|purpose| purpose.name() == name)?, time.parse().ok()?))
         });
         values.collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -11,6 +11,7 @@ mod discovery;
 pub mod doctor;
 #[doc(hidden)]
 pub mod expiry;
+mod guard;
 mod http;
 mod limits;
 mod messaging;
@@ -19,6 +20,7 @@ mod middleware;
 mod net;
 pub mod node;
 mod protocols;
+mod random;
 #[cfg(feature = "stream")]
 mod resp;
 mod services;
@@ -45,7 +47,8 @@ use quorate_coord_api::pb::{
 use quorate_coord_machine::{MAX_REQUEST_BYTES, Machine};
 use quorate_runtime_tokio::Node;
 use quorate_transport_quic::QuicTransport;
-use tokio::{net::TcpListener, sync, time::timeout};
+use tokio::{net::TcpListener, time::timeout};
+use tokio_util::sync::CancellationToken;
 use tonic::{codec::CompressionEncoding, service::Routes};
 use tower_layer::Layer as _;
 
@@ -63,8 +66,8 @@ use self::{
 };
 #[cfg(feature = "fuzz")]
 pub use self::{
-    discovery::fuzz as fuzz_dns, http::gateway::fuzz as fuzz_gateway, resp::fuzz as fuzz_resp,
-    sqs::fuzz as fuzz_sqs,
+    discovery::fuzz as fuzz_dns, http::gateway::fuzz as fuzz_gateway, http::hosts::fuzz as fuzz_hosts,
+    resp::fuzz as fuzz_resp, sqs::fuzz as fuzz_sqs,
 };
 use crate::metrics::{Page, names};
 pub use auth::{ClientName, TOKEN_LIFETIME};
@@ -184,6 +187,20 @@ impl Default for Serving {
     }
 }
 
+impl Serving {
+    /// Returns the settings that a simulation varies.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn simulated(
+        survey: Survey,
+        token_lifetime: Duration,
+        watch_progress: Duration,
+        message_quota: u64,
+    ) -> Self {
+        Self { token_lifetime, watch_progress, message_quota, survey: Some(survey), ..Self::default() }
+    }
+}
+
 /// Like [`serve_with`], with default options and therefore without TLS.
 ///
 /// # Errors
@@ -231,9 +248,10 @@ pub async fn serve_on(
     gauge!(names::QUOTA_BYTES.name, "node" => node.id().0.to_string()).set(cluster.quota_bytes as f64);
     gauge!(names::MESSAGE_QUOTA_BYTES.name, "node" => node.id().0.to_string())
         .set(settings.message_quota as f64);
-    let (stopping, stops) = sync::watch::channel(false);
+    let stopping = CancellationToken::new();
+    let stop_on_drop = stopping.clone().drop_guard();
     let (monitor, protocols) = (settings.monitor.clone(), std::mem::take(&mut settings.protocols));
-    let context = Context::new(node, cluster, limits, settings, stops);
+    let context = Context::new(node, cluster, limits, settings, stopping);
     let clock = tokio::spawn(clock::run(context.clone()));
     let waiters = tokio::spawn(context.messaging.waiters.clone().run(context.node.clone()));
     let protocols = protocols.serve(&context);
@@ -285,7 +303,7 @@ pub async fn serve_on(
     let shutdown = async {
         shutdown.await;
         monitor.set(None);
-        stopping.send_replace(true);
+        drop(stop_on_drop);
     };
     accept::serve(incoming, handlers, shutdown).await;
     let _aborted = timeout(accept::GRACE, protocols.join_all()).await;

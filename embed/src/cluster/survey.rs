@@ -23,8 +23,15 @@ impl fmt::Debug for Survey {
 
 impl Survey {
     /// Returns this node's time in µs since the Unix epoch.
-    pub(crate) fn own_wall_time(&self) -> u64 {
+    #[must_use]
+    pub fn own_wall_time(&self) -> u64 {
         self.0.wall_time()
+    }
+
+    /// Returns how many other members this node is connected to.
+    #[must_use]
+    pub fn connected_members(&self) -> usize {
+        self.connected(|_| true).len()
     }
 
     /// Returns whether this node knows of no other.

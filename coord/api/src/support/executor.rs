@@ -12,12 +12,12 @@ use std::{
         atomic::{AtomicBool, Ordering::AcqRel},
     },
     task::{Context, Poll, Wake, Waker},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::future::BoxFuture;
 use hyper::rt::Executor;
-use tokio::task::coop::has_budget_remaining;
+use tokio::{task::coop::has_budget_remaining, time::Instant};
 
 /// How long the task runs before it yields. Another task may be the Raft driver, which must send heartbeats
 /// on time. A single poll can exceed this.

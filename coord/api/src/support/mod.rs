@@ -4,4 +4,5 @@ pub mod discovery;
 pub mod endpoint;
 pub mod executor;
 pub mod input;
+pub mod system;
 pub mod tls_advice;

@@ -98,6 +98,7 @@ impl Keeper {
         loop {
             let (lease, revision) = &written;
             tokio::select! {
+                biased;
                 () = lease.lost() => drop(report.send_replace(Err(lease.cause()))),
                 () = self.deleted(*revision) => {}
             }

@@ -66,8 +66,9 @@ impl InstanceWatcher {
     ) -> Result<()> {
         loop {
             let change = tokio::select! {
-                change = self.next() => change.transpose()?,
+                biased;
                 () = sender.closed() => None,
+                change = self.next() => change.transpose()?,
             };
             let (id, endpoint) = match change {
                 Some(Change::Up(instance)) => (instance.id().to_owned(), endpoint(&instance)),

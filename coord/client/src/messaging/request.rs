@@ -1,12 +1,12 @@
 //! Sends messaging requests: retries, long polls and the conversion of failures to errors.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use quorate_coord_api::pb::messaging::{
     ExecuteRequest, ExecuteResponse, Failure, Operation, failure::Code as Reason, operation::Target,
     outcome::Result as Done,
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tonic::{Code, Request, Response, Status, transport::Channel};
 
 use crate::{Call, Client, Error, Result, nodes::PAUSE};

@@ -11,7 +11,7 @@ use std::{
         Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicU32, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use quorate_coord_api::pb::etcdserverpb::{
@@ -21,7 +21,7 @@ use quorate_coord_api::pb::etcdserverpb::{
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinSet,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Request, Status, Streaming, metadata::AsciiMetadataValue};
@@ -224,6 +224,7 @@ impl Task {
             // Do not open a stream until a watch needs one.
             while self.watches.values().all(|watching| watching.state == State::Paused) {
                 tokio::select! {
+                    biased;
                     command = self.commands.recv() => match command {
                         Some(command) => self.take(command, None),
                         None => return,
@@ -305,6 +306,7 @@ impl Task {
     ) -> Result<StreamEnd, Status> {
         while !self.watches.is_empty() {
             tokio::select! {
+                biased;
                 command = self.commands.recv() => match command {
                     Some(command) => self.take(command, Some(requests)),
                     None => return Ok(StreamEnd::Closed),

@@ -272,7 +272,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_token_takes_precedence_over_a_certificate() {
-        let (context, _stops) = Context::alone().await;
+        let context = Context::alone().await;
         let put = || PutRequest { key: "a".into(), ..PutRequest::default() };
         let get = || RangeRequest { key: "a".into(), ..RangeRequest::default() };
         context.put(of(Some("anybody"), None, put())).await.unwrap();

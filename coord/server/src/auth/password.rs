@@ -3,7 +3,8 @@
 use std::{sync::Arc, thread};
 
 use quorate_coord_api::pb::command::Secret;
-use tokio::{sync::Semaphore, task::spawn_blocking};
+use quorate_coord_api::support::system::{is_simulated, spawn_blocking};
+use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
 use crate::status::too_many;
@@ -11,6 +12,7 @@ use crate::status::too_many;
 /// The bcrypt cost (log2 of the rounds). This is etcd's default `--bcrypt-cost`, and takes 50 to 100 ms of
 /// CPU.
 const COST: u32 = 10;
+const LEAST_COST: u32 = 4;
 
 /// bcrypt ignores input beyond this length.
 const MAX_BYTES: usize = 72;
@@ -31,7 +33,7 @@ pub(crate) struct PasswordHasher {
 
 impl PasswordHasher {
     pub(crate) fn new() -> Self {
-        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let cores = thread::available_parallelism().ok().filter(|_| !is_simulated()).map_or(1, usize::from);
         let permits = Arc::new(Semaphore::new((cores / 2).max(1)));
         Self { permits, waiting: Semaphore::new(MAX_WAITING) }
     }
@@ -42,10 +44,11 @@ impl PasswordHasher {
             // etcd's error message.
             return Err(Status::new(Code::Unknown, "bcrypt: password length exceeds 72 bytes"));
         }
-        let hash = self.run_limited(move || bcrypt::hash(password, COST)).await?;
+        let (cost, salt) = (if is_simulated() { LEAST_COST } else { COST }, crate::random::bytes()?);
+        let hash = self.run_limited(move || bcrypt::hash_with_salt(password, cost, salt)).await?;
         let hash =
             hash.map_err(|error| Status::internal(format!("quorate: failed to hash the password: {error}")))?;
-        Ok(Secret { bytes: hash.into() })
+        Ok(Secret { bytes: hash.format_for_version(bcrypt::Version::TwoB).into() })
     }
 
     /// Checks a password against a hash. Takes the same time if there is no hash.

@@ -1,9 +1,6 @@
 //! HTTP Basic authentication, for clients such as Prometheus that cannot log in to obtain a token.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeSet, sync::Mutex};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use http::{HeaderMap, header::AUTHORIZATION};
@@ -12,7 +9,7 @@ use quorate_coord_machine::{AuthError, Machine};
 use ring::hmac::{HMAC_SHA256, Key, sign};
 use tonic::Status;
 
-use crate::{ClientName, auth::caller::Caller, context::Context, status::of_request};
+use crate::{ClientName, auth::caller::Caller, context::Context, guard::lock, status::of_request};
 
 /// The number of remembered passwords at which all are forgotten.
 const MAX_VERIFIED: usize = 1024;
@@ -52,20 +49,16 @@ async fn verify(context: &Context, password: &str, hash: Option<Secret>) -> Resu
     let mac =
         |hash: &Secret| sign(&Key::new(HMAC_SHA256, &hash.bytes), password.as_bytes()).as_ref().to_vec();
     let mac = hash.as_ref().map(mac);
-    if mac.as_ref().is_some_and(|mac| verified().contains(mac)) {
+    if mac.as_ref().is_some_and(|mac| lock(&VERIFIED).contains(mac)) {
         return Ok(true);
     }
     let matches = context.authenticator.passwords.verify(password.to_owned(), hash).await?;
     if matches {
-        let mut verified = verified();
+        let mut verified = lock(&VERIFIED);
         if verified.len() >= MAX_VERIFIED {
             verified.clear();
         }
         verified.extend(mac);
     }
     Ok(matches)
-}
-
-fn verified() -> MutexGuard<'static, BTreeSet<Vec<u8>>> {
-    VERIFIED.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -24,6 +24,7 @@ impl CommitMonitor {
         let (stuck, receiver) = watch::channel(None);
         tokio::spawn(async move {
             tokio::select! {
+                biased;
                 () = sample(progress, &stuck) => {}
                 () = stuck.closed() => {}
             }

@@ -228,9 +228,10 @@ impl<'a> Poll<'a> {
             }
         };
         tokio::select! {
-            () = next => Ok(true),
+            biased;
             () = sleep_until(self.deadline) => Ok(false),
             status = self.context.interrupted() => Err(status),
+            () = next => Ok(true),
         }
     }
 

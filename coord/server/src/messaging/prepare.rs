@@ -12,10 +12,7 @@ use quorate_coord_api::pb::{
     },
 };
 use quorate_coord_machine::{KvError, is_read_only};
-use ring::{
-    digest::{SHA256, digest},
-    rand::{SecureRandom as _, SystemRandom},
-};
+use ring::digest::{SHA256, digest};
 use tonic::Status;
 
 use super::waiters::{Source, Supply};
@@ -73,10 +70,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 }
 
 fn random_hex<const BYTES: usize>() -> Result<String, Status> {
-    let mut bytes = [0; BYTES];
-    let failed = |_| Status::internal("quorate: the system random number generator failed");
-    SystemRandom::new().fill(&mut bytes).map_err(failed)?;
-    Ok(hex(&bytes))
+    Ok(hex(&crate::random::bytes::<BYTES>()?))
 }
 
 /// Returns whether the request writes in any state and returns little, so that trying it locally is pointless.

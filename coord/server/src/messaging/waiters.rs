@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
@@ -13,6 +13,8 @@ use tokio::{
     sync::{Notify, OwnedMutexGuard},
     time::{Instant, sleep},
 };
+
+use crate::guard::{OnDrop, lock};
 
 /// The pause after a failed read of the state.
 const RETRY: Duration = Duration::from_millis(50);
@@ -133,6 +135,7 @@ impl Waiters {
         loop {
             let any = !lock(&self.waiting).entries.is_empty();
             tokio::select! {
+                biased;
                 () = self.added.notified() => {}
                 changed = progress.changed(), if any => if changed.is_err() { return },
             }
@@ -163,16 +166,4 @@ impl Waiters {
         }
         start.elapsed()
     }
-}
-
-struct OnDrop<F: FnMut()>(F);
-
-impl<F: FnMut()> Drop for OnDrop<F> {
-    fn drop(&mut self) {
-        (self.0)();
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     fmt::Write as _,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::SystemTime,
 };
 
@@ -14,6 +14,7 @@ use bytes::Bytes;
 use quorate_coord_machine::Machine;
 
 use super::names::{self, Metric};
+use crate::guard::lock;
 
 /// How many queues have series, and likewise how many streams and groups. The first by name are chosen.
 const MAX_OBJECTS: usize = 1000;
@@ -62,25 +63,21 @@ pub(super) struct Publisher(pub(super) u64);
 
 impl Publisher {
     pub(super) fn publish(&self, sample: Sample) {
-        samples().insert(self.0, Arc::new(sample));
+        lock(&SAMPLES).insert(self.0, Arc::new(sample));
     }
 }
 
 impl Drop for Publisher {
     fn drop(&mut self) {
-        samples().remove(&self.0);
+        lock(&SAMPLES).remove(&self.0);
     }
-}
-
-fn samples() -> MutexGuard<'static, BTreeMap<u64, Arc<Sample>>> {
-    SAMPLES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Appends all series in the Prometheus text format.
 pub(super) fn render(page: &mut String) {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
     let mut families = BTreeMap::new();
-    let samples = samples().clone();
+    let samples = lock(&SAMPLES).clone();
     for (node, sample) in samples {
         let mut add = |Metric { name, help, .. }: Metric, labels: &str, value: f64| {
             let head = || format!("# HELP {name} {help}\n# TYPE {name} gauge\n");

@@ -6,9 +6,11 @@
 use std::{
     collections::BTreeMap,
     mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     task::Waker,
 };
+
+use crate::guard::lock;
 
 /// The budget. Clones share it.
 #[derive(Clone, Debug)]
@@ -38,7 +40,7 @@ impl MemoryBudget {
 
     /// Creates an empty reservation, newer than all others.
     pub(super) fn reserve(&self) -> Reservation {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.newest += 1;
         let number = state.newest;
         state.entries.insert(number, Entry { bytes: 0, waker: Waker::noop().clone() });
@@ -46,13 +48,9 @@ impl MemoryBudget {
         Reservation { budget: self.clone(), number }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     #[cfg(test)]
     pub(super) fn taken(&self) -> usize {
-        self.lock().taken
+        lock(&self.state).taken
     }
 }
 
@@ -75,7 +73,7 @@ impl Reservation {
     /// Grows the reservation to `bytes`, which must not decrease. Returns `false` if it has been evicted. A
     /// later eviction wakes `waker`.
     pub(super) fn hold(&self, bytes: usize, waker: &Waker) -> bool {
-        let mut state = self.budget.lock();
+        let mut state = lock(&self.budget.state);
         let Some(entry) = state.entries.get_mut(&self.number) else { return false };
         entry.waker.clone_from(waker);
         let before = mem::replace(&mut entry.bytes, bytes);
@@ -97,7 +95,7 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let left = self.budget.lock().release(self.number);
+        let left = lock(&self.budget.state).release(self.number);
         // Drop the waker outside the lock too.
         drop(left);
     }

@@ -54,6 +54,7 @@ impl<S> RequireLeader<S> {
         let leadership = node.leadership();
         drop(tokio::spawn(async move {
             tokio::select! {
+                biased;
                 () = sender.closed() => {}
                 () = follow_elections(leadership, &sender) => {}
             }

@@ -9,9 +9,9 @@ use std::{
 };
 
 use bytes::Bytes;
+use quorate_coord_api::support::system::spawn_blocking;
 use tokio::{
     sync::{Mutex, Notify},
-    task::spawn_blocking,
     time::{Duration, Instant, sleep, timeout},
 };
 use tonic::{Response, Status};
@@ -19,6 +19,7 @@ use tracing::warn;
 
 use crate::{
     Limits,
+    guard::OnDrop,
     status::{stopped, timed_out, too_many},
 };
 
@@ -189,7 +190,8 @@ impl Pool {
     }
 
     async fn take(&self, bytes: usize, most: usize) {
-        let _waiting = Waiting::begin(self);
+        self.waiting.fetch_add(1, SeqCst);
+        let _waiting = OnDrop(|| _ = self.waiting.fetch_sub(1, SeqCst));
         let _first = self.gate.lock().await;
         loop {
             let released = pin!(self.released.notified());
@@ -205,22 +207,6 @@ impl Pool {
         if self.waiting.load(SeqCst) > 0 {
             self.released.notify_waiters();
         }
-    }
-}
-
-/// Counts as a waiter until it is dropped.
-struct Waiting<'a>(&'a Pool);
-
-impl<'a> Waiting<'a> {
-    fn begin(pool: &'a Pool) -> Self {
-        pool.waiting.fetch_add(1, SeqCst);
-        Self(pool)
-    }
-}
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        self.0.waiting.fetch_sub(1, SeqCst);
     }
 }
 

@@ -8,8 +8,9 @@ use http::{Request, Response};
 use hyper::{body::Incoming as Received, rt::Executor as _, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use quorate_coord_api::support::executor::ConnectionExecutor;
-use tokio::{sync::watch, time::timeout};
+use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::body::Body;
 use tower_service::Service;
 use tracing::debug;
@@ -56,31 +57,37 @@ pub(crate) async fn serve(
     handlers: Handlers<impl Services>,
     shutdown: impl Future<Output = ()>,
 ) {
-    let (stopping, stops) = watch::channel(false);
+    let (stopping, connections) = (CancellationToken::new(), TaskTracker::new());
+    let stop_on_drop = stopping.clone().drop_guard();
     let mut shutdown = pin!(shutdown);
     loop {
         tokio::select! {
+            biased;
             () = &mut shutdown => break,
-            Some(client) = incoming.next() => spawn_connection(client, handlers.clone(), stops.clone()),
+            Some(client) = incoming.next() => drop(connections.spawn(run(client, handlers.clone(), stopping.clone()))),
         }
     }
     // Stop accepting connections.
-    drop((incoming, stops));
-    stopping.send_replace(true);
-    // Each connection holds a receiver until it closes.
-    if timeout(GRACE, stopping.closed()).await.is_err() {
+    drop((incoming, stop_on_drop));
+    connections.close();
+    if timeout(GRACE, connections.wait()).await.is_err() {
         debug!("shutdown grace period expired with requests still in flight");
     }
 }
 
-fn spawn_connection(client: Connection, handlers: Handlers<impl Services>, stops: watch::Receiver<bool>) {
+/// Returns the task of a connection.
+fn run(
+    client: Connection,
+    handlers: Handlers<impl Services>,
+    stopping: CancellationToken,
+) -> impl Future<Output = ()> {
     let (executor, run) = ConnectionExecutor::new();
     executor.clone().execute(async move {
-        if let Err(error) = handle_connection(client, handlers, &executor, stops).await {
+        if let Err(error) = handle_connection(client, handlers, &executor, stopping).await {
             debug!(%error, "client connection failed");
         }
     });
-    tokio::spawn(run);
+    run
 }
 
 /// Serves HTTP/1.1 or HTTP/2, depending on the client's first bytes.
@@ -88,14 +95,11 @@ async fn handle_connection(
     mut client: Connection,
     handlers: Handlers<impl Services>,
     executor: &ConnectionExecutor,
-    mut stops: watch::Receiver<bool>,
+    stopping: CancellationToken,
 ) -> Result<(), BoxError> {
-    let stop = async {
-        // A dropped sender also means that the server has stopped.
-        let _gone = stops.wait_for(|stopping| *stopping).await;
-    };
-    let mut stop = pin!(stop);
+    let mut stop = pin!(stopping.cancelled());
     let is_http2 = tokio::select! {
+        biased;
         is = client.is_http2() => is?,
         () = &mut stop => return Ok(()),
     };
@@ -118,8 +122,9 @@ async fn handle_connection(
         http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(client), service);
     let mut connection = pin!(connection);
     tokio::select! {
-        ended = &mut connection => return Ok(ended?),
+        biased;
         () = &mut stop => connection.as_mut().graceful_shutdown(),
+        ended = &mut connection => return Ok(ended?),
     }
     Ok(connection.await?)
 }

@@ -27,6 +27,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 use tokio_stream::Stream;
+use tokio_util::either::Either;
 use tonic::transport::server::TcpConnectInfo;
 use tracing::{debug, warn};
 
@@ -88,10 +89,8 @@ pub(crate) struct Connection {
     _permit: OwnedSemaphorePermit,
 }
 
-enum Io {
-    Plain(Socket),
-    Tls(Box<tokio_rustls::server::TlsStream<Socket>>),
-}
+/// A plaintext socket on the left, or one with TLS on the right.
+type Io = Either<Socket, Box<tokio_rustls::server::TlsStream<Socket>>>;
 
 impl Connection {
     fn new(io: Io, name: ClientName, permit: OwnedSemaphorePermit) -> Self {
@@ -123,18 +122,18 @@ impl Connection {
         let tls = timeout(HANDSHAKE, handshake::accept(socket, tls, &warnings)).await??;
         let certificates = tls.get_ref().1.peer_certificates().filter(|_| names_users);
         let name = ClientName::of(certificates.unwrap_or_default());
-        Ok(Self::new(Io::Tls(Box::new(tls)), name, permit))
+        Ok(Self::new(Io::Right(Box::new(tls)), name, permit))
     }
 
     pub(crate) fn peer(&self) -> Peer {
         let socket = match &self.io {
-            Io::Plain(socket) => socket,
-            Io::Tls(tls) => tls.get_ref().0,
+            Io::Left(socket) => socket,
+            Io::Right(tls) => tls.get_ref().0,
         };
         Peer {
             address: addresses(socket),
             name: self.name.clone(),
-            encrypted: Encrypted(matches!(self.io, Io::Tls(_))),
+            encrypted: Encrypted(matches!(self.io, Io::Right(_))),
         }
     }
 
@@ -193,17 +192,7 @@ impl Connection {
         self.sent.increment(written as u64);
         Poll::Ready(Ok(written))
     }
-
-    fn io(self: Pin<&mut Self>) -> Pin<&mut dyn ReadWrite> {
-        match &mut self.get_mut().io {
-            Io::Plain(socket) => Pin::new(socket),
-            Io::Tls(tls) => Pin::new(&mut **tls),
-        }
-    }
 }
-
-trait ReadWrite: AsyncRead + AsyncWrite + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Unpin> ReadWrite for T {}
 
 impl AsyncRead for Connection {
     fn poll_read(
@@ -217,7 +206,7 @@ impl AsyncRead for Connection {
             return Poll::Ready(Ok(()));
         }
         let before = into.filled().len();
-        let read = self.as_mut().io().poll_read(cx, into);
+        let read = Pin::new(&mut self.io).poll_read(cx, into);
         if into.filled().len() > before {
             self.activity.store(true, Relaxed);
             self.received.increment((into.filled().len() - before) as u64);
@@ -237,7 +226,7 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let written = self.as_mut().io().poll_write(cx, bytes);
+        let written = Pin::new(&mut self.io).poll_write(cx, bytes);
         self.count_sent(written, cx)
     }
 
@@ -246,7 +235,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let io = self.as_mut().io();
+        let io = Pin::new(&mut self.io);
         let written = match slices {
             // Typical for small responses. `send` goes straight to the socket; `writev` goes through the file
             // system layer.
@@ -257,19 +246,16 @@ impl AsyncWrite for Connection {
     }
 
     fn is_write_vectored(&self) -> bool {
-        match &self.io {
-            Io::Plain(socket) => socket.is_write_vectored(),
-            Io::Tls(tls) => tls.is_write_vectored(),
-        }
+        self.io.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let flushed = self.as_mut().io().poll_flush(cx);
+        let flushed = Pin::new(&mut self.io).poll_flush(cx);
         self.unless_stalled(flushed, cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let closed = self.as_mut().io().poll_shutdown(cx);
+        let closed = Pin::new(&mut self.io).poll_shutdown(cx);
         self.unless_stalled(closed, cx)
     }
 }
@@ -348,7 +334,7 @@ impl Stream for Incoming {
                     self.warned = false;
                     match tls {
                         None => {
-                            let client = Connection::new(Io::Plain(socket), ClientName::default(), permit);
+                            let client = Connection::new(Io::Left(socket), ClientName::default(), permit);
                             return Poll::Ready(Some(Connection { budget: self.budget.clone(), ..client }));
                         }
                         Some(tls) => {

@@ -380,7 +380,7 @@ mod tests {
 
     #[tokio::test]
     async fn cancelling_every_stream_is_allowed_but_a_reset_flood_is_not() {
-        let (context, _stops) = Served::alone().await;
+        let context = Served::alone().await;
         let mut client = RawClient::new(context.clone()).await;
         for round in 0..10 {
             client.open_and_cancel(round * MAX_STREAMS..(round + 1) * MAX_STREAMS);
@@ -393,7 +393,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_stream_can_fill_its_window_with_small_messages() {
-        let (context, _stops) = Served::alone().await;
+        let context = Served::alone().await;
         let mut client = RawClient::new(context.clone()).await;
         let (id, keep_alive) = (client.open(0), [0, 0, 0, 0, 2, 8, 1]);
         for _ in 0..STREAM_WINDOW as usize / keep_alive.len() {
@@ -405,7 +405,7 @@ mod tests {
 
     #[tokio::test]
     async fn data_in_flight_for_refused_requests_is_ignored() {
-        let (context, _stops) = Served::alone().await;
+        let context = Served::alone().await;
         let mut client = RawClient::new(context.clone()).await;
         let ids: Vec<u32> = (0..MAX_STREAMS).map(|n| client.open(n)).collect();
         client.flush().await.unwrap();
@@ -432,7 +432,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_idle_client_stays_connected_while_it_answers_pings() {
-        let (context, _stops) = Served::alone().await;
+        let context = Served::alone().await;
         let node = context.node.clone();
         let (far, served) = connect(context);
         let (client, mut connection) = handshake(far).await.unwrap();

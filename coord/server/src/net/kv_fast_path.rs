@@ -14,7 +14,8 @@ use h2::{RecvStream, server::SendResponse};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
 use http_body::Body;
 use prost::Message;
-use tokio::task::{JoinHandle, spawn_blocking};
+use quorate_coord_api::support::system::spawn_blocking;
+use tokio::task::JoinHandle;
 use tonic::{Code, Status};
 
 use super::http2::{RequestBody, send, unless_reset};
@@ -225,7 +226,7 @@ mod tests {
 
     #[tokio::test]
     async fn request_futures_are_small_allocations() {
-        let (context, _stops) = Context::alone().await;
+        let context = Context::alone().await;
         let caller = Caller::new(&HeaderMap::new(), None);
         let sizes = [
             size_of_val(&context.range_for(&caller, RangeRequest::default())),

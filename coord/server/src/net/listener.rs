@@ -4,6 +4,7 @@ use std::{io, time::Duration};
 
 use futures_util::{StreamExt as _, stream::BoxStream};
 use tokio::{
+    io::DuplexStream,
     net::{TcpListener, TcpStream, UnixListener, UnixStream},
     sync::mpsc,
 };
@@ -17,7 +18,7 @@ use super::tls::Tls;
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
 /// An accepted connection.
-pub(super) type Socket = Either<TcpStream, UnixStream>;
+pub(super) type Socket = Either<TcpStream, Either<UnixStream, DuplexStream>>;
 
 /// The connections of one listener, each with the listener's TLS configuration.
 pub(super) type Accepted = BoxStream<'static, io::Result<(Socket, Option<Tls>)>>;
@@ -28,8 +29,8 @@ pub(super) type Accepted = BoxStream<'static, io::Result<(Socket, Option<Tls>)>>
 pub enum Listener {
     Tcp(TcpListener, Option<Tls>),
     Unix(UnixListener, Option<Tls>),
-    /// Receives the server's ends of socket pairs, which no other process can reach.
-    InProcess(mpsc::Receiver<UnixStream>),
+    /// Receives the server's ends of connections in memory.
+    InProcess(mpsc::Receiver<DuplexStream>),
 }
 
 impl Listener {
@@ -41,11 +42,11 @@ impl Listener {
                 .map(move |stream| Ok((Either::Left(limit_unsent(stream?)), tls.clone())))
                 .boxed(),
             Self::Unix(listener, tls) => UnixListenerStream::new(listener)
-                .map(move |stream| Ok((Either::Right(stream?), tls.clone())))
+                .map(move |stream| Ok((Either::Right(Either::Left(stream?)), tls.clone())))
                 .boxed(),
-            Self::InProcess(streams) => {
-                ReceiverStream::new(streams).map(|stream| Ok((Either::Right(stream), None))).boxed()
-            }
+            Self::InProcess(streams) => ReceiverStream::new(streams)
+                .map(|stream| Ok((Either::Right(Either::Right(stream)), None)))
+                .boxed(),
         }
     }
 }
@@ -58,7 +59,7 @@ fn limit_unsent(stream: TcpStream) -> TcpStream {
     stream
 }
 
-/// Returns the addresses of a connection. A Unix socket has none.
+/// Returns the addresses of a connection. Only TCP has any.
 pub(super) fn addresses(socket: &Socket) -> TcpConnectInfo {
     match socket {
         Either::Left(tcp) => tcp.connect_info(),

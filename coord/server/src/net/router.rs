@@ -116,7 +116,7 @@ mod tests {
 
     #[tokio::test]
     async fn services_see_the_caller_over_grpc_and_json() {
-        let (context, _stops) = Served::alone().await;
+        let context = Served::alone().await;
         let node = context.node.clone();
         let gateway = Gateway::new(&Intake::new(&Limits::default()));
         let pages = Pages::new(context, None);

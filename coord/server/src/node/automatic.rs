@@ -2,7 +2,7 @@
 
 use std::{
     env,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
@@ -19,7 +19,7 @@ use super::{
     certificates::Reload,
     settings::{Certificates, SECRET_VARIABLE, Trust},
 };
-use crate::{Cluster, text_file};
+use crate::{Cluster, guard::lock, text_file};
 
 /// How long an abandoned start may take to release the peer port and the directory.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -127,8 +127,4 @@ fn load(trust: &Trust) -> Result<Credentials> {
     let secrets: Vec<Secret> =
         input::items(&text).map(str::parse).collect::<Result<_, _>>().context(&source)?;
     Credentials::from_secrets(&secrets).context(source)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -40,15 +40,11 @@ async fn unauthenticated(settings: &Settings, node: &Node<Machine>) -> Vec<Liste
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Membership, NodeId};
-    use quorate_runtime_tokio::MemoryStore;
-
     use super::*;
 
     #[tokio::test]
     async fn a_listener_is_open_unless_it_is_local_or_requires_certificates() {
-        let store = MemoryStore::new(Membership::of_voters([NodeId(1)]));
-        let node = Node::builder(NodeId(1)).store(store).start(Machine::new()).await.unwrap();
+        let node = crate::context::lone_node(Machine::new()).await;
         let urls = ListenUrl::parse_list("http://0.0.0.0:1,https://[::]:2,http://[::1]:3,unix://s").unwrap();
         for (client_tls_ca, open) in [(None, 2), (Some("ca".into()), 1)] {
             let settings =

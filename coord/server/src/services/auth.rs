@@ -17,7 +17,6 @@ use quorate_coord_api::pb::{
     },
 };
 use quorate_coord_machine::{AuthError, Command, KvError, Machine};
-use ring::rand::{SecureRandom as _, SystemRandom};
 use tonic::{Request, Response, Status, async_trait};
 use tracing::debug;
 
@@ -36,10 +35,7 @@ impl Auth for Context {
         &self,
         request: Request<AuthEnableRequest>,
     ) -> Result<Response<AuthEnableResponse>, Status> {
-        let mut key = vec![0; KEY_BYTES];
-        let failed = |_| Status::internal("quorate: the system random number generator failed");
-        SystemRandom::new().fill(&mut key).map_err(failed)?;
-        let token_key = Some(Secret { bytes: key.into() });
+        let token_key = Some(Secret { bytes: crate::random::bytes::<KEY_BYTES>()?.to_vec().into() });
         let header = self.change(&self.caller(&request), Change::Enable(AuthEnable { token_key })).await?;
         Ok(Response::new(AuthEnableResponse { header }))
     }

@@ -1,12 +1,12 @@
 //! Advances the replicated clock while leases or queued messages exist (decision 17), and deletes expired streams.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_coord_api::pb::{command::Tick, messaging::MessagingCommand};
 use quorate_coord_machine::{Command, Machine, Ticker};
 use quorate_core::{RoleKind, Term};
 use quorate_runtime_tokio::Node;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::debug;
 
 use crate::context::Context;
@@ -72,6 +72,7 @@ pub(crate) async fn run(context: Context) {
             progress.changed().await
         };
         tokio::select! {
+            biased;
             () = sleep(wait.unwrap_or_default()), if wait.is_some() => {}
             changed = changed => if changed.is_err() { return },
         }
@@ -142,7 +143,6 @@ mod tests {
         etcdserverpb::LeaseGrantRequest,
     };
     use quorate_core::{Index, LogId, Membership, NodeId, StateMachine as _, Term};
-    use quorate_runtime_tokio::MemoryStore;
 
     use super::*;
 
@@ -164,7 +164,7 @@ mod tests {
         for (from, to) in [(0, 1), (1, 2), (2, 2_002)] {
             machine.apply_command(Command::Tick(Tick { from, to }));
         }
-        let node = Node::builder(NodeId(1)).store(MemoryStore::new(voters)).start(machine).await.unwrap();
+        let node = crate::context::lone_node(machine).await;
         let state = |machine: &Machine| (machine.lease_count(), machine.now());
         assert_eq!(node.read(state).await.unwrap(), (2_500, 2_002));
         expire_overdue(&node, Instant::now() + Duration::from_secs(60)).await;

@@ -58,8 +58,9 @@ pub(crate) fn responses(
             Some(results)
         };
         let results = tokio::select! {
-            results = next => results?,
+            biased;
             status = &mut end => vec![Err(status)],
+            results = next => results?,
         };
         Some((results, (context, caller, batches, end)))
     });

@@ -60,6 +60,7 @@ impl Kv for Context {
         };
         if physical {
             tokio::select! {
+                biased;
                 () = self.until_swept(revision) => {}
                 status = self.interrupted() => return Err(status),
             }

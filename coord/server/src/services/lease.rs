@@ -10,7 +10,6 @@ use quorate_coord_api::pb::{
     },
 };
 use quorate_coord_machine::{Command, KvError, Machine, Response as Applied};
-use ring::rand::{SecureRandom as _, SystemRandom};
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use super::keep_alive;
@@ -133,8 +132,5 @@ impl Context {
 
 /// Returns a random positive id.
 fn any_id() -> Result<i64, Status> {
-    let mut bytes = [0; 8];
-    let random = SystemRandom::new().fill(&mut bytes);
-    random.map_err(|_| Status::internal("quorate: the system random number generator failed"))?;
-    Ok((i64::from_be_bytes(bytes) & i64::MAX).max(1))
+    Ok((i64::from_be_bytes(crate::random::bytes()?) & i64::MAX).max(1))
 }

@@ -7,16 +7,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_coord_api::pb::etcdserverpb::{ResponseHeader, SnapshotResponse};
+use quorate::backup::write_archive;
+use quorate_coord_api::{
+    pb::etcdserverpb::{ResponseHeader, SnapshotResponse},
+    support::system::{block_on, spawn_blocking},
+};
 use quorate_coord_machine::SnapshotHead;
 use quorate_core::{Frozen, Sink, StateError};
 use quorate_storage_redb::{ArchiveHeader, ArchiveWriter};
 use ring::digest;
-use tokio::{
-    runtime::Handle,
-    sync::{OwnedSemaphorePermit, mpsc},
-    task::spawn_blocking,
-};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, metadata::MetadataMap};
 use tracing::{debug, warn};
@@ -49,9 +49,8 @@ pub(super) fn send(
     permit: OwnedSemaphorePermit,
 ) -> ReceiverStream<Result<SnapshotResponse, Status>> {
     let (messages, stream) = mpsc::channel(MAX_QUEUED);
-    let runtime = Handle::current();
     spawn_blocking(move || {
-        let messages = Messages { runtime, messages };
+        let messages = Messages { messages };
         match write(&*frozen, &archive, header, padded, &messages) {
             Ok(bytes) => debug!(bytes, at = %archive.snapshot.last, "sent a snapshot to a client"),
             // There is no client left to receive the error.
@@ -81,16 +80,14 @@ fn write(
     header.revision = SnapshotHead::read(&mut &size.head[..])?.revision;
     let len = ArchiveWriter::archive_len(archive, size.bytes);
     let total = if padded { len.next_multiple_of(SECTOR) } else { len };
-    let chunks = Chunks {
+    let mut chunks = Chunks {
         messages,
         header,
         chunk: Vec::with_capacity(CHUNK),
         left: total,
         digest: digest::Context::new(&digest::SHA256),
     };
-    let mut archive = Archive(ArchiveWriter::new(chunks, archive)?);
-    frozen.write(&mut archive)?;
-    let (mut chunks, _) = archive.0.finish()?;
+    write_archive(&mut chunks, archive, frozen)?;
     chunks.write_all(&vec![0; (total - len) as usize])?;
     chunks.send_chunk()?;
     if chunks.left > 0 {
@@ -104,20 +101,17 @@ fn write(
 
 /// The channel to the client.
 struct Messages {
-    runtime: Handle,
     messages: mpsc::Sender<Result<SnapshotResponse, Status>>,
 }
 
 impl Messages {
     /// Blocks until the channel has capacity.
     fn send(&self, message: Result<SnapshotResponse, Status>) -> io::Result<()> {
-        let sent = self.runtime.block_on(self.messages.send_timeout(message, STALL_TIMEOUT));
-        sent.map_err(|error| match error {
-            mpsc::error::SendTimeoutError::Timeout(_) => {
-                io::Error::new(io::ErrorKind::TimedOut, "the client stopped reading")
-            }
-            mpsc::error::SendTimeoutError::Closed(_) => gone(),
-        })
+        match block_on(self.messages.send_timeout(message, STALL_TIMEOUT)) {
+            Some(Ok(())) => Ok(()),
+            Some(Err(mpsc::error::SendTimeoutError::Closed(_))) => Err(gone()),
+            _ => Err(io::Error::new(io::ErrorKind::TimedOut, "the client stopped reading")),
+        }
     }
 }
 
@@ -141,14 +135,6 @@ impl Sink for Size<'_> {
         let room = SnapshotHead::BYTES.saturating_sub(self.head.len());
         self.head.extend(bytes.iter().take(room));
         Ok(())
-    }
-}
-
-struct Archive<W>(ArchiveWriter<W>);
-
-impl<W: io::Write> Sink for Archive<W> {
-    fn put(&mut self, bytes: &[u8]) -> Result<(), StateError> {
-        Ok(self.0.write(bytes)?)
     }
 }
 

@@ -60,6 +60,7 @@ impl Drop for Waiter {
                         return;
                     }
                     tokio::select! {
+                        biased;
                         _why = context.node.stopped() => return,
                         () = sleep(RETRY_INTERVAL) => {}
                     }

@@ -27,6 +27,9 @@ const MAX_SKEW: Duration = Duration::from_secs(15 * 60);
 /// protocol has no `x-amz-target`, and names the action in the signed form.
 const MUST_SIGN: [&str; 2] = ["host", "x-amz-target"];
 
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED.remove(b'/');
+
 pub(super) fn anonymous() -> Caller {
     Caller::new(&HeaderMap::new(), None)
 }
@@ -146,13 +149,7 @@ impl<'a> Signature<'a> {
     fn canonical_request(&self, head: &Parts, body: &[u8]) -> Vec<u8> {
         let mut text = format!("{}\n", head.method).into_bytes();
         // The path is percent-encoded a second time.
-        for byte in head.uri.path().bytes() {
-            if byte.is_ascii_alphanumeric() || b"/-_.~".contains(&byte) {
-                text.push(byte);
-            } else {
-                text.extend(format!("%{byte:02X}").bytes());
-            }
-        }
+        text.extend(percent_encode(head.uri.path().as_bytes(), ESCAPED_IN_PATH).flat_map(str::bytes));
         let query = head.uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
         let query = query.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         let mut query: Vec<_> = query.map(|(name, value)| (canonical(name), canonical(value))).collect();
@@ -171,7 +168,6 @@ impl<'a> Signature<'a> {
 
 /// Returns a name or a value of the query in the encoding that is signed, which clients need not send.
 fn canonical(text: &str) -> String {
-    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
     let bytes = Vec::from_iter(percent_decode_str(&text.replace('+', " ")));
     percent_encode(&bytes, ESCAPED).to_string()
 }

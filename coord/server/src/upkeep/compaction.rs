@@ -5,14 +5,12 @@
 use std::{collections::VecDeque, time::Duration};
 
 use quorate_coord_api::pb::etcdserverpb::CompactionRequest;
-use quorate_coord_machine::Command;
+use quorate_coord_machine::{Command, Machine};
+use quorate_runtime_tokio::ReadError;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::info;
 
-use super::{
-    Context,
-    view::{Views, newest},
-};
+use super::Context;
 
 /// How much history automatic compaction retains.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,20 +65,24 @@ impl AutoCompaction {
 }
 
 /// Compacts periodically while this node is the leader.
-pub(super) async fn run(ctx: Context, mode: AutoCompaction, mut views: Views) {
+pub(super) async fn run(ctx: Context, mode: AutoCompaction) {
     let begun = Instant::now();
     let mut plan = Plan::new(mode);
     let mut ticks = interval(plan.every());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let Some(view) = newest(&mut views).await else { return };
+        let newest = match ctx.node.read_stale(Machine::revision).await {
+            Ok(revision) => revision,
+            Err(ReadError::Stopped(_)) => return,
+            Err(_) => continue,
+        };
         let now = begun.elapsed();
-        plan.note(view.revision);
+        plan.note(newest);
         if !ctx.leads() {
             continue;
         }
-        if let Some(revision) = plan.due(now, view.revision) {
+        if let Some(revision) = plan.due(now, newest) {
             let compacted = Command::Compact(CompactionRequest { revision, physical: false });
             if ctx.propose(compacted).await {
                 info!(node = %ctx.node.id(), revision, "compacted history automatically");

@@ -6,7 +6,7 @@
 //!
 //! | Module | Job | Runs on |
 //! | --- | --- | --- |
-//! | `view` | Samples the state for the other controllers when it changes | Every node |
+//! | `view` | Samples the state for `alarms` when it changes | Every node |
 //! | `address_cache` | Stores the last known member addresses in a file | |
 //! | `alarms` | Raises NOSPACE and CORRUPT | Any node |
 //! | `compaction` | Compacts old revisions | The leader |
@@ -197,10 +197,10 @@ impl Upkeep {
         let mut tasks = JoinSet::new();
         let (views, view) = watch::channel(None);
         tasks.spawn(view::observe(ctx.clone(), views));
-        tasks.spawn(alarms::watch_space(ctx.clone(), quota_bytes, view.clone()));
+        tasks.spawn(alarms::watch_space(ctx.clone(), quota_bytes, view));
         tasks.spawn(alarms::watch_replicas(ctx.clone()));
         if let Some(compaction) = auto_compaction {
-            tasks.spawn(compaction::run(ctx, compaction, view));
+            tasks.spawn(compaction::run(ctx, compaction));
         }
         Self { tasks, expelled: watch::Sender::default() }
     }
@@ -235,6 +235,7 @@ impl Context {
     async fn until_current(&self) {
         while self.node.read(|_machine| ()).await.is_err() {
             tokio::select! {
+                biased;
                 _why = self.node.stopped() => return,
                 () = sleep(RETRY) => {}
             }

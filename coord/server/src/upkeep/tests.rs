@@ -1,11 +1,10 @@
 //! Tests for controllers on a node that has just started, whose state is its last snapshot and may be stale.
 
 use quorate_coord_api::pb::etcdserverpb::{CompactionRequest, PutRequest};
-use quorate_core::Membership;
-use quorate_runtime_tokio::MemoryStore;
 use tokio::time::timeout;
 
 use super::{view::View, *};
+use crate::context::lone_node;
 
 /// Long enough for a controller that wrongly trusts a stale state to act, since it would do so at once.
 const SOON: Duration = Duration::from_millis(200);
@@ -20,32 +19,16 @@ async fn until(ctx: &Context, holds: impl Fn(&View) -> bool) {
     timeout(Duration::from_secs(30), comes).await.expect("it doesn't come");
 }
 
-/// Starts a single-node cluster.
-async fn alone() -> Context {
-    alone_with(Machine::new()).await
-}
-
-async fn alone_with(machine: Machine) -> Context {
-    let store = MemoryStore::new(Membership::of_voters([NodeId(1)]));
-    let node = Node::builder(NodeId(1)).store(store).start(machine).await.unwrap();
-    Context { node }
-}
-
 /// Returns a view of the state, marked as current or stale.
 async fn seen(ctx: &Context, current: bool) -> Arc<View> {
-    let view = move |machine: &Machine| View {
-        current,
-        alarms: machine.alarms().to_vec(),
-        bytes: 2,
-        tidy: true,
-        revision: machine.revision(),
-    };
+    let view =
+        move |machine: &Machine| View { current, alarms: machine.alarms().to_vec(), bytes: 2, tidy: true };
     Arc::new(ctx.node.read(view).await.unwrap())
 }
 
 #[tokio::test]
 async fn a_state_over_the_quota_raises_no_alarm_while_it_is_old_or_being_freed() {
-    let ctx = alone().await;
+    let ctx = Context { node: lone_node(Machine::new()).await };
     let (views, view) = watch::channel(Some(seen(&ctx, false).await));
     let watching = tokio::spawn(alarms::watch_space(ctx.clone(), 1, view));
     sleep(SOON).await;
@@ -70,7 +53,7 @@ async fn the_view_follows_what_is_freed_after_a_compaction() {
         machine.apply_command(Command::Put(put.clone()));
     }
     let compact = CompactionRequest { revision: machine.revision(), physical: false };
-    let ctx = alone_with(machine).await;
+    let ctx = Context { node: lone_node(machine).await };
     assert!(ctx.propose(Command::Compact(compact)).await);
     let (views, mut view) = watch::channel(None);
     tokio::spawn(view::observe(ctx.clone(), views));

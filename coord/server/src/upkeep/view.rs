@@ -1,4 +1,4 @@
-//! A rate-limited sample of the replicated state, shared by the controllers.
+//! A rate-limited sample of the replicated state.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -23,7 +23,6 @@ pub(super) struct View {
     pub(super) bytes: u64,
     /// `false` while `bytes` includes compacted versions that have yet to be freed.
     pub(super) tidy: bool,
-    pub(super) revision: i64,
 }
 
 /// The latest view, or `None` before the first sample.
@@ -40,7 +39,6 @@ pub(super) async fn observe(ctx: Context, views: watch::Sender<Option<Arc<View>>
             alarms: machine.alarms().to_vec(),
             bytes: machine.bytes(),
             tidy: machine.is_tidy(),
-            revision: machine.revision(),
         });
         let view = view.await;
         if matches!(view, Err(ReadError::Stopped(_))) {
@@ -64,8 +62,9 @@ pub(super) async fn observe(ctx: Context, views: watch::Sender<Option<Arc<View>>
         }
         sleep(PAUSE).await;
         tokio::select! {
-            seen = progress.changed() => if seen.is_err() { return },
+            biased;
             () = &mut until_current, if !current => current = true,
+            seen = progress.changed() => if seen.is_err() { return },
         }
     }
 }

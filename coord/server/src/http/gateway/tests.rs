@@ -38,17 +38,11 @@ type Answers<T> = ReceiverStream<Result<T, Status>>;
 type Seen = Arc<Mutex<(HeaderMap, Option<ClientName>)>>;
 
 /// Answers each request with its sequence number, until the requests end or one is refused.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Echo {
     seen: Seen,
     /// The number of active watches.
     watches: watch::Sender<usize>,
-}
-
-impl Default for Echo {
-    fn default() -> Self {
-        Self { seen: Seen::default(), watches: watch::Sender::new(0) }
-    }
 }
 
 /// An active watch.
